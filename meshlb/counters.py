@@ -70,7 +70,7 @@ class QueueCounters:
     waits: int = 0
     """How many have had to wait since the start."""
     waits_failed: int = 0
-    """How many of these got no place in time."""
+    """How many of these timed out."""
 
 
 @dataclass(slots=True)
@@ -109,7 +109,7 @@ class ListenerCounters:
     floods: int = 0
     """HTTP/2 connections closed because of thousands of cancelled requests or useless frames."""
     requests: dict[str, RequestCounters] = field(default_factory=dict)
-    """By `pool/backend`; one or both names are empty if this node has responded itself."""
+    """The requests by `pool/backend`; one or both names are empty if the node itself responded."""
 
 
 @dataclass(slots=True)
@@ -181,7 +181,7 @@ class WorkerCounters:
         try:
             _unpack(packed, counters)
         except (ValueError, TypeError, AttributeError, LookupError) as error:
-            raise WorkerError(f"a tally is not as it should be: {error}") from error
+            raise WorkerError(f"malformed counters: {error}") from error
         return counters
 
 
@@ -301,7 +301,7 @@ def _unpack(packed: Any, counters: Counters) -> None:
 
 def _number(value: object) -> int:
     if type(value) is not int:
-        raise ValueError("a count is no number")
+        raise ValueError("a count is not an integer")
     return value
 
 

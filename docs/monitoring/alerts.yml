@@ -1,6 +1,6 @@
-# Alert rules for Prometheus; README.md beside this file says how to use them.
+# Alert rules for Prometheus; README.md in this folder says how to use them.
 #
-# `page`: clients are or will soon be hurt. `ticket`: look at it in the course of the day.
+# `page`: clients are affected, or soon will be. `ticket`: look into it within the day.
 groups:
   - name: meshlb-clients
     rules:
@@ -11,8 +11,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no backend for pool {{ $labels.pool }}"
           description: >-
-            Its clients get 503. `meshlb pools` says what the last probe of each backend found, and
-            who ordered it into maintenance; `meshlb ready BACKEND` takes such an order back.
+            Clients of the pool get 503. `meshlb pools` shows each backend's last probe result, and
+            who put it into maintenance; `meshlb ready BACKEND` ends maintenance.
 
       - alert: MeshlbErrors
         expr: |
@@ -21,11 +21,11 @@ groups:
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the answers of pool {{ $labels.pool }} are errors"
+          summary: "{{ $value | humanizePercentage }} of the responses of pool {{ $labels.pool }} are 5xx"
           description: >-
-            See by `backend` whether it is one of them, and `meshlb drain` that one. The log of the
-            node has the reason of each 502, 503 and 504 that is its own; the others are the
-            application's.
+            Group the metric by `backend`. If one backend causes the errors, `meshlb drain` it. The
+            node logs the reason for each 502, 503 and 504 that it generates; all others come from
+            the application.
 
       - alert: MeshlbSlow
         expr: |
@@ -34,10 +34,10 @@ groups:
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: "One in twenty requests to pool {{ $labels.pool }} waits longer than {{ $value | humanizeDuration }}"
+          summary: "5% of the requests to pool {{ $labels.pool }} wait longer than {{ $value | humanizeDuration }}"
           description: >-
-            Compare the backends: if all are slow, so is what they share. Where requests wait on
-            purpose (long polling), raise the bound, or leave the pool out.
+            Compare the backends. If all are slow, look at what they share, such as a database. If
+            requests wait on purpose (long polling), raise the threshold or exclude the pool.
 
       - alert: MeshlbBackendDown
         expr: min by (pool, backend) (meshlb_backend_state{state="down"}) == 1
@@ -46,48 +46,49 @@ groups:
         annotations:
           summary: "Backend {{ $labels.backend }} of pool {{ $labels.pool }} is down for all nodes"
           description: >-
-            Its sessions move to others as they are used. `meshlb pools` says what the probes find.
+            Its sessions move to other backends when they are next used. `meshlb pools` shows the
+            probe results.
 
       - alert: MeshlbBackupServes
         expr: max by (pool) (meshlb_pool_reserve_used{reserve="backup"}) == 1
         for: 2m
         labels: { severity: ticket }
         annotations:
-          summary: "New sessions of pool {{ $labels.pool }} begin at a backup"
+          summary: "New sessions of pool {{ $labels.pool }} go to a backup backend"
           description: >-
-            No other backend is up. Sessions stay at the backup when the others are back;
-            `meshlb maintenance BACKEND` sends them there.
+            No regular backend is up. Sessions stay on the backup after the others recover; to move
+            them, run `meshlb maintenance BACKEND` for the backup.
 
       - alert: MeshlbBackendRefuses
         expr: sum by (pool, backend) (rate(meshlb_http_retries_total[5m])) > 0.1
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: "Backend {{ $labels.backend }} of pool {{ $labels.pool }} does not take all requests"
+          summary: "Requests to backend {{ $labels.backend }} of pool {{ $labels.pool }} need retries"
           description: >-
-            They were sent again, perhaps to another one. Either connections are refused
-            (the log says `no connection`), or the backend closes idle ones early: raise its
-            keep-alive time-out to 60 seconds or more.
+            The backend did not accept them, so they were sent again, possibly to another one.
+            Either it refuses connections (the log says `no connection`), or it closes idle
+            connections early. In that case, raise its keep-alive timeout to 60 seconds or more.
 
       - alert: MeshlbBackendFull
         expr: sum by (pool, backend) (rate(meshlb_backend_waits_failed_total[5m])) > 0
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: "Requests for backend {{ $labels.backend }} of pool {{ $labels.pool }} wait in vain"
+          summary: "Requests for backend {{ $labels.backend }} of pool {{ $labels.pool }} time out in the queue"
           description: >-
-            It has its `max_connections`, and those who wait get 503 after `queue_timeout`. Add a
-            backend, or find out why this one has become slow.
+            The backend is at `max_connections`, and queued requests get 503 after `queue_timeout`.
+            Add a backend, or find out why this one has become slow.
 
       - alert: MeshlbAcceptingPaused
         expr: increase(meshlb_accepting_paused_total[5m]) > 0
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: "Newcomers wait at listener {{ $labels.listener }} of {{ $labels.instance }}"
+          summary: "New clients have to wait at listener {{ $labels.listener }} of {{ $labels.instance }}"
           description: >-
-            The node is at `max_connections`, or out of descriptors; its log says which. Raise the
-            limit (`LimitNOFILE=` under systemd), or add a node.
+            The node is at `max_connections` or out of file descriptors; its log says which. Raise
+            that limit (for descriptors, `LimitNOFILE=` under systemd), or add a node.
 
   - name: meshlb-cluster
     rules:
@@ -96,40 +97,41 @@ groups:
         for: 2m
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "{{ $labels.instance }} does not respond"
           description: >-
-            Clients reach the other nodes and keep their backends. Start the node again, or take its
-            address out of DNS and say `meshlb forget` on another one.
+            Clients that reach the other nodes keep their backends. Restart the node, or remove its
+            address from DNS and run `meshlb forget` on another node.
 
       - alert: MeshlbMinority
         expr: meshlb_quorate == 0
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.instance }} is with a minority of its cluster"
+          summary: "{{ $labels.instance }} cannot reach a majority of its cluster"
           description: >-
-            It serves, but may give a new session another backend than the majority does; in strict
-            mode it refuses new ones. `meshlb status` says why, and what to do.
+            It still serves clients, but may pin a new session to a different backend than the
+            majority does. In strict mode it refuses new sessions. `meshlb status` says why, and
+            what to do.
 
       - alert: MeshlbAddressNowhere
         expr: max by (job, address) (meshlb_floating_address) == 0
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: "No node has the floating address {{ $labels.address }}"
+          summary: "No node holds the floating address {{ $labels.address }}"
           description: >-
-            Clients that go there reach nobody. `meshlb status` on each node says why that one
-            cannot have it.
+            Clients cannot connect to this address. Run `meshlb status` on each node to see why it
+            cannot take the address.
 
       - alert: MeshlbAddressDoubled
         expr: meshlb_floating_address_doubled == 1
         for: 2m
         labels: { severity: page }
         annotations:
-          summary: "Another machine than {{ $labels.instance }} has {{ $labels.address }}, too"
+          summary: "Both {{ $labels.instance }} and another machine use {{ $labels.address }}"
           description: >-
-            Some clients reach that one. `meshlb status` has its hardware address: perhaps
-            keepalived still runs there. Take the address away from it, or from the nodes.
+            Some clients reach the other machine. `meshlb status` shows its MAC address; keepalived
+            may still be running there. Remove the address from that machine, or from the cluster.
 
       - alert: MeshlbMemberDead
         expr: max by (job) (meshlb_members{state="dead"}) > 0
@@ -138,17 +140,17 @@ groups:
         annotations:
           summary: "{{ $value }} members of the cluster are dead"
           description: >-
-            They count for the majority until they return. `meshlb forget MEMBER` takes out one that
-            will not.
+            Dead members are still included when the majority is calculated. If one will not return,
+            remove it with `meshlb forget MEMBER`.
 
       - alert: MeshlbPinConflict
         expr: increase(meshlb_pins_total{outcome="conflict"}[15m]) > 0
         labels: { severity: ticket }
         annotations:
-          summary: "Two nodes had confirmed one session for two backends"
+          summary: "Two nodes confirmed different backends for one session"
           description: >-
-            That takes a double fault, such as a partition in which a member died. One pin has won;
-            `meshlb heals` lists the sessions that moved.
+            This needs a double fault, such as a member dying during a partition. One of the pins
+            has won; `meshlb heals` lists the sessions that moved.
 
       - alert: MeshlbTableBehind
         expr: meshlb_sync_age_seconds > 60
@@ -157,8 +159,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has not compared its stick table with {{ $labels.peer }}'s for a minute"
           description: >-
-            TCP of the cluster's port has to pass between the two, both ways; `meshlb members` on both
-            says what they know of each other.
+            Check that TCP connections to the cluster port work in both directions. Run `meshlb
+            members` on both nodes to see what each knows about the other.
 
   - name: meshlb-node
     rules:
@@ -167,21 +169,21 @@ groups:
         for: 2m
         labels: { severity: ticket }
         annotations:
-          summary: "The stick table of {{ $labels.instance }} is in memory alone"
+          summary: "{{ $labels.instance }} cannot write its stick table to the disk"
           description: >-
-            Its disk is full or fails. Make room, and the node writes again by itself; do not restart
-            it before.
+            The disk is full or failing, so new pins are only in memory. Free some space, and the
+            node resumes writing automatically. Do not restart it before then.
 
       - alert: MeshlbValuesFull
         expr: meshlb_values_bytes / meshlb_values_room_bytes > 0.85
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: "The values at {{ $labels.instance }} take {{ $value | humanizePercentage }} of their room"
+          summary: "Stored values on {{ $labels.instance }} use {{ $value | humanizePercentage }} of their size limit"
           description: >-
-            Beyond it, Redis clients get `OOM` for what needs more room, so nobody new can log in.
-            Raise `redis.max_total` on all nodes and say `meshlb upgrade`, or have sessions expire
-            earlier.
+            At the limit, writes that need more space fail with `OOM`, so no new user can log in.
+            Raise `redis.max_total` on all nodes and run `meshlb upgrade`, or let sessions expire
+            sooner.
 
       - alert: MeshlbValuesRefused
         expr: sum by (instance, reason) (rate(meshlb_values_refused_total{reason=~"NOREPLICAS|MISCONF"}[5m])) > 0
@@ -190,17 +192,18 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses Redis clients: {{ $labels.reason }}"
           description: >-
-            `NOREPLICAS`: too few members with a vote answer; `meshlb status` names them. Start them
-            again. `MISCONF`: the disk is full or fails; make room, and the node writes again.
+            `NOREPLICAS`: too few voters respond. `meshlb status` names the missing ones; restart
+            them. `MISCONF`: the disk is full or failing. Free some space, and the node resumes
+            writing.
 
       - alert: MeshlbConfigurationDiffers
         expr: meshlb_config_pushed_in_force == 0
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} runs by another configuration than the one that was pushed"
+          summary: "{{ $labels.instance }} does not use the configuration that was pushed last"
           description: >-
-            `meshlb status` says why. `meshlb push` has all nodes go by one file again.
+            `meshlb status` says why. Run `meshlb push` to give all nodes the same file again.
 
       - alert: MeshlbCertificateExpires
         expr: meshlb_certificate_expiry_timestamp_seconds - time() < 14 * 86400
@@ -215,27 +218,28 @@ groups:
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.name }} gets no certificate"
+          summary: "Cannot obtain an ACME certificate for {{ $labels.name }}"
           description: >-
-            `meshlb status` has the reason, and what helps. Other names go on, and an old certificate
-            is served until it ends. Further attempts come by themselves, the next one soon after
-            `meshlb reload`.
+            `meshlb status` shows the reason and what to do. Other names are not affected, and an
+            existing certificate is served until it expires. The cluster retries automatically, and
+            soon after a `meshlb reload`.
 
       - alert: MeshlbStarved
         expr: meshlb_loop_lag_seconds > 0.5
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} gets too little of the processor"
+          summary: "{{ $labels.instance }} is short of CPU time"
           description: >-
-            Every request waits as long. Look for what else runs there and for a CPU limit of its
-            container, and set `workers` to the number of cores.
+            Its event loop lags by more than 0.5 s, which delays every request. Look for other busy
+            processes and for a CPU limit on its container, and set `workers` to the number of
+            cores.
 
       - alert: MeshlbWorkersEnd
         expr: increase(meshlb_worker_restarts_total[15m]) > 2
         labels: { severity: ticket }
         annotations:
-          summary: "Workers of {{ $labels.instance }} end again and again"
+          summary: "Workers of {{ $labels.instance }} keep exiting"
           description: >-
-            Each takes its connections with it. The node's log says how they ended; if the kernel
-            killed them, the memory limit is too low.
+            Each exit drops that worker's connections. The node's log says how they exited; if the
+            kernel killed them, the memory limit is too low.

@@ -27,163 +27,165 @@ if TYPE_CHECKING:
     from meshlb.node.wiring import Node
 
 LIST: Final = """
-gauge meshlb_build_info{version}: 1, with the version of the program.
-counter meshlb_reloads{outcome}: Reloads of the configuration, done and failed.
-gauge meshlb_config_reload_successful: 0 while the file has not been taken at the last reload, and
-  the settings before it count.
-gauge meshlb_config_pushed_in_force: 0 while the node runs by another file than the one that was
-  pushed last.
-gauge meshlb_limit_reached{limit, where}: 1 for each limit that the node has reached, as the log and
-  `meshlb status` say too.
-gauge meshlb_upgrade_successful: 0 while the last upgrade has failed, and the program before it
-  serves on.
-counter meshlb_http_requests{listener, pool, backend, status}: Requests answered, by class of
-  status. Answers of the node itself have no backend, and perhaps no pool; what a backend has failed
-  to answer counts as its 502 or 504.
-histogram meshlb_http_first_byte_seconds{listener, pool, backend}: From the head of a request to the
-  first byte of its answer.
-histogram meshlb_http_duration_seconds{listener, pool, backend}: From the head of a request to the
-  end of its answer.
-counter meshlb_http_retries{listener, pool, backend}: Requests that a backend has not taken, and
-  that were sent again, perhaps to another one.
-counter meshlb_http_bytes{listener, pool, backend, direction}: Bytes of the bodies of requests
-  (upstream) and answers (downstream).
-counter meshlb_requests{listener, status}: Requests answered, by listener and class of status.
-counter meshlb_malformed_requests: Requests refused for their syntax.
-counter meshlb_requests_unrouted{listener}: Requests that got 404 because no route takes them.
-counter meshlb_requests_beyond_limits{listener, route, limit}: Requests that a route has not let in:
-  `rate`, beyond its `limit` (429), or `body`, beyond its `max_body` (413).
-counter meshlb_http2_floods: Connections closed for requests given up, or frames without a use, by
-  the thousand.
-counter meshlb_udp_dropped{reason}: Datagrams of UDP listeners that were not passed on, and flows
-  that made room. `unread`: the kernel's queue was full: raise net.core.rmem_max, or give the node
+gauge meshlb_build_info{version}: Always 1; the label is the version of meshlb.
+counter meshlb_reloads{outcome}: Configuration reloads, by outcome: `done` or `failed`.
+gauge meshlb_config_reload_successful: 0 if the last reload failed, so that the previous
+  configuration is still in force; otherwise 1.
+gauge meshlb_config_pushed_in_force: 0 if the node's configuration differs from the one that was
+  pushed last; otherwise 1.
+gauge meshlb_limit_reached{limit, where}: 1 for each limit that the node has reached. The log and
+  `meshlb status` report these too.
+gauge meshlb_upgrade_successful: 0 if the last upgrade failed, so that the old process is still
+  serving; otherwise 1.
+counter meshlb_http_requests{listener, pool, backend, status}: Requests answered, by status class.
+  The node's own responses have no backend label, and may have no pool. If a backend fails to
+  respond, the 502 or 504 is counted for that backend.
+histogram meshlb_http_first_byte_seconds{listener, pool, backend}: Time from the request head to the
+  first byte of the response.
+histogram meshlb_http_duration_seconds{listener, pool, backend}: Time from the request head to the
+  end of the response.
+counter meshlb_http_retries{listener, pool, backend}: Requests that a backend did not accept, and
+  that were sent again to it or to another one.
+counter meshlb_http_bytes{listener, pool, backend, direction}: Bytes of request bodies (`upstream`)
+  and response bodies (`downstream`).
+counter meshlb_requests{listener, status}: Requests answered, by listener and status class.
+counter meshlb_malformed_requests: Requests rejected as malformed.
+counter meshlb_requests_unrouted{listener}: Requests that got 404 because no route matched.
+counter meshlb_requests_beyond_limits{listener, route, limit}: Requests that a route rejected for
+  exceeding its `limit` (`rate`, status 429) or its `max_body` (`body`, status 413).
+counter meshlb_http2_floods: HTTP/2 connections closed for sending thousands of cancelled requests
+  or useless frames.
+counter meshlb_udp_dropped{reason}: Datagrams that UDP listeners dropped, and flows evicted for new
+  ones. `unread` means that the kernel's queue was full: raise net.core.rmem_max, or give the node
   CAP_NET_ADMIN.
 counter meshlb_proxy_headers_refused: Connections closed because their PROXY header was missing,
   malformed or late.
 counter meshlb_tls_handshakes{listener, kind}: TLS handshakes completed with clients, full and
   resumed.
-counter meshlb_tls_handshakes_failed{listener, reason}: TLS handshakes with clients that came to
-  nothing, and ClientHellos likewise.
-gauge meshlb_certificate_expiry_timestamp_seconds{path}: When a certificate that this node shows to
-  clients, members or backends expires, in seconds since 1970, as it was read at the start or the
-  last reload.
-gauge meshlb_acme_certificate_expiry_timestamp_seconds{name}: When the certificate for a name
-  expires that the cluster gets by itself, in seconds since 1970; 0 while there is none.
-gauge meshlb_acme_next_order_timestamp_seconds{name}: When the next one is ordered, or the next
-  attempt begins.
-gauge meshlb_acme_failures{name}: Attempts that have failed since the last success, at whichever
-  node.
-counter meshlb_relayed_bytes{direction}: Bytes of tunnels (WebSockets, tcp) and of UDP flows; not
-  those of HTTP.
+counter meshlb_tls_handshakes_failed{listener, reason}: Failed TLS handshakes with clients,
+  including ClientHellos that could not be read for passthrough.
+gauge meshlb_certificate_expiry_timestamp_seconds{path}: Expiry of each certificate that this node
+  presents to clients, members or backends, in Unix time, as read at the start or the last reload.
+gauge meshlb_acme_certificate_expiry_timestamp_seconds{name}: Expiry of the ACME certificate for a
+  name, in Unix time; 0 while there is none.
+gauge meshlb_acme_next_order_timestamp_seconds{name}: When the ACME certificate for a name will next
+  be ordered or retried, in Unix time.
+gauge meshlb_acme_failures{name}: Failed ACME orders for a name since the last success, on any node.
+counter meshlb_relayed_bytes{direction}: Bytes relayed in tunnels (WebSockets, TCP) and UDP flows.
+  HTTP bodies are not included.
 gauge meshlb_connections{kind}: Open connections, by kind.
-gauge meshlb_loop_lag_seconds: How late the event loop last woke.
-gauge meshlb_loop_lag_max_seconds: How late the event loop has woken at worst since the start.
-counter meshlb_accepted{listener}: Connections of clients that were accepted.
-counter meshlb_accepting_paused{listener}: How often accepting stopped for a moment: at
-  max_connections, or out of descriptors.
-gauge meshlb_accepting_full{listener, reason}: Processes of the node that let no new clients in now,
-  and have not for a second: at max_connections (`limit`), or without a free descriptor
-  (`descriptors`). The clients wait.
-counter meshlb_requests_aborted{listener}: Requests whose clients left before they were answered.
-counter meshlb_connections_unserved{listener}: Connections of clients of tcp listeners that no
-  backend has taken.
-counter meshlb_backend_connects: Connections to backends begun.
-counter meshlb_backend_connects_failed: Connections to backends that came to nothing.
-counter meshlb_requests_moved: Requests and flows that went to another backend, because one could
-  not be reached.
-counter meshlb_requests_repeated: Requests sent again, because the kept connection that they took
-  was closed already, or the backend had not begun with them.
-counter meshlb_access_log_lines_lost: Lines of access logs that could not be written.
-counter meshlb_log_lines_dropped: Lines of the node's log that could not be written, or that nobody
-  has read in time.
-gauge meshlb_backend_state{pool, backend, state}: 1 for the state that a backend is in as this node
-  sees it, 0 for the others.
-gauge meshlb_pool_backends_serving{pool}: Backends that serve the sessions of a pool, as this node
+gauge meshlb_loop_lag_seconds: How late the event loop's most recent timer fired.
+gauge meshlb_loop_lag_max_seconds: The largest lag of the event loop since the start.
+counter meshlb_accepted{listener}: Client connections accepted.
+counter meshlb_accepting_paused{listener}: How often the listener paused accepting, because it was
+  at max_connections or out of file descriptors.
+gauge meshlb_accepting_full{listener, reason}: Processes of this node that have been unable to
+  accept clients for at least a second, because they are at max_connections (`limit`) or out of file
+  descriptors (`descriptors`). New clients wait.
+counter meshlb_requests_aborted{listener}: Requests whose clients disconnected before the response.
+counter meshlb_connections_unserved{listener}: Client connections to TCP listeners for which no
+  backend was available.
+counter meshlb_backend_connects: Attempts to connect to a backend.
+counter meshlb_backend_connects_failed: Failed attempts to connect to a backend.
+counter meshlb_requests_moved: Requests and flows sent to another backend because the first one was
+  unreachable.
+counter meshlb_requests_repeated: Requests sent again because their keep-alive connection had
+  already been closed, or the backend had not started to process them.
+counter meshlb_access_log_lines_lost: Access log lines that could not be written.
+counter meshlb_log_lines_dropped: Lines of the node's log that were dropped, because writing failed
+  or the log's reader was too slow.
+gauge meshlb_backend_state{pool, backend, state}: 1 for the backend's current state as this node
+  sees it, 0 for the other states.
+gauge meshlb_pool_backends_serving{pool}: Backends of the pool that can serve sessions, as this node
   sees it.
-gauge meshlb_pool_reserve_used{pool, reserve}: 1 while new sessions of this node begin at a
-  `backup`, or in another `zone` than its own.
-gauge meshlb_backend_connections{pool, backend}: Requests and tunnels of this node that are with a
-  backend.
-gauge meshlb_backend_waiting{pool, backend}: Requests and tunnels of this node that wait because a
-  backend has its `max_connections`.
-counter meshlb_backend_waits{pool, backend}: Those that have had to wait.
-counter meshlb_backend_waits_failed{pool, backend}: Of them, those that got no place within
+gauge meshlb_pool_reserve_used{pool, reserve}: 1 while this node sends new sessions to a backup
+  backend (`backup`) or to another zone (`zone`).
+gauge meshlb_backend_connections{pool, backend}: Requests and tunnels that this node has in progress
+  at the backend.
+gauge meshlb_backend_waiting{pool, backend}: Requests and tunnels queued on this node because the
+  backend is at `max_connections`.
+counter meshlb_backend_waits{pool, backend}: Requests and tunnels that were queued because the
+  backend was at `max_connections`.
+counter meshlb_backend_waits_failed{pool, backend}: Queued requests and tunnels that reached
   `queue_timeout`; HTTP clients got 503.
-gauge meshlb_workers: Worker processes that let clients in; 0 where one process does everything.
-counter meshlb_worker_restarts: Worker processes that have ended and were replaced.
-counter meshlb_worker_words_dropped: Claims, pins and uses of pins that workers could not tell,
-  because too much waited.
-gauge meshlb_values: Values that Redis clients have stored.
-gauge meshlb_values_bytes: What they take with their keys.
-gauge meshlb_values_room_bytes: What they may take; beyond it, writes are refused.
-histogram meshlb_values_seconds{kind}: How long clients of this node waited for a value, by what
-  they did.
-counter meshlb_values_refused{reason}: Reads and writes that were refused, by the first word of the
-  error: OOM (no room), NOREPLICAS (no majority), MISCONF (the disk takes nothing), BUSY.
-gauge meshlb_values_written: 1 while values are written to the disk, 0 while clients are refused
-  because they are not.
-gauge meshlb_floating_address{address}: 1 for each floating address that this node has, 0 for the
+gauge meshlb_workers: Worker processes that accept clients; 0 if the node runs without workers.
+counter meshlb_worker_restarts: Worker processes that exited and were replaced.
+counter meshlb_worker_words_dropped: Claims, pins and touches that workers could not send to the
+  main process because their queue was full.
+gauge meshlb_values: Values stored by Redis clients.
+gauge meshlb_values_bytes: Total size of the stored values and their keys.
+gauge meshlb_values_room_bytes: The limit on the total size of stored values; beyond it, writes are
+  refused.
+histogram meshlb_values_seconds{kind}: How long this node's Redis clients waited for a `read` or a
+  `write` of a value.
+counter meshlb_values_refused{reason}: Refused reads and writes, by Redis error code: OOM (size
+  limit reached), NOREPLICAS (no majority), MISCONF (cannot write to the disk), BUSY.
+gauge meshlb_values_written: 1 while values can be written to the disk; 0 while they cannot, and
+  clients are refused.
+gauge meshlb_floating_address{address}: 1 for each floating address that this node holds, 0 for the
   others.
-gauge meshlb_floating_address_for_seconds{address}: How long this node knows each floating address
-  to be where it is; 0 while nobody has it.
-gauge meshlb_floating_address_doubled{address}: 1 for each floating address of this node that
-  another machine has too, which is no node.
+gauge meshlb_floating_address_for_seconds{address}: How long each floating address has been with its
+  current holder, as far as this node knows; 0 while no node holds it.
+gauge meshlb_floating_address_doubled{address}: 1 for each floating address of this node that a
+  machine outside the cluster also uses.
 counter meshlb_floating_addresses_taken: Floating addresses that this node has taken over.
-gauge meshlb_lost_clients_known: Clients at floating addresses of other nodes that this node would
-  tell, if these died.
-counter meshlb_lost_clients_told: Clients of other nodes that this node has told that their
-  connections are lost, because it has their address now.
-counter meshlb_dns_questions{outcome}: Questions to the node's name server, by what became of them.
-  `unserved`: no node served. `by-tcp`, `dropped`: too many from one network.
-gauge meshlb_pubsub_clients: Redis clients connected.
-gauge meshlb_pubsub_subscriptions: Channels and patterns that they subscribe to.
-counter meshlb_pubsub_messages{kind}: Messages by what became of them; those missed are of members
-  that were too slow.
-counter meshlb_pubsub_cut_off: Redis clients that were cut off because they did not read.
-counter meshlb_pins{outcome}: Decisions about a session key. `conflict` stays 0 short of a double
-  fault; `provisional` grows while primary and backup of some key are silent.
-gauge meshlb_pins_live{pool, backend}: Live pins in this node's replica.
-gauge meshlb_members{state}: Members in this node's view, by state; this node included.
-gauge meshlb_quorate: 1 while this node is with the majority of its cluster, 0 while it is with a
-  minority.
-counter meshlb_mesh_datagrams{kind}: Datagrams between members, by what became of them.
-counter meshlb_mesh_deltas{direction}: Records of the replication log between members, by direction.
-counter meshlb_links_opened: Streams to members that came up.
-counter meshlb_links_closed{reason}: Streams to members that ended, by reason.
-counter meshlb_tables_pulled: Tables that this node has asked a member for.
-counter meshlb_pins_pulled: Records that came with them.
-counter meshlb_tables_served: Tables that members have asked this node for.
-counter meshlb_tables_compared: Comparisons that this node has begun.
+gauge meshlb_lost_clients_known: Client connections to other nodes' floating addresses that this
+  node tracks, so that it can notify the clients if their node fails.
+counter meshlb_lost_clients_told: Clients that this node notified of their lost connection after it
+  took over a floating address.
+counter meshlb_dns_questions{outcome}: Queries to the node's name server, by outcome. `unserved`: no
+  node was available. `by-tcp` and `dropped`: one network sent too many queries.
+gauge meshlb_pubsub_clients: Connected Redis clients.
+gauge meshlb_pubsub_subscriptions: Channels and patterns that Redis clients are subscribed to.
+counter meshlb_pubsub_messages{kind}: Pub/sub messages: `published` on this node, `received` from
+  other nodes, `delivered` to clients, or `missed` by members that were too slow.
+counter meshlb_pubsub_cut_off: Redis clients disconnected because they did not read their messages.
+counter meshlb_pins{outcome}: Decisions on session keys, by outcome. `conflict` stays 0 unless there
+  is a double fault. `provisional` grows while neither the primary nor the backup of a key responds.
+gauge meshlb_pins_live{pool, backend}: Live pins in this node's stick table.
+gauge meshlb_members{state}: Members in this node's view, including itself, by state.
+gauge meshlb_quorate: 1 while this node is in contact with a majority of its cluster, otherwise 0.
+counter meshlb_mesh_datagrams{kind}: Datagrams between members: `received`, `sent`, or `unsent`
+  because the kernel refused them.
+counter meshlb_mesh_deltas{direction}: Replication log records sent to and received from members.
+counter meshlb_links_opened: TCP connections to members that were established.
+counter meshlb_links_closed{reason}: TCP connections to members that were closed, by reason.
+counter meshlb_tables_pulled: Stick tables that this node requested from a member.
+counter meshlb_pins_pulled: Records received in the stick tables that this node requested.
+counter meshlb_tables_served: Stick tables that members requested from this node.
+counter meshlb_tables_compared: Comparisons of stick tables that this node started.
 counter meshlb_claims_fenced: Claims refused because the views of two members disagreed.
-counter meshlb_claims_overflowed: Claims answered without agreement, because too many were under
-  way.
-counter meshlb_pins_announced: Pins that this node has told as backup, in place of their primary.
-counter meshlb_records_refused: Records that no honest member sends.
-counter meshlb_keys_repaired: Keys that a comparison begun by this node has found different, and
-  mended.
-gauge meshlb_sync_differing_keys{peer}: Keys that differed when this node's table and a peer's were
-  last compared.
-gauge meshlb_sync_age_seconds{peer}: How long ago this node's table and a peer's were last compared.
-gauge meshlb_store_written: 1 while the stick table is written to the disk, 0 while it is in memory
-  alone, because the disk is full or fails.
-gauge meshlb_store_waiting_pins: Records that are in memory alone, because they could not be written
+counter meshlb_claims_overflowed: Claims answered without agreement because too many were in
+  progress.
+counter meshlb_pins_announced: Pins that this node announced as the backup, in place of their
+  primary.
+counter meshlb_records_refused: Records rejected because a correctly working member would never send
+  them.
+counter meshlb_keys_repaired: Keys that differed in a comparison started by this node, and were
+  repaired.
+gauge meshlb_sync_differing_keys{peer}: Keys that differed in the last comparison of stick tables
+  with the peer.
+gauge meshlb_sync_age_seconds{peer}: Time since the last comparison of stick tables with the peer.
+gauge meshlb_store_written: 1 while the stick table is written to the disk; 0 while it is only in
+  memory, because the disk is full or failing.
+gauge meshlb_store_waiting_pins: Records that are only in memory, because they could not be written
   yet.
-counter meshlb_store_forgotten_pins: Records dropped because they could not be written and too many
-  waited.
-counter meshlb_heals: Partitions that have ended.
-counter meshlb_heal_pins_moved: Live pins that the other side's have replaced after a partition.
-counter meshlb_claims_hedged: Claims that went to the backup as well, because their primary was
-  silent for 0.1 s.
-counter meshlb_sessions_refused: New or moved sessions that strict mode has refused for want of
-  agreement.
-counter meshlb_messages_unknown: Messages that were passed over, for only a later version of the
-  protocol knows them.
-counter meshlb_datagrams_refused{reason}: Datagrams at the cluster port that changed nothing, by
+counter meshlb_store_forgotten_pins: Records dropped because they could not be written and the
+  backlog was full.
+counter meshlb_heals: Partitions that have healed.
+counter meshlb_heal_pins_moved: Live pins that were replaced by the other side's pins when a
+  partition healed.
+counter meshlb_claims_hedged: Claims that were also sent to the backup, because the primary did not
+  respond within 0.1 s.
+counter meshlb_sessions_refused: New or moved sessions that strict mode refused because the nodes
+  could not agree on a pin.
+counter meshlb_messages_unknown: Messages ignored because they belong to a later version of the
+  protocol.
+counter meshlb_datagrams_refused{reason}: Datagrams rejected on the cluster port, by reason.
+counter meshlb_handshakes_refused{reason}: Failed handshakes between members, incoming and outgoing,
+  by reason. `broken` grows while an address in `join` does not respond.
+counter meshlb_refused_by_peers{reason}: Handshakes in which another member refused this node, by
   reason.
-counter meshlb_handshakes_refused{reason}: Streams at the cluster port that came to nothing, and
-  this node's own attempts. `broken` grows while an address of `join` does not answer.
-counter meshlb_refused_by_peers{reason}: Handshakes in which another member has refused this node,
-  by reason.
 """
 """The type, name, labels and help text of each metric."""
 
