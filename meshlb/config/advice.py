@@ -26,24 +26,24 @@ def warnings(settings: Settings) -> Iterator[str]:
     if settings.cluster is not None:
         yield from _other_families(settings.cluster)
     yield from _no_stickiness(settings)
-    yield from _unmet_zones(settings)
-    yield from _lone_sockets(settings)
-    yield from _own_backends(settings)
-    yield from _led_to_admin(settings)
+    yield from _unmatched_zones(settings)
+    yield from _local_sockets(settings)
+    yield from _listener_as_backend(settings)
+    yield from _admin_as_backend(settings)
     yield from _open_proxies(settings)
-    yield from _guessed_logins(settings)
+    yield from _auth_without_path(settings)
     yield from _redirecting_pages(settings)
 
 
 def _other_families(cluster: ClusterSettings) -> Iterator[str]:
     """Find addresses of another IP family than `bind`: datagrams do not pass between the two."""
-    is_six = ":" in cluster.bind.host
+    is_ipv6 = ":" in cluster.bind.host
     named = [(f"join[{index}]", seed) for index, seed in enumerate(cluster.join)]
     for place, address in (("advertise", cluster.advertise), *named):
-        if isinstance(address, Address) and (":" in address.host) != is_six:
+        if isinstance(address, Address) and (":" in address.host) != is_ipv6:
             yield (
-                f'cluster.{place} = "{address}": is no {"IPv6" if is_six else "IPv4"} address, as '
-                "`bind` is; members of two families exchange no datagrams"
+                f'cluster.{place} = "{address}": is not an {"IPv6" if is_ipv6 else "IPv4"} address '
+                "like `bind`; members cannot exchange datagrams between IPv4 and IPv6"
             )
 
 
@@ -59,9 +59,9 @@ def _no_stickiness(settings: Settings) -> Iterator[str]:
             rules = settings.pools[name].sticky
             if rules and all(rule.by is not KeySource.SOURCE_IP for rule in rules):
                 yield (
-                    f'listener[{index}]: pool.{name} has no rule `by = "source-ip"`, and '
-                    f'`protocol = "{listener.protocol}"` shows no other session key: '
-                    "its clients are balanced and not pinned"
+                    f'listener[{index}]: pool.{name} has no rule `by = "source-ip"`, the only kind '
+                    f'that works with `protocol = "{listener.protocol}"`, so the clients of this '
+                    "listener are not pinned"
                 )
     for name, pool in settings.pools.items():
         if name not in by_http - by_bytes:
@@ -70,39 +70,39 @@ def _no_stickiness(settings: Settings) -> Iterator[str]:
             if rule.by is KeySource.SOURCE_IP:
                 yield (
                     f"pool.{name}.sticky[{index + 1}]: is never used, because sticky[{index}] "
-                    "knows every client by its address; put that one last"
+                    "matches every client by its address; put that rule last"
                 )
                 break
 
 
-def _unmet_zones(settings: Settings) -> Iterator[str]:
+def _unmatched_zones(settings: Settings) -> Iterator[str]:
     """Find zones of backends that make no difference to this node."""
     own = settings.node.zone
     zones = {each.zone for pool in settings.pools.values() for each in pool.backends} - {None}
     if zones and own not in zones:
         named = ", ".join(sorted(filter(None, zones)))
         yield (
-            f"node.zone: is not set, while backends stand in {named}: new sessions begin anywhere"
+            f"node.zone: is not set, so new sessions ignore the backends' zones ({named})"
             if own is None
-            else f'node.zone = "{own}": no backend stands there, but in {named}'
+            else f'node.zone = "{own}": no backend is in this zone; their zones are {named}'
         )
 
 
-def _lone_sockets(settings: Settings) -> Iterator[str]:
+def _local_sockets(settings: Settings) -> Iterator[str]:
     """Find Unix sockets that may belong to another application instance on each node."""
     own = settings.node.own_file
-    said_here = "" if own is None else own.read_text(errors="replace")
+    own_text = "" if own is None else own.read_text(errors="replace")
     for name, pool in settings.pools.items() if settings.cluster is not None else ():
         for index, backend in enumerate(pool.backends if pool.sticky else ()):
-            if isinstance(backend.address, UnixAddress) and str(backend.address) not in said_here:
+            if isinstance(backend.address, UnixAddress) and str(backend.address) not in own_text:
                 yield (
-                    f'pool.{name}.backend[{index}].address = "{backend.address}": is on this '
-                    f"machine, and sessions of {backend.name} come to all nodes: give it a port in "
-                    "the common file, and this address in the `own_file` here"
+                    f'pool.{name}.backend[{index}].address = "{backend.address}": is local to '
+                    f"this machine, but sessions of {backend.name} arrive at all nodes; give it a "
+                    "TCP address in the common file, and this address in this node's `own_file`"
                 )
 
 
-def _own_backends(settings: Settings) -> Iterator[str]:
+def _listener_as_backend(settings: Settings) -> Iterator[str]:
     for number, listener in enumerate(settings.listeners):
         bind = listener.bind
         here = (bind.host, *_THIS_MACHINE.get(bind.host, ()))
@@ -111,12 +111,12 @@ def _own_backends(settings: Settings) -> Iterator[str]:
                 if backend.address.port == bind.port and backend.address.host in here:
                     yield (
                         f'pool.{name}.backend[{index}].address = "{backend.address}": is '
-                        f"listener[{number}] itself, so its clients go round until nothing is left"
+                        f"listener[{number}] itself, so requests loop until resources run out"
                     )
 
 
-def _led_to_admin(settings: Settings) -> Iterator[str]:
-    """Find pools that lead clients to the admin API, which takes them for the node itself."""
+def _admin_as_backend(settings: Settings) -> Iterator[str]:
+    """Find pools that send clients to the admin API, which trusts them as local users."""
     bind = settings.admin.bind
     if not isinstance(bind, Address) or settings.admin.token_file is not None:
         return
@@ -126,30 +126,30 @@ def _led_to_admin(settings: Settings) -> Iterator[str]:
             if backend.address.port == bind.port and backend.address.host in here:
                 yield (
                     f'pool.{name}.backend[{index}].address = "{backend.address}": is the admin '
-                    "API, which shows everything to whoever comes this way; use a route with "
-                    "`status_page`"
+                    "API, so every client of this pool can read all of it; use a route with "
+                    "`status_page` instead"
                 )
 
 
 def _open_proxies(settings: Settings) -> Iterator[str]:
     for index, listener in enumerate(settings.listeners):
         leads_anywhere = any(entry.name == ANY for entry in listener.allow)
-        is_near = ip_address(listener.bind.host).is_loopback
-        if leads_anywhere and listener.users_file is None and not is_near:
+        is_loopback = ip_address(listener.bind.host).is_loopback
+        if leads_anywhere and listener.users_file is None and not is_loopback:
             yield (
-                f"listener[{index}].allow: leads whoever can connect to any host of the Internet; "
-                "name the hosts, or users in `users_file`"
+                f"listener[{index}].allow: makes this an open proxy: anybody who can connect can "
+                "reach any host on the Internet; list the hosts, or set `users_file`"
             )
 
 
-def _guessed_logins(settings: Settings) -> Iterator[str]:
+def _auth_without_path(settings: Settings) -> Iterator[str]:
     for number, listener in enumerate(settings.listeners):
         for index, route in enumerate(listener.routes):
             if route.auth is not None and route.auth.path is None:
                 yield (
-                    f"listener[{number}].routes[{index}].auth: has no `path`, so the service is "
-                    "asked for /, which may be a page for everybody; name the path that decides, "
-                    'such as "/oauth2/auth", or "/" if that does'
+                    f"listener[{number}].routes[{index}].auth: has no `path`, so / is requested, "
+                    "which may be a public page; set the path at which the service checks logins, "
+                    'such as "/oauth2/auth", or "/" if that is right'
                 )
 
 
@@ -157,14 +157,14 @@ def _guessed_logins(settings: Settings) -> Iterator[str]:
 
 
 def _redirecting_pages(settings: Settings) -> Iterator[str]:
-    """Find complete responses that were redirections at another proxy."""
+    """Find error files, as HAProxy has them, whose response is a redirect."""
     for listener in settings.listeners:
         levels = (listener.error_pages, *(route.error_pages for route in listener.routes))
         pages = {page for level in levels for _, named in level for page in named if page.leads_to}
         for page in sorted(pages, key=str):
             yield (
-                f"{page}: is a redirection; clients get the error itself, with a page that leads"
-                f" browsers to {page.leads_to}"
+                f"{page}: is a redirect; clients will get the error status instead, with a page"
+                f" that sends browsers to {page.leads_to}"
             )
 
 
@@ -176,7 +176,7 @@ def exposed_secrets(settings: Settings, file: Path) -> Iterator[str]:
     """
     for path in dict.fromkeys(_secret_files(settings, file)):
         if path.stat().st_mode & stat.S_IROTH:
-            yield f"{path}: holds a secret, and everybody may read it; `chmod o-r` takes that back"
+            yield f"{path}: holds a secret, but is world-readable; run `chmod o-r` on it"
 
 
 def _secret_files(settings: Settings, file: Path) -> Iterator[Path]:

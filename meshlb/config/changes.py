@@ -128,7 +128,7 @@ def _named(
         elif old[name] != table:
             yield from _tables(old[name], table, (*place, name))
     if list(old) != list(new) and old.keys() == new.keys():
-        yield Difference(place, "in another order")
+        yield Difference(place, "order changed")
 
 
 def _by_name(value: Any) -> Mapping[str, Table] | None:

@@ -64,7 +64,7 @@ def _pools_have_backends(document: Document) -> Iterator[str]:
                 f"{shown}: has no backend; it needs at least one [[{shown}.backend]], or `discover`"
             )
         if "resolvers" in pool and "discover" not in pool:
-            yield f"{shown}.resolvers: only beside `discover`; leave it out"
+            yield f"{shown}.resolvers: has no effect without `discover`; remove it"
 
 
 def _names_are_unique(document: Document) -> Iterator[str]:
@@ -77,7 +77,7 @@ def _names_are_unique(document: Document) -> Iterator[str]:
                     continue
                 if name in seen:
                     here, first = paths.show(place, index, "name"), (*place, seen[name])
-                    yield f'{here} = "{name}": {paths.show(first)} has that name already'
+                    yield f'{here} = "{name}": {paths.show(first)} already has that name'
                 seen.setdefault(name, index)
 
 
@@ -87,7 +87,7 @@ def _listeners_know_their_pool(document: Document) -> Iterator[str]:
         for place, name in paths.find(document, pattern):
             if isinstance(name, str) and name not in pools:
                 near = nearest(name, pools)
-                hint = f'did you mean "{near}"?' if near else f"it would be [pool.{name}]"
+                hint = f'did you mean "{near}"?' if near else f"define it as [pool.{name}]"
                 yield f'{paths.show(place)} = "{name}": there is no such pool; {hint}'
 
 
@@ -96,9 +96,9 @@ def _routes(document: Document) -> Iterator[str]:
         listener = _keys(listener)
         routes = _list(listener.get("routes"))
         if routes and listener.get("protocol") in ("tcp", "udp"):
-            yield f'{paths.show(place, "routes")}: only for `protocol = "http"`; leave it out'
+            yield f'{paths.show(place, "routes")}: only for `protocol = "http"`; remove it'
         elif not routes and "pool" not in listener and listener.get("protocol") != "forward":
-            yield f"{paths.show(place, 'pool')}: required, or `routes`: who answers?"
+            yield f"{paths.show(place, 'pool')}: required, unless the listener has `routes`"
         seen: dict[tuple[object, ...], Place] = {}
         whole: dict[tuple[str, str], Place] = {}
         for index, route in enumerate(map(_keys, routes)):
@@ -115,7 +115,10 @@ def _routes(document: Document) -> Iterator[str]:
                 if _takes_all(route):
                     whole.setdefault((host, path), here)
             if first != here:
-                yield f"{paths.show(here)}: is never taken: {paths.show(first)} has its place"
+                yield (
+                    f"{paths.show(here)}: is never used, because {paths.show(first)} matches "
+                    "its requests first"
+                )
 
 
 _CONDITIONS: Final = (
@@ -142,7 +145,7 @@ def _places_around(host: str, path: str) -> Iterator[tuple[str, str]]:
             yield from ((host, text[:end]), ("", text[:end]))
 
 
-BESIDE: Final = {
+REQUIRES: Final = {
     "exact": ("path",),
     "redirect_status": ("redirect",),
     "map_cookies": ("strip_prefix",),
@@ -160,30 +163,30 @@ def _route(place: Place, route: Mapping[str, Any]) -> Iterator[str]:
     answers = [f"`{key}`" for key in kinds if key in route]
     if len(answers) != 1 and answers != ["`pool`", "`files`"]:
         expected = f"expected one of {', '.join(f'`{key}`' for key in kinds)}"
-        yield f"{paths.show(place)}: {expected}, and found {' and '.join(answers) or 'none'}"
-    yield from _nobody_is_named(place, route, ("from", "method"))
+        yield f"{paths.show(place)}: {expected}, but found {' and '.join(answers) or 'none'}"
+    yield from _empty_conditions(place, route, ("from", "method"))
     if route.get("map_locations") is False and "strip_prefix" not in route:
-        yield f"{paths.show(place, 'map_locations')}: expected only beside `strip_prefix`"
-    for option, others in BESIDE.items():
+        yield f"{paths.show(place, 'map_locations')}: `false` requires `strip_prefix`"
+    for option, others in REQUIRES.items():
         if option in route and route.keys().isdisjoint(others):
             expected = " or ".join(f"`{other}`" for other in others)
-            yield f"{paths.show(place, option)}: expected only beside {expected}"
+            yield f"{paths.show(place, option)}: requires {expected}"
     if "status_page" in route and route.keys().isdisjoint(("users_file", "auth", "from")):
         shown = paths.show(place, "status_page")
-        yield f"{shown}: for whom? Expected beside `users_file`, `auth` or `from`"
+        yield f"{shown}: would be public; restrict it with `users_file`, `auth` or `from`"
     if "ending" in route and "files" not in route:
-        yield f"{paths.show(place, 'ending')}: expected only beside `files`"
+        yield f"{paths.show(place, 'ending')}: requires `files`"
     for option in ("fallback", "listing"):
         if option in route and ("files" not in route or "pool" in route):
-            yield f"{paths.show(place, option)}: expected only beside `files`, and without a `pool`"
+            yield f"{paths.show(place, option)}: requires `files`, and a route without `pool`"
     yield from _stars(place, route)
-    said = _keys(route.get("answer"))
-    if said.get("status") == HTTPStatus.NO_CONTENT and "text" in said:
-        yield f"{paths.show(place, 'answer', 'text')}: nobody sees it with 204; leave it out"
+    answer = _keys(route.get("answer"))
+    if answer.get("status") == HTTPStatus.NO_CONTENT and "text" in answer:
+        yield f"{paths.show(place, 'answer', 'text')}: a 204 response has no body; remove it"
     limit = _keys(route.get("limit"))
     if (limit.get("by") == "header") != ("name" in limit):
         shown = paths.show(place, "limit", "name")
-        yield f'{shown}: the name of the header, expected beside `by = "header"` and only there'
+        yield f'{shown}: required with `by = "header"`, and not allowed otherwise'
     yield from _login(place, route)
     prefix, path = route.get("strip_prefix"), str(route.get("path", ""))
     if isinstance(prefix, str) and route.keys() & {"pool", "files"}:
@@ -200,30 +203,30 @@ def _stars(place: Place, route: Mapping[str, Any]) -> Iterator[str]:
         named = [int(each) for each in re.findall(r"\{([1-9])\}", str(route.get(option, "")))]
         if named and max(named) > stars:
             shown = paths.show(place, option)
-            yield f"{shown}: names {{{max(named)}}}, and `path` has {stars or 'no'} `*`"
+            yield f"{shown}: uses {{{max(named)}}}, but `path` has {stars or 'no'} `*`"
     if "rewrite" in route and ("strip_prefix" in route or not route.keys() & {"pool", "files"}):
         shown = paths.show(place, "rewrite")
-        yield f"{shown}: expected only beside `pool` or `files`, and without `strip_prefix`"
+        yield f"{shown}: requires `pool` or `files`, and cannot be combined with `strip_prefix`"
 
 
-def _nobody_is_named(
+def _empty_conditions(
     place: Place, table: Mapping[str, Any], options: Iterable[str]
 ) -> Iterator[str]:
     for option in options:
         if table.get(option) == []:
-            yield f"{paths.show(place, option)}: is empty; leave it out if it is for everybody"
+            yield f"{paths.show(place, option)}: is empty; to match everything, remove it"
 
 
 def _login(place: Place, route: Mapping[str, Any]) -> Iterator[str]:
     logins = [f"`{key}`" for key in ("users_file", "auth") if key in route]
     if len(logins) > 1:
-        yield f"{paths.show(place)}: expected one of {' and '.join(logins)}"
+        yield f"{paths.show(place)}: has both {' and '.join(logins)}; expected only one of them"
     if logins and "refuse" in route:
-        yield f"{paths.show(place)}: {logins[0]} opens nothing beside `refuse`; leave it out"
+        yield f"{paths.show(place)}: {logins[0]} has no effect with `refuse`; remove it"
     for name, value in _keys(_keys(route.get("headers")).get("set_request")).items():
         if "{user}" in str(value) and "users_file" not in route:
             shown = paths.show(place, "headers", "set_request", name)
-            yield f"{shown}: nobody knows the {{user}}; expected only beside `users_file`"
+            yield f"{shown}: uses {{user}}, which requires `users_file` in the route"
 
 
 def _status_pages(document: Document) -> Iterator[str]:
@@ -231,12 +234,12 @@ def _status_pages(document: Document) -> Iterator[str]:
     bind = str(_keys(document.get("admin")).get("bind", ADMIN_ADDRESS))
     if bind.startswith(("unix:", "/")) or bind.endswith(":0"):
         for place, _ in paths.find(document, "listener.*.routes.*.status_page"):
-            yield f"{paths.show(place)}: `admin.bind` has to be an address with a port for this"
+            yield f"{paths.show(place)}: requires an IP address and a fixed port in `admin.bind`"
 
 
 def _something_listens(document: Document) -> Iterator[str]:
     if not document.get("listener") and "cluster" not in document:
-        yield "listener: there is none, and no [cluster]; a node needs at least one [[listener]]"
+        yield "listener: missing; a node without [cluster] needs at least one [[listener]]"
 
 
 def _sticky_rules(document: Document) -> Iterator[str]:
@@ -248,17 +251,17 @@ def _sticky_rules(document: Document) -> Iterator[str]:
             yield from _sticky_times(here, rule)
             for option in ("persistent", "same_site", "partitioned", "domain"):
                 if option in rule and rule.get("by") != "cookie":
-                    yield f"{paths.show(here, option)}: only for `cookie`; leave it out"
+                    yield f'{paths.show(here, option)}: only for `by = "cookie"`; remove it'
             if "domain" in rule and str(rule.get("name")).lower().startswith("__host-"):
                 shown = paths.show(here, "domain")
-                yield f"{shown}: browsers take no cookie `__Host-` with one; leave it out"
+                yield f"{shown}: browsers reject a `__Host-` cookie that has a domain; remove it"
             if rule.get("partitioned") and rule.get("same_site") != "none":
                 shown = paths.show(here, "partitioned")
-                yield f'{shown}: expected only beside `same_site = "none"`'
+                yield f'{shown}: requires `same_site = "none"`'
             known_by = (str(rule.get("by")), str(rule.get("name")))
             if known_by in seen:
                 first = paths.show(place, seen[known_by])
-                yield f"{paths.show(here)}: is never reached, for {first} has its `by` and `name`"
+                yield f"{paths.show(here)}: is never used: {first} has the same `by` and `name`"
             seen.setdefault(known_by, index)
 
 
@@ -268,9 +271,9 @@ def _sticky_name(place: Place, by: object, name: object) -> Iterator[str]:
         return
     if name is None:
         if source.needs_name:
-            yield f"{shown}: required where `by` is {by}: the name to look for"
+            yield f"{shown}: required when `by` is {by}: the name to look for"
     elif source.names is None:
-        yield f"{shown}: an address has no name; leave it out"
+        yield f'{shown}: not used with `by = "{by}"`; remove it'
     elif not source.names.allow(str(name)):
         yield f"{shown} = {show_value(name)}: expected {source.names.expected}"
 
@@ -294,11 +297,11 @@ def _cluster_has_secrets(document: Document) -> Iterator[str]:
         yield "cluster: has both `secrets` and `secrets_file`; expected one of them"
     elif "secrets_file" not in cluster and not cluster.get("secrets"):
         yield (
-            "cluster.secrets: required, or `secrets_file`: the members trust each other by a "
-            "secret; `meshlb keygen` makes one"
+            "cluster.secrets: required, or `secrets_file`: members authenticate each other with a "
+            "shared secret; `meshlb keygen` makes one"
         )
     if len(_list(cluster.get("secrets"))) > SECRETS_MAX:
-        yield f"cluster.secrets: has too many; expected at most {SECRETS_MAX}"
+        yield f"cluster.secrets: too many secrets; expected at most {SECRETS_MAX}"
 
 
 def _cluster_can_be_reached(document: Document) -> Iterator[str]:
@@ -309,7 +312,7 @@ def _cluster_can_be_reached(document: Document) -> Iterator[str]:
             if key == "advertise":
                 yield f'cluster.advertise = "{address}": expected an address that members can reach'
             elif "advertise" not in cluster:
-                yield f'cluster.advertise: required, for `bind` = "{address}" is a wildcard'
+                yield f'cluster.advertise: required, because `bind` = "{address}" is a wildcard'
 
 
 def _open_addresses_are_guarded(document: Document) -> Iterator[str]:
@@ -323,12 +326,12 @@ def _open_addresses_are_guarded(document: Document) -> Iterator[str]:
         if not isinstance(address, Address) or option in table:
             continue
         if not ipaddress.ip_address(address.host).is_loopback:
-            yield f'{name}.{option}: required, for `bind` = "{address}" {why}'
+            yield f'{name}.{option}: required, because `bind` = "{address}" {why}'
 
 
 def _redis_has_one_table(document: Document) -> Iterator[str]:
     if "redis" in document and "pubsub" in document:
-        yield "pubsub: [redis] has taken its place; move its lines there, and remove [pubsub]"
+        yield "pubsub: cannot be combined with [redis]; move its options there, and remove [pubsub]"
 
 
 def _delegated_names(document: Document) -> Iterator[str]:
@@ -337,7 +340,7 @@ def _delegated_names(document: Document) -> Iterator[str]:
         if table.get(option) == []:
             yield f"dns.{option}: is empty; expected at least one name"
     if table and not table.get("addresses") and "cluster" not in document:
-        yield "dns.addresses: required without [cluster]: where do clients reach the node?"
+        yield "dns.addresses: required without [cluster]: this node's addresses for clients"
     known = [_value(("dns", "names", 0), raw) for raw in _list(table.get("names"))]
     for index, raw in enumerate(_list(table.get("nameservers"))):
         place: Place = ("dns", "nameservers", index)
@@ -346,7 +349,7 @@ def _delegated_names(document: Document) -> Iterator[str]:
         if above is not None:
             yield (
                 f'{paths.show(place)} = "{raw}": expected a name outside of "{above}", '
-                "for only the zone above can say where it is"
+                "because the parent zone must hold the name server's address"
             )
 
 
@@ -358,7 +361,7 @@ def _floating_addresses(document: Document) -> Iterator[str]:
             here = (*place, index)
             address = str(getattr(_value(here, raw), "ip", raw))
             if address in floating:
-                yield f'{paths.show(here)} = "{raw}": {address} is there already'
+                yield f'{paths.show(here)} = "{raw}": {address} is listed twice'
             floating.add(address)
     for pattern in BINDS:
         for place, bind in paths.find(document, pattern):
@@ -366,8 +369,8 @@ def _floating_addresses(document: Document) -> Iterator[str]:
             is_floating = isinstance(address, Address) and address.host in floating
             if is_floating and place[0] != "listener":
                 yield (
-                    f'{paths.show(place)} = "{bind}": is a floating address, which the node has '
-                    f"only while it runs; expected one of its own"
+                    f'{paths.show(place)} = "{bind}": is a floating address, which can move to '
+                    "another node; expected a permanent address of this machine"
                 )
 
 
@@ -383,8 +386,8 @@ def _addresses_are_unique(document: Document) -> Iterator[str]:
             for other_place, other, others in bound:
                 if address.meets(other) and set(transports) & set(others):
                     yield (
-                        f'{paths.show(place)} = "{address}": {paths.show(other_place)} is bound '
-                        f'to "{other}" already'
+                        f'{paths.show(place)} = "{address}": {paths.show(other_place)} is already '
+                        f'bound to "{other}"'
                     )
                     break
             bound.append((place, address, transports))
@@ -400,23 +403,23 @@ def _transports(document: Document, place: Place) -> str:
     return "u" if listener.get("protocol") == "udp" else "t"
 
 
-OF_PROTOCOLS: Final = (
-    ("http forward", "access_log", 'only for `protocol = "http"` or "forward"; leave it out'),
-    ("http forward", "error_pages", 'only for `protocol = "http"`; leave it out'),
-    ("tcp", "from not_from", 'only for `protocol = "tcp"`; routes have it for HTTP'),
+PROTOCOL_OPTIONS: Final = (
+    ("http forward", "access_log", 'only for `protocol = "http"` or "forward"; remove it'),
+    ("http forward", "error_pages", 'only for `protocol = "http"`; remove it'),
+    ("tcp", "from not_from", 'only for `protocol = "tcp"`; for HTTP, set it in a route'),
     (
         "forward",
         "allow users_file parent parent_credentials_file",
-        'only for `protocol = "forward"`; leave it out',
+        'only for `protocol = "forward"`; remove it',
     ),
     *(
-        ("http tcp udp", options, f"a forward proxy has none: {reason}")
+        ("http tcp udp", options, f"not allowed on a forward proxy: {reason}")
         for options, reason in (
             ("pool routes", "clients name their destination themselves"),
             ("http2", "its clients speak HTTP/1.1"),
-            ("headers", "what clients and destinations say goes on as it is"),
-            ("error_pages", "browsers show no page of a proxy where they ask for HTTPS"),
-            ("trusted_proxies", "it does not look into `X-Forwarded-For`"),
+            ("headers", "it passes header fields on unchanged"),
+            ("error_pages", "browsers do not show a proxy's error pages for HTTPS sites"),
+            ("trusted_proxies", "it ignores `X-Forwarded-For`"),
         )
     ),
 )
@@ -424,16 +427,16 @@ OF_PROTOCOLS: Final = (
 protocol."""
 
 
-def _options_are_of_the_protocol(document: Document) -> Iterator[str]:
+def _options_fit_the_protocol(document: Document) -> Iterator[str]:
     for place, listener in paths.find(document, "listener.*"):
         listener = _keys(listener)
         protocol = listener.get("protocol")
         protocol = protocol if protocol in ("tcp", "udp", "forward") else "http"
-        for protocols, options, fault in OF_PROTOCOLS:
+        for protocols, options, fault in PROTOCOL_OPTIONS:
             if protocol not in protocols.split():
                 for option in listener.keys() & {*options.split()}:
                     yield f"{paths.show(place, option)}: {fault}"
-        yield from _nobody_is_named(place, listener, ("from",))
+        yield from _empty_conditions(place, listener, ("from",))
 
 
 def _forward_proxies(document: Document) -> Iterator[str]:
@@ -443,9 +446,9 @@ def _forward_proxies(document: Document) -> Iterator[str]:
             continue
         if not listener.get("allow"):
             shown = paths.show(place, "allow")
-            yield f'{shown}: required: which destinations, such as ["*.control.example:443"]'
+            yield f'{shown}: required: the allowed destinations, such as ["*.control.example:443"]'
         if "parent_credentials_file" in listener and "parent" not in listener:
-            yield f"{paths.show(place, 'parent_credentials_file')}: expected only beside `parent`"
+            yield f"{paths.show(place, 'parent_credentials_file')}: requires `parent`"
 
 
 def _pools_reached_by_tcp(document: Document) -> frozenset[str]:
@@ -474,20 +477,20 @@ def _udp_listeners(document: Document) -> Iterator[str]:
             continue
         for option in ("proxy_protocol", "limit"):
             if _keys(listener).get(option):
-                yield f"{paths.show(place, option)}: a UDP listener has none; leave it out"
+                yield f"{paths.show(place, option)}: not supported for UDP; remove it"
         name = _keys(listener).get("pool")
         pool = _keys(_keys(document.get("pool")).get(str(name)))
         health = _keys(pool.get("health"))
         for where, address in paths.find(pool, "backend.*.address"):
             if str(address).startswith("unix:"):
                 shown = paths.show(("pool", str(name), *where))
-                yield f"{shown}: {paths.show(place)} speaks UDP, and a Unix socket does not"
+                yield f"{shown}: {paths.show(place)} uses UDP, which cannot go to a Unix socket"
         if str(name) in reached_by_tcp:
             continue  # The backends serve TCP too, so a probe by TCP is sufficient.
         if pool and "path" not in health and health.get("protocol") != "udp":
             yield (
-                f'pool.{name}.health.protocol: expected "udp", or a `path`, for '
-                f"{paths.show(place)} speaks UDP: a TCP connect tells nothing of its backends"
+                f'pool.{name}.health.protocol: expected "udp", or a `path`, because '
+                f"{paths.show(place)} uses UDP: a TCP connect cannot check its backends"
             )
 
 
@@ -496,7 +499,7 @@ def _http2_pools(document: Document) -> Iterator[str]:
         pool, shown = _keys(pool), paths.show(place)
         if pool.get("protocol") != "h2":
             if _keys(pool.get("health")).get("protocol") == "grpc":
-                yield f'{shown}.health.protocol = "grpc": expected only beside `protocol = "h2"`'
+                yield f'{shown}.health.protocol = "grpc": requires `protocol = "h2"`'
             continue
         announcing = (
             *paths.find(pool, "proxy_protocol"),
@@ -504,24 +507,24 @@ def _http2_pools(document: Document) -> Iterator[str]:
         )
         for option, _ in announcing:
             yield (
-                f"{paths.show(place, *option)}: leave it out, for clients share the connections "
-                'of `protocol = "h2"`; X-Forwarded-For names them'
+                f'{paths.show(place, *option)}: not possible with `protocol = "h2"`, where clients '
+                "share connections; remove it, and use X-Forwarded-For"
             )
         for where, listener in paths.find(document, "listener.*"):
             kind = _keys(listener).get("protocol", "http")
             if kind != "http" and place[-1] in _pools_of(listener):
                 yield (
-                    f'{shown}.protocol = "h2": leave it out, for {paths.show(where)} passes the '
-                    f'bytes of `protocol = "{kind}"` on as they are'
+                    f'{shown}.protocol = "h2": remove it, because {paths.show(where)} has '
+                    f'`protocol = "{kind}"` and passes bytes on unchanged'
                 )
 
 
-def _witnesses_serve_nobody(document: Document) -> Iterator[str]:
+def _witness_has_no_clients(document: Document) -> Iterator[str]:
     if _keys(document.get("cluster")).get("witness") is not True:
         return
     for place in ("listener", "redis", "pubsub", "dns", "cluster.addresses"):
         if any(given for _, given in paths.find(document, place)):
-            yield f"{place}: leave it out, for `cluster.witness` takes no clients"
+            yield f"{place}: remove it, because a node with `cluster.witness` serves no clients"
 
 
 CHECKS: Final[tuple[Callable[[Document], Iterator[str]], ...]] = (
@@ -537,11 +540,11 @@ CHECKS: Final[tuple[Callable[[Document], Iterator[str]], ...]] = (
     _listeners_know_their_pool,
     _routes,
     _status_pages,
-    _options_are_of_the_protocol,
+    _options_fit_the_protocol,
     _forward_proxies,
     _udp_listeners,
     _pools_have_backends,
     _sticky_rules,
     _http2_pools,
-    _witnesses_serve_nobody,
+    _witness_has_no_clients,
 )

@@ -85,5 +85,5 @@ def _refuse_foreign_links(place: Path, folder: Path) -> None:
     """Refuse links of other users: a node that may write here must not make root read any file."""
     while place != folder:
         if place.is_symlink() and place.lstat().st_uid not in (0, os.geteuid()):
-            raise ValueError(f"{place}: a link that another user has made is not followed")
+            raise ValueError(f"{place}: refusing to follow a symbolic link of another user")
         place = place.parent

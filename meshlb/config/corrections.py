@@ -57,6 +57,14 @@ _POSITION: Final = re.compile(r" \(at line (\d+), column (\d+)\)$")
 _WORDS: Final = re.compile(r"\s*([\w.-]+)\s*=\s*([^\s\"'\[{#][^\"'#]*?)\s*(#.*)?", re.ASCII)
 """A key and a value that lacks its quotes."""
 
+_OTHER_FORMATS: Final = {
+    "JSON": r'\{\s*(?:"|$)|\[\s*\{',
+    "YAML": r"---|[\w-]+:(?:\s|$)",
+    "an HAProxy configuration": r"(?:global|defaults|frontend|backend|listen)(?:\s+[\w.:-]+)*$",
+    "an nginx configuration": r"[a-z_]+(?:\s[^=]*)?[{;]$",
+}
+"""Formats that are given to meshlb by mistake, and how their first statement begins."""
+
 
 def corrected(kind: ValueKind, raw: Any, *, is_list: bool) -> Any:
     """Return a value that the option accepts and that `raw` most likely means, or None."""
@@ -68,6 +76,14 @@ def corrected(kind: ValueKind, raw: Any, *, is_list: bool) -> Any:
             continue
         return candidate
     return None
+
+
+def with_wildcard(kind: ValueKind, raw: Any) -> str:
+    """Return `0.0.0.0:80` for `:80` or `*:80`, as other proxies write it; else an empty string."""
+    host, _, port = str(raw).partition(":")
+    if host not in ("", "*"):
+        return ""
+    return corrected(kind, f"0.0.0.0:{port}", is_list=False) or ""
 
 
 def as_table(table: type[Table], raw: Any, *, name: str) -> str:
@@ -153,29 +169,43 @@ def explain_syntax(error: tomllib.TOMLDecodeError, text: str) -> str:
 
     Values are not repeated, as one may be a secret.
     """
+    if other := _other_format(text):
+        return (
+            f"this looks like {other}, but meshlb reads TOML; `meshlb import FILE` converts "
+            "configurations of HAProxy, nginx and Kubernetes Ingress"
+        )
     reason = str(error)
     match = _POSITION.search(reason)
     if match is None:
-        return f"no valid TOML: {reason}"
+        return f"not valid TOML: {reason}"
     number, column = int(match[1]), int(match[2])
     # `tomllib` counts lines in the same way.
     line = text.replace("\r\n", "\n").split("\n")[number - 1]
-    said = f"line {number}: no valid TOML: {reason.removesuffix(match[0])} at column {column}"
+    fault = f"line {number}: not valid TOML: {reason.removesuffix(match[0])} at column {column}"
     hint = _hint(line, line[column - 1 : column], reason)
-    return f"{said}; {hint}" if hint else said
+    return f"{fault}; {hint}" if hint else fault
+
+
+def _other_format(text: str) -> str:
+    """Return the format that the first statement of `text` suggests; empty if it may be TOML."""
+    if re.search(r"^\[+[\w.-]+\]", text, re.MULTILINE):
+        return ""  # With a table header, it is TOML with a mistake in one line.
+    statements = (line.partition("#")[0].strip() for line in text.splitlines())
+    first = next(filter(None, statements), "")
+    return next((name for name, begins in _OTHER_FORMATS.items() if re.match(begins, first)), "")
 
 
 def _hint(line: str, found: str, reason: str) -> str:
     if found and not found.isascii():
         name = unicodedata.name(found, "unknown").lower()
-        return f"there is a character that only looks right, {name}: type it anew"
+        return f"found a non-ASCII character ({name}); retype it in ASCII"
     if "overwrite" in reason:
-        return f"`{line.partition('=')[0].strip()}` is there already"
+        return f"`{line.partition('=')[0].strip()}` is already set"
     if not found and line.count('"') % 2:
-        return "a quote is missing at the end of the text"
+        return "the closing quote is missing"
     bare = _WORDS.fullmatch(line)
     if bare is None:
         return ""
     if bare[2].lower() in ("true", "false"):
-        return f"write {bare[1]} = {bare[2].lower()}, in small letters"
-    return f'text stands in quotes: {bare[1]} = "…"'
+        return f"write {bare[1]} = {bare[2].lower()}, in lower case"
+    return f'strings need quotes: {bare[1]} = "…"'

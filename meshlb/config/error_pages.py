@@ -41,7 +41,7 @@ def _read(raw: Any, directory: Path) -> ErrorPages:
 
 def _pages(key: str, named: Any, directory: Path) -> tuple[ErrorPage, ...]:
     if _is_key(key) is None:
-        raise entry_fault(key, 'expected an error, such as "404" or "5xx", or "maintenance"')
+        raise entry_fault(key, 'expected an error status, such as "404" or "5xx", or "maintenance"')
     names = named if isinstance(named, list) else [named]
     if not names or not all(isinstance(name, str) and name for name in names):
         raise entry_fault(key, "expected a file, or a list of files")
@@ -70,12 +70,12 @@ def read_page(path: Path) -> ErrorPage:
     try:
         text.decode()
     except UnicodeDecodeError:
-        raise ValueError(f"{path}: no UTF-8; save the file in that encoding") from None
+        raise ValueError(f"{path}: not valid UTF-8; save the file in that encoding") from None
     if ending != RESPONSE:
         return ErrorPage(str(path), KINDS[ending], text)
     head = _head_of(text)
     if head is None:
-        raise ValueError(f"{path}: expected a whole response, with a status line and a head")
+        raise ValueError(f"{path}: expected a whole HTTP response, with a status line and headers")
     if (place := _redirection_to(head[0])) is not None:
         return ErrorPage(str(path), HTML, _leading_to(place[1]), leads_to=place[1].decode())
     stated = _stated_kind(head[0])
@@ -93,9 +93,9 @@ def _leading_to(place: bytes) -> bytes:
 
 
 ERROR_PAGES: Final = public_kind(
-    'a table of errors and files, such as { "503" = "busy.html", "5xx" = ["error.html", '
+    'a table of statuses and files, such as { "503" = "busy.html", "5xx" = ["error.html", '
     f'"error.json"] }}; each file ends in {", ".join(KINDS)}, or {RESPONSE} for a whole response '
-    f"as HAProxy has it, and has up to {show_size(PAGE_BYTES_MAX)}",
+    f"as in HAProxy, and is at most {show_size(PAGE_BYTES_MAX)}",
     _read,
     lambda pages: "{}",
     is_text=False,

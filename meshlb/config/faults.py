@@ -107,7 +107,8 @@ def _is_table(place: Place) -> bool:
 
 def _correction(place: Place, given: Any) -> str:
     """Return a proposal for the value, if there is one."""
-    from meshlb.config.corrections import as_table, corrected  # Needed only for a fault.
+    # Imported here, as it is needed only for a fault.
+    from meshlb.config.corrections import as_table, corrected, with_wildcard
 
     kind: Any = paths.at(Settings, place)
     if _is_table(place):
@@ -120,10 +121,12 @@ def _correction(place: Place, given: Any) -> str:
         return f"; write {key} = [{table}]" if is_list else f"; write {table}"
     if not isinstance(kind, ValueKind):
         return ""
+    if place[-1] == "bind" and (wildcard := with_wildcard(kind, given)):
+        return f'; for all IPv4 addresses write bind = "{wildcard}"'
     right = corrected(kind, given, is_list=paths.many_at(Settings, place) == "list")
     needs_quotes = kind.is_text and not isinstance(given, (str, list, Mapping))
     if right is None:
-        return "; it stands in quotes" if needs_quotes else ""
+        return "; put it in quotes" if needs_quotes else ""
     *_, last = place
     written = f"[{show_value(right[0])}]" if isinstance(right, list) else show_value(right)
     how = ", in quotes" if needs_quotes else ""
@@ -135,7 +138,7 @@ def _unknown(place: Place) -> str:
     table = paths.at(Settings, place[:-1]) if len(place) > 1 else Settings
     known = paths.known_keys(table)
     near = nearest(str(place[-1]), known)
-    hint = f'did you mean "{near}"?' if near else "known here: " + ", ".join(known)
+    hint = f'did you mean "{near}"?' if near else "expected one of: " + ", ".join(known)
     return f"{paths.show(place)}: unknown key; {hint}"
 
 
@@ -154,7 +157,7 @@ def _allowed(place: Place) -> str:
     if isinstance(key, int):
         return f"a table, [[{_header(place)}]]"
     if paths.many_at(Settings, tuple(above)) == "map" and key in paths.known_keys(option):
-        return f"a table with a name, [{_header(tuple(above))}.NAME], which has `{key}`"
+        return f"a table with a name, [{_header(tuple(above))}.NAME], with `{key}` inside it"
     return f"a table, [{_header(place)}]"
 
 

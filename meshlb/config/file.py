@@ -123,12 +123,12 @@ def copy_of(path: Path, number: int) -> Path:
 
 def why_not_written(path: Path, error: OSError) -> str:
     """Return why the node may not write `path`, a file or a folder, and what to do."""
-    remedy = "move it to where the node can"
+    remedy = "move it to a place where the node can write"
     if error.errno == errno.EROFS:
         folder = path if path.is_dir() else path.absolute().parent
-        remedy = f"with `ReadWritePaths={folder}` in the unit of systemd it can, once restarted"
+        remedy = f"add `ReadWritePaths={folder}` to the systemd unit, and restart the node"
     elif error.errno == errno.EACCES:
-        remedy = f"`chgrp {os.getegid()} {path} && chmod g+w {path}` lets it"
+        remedy = f"run `chgrp {os.getegid()} {path} && chmod g+w {path}`"
     elif error.errno in (errno.ENOSPC, errno.EDQUOT):
-        remedy = "make room there"
+        remedy = "free some disk space"
     return f"the node cannot write {path} ({error.strerror}): {remedy}"

@@ -103,7 +103,7 @@ def _lay_own_file(document: dict[str, Any], directory: Path) -> OwnFile | None:
         raise ConfigError([f"{path}, {fault}" for fault in error.faults]) from None
     own = OwnFile(path, text, lay_over(document, stated))
     if "node.own_file" in own.origins:
-        raise ConfigError([f"{path}: names another `own_file`; only the common file may"])
+        raise ConfigError([f"{path}: sets `own_file`, which only the common file may do"])
     return own
 
 
@@ -187,7 +187,7 @@ def read_users(path: Path) -> dict[str, bytes]:
             raise ValueError(f"{path}, line {number}: {fault}")
         users[name] = hashed
     if not users:
-        raise ValueError(f"{path}: has no user; a line NAME:! lets nobody in")
+        raise ValueError(f"{path}: has no users; to admit nobody, add a line NAME:!")
     return {name: hashed for name, hashed in users.items() if hashed}
 
 
@@ -253,7 +253,7 @@ def _read_named_files(document: dict[str, Any], directory: Path) -> Iterator[str
                 yield f"{paths.show(place)}: {error}"
     for place, raw in paths.find(document, "node.data_dir"):
         if isinstance(raw, str) and (directory / raw).exists() and not (directory / raw).is_dir():
-            yield f"{paths.show(place)}: {directory / raw} is no directory"
+            yield f"{paths.show(place)}: {directory / raw} is not a directory"
 
 
 READERS: Final[Mapping[str, Callable[[Path], object]]] = {

@@ -44,11 +44,11 @@ def lay_over(common: dict[str, Any], own: Mapping[str, Any]) -> dict[str, str]:
     A list replaces the other one, except for those whose tables have names.
     """
     origins: dict[str, str] = {}
-    _lay(common, own, (), (), origins)
+    _merge(common, own, (), (), origins)
     return origins
 
 
-def _lay(
+def _merge(
     under: dict[str, Any],
     over: Mapping[str, Any],
     place: Place,
@@ -58,15 +58,15 @@ def _lay(
     for key, value in over.items():
         below, here, there = under.get(key), (*place, key), (*stated_at, key)
         if isinstance(value, dict) and isinstance(below, dict):
-            _lay(below, value, here, there, origins)
+            _merge(below, value, here, there, origins)
         elif key in NAMED and isinstance(value, list) and isinstance(below, list):
-            _lay_named(below, value, here, there, origins)
+            _merge_named(below, value, here, there, origins)
         else:
             under[key] = value
             origins[show(here)] = show(there)
 
 
-def _lay_named(
+def _merge_named(
     under: list[Any], over: list[Any], place: Place, stated_at: Place, origins: dict[str, str]
 ) -> None:
     known = {str(each.get("name")): i for i, each in enumerate(under) if isinstance(each, dict)}
@@ -76,4 +76,4 @@ def _lay_named(
             origins[show((*place, len(under)))] = show(stated_at, index)
             under.append(table)
         else:
-            _lay(under[found], table, (*place, found), (*stated_at, index), origins)
+            _merge(under[found], table, (*place, found), (*stated_at, index), origins)

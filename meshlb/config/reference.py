@@ -22,11 +22,11 @@ HEAD = """\
 
 <!-- Generated from meshlb/config/schema by `python -m meshlb.config.reference`; do not edit. -->
 
-A node reads one TOML file: `meshlb run CONFIG`. `meshlb check CONFIG` names every fault of a file
-at once, with its place and what is allowed; it reads files and opens no port, so it passes beside
-a running node. A key that is not listed here is a fault.
+A node reads one TOML file: `meshlb run CONFIG`. `meshlb check CONFIG` reports all errors in a file
+at once, each with its line and the allowed values. It opens no port, so you can run it while the
+node is running. A key that is not listed here is an error.
 
-Durations have a unit: `ms`, `s`, `m`, `h`, `d`. Sizes too: `B`, `KiB`, `MiB`. Relative paths
+Durations need a unit: `ms`, `s`, `m`, `h` or `d`. So do sizes: `B`, `KiB` or `MiB`. Relative paths
 start at the directory of the file.
 
 The smallest useful file:

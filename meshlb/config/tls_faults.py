@@ -68,23 +68,26 @@ def _cluster(table: Mapping[str, Any], directory: Path, node_name: str) -> Itera
         if constraints is None or not constraints.ca:
             subject = each.subject.rfc4514_string()
             path = directory / table["ca"]
-            yield f"cluster.tls.ca: {path}: {subject} is the certificate of no authority (CA:TRUE)"
+            yield f"cluster.tls.ca: {path}: {subject} is not a CA certificate (no CA:TRUE)"
             authorities = None
             break
     if not chain:
         return
     shown = f'cluster.tls.cert = "{table["cert"]}"'
     if authorities and not _leads_to(chain, authorities):
-        yield f"{shown}: was issued by none of the authorities in {table['ca']}"
+        yield f"{shown}: was not issued by any CA in {table['ca']}"
     usage = extension(chain[0], x509.ExtendedKeyUsage)
     lacking = [] if usage is None else [name for oid, name in _ROLES.items() if oid not in usage]
     if lacking:
-        yield f"{shown}: lacks the extended key usage {' and '.join(lacking)}; it needs both"
+        yield (
+            f"{shown}: lacks the extended key usage {' and '.join(lacking)}; members need both"
+            " serverAuth and clientAuth"
+        )
     found = server_names(chain[0])
     if table.get("verify_names", True) is True and node_name not in found:
         yield (
             f"{shown}: does not name this node: expected the DNS name {node_name} among its"
-            f" alternative names, which are: {', '.join(found) or 'none'}; or set"
+            f" alternative names, but found {', '.join(found) or 'none'}; reissue it, or set"
             " `verify_names = false`"
         )
 
@@ -94,13 +97,13 @@ def _listener(place: Place, listener: Mapping[str, Any], directory: Path) -> Ite
     shown = paths.show(place)
     if listener.get("sni") and (protocol != "tcp" or tls is not None):
         yield (
-            f'{shown}.sni: expected only with `protocol = "tcp"` and without `tls`: '
-            "names are read from what is passed through"
+            f'{shown}.sni: requires `protocol = "tcp"` and no `tls`, '
+            "because it routes TLS connections that are passed through"
         )
     if not isinstance(tls, Mapping):
         return
     if protocol == "udp":
-        yield f'{shown}.tls: expected only with `protocol = "http"` or "tcp"'
+        yield f"{shown}.tls: not supported for UDP; remove it"
     place = (*place, "tls")
     pairs = tls.get("certificates")
     if not pairs and "cert" not in tls and "key" not in tls and "acme" not in tls:
@@ -121,20 +124,21 @@ def _acme(document: Document, directory: Path) -> Iterator[str]:
         shown, names = paths.show(place), acme.get("names")
         if not has_disk:
             yield (
-                f"{shown}: requires `node.data_dir`: without it each start would order anew, and"
-                " authorities refuse that soon"
+                f"{shown}: requires `node.data_dir`: without it every start would order new"
+                " certificates, and soon hit the CA's rate limit"
             )
         if isinstance(names, list) and not 1 <= len(names) <= ACME_NAMES_MAX:
-            yield f"{shown}.names: expected 1 to {ACME_NAMES_MAX} names, and found {len(names)}"
+            yield f"{shown}.names: expected 1 to {ACME_NAMES_MAX} names, but found {len(names)}"
         usual = "http-01" if _serves_plain_http(document, at=":80") else "tls-alpn-01"
         challenge = acme.get("challenge", usual)
         if challenge == "tls-alpn-01" and "client_ca" in document["listener"][place[1]]["tls"]:
             yield (
-                f"{shown}: the authority would ask this listener, and has no certificate to show as"
-                ' `client_ca` demands: have a listener for plain HTTP, and `challenge = "http-01"`'
+                f"{shown}: the CA cannot validate through this listener, because `client_ca`"
+                " requires a client certificate; add a plain HTTP listener, and set"
+                ' `challenge = "http-01"`'
             )
         if challenge == "http-01" and not _serves_plain_http(document):
-            yield f'{shown}.challenge = "http-01": there is no listener for plain HTTP to answer'
+            yield f'{shown}.challenge = "http-01": requires a plain HTTP listener; add one'
         if ("account_id" in acme) != ("account_key_file" in acme):
             yield f"{shown}: expected `account_id` and `account_key_file` together, or neither"
         yield from _read(read_certificates, (*place, "ca_file"), acme, directory)
@@ -158,7 +162,7 @@ def _names_are_unique(document: Document) -> Iterator[str]:
             if not isinstance(name, str):
                 continue
             if (first := seen.setdefault(name.lower(), here)) != here:
-                yield f'{paths.show(here)} = "{name}": {paths.show(first)} has that name already'
+                yield f'{paths.show(here)} = "{name}": {paths.show(first)} already has that name'
 
 
 def _pools_are_known(document: Document) -> Iterator[str]:
@@ -175,7 +179,7 @@ def _optional_pair(place: Place, table: Mapping[str, Any], directory: Path) -> I
     """Do the same as `_pair`, for tables whose schema does not require a certificate."""
     for option, other in (("cert", "key"), ("key", "cert")):
         if option not in table and other in table:
-            yield f"{paths.show(place, option)}: required beside `{other}`"
+            yield f"{paths.show(place, option)}: required together with `{other}`"
     yield from _pair(place, table, directory)
 
 

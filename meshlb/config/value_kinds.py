@@ -40,7 +40,7 @@ def parse_duration(text: str) -> float:
     """
     match = _DURATION.fullmatch(text.strip())
     if match is None:
-        raise ValueError(f"{text!r} is no duration: a number and one of ms, s, m, h, d")
+        raise ValueError(f"{text!r} is not a duration; expected a number and ms, s, m, h or d")
     return float(match[1]) * _SECONDS[match[2]]
 
 
@@ -52,7 +52,7 @@ def parse_size(text: str) -> int:
     """
     match = _SIZE.fullmatch(text.strip())
     if match is None:
-        raise ValueError(f"{text!r} is no size: a whole number and one of B, KiB, MiB")
+        raise ValueError(f"{text!r} is not a size; expected a whole number and B, KiB or MiB")
     return int(match[1]) * _BYTES[match[2]]
 
 
@@ -274,7 +274,7 @@ def one_of(*numbers: int) -> ValueKind:
 
 
 def flag(*, or_word: str = "") -> ValueKind:
-    """Return a kind for true or false, or the one word for something between them."""
+    """Return a kind for true or false, and optionally `or_word` as a third value."""
 
     def read(raw: Any, directory: Path) -> Any:
         if not (isinstance(raw, bool) or (or_word and raw == or_word)):
@@ -407,7 +407,7 @@ def _read_source(raw: Any, directory: Path) -> BackendSource:
         raise ValueError("neither dns: nor srv:")
     is_address = source.name.replace(".", "").isdigit()
     if source.port == 0 or is_address or DNS_NAME.fullmatch(source.name) is None:
-        raise ValueError("no name that can be looked up")
+        raise ValueError("not a DNS name")
     return source
 
 
@@ -460,7 +460,7 @@ def _read_proxy_url(raw: Any, directory: Path) -> Address:
 
 
 PROXY_URL: Final = public_kind(
-    'a URL of a scheme, a host and a port, such as "http://proxy.corp:3128"',
+    'an http:// URL with a host and a port, such as "http://proxy.corp:3128"',
     _read_proxy_url,
     '"http://{}"'.format,
 )
@@ -496,28 +496,28 @@ def header_values(*placeholders: str) -> ValueKind:
             raise ValueError("not a table")
         for name, value in raw.items():
             if _is_header_name(name) is None:
-                raise _fault(f'"{name}" is no name of a header')
+                raise _fault(f'"{name}" is not a valid header name')
             if name.lower() in OWN_HEADERS:
-                raise _fault(f"`{name}` is the proxy's own, and cannot be set")
+                raise _fault(f"`{name}` is managed by the proxy and cannot be set")
             if not isinstance(value, str) or _is_header_value(value) is None:
                 raise _fault(f"`{name}`: expected a string of printable ASCII characters")
             if len(value) > HEADER_VALUE_BYTES_MAX:
                 most = show_size(HEADER_VALUE_BYTES_MAX)
                 raise _fault(f"`{name}` has {len(value)} bytes: expected at most {most}")
             if unknown := sorted(set(_placeholders(value)) - set(placeholders)):
-                raise _fault(f"`{name}` names {unknown[0]}: expected {known}")
+                raise _fault(f"`{name}` has the unknown placeholder {unknown[0]}: expected {known}")
         return HeaderFields(raw.items())
 
     return ValueKind(
         'a table of header names and values, such as { "X-Real-IP" = "{client}" }; '
-        f"a value may name {known}",
+        f"a value may contain {known}",
         read,
         lambda fields: "{ " + ", ".join(f'"{name}" = "{value}"' for name, value in fields) + " }",
         is_text=False,
     )
 
 
-SAID_BYTES_MAX: Final = 1_024
+MATCH_BYTES_MAX: Final = 1_024
 """The longest name or value that a route can look for in requests."""
 
 
@@ -529,17 +529,18 @@ def _named_values(names: str, is_name: Callable[[str], object]) -> ValueKind:
             raise ValueError("not a table")
         for name, value in raw.items():
             if not is_name(name):
-                raise entry_fault(name, f"is none of the {names}")
-            if not isinstance(value, str) or not value.isprintable() or len(value) > SAID_BYTES_MAX:
-                reason = f"expected a string of at most {SAID_BYTES_MAX:,} printable characters"
+                raise entry_fault(name, "is not a valid name")
+            is_text = isinstance(value, str) and value.isprintable()
+            if not is_text or len(value) > MATCH_BYTES_MAX:
+                reason = f"expected a string of at most {MATCH_BYTES_MAX:,} printable characters"
                 raise entry_fault(name, reason)
         return HeaderFields(raw.items())
 
     return ValueKind(f"a table of {names}, each with a value or a pattern", read, is_text=False)
 
 
-HEADER_VALUES: Final = _named_values("names of headers", lambda name: _is_header_name(name))
-NAMED_VALUES: Final = _named_values("names", lambda name: 0 < len(name) <= SAID_BYTES_MAX)
+HEADER_VALUES: Final = _named_values("header names", lambda name: _is_header_name(name))
+NAMED_VALUES: Final = _named_values("names", lambda name: 0 < len(name) <= MATCH_BYTES_MAX)
 
 
 def _read_secret(raw: Any, directory: Path) -> bytes:
@@ -554,7 +555,7 @@ def _read_secret(raw: Any, directory: Path) -> bytes:
 
 
 SECRET: Final = ValueKind(
-    f"the base64 of {CLUSTER_SECRET_BYTES} bytes; `meshlb keygen` makes one",
+    f"{CLUSTER_SECRET_BYTES} bytes in base64; `meshlb keygen` makes one",
     _read_secret,
     lambda secret: "…",
 )
@@ -565,15 +566,15 @@ def _read_interface_address(raw: Any, directory: Path) -> IpInterface:
     address = ipaddress.ip_interface(_text(raw))
     ip = address.ip
     if ip.is_unspecified or ip.is_loopback or ip.is_multicast or ip.is_link_local:
-        raise ValueError("no address that can be at one machine after another")
+        raise ValueError("not an address that can move between machines")
     network = address.network
     if ip.version == 4 and network.num_addresses > 2 and ip in (network[0], network[-1]):
-        raise ValueError("the network itself, or all of its machines")
+        raise ValueError("the network or broadcast address")
     return address
 
 
 INTERFACE_ADDRESS: Final = public_kind(
-    'an IP address with the length of its network, such as "10.0.0.101/24" or "2001:db8::101/64"',
+    'an IP address with a prefix length, such as "10.0.0.101/24" or "2001:db8::101/64"',
     _read_interface_address,
 )
 """An address as it would be given to a network interface; without a prefix length it is its own
@@ -592,17 +593,18 @@ def _read_delegated_name(raw: Any, directory: Path) -> str:
         encoded = name.encode("idna").decode()
         if encoded.encode().decode("idna") != name:
             # The codec implements an earlier standard, which replaced some letters by others.
-            raise _fault(f'"{raw}": write it as DNS has it, with `xn--`')
+            raise _fault(f'"{raw}": write this name in Punycode, with `xn--`')
         name = encoded
     if len(name) > NAME_CHARACTERS_MAX or DNS_NAME.fullmatch(name) is None:
-        raise ValueError("no name in DNS")
+        raise ValueError("not a DNS name")
     if name.replace(".", "").isdigit():
         raise ValueError("an address")
     return name
 
 
 DELEGATED_NAME: Final = public_kind(
-    f'a full name in DNS of at most {NAME_CHARACTERS_MAX} characters, such as "www.shop.example"',
+    f"a fully qualified DNS name of at most {NAME_CHARACTERS_MAX} characters, "
+    'such as "www.shop.example"',
     _read_delegated_name,
 )
 
@@ -610,7 +612,7 @@ DELEGATED_NAME: Final = public_kind(
 def _read_client_address(raw: Any, directory: Path) -> str:
     address = ipaddress.ip_address(_text(raw))
     if address.is_unspecified or address.is_multicast or address.is_link_local:
-        raise ValueError("nobody can be sent there")
+        raise ValueError("not an address that clients can reach")
     return str(address)
 
 

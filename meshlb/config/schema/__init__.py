@@ -1,10 +1,10 @@
 """The configuration as frozen, typed settings: every option, with its meaning, range and default.
 
-A file for each table of the configuration; `table` is the base of all. The docstring under a field
-is the chapter of that option in `docs/configuration.md`: what the option does, and how to choose.
-What a value may be is said by its kind (see `kinds`), and faults of several options together are
-found in `checks`. Nothing here opens a socket, nor a file, but for the pages whose text is a value
-(see `config.error_pages`).
+Each table of the configuration has a module; `table` has their base class. The docstring below a
+field is that option's text in `docs/configuration.md`: what it does, and how to choose its value.
+The option's kind defines the allowed values (see `value_kinds`), and `checks` finds the faults that
+involve several options. Opens no socket, and no file except error pages, whose content is part of
+the settings (see `config.error_pages`).
 """
 
 from collections.abc import Mapping
@@ -78,18 +78,18 @@ class Settings(Table):
     pools: Pools = Field(default_factory=lambda: MappingProxyType({}), alias="pool")
 
     def floats(self, address: Address) -> bool:
-        """Whether an address is one of the cluster's, which this machine has at times."""
+        """Return whether `address` is a floating address, which this node holds only at times."""
         floating = () if self.cluster is None else self.cluster.addresses
         return any(str(each.ip) == address.host for each in floating)
 
     @property
     def redis_clients(self) -> RedisSettings | PubsubSettings | None:
-        """What `[redis]` says, or `[pubsub]` in its place; None: no Redis client is served."""
+        """The table `[redis]`, or else `[pubsub]`; None if the node serves no Redis clients."""
         return self.redis or self.pubsub
 
     @property
     def client_addresses(self) -> tuple[str, ...]:
-        """Where clients reach this node, for those that `[dns]` sends here."""
+        """The addresses of this node that `[dns]` gives to clients."""
         if self.dns is None or self.dns.addresses or self.cluster is None:
             return () if self.dns is None else self.dns.addresses
         return ((self.cluster.advertise or self.cluster.bind).host,)

@@ -23,92 +23,96 @@ from meshlb.model import Address
 
 
 class ClusterTlsSettings(Table):
-    """Certificates for the streams between members, on both sides.
+    """Mutual TLS for the TCP connections between members.
 
-    Either all members have certificates or none has. With certificates, streams run over TLS 1.3.
-    The secrets are needed all the same: they seal datagrams and cookies, and a stream needs both.
-    Files are read at the start and at each reload. Once a certificate has expired, open streams
-    stay, and no new ones begin.
+    Either all members have this table or none has. The connections then use TLS 1.3. The cluster's
+    secrets are still required: they encrypt datagrams and cookies, and a connection needs both a
+    secret and a certificate. The files are read at the start and at each reload. When a certificate
+    expires, open connections stay up, but new ones fail.
     """
 
     cert: Annotated[Path, FILE_PATH]
-    """This node's certificate, followed by any intermediate ones up to the authority, PEM. It must
-    be good for both roles: if it has an extended key usage, that needs `serverAuth` and
-    `clientAuth`."""
+    """This node's certificate, followed by any intermediate certificates, in PEM format. The node
+    uses it both as a server and as a client, so an extended key usage, if present, must include
+    `serverAuth` and `clientAuth`."""
 
     key: Annotated[Path, FILE_PATH]
-    """Its private key, PEM, without a passphrase."""
+    """The certificate's private key, in PEM format, without a passphrase."""
 
     ca: Annotated[Path, COMMON_FILE]
-    """The authorities that must have issued the members' certificates, PEM. Choose an authority for
-    this cluster alone: any holder of a certificate that it has issued can be a member, given the
-    secret."""
+    """The CA certificates that members' certificates are verified against, in PEM format. Use a CA
+    that serves only this cluster: anybody who has one of its certificates and the secret can
+    join."""
 
     verify_names: Annotated[bool, FLAG] = True
-    """A member's certificate must have its node name as a DNS name (SAN), so that a node cannot
-    pass for another one. `false` accepts every certificate of the authority."""
+    """Require that a member's certificate lists its node name as a DNS name (SAN), so that one node
+    cannot impersonate another. `false` accepts any certificate that the CA has issued."""
 
 
 class ClusterSettings(Table):
-    """The mesh, by which nodes agree on pins. Left out as a whole: the node stands alone."""
+    """The cluster, in which nodes agree on pins. Without this table the node runs alone."""
 
     name: Annotated[str, LABEL]
-    """The cluster's name. A node of another cluster name is refused, even with the right secret: so
-    a staging cluster stays out of production."""
+    """The cluster's name. A node with another cluster name is refused even if it has the right
+    secret, which keeps a staging cluster out of production."""
 
     bind: Annotated[Address, ip_port()]
-    """Where members reach this node, by UDP and TCP. All traffic is authenticated and
-    encrypted."""
+    """The address on which this node listens for members, by UDP and TCP. All traffic is
+    authenticated and encrypted."""
 
-    advertise: Annotated[Address, ip_port()] | None = unset("as `bind`")
-    """The address that the other members are told for this node. Needed where `bind` is a wildcard,
-    and behind address translation."""
+    advertise: Annotated[Address, ip_port()] | None = unset("the same as `bind`")
+    """The address at which other members should reach this node. Set it if `bind` is a wildcard, or
+    if the node is behind NAT."""
 
     join: tuple[Annotated[Address | DnsSeed, SEED_ADDRESS], ...] = ()
-    """Where to look for members at the start and whenever some are missing: addresses, or names
-    all of whose addresses are tried. One live member is enough; the node's own address may be
-    among them, so that all nodes can share one list."""
+    """The addresses to contact at the start, and whenever members are missing. For a DNS name, all
+    of its addresses are tried. One live member is enough. The list may include the node's own
+    address, so all nodes can share it."""
 
-    size: Annotated[int, whole(1, MEMBERS_LIVE_MAX)] | None = unset("as the nodes find out")
-    """How many nodes a new cluster has; it begins once more than half of them are there. Left out:
-    each address of `join` counts as a node until then. Set it, to the same value on every node,
-    where that count would be wrong: where a DNS name leads to too few nodes at first, or to
-    machines that are gone. Set it too for a single node that joins by a DNS name, which would
-    otherwise wait a minute for others, and five minutes with `mode = "strict"`."""
+    size: Annotated[int, whole(1, MEMBERS_LIVE_MAX)] | None = unset("derived from `join`")
+    """The number of nodes in a new cluster, which forms once more than half of them are present. If
+    it is not set, each address in `join` counts as one node until then. Set it, to the same value
+    on every node, if that count would be wrong: for instance if a DNS name at first resolves to too
+    few nodes, or to machines that are gone. Also set it for a single node that joins by a DNS name.
+    Otherwise that node waits a minute for others, or five minutes with `mode = "strict"`."""
 
     witness: Annotated[bool, FLAG] = False
-    """This node is a [witness](first-cluster.md#two-machines-and-a-witness): it votes, so that one
-    of two others can be lost, and takes no clients."""
+    """Make this node a [witness](first-cluster.md#two-machines-and-a-witness), which votes but
+    serves no clients. With a witness, a cluster of two other nodes keeps its majority when one of
+    them fails."""
 
     addresses: tuple[Annotated[IpInterface, INTERFACE_ADDRESS], ...] = ()
-    """Floating addresses, the same on all nodes: those that DNS names. Each one is at exactly one
-    live node with the majority, or [of two](operating.md#floating-addresses), and they are evenly
-    spread. When a node dies, hangs or is cut off, another one has its addresses after some three
-    seconds. Each needs a network that an interface of the node has, `CAP_NET_ADMIN` and
-    `CAP_NET_RAW`. Listeners at a wildcard serve them."""
+    """The floating addresses, which your DNS records point to. Use the same list on all nodes. They
+    are spread evenly, and each is held by exactly one live node of the majority (clusters of two
+    nodes have [their own rule](operating.md#floating-addresses)). When a node dies, hangs or is cut
+    off, other nodes take over its addresses after about three seconds. A node needs an interface in
+    the address's network, and the capabilities `CAP_NET_ADMIN` and `CAP_NET_RAW`. Listeners that
+    are bound to a wildcard serve these addresses."""
 
     secrets: tuple[Annotated[bytes, SECRET], ...] = Field(default=(), repr=False)
-    """The cluster's secrets, at most 8. The first one seals, and each of them opens. To rotate,
-    append the new secret on every node, then move it to the front on every node, then remove the
-    old one, with a `meshlb reload` on each node after each step. `meshlb keys` does the same
-    without the files, and its steps take precedence over this list. Give either this or
-    `secrets_file`."""
+    """The cluster's secrets, at most 8. The first one encrypts, and all of them decrypt. Set either
+    this or `secrets_file`.
+
+    To rotate a secret, append the new one on every node, then move it to the front on every node,
+    then remove the old one. Run `meshlb reload` on each node after each step. `meshlb keys` does
+    the same without editing files, and its changes take precedence over this list.
+    """
 
     secrets_file: Annotated[Path, FILE_PATH] | None = None
-    """A file with one secret a line; empty lines and lines that begin with `#` are skipped. Give
-    either this or `secrets`. The file is the better choice, since it can be readable by the node
-    alone."""
+    """A file with one secret per line; empty lines and lines that begin with `#` are skipped. Set
+    either this or `secrets`. Prefer the file, because you can make it readable by the node only."""
 
     tls: ClusterTlsSettings | None = None
-    """Certificates that members show each other, in addition to the secret."""
+    """Certificates that members present to each other, in addition to the secret."""
 
     mode: Literal["available", "strict"] = "available"
-    """How the smaller part of a split cluster treats new sessions. `"available"`: it pins them for
-    the time being, and once the parts have met again, the pins of the larger part win. `"strict"`:
-    it refuses them with 503. With `"strict"` no session begins on any node before two nodes have
-    agreed on it, also while the cluster is whole; that costs the first request of a client a round
-    trip between them."""
+    """How the minority side of a partition handles new sessions. With `"available"` it pins them
+    provisionally, and when the partition heals, the majority's pins win. With `"strict"` it refuses
+    them with 503. `"strict"` also makes every new session wait until two nodes have agreed on its
+    pin, even without a partition, which adds a round trip between nodes to a client's first
+    request."""
 
     profile: Literal["lan", "wan", "local"] = "lan"
-    """The set of timings: `"local"` for one machine, `"lan"` for one site, `"wan"` for several.
-    Slower networks need more patience before a silent member counts as dead."""
+    """The timings of failure detection: `"local"` for nodes on one machine, `"lan"` for one site,
+    `"wan"` for several sites. Profiles for slower networks wait longer before they declare a silent
+    member dead."""

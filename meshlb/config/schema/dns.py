@@ -1,4 +1,4 @@
-"""The table `[dns]`: names for which the nodes answer DNS themselves."""
+"""The table `[dns]`: names for which the nodes are the authoritative name servers."""
 
 from typing import Annotated
 
@@ -10,34 +10,36 @@ from meshlb.model import Address
 
 
 class DnsSettings(Table):
-    """Names for which the nodes [answer DNS](operating.md#answer-dns). Left out: they do not.
+    """The built-in [name server](operating.md#answer-dns). Without this table it is off.
 
-    They name each other while they are ready. A node that drains or whose process dies is named no
-    more at once; one that hangs or is cut off, after a second or two. With a minority a node names
-    those that it reaches; with `mode = "strict"` the others too, for only they may begin sessions.
-    Floating addresses that some node has are named in place of the nodes' own. A network gets at
-    most 50 answers a second by UDP, and is sent to TCP for more.
+    Answers contain the addresses of the nodes that are ready. A node is removed from them at once
+    when it drains or its process dies, and after a second or two when it hangs or is cut off. A
+    node in a minority answers with the nodes that it can reach. With `mode = "strict"` it includes
+    the others too, because only they can begin sessions. If nodes hold floating addresses, answers
+    contain these instead of the nodes' own. Each client network gets at most 50 UDP answers per
+    second; beyond that it is told to use TCP.
     """
 
     bind: tuple[Annotated[Address, ip_port()], ...]
-    """Where this node answers, by UDP and TCP, such as `["203.0.113.1:53"]`. An empty list: it
-    answers nobody, and the others name it."""
+    """The addresses on which this node answers queries, by UDP and TCP, such as
+    `["203.0.113.1:53"]`. With an empty list the node answers no queries, but still appears in the
+    answers of the others."""
 
     names: tuple[Annotated[str, DELEGATED_NAME], ...]
-    """The names, the same on all nodes. Their parent zones delegate them to `nameservers`. They
-    have no other records, such as those of mail, and nothing is below them: so delegate
-    `www.shop.example`, and not `shop.example`."""
+    """The names to answer for, the same on all nodes. Their parent zones must delegate them to
+    `nameservers`. A delegated name can have no other records, such as MX, and no subdomains. So
+    delegate `www.shop.example` rather than `shop.example`."""
 
     nameservers: tuple[Annotated[str, DELEGATED_NAME], ...]
-    """The names of the nodes that answer, the same on all nodes, and the same as in the NS records
-    of the parent zones."""
+    """The host names of the nodes that answer queries. They must be the same on all nodes, and
+    match the NS records in the parent zones."""
 
     addresses: tuple[Annotated[str, CLIENT_ADDRESS], ...] = Field(
         default=(), json_schema_extra={"shown": "the address of `cluster.advertise` or `bind`"}
     )
-    """Where clients reach this node, by IPv4, IPv6 or both. Needed where members reach it at a
-    private address, and clients at a public one."""
+    """The IPv4 and IPv6 addresses at which clients reach this node. Set it if members use a private
+    address and clients a public one."""
 
     ttl_s: Annotated[float, duration("1s", "1h")] = Field(default=5.0, alias="ttl")
-    """For how long resolvers go by an answer, in whole seconds: a client may be sent to a node for
-    so long after it has died."""
+    """How long resolvers may cache an answer, in whole seconds. Clients may still be sent to a dead
+    node for this long."""

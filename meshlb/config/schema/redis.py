@@ -1,4 +1,4 @@
-"""The tables `[redis]` and `[pubsub]`: what Redis clients can do at this node."""
+"""The tables `[redis]` and `[pubsub]`: the node's server for Redis clients."""
 
 from pathlib import Path
 from typing import Annotated
@@ -12,33 +12,34 @@ from meshlb.model import Address
 
 
 class PubsubSettings(Table):
-    """The earlier name of `[redis]`, with [publish and subscribe](pubsub.md) alone."""
+    """The former name of `[redis]`. It offers only [publish and subscribe](pubsub.md)."""
 
     bind: Annotated[Address, ip_port(0)]
-    """Where Redis clients connect to. What they send is not encrypted: choose loopback or a private
-    network. Port 0 takes a free one."""
+    """The address on which the node accepts Redis clients. Their traffic is not encrypted, so
+    choose loopback or a private network. Port 0 picks a free port."""
 
     password_file: Annotated[Path, COMMON_FILE] | None = None
-    """A file whose content is the password that clients must give (`AUTH`). Required for any `bind`
-    that is not loopback."""
+    """A file with the password that clients must send with `AUTH`. Required unless `bind` is a
+    loopback address."""
 
 
 class RedisSettings(PubsubSettings):
-    """Redis clients and [their sessions](sessions.md). Left out: nothing listens."""
+    """The Redis-compatible [session store](sessions.md). Without this table it is off."""
 
     sessions: Annotated[bool, FLAG] = True
-    """Whether clients can store values, which the members of the cluster keep together. All members
-    need the same. `false`: publish and subscribe alone."""
+    """Let clients store values, which the cluster replicates. With `false` they can only publish
+    and subscribe. All members need the same setting."""
 
     max_total_bytes: Annotated[int, size("1MiB", "32768MiB")] = Field(
         default=256 << 20, alias="max_total"
     )
-    """The room for all values together, with their keys. Every node has all of them on its disk, so
-    this does not grow with the number of nodes. Beyond it, writes that need more room are refused
-    (`OOM`) and reads go on; nothing is thrown away to make room, but for what has expired."""
+    """The limit on the total size of all values and their keys. Every node stores all values on its
+    disk, so more nodes do not add capacity. At the limit, writes that need more space fail with
+    `OOM`, and reads still work. Nothing is evicted; only expired values are removed."""
 
     max_value_bytes: Annotated[int, size("1KiB", "1MiB")] = Field(
         default=VALUE_BYTES_MAX, alias="max_value"
     )
-    """The size of one value, such as a string. Each change sends the whole of it to the other
-    members. Hashes and sets may be larger: their elements are divided among several values."""
+    """The limit on the size of one value, such as a string. Each change sends the whole value to
+    the other members. Hashes and sets may be larger, because their elements are divided among
+    several values."""

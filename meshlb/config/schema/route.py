@@ -1,4 +1,4 @@
-"""The tables `[[listener.routes]]`: what answers, by host and path."""
+"""The tables `[[listener.routes]]`: how requests are handled, by host and path."""
 
 from pathlib import Path
 from typing import Annotated, Final, Literal
@@ -37,13 +37,13 @@ _HOST: Final = public_text(
 )
 _PATH: Final = public_text(
     r"/[!\"$-<=@-~]{0,1023}",
-    "a path that begins with `/`, without spaces, `?` and `#`; what is not ASCII is escaped, "
-    "such as /caf%C3%A9",
+    "a path that begins with `/`, without spaces, `?` and `#`; percent-encode non-ASCII "
+    "characters, as in /caf%C3%A9",
 )
 _PLACE: Final = public_text(
     r"(?:/|\*(?=[^*]))[!\"$-<=@-~]{0,1023}",
-    "a path that begins with `/`, or with `*` for any beginning, without spaces, `?` and `#`; what "
-    "is not ASCII is escaped, such as /caf%C3%A9",
+    "a path that begins with `/` or `*`, without spaces, `?` and `#`; percent-encode non-ASCII "
+    "characters, as in /caf%C3%A9",
 )
 _REDIRECT: Final = public_text(
     r"(?=.)(?:https?://(?:(?:[A-Za-z0-9-]{1,63}\.)?\{host\}|[A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.]+\])(?::[0-9]{1,5})?)?"
@@ -56,9 +56,9 @@ _REWRITE: Final = public_text(
     "a path that begins with `/`, in which `{1}` stands for the first `*` of `path`",
 )
 REFUSALS: Final = (400, 403, 404, 410, 429, 451, 500, 501, 502, 503, 504)
-"""Errors that are complete without a header field, and speak of no connection or message."""
+"""Error statuses that need no extra header field, and are not about the connection or framing."""
 
-_METHOD: Final = public_text(r"[A-Z][A-Z_-]{0,31}", "a method in capitals, such as POST")
+_METHOD: Final = public_text(r"[A-Z][A-Z_-]{0,31}", "a method in upper case, such as POST")
 _ANSWER: Final = text(r"(?s:.{0,65536})", "at most 65,536 characters")
 _MEDIA_TYPE: Final = public_text(
     r"[A-Za-z0-9!#$&^_.+-]{1,127}/[A-Za-z0-9!#$&^_.+-]{1,127}",
@@ -67,7 +67,7 @@ _MEDIA_TYPE: Final = public_text(
 _FILE: Final = public_text(
     r"(?!/)[^\0?#\\]{1,1024}", 'a file within the folder, such as "index.html"'
 )
-_ENDING: Final = public_text(r"\.[A-Za-z0-9]{1,15}", 'an ending, such as ".html"')
+_ENDING: Final = public_text(r"\.[A-Za-z0-9]{1,15}", 'a file name extension, such as ".html"')
 _REALM: Final = public_text(
     r"[ !#-\[\]-~]{1,200}", "printable ASCII without quotes and backslashes"
 )
@@ -75,150 +75,162 @@ _HEADER: Final = public_text(HEADER_NAME, "the name of a header")
 _VALUES: Final = header_values("{client}", "{host}", "{request_id}", "{user}")
 
 OWN_PLACES: Final = "own"
-"""In `map_locations`."""
+"""The value of `map_locations` that rewrites only the backend's own address."""
 
 METRICS: Final = "metrics"
-"""In `status_page`."""
+"""The value of `status_page` that serves the metrics."""
 
 NO_HEADERS: Final = HeaderFields()
 
 
 class HeaderSettings(Table):
-    """Header fields that are set and removed on the way.
+    """Changes to the header fields of requests and responses.
 
-    Those of a listener count for all of its routes, and those of a route come on top.
+    A listener's changes apply to all of its routes, and a route's changes are applied on top.
     """
 
     set_request: Annotated[HeaderFields, _VALUES] = NO_HEADERS
-    """Fields that backends get, in place of those that the client has sent under these names, or
-    under others that applications may take for them: for `X-User` also `X_User` and `X.User`.
-    `{client}` is the client's address, `{host}` the host that it asks for, `{request_id}` the
-    `X-Request-ID` that a trusted proxy has given the request, else a new one, `{user}` who has
-    logged in by the `users_file` of the route."""
+    """Fields to set in requests to backends. They replace the client's fields of the same name, and
+    those that applications may confuse with it: `X-User` also replaces `X_User` and `X.User`.
+
+    In a value, `{client}` is the client's address and `{host}` the requested host. `{request_id}`
+    is the `X-Request-ID` from a trusted proxy, or else a new ID. `{user}` is the user who logged in
+    through the route's `users_file`.
+    """
 
     add_request: Annotated[HeaderFields, _VALUES] = NO_HEADERS
-    """Fields that backends get beside those of the client, which stay."""
+    """Fields to add to requests. The client's fields of the same name are kept."""
 
     default_request: Annotated[HeaderFields, _VALUES] = NO_HEADERS
-    """Fields that backends get where the client has sent none of that name."""
+    """Fields to add to a request only if the client has sent none of that name."""
 
     remove_request: tuple[Annotated[str, _HEADER], ...] = ()
-    """Fields of the client that backends do not get. A `-` is for `_` and other signs too, as many
-    applications do not tell them apart; any other sign is for itself."""
+    """Fields to remove from requests. A `-` in a name also matches `_` and other punctuation,
+    because many applications do not tell them apart. Any other punctuation matches only itself."""
 
     set_response: Annotated[HeaderFields, _VALUES] = NO_HEADERS
-    """Fields that clients get, in place of those of the backend, such as
-    `{ "Strict-Transport-Security" = "max-age=31536000" }`. Redirections and errors of this node
-    have them too, less those that describe a page, such as `Content-Type`. No error of this node,
-    as for a missing file, and no way to a login has one that tells caches to keep it; those of a
-    backend do, unless the field stands in `set_on_status` for `2xx` alone."""
+    """Fields to set in responses, such as `{ "Strict-Transport-Security" = "max-age=31536000" }`.
+    They replace the backend's fields of the same name.
+
+    The node's own redirects and errors get them too, except for fields that describe content, such
+    as `Content-Type`. Fields that allow caching are not set on the node's own errors, such as the
+    404 for a missing file, nor on redirects to a login. They are set on a backend's errors; to
+    avoid that, put them in `set_on_status` for `2xx`.
+    """
 
     add_response: Annotated[HeaderFields, _VALUES] = NO_HEADERS
-    """Fields that clients get beside those of the backend, which stay: `{ "Vary" = "Origin" }`."""
+    """Fields to add to responses, such as `{ "Vary" = "Origin" }`. The backend's fields of the same
+    name are kept."""
 
     default_response: Annotated[HeaderFields, _VALUES] = NO_HEADERS
-    """Fields that clients get where the backend has sent none of that name:
-    `{ "X-Frame-Options" = "DENY" }`."""
+    """Fields to add to a response only if the backend has sent none of that name, such as `{
+    "X-Frame-Options" = "DENY" }`."""
 
     set_on_status: Annotated[StatusFields, by_status(_VALUES)] = NO_FIELDS
-    """As `set_response`, which they go before, for some answers alone:
-    `{ "4xx 5xx" = { "Cache-Control" = "no-store" } }`. What is set for an error counts for those of
-    this node too."""
+    """Like `set_response`, but only for certain statuses: `{ "4xx 5xx" = { "Cache-Control" =
+    "no-store" } }`. It takes precedence over `set_response`, and also applies to the node's own
+    errors."""
 
     add_on_status: Annotated[StatusFields, by_status(_VALUES)] = NO_FIELDS
-    """As `add_response`, for some answers alone."""
+    """Like `add_response`, but only for certain statuses."""
 
     remove_response: tuple[Annotated[str, _HEADER], ...] = ()
-    """Fields of the backend that clients do not get, such as `["Server", "X-Powered-By"]`."""
+    """Fields to remove from the backend's responses, such as `["Server", "X-Powered-By"]`."""
 
 
 ANSWERS: Final = (200, 201, 202, 204, *REFUSALS)
-"""What `answer` may say; ways to elsewhere are for `redirect`."""
+"""The statuses that `answer` allows; redirects have the option `redirect`."""
 
 
 class AnswerSettings(Table):
-    """What a node says by itself: `answer = { text = "ok" }`, or `answer = { status = 204 }`."""
+    """A fixed response from the node: `answer = { text = "ok" }` or `answer = { status = 204 }`."""
 
     status: Annotated[int, one_of(*ANSWERS)] = 200
-    """An error closes the path, as `refuse` does."""
+    """The status of the response. An error status blocks the path in the same way as `refuse`."""
 
-    text: Annotated[str, _ANSWER] | None = unset("the status in words")
-    """The body, in UTF-8."""
+    text: Annotated[str, _ANSWER] | None = unset("the status as text")
+    """The body of the response, sent as UTF-8."""
 
     type_: Annotated[str, _MEDIA_TYPE] = Field(default="text/plain", alias="type")
-    """Its media type, such as `"application/json"`."""
+    """The media type of the body, such as `"application/json"`."""
 
 
 REQUESTS_MAX: Final = 1_000_000
-"""What a limit may say; more than a node can serve in a second."""
+"""The highest rate limit; it is more than a node can serve in a second."""
 
 
 class LimitSettings(Table):
-    """How many requests of each client a route lets in: `limit = { requests = 50, burst = 20 }`.
+    """A rate limit on each client's requests: `limit = { requests = 50, burst = 20 }`.
 
-    Further ones get 429 with `Retry-After`. All nodes count together, so this is the limit of the
-    whole cluster; [the guarantees](guarantees.md#limits) say how exact it is.
+    Requests over the limit get 429 with `Retry-After`. The limit applies to the whole cluster, not
+    to each node; [the guarantees](guarantees.md#limits) say how exact it is.
     """
 
     requests: Annotated[int, whole(1, REQUESTS_MAX)]
-    """So many on average..."""
+    """How many requests a client may send in each period `per`, on average."""
 
     per_s: Annotated[float, duration("1s", "1d")] = Field(default=1.0, alias="per")
-    """...in this time."""
+    """The period to which `requests` refers."""
 
-    burst: Annotated[int, whole(1, REQUESTS_MAX)] | None = unset("as many as `requests`")
-    """So many at once, after a pause. A page with its pictures may take dozens."""
+    burst: Annotated[int, whole(1, REQUESTS_MAX)] | None = unset("the same as `requests`")
+    """How many requests a client may send at once after a pause. A page with images may need
+    dozens."""
 
     by: Literal["client", "session", "header"] = "client"
-    """Who counts as one client. `"client"`: an address, as `trusted_proxies` give it, and of IPv6 a
-    whole /64, which is what one customer has. `"session"`: a session that a `sticky` rule of the
-    pool knows. `"header"`: a value of the header `name`, such as an API key; clients may invent
-    some, so the backend has to check them. Who has no session or header yet counts by address."""
+    """What identifies a client. `"client"` is its address, as reported by `trusted_proxies` if
+    there are any; for IPv6 it is the whole /64, which one customer usually has. `"session"` is a
+    session known to one of the pool's `sticky` rules. `"header"` is the value of the header field
+    `name`, such as an API key; clients can invent values, so the backend must validate them. A
+    client without a session or without the field is identified by its address."""
 
     name: Annotated[str, _HEADER] | None = unset("none")
-    """The header, for `by = "header"`."""
+    """The name of the header field, for `by = "header"`."""
 
 
 class UnlessSettings(Table):
-    """Requests that a route leaves to others: those of which all of this holds.
+    """An exception to a route: the route skips requests that meet all conditions of this table.
 
-    There may be several, each of which counts: `unless = [{ path = "*.js" }, { path = "*.css" }]`.
+    A route may have several exceptions, and one match is enough: `unless = [{ path = "*.js" }, {
+    path = "*.css" }]`.
     """
 
     host: Annotated[str, _HOST] | None = unset("any")
-    """As `host` of the route."""
+    """The host to match, written like the route's `host`."""
 
     path: Annotated[str, _PLACE] | None = unset("any")
-    """As `path` of the route."""
+    """The path to match, written like the route's `path`."""
 
     exact: Annotated[bool, FLAG] = False
-    """As `exact` of the route."""
+    """Match only `path` itself, not the paths below it."""
 
     method: tuple[Annotated[str, _METHOD], ...] = ()
-    """As `method` of the route."""
+    """The methods to match, written like the route's `method`."""
 
     header: Annotated[HeaderFields, HEADER_VALUES] = NO_HEADERS
-    """As `header` of the route."""
+    """The header fields to match, written like the route's `header`."""
 
     cookie: Annotated[HeaderFields, NAMED_VALUES] = NO_HEADERS
-    """As `cookie` of the route."""
+    """The cookies to match, written like the route's `cookie`."""
 
     query: Annotated[HeaderFields, NAMED_VALUES] = NO_HEADERS
-    """As `query` of the route."""
+    """The query parameters to match, written like the route's `query`."""
 
 
 class RouteSettings(Table):
-    """Requests for a host and a path, and what answers: a pool, files, a redirection or an error.
+    """A rule that matches requests by host and path, and says how to handle them.
 
-    The most specific route wins, whatever their order: a host, then a `*.` host, then the longest
-    `**.` host, then any; among those of one host an exact path, then a pattern, then the longest
-    prefix. Of several patterns the first one in the file counts. The listener's own `pool` answers
-    whatever no route takes; without one the client gets 404.
+    A route sends requests to a pool, serves files, redirects or responds with an error. Requests
+    that no route matches go to the listener's `pool`, or get 404 if it has none.
 
-    Several routes may have the same place and differ in `from`, `not_from`, `scheme` or `method`:
-    the first one in the file that takes the request counts, and one without these options comes
-    last. A request that none of them takes goes on to the next less specific place. So this closes
-    a path to all but an office:
+    The most specific route wins, whatever the order in the file. Hosts are compared first: an exact
+    host, then a `*.` host, then the longest `**.` host, then routes without a host. Within one
+    host, an exact path comes first, then a pattern, then the longest prefix. If several patterns
+    match, the first one in the file wins.
+
+    Routes may share a host and path if they differ in `from`, `not_from`, `scheme` or `method`.
+    They are tried in the order of the file, except that a route without these options is tried
+    last. If none of them matches, the next less specific host and path are tried. So this route
+    blocks a path for everybody outside an office network:
 
     ```toml
     [[listener.routes]]
@@ -229,160 +241,195 @@ class RouteSettings(Table):
     """
 
     host: Annotated[str, _HOST] | None = unset("any")
-    """The host that clients ask for, whatever the port. `*.` stands for exactly one label, and
-    `**.` for one or more. A `*` elsewhere stands for any characters, or none: `shop-*`, `*.shop.*`.
-    Of several such patterns the first one counts, after the hosts with whole labels."""
+    """The requested host to match; the port is ignored. `*.` matches exactly one label, and `**.`
+    one or more. A `*` anywhere else matches any characters, or none, as in `shop-*` or `*.shop.*`.
+    Such patterns are tried after the hosts with whole labels, in the order of the file."""
 
     path: Annotated[str, _PLACE] | None = unset("any")
-    """The path, or its first segments: `/api` is for `/api` and `/api/users`, and not for
-    `/apiary`. A `/` at its end makes no difference. With `*` at its end it is the beginning of the
-    path, also within a segment: `/wp-*` is for `/wp-admin/` and `/wp-login.php`. With `*` elsewhere
-    it is a pattern for the whole path, in capitals too, and each `*` stands for any characters, or
-    none: `*.php` is for what ends so, `*/.git/*` for what is in such a folder, and `/wp-**` for the
-    same as `/wp-*`, in capitals too and before other patterns."""
+    """The path to match, including everything below it: `/api` matches `/api` and `/api/users`, but
+    not `/apiary`. A trailing `/` makes no difference.
+
+    A trailing `*` makes it a plain prefix, which may end within a segment: `/wp-*` matches
+    `/wp-admin/` and `/wp-login.php`.
+
+    A `*` anywhere else makes it a case-insensitive pattern for the whole path, in which each `*`
+    matches any characters, or none. `*.php` matches paths with that ending, and `*/.git/*`
+    everything in such a folder. `/wp-**` matches the same as `/wp-*`, but as a pattern: it ignores
+    case, and is tried before later patterns and all prefixes.
+    """
 
     exact: Annotated[bool, FLAG] = False
-    """Only for the very `path`, with or without a query."""
+    """Match only `path` itself, with or without a query, and not the paths below it."""
 
     from_: tuple[Annotated[Network, NETWORK], ...] = Field(default=(), alias="from")
-    """Only for clients of these networks and addresses, such as `["10.0.0.0/8", "::1"]`. Who the
-    client is say the `trusted_proxies`, if there are any."""
+    """Match only clients from these networks and addresses, such as `["10.0.0.0/8", "::1"]`. Behind
+    `trusted_proxies`, the client address that they report is used."""
 
     not_from: tuple[Annotated[Network, NETWORK], ...] = ()
-    """Not for clients of these."""
+    """Do not match clients from these networks and addresses."""
 
     scheme: Literal["http", "https"] | None = unset("any")
-    """Only for clients that speak this, be it with a trusted proxy in front."""
+    """Match only clients that use this scheme. Behind a trusted proxy, the scheme that it reports
+    is used."""
 
     method: tuple[Annotated[str, _METHOD], ...] = ()
-    """Only for requests with one of these methods, such as `["PUT", "DELETE"]`."""
+    """Match only requests with one of these methods, such as `["PUT", "DELETE"]`."""
 
     header: Annotated[HeaderFields, HEADER_VALUES] = NO_HEADERS
-    """Only for requests with these header fields: `{ "User-Agent" = "*bot*" }`. A `*` stands for
-    any characters, or none, and capitals make no difference."""
+    """Match only requests with these header fields, such as `{ "User-Agent" = "*bot*" }`. A `*`
+    matches any characters, or none, and case is ignored."""
 
     cookie: Annotated[HeaderFields, NAMED_VALUES] = NO_HEADERS
-    """Likewise for cookies: `{ beta = "yes" }`."""
+    """Match only requests with these cookies, such as `{ beta = "yes" }`. Values are matched as for
+    `header`."""
 
     query: Annotated[HeaderFields, NAMED_VALUES] = NO_HEADERS
-    """Likewise for what stands behind the `?`: `{ lang = "de" }`."""
+    """Match only requests with these query parameters, such as `{ lang = "de" }`. Values are
+    matched as for `header`."""
 
     unless: tuple[UnlessSettings, ...] = ()
-    """See below."""
+    """Exceptions: requests that this route does not match."""
 
     pool: Annotated[PoolName, LABEL] | None = None
-    """The pool that answers. Each route has a `pool`, `files`, an `answer`, a `status_page`, a
-    `redirect` or `refuse`. Beside `files` it gets what there is no file for, and whatever is no GET
-    and no HEAD; give paths that never have a file a route of their own, which saves the look."""
+    """The pool that serves the requests. Each route needs one of `pool`, `files`, `answer`,
+    `status_page`, `redirect` and `refuse`.
+
+    Only `pool` and `files` can be combined. The pool then gets the requests for which there is no
+    file, and all methods other than GET and HEAD. Give paths that never have a file a route of
+    their own, to save the file lookup.
+    """
 
     files: Annotated[Path, FILE_PATH] | None = None
-    """A folder whose files answer, without a backend: with `/srv/site`, `/logo.png` is
-    `/srv/site/logo.png`, and for `path = "/static"` mostly `strip_prefix = "/static"` goes with it.
-    Folders show their `index.html`. Nobody gets files whose name or folder begins with a dot, but
-    those in `.well-known`, nor any outside of the folder, wherever links lead. Text is served as
-    UTF-8. For how long browsers keep a file without asking is for a `Cache-Control` in
-    `set_response`."""
+    """A folder from which to serve static files. With `/srv/site`, the path `/logo.png` serves
+    `/srv/site/logo.png`. With `path = "/static"` you usually also want `strip_prefix = "/static"`.
+    A request for a folder gets its `index.html`, and text is served as UTF-8. To let browsers cache
+    files, put `Cache-Control` in `set_response`.
+
+    Files and folders whose names begin with a dot are never served, except for `.well-known`.
+    Neither is anything outside the folder, even through a symbolic link.
+    """
 
     fallback: Annotated[str, _FILE] | None = None
-    """The one of the `files` that answers where there is none, such as `"index.html"`: for
-    applications that run in the browser, and whose pages have paths of their own."""
+    """The file in `files` to serve if the requested one does not exist, such as `"index.html"`. Use
+    it for single-page applications that handle their paths in the browser."""
 
     ending: Annotated[str, _ENDING] | None = None
-    """What the names of `files` have behind those in paths: with `".html"` the path `/about` shows
-    `about.html`, unless there is a file `about`. For sites that a generator has written."""
+    """A file name extension to try if the requested file does not exist. With `".html"`, the path
+    `/about` serves `about.html`, unless there is a file `about`. Use it for the output of static
+    site generators."""
 
     listing: Annotated[bool, FLAG] = False
-    """Show the names of its files where a folder has no `index.html`."""
+    """Show a directory listing for folders without an `index.html`."""
 
     answer: AnswerSettings | None = None
-    """See below."""
+    """A fixed response from the node."""
 
     status_page: Annotated[bool | str, flag(or_word=METRICS)] = False
-    """Show the [dashboard](steering.md#admin-api) of the node, to read alone, for those whom
-    `users_file`, `auth` or `from` lets in. With `"metrics"` these get
-    [its metrics](monitoring/metrics.md), for Prometheus."""
+    """Serve the node's [dashboard](steering.md#admin-api), read-only. With `"metrics"`, serve [its
+    metrics](monitoring/metrics.md) for Prometheus instead. The route must restrict access with
+    `users_file`, `auth` or `from`."""
 
     strip_prefix: Annotated[str, _PATH] | None = None
-    """Taken off the path before the backend gets it: with `/api`, `/api/users` becomes `/users`.
-    The backend is told by `X-Forwarded-Prefix`. As long as `path`, or shorter. Where `/api`
-    itself is an HTML page, browsers are sent to `/api/`, so that its relative links lead to the
-    same backend; clients whose `Accept` does not name `text/html` get it there."""
+    """A prefix to remove from the path before the backend gets it: with `/api`, `/api/users`
+    becomes `/users`. It must be `path` or a leading part of it. The backend gets the prefix in
+    `X-Forwarded-Prefix`.
+
+    If `/api` itself is an HTML page, browsers are redirected to `/api/`, so that its relative links
+    lead to the same backend. Clients whose `Accept` does not include `text/html` are not
+    redirected.
+    """
 
     rewrite: Annotated[str, _REWRITE] | None = None
-    """The path that the `pool` gets, or by which a file is looked for: for `path = "/blog/*"`,
-    `"/news/{1}"` makes `/news/a` of `/blog/a`. `{1}` is what the first `*` of `path` stands for,
-    `{2}` the second; each stands for as little as it can, but the last one. The query stays."""
+    """The new path to send to the `pool`, or to look up in `files`. With `path = "/blog/*"`,
+    `"/news/{1}"` turns `/blog/a` into `/news/a`. `{1}` is the text that the first `*` in `path`
+    matched, `{2}` that of the second, and so on. Each `*` but the last matches as little as
+    possible. The query is kept."""
 
     map_locations: Annotated[bool | str, flag(or_word=OWN_PLACES)] | None = unset(
-        "`true` beside `strip_prefix`"
+        "`true` if `strip_prefix` is set"
     )
-    """Places of the site that the backend names in `Location`, `Content-Location`, `Refresh`,
-    `Link` and the `href` of WebDAV are put below `strip_prefix`, unless they are there already: the
-    `/login` of a wiki below `/wiki` becomes `/wiki/login`. Where the backend names its own address
-    instead of the site, also as the `Domain` of a cookie, it becomes the site's; for that alone set
-    `"own"`, as nginx has it. Set `false` for an application that knows its prefix, and leads to
-    other ones of the site. Bodies of requests stay, so a server of calendars (CalDAV) has to know
-    its prefix."""
+    """Add `strip_prefix` back to the site's URLs in responses, unless they already have it: if a
+    wiki at `/wiki` redirects to `/login`, the client gets `/wiki/login`. This applies to
+    `Location`, `Content-Location`, `Refresh`, `Link` and WebDAV's `href`. Where the backend names
+    its own address instead of the site, even as a cookie's `Domain`, that is replaced with the
+    site's.
 
-    map_cookies: Annotated[bool, FLAG] | None = unset("as `map_locations`")
-    """The paths of the backend's cookies are put below `strip_prefix`: `Path=/` of a wiki below
-    `/wiki` becomes `Path=/wiki`. So applications of one make do not log each other out. Set `false`
-    for one that signs visitors in for the whole site. A cookie called `__Host-...` is always for
-    the whole site, as browsers ask for it."""
+    `"own"` replaces only the backend's own address, as nginx does. Set `false` for an application
+    that knows its prefix and links to other applications on the site. Request bodies are not
+    rewritten, so a CalDAV server must know its prefix.
+    """
+
+    map_cookies: Annotated[bool, FLAG] | None = unset("follows `map_locations`")
+    """Add `strip_prefix` to the paths of the backend's cookies: for a wiki at `/wiki`, `Path=/`
+    becomes `Path=/wiki`. This keeps two instances of an application from logging each other's users
+    out. Set `false` for an application that logs users in to the whole site. Cookies named
+    `__Host-...` always apply to the whole site, because browsers require that."""
 
     redirect: Annotated[str, _REDIRECT] | None = None
-    """Where to send clients instead. A site keeps path and query; it may be `"https://{host}"`, or
-    `"https://www.{host}"`. With a path, such as `/new/`, all
-    clients are sent to just that address; `{query}` at its end stands for `?` and their query, and
-    `{1}` for what the first `*` of `path` does, as in `rewrite`.
-    Those who are there already get what the next less specific route has for them:
-    `"https://{host}"` leaves alone who comes by HTTPS, be it to a proxy in front that says so."""
+    """Redirect clients to this address. If it has only a scheme and a host, such as
+    `"https://{host}"` or `"https://www.{host}"`, the request's path and query are kept. If it has a
+    path, such as `/new/`, all clients are sent to exactly that address. A trailing `{query}` then
+    stands for `?` and the request's query, and `{1}` for the text that the first `*` in `path`
+    matched, as in `rewrite`.
+
+    A request that is already at the target is not redirected, but goes to the next less specific
+    route. So `"https://{host}"` does not affect clients that use HTTPS, including those for which a
+    proxy in front reports it.
+    """
 
     redirect_status: Annotated[int, one_of(301, 302, 307, 308)] = 308
-    """How clients are sent there: for good with 308 and 301, for now with 307 and 302. With 301 and
-    302 most clients repeat a POST as a GET."""
+    """The status of the redirect: 308 and 301 are permanent, 307 and 302 temporary. After 301 and
+    302, most clients repeat a POST as a GET."""
 
     refuse: Annotated[int, one_of(*REFUSALS)] | None = None
-    """The error that clients get, without a backend: 403 closes a path, and 503 a site for a while.
-    It is also for those who write the path as some backends would read it too, such as `//admin`
-    or `/x%2F..%2Fadmin;a=b` for `/admin`; capitals make another path. Other statuses need more than
-    a route can say, such as the login that 401 asks for, or are about the connection or the
-    message, as 408 and 413 are."""
+    """Respond with this error status, without asking a backend. Use 403 to block a path, or 503 to
+    close a site for a while. The route also catches other spellings that some backends would read
+    as the same path, such as `//admin` or `/x%2F..%2Fadmin;a=b` for `/admin`. A path in a different
+    case is a different path.
+
+    Other statuses are not allowed, because they need more than a route can provide (401 needs a
+    login challenge), or concern the connection or the message (408, 413).
+    """
 
     limit: LimitSettings | None = None
-    """How many requests of each client go to the `pool` or get `files`. Left out: all."""
+    """A rate limit on each client's requests to `pool` or `files`. By default there is none."""
 
     max_body_bytes: Annotated[int, size("1B", "1048576MiB")] | None = Field(
-        default=None, alias="max_body", json_schema_extra={"shown": "any"}
+        default=None, alias="max_body", json_schema_extra={"shown": "no limit"}
     )
-    """The largest body of a request, such as `"10MiB"`; a larger one gets 413. Where it comes in
-    chunks, nobody knows its size before, so the backend sees a request that breaks off."""
+    """The size limit for a request body, such as `"10MiB"`. A larger body gets 413. The size of a
+    chunked body is not known in advance, so the backend then sees an aborted request."""
 
-    compress: Annotated[bool, FLAG] | None = unset("as the listener has it")
-    """See `compress` of the listener."""
+    compress: Annotated[bool, FLAG] | None = unset("the same as for the listener")
+    """Overrides the listener's `compress` for this route."""
 
     users_file: Annotated[Path, COMMON_FILE] | None = None
-    """Who may come: a file as `htpasswd` writes it, with a line `NAME:HASH` for each user. Others
-    get 401, by which browsers ask for name and password. Take bcrypt (`htpasswd -B`); MD5, SHA-1
-    and the SHA-256 and SHA-512 of `mkpasswd` are known too. The first line of a user counts, and
-    `NAME:!` blocks one. A reload reads the file again. A login
-    is asked for before a redirection as well, and also of those who write the path as some backends
-    would read it too, as with `refuse`. A `limit` counts first, and so slows down who guesses. Tell
-    the backend who it is by `set_request = { "X-User" = "{user}" }`."""
+    """Require a login with HTTP Basic authentication, for the users in this file. Other clients get
+    401, which makes browsers ask for a name and password. The login is also required before a
+    redirect, and for other spellings of the path, as with `refuse`. A `limit` is checked first, so
+    it slows down password guessing. To tell the backend the user's name, use `set_request = {
+    "X-User" = "{user}" }`.
+
+    The file has the format of `htpasswd`, with one line `NAME:HASH` per user. Use bcrypt (`htpasswd
+    -B`); MD5, SHA-1, and the SHA-256 and SHA-512 of `mkpasswd` work too. Only the first line for a
+    user applies, and `NAME:!` blocks the user. A reload reads the file again.
+    """
 
     realm: Annotated[str, _REALM] = "login"
-    """What the `users_file` is for, as some browsers show it. They send one password to all routes
-    of a site with the same words here, so choose others beside another file."""
+    """The realm of the login, which some browsers show in their prompt. Browsers send the same
+    password to all routes of a site that have the same realm, so use a different realm for each
+    `users_file`."""
 
     pass_password: Annotated[bool, FLAG] = False
-    """Let the backend have the `Authorization` of users who have logged in, with the password. For
-    applications that read it themselves."""
+    """Pass the `Authorization` field of logged-in users, including the password, to the backend.
+    Set it for applications that read this field themselves."""
 
     auth: AuthSettings | None = None
-    """See below."""
+    """An external service that authorizes each request."""
 
     headers: HeaderSettings = Field(default_factory=HeaderSettings)
-    """Header fields of the requests that take this route, and of the responses to them."""
+    """Changes to the header fields of this route's requests and responses."""
 
     error_pages: Annotated[ErrorPages, ERROR_PAGES] = NO_PAGES
-    """As `error_pages` of the listener, which count where the route has none for an error."""
+    """Like the listener's `error_pages`, but only for this route. Errors without a page here use
+    the listener's page."""

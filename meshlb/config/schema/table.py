@@ -1,4 +1,4 @@
-"""What every table of the file is: frozen, without unknown keys, its fields documented."""
+"""The base class of all tables: frozen, without unknown keys, and with documented fields."""
 
 import os
 from typing import Any
@@ -11,20 +11,20 @@ LABEL = public_text(
     r"[A-Za-z0-9._-]{1,63}", "1 to 63 characters, each a letter, a digit, or one of `.`, `_`, `-`"
 )
 
-# Nobody's plugin has a say in this file, and to look for some reads about every installed package.
+# No plugin may affect the settings, and looking for plugins reads the metadata of every package.
 os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "__all__")
 
 
 class Table(BaseModel):
-    """A table of the file. Frozen; a key it does not know is a fault.
+    """A table of the configuration file. It is frozen, and an unknown key is a fault.
 
-    The docstring under a field is for `meshlb.config.reference`. Only the whole file is ever
-    validated, so that pydantic need not prepare each table by itself.
+    `meshlb.config.reference` reads the docstrings below the fields. Only the whole file is ever
+    validated, so pydantic need not build a validator for each table.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
 
 
 def unset(shown: str) -> Any:
-    """The default of an option that can be left out, and what the reference says of that."""
+    """Return the field of an optional value; the reference prints `shown` as its default."""
     return Field(default=None, json_schema_extra={"shown": shown})

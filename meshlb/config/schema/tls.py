@@ -1,4 +1,4 @@
-"""The tables `tls` of listeners and pools, and `[[listener.sni]]`: what is shown and believed."""
+"""The tables `tls` of listeners and pools, and `[[listener.sni]]`."""
 
 import hashlib
 from collections.abc import Sequence
@@ -36,112 +36,117 @@ CHALLENGES: Final = ("http-01", "tls-alpn-01")
 
 
 class AcmeSettings(Table):
-    """Certificates that the cluster gets by itself, and renews, from an authority with ACME.
+    """Certificates that the cluster obtains and renews automatically from an ACME CA.
 
-    One node orders them, any node answers the authority, and all have them within a second. Until
-    then clients see a self-signed one. It takes `node.data_dir`. Have the same table on all nodes.
+    One node places the order, any node can answer the CA's challenge, and all nodes have the
+    certificate within a second. Until then clients get a self-signed one. Requires `node.data_dir`.
+    Use the same table on all nodes.
     """
 
     names: tuple[Annotated[str, NAME_OR_IP], ...]
-    """The DNS names and IP addresses that clients ask for, at most 100. They get one certificate,
-    and one for the addresses. A name that does not lead to these nodes costs the others nothing:
-    it is left out, and tried again by itself. An authority gives certificates for `*.` only to who
-    changes DNS, which meshlb does not."""
+    """The DNS names and IP addresses to obtain certificates for, at most 100. The names share one
+    certificate, and the addresses another. A name that does not resolve to these nodes does not
+    hold up the others: it is left out and retried automatically. Wildcards (`*.`) are not
+    supported, because CAs require a DNS challenge for them."""
 
     directory: Annotated[str, _DIRECTORY] = LETS_ENCRYPT
-    """The authority's directory. Use that of its staging environment to try things out."""
+    """The URL of the CA's ACME directory. Use the CA's staging environment for experiments."""
 
     accept_terms: Annotated[bool, FLAG] = False
-    """You agree to the authority's terms of service. Let's Encrypt has some; where there are none,
-    this may be left out."""
+    """Agree to the CA's terms of service. Required if the CA has terms, as Let's Encrypt does."""
 
     contact: Annotated[str, _CONTACT] | None = None
-    """Where the authority can write to you."""
+    """An e-mail address at which the CA can reach you."""
 
     challenge: Literal["http-01", "tls-alpn-01"] | None = Field(
         default=None,
-        json_schema_extra={"shown": '`"http-01"` with a plain listener at port 80'},
+        json_schema_extra={
+            "shown": '`"http-01"` with a plain HTTP listener on port 80, else `"tls-alpn-01"`',
+        },
     )
-    """How the authority finds out that the names are yours. `"http-01"`: it asks at port 80, where
-    each listener for HTTP answers it, whatever its routes say. `"tls-alpn-01"`: it asks this
-    listener, at port 443. Needed where these ports lead to others of this machine. Questions for
-    applications that get certificates too go where the routes lead."""
+    """How the CA verifies that you control the names. With `"http-01"` it connects to port 80,
+    where any HTTP listener answers the challenge, regardless of its routes. With `"tls-alpn-01"` it
+    connects to port 443, which must reach this listener. Set the option if these public ports are
+    forwarded to other ports of this machine. Challenges for applications that obtain their own
+    certificates are routed like any other request."""
 
-    ca_file: Annotated[Path, COMMON_FILE] | None = unset("the system's")
-    """The authorities to believe when the directory is asked, PEM; for one of your own, such as
-    step-ca."""
+    ca_file: Annotated[Path, COMMON_FILE] | None = unset("the system's CAs")
+    """The CA certificates that the ACME server is verified against, in PEM format. Set it for a
+    private CA, such as step-ca."""
 
     account_id: Annotated[str, _KEY_ID] | None = None
-    """The key identifier (`kid`) of an account that you have at the authority already, for external
-    account binding."""
+    """The key identifier (`kid`) of your existing account with the CA, for external account
+    binding."""
 
     account_key_file: Annotated[Path, COMMON_FILE] | None = None
-    """A file with the HMAC key that came with it, in base64url."""
+    """A file with the HMAC key that belongs to `account_id`, in base64url."""
 
     @property
     def hosts(self) -> tuple[str, ...]:
-        """The names as they are compared."""
+        """The names, normalised and sorted."""
         return tuple(sorted({str(as_ip(name) or name.lower()) for name in self.names}))
 
     @property
     def ident(self) -> bytes:
-        """The same wherever the same names at the same authority are meant."""
+        """An identifier that is equal for all tables with the same names and the same CA."""
         return self.ident_of(self.hosts)
 
     def ident_of(self, hosts: Sequence[str]) -> bytes:
-        """The same for the certificate of some of these names."""
+        """Return such an identifier for a certificate that has only `hosts`."""
         meant = "\n".join((self.directory, *hosts)).encode()
         return hashlib.blake2b(meant, digest_size=IDENT_BYTES).digest()
 
 
 class CertificateSettings(Table):
-    """A certificate beside the one of `[listener.tls]`, or in its place.
+    """A certificate in addition to the one in `[listener.tls]`, or instead of it.
 
-    The first one of the listener is shown by default, the others to clients that ask for a name
-    among their alternative names (SAN), where `*.` stands for one label. Certificates of the same
-    names and another kind of key serve side by side.
+    A client gets the certificate whose alternative names (SAN) include the server name that it asks
+    for; `*.` matches one label. The listener's first certificate is the default. Certificates with
+    the same names but different key types can be used together.
     """
 
     cert: Annotated[Path, COMMON_FILE]
-    """The certificate chain, PEM, the server's own certificate first."""
+    """The certificate chain in PEM format, with the server's own certificate first."""
 
     key: Annotated[Path, COMMON_FILE]
-    """The private key, PEM, without a passphrase."""
+    """The private key in PEM format, without a passphrase."""
 
 
 class TlsSettings(Table):
-    """TLS for the clients of a listener. Its presence turns TLS on; plain text is refused then."""
+    """TLS for a listener's clients. With this table, the listener refuses plain text."""
 
     cert: Annotated[Path, COMMON_FILE] | None = None
-    """The certificate chain, PEM, the server's own certificate first. What is shown to clients
-    that ask for no name, or for one that no certificate has. `meshlb check` says whether the files
-    can be used; SIGHUP reads them anew, and where they cannot be used the old ones serve on."""
+    """The default certificate chain in PEM format, with the server's own certificate first. Clients
+    get it if they send no server name, or one that no certificate has. `meshlb check` verifies the
+    files. A reload (SIGHUP) reads them again, and keeps the old certificates if the new ones are
+    unusable."""
 
     key: Annotated[Path, COMMON_FILE] | None = None
-    """The private key, PEM, without a passphrase."""
+    """The private key in PEM format, without a passphrase."""
 
     certificates: tuple[CertificateSettings, ...] = ()
-    """Further certificates, or all of them."""
+    """Certificates in addition to `cert`, or instead of it."""
 
     acme: AcmeSettings | None = None
-    """Certificates that the cluster gets by itself."""
+    """Certificates that the cluster obtains automatically."""
 
     min_version: Literal["1.2", "1.3"] = "1.2"
-    """The lowest version of TLS that is accepted. TLS 1.2 is for clients from before 2019 or so;
-    also with TLS 1.2, connections have forward secrecy and authenticated encryption."""
+    """The lowest TLS version to accept. Clients from before about 2019 need TLS 1.2. With either
+    version, connections have forward secrecy and authenticated encryption."""
 
     client_ca: Annotated[Path, COMMON_FILE] | None = None
-    """The authorities that must have issued the certificates of clients, PEM. Left out: clients
-    need no certificate."""
+    """Require client certificates, and verify them against the CA certificates in this PEM file. If
+    it is not set, clients need no certificate."""
 
     resumption: Annotated[bool, FLAG] = True
-    """Let clients resume a session with less work, at any node of the cluster: the keys that seal
-    session tickets are derived from the cluster's secrets, and change each hour. `false`: every
-    connection makes a full handshake. See [security](security.md#tls) for what resumption costs."""
+    """Let clients resume a TLS session at any node of the cluster, which is cheaper than a full
+    handshake. The keys for session tickets are derived from the cluster's secrets and change every
+    hour. With `false` every connection needs a full handshake. See [security](security.md#tls) for
+    the trade-off."""
 
     @property
     def pairs(self) -> tuple[CertificateSettings, ...]:
-        """All certificates that are files, the default one first."""
+        """All certificates that come from files, the default one first."""
         if self.cert is None or self.key is None:
             return self.certificates
         own = CertificateSettings.model_construct(cert=self.cert, key=self.key)
@@ -149,43 +154,42 @@ class TlsSettings(Table):
 
 
 class PoolTlsSettings(Table):
-    """TLS to the backends of a pool, probes included.
+    """TLS to the backends of a pool, for requests and for health probes.
 
-    Its presence, also empty (`tls = {}`), turns TLS on.
+    An empty table (`tls = {}`) is enough to turn it on.
     """
 
-    ca: Annotated[Path, COMMON_FILE] | None = unset("the system's")
-    """The authorities that must have issued the certificates of the backends, PEM."""
+    ca: Annotated[Path, COMMON_FILE] | None = unset("the system's CAs")
+    """The CA certificates that backends are verified against, in PEM format."""
 
     verify: Annotated[bool, FLAG] = True
-    """Accept only a certificate that is valid and names the backend. With `false` connections are
-    encrypted, but anybody on the way can still read and change everything."""
+    """Require a valid certificate that matches the backend's name. With `false` connections are
+    still encrypted, but an attacker on the path can read and change everything."""
 
     server_name: Annotated[str, _SERVER_NAME] | None = unset("the host of the backend's `address`")
-    """The name to ask for, which the certificate must have. Needed where a backend is given by its
-    IP address and its certificate has a name."""
+    """The server name to send (SNI), which the backend's certificate must match. Set it if a
+    backend's `address` is an IP address but its certificate has a DNS name."""
 
     cert: Annotated[Path, COMMON_FILE] | None = None
-    """A certificate chain to show to backends, PEM. Left out: none is shown."""
+    """A client certificate chain to present to backends, in PEM format."""
 
     key: Annotated[Path, COMMON_FILE] | None = None
-    """Its private key, PEM, without a passphrase."""
+    """The private key of `cert`, in PEM format, without a passphrase."""
 
     min_version: Literal["1.2", "1.3"] = "1.2"
-    """The lowest version of TLS that is accepted."""
+    """The lowest TLS version to accept."""
 
 
 class SniSettings(Table):
-    """Names that TLS clients ask for, and the pool that these clients reach.
+    """TLS passthrough: a pool for the clients that ask for certain server names.
 
-    For `protocol = "tcp"` without `tls`: the listener reads the server name that a client asks for,
-    and passes everything on unchanged, so that TLS ends at the backend. Clients that ask for
-    another name, or for none, reach the listener's `pool`.
+    Only for `protocol = "tcp"` without `tls`. The listener reads the server name (SNI) and passes
+    all bytes on unchanged, so the backend terminates TLS. Clients that send another name, or none,
+    go to the listener's `pool`.
     """
 
     names: tuple[Annotated[str, _SERVER_NAMES], ...]
-    """The server names. An exact name wins over a name that begins with `*.`, which stands for one
-    label."""
+    """The server names to match. `*.` matches one label; an exact name takes precedence."""
 
     pool: Annotated[PoolName, LABEL]
-    """The pool that answers clients that ask for one of the names."""
+    """The pool for clients that ask for one of the `names`."""

@@ -41,7 +41,7 @@ def test_the_first_file_is_good_and_has_what_was_said(invoke, tmp_path: Path):
         (("--backend", "10.0.1.1"), "and a port"),
         (("--health", "healthz"), "expected a path that begins with `/`"),
         (("--name", "my shop"), "expected 1 to 63 characters"),
-        (("--listen", "7900"), 'admin.bind is bound to "10.0.0.1:7900" already'),
+        (("--listen", "7900"), 'admin.bind is already bound to "10.0.0.1:7900"'),
         (("--address", "10.0.0.1/24"), "expected an IP address of this machine"),
         (("--address", "127.0.0.1"), "other machines cannot reach this one by that"),
     ],

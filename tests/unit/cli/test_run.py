@@ -80,7 +80,7 @@ def test_a_start_says_that_everybody_may_read_a_secret(invoke: Invoke, tmp_path:
         text = CONFIG.format(admin=address, listener="127.0.0.1:0")
         config.write_text(text.replace("[admin]", '[admin]\ntoken_file = "token"'))
         result = invoke("run", str(config))
-    assert f"{token}: holds a secret, and everybody may read it" in result.stderr
+    assert f"{token}: holds a secret, but is world-readable" in result.stderr
 
 
 # `meshlb check` ----------------------------------------------------------------------------

@@ -60,7 +60,7 @@ backend = [{{ name = "s1", address = "127.0.0.1:9001" }}]
 
 def test_a_rule_that_no_request_comes_to_is_told_of():
     [line] = advice("http", ADDRESS, HEADER, COOKIE)
-    assert line.startswith("pool.app.sticky[1]: is never used, because sticky[0] knows every")
+    assert line.startswith("pool.app.sticky[1]: is never used, because sticky[0] matches every")
     assert advice("http", HEADER, ADDRESS) == advice("http", COOKIE, HEADER, ADDRESS) == []
 
 
@@ -185,8 +185,11 @@ def test_each_file_with_a_secret_that_everybody_may_read_is_named_once(
 @pytest.mark.parametrize(
     ("own", "told"),
     [
-        ("", "node.zone: is not set, while backends stand in east, west: new sessions begin any"),
-        ('zone = "esat"', 'node.zone = "esat": no backend stands there, but in east, west'),
+        ("", "node.zone: is not set, so new sessions ignore the backends' zones (east, west)"),
+        (
+            'zone = "esat"',
+            'node.zone = "esat": no backend is in this zone; their zones are east, west',
+        ),
         ('zone = "east"', None),
     ],
 )
@@ -232,7 +235,9 @@ address = "%s"
     own.write_text("")
     file.write_text(text % "unix:/run/app.sock")
     [line] = warnings(load(file))
-    assert line.startswith('pool.app.backend[0].address = "unix:/run/app.sock": is on this machine')
+    assert line.startswith(
+        'pool.app.backend[0].address = "unix:/run/app.sock": is local to this machine'
+    )
     file.write_text(text % "10.0.0.1:9001")
     own.write_text('[[pool.app.backend]]\nname = "s1"\naddress = "unix:/run/app.sock"\n')
     settings = load(file)

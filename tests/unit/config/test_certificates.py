@@ -101,15 +101,13 @@ def test_a_certificate_of_another_authority_is_a_fault(
 ) -> None:
     files = Authority(tmp_path, "stranger").sign("lb-1")
     (fault,) = faults(authority, files)
-    assert fault == (
-        'cluster.tls.cert = "lb-1.pem": was issued by none of the authorities in authority.pem'
-    )
+    assert fault == ('cluster.tls.cert = "lb-1.pem": was not issued by any CA in authority.pem')
 
 
 def test_a_certificate_is_no_authority(authority: Authority) -> None:
     files = authority.sign("lb-1")
     (fault,) = faults(authority, files, ca="lb-1.pem")
-    assert fault.endswith("CN=lb-1 is the certificate of no authority (CA:TRUE)")
+    assert fault.endswith("CN=lb-1 is not a CA certificate (no CA:TRUE)")
 
 
 @pytest.mark.parametrize(("names", "there"), [((), "none"), (("lb-2", "lb-3"), "lb-2, lb-3")])
@@ -120,7 +118,7 @@ def test_a_certificate_must_name_its_node_unless_names_are_left_unchecked(
     (fault,) = faults(authority, files)
     assert fault == (
         'cluster.tls.cert = "lb-1.pem": does not name this node: expected the DNS name lb-1 among'
-        f" its alternative names, which are: {there}; or set `verify_names = false`"
+        f" its alternative names, but found {there}; reissue it, or set `verify_names = false`"
     )
     unchecked = text(files, authority.ca, verify_names="false")
     assert parse(unchecked, directory=authority.directory)
@@ -131,7 +129,9 @@ def test_a_certificate_for_one_role_alone_is_a_fault(
     authority: Authority, role: int, lacking: str
 ) -> None:
     (fault,) = faults(authority, authority.sign("lb-1", roles=(BOTH_ROLES[role],)))
-    assert fault.endswith(f"lacks the extended key usage {lacking}; it needs both")
+    assert fault.endswith(
+        f"lacks the extended key usage {lacking}; members need both serverAuth and clientAuth"
+    )
 
 
 @pytest.mark.parametrize(

@@ -85,7 +85,7 @@ def test_the_order_of_backends_counts() -> None:
     swapped = told(('name = "s1"', 'name = "x"'), ('name = "s2"', 'name = "s1"'),
                    ('name = "x"', 'name = "s2"'), ("9001", "9"), ("9002", "9001"),
                    ('127.0.0.1:9"', '127.0.0.1:9002"'))  # fmt: skip
-    assert swapped == ["pool.app.backend: in another order"]
+    assert swapped == ["pool.app.backend: order changed"]
 
 
 def test_lists_are_shown_as_they_are_and_rules_by_their_source() -> None:

@@ -26,20 +26,21 @@ REFUSED = {
     "a route behind one that takes all of it": (
         ROUTE.replace("[[listener]]\n", "[[listener]]\nfirst_route_wins = true\n")
         + 'pool = "app"\n[[listener.routes]]\nhost = "a"\npath = "/a/b"\npool = "app"\n',
-        "listener[0].routes[1]: is never taken: listener[0].routes[0] has its place",
+        "listener[0].routes[1]: is never used, because listener[0].routes[0] matches its "
+        "requests first",
     ),
     **{
         f"a limit with {wrong}": (
             ROUTE + f'pool = "app"\nlimit = {{ requests = 5, {wrong} }}\n',
-            "listener[0].routes[0].limit.name: the name of the header, expected beside "
-            '`by = "header"` and only there',
+            "listener[0].routes[0].limit.name: required with "
+            '`by = "header"`, and not allowed otherwise',
         )
         for wrong in ('by = "header"', 'name = "X-Api-Key"')
     },
     "a PROXY header of one backend on shared connections": (
         HTTP2 + 'proxy_protocol = "v2"\n',
-        "pool.app.backend[0].proxy_protocol: leave it out, for clients share the connections of "
-        '`protocol = "h2"`; X-Forwarded-For names them',
+        'pool.app.backend[0].proxy_protocol: not possible with `protocol = "h2"`, where clients '
+        "share connections; remove it, and use X-Forwarded-For",
     ),
     **{
         f"discover = {wrong}": (
@@ -63,21 +64,21 @@ REFUSED = {
     ),
     "no secrets": (
         CONTRACT.replace(f'secrets = ["{SECRET}"]', ""),
-        "cluster.secrets: required, or `secrets_file`: the members trust each other by a secret; "
-        "`meshlb keygen` makes one",
+        "cluster.secrets: required, or `secrets_file`: members authenticate each other with a "
+        "shared secret; `meshlb keygen` makes one",
     ),
     "an empty list of secrets": (
         CONTRACT.replace(f'["{SECRET}"]', "[]"),
-        "cluster.secrets: required, or `secrets_file`: the members trust each other by a secret; "
-        "`meshlb keygen` makes one",
+        "cluster.secrets: required, or `secrets_file`: members authenticate each other with a "
+        "shared secret; `meshlb keygen` makes one",
     ),
     "too many secrets": (
         CONTRACT.replace(f'["{SECRET}"]', str([SECRET] * 9)),
-        "cluster.secrets: has too many; expected at most 8",
+        "cluster.secrets: too many secrets; expected at most 8",
     ),
     "a wildcard that is not advertised": (
         CONTRACT.replace('"127.0.0.1:7946"', '"0.0.0.0:7946"').replace("advertise", "#"),
-        'cluster.advertise: required, for `bind` = "0.0.0.0:7946" is a wildcard',
+        'cluster.advertise: required, because `bind` = "0.0.0.0:7946" is a wildcard',
     ),
     "a destination without a port": (
         FORWARD.replace(":443", ""),
@@ -88,13 +89,13 @@ REFUSED = {
     ),
     "a UDP listener whose backends are probed by TCP": (
         UDP.replace('health = { protocol = "udp" }', ""),
-        'pool.app.health.protocol: expected "udp", or a `path`, for listener[0] speaks UDP: a TCP '
-        "connect tells nothing of its backends",
+        'pool.app.health.protocol: expected "udp", or a `path`, because listener[0] uses UDP: a '
+        "TCP connect cannot check its backends",
     ),
     "two UDP listeners on one address": (
         UDP + UDP_TOO + 'protocol = "udp"\n',
         'listener[1].bind = "127.0.0.1:8080": '
-        'listener[0].bind is bound to "127.0.0.1:8080" already',
+        'listener[0].bind is already bound to "127.0.0.1:8080"',
     ),
     **{
         f"refuse = {wrong}": (
@@ -111,24 +112,24 @@ REFUSED = {
     },
     "nothing to do": (
         "",
-        "listener: there is none, and no [cluster]; a node needs at least one [[listener]]",
+        "listener: missing; a node without [cluster] needs at least one [[listener]]",
     ),
 }
 
 
 CHANGED = """
 HTTP2: "h2" -> "h2"; proxy_protocol = "v2"
-    pool.app.proxy_protocol: leave it out, for clients share the connections of `protocol = "h2"`;
-    X-Forwarded-For names them
+    pool.app.proxy_protocol: not possible with `protocol = "h2"`, where clients share connections;
+    remove it, and use X-Forwarded-For
 HTTP2: bind -> protocol = "tcp"; bind
-    pool.app.protocol = "h2": leave it out, for listener[0] passes the bytes of `protocol = "tcp"`
-    on as they are
+    pool.app.protocol = "h2": remove it, because listener[0] has `protocol = "tcp"` and passes bytes
+    on unchanged
 HTTP2: protocol = "h2" -> health = { protocol = "grpc" }
-    pool.app.health.protocol = "grpc": expected only beside `protocol = "h2"`
+    pool.app.health.protocol = "grpc": requires `protocol = "h2"`
 CONTRACT: "12h" -> "19m"
     pool.app.sticky[0].max_age = "19m": expected at least `ttl`, which is 20m
 MINIMAL: 8080 -> 7900
-    listener[0].bind = "127.0.0.1:7900": admin.bind is bound to "127.0.0.1:7900" already
+    listener[0].bind = "127.0.0.1:7900": admin.bind is already bound to "127.0.0.1:7900"
 MINIMAL: pool = "app" -> pool = "apq"
     listener[0].pool = "apq": there is no such pool; did you mean "app"?
 CONTRACT: secrets = -> secrets_file = "x"; secrets =
@@ -136,24 +137,24 @@ CONTRACT: secrets = -> secrets_file = "x"; secrets =
 CONTRACT: "10.0.0.1:7946" -> "[::]:7946"
     cluster.advertise = "[::]:7946": expected an address that members can reach
 UDP: bind -> access_log = "access.log"; bind
-    listener[0].access_log: only for `protocol = "http"` or "forward"; leave it out
+    listener[0].access_log: only for `protocol = "http"` or "forward"; remove it
 MINIMAL: bind -> from = ["10.0.0.0/8"]; bind
-    listener[0].from: only for `protocol = "tcp"`; routes have it for HTTP
+    listener[0].from: only for `protocol = "tcp"`; for HTTP, set it in a route
 FORWARD: ["*.control.example:443"] -> []
-    listener[0].allow: required: which destinations, such as ["*.control.example:443"]
+    listener[0].allow: required: the allowed destinations, such as ["*.control.example:443"]
 FORWARD: allow -> pool = "app"; allow
-    listener[0].pool: a forward proxy has none: clients name their destination themselves
+    listener[0].pool: not allowed on a forward proxy: clients name their destination themselves
 FORWARD: allow -> trusted_proxies = ["10.0.0.1"]; allow
-    listener[0].trusted_proxies: a forward proxy has none: it does not look into `X-Forwarded-For`
+    listener[0].trusted_proxies: not allowed on a forward proxy: it ignores `X-Forwarded-For`
 MINIMAL: bind -> allow = ["a.example:443"]; bind
-    listener[0].allow: only for `protocol = "forward"`; leave it out
+    listener[0].allow: only for `protocol = "forward"`; remove it
 FORWARD: allow -> parent = "https://proxy.corp:3128"; allow
-    listener[0].parent = "https://proxy.corp:3128": expected a URL of a scheme, a host and a port,
+    listener[0].parent = "https://proxy.corp:3128": expected an http:// URL with a host and a port,
     such as "http://proxy.corp:3128"
 UDP: bind -> proxy_protocol = true; bind
-    listener[0].proxy_protocol: a UDP listener has none; leave it out
+    listener[0].proxy_protocol: not supported for UDP; remove it
 MINIMAL: [[pool -> protocol = "tcp"; from = []; [[pool
-    listener[0].from: is empty; leave it out if it is for everybody
+    listener[0].from: is empty; to match everything, remove it
 """
 """One of `FILES`, and what is written in it in place of something."""
 
@@ -167,58 +168,58 @@ FILES = {
 
 ROUTES = """
 redirect = "/new/{2}"
-    .redirect: names {2}, and `path` has no `*`
+    .redirect: uses {2}, but `path` has no `*`
 refuse = 403; rewrite = "/new"
-    .rewrite: expected only beside `pool` or `files`, and without `strip_prefix`
+    .rewrite: requires `pool` or `files`, and cannot be combined with `strip_prefix`
 pool = "app"; fallback = "index.html"
-    .fallback: expected only beside `files`, and without a `pool`
+    .fallback: requires `files`, and a route without `pool`
 answer = { status = 204, text = "ok" }
-    .answer.text: nobody sees it with 204; leave it out
+    .answer.text: a 204 response has no body; remove it
 refuse = 403; limit = { requests = 5 }
-    .limit: expected only beside `pool` or `files`
+    .limit: requires `pool` or `files`
 redirect = "/b"; max_body = "1MiB"
-    .max_body: expected only beside `pool` or `files`
+    .max_body: requires `pool` or `files`
 host = "a"
-    : expected one of `pool`, `files`, `answer`, `status_page`, `redirect`, `refuse`, and found
+    : expected one of `pool`, `files`, `answer`, `status_page`, `redirect`, `refuse`, but found
     none
 pool = "app"; from = []
-    .from: is empty; leave it out if it is for everybody
+    .from: is empty; to match everything, remove it
 refuse = 403; pool = "app"
-    : expected one of `pool`, `files`, `answer`, `status_page`, `redirect`, `refuse`, and found
+    : expected one of `pool`, `files`, `answer`, `status_page`, `redirect`, `refuse`, but found
     `pool` and `refuse`
 refuse = 403; redirect = "https://a.example"
-    : expected one of `pool`, `files`, `answer`, `status_page`, `redirect`, `refuse`, and found
+    : expected one of `pool`, `files`, `answer`, `status_page`, `redirect`, `refuse`, but found
     `redirect` and `refuse`
 refuse = 403; strip_prefix = "/a"
-    .strip_prefix: expected only beside `pool` or `files`
+    .strip_prefix: requires `pool` or `files`
 refuse = 403; auth = { pool = "app" }
-    : `auth` opens nothing beside `refuse`; leave it out
+    : `auth` has no effect with `refuse`; remove it
 pool = "app"; realm = "a"
-    .realm: expected only beside `users_file`
+    .realm: requires `users_file`
 pool = "app"; headers = { set_request = { "X-User" = "{user}" } }
-    .headers.set_request.X-User: nobody knows the {user}; expected only beside `users_file`
+    .headers.set_request.X-User: uses {user}, which requires `users_file` in the route
 pool = "app"; auth = { pool = "apt" }
     .auth.pool = "apt": there is no such pool; did you mean "app"?
 pool = "app"; auth = { pool = "app", fields = ["Set-Cookie"] }
-    .auth.fields[0] = "Set-Cookie": expected the name of a header that is not the proxy's own,
-    such as "Remote-User", or such a name and the one in the answer, "X-User=Remote-User"
+    .auth.fields[0] = "Set-Cookie": expected the name of a header that the proxy does not manage
+    itself, such as "Remote-User", or "X-User=Remote-User" to rename it
 """
 
 RULES = """
 by = "header"
-    .name: required where `by` is header: the name to look for
+    .name: required when `by` is header: the name to look for
 by = "source-ip"; name = "x"
-    .name: an address has no name; leave it out
+    .name: not used with `by = "source-ip"`; remove it
 by = "source-ip"; same_site = "none"
-    .same_site: only for `cookie`; leave it out
+    .same_site: only for `by = "cookie"`; remove it
 by = "cookie"; name = "__Host-a"; domain = "a.b"
-    .domain: browsers take no cookie `__Host-` with one; leave it out
+    .domain: browsers reject a `__Host-` cookie that has a domain; remove it
 by = "cookie"; partitioned = true
-    .partitioned: expected only beside `same_site = "none"`
+    .partitioned: requires `same_site = "none"`
 by = "header"; name = "a:b"
     .name = "a:b": expected a token of letters, digits and !#$%&'*+-.^_`|~
 by = "soap"
-    .name: required where `by` is soap: the name to look for
+    .name: required when `by` is soap: the name to look for
 by = "soap"; name = "syn:ClientID"
     .name = "syn:ClientID": expected a header element as {namespace}local
 """
@@ -227,26 +228,26 @@ TABLES = """
 [pool.empty]
     pool.empty: has no backend; it needs at least one [[pool.empty.backend]], or `discover`
 [pool.app]; resolvers = ["10.0.0.2:53"]
-    pool.app.resolvers: only beside `discover`; leave it out
+    pool.app.resolvers: has no effect without `discover`; remove it
 [[pool.app.backend]]; name = "s1"; address = "127.0.0.1:9002"
-    pool.app.backend[1].name = "s1": pool.app.backend[0] has that name already
+    pool.app.backend[1].name = "s1": pool.app.backend[0] already has that name
 [[listener]]; name = "web"; bind = "127.0.0.1:8081"; pool = "app"
-    listener[1].name = "web": listener[0] has that name already
+    listener[1].name = "web": listener[0] already has that name
 [[listener]]; name = "b"; bind = "0.0.0.0:8080"; pool = "app"
-    listener[1].bind = "0.0.0.0:8080": listener[0].bind is bound to "127.0.0.1:8080" already
+    listener[1].bind = "0.0.0.0:8080": listener[0].bind is already bound to "127.0.0.1:8080"
 [admin]; bind = "10.0.0.1:7900"
-    admin.token_file: required, for `bind` = "10.0.0.1:7900" is neither loopback nor a Unix
+    admin.token_file: required, because `bind` = "10.0.0.1:7900" is neither loopback nor a Unix
     socket
 [pubsub]; bind = "10.0.0.1:6379"
-    pubsub.password_file: required, for `bind` = "10.0.0.1:6379" is not loopback
+    pubsub.password_file: required, because `bind` = "10.0.0.1:6379" is not loopback
 [pubsub]; bind = "127.0.0.1:8080"
-    listener[0].bind = "127.0.0.1:8080": pubsub.bind is bound to "127.0.0.1:8080" already
+    listener[0].bind = "127.0.0.1:8080": pubsub.bind is already bound to "127.0.0.1:8080"
 [redis]; bind = "10.0.0.1:6379"
-    redis.password_file: required, for `bind` = "10.0.0.1:6379" is not loopback
+    redis.password_file: required, because `bind` = "10.0.0.1:6379" is not loopback
 [redis]; bind = "127.0.0.1:1"; [pubsub]; bind = "127.0.0.1:2"
-    pubsub: [redis] has taken its place; move its lines there, and remove [pubsub]
+    pubsub: cannot be combined with [redis]; move its options there, and remove [pubsub]
 [[pool.app.sticky]]; by = "cookie"; [[pool.app.sticky]]; by = "cookie"
-    pool.app.sticky[1]: is never reached, for pool.app.sticky[0] has its `by` and `name`
+    pool.app.sticky[1]: is never used: pool.app.sticky[0] has the same `by` and `name`
 """
 
 
@@ -289,10 +290,13 @@ def test_only_listeners_are_bound_to_floating_addresses() -> None:
         f'[cluster]\nname = "c"\nbind = "10.0.0.102:7946"\nsecrets = ["{SECRET}"]\n'
         'addresses = ["10.0.0.101/24", "10.0.0.102/24"]\n'
     )
-    why = "is a floating address, which the node has only while it runs; expected one of its own"
+    why = (
+        "is a floating address, which can move to another node; expected a permanent address of "
+        "this machine"
+    )
     assert faults_of(text) == [f'cluster.bind = "10.0.0.102:7946": {why}']
     (fault,) = faults_of(text.replace("10.0.0.102/24", "10.0.0.101/32").replace(".102:", ".1:"))
-    assert fault == 'cluster.addresses[1] = "10.0.0.101/32": 10.0.0.101 is there already'
+    assert fault == 'cluster.addresses[1] = "10.0.0.101/32": 10.0.0.101 is listed twice'
 
 
 @pytest.mark.parametrize("address", ["10.0.0.0/24", "10.0.0.255/24", "10.255.255.255/8"])

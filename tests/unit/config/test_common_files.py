@@ -64,5 +64,5 @@ def test_nobody_is_led_out_of_the_folder_by_the_link_of_another_user(tmp_path: P
     document = {"listener": [{"tls": {"key": "key"}}]}
     assert beside(document, tmp_path)
     os.chown(tmp_path / "key", 7946, 7946, follow_symlinks=False)
-    with pytest.raises(ValueError, match="is not followed"):
+    with pytest.raises(ValueError, match="refusing to follow"):
         beside(document, tmp_path)

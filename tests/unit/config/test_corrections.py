@@ -22,13 +22,15 @@ def faults_of(text: str) -> list[str]:
         ("[node]\nshutdown_timeout = 10", 'write shutdown_timeout = "10s", in quotes'),
         ("[node]\nshutdown_timeout = '10'", 'write shutdown_timeout = "10s"'),
         ("[node]\nshutdown_timeout = '2 min'", 'write shutdown_timeout = "2m"'),
-        ("[admin]\nbind = 7900", "it stands in quotes"),
+        ("[admin]\nbind = 7900", "put it in quotes"),
+        ("[[listener]]\nbind = ':80'", 'for all IPv4 addresses write bind = "0.0.0.0:80"'),
+        ("[[listener]]\nbind = '*:80'", 'for all IPv4 addresses write bind = "0.0.0.0:80"'),
         ("[cluster]\nbind = ['10.0.0.1:7946']", 'write bind = "10.0.0.1:7946"'),
         ("[cluster]\njoin = '10.0.0.1:7946'", 'write join = ["10.0.0.1:7946"]'),
         ("[[listener]]\nhttp2 = 'yes'", "write http2 = true"),
         ("[[listener]]\nmax_head = 32768", 'write max_head = "32KiB", in quotes'),
         ("[[listener]]\nmax_head = '32kb'", 'write max_head = "32KiB"'),
-        ("[[listener]]\ntrusted_proxies = ['10.0.0.0/8', 7]", "it stands in quotes"),
+        ("[[listener]]\ntrusted_proxies = ['10.0.0.0/8', 7]", "put it in quotes"),
         ("[pool.app]\nhealth = { fall = '3' }", "write fall = 3"),
         ("[[listener]]\nroutes = [{ max_body = '10M' }]", 'write max_body = "10MiB"'),
         ("[[listener]]\nroutes = [{ max_body = '2 GB' }]", 'write max_body = "2048MiB"'),
@@ -62,7 +64,10 @@ def test_nothing_is_proposed_where_no_value_would_do() -> None:
         ),
         ("[pool.app]\nsticky = ['cookie']", 'write { by = "cookie" }'),
         ("[[listener]]\nroutes = ['shop.example']", "expected a table, [[listener.routes]]"),
-        ("[pool]\nsticky = []", "expected a table with a name, [pool.NAME], which has `sticky`"),
+        (
+            "[pool]\nsticky = []",
+            "expected a table with a name, [pool.NAME], with `sticky` inside it",
+        ),
     ],
 )
 def test_a_text_in_place_of_a_table_is_told_the_table(text: str, correction: str) -> None:
@@ -84,19 +89,41 @@ def test_a_table_of_a_wrong_shape_lacks_no_options() -> None:
 @pytest.mark.parametrize(
     ("line", "hint"),
     [
-        ("name = lb-1", 'text stands in quotes: name = "…"'),
-        ("interval = 2s # often", 'text stands in quotes: interval = "…"'),
-        ("persistent = True", "write persistent = true, in small letters"),
-        ("name = “lb”", "left double quotation mark: type it anew"),
-        ("name\u00a0= 'lb'", "no-break space: type it anew"),
-        ('name = "lb', "a quote is missing at the end of the text"),
-        ("name = 'a'\nname = 'b'", "`name` is there already"),
+        ("name = lb-1", 'strings need quotes: name = "…"'),
+        ("interval = 2s # often", 'strings need quotes: interval = "…"'),
+        ("persistent = True", "write persistent = true, in lower case"),
+        ("name = “lb”", "(left double quotation mark); retype it in ASCII"),
+        ("name\u00a0= 'lb'", "(no-break space); retype it in ASCII"),
+        ('name = "lb', "the closing quote is missing"),
+        ("name = 'a'\nname = 'b'", "`name` is already set"),
     ],
 )
 def test_a_text_that_is_no_toml_is_told_what_to_write(line: str, hint: str) -> None:
     fault, *_ = faults_of(f"[node]\r\n{line}\n")
-    assert fault.startswith(f"line {2 + line.count(chr(10))}: no valid TOML: ")
+    assert fault.startswith(f"line {2 + line.count(chr(10))}: not valid TOML: ")
     assert fault.endswith(hint)
+
+
+@pytest.mark.parametrize(
+    ("text", "named"),
+    [
+        ("node:\n  name: lb-1\n", "YAML"),
+        ("---\nkind: Ingress\n", "YAML"),
+        ('{\n  "node": {}\n}\n', "JSON"),
+        ("# Production\n\nglobal\n  maxconn 100\n", "an HAProxy configuration"),
+        ("frontend web\n  bind :80\n", "an HAProxy configuration"),
+        ("worker_processes auto;\n", "an nginx configuration"),
+        ("server {\n  listen 80;\n}\n", "an nginx configuration"),
+    ],
+)
+def test_a_file_of_another_format_is_recognized(text: str, named: str) -> None:
+    (fault,) = faults_of(text)
+    assert fault.startswith(f"this looks like {named}, but meshlb reads TOML; `meshlb import FILE`")
+
+
+def test_toml_with_a_mistake_in_its_first_line_is_not_taken_for_another_format() -> None:
+    (fault,) = faults_of("name: lb-1\n[pool.app]\n")
+    assert fault.startswith("line 1: not valid TOML: ")
 
 
 def test_a_secret_without_quotes_is_not_repeated() -> None:

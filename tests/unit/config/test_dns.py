@@ -56,12 +56,12 @@ def test_clients_reach_a_node_where_members_do_unless_it_says_otherwise() -> Non
         ),
         (
             ('"www.shop.example"', '"straße.example"'),
-            'dns.names[0]: "straße.example": write it as DNS has it, with `xn--`',
+            'dns.names[0]: "straße.example": write this name in Punycode, with `xn--`',
         ),
         (
             ('"lb-1.shop.example"', '"lb-1.www.shop.example"'),
             'dns.nameservers[0] = "lb-1.www.shop.example": expected a name outside of'
-            ' "www.shop.example", for only the zone above can say where it is',
+            ' "www.shop.example", because the parent zone must hold the name server\'s address',
         ),
         (
             ("nameservers", 'addresses = ["0.0.0.0"]\nnameservers'),
@@ -69,7 +69,7 @@ def test_clients_reach_a_node_where_members_do_unless_it_says_otherwise() -> Non
         ),
         (
             ("203.0.113.1:53", "127.0.0.1:8080"),
-            'listener[0].bind = "127.0.0.1:8080": dns.bind[0] is bound to "127.0.0.1:8080" already',
+            'listener[0].bind = "127.0.0.1:8080": dns.bind[0] is already bound to "127.0.0.1:8080"',
         ),
         (("nameservers", "name_servers"), "dns.name_servers: unknown key"),
     ],
@@ -83,13 +83,13 @@ def test_a_name_may_be_so_long() -> None:
     longest = ".".join(["x" * 59] * 4) + "x"
     assert len(longest) == NAME_CHARACTERS_MAX
     assert DELEGATED_NAME.read(longest, Path()) == longest
-    with pytest.raises(ValueError, match="no name"):
+    with pytest.raises(ValueError, match="not a DNS name"):
         DELEGATED_NAME.read(f"{longest}x", Path())
 
 
 def test_a_node_alone_says_where_clients_reach_it() -> None:
     assert faults_of(MINIMAL + DNS) == [
-        "dns.addresses: required without [cluster]: where do clients reach the node?"
+        "dns.addresses: required without [cluster]: this node's addresses for clients"
     ]
 
 

@@ -55,12 +55,15 @@ def test_a_change_of_a_page_alone_is_a_difference(tmp_path) -> None:
         ('503 = "gone.html"', "503: {}/gone.html: No such file or directory"),
         ('503 = "lost.png"', "503: {}/lost.png: expected a name that ends in .html"),
         ('503 = "large.txt"', "503: {}/large.txt: larger than 256KiB"),
-        ('503 = "latin.txt"', "503: {}/latin.txt: no UTF-8"),
+        ('503 = "latin.txt"', "503: {}/latin.txt: not valid UTF-8"),
         ('503 = "folder.txt"', "503: {}/folder.txt: Is a directory"),
         ('503 = "\\u0000.txt"', "503: {}/\0.txt: embedded null byte"),
         ("503 = []", "503: expected a file, or a list of files"),
         ("503 = 1", "503: expected a file, or a list of files"),
-        ('200 = "lost.html"', '200: expected an error, such as "404" or "5xx", or "maintenance"'),
+        (
+            '200 = "lost.html"',
+            '200: expected an error status, such as "404" or "5xx", or "maintenance"',
+        ),
         ('"5 x" = "lost.html"', '"5 x": expected an error'),
     ],
 )
@@ -76,7 +79,7 @@ def test_a_fault_names_the_line_and_the_file(tmp_path, line, fault) -> None:
 
 @pytest.mark.parametrize("protocol", ["tcp", "forward"])
 def test_only_listeners_for_http_have_pages(tmp_path, protocol) -> None:
-    with pytest.raises(ConfigError, match=r"error_pages: (only|a forward proxy has none)"):
+    with pytest.raises(ConfigError, match=r"error_pages: (only|not allowed on a forward proxy)"):
         loaded(tmp_path, protocol=protocol)
 
 
@@ -89,4 +92,4 @@ def test_a_redirection_of_another_proxy_becomes_a_page_that_leads_there(tmp_path
     assert page.kind == b"text/html"
     assert f'http-equiv="refresh" content="0; url={url}"'.encode() in page.text
     (told,) = warnings(settings)
-    assert "503.http: is a redirection" in told
+    assert "503.http: is a redirect;" in told

@@ -165,7 +165,8 @@ def test_all_faults_of_a_file_are_reported_at_once() -> None:
         ("nodes = 3", 'nodes: unknown key; did you mean "node"?'),
         (
             "[node]\nzzz = 1",
-            "node.zzz: unknown key; known here: name, zone, data_dir, on_unusable_store, flush",
+            "node.zzz: unknown key; expected one of: name, zone, data_dir, on_unusable_store, "
+            "flush",
         ),
         ("[listener]\nname = 'web'", "listener = a table: expected a list of tables, [[listener]]"),
         ("pool = 3", "pool = 3: expected tables with a name, [pool.NAME]"),
@@ -187,8 +188,8 @@ def test_a_fault_names_the_place_the_value_and_what_is_allowed(text: str, expect
 
 
 def test_a_syntax_error_names_its_line() -> None:
-    assert faults_of("[node]\nname = ") == ["no valid TOML: Invalid value (at end of document)"]
-    assert faults_of("a = 1\nb = = 2")[0].startswith("line 2: no valid TOML: ")
+    assert faults_of("[node]\nname = ") == ["not valid TOML: Invalid value (at end of document)"]
+    assert faults_of("a = 1\nb = = 2")[0].startswith("line 2: not valid TOML: ")
 
 
 def test_a_file_is_read_as_windows_and_editors_save_it(tmp_path: Path) -> None:
@@ -234,7 +235,7 @@ def test_secrets_can_come_from_a_file_beside_the_configuration(tmp_path: Path) -
     [
         (None, "No such file or directory"),
         ("", "has 0 secrets"),
-        (f"{SECRET}\nnonsense-nonsense\n", "line 2: expected the base64 of 32 bytes"),
+        (f"{SECRET}\nnonsense-nonsense\n", "line 2: expected 32 bytes in base64"),
         ("\n".join([SECRET] * 9), "has 9 secrets"),
     ],
 )
@@ -293,7 +294,7 @@ def test_the_files_of_a_forward_proxy_are_read(tmp_path: Path) -> None:
     assert settings.listeners[0].parent == Address("proxy.corp", 3128)
     assert [str(entry) for entry in settings.listeners[0].allow][1] == "10.0.0.0/8:8443"
     assert faults_of(PROXY + 'parent_credentials_file = "login"\n', tmp_path) == [
-        "listener[0].parent_credentials_file: expected only beside `parent`"
+        "listener[0].parent_credentials_file: requires `parent`"
     ]
 
 
@@ -325,14 +326,14 @@ def test_a_route_has_one_login(tmp_path: Path) -> None:
     text = MINIMAL + '[[listener.routes]]\npool = "app"\nusers_file = "users"\n'
     parse(text, directory=tmp_path)
     assert faults_of(text + 'auth = { pool = "app" }\n', tmp_path) == [
-        "listener[0].routes[0]: expected one of `users_file` and `auth`"
+        "listener[0].routes[0]: has both `users_file` and `auth`; expected only one of them"
     ]
 
 
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("# nobody", ": has no user; a line NAME:! lets nobody in"),
+        ("# nobody", ": has no users; to admit nobody, add a line NAME:!"),
         ("ali", ", line 1: expected NAME:HASH, as `htpasswd -B` writes it; plain text"),
         ("\nali:$apr1$x$y", ", line 2: expected NAME:HASH"),
         (f":{HASH}", ", line 1: expected NAME:HASH"),

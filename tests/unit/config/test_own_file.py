@@ -78,7 +78,7 @@ bind = 80
             ],
         ),
         ("node.name 7", ["{own}, line 1"]),
-        ('node.own_file = "third.toml"', ["{own}: names another `own_file`"]),
+        ('node.own_file = "third.toml"', ["{own}: sets `own_file`, which only"]),
     ],
 )
 def test_a_fault_names_the_file_and_the_line_that_it_is_in(

@@ -32,7 +32,7 @@ def test_a_key_names_one_or_more_statuses() -> None:
     [
         ('{ "100" = {} }', '.100: expected statuses, such as "404", "5xx" or "200 206 3xx"'),
         ('{ "404 " = {} }', '."404 ": expected statuses'),
-        ('{ 404 = { "Content-Length" = "1" } }', ".404: `Content-Length` is the proxy's own"),
+        ('{ 404 = { "Content-Length" = "1" } }', ".404: `Content-Length` is managed by the proxy"),
         ("{ 404 = 1 }", ".404: expected a table of header names and values"),
         ("1", " = 1: expected a table of statuses"),
     ],

@@ -82,8 +82,8 @@ def test_the_default_certificate_comes_first(authority: Authority) -> None:
     ("tls", "expected"),
     [
         ("", "listener[0].tls: required: `cert` and `key`, or `certificates`, or `acme`"),
-        ('cert = "a.example.pem"', "listener[0].tls.key: required beside `cert`"),
-        ('key = "a.example.key"', "listener[0].tls.cert: required beside `key`"),
+        ('cert = "a.example.pem"', "listener[0].tls.key: required together with `cert`"),
+        ('key = "a.example.key"', "listener[0].tls.cert: required together with `key`"),
         (
             'cert = "a.example.pem", key = "b.example.key"',
             'listener[0].tls.key = "b.example.key": is not the key of the certificate in'
@@ -120,7 +120,7 @@ def test_a_file_that_is_missing_is_named(
 
 def test_udp_has_no_tls(faults_of: Callable[[str], list[str]]) -> None:
     faults = faults_of(listener('protocol = "udp"', f"tls = {{ {A} }}"))
-    assert 'listener[0].tls: expected only with `protocol = "http"` or "tcp"' in faults
+    assert "listener[0].tls: not supported for UDP; remove it" in faults
 
 
 SNI = '[[listener.sni]]\nnames = ["a.example", "*.b.example"]\npool = "other"'
@@ -135,14 +135,14 @@ def test_names_are_read_only_from_what_is_passed_through(
     faults_of: Callable[[str], list[str]], more: str
 ) -> None:
     (fault,) = faults_of(listener(more, SNI))
-    assert fault.startswith("listener[0].sni: expected only with ")
+    assert fault.startswith("listener[0].sni: requires ")
 
 
 def test_a_name_leads_to_one_pool_that_exists(faults_of: Callable[[str], list[str]]) -> None:
     again = '[[listener.sni]]\nnames = ["c.example", "A.example"]\npool = "nowhere"'
     assert faults_of(listener('protocol = "tcp"', SNI, again)) == [
-        'listener[0].sni[1].names[1] = "A.example": listener[0].sni[0].names[0] has that name'
-        " already",
+        'listener[0].sni[1].names[1] = "A.example": listener[0].sni[0].names[0] already has'
+        " that name",
         'listener[0].sni[1].pool = "nowhere": there is no such pool',
     ]
 
@@ -190,10 +190,10 @@ ACME = 'names = ["shop.example"]'
     ("acme", "more", "fault"),
     [
         (ACME, "", None),
-        (ACME, 'client_ca = "authority.pem"', "has no certificate to show"),
-        ("names = []", "", "expected 1 to 100 names, and found 0"),
+        (ACME, 'client_ca = "authority.pem"', "the CA cannot validate"),
+        ("names = []", "", "expected 1 to 100 names, but found 0"),
         (f"names = {[f'{n}.example' for n in range(101)]}", "", "expected 1 to 100 names"),
-        (f'{ACME}, challenge = "http-01"', "", "no listener for plain HTTP"),
+        (f'{ACME}, challenge = "http-01"', "", "requires a plain HTTP listener"),
         (f'{ACME}, account_id = "a"', "", "together, or neither"),
         (f'{ACME}, ca_file = "nowhere.pem"', "", "nowhere.pem"),
         (f'{ACME}, account_id = "a", account_key_file = "nowhere"', "", "nowhere"),

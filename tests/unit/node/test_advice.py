@@ -26,4 +26,4 @@ def test_the_log_says_which_settings_have_no_effect() -> None:
         advise(parse(UNPINNED, directory=Path()))
     (line,) = lines
     assert line["log_level"] == "warning"
-    assert "balanced and not pinned" in line["warning"]
+    assert "the clients of this listener are not pinned" in line["warning"]
