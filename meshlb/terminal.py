@@ -1,15 +1,15 @@
-"""Texts that others have written, as a terminal may get them: they steer nothing there.
+"""Escapes untrusted text, so that it cannot control the operator's terminal.
 
-A backend, a client, a name server or another member chooses words that operators read. What follows
-an ESC would change the terminal's title, its clipboard, or what stands on the screen (ECMA-48), and
-marks of direction the order in which a line is read. Imports nothing: every command needs this.
+Backends, clients, name servers and other members supply text that operators read. An escape
+sequence in it could change the terminal's title, clipboard or screen (ECMA-48), and bidirectional
+marks could reorder a line. Imports nothing, as every command needs it.
 """
 
 from typing import Any
 
 
 def legible(text: str) -> str:
-    """`text` in one line, with an escape in place of each character that nobody can read."""
+    """Return `text` as one line, with each unprintable character escaped."""
     if text.isprintable():
         return text
     return "".join(
@@ -18,12 +18,12 @@ def legible(text: str) -> str:
 
 
 def legible_lines(text: str) -> str:
-    """As `legible`, for what our own code has put into several lines."""
+    """Apply `legible` to each line of a text whose line breaks are our own."""
     return "\n".join(map(legible, text.split("\n")))
 
 
 def legible_answer(value: Any) -> Any:
-    """As `legible`, for all texts in what was read from JSON, names included."""
+    """Apply `legible` to all strings in a value read from JSON, including its keys."""
     if isinstance(value, str):
         return legible(value)
     if isinstance(value, list):

@@ -1,6 +1,6 @@
 """A client of a node's admin API.
 
-Owns the connections to the node, one for each question, and the translation of its refusals into
+Owns the connections to the node, one for each request, and the translation of its refusals into
 `NodeRefusedError`. Must not know what any command asks for.
 """
 
@@ -25,16 +25,16 @@ from meshlb.terminal import legible, legible_answer
 
 TIMEOUT_S: Final = 10.0
 KNOWN_MAX: Final = 1_000
-"""Characters of a list of names; a node may have thousands of them."""
+"""The most characters of a list of names in an error; a node may have thousands of names."""
 
 ADDRESSES: Final = "expected http://HOST:PORT, HOST:PORT or unix:/PATH"
 
 
 class ApiResponse(dict[str, object]):
-    """What a node answers; another program's answer has not what a command looks for."""
+    """A JSON response. A missing field means that a program other than meshlb has sent it."""
 
     def __missing__(self, name: str) -> object:
-        raise NodeRefusedError(f"this is no admin API of meshlb: its answer has no `{name}`")
+        raise NodeRefusedError(f"not a meshlb admin API: its response has no `{name}`")
 
 
 class _UnixConnection(HTTPConnection):
@@ -52,10 +52,10 @@ class _UnixConnection(HTTPConnection):
 
 
 class _UsualConnection(HTTPConnection):
-    """HTTP to the usual address: by the node's own Unix socket, where this user may open one."""
+    """HTTP to the default address, through the node's Unix socket if this user may open it."""
 
     def connect(self) -> None:
-        """Connect to the first that there is."""
+        """Connect to the first Unix socket that accepts, or else by TCP."""
         for path in own_socket.places():
             self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
             self.sock.settimeout(self.timeout)
@@ -70,20 +70,20 @@ class _UsualConnection(HTTPConnection):
 class AdminClient:
     """One node's admin API; `address` is an HTTP URL, `host:port`, or `unix:/path`.
 
-    Several threads may ask at a time.
+    Several threads may use it at once.
     """
 
     def __init__(self, address: str, *, token: str | None, for_programs: bool = False) -> None:
-        """Connects to nothing yet.
+        """Check the address and the token, without connecting.
 
         Args:
             address: see the class.
-            token: of the admin API; None: it needs none.
-            for_programs: answers stay as they are; else their texts can be shown in a terminal.
+            token: the admin token; None if the node needs none.
+            for_programs: return responses unchanged, instead of escaping them for a terminal.
 
         Raises:
-            Misused: `address` is no address, or `token` no token.
-            Refused: there is no such Unix socket.
+            CommandUsageError: `address` or `token` is malformed.
+            NodeRefusedError: there is no such Unix socket.
         """
         self.address, self._token, self._for_programs = address, token, for_programs
         self._socket_path = ""
@@ -113,13 +113,13 @@ class AdminClient:
             self._fields["Authorization"] = b"Basic " + base64.b64encode(user)
         elif token is not None:
             if not token.isprintable():
-                raise CommandUsageError("the token is one line of printable characters")
+                raise CommandUsageError("the token must be one line of printable characters")
             self._fields["Authorization"] = b"Bearer " + token.encode()
 
     def moved_to(self, place: str) -> Self | None:
-        """A client of the same node once its admin API is at `place`, which its file names.
+        """Return a client for the same node, whose admin API is now bound to `place`.
 
-        None where that cannot be reached from here, or not be told.
+        Returns None if that address cannot be reached from here, or its port is not known.
         """
         if place.startswith("unix:"):
             return self._at(place) if _is_socket(place[5:]) else None
@@ -147,10 +147,10 @@ class AdminClient:
         timeout_s: float = TIMEOUT_S,
         **params: str,
     ) -> Any:
-        """The JSON that the node answers within `timeout_s`; `body` goes as JSON, bytes as a file.
+        """Send a request and return its JSON response; `body` is sent as JSON, or as is if bytes.
 
         Raises:
-            Refused: the node refused, cannot be reached, or is no node of meshlb.
+            NodeRefusedError: the node refused, cannot be reached, or is not a meshlb node.
         """
         if params:  # An argument of the command line may hold any bytes, as a client's key may.
             path += "?" + urlencode(params, errors="surrogateescape")
@@ -161,14 +161,14 @@ class AdminClient:
                 return ApiResponse(answer if self._for_programs else legible_answer(answer))
             code, message, *faults = map(legible, _refusal(answer))
         except (ValueError, KeyError, TypeError):
-            message = f"this is no admin API of meshlb (status {status})"
+            message = f"not a meshlb admin API (status {status})"
             raise NodeRefusedError(f"{self.address}: {message}") from None
         raise NodeRefusedError(
             "".join([message, *(f"\nmeshlb: {fault}" for fault in faults)]), code=code
         )
 
     def text(self, path: str) -> str:
-        """What the node answers at `path` where that is no JSON; raises what `send` does."""
+        """Return the response to GET `path` as text; raises the same errors as `send`."""
         status, text = self._exchange("GET", path, None, TIMEOUT_S)
         if status != 200:
             raise NodeRefusedError(f"{self.address}: status {status} for {path}")
@@ -187,7 +187,7 @@ class AdminClient:
             with closing(self._connection(timeout_s)) as connection:
                 connection.connect()
                 with suppress(BrokenPipeError, ConnectionResetError):
-                    # A node that refuses a long body answers, and closes, before it has all of it.
+                    # A node that refuses a long body answers, and closes, before reading it all.
                     connection.request(method, target, content, fields)
                 response = connection.getresponse()
                 return response.status, response.read()
@@ -197,9 +197,9 @@ class AdminClient:
             reason = (isinstance(error, OSError) and error.strerror) or str(error)
             raise NodeUnreachableError(f"{self.address}: cannot be reached: {reason}") from None
         except IncompleteRead:
-            raise NodeRefusedError(f"{self.address}: the answer was cut off") from None
+            raise NodeRefusedError(f"{self.address}: the response was cut off") from None
         except HTTPException:
-            raise NodeRefusedError(f"{self.address}: this is no admin API of meshlb") from None
+            raise NodeRefusedError(f"{self.address}: not a meshlb admin API") from None
 
     def _connection(self, timeout_s: float) -> HTTPConnection:
         if self._socket_path:
@@ -225,25 +225,25 @@ def _is_socket(path: str) -> bool:
 
 
 def in_path(name: str) -> str:
-    """A name given on the command line, as a part of a path; it may hold any bytes."""
+    """Quote a name from the command line, which may hold any bytes, for use in a path."""
     if not name:
-        raise CommandUsageError("a name is not empty")
+        raise CommandUsageError("a name must not be empty")
     return quote(name, safe="", errors="surrogateescape")
 
 
 def state_path(pool: str, backend: str) -> str:
-    """The path of the admin API for the state of a backend."""
+    """Return the path of the admin API for the state of a backend."""
     return f"/v1/pools/{in_path(pool)}/backends/{in_path(backend)}/state"
 
 
 def _refusal(answer: Any) -> list[str]:
-    """The code, the message and the faults of an error that the node has answered."""
+    """Return the code, the message and the faults of an error response."""
     error = answer["error"]
     return [str(error["code"]), str(error["message"]), *map(str, error.get("faults", ()))]
 
 
 def the_pool(client: AdminClient, named: str | None, *, backend: str | None = None) -> str:
-    """The pool named on the command line, or else the only one, or the only one with `backend`."""
+    """Return the `named` pool, or else the only pool, or the only one that has `backend`."""
     if named is not None:
         return named
     pools = {
@@ -267,7 +267,7 @@ def the_pool(client: AdminClient, named: str | None, *, backend: str | None = No
 
 
 def the_pool_for(client: AdminClient, url: str) -> str:
-    """The pool to which the node's routes lead a request for `url`."""
+    """Return the pool to which the node routes a request for `url`."""
     routes = client.ask("/v1/routes", url=url)["routes"]
     names = list(dict.fromkeys(route["pool"] for route in routes))
     if len(names) == 1 and names[0] is not None:
@@ -277,7 +277,7 @@ def the_pool_for(client: AdminClient, url: str) -> str:
 
 
 def show_json(answer: object) -> None:
-    """Print an answer for programs; in a terminal it does no harm either."""
+    """Print a response as JSON, with control characters escaped so that terminals are safe."""
     text = json.dumps(answer, indent=2, ensure_ascii=False)
-    unread = {each for each in set(text) if not each.isprintable() and each != "\n"}
-    click.echo(text.translate({ord(each): json.dumps(each)[1:-1] for each in unread}))
+    unprintable = {each for each in set(text) if not each.isprintable() and each != "\n"}
+    click.echo(text.translate({ord(each): json.dumps(each)[1:-1] for each in unprintable}))

@@ -1,6 +1,7 @@
-"""The command `meshlb`: all its commands by families, and how a command line is read.
+"""The command `meshlb`: the list of its subcommands, and how a command line is parsed.
 
-Owns in which module each command is: only that one is imported. How a command ends is in `ending`.
+Owns the table of each command's module: only that module is imported. `exit_codes` decides how a
+command ends.
 """
 
 import functools
@@ -36,7 +37,7 @@ MODULES: Final = (
 
 
 class CommandGroup(click.Group):
-    """Without a command it shows the help, with exit code 2; a mistyped one it guesses."""
+    """Shows the help, with exit code 2, if no command is given; suggests one after a typo."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Show the help here: how click does that depends on its release."""
@@ -48,7 +49,7 @@ class CommandGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """As click's, which names what somebody may have meant for options alone."""
+        """Suggest the closest command after a typo; click does that only for options."""
         typed = args[0]
         if self.get_command(ctx, typed) is None:
             for meant in get_close_matches(typed, self.list_commands(ctx), n=1):
@@ -60,11 +61,11 @@ class Commands(CommandGroup):
     """Finds commands in their modules, and ends every failure with one line."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """The commands by families, not by the alphabet."""
+        """Return the commands grouped by family, not alphabetically."""
         return [name for _, names in MODULES for name in names]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """The command of this name, whose module is imported now."""
+        """Import the module of this command, and return the command."""
         for module, names in MODULES:
             if cmd_name in names:
                 # A function cannot be called `import`, so it is `import_`.

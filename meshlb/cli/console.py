@@ -21,7 +21,7 @@ _MARKS: Final = re.compile(r"([#~?]*)(.*)")
 
 
 def console() -> Console:
-    """That of stdout, which takes every text literally."""
+    """Return a console for stdout that interprets no markup."""
     made = Console(highlight=False, markup=False, emoji=False)
     if not made.is_terminal:
         made.width = WIDTH_IN_A_PIPE
@@ -32,10 +32,10 @@ class Column:
     """A column of a `Table`.
 
     Attributes:
-        name: stands above it.
-        is_number: the cells are numbers, which end below each other.
-        wraps: the cells may go on in the next line, between two words.
-        is_optional: the column is left out where there is no room for it.
+        name: its heading.
+        is_number: the cells are numbers, aligned to the right.
+        wraps: the cells may wrap between words.
+        is_optional: the column is left out if there is no room for it.
     """
 
     __slots__ = ("is_number", "is_optional", "name", "wraps")
@@ -52,8 +52,8 @@ class Table:
     """A table without lines, in which every address, name and number stays in one piece.
 
     In a narrow terminal it is drawn without its optional columns, the last of them first, and a
-    line below names them. Where even the others have no room, the cells of a last column without a
-    name go below the table; and then each row becomes a paragraph.
+    line below names them. If the others still do not fit, the cells of an unnamed last column go
+    below the table; as a last resort, each row becomes a paragraph.
     """
 
     def __init__(self, *columns: str, title: str | None = None, has_header: bool = True) -> None:
@@ -113,7 +113,7 @@ class Table:
         return made
 
     def _widths(self, shown: Sequence[int], room: int) -> list[int] | None:
-        """How wide each column that is `shown` is; None: there is no room for them."""
+        """Return the width of each column in `shown`; None if they do not fit."""
         least, most = [], []
         for number in shown:
             column = self._columns[number]
@@ -134,7 +134,7 @@ class Table:
         return least
 
     def _paragraphs(self, shown: Sequence[int]) -> Iterator[Text]:
-        """Each row in several lines, with the names of the columns in front."""
+        """Yield each row as several lines, with the column names in front."""
         for row in self._rows:
             yield row[shown[0]]
             for number in shown[1:]:

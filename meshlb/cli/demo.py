@@ -1,6 +1,6 @@
 """The command line of `meshlb demo`, which runs in `meshlb.demo`.
 
-The options have the names of the fields of `meshlb.demo.director.Plan`.
+The options have the names of the fields of `meshlb.demo.director.DemoOptions`.
 """
 
 from typing import Any
@@ -12,13 +12,17 @@ import click
 @click.option("--nodes", default=3, show_default=True, type=click.IntRange(1, 9))
 @click.option("--backends", default=3, show_default=True, type=click.IntRange(1, 9))
 @click.option("--clients", default=12, show_default=True, type=click.IntRange(0, 200))
-@click.option("--seconds", type=click.FloatRange(1.0), help="End after so long, with a summary.")
+@click.option(
+    "--seconds",
+    type=click.FloatRange(1.0),
+    help="Stop after this many seconds and print a summary.",
+)
 @click.option(
     "--port",
     default=8080,
     show_default=True,
     type=click.IntRange(1, 65_000),
-    help="The first node's.",
+    help="The HTTP port of the first node.",
 )
 @click.option(
     "--kill/--no-kill",
@@ -31,7 +35,7 @@ def demo(**options: Any) -> None:
     """Watch clients keep their backend while nodes die, and their session while backends die.
 
     Nodes, backends and clients all run on this machine. Exits with 0 only if no client lost its
-    backend without cause, nor what was in its basket.
+    basket, or changed its backend without cause.
     """
     from meshlb.demo.director import DemoOptions, direct
 

@@ -1,8 +1,8 @@
-"""What somebody from support would look at on the machine of a node, each with its remedy.
+"""The checks of `meshlb doctor` on the machine of a node, each with its remedy.
 
-Owns what counts as trouble. Reads the configuration, the kernel's files below `/proc`, the disk,
-and what a running node says of itself; the only connections are to members that the configuration
-names. Must not know how findings are shown.
+Owns the decision of what is a problem. Reads the configuration, the kernel's files below `/proc`,
+the disk, and the status of the running node; connects only to members that the configuration names.
+Must not know how findings are shown.
 """
 
 import contextlib
@@ -27,14 +27,14 @@ from meshlb.model import Address
 from meshlb.net.sockets import describe
 
 OTHER_FILES: Final = 1_000
-"""Open files that a node needs beside those of its clients."""
+"""Open files that a node needs in addition to those of its clients."""
 
 NEARLY_FULL: Final = 0.8
-"""A part of a limit that is used."""
+"""The share of a limit above which its use is reported."""
 
 FREE_BYTES_LEAST: Final = 1 << 30
 FREE_LEAST: Final = 0.05
-"""Of the disk; less of either is little."""
+"""The least free share of the disk; less than this or `FREE_BYTES_LEAST` is reported."""
 
 SLOW_FLUSH_S: Final = 0.02
 """Writes of sessions wait for the disks of a majority."""
@@ -42,35 +42,35 @@ SLOW_FLUSH_S: Final = 0.02
 FLUSHES: Final = 5
 
 BACKENDS_NAMED: Final = 5
-"""Of a pool, with a finding for each; those beyond are counted."""
+"""How many down backends of a pool get a finding of their own; the rest are counted."""
 
 CONNECT_S: Final = 2.0
 
 CLOCK_OFF_S: Final = 2.0
-"""A clock that somebody keeps right is off by milliseconds."""
+"""A synchronised clock is off by milliseconds only."""
 
 CLOCKS_TO_COMPARE: Final = 2
-"""Of so many nobody can say which one is wrong."""
+"""With only this many clocks, it is impossible to tell which one is wrong."""
 
 _UNSYNCHRONISED: Final = 5
 """TIME_ERROR of adjtimex(2)."""
 
 _TIMEX_BYTES: Final = 256
-"""More than the structure of adjtimex has."""
+"""More than the size of the structure that adjtimex takes."""
 
-FORGETFUL: Final = frozenset({"tmpfs", "ramfs"})
+IN_MEMORY: Final = frozenset({"tmpfs", "ramfs"})
 REMOTE: Final = frozenset({"nfs", "nfs4", "cifs", "smb3", "fuse.sshfs", "9p"})
 
 
 class Finding(NamedTuple):
-    """Something that is not as it should be."""
+    """A problem, and what to do about it."""
 
     trouble: str
     remedy: str
 
 
 class NodeAnswers(NamedTuple):
-    """What the running node says, as the admin API has it; all of it is empty where none runs."""
+    """The admin API's responses of the running node; all are empty if none runs."""
 
     status: Mapping[str, Any] = MappingProxyType({})
     pools: Sequence[Mapping[str, Any]] = ()
@@ -78,43 +78,47 @@ class NodeAnswers(NamedTuple):
     keys: Sequence[Mapping[str, Any]] = ()
 
 
-def findings(settings: Settings, config: Path, said: NodeAnswers) -> Iterator[Finding]:
-    """All that there is."""
-    yield from unserved(said)
-    yield from limits(said)
+def findings(settings: Settings, config: Path, answers: NodeAnswers) -> Iterator[Finding]:
+    """Yield the findings of all checks."""
+    yield from unserved(answers)
+    yield from limits(answers)
     for warning in (*advice.warnings(settings), *advice.exposed_secrets(settings, config)):
-        yield Finding(warning, "change the configuration, and `meshlb reload`")
+        yield Finding(warning, "change the configuration, then run `meshlb reload`")
     for warning in advice.ageing_certificates(settings, utc_now()):
-        yield Finding(warning, "renew it, and `meshlb reload`")
-    if said.status or not is_service(config):  # That has limits of its own.
-        yield from open_files(settings, said.status.get("pid"))
-    yield from kernel_tables(said.pools)
+        yield Finding(warning, "renew it, then run `meshlb reload`")
+    if answers.status or not is_service(config):  # A service has its own limits.
+        yield from open_files(settings, answers.status.get("pid"))
+    yield from kernel_tables(answers.pools)
     if settings.node.data_dir is not None:
         yield from disk(settings.node.data_dir)
     yield from clock()
-    yield from clocks(said.members)
-    yield from secrets(settings, config, said.keys)
-    yield from members(settings, said.status)
-    if said.status.get("cost_of_leaving") and any(each["state"] == "dead" for each in said.members):
-        yield Finding(said.status["cost_of_leaving"], "start what is away; see `meshlb members`")
-
-
-def limits(said: NodeAnswers) -> Iterator[Finding]:
-    """Which limits the running node has reached."""
-    for each in said.status.get("limits", ()):
+    yield from clocks(answers.members)
+    yield from secrets(settings, config, answers.keys)
+    yield from members(settings, answers.status)
+    if answers.status.get("cost_of_leaving") and any(
+        each["state"] == "dead" for each in answers.members
+    ):
         yield Finding(
-            f"limit reached: {show.limit(each)}",
-            "have fewer there; `meshlb options` says which limits can be raised",
+            answers.status["cost_of_leaving"], "start the dead members; see `meshlb members`"
         )
 
 
-def unserved(said: NodeAnswers) -> Iterator[Finding]:
-    """Whether clients are left without an answer, and which backends are down."""
-    for sentence in said.status.get("unserved", ()):
+def limits(answers: NodeAnswers) -> Iterator[Finding]:
+    """Report the limits that the running node has reached."""
+    for each in answers.status.get("limits", ()):
+        yield Finding(
+            f"limit reached: {show.limit(each)}",
+            "stay below this limit; `meshlb options` shows which limits can be raised",
+        )
+
+
+def unserved(answers: NodeAnswers) -> Iterator[Finding]:
+    """Report clients that are not served, and backends that are down."""
+    for sentence in answers.status.get("unserved", ()):
         yield Finding(sentence, "see `meshlb status`, and the log of the node")
-    for pool in said.pools:
+    for pool in answers.pools:
         if pool.get("unserved"):
-            yield Finding(pool["unserved"], "see `meshlb pools`, and start or correct its backends")
+            yield Finding(pool["unserved"], "see `meshlb pools`, and start or fix its backends")
             continue
         down = [each for each in pool["backends"] if each["state"] == "down"]
         for backend in down[:BACKENDS_NAMED]:
@@ -132,25 +136,26 @@ def unserved(said: NodeAnswers) -> Iterator[Finding]:
 def open_files(
     settings: Settings, pid: int | None, proc: Path = Path("/proc")
 ) -> Iterator[Finding]:
-    """Whether the node, or a process started here, may have as many as its clients need."""
+    """Report a limit on open files, of the node or else of this process, that is too low."""
     needed = OTHER_FILES + 2 * sum(listener.max_connections for listener in settings.listeners)
     allowed = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     with contextlib.suppress(OSError, ValueError, IndexError):
         for line in (proc / str(pid) / "limits").read_text().splitlines():
             if line.startswith("Max open files"):
-                said = line.split()[4]
-                allowed = resource.RLIM_INFINITY if said == "unlimited" else int(said)
+                hard_limit = line.split()[4]
+                allowed = resource.RLIM_INFINITY if hard_limit == "unlimited" else int(hard_limit)
     if 0 <= allowed < needed:
         yield Finding(
-            f"the node may open {allowed:,} files, and all its clients together need {needed:,}",
-            "LimitNOFILE=1048576 in the unit of systemd, or a lower `max_connections`",
+            f"the node may open {allowed:,} files, but needs {needed:,} when all listeners reach"
+            " `max_connections`",
+            "set LimitNOFILE=1048576 in the systemd unit, or lower `max_connections`",
         )
 
 
 def kernel_tables(
     pools: Iterable[Mapping[str, Any]], proc: Path = Path("/proc/sys/net")
 ) -> Iterator[Finding]:
-    """Whether connections use up the kernel's ports, or its table of tracked connections."""
+    """Report if local ports or the connection tracking table are nearly used up."""
     with contextlib.suppress(OSError, ValueError):
         first, last = map(int, (proc / "ipv4/ip_local_port_range").read_text().split())
         for pool in pools:
@@ -159,8 +164,9 @@ def kernel_tables(
                     yield Finding(
                         f"{backend['connections']:,} of {last - first:,} local ports are used for"
                         f" connections to {backend['name']}",
-                        "net.ipv4.ip_local_port_range = 10240 65535 in /etc/sysctl.d/meshlb.conf,"
-                        " then `sysctl --system`; or more addresses for the backend",
+                        "set net.ipv4.ip_local_port_range = 10240 65535 in"
+                        " /etc/sysctl.d/meshlb.conf,"
+                        " then run `sysctl --system`; or give the backend more addresses",
                     )
     with contextlib.suppress(OSError, ValueError):
         tracked = int((proc / "netfilter/nf_conntrack_count").read_text())
@@ -173,36 +179,37 @@ def kernel_tables(
 
 
 def disk(folder: Path, mounts: Path = Path("/proc/mounts")) -> Iterator[Finding]:
-    """Whether what the node keeps survives, has room, and is soon written."""
+    """Report a data directory that is volatile, remote, nearly full or slow."""
     there = next(each for each in (folder, *folder.absolute().parents) if each.exists())
     kind = file_system(there, mounts)
-    if kind in FORGETFUL:
+    if kind in IN_MEMORY:
         yield Finding(
             f"{folder} is in memory ({kind}): a restart of the machine loses it",
-            "a `data_dir` on a disk",
+            "put `data_dir` on a disk",
         )
     if kind in REMOTE:
         yield Finding(
             f"{folder} is on a network file system ({kind}), whose locks are not reliable",
-            "a `data_dir` on a disk of this machine",
+            "put `data_dir` on a local disk",
         )
     usage = shutil.disk_usage(there)
     if usage.free < max(FREE_BYTES_LEAST, FREE_LEAST * usage.total):
         yield Finding(
-            f"the disk of {folder} has {usage.free / (1 << 30):.1f} GB left", "make room there"
+            f"the disk of {folder} has {usage.free / (1 << 30):.1f} GB left",
+            "free some space on it",
         )
-    with contextlib.suppress(OSError):  # It is the node's alone.
+    with contextlib.suppress(OSError):  # Only the node may write there.
         took_s = flush_s(there)
         if took_s > SLOW_FLUSH_S:
             yield Finding(
-                f"the disk of {folder} takes {1_000 * took_s:.0f} ms to write something down, and"
-                " each write of a session waits for that",
-                'a faster disk, or `flush = "second"`',
+                f"the disk of {folder} takes {1_000 * took_s:.0f} ms to flush a write, and every"
+                " write of a session waits for that",
+                'use a faster disk, or set `flush = "second"`',
             )
 
 
 def file_system(path: Path, mounts: Path) -> str:
-    """The kind of the file system that `path` is on; empty if the kernel does not tell."""
+    """Return the type of the file system that `path` is on; empty if unknown."""
     found = Path(), ""
     with contextlib.suppress(OSError):
         for line in mounts.read_text(errors="replace").splitlines():
@@ -214,7 +221,7 @@ def file_system(path: Path, mounts: Path) -> str:
 
 
 def flush_s(folder: Path) -> float:
-    """How long it takes until a small write is on the disk."""
+    """Measure how long a small write takes to reach the disk."""
     took = []
     with tempfile.TemporaryFile(dir=folder) as file:
         for _ in range(FLUSHES):
@@ -227,17 +234,17 @@ def flush_s(folder: Path) -> float:
 
 
 def clock() -> Iterator[Finding]:
-    """Whether somebody keeps the clock right; certificates, cookies and logs go by it."""
+    """Report a clock that is not synchronised; certificates, cookies and logs depend on it."""
     state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES))
     if state == _UNSYNCHRONISED:
         yield Finding(
-            "nobody keeps the clock of this machine right",
-            "`apt install chrony`, or `timedatectl set-ntp true`",
+            "the clock of this machine is not synchronised",
+            "run `apt install chrony` or `timedatectl set-ntp true`",
         )
 
 
 def clocks(listed: Iterable[Mapping[str, Any]]) -> Iterator[Finding]:
-    """The members whose clocks are not as those of most others."""
+    """Report members whose clocks differ from those of most others."""
     ahead_s = {
         each["name"]: each["clock_ahead_s"]
         for each in listed
@@ -247,7 +254,7 @@ def clocks(listed: Iterable[Mapping[str, Any]]) -> Iterator[Finding]:
         return
     usual_s = statistics.median_low(ahead_s.values())
     wrong = {name: s - usual_s for name, s in ahead_s.items() if abs(s - usual_s) > CLOCK_OFF_S}
-    remedy = "`timedatectl` there says whether somebody keeps it right; `apt install chrony` does"
+    remedy = "check with `timedatectl` that the clock is synchronised; if not, `apt install chrony`"
     if wrong and len(ahead_s) == CLOCKS_TO_COMPARE:
         apart_s = max(ahead_s.values()) - min(ahead_s.values())
         yield Finding(f"the clocks of {' and '.join(ahead_s)} differ by {apart_s:.0f} s", remedy)
@@ -260,21 +267,21 @@ def clocks(listed: Iterable[Mapping[str, Any]]) -> Iterator[Finding]:
 def secrets(
     settings: Settings, config: Path, keys: Iterable[Mapping[str, Any]]
 ) -> Iterator[Finding]:
-    """Whether a node that begins anew would have the secret that its cluster uses by now."""
+    """Report if the configuration lacks the secret that the cluster uses since a rotation."""
     from meshlb.wire.seal import key_id_of
 
     cluster = settings.cluster
     used = {each["id"] for each in keys if each["sealing"]}
     if cluster is not None and used - {key_id_of(secret).hex() for secret in cluster.secrets}:
         yield Finding(
-            f"the secret that the cluster uses since a rotation is not in"
+            f"the cluster's secret was rotated, but the new one is not in"
             f" {cluster.secrets_file or config}: a node that has lost its disk would be refused",
-            "put that secret there, on every node",
+            "add the new secret to that file on every node",
         )
 
 
 def members(settings: Settings, status: Mapping[str, Any]) -> Iterator[Finding]:
-    """Whether the members that the configuration names can be reached, and count this node in."""
+    """Report unreachable `join` addresses, and a node that is in a minority."""
     cluster = settings.cluster
     if cluster is None:
         return
@@ -288,18 +295,18 @@ def members(settings: Settings, status: Mapping[str, Any]) -> Iterator[Finding]:
             except OSError as error:
                 yield Finding(
                     f"{seed}: no member can be reached at {place}: {describe(error)}",
-                    f"start that node, let TCP and UDP pass to port {place.port}, or take the"
-                    " address out of `cluster.join` and of DNS",
+                    f"start that node, open TCP and UDP port {place.port} in the firewall, or"
+                    " remove the address from `cluster.join` and from DNS",
                 )
     if status and not status["quorate"]:
         yield Finding(
-            status.get("minority") or "this node is with a minority",
-            "start the others; see `meshlb members`",
+            status.get("minority") or "this node is in a minority",
+            "start the other nodes; see `meshlb members`",
         )
 
 
 def places_of(seed: object) -> list[Address]:
-    """The addresses that an item of `join` stands for now."""
+    """Resolve an item of `join` to its current addresses."""
     host, _, port = str(seed).rpartition(":")
     try:
         found = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)

@@ -1,6 +1,6 @@
-"""The commands for a node that is not well: doctor and report.
+"""The commands for troubleshooting a node: doctor and report.
 
-Owns how findings are shown, and what goes into a report. What counts as trouble is in `diagnosis`.
+Owns how findings are shown, and what goes into a report. The checks are in `diagnosis`.
 """
 
 import functools
@@ -37,7 +37,7 @@ from meshlb.errors import ConfigError
 LOG_LINES: Final = 5_000
 
 JOURNAL_S_MAX: Final = 30.0
-"""How long systemd may take to find them; a report without them is better than none."""
+"""How long journalctl may take; a report without the log is better than none."""
 
 REPORTED: Final = ("status", "members", "pools", "heals", "traffic")
 
@@ -51,25 +51,29 @@ _logged_fields = re.compile(
 
 
 def of_node(function: Callable[..., R]) -> Callable[..., R]:
-    """Adds the argument CONFIG, the file of a node, and has `client` ask that node."""
+    """Add the argument CONFIG, a node's configuration file, and point `client` at that node."""
 
     @admin_options
     @click.argument("config", type=CONFIG, default=HOME / CONFIG_NAME)
     @functools.wraps(function)
     def wrapper(*args: Any, client: AdminClient, config: Path, **kwargs: Any) -> R:
         if not os.path.exists(config):  # Or it is in a folder that this user may not enter.
-            here = next_step() if config == HOME / CONFIG_NAME else "name that of the node"
+            here = (
+                next_step()
+                if config == HOME / CONFIG_NAME
+                else "give the path of the node's configuration file"
+            )
             raise CommandUsageError(f"{config}: there is no such file; {here}")
         source_of = click.get_current_context().get_parameter_source
         if {source_of("admin"), source_of("token_file")} == {ParameterSource.DEFAULT}:
-            client = _node_by(config) or client
+            client = _client_for(config) or client
         return function(*args, client=client, config=config, **kwargs)
 
     return wrapper
 
 
-def _node_by(config: Path) -> AdminClient | None:
-    """The node of a file, where that says how to reach it."""
+def _client_for(config: Path) -> AdminClient | None:
+    """Return a client for the node with this configuration; None if it cannot be reached so."""
     try:
         admin = load(config).admin
         token = None if admin.token_file is None else read_token(admin.token_file)
@@ -81,11 +85,11 @@ def _node_by(config: Path) -> AdminClient | None:
 @click.command()
 @of_node
 def doctor(client: AdminClient, as_json: bool, config: Path) -> int:
-    """Look at this machine as somebody from support would.
+    """Check this machine and its node for common problems.
 
-    CONFIG is the node's file, if it is elsewhere than usual. Looks at its limits, disk and clock,
-    at certificates and secrets, at the clocks of the other members, and whether they can be
-    reached; the running node is asked, too. The exit code is 1 where something is found.
+    CONFIG is the node's configuration file, if it is not in the default place. Checks limits, disk,
+    clock, certificates and secrets, the clocks of the other members and whether they can be
+    reached, and the status of the running node. The exit code is 1 if a problem is found.
     """
     found = [each._asdict() for each in _findings(client, config)]
     if as_json:
@@ -93,21 +97,25 @@ def doctor(client: AdminClient, as_json: bool, config: Path) -> int:
     for each in () if as_json else found:
         echo(f"{each['trouble']}\n    {each['remedy']}")
     if not (found or as_json):
-        click.echo("all is well: configuration, certificates, limits, disk, clock and members")
+        click.echo(
+            "no problems found in configuration, certificates, limits, disk, clock and members"
+        )
     return 1 if found else 0
 
 
 def _findings(client: AdminClient, config: Path) -> Iterator[Any]:
     from meshlb.cli.diagnosis import Finding, NodeAnswers, findings
 
-    said = NodeAnswers()
+    answers = NodeAnswers()
     try:
         status = client.ask("/v1/status")
-        said = NodeAnswers(
+        answers = NodeAnswers(
             status, *(_listed(client, name) for name in ("pools", "members", "keys"))
         )
     except NodeRefusedError as refusal:
-        yield Finding(f"no node answers: {refusal}", "start it, or name its --admin")
+        yield Finding(
+            f"no node answers: {refusal}", "start the node, or give its address with --admin"
+        )
     try:
         settings = load(config)
     except ConfigError as error:
@@ -116,13 +124,13 @@ def _findings(client: AdminClient, config: Path) -> Iterator[Any]:
         return
     for warning in homeless_addresses(settings):
         yield Finding(
-            warning, "give an interface an address of its own in that network, and a link"
+            warning, "give an interface a permanent address in that network, and bring its link up"
         )
-    yield from findings(settings, config, said)
+    yield from findings(settings, config, answers)
 
 
 def _listed(client: AdminClient, name: str) -> Any:
-    """What the node says of all pools, for instance; nothing if this user may not know."""
+    """Return a list from the admin API, such as `pools`; empty if the request is refused."""
     try:
         return client.ask(f"/v1/{name}")[name]
     except NodeRefusedError:
@@ -131,27 +139,29 @@ def _listed(client: AdminClient, name: str) -> Any:
 
 @click.command()
 @of_node
-@click.option("--output", type=click.Path(path_type=Path), help="The file; it must not exist.")
+@click.option(
+    "--output", type=click.Path(path_type=Path), help="The file to write; it must not exist yet."
+)
 def report(client: AdminClient, as_json: bool, output: Path | None, config: Path) -> None:
-    """Pack what a ticket needs into one file, without secrets.
+    """Write an archive for a support ticket, without secrets.
 
-    CONFIG is the node's file, if it is elsewhere than usual. The report has its settings, what the
-    node says of itself, its metrics, the findings of `meshlb doctor`, and the last lines of the
-    log.
+    CONFIG is the node's configuration file, if it is not in the default place. The archive contains
+    the settings, the node's status and metrics, the findings of `meshlb doctor`, and the last lines
+    of the log.
     """
     path = output or Path(time.strftime("meshlb-report-%Y%m%d-%H%M%S.tar.gz"))
-    settings, secrets = _harmless(config)
-    hide = _hiding(secrets)
+    settings, secrets = _redacted_settings(config)
+    hide = _redactor(secrets)
     parts: dict[str, Callable[[], str]] = {
         "machine.txt": _machine,
-        "configuration.json": lambda: _shown(settings),
-        "findings.json": lambda: _shown([each._asdict() for each in _findings(client, config)]),
+        "configuration.json": lambda: _as_json(settings),
+        "findings.json": lambda: _as_json([each._asdict() for each in _findings(client, config)]),
         "log.txt": _log,
         "metrics.txt": lambda: client.text("/metrics"),
     }
     for name in REPORTED:
-        parts[f"{name}.json"] = partial(lambda name: _shown(client.ask(f"/v1/{name}")), name)
-    with _new(path) as file, tarfile.open(fileobj=file, mode="w:gz") as packed:
+        parts[f"{name}.json"] = partial(lambda name: _as_json(client.ask(f"/v1/{name}")), name)
+    with _new_file(path) as file, tarfile.open(fileobj=file, mode="w:gz") as packed:
         for name, make in parts.items():
             try:
                 content = make()
@@ -161,12 +171,12 @@ def report(client: AdminClient, as_json: bool, output: Path | None, config: Path
             data = hide(content).encode(errors="replace")
             entry.size, entry.mtime = len(data), int(time.time())
             packed.addfile(entry, io.BytesIO(data))
-    click.echo(_shown({"report": str(path)}) if as_json else f"{path}: no secrets are in it")
+    click.echo(_as_json({"report": str(path)}) if as_json else f"{path}: written, without secrets")
 
 
 @contextmanager
-def _new(path: Path) -> Iterator[BinaryIO]:
-    """A file that is not there yet, nor afterwards where writing it has failed."""
+def _new_file(path: Path) -> Iterator[BinaryIO]:
+    """Create a file that must not exist yet; remove it if writing fails."""
     try:
         file = path.open("xb")
     except OSError as error:
@@ -179,14 +189,14 @@ def _new(path: Path) -> Iterator[BinaryIO]:
         raise
 
 
-def _hiding(secrets: Collection[str]) -> Callable[[str], str]:
-    """Takes out of a text what the settings in the report are without, wherever it stands."""
+def _redactor(secrets: Collection[str]) -> Callable[[str], str]:
+    """Return a function that removes `secrets` and other private values from a text."""
     found = re.compile("|".join(map(re.escape, sorted(secrets, key=len, reverse=True))) or r"(?!)")
     return lambda text: found.sub(LEFT_OUT, _logged_fields.sub(r"\1changed", redact(text)))
 
 
-def _harmless(config: Path) -> tuple[Any, set[str]]:
-    """What others may see of a configuration, and the texts that it is without."""
+def _redacted_settings(config: Path) -> tuple[Any, set[str]]:
+    """Return the redacted settings of a configuration, and the texts removed from them."""
     try:
         document = stated_in(config)
     except ConfigError as error:
@@ -196,7 +206,7 @@ def _harmless(config: Path) -> tuple[Any, set[str]]:
 
 
 def _machine() -> str:
-    """What this machine is, and how busy."""
+    """Describe this machine and its load."""
     load, memory = _read("/proc/loadavg").strip(), _read("/proc/meminfo")
     return f"meshlb {__version__}\n{platform.platform()}\nload {load}\n{memory}"
 
@@ -209,10 +219,10 @@ def _read(path: str) -> str:
 
 
 def _log() -> str:
-    """The last lines of the service, where systemd keeps them."""
+    """Return the last lines of the service's log from the journal."""
     journalctl = shutil.which("journalctl")
     if journalctl is None:
-        return "systemd keeps no log here; add the node's own\n"
+        return "journalctl is not installed; please attach the node's log\n"
     argv = [journalctl, "--unit", "meshlb", "--lines", str(LOG_LINES), "--output", "short-iso"]
     try:
         done = subprocess.run(argv, capture_output=True, text=True, timeout=JOURNAL_S_MAX)
@@ -221,5 +231,5 @@ def _log() -> str:
     return done.stdout or done.stderr
 
 
-def _shown(answer: object) -> str:
+def _as_json(answer: object) -> str:
     return json.dumps(answer, indent=2, ensure_ascii=False, default=str)

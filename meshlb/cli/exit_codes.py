@@ -1,7 +1,7 @@
 """The frame of every command: its standard streams, its errors, and its exit code.
 
-Owns how a command ends: an error is one clear line on stderr, and the exit code is 0 where all is
-done, 1 where the node refused or cannot be reached, and 2 for faults of usage or configuration.
+Owns how a command ends: an error is one clear line on stderr, and the exit code is 0 on success,
+1 if the node refused or cannot be reached, and 2 for errors in the usage or the configuration.
 """
 
 import errno
@@ -25,7 +25,7 @@ INTERRUPTED: Final = 130
 class NodeRefusedError(click.ClickException):
     """The node refused, or cannot be reached; exit code 1.
 
-    `code` is that of the admin API's error, empty where the node has not answered.
+    `code` is that of the admin API's error, empty if the node has not answered.
     """
 
     exit_code = 1
@@ -36,7 +36,7 @@ class NodeRefusedError(click.ClickException):
 
 
 class NodeUnreachableError(NodeRefusedError):
-    """Nobody answers where the node should be."""
+    """Nothing accepts connections at the node's admin address."""
 
 
 class CommandUsageError(click.ClickException):
@@ -64,12 +64,12 @@ def end_with(work: Callable[[], object]) -> NoReturn:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
         _discard_stdout()
-        print_error("the disk is full: the output is not written")
+        print_error("the disk is full: the output could not be written")
         sys.exit(1)
 
 
 def print_error(message: str) -> None:
-    """One line on stderr."""
+    """Print one line on stderr."""
     line = f"meshlb: {legible_lines(message)}"
     if journal.is_stderr():
         line = journal.with_priority(line, "error")
@@ -77,7 +77,7 @@ def print_error(message: str) -> None:
 
 
 def echo(text: str, *, err: bool = False) -> None:
-    """Print text with words of others in it, to stdout or stderr."""
+    """Print text that may contain untrusted parts, to stdout or stderr."""
     click.echo(legible_lines(text), err=err)
 
 
@@ -94,5 +94,5 @@ def open_missing_streams() -> None:
 
 
 def _discard_stdout() -> None:
-    """Let the rest of the output go to /dev/null: to flush it at exit would fail again."""
+    """Send the remaining output to /dev/null, as flushing it at exit would fail again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -1,4 +1,4 @@
-"""The command `meshlb import`: a configuration of another proxy becomes one of meshlb's.
+"""The command `meshlb import`: converts the configuration of another proxy.
 
 Owns where the new file and the notes go. What the old file means is known to `meshlb.migration`.
 """
@@ -16,10 +16,10 @@ KINDS: Final = ("haproxy", "nginx", "ingress", "keepalived")
 
 
 SHOWN_MAX: Final = 5
-"""Listeners that a line names; of more it says that there are others."""
+"""The most listeners that a message names; the rest are "others"."""
 
 SECRET_MODE: Final = 0o640
-"""Of files with hashes of passwords: for the group of their folder, as which a node runs."""
+"""The mode of files with password hashes: the node reads them through their folder's group."""
 
 
 @click.command("import")
@@ -29,22 +29,22 @@ SECRET_MODE: Final = 0o640
     "--from",
     "kind",
     type=click.Choice(KINDS),
-    help="What FILE is, where its content does not tell.",
+    help="The format of FILE, if it cannot be detected.",
 )
 @click.option(
     "--output",
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="PATH",
-    help="Where the new file goes; else to stdout.",
+    help="The file to write. Default: standard output.",
 )
-@click.option("--force", is_flag=True, help="Write over files that are there.")
+@click.option("--force", is_flag=True, help="Overwrite existing files.")
 @click.option(
     "--secrets",
     type=click.Path(path_type=Path),
     default="/etc/meshlb/tls",
     show_default=True,
     metavar="DIR",
-    help="Where the TLS Secrets of an Ingress are mounted, each as a folder of its name.",
+    help="Where the TLS Secrets of an Ingress are mounted, each in a folder named after it.",
 )
 def import_(
     file: Path,
@@ -54,18 +54,18 @@ def import_(
     force: bool,
     secrets: Path,
 ) -> None:
-    """Write a configuration that does what FILE did for another proxy.
+    """Convert the configuration of another proxy for meshlb.
 
     FILE is a haproxy.cfg, an nginx configuration, a keepalived.conf, or Ingress objects in YAML or
-    JSON; `-` is stdin. MORE are files and folders that HAProxy reads behind it, in the order of its
-    options -f, and a keepalived.conf that stands beside any of them.
+    JSON; `-` is stdin. MORE are further files and folders for HAProxy, in the order of its -f
+    options, and a keepalived.conf that goes with any of these.
     What could not be carried over is listed on stderr, with its line and what to do instead.
     """
     from meshlb.migration.convert import convert
     from meshlb.migration.source import SourceKind, UnreadableError
 
     if output is not None and os.path.exists(output) and not force:
-        raise CommandUsageError(f"{output} exists; --force writes over it")
+        raise CommandUsageError(f"{output} exists; --force overwrites it")
     directory = (Path() if output is None else output.parent).absolute()
     try:
         converted = convert(
@@ -83,7 +83,7 @@ def import_(
     else:
         others = {directory / name: text for name, text in converted.files.items()}
         if taken := [path for path in others if os.path.exists(path) and not force]:
-            raise CommandUsageError(f"{taken[0]} exists; --force writes over it")
+            raise CommandUsageError(f"{taken[0]} exists; --force overwrites it")
         _write(output, converted.text, others)
     if converted.notes:
         print_error("not carried over:")
@@ -92,14 +92,14 @@ def import_(
     if converted.fronted:
         names, more_names = ", ".join(converted.fronted[:SHOWN_MAX]), converted.fronted[SHOWN_MAX:]
         print_error(
-            f"is there a proxy in front of {names}{' and others' * bool(more_names)}? Name it in "
-            "`trusted_proxies`: else applications take it for the client, and hear `http` where it "
-            "ends TLS"
+            f"is there a proxy in front of {names}{' and others' * bool(more_names)}? Add it to"
+            " `trusted_proxies`: otherwise applications see it as the client, and see the scheme"
+            " `http` even if it terminates TLS"
         )
 
 
 def _write(output: Path, text: str, others: Mapping[Path, str]) -> None:
-    """Write the new file and those beside it, or none."""
+    """Write the new file and its companion files: all of them, or none."""
     from meshlb.config.drafts import NewFile, drafts
 
     if os.path.exists(output) and not output.is_file():  # Such as a pipe.

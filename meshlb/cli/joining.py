@@ -1,9 +1,9 @@
-"""The commands that make a first node, and further ones of it: init, invite, join.
+"""The commands that set up the first node of a cluster and further ones: init, invite, join.
 
-Owns the files that a first node begins with, and what a further one changes in those that a member
-gives it: the addresses and the name are its own. They stand in a file of their own, unless somebody
-has written them into the common one. What is written is as if somebody had typed it, and `meshlb
-run` needs nothing else.
+Owns the initial files of a first node, and the changes that a joining node makes to the files that
+it gets from a member: it puts in its own addresses and name. These are in a separate file, unless
+an operator has moved them into the common one. The result looks like a hand-written configuration,
+and `meshlb run` needs nothing else.
 """
 
 import base64
@@ -31,7 +31,7 @@ from meshlb.cli.new_node import (
     next_step,
     refuse_second,
 )
-from meshlb.cli.options import unseen
+from meshlb.cli.options import secret_argument
 from meshlb.cli.starter_config import listener_and_pool
 from meshlb.model import CLUSTER_SECRET_BYTES
 
@@ -44,16 +44,16 @@ CLUSTER_PORT: Final = 7946
 ADMIN_PORT: Final = 7900
 
 FIRST: Final = """\
-# The file of all nodes of a cluster. `meshlb check` names every fault in it, and `meshlb push` has
-# all nodes go by it as it is then. `meshlb options` explains everything that may stand here.
+# The configuration that all nodes share. `meshlb check FILE` lists its errors, `meshlb push FILE`
+# applies it on all nodes, and `meshlb options` explains every option.
 
 [node]
-own_file = "own.toml"    # what differs by node
-data_dir = "{data_dir}"    # sessions survive a restart here
+own_file = "own.toml"    # settings that differ from node to node
+data_dir = "{data_dir}"    # sessions are saved here, and survive a restart
 
 [cluster]
 name = "{name}"
-join = ["{address}:7946"]    # some members; the others are found by themselves
+join = ["{address}:7946"]    # some members; the others are found automatically
 secrets_file = "secret"
 
 [admin]
@@ -62,17 +62,18 @@ token_file = "token"
 """
 
 OWN: Final = """\
-# What is this node's own. `meshlb reload` has it go by this file as it is then.
+# Settings for this node only. `meshlb reload` applies changes.
 
 [cluster]
 bind = "{address}:7946"    # where members reach it
 
 [admin]
-bind = "{address}:7900"    # commands and metrics
+bind = "{address}:7900"    # for commands and metrics
 """
 
 WITNESS: Final = """\
-# A witness: it votes, so that one of two nodes can be lost, and takes no clients.
+# A witness: it votes, so that a cluster of two nodes survives the loss of one. It serves no
+# clients.
 
 [node]
 data_dir = "{data_dir}"
@@ -83,7 +84,7 @@ bind = {bind}    # where members reach it
 """
 
 WITNESS_KEEPS: Final = ("name", "secrets", "secrets_file", "tls", "mode", "profile")
-"""What it has in common with the members, beside those that it joins by."""
+"""The options of `[cluster]` that a witness copies from a member, in addition to `join`."""
 
 _own_lines = re.compile(r"(?m)^\s*(?:bind|advertise|MESHLB_ADMIN)\b.*$")
 _name_line = re.compile(r'(?ms)(^\[node\][^\[]*?^name\s*=\s*)"[^"]*"')
@@ -96,20 +97,38 @@ folder_option = click.option(
     default=HOME,
     callback=lambda _context, _option, folder: folder.absolute(),
     show_default=True,
-    help="Where the files of the node are.",
+    help="The folder for the node's configuration files.",
 )
 address_option = click.option(
-    "--address", help="This machine's own, by which members reach it; else that of its network."
+    "--address",
+    help="The IP address at which other members reach this machine. Default: detected from its"
+    " routes.",
 )
 
 
 @click.command()
 @folder_option
 @address_option
-@click.option("--name", default="meshlb", show_default=True, help="Of the cluster.")
-@click.option("--listen", "port", type=click.IntRange(1, 65535), default=80, show_default=True)
-@click.option("--backend", "backends", multiple=True, required=True, metavar="HOST:PORT")
-@click.option("--health", metavar="PATH", help="A page that answers 200 while a backend is well.")
+@click.option("--name", default="meshlb", show_default=True, help="The name of the cluster.")
+@click.option(
+    "--listen",
+    "port",
+    type=click.IntRange(1, 65535),
+    default=80,
+    show_default=True,
+    help="The port for clients.",
+)
+@click.option(
+    "--backend",
+    "backends",
+    multiple=True,
+    required=True,
+    metavar="HOST:PORT",
+    help="The address of a backend; repeat it for each one.",
+)
+@click.option(
+    "--health", metavar="PATH", help="A path that returns 200 while a backend is healthy."
+)
 def init(
     folder: Path,
     address: str | None,
@@ -118,10 +137,10 @@ def init(
     backends: Sequence[str],
     health: str | None,
 ) -> None:
-    """Make the first node of a cluster on this machine.
+    """Set up the first node of a cluster on this machine.
 
-    Writes its file and its secrets, starts it where systemd has the unit, and prints the command
-    for the next machine.
+    Writes its configuration and secrets, starts it if the systemd unit is installed, and prints the
+    command to run on the next machine.
     """
     refuse_second(folder)
     for option, place, given in (
@@ -145,7 +164,7 @@ def init(
             0o644,
             f"MESHLB_ADMIN=http://{own}:{ADMIN_PORT}\nMESHLB_TOKEN_FILE={folder}/token\n".encode(),
         ),
-        # A push reaches the node, which runs as a user of the folder's group.
+        # Writable for the folder's group, so that the node can save a pushed file.
         CONFIG: (0o664, text.encode()),
         "own.toml": (0o644, OWN.format(address=own).encode()),
     }
@@ -154,8 +173,9 @@ def init(
     click.echo("On the next machine:\n")
     click.echo(f"    meshlb join {token}\n")
     click.echo(
-        "It is good for an hour, and as secret as a password. Of two nodes either may be lost if"
-        " any small machine is a witness: there say `meshlb join --witness` with the same token.",
+        "The token is valid for an hour; keep it as secret as a password. A cluster of two nodes"
+        " survives the loss of either only with a witness: run `meshlb join --witness` with the"
+        " same token on any small third machine.",
         err=True,
     )
 
@@ -165,7 +185,7 @@ def init(
 def invite(folder: Path) -> None:
     """Print a token for `meshlb join`.
 
-    It is good for an hour, and as secret as a password: whoever has it gets the node's files.
+    It is valid for an hour. Keep it as secret as a password: it gives access to the node's files.
     """
     from meshlb.config import load
     from meshlb.errors import ConfigError
@@ -183,18 +203,23 @@ def invite(folder: Path) -> None:
 @folder_option
 @address_option
 @click.option(
-    "--witness", is_flag=True, envvar="MESHLB_WITNESS", help="It is to vote, and to serve nobody."
+    "--witness",
+    is_flag=True,
+    envvar="MESHLB_WITNESS",
+    help="Join as a witness, which votes but serves no clients.",
 )
-@click.argument("token", envvar="MESHLB_JOIN", callback=unseen)
+@click.argument("token", envvar="MESHLB_JOIN", callback=secret_argument)
 def join(folder: Path, address: str | None, token: str, *, witness: bool) -> None:
-    """Make this machine a node of the cluster that TOKEN is of.
+    """Join this machine to the cluster that issued TOKEN.
 
-    With --witness it has a vote and nothing else, so that one of two nodes can be lost. Any small
-    machine does for that.
+    The machine gets its files from a member, and puts its own name and addresses into them; a file
+    that all nodes share stays unchanged.
 
-    `-` reads TOKEN from standard input, and without one it is that of $MESHLB_JOIN: other users of
-    the machine can see arguments. A member gives the machine its files. What is a node's own in
-    them, the name and the addresses, becomes that of this machine; a common file stays as it is.
+    Other users of the machine can see arguments, so `-` reads TOKEN from standard input, and
+    without TOKEN it is taken from $MESHLB_JOIN.
+
+    With --witness the node only votes, so that a cluster of two nodes survives the loss of one. Any
+    small machine will do for that.
     """
     from meshlb.config.loader import read_token
     from meshlb.node.invitations import InvitationError, JoinToken, open_sealed
@@ -203,15 +228,17 @@ def join(folder: Path, address: str | None, token: str, *, witness: bool) -> Non
     try:
         invitation = JoinToken.parse(token)
         if invitation.until < time.time():
-            raise InvitationError("the token has expired; `meshlb invite` prints another one")
+            raise InvitationError("the token has expired; `meshlb invite` prints a new one")
         files = open_sealed(_request_files(invitation.members, invitation.until), invitation.key)
     except InvitationError as error:
         raise NodeRefusedError(str(error)) from None
     own = _own(address, to=urlsplit(invitation.members[0]).hostname)
     if witness:
-        with new_node(folder, dict(_of_witness(files, own, folder))):
+        with new_node(folder, dict(_witness_files(files, own, folder))):
             pass
-        echo(f"this machine is a witness of {invitation.cluster}; `meshlb members` shows all")
+        echo(
+            f"this machine is a witness of {invitation.cluster}; `meshlb members` lists the members"
+        )
         return
     content, changed = {}, (_with_own_lines(files), "environment")
     for name, (mode, data) in files.content.items():
@@ -223,35 +250,37 @@ def join(folder: Path, address: str | None, token: str, *, witness: bool) -> Non
         secret = settings.admin.token_file
         told = None if secret is None else read_token(secret)
         known = AdminClient(invitation.members[0], token=told)
-        _refuse_namesake(known, settings.node.name, own, will_start=is_service(folder / CONFIG))
-    echo(f"this machine is a node of {invitation.cluster}; `meshlb members` shows all")
+        _refuse_duplicate_name(
+            known, settings.node.name, own, will_start=is_service(folder / CONFIG)
+        )
+    echo(f"this machine is a node of {invitation.cluster}; `meshlb members` lists the members")
 
 
-def _refuse_namesake(member: AdminClient, name: str, own: str, *, will_start: bool) -> None:
-    """Refuse a name that another live member has: that one would refuse this node."""
+def _refuse_duplicate_name(member: AdminClient, name: str, own: str, *, will_start: bool) -> None:
+    """Refuse a name that a live member already has, as that member would reject this node."""
     try:
         listed = member.ask("/v1/members")["members"]
     except NodeRefusedError:
-        return  # The node says so itself, once it runs.
+        return  # The node reports a duplicate name itself, once it runs.
     for each in listed:
         host = each["address"].rpartition(":")[0]
         if each["name"] == name and each["state"] == "alive" and host != own:
             told = (
-                f"{each['address']} is called {name}, too: give this machine a name of its own"
+                f"{each['address']} is already called {name}: give this machine a different name"
                 " (`hostnamectl hostname NAME`)"
             )
             if will_start:
-                raise NodeRefusedError(f"{told}, and say this again. Nothing was written")
+                raise NodeRefusedError(f"{told}, and run this command again. Nothing was written")
             echo(f"meshlb: {told}, or set `node.name`", err=True)
 
 
-def _of_witness(
+def _witness_files(
     files: "InvitationFiles", own: str, folder: Path
 ) -> Iterator[tuple[str, tuple[int, bytes]]]:
-    """The files of a witness: what a member's files say of the cluster, and what that names.
+    """Yield the files of a witness: a member's cluster settings, and the files that they name.
 
     Raises:
-        Refused: the member's files have become faulty since its node has read them.
+        NodeRefusedError: the member's files have become invalid since its node read them.
     """
     from meshlb.config.own_file import lay_over
     from meshlb.text_files import text_of
@@ -263,7 +292,8 @@ def _of_witness(
         cluster, port = stated["cluster"], str(stated["cluster"]["bind"]).rpartition(":")[2]
     except (ValueError, KeyError):
         told = (
-            f"{files.config} of the member at {files.own} is faulty: `meshlb check` there says why"
+            f"{files.config} of the member at {files.own} is invalid: run `meshlb check` there for"
+            " details"
         )
         raise NodeRefusedError(f"{told}. Nothing was written") from None
     seeds = [*cluster.get("join", ()), f"{_in_brackets(files.own)}:{port}"]
@@ -288,21 +318,21 @@ def _toml(value: object) -> str:
 
 
 def _with_own_lines(files: "InvitationFiles") -> str:
-    """The name of the file in which a member says what is its own."""
+    """Return the name of the file that has a member's node-specific settings."""
     from meshlb.text_files import text_of
 
     _, content = files.content[files.config]
     try:
         named = tomllib.loads(text_of(Path(files.config), content)).get("node", {}).get("own_file")
     except (ValueError, AttributeError):
-        return files.config  # It has become faulty since its node has read it.
+        return files.config  # It has become invalid since its node read it.
     return named if named in files.content else files.config
 
 
 def made_own(text: str, before: str, own: str, name: str) -> str:
-    """A member's file for the machine with the address `own`: its lines for itself are changed.
+    """Adapt the file of the member at `before` for the machine `name` with the address `own`.
 
-    It joins by that member, too: those that the file names may be gone by now.
+    That member is added to `join`, since those that the file names may be gone by now.
     """
     is_before = re.compile(rf"(?<![\w.]){re.escape(before)}(?![\w.])")
     text = _own_lines.sub(lambda line: is_before.sub(own, line[0]), text)
@@ -314,33 +344,37 @@ def made_own(text: str, before: str, own: str, name: str) -> str:
 
     both = [f'"{address}:{CLUSTER_PORT}"' for address in (before, own)]
     if _join_line.search(text) is None:
-        text = _cluster_bind.sub(r"\1join = []    # some members of when it joined\n", text)
+        text = _cluster_bind.sub(
+            r"\1join = []    # some of the members at the time of joining\n", text
+        )
     return _join_line.sub(and_own, text)
 
 
 def _own(address: str | None, to: str | None = None) -> str:
-    """The address for this machine that was said, or else the one by which it reaches `to`.
+    """Return `address`, or else the address from which this machine reaches `to`.
 
     Raises:
-        Misused: the other machines could not reach it by that.
+        CommandUsageError: other machines could not reach this one at that address.
     """
     host = (address or own_address(to)).strip("[]")
     try:
-        said = ipaddress.ip_address(host)
+        parsed = ipaddress.ip_address(host)
     except ValueError:
         raise CommandUsageError(
             f"--address {host}: expected an IP address of this machine"
         ) from None
-    if said.is_loopback or said.is_unspecified:
-        raise CommandUsageError(f"--address {host}: other machines cannot reach this one by that")
-    return _in_brackets(str(said))
+    if parsed.is_loopback or parsed.is_unspecified:
+        raise CommandUsageError(
+            f"--address {host}: other machines cannot reach this one at that address"
+        )
+    return _in_brackets(str(parsed))
 
 
 def own_address(to: str | None = None) -> str:
-    """The address by which this machine reaches `to`, or the Internet; nothing is sent.
+    """Return the address by which this machine reaches `to`, or the Internet; nothing is sent.
 
     Raises:
-        Misused: it has no network.
+        CommandUsageError: there is no route.
     """
     place = to or "192.0.2.1"
     try:
@@ -351,15 +385,16 @@ def own_address(to: str | None = None) -> str:
             return str(sock.getsockname()[0])
     except OSError:
         raise CommandUsageError(
-            "this machine has no way out; say its own address with --address"
+            "cannot detect the address of this machine, as it has no route out; give it with"
+            " --address"
         ) from None
 
 
 def _check_option(option: str, place: "Place", given: str | None) -> None:
-    """Refuse what the configuration could not have at `place`.
+    """Refuse a value that the configuration does not allow at `place`.
 
     Raises:
-        Misused: with what is allowed.
+        CommandUsageError: the message says what is allowed.
     """
     from meshlb.config import Settings, paths
 
@@ -398,7 +433,7 @@ def _request_files(members: Sequence[str], until: int) -> bytes:
 
 
 def _secret(path: Path) -> bytes:
-    """What is there already, or a new one."""
+    """Return the content of `path`, or a new secret if there is no such file."""
     if os.path.exists(path):
         return path.read_bytes()
     return base64.b64encode(os.urandom(CLUSTER_SECRET_BYTES)) + b"\n"

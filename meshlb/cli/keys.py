@@ -14,15 +14,15 @@ from meshlb.cli import show
 from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.commands import CommandGroup
 from meshlb.cli.exit_codes import NodeRefusedError
-from meshlb.cli.options import admin_options, unseen
+from meshlb.cli.options import admin_options, secret_argument
 
 KEY_ID = re.compile(r"[0-9a-fA-F]{8}")
 
 force_option = click.option(
     "--force",
     is_flag=True,
-    help="Even though members have not followed yet. One that holds none of the others' secrets"
-    " any more is refused by them until its configuration names one.",
+    help="Proceed even if some members have not completed the previous step. A member that then"
+    " shares no secret with the others is rejected until its configuration has one.",
 )
 
 
@@ -30,24 +30,24 @@ force_option = click.option(
 def keys() -> None:
     """Rotate the cluster's secrets: install, use, remove.
 
-    Each step is for all members. KEY is the id that `list` shows, the secret itself in base64, or -
-    to read the secret from stdin, where no other user of the machine can see it.
+    Each step applies to all members. KEY is the id that `list` shows, the secret itself in base64,
+    or - to read the secret from stdin, where no other user of the machine can see it.
     """
 
 
 @keys.command("list")
 @admin_options
 def list_keys(client: AdminClient, as_json: bool) -> None:
-    """The secrets by their ids, and what each member does with each."""
+    """List the ids of the secrets, and how each member uses them."""
     answer = client.ask("/v1/keys")
     show_json(answer) if as_json else show.keys(answer["keys"])
 
 
 @keys.command()
 @admin_options
-@click.argument("key", metavar="SECRET", callback=unseen)
+@click.argument("key", metavar="SECRET", callback=secret_argument)
 def install(client: AdminClient, as_json: bool, key: str) -> None:
-    """Have all members hold the new SECRET: base64, or - for stdin."""
+    """Add a new SECRET on all members: base64, or - for stdin."""
     secret = _secret(key)
     text = base64.b64encode(secret).decode()
     _report(client.send("POST", "/v1/keys", body={"secret": text}), "holds", as_json=as_json)
@@ -56,11 +56,11 @@ def install(client: AdminClient, as_json: bool, key: str) -> None:
 @keys.command()
 @admin_options
 @force_option
-@click.argument("key", callback=unseen)
+@click.argument("key", callback=secret_argument)
 def use(client: AdminClient, as_json: bool, force: bool, key: str) -> None:
-    """Have all members seal with KEY.
+    """Make all members seal (encrypt) with KEY.
 
-    Refused until all live members hold it.
+    Refused until it is installed on all live members.
     """
     body = {"use": True, "force": force}
     answer = client.send("PUT", f"/v1/keys/{_key_id(key)}", body=body)
@@ -70,35 +70,35 @@ def use(client: AdminClient, as_json: bool, force: bool, key: str) -> None:
 @keys.command()
 @admin_options
 @force_option
-@click.argument("key", callback=unseen)
+@click.argument("key", callback=secret_argument)
 def remove(client: AdminClient, as_json: bool, force: bool, key: str) -> None:
-    """Have all members forget KEY.
+    """Remove KEY from all members.
 
-    Refused while a member, live or dead, may still need it, and while clients may have cookies that
-    KEY has sealed: these open no more.
+    Refused while a member, live or dead, may still need it, and while clients may have cookies
+    sealed with KEY, which would become invalid.
     """
     answer = client.send("DELETE", f"/v1/keys/{_key_id(key)}", force="true" if force else "false")
-    _report(answer, "has forgotten", as_json=as_json)
+    _report(answer, "has removed", as_json=as_json)
 
 
 def _report(answer: Any, verb: str, *, as_json: bool) -> None:
-    """Print the members that have acknowledged; exit code 1 where a live member has not."""
+    """Print the members that have acknowledged; exit code 1 if a live member has not."""
     if as_json:
         show_json(answer)
     else:
         for name in answer["acknowledged"]:
             show.line(f"{name} {verb} {answer['id']}")
         for name in answer["away"]:
-            show.line(f"{name} is away and follows when it returns")
+            show.line(f"{name} is away and will catch up when it returns")
     if answer["waiting_for"]:
         names = ", ".join(answer["waiting_for"])
         raise NodeRefusedError(
-            f"key {answer['id']}: no word yet from {names}; look with `meshlb keys list`"
+            f"key {answer['id']}: not acknowledged yet by {names}; check with `meshlb keys list`"
         )
 
 
 def _secret(text: str) -> bytes:
-    """The secret in `text`, which errors do not repeat."""
+    """Decode the secret in `text`; errors do not reveal it."""
     from meshlb.model import CLUSTER_SECRET_BYTES
 
     try:
@@ -106,12 +106,14 @@ def _secret(text: str) -> bytes:
     except ValueError:
         secret = b""
     if len(secret) != CLUSTER_SECRET_BYTES:
-        raise click.UsageError("a secret is the base64 of 32 bytes; `meshlb keygen` makes one")
+        raise click.UsageError(
+            "expected a secret of 32 bytes in base64; `meshlb keygen` prints one"
+        )
     return secret
 
 
 def _key_id(text: str) -> str:
-    """The id of a key, which is given by its id or by the secret itself."""
+    """Return the id of a key, given either its id or the secret itself."""
     if KEY_ID.fullmatch(text):
         return text.lower()
     from meshlb.wire.seal import key_id_of

@@ -1,7 +1,7 @@
 """A new node on this machine: its files, and its start.
 
-Owns that nothing is written before all of it is known to be good, so that whoever has slipped says
-the same command again, with the slip corrected. Must not know what the files say.
+Makes sure that nothing is written until all files are known to be valid, so that after a mistake
+the corrected command can simply be run again. Must not know the content of the files.
 """
 
 import os
@@ -21,26 +21,26 @@ if TYPE_CHECKING:
 
 HOME: Final = Path("/etc/meshlb")
 CONFIG: Final = "node.toml"
-"""What the file of a node is called there."""
+"""The name of a node's configuration file in `HOME`."""
 
 UNIT: Final = "meshlb.service"
 
 START_S_MAX: Final = 120.0
-"""How long systemd may take to say whether it runs."""
+"""How long systemd may take to start the node."""
 
 REASON_LINES: Final = 3
-"""Of its log, where it does not."""
+"""How many lines of the node's log are shown if it does not start."""
 
 
 @contextmanager
 def new_node(folder: Path, files: Mapping[str, tuple[int, bytes]]) -> Iterator["Settings"]:
-    """Write the files of a node for it alone, and start it where systemd knows it.
+    """Write the files of a node, private to it, and start it if it has a systemd unit.
 
-    `files` has the mode and the content of each by its name, the configuration included. The block
-    gets what the node will go by, and an error raised there leaves everything as it was.
+    `files` maps each name, including the configuration's, to a mode and the content. The block
+    gets the node's settings; an error raised there leaves everything as it was.
 
     Raises:
-        Refused, Misused: why there cannot be such a node here; nothing was written.
+        NodeRefusedError, CommandUsageError: the node cannot be set up; nothing was written.
     """
     from meshlb.config import load
     from meshlb.config.drafts import Drafted, NewFile, drafts
@@ -50,8 +50,8 @@ def new_node(folder: Path, files: Mapping[str, tuple[int, bytes]]) -> Iterator["
     try:
         if taken := [name for name in files if _is_another(folder / name, files[name][1])]:
             raise NodeRefusedError(
-                f"{folder} has {', '.join(taken)} already, which somebody has written for another"
-                " node, and nothing was changed: start that one, or move it away"
+                f"{folder} already has {', '.join(taken)} from another node; nothing was changed."
+                " Start that node, or move its files away"
             )
         folder.mkdir(parents=True, exist_ok=True)
         about = folder.stat()
@@ -79,12 +79,12 @@ def new_node(folder: Path, files: Mapping[str, tuple[int, bytes]]) -> Iterator["
 
 
 def refuse_second(folder: Path) -> None:
-    """Finish what an interruption has left half done, and refuse a node beside another one.
+    """Complete an interrupted write, and refuse to set up a second node in `folder`.
 
-    Where systemd has yet to start that, the same command goes on with it.
+    If systemd has not started the existing node yet, the command may continue with it.
 
     Raises:
-        Refused: there is one.
+        NodeRefusedError: there is a node already.
     """
     from meshlb.config.drafts import recover
 
@@ -93,20 +93,22 @@ def refuse_second(folder: Path) -> None:
         recover(config)
     if os.path.exists(config) and not (is_service(config) and not _is_active()):
         raise NodeRefusedError(
-            f"{config} is there already: this machine has a node, and `meshlb invite` prints the"
-            " command by which others join it"
+            f"{config} already exists: this machine has a node. `meshlb invite` prints a token with"
+            " which other machines can join it"
         )
 
 
 def next_step(home: Path = HOME) -> str:
-    """What to do on this machine, whose node does not answer."""
+    """Return advice for a user whose local node does not respond."""
     if os.path.exists(home) and not os.access(home, os.R_OK | os.X_OK):
-        return f"{home} is for root and the node alone: say this as root, or name a node by --admin"
+        return (
+            f"{home} is readable only by root and the node: run this as root, or give a node's"
+            " address with --admin"
+        )
     if not os.path.exists(home / CONFIG):
         return (
-            "this machine has no node yet: `meshlb init --backend HOST:PORT` makes the first one of"
-            " a cluster, and `meshlb join TOKEN` a further one; that of another machine is named by"
-            " --admin"
+            "this machine has no node yet: `meshlb init --backend HOST:PORT` starts a new cluster,"
+            " and `meshlb join TOKEN` joins one; use --admin for a node on another machine"
         )
     if is_service(home / CONFIG):
         return f"`systemctl start {UNIT}` starts the node, and `systemctl status {UNIT}` says more"
@@ -114,12 +116,12 @@ def next_step(home: Path = HOME) -> str:
 
 
 def _is_another(path: Path, content: bytes) -> bool:
-    """Whether a file is there that somebody has written for something else."""
+    """Return whether `path` exists with different content."""
     return os.path.exists(path) and path.read_bytes() != content
 
 
 def is_service(config: Path) -> bool:
-    """Whether systemd runs the node of this file."""
+    """Return whether systemd runs the node of this file."""
     systemctl = shutil.which("systemctl")
     if systemctl is None or not Path("/run/systemd/system").is_dir() or config.parent != HOME:
         return False
@@ -127,25 +129,25 @@ def is_service(config: Path) -> bool:
 
 
 def _is_active() -> bool:
-    """Whether systemd runs the node, or is about to."""
-    said = subprocess.run(["systemctl", "is-active", UNIT], capture_output=True, text=True)
-    return said.stdout.strip() not in ("inactive", "failed")
+    """Return whether systemd runs the node, or is about to."""
+    done = subprocess.run(["systemctl", "is-active", UNIT], capture_output=True, text=True)
+    return done.stdout.strip() not in ("inactive", "failed")
 
 
 def _check_ports(settings: "Settings") -> None:
-    """Refuse addresses that this machine does not have, and ports that somebody else has."""
+    """Refuse addresses that this machine does not have, and ports that are in use."""
     from meshlb.errors import ListenError
     from meshlb.node.listening import try_out
 
     try:
         try_out(settings)
     except ListenError as error:
-        who = "; `ss -ltnup` names who has it" if "in use" in str(error) else ""
+        who = "; `ss -ltnup` shows which process has it" if "in use" in str(error) else ""
         raise NodeRefusedError(f"{error}{who}. Nothing was written") from None
 
 
 def _start(config: Path) -> None:
-    """Start the node where systemd knows it, or say how."""
+    """Start the node if it has a systemd unit, or print how to start it."""
     if not is_service(config):
         click.echo(f"{config} is written; start the node with: meshlb run {config}", err=True)
         return
@@ -160,6 +162,6 @@ def _start(config: Path) -> None:
     with suppress(OSError):
         subprocess.run([*log, "--no-pager"], stdout=2)
     raise NodeRefusedError(
-        f"{config} is written, and the node does not serve yet: see above. Once that is mended, say"
+        f"{config} is written, but the node did not start: see above. After fixing that, run"
         f" `systemctl restart {UNIT}`"
     )

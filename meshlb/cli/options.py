@@ -21,8 +21,8 @@ DEFAULT_ADMIN: Final = f"http://{own_socket.USUAL}"
 R = TypeVar("R")
 
 
-def unseen(ctx: click.Context, param: click.Parameter, given: str | None) -> str | None:
-    """An argument that may open something: `-` reads it from stdin.
+def secret_argument(ctx: click.Context, param: click.Parameter, given: str | None) -> str | None:
+    """Return an argument that may be secret, reading it from stdin if it is `-`.
 
     Every user of a machine can read the arguments of its processes. It may hold any bytes.
     """
@@ -32,22 +32,22 @@ def unseen(ctx: click.Context, param: click.Parameter, given: str | None) -> str
 
 
 pool_option = click.option(
-    "--pool", metavar="NAME", help="The pool; may be left out where one alone is meant."
+    "--pool", metavar="NAME", help="The pool; may be left out if only one is possible."
 )
 
 
 def admin_options(function: Callable[..., R]) -> Callable[..., R]:
-    """Adds `--admin`, `--token-file` and `--json`; the command gets a `client` and `as_json`."""
-    return _asking(function, are_several=False)
+    """Add `--admin`, `--token-file` and `--json`; the command gets a `client` and `as_json`."""
+    return _with_admin_options(function, are_several=False)
 
 
 def admins_options(function: Callable[..., R]) -> Callable[..., R]:
-    """As `admin_options`, where `--admin` may be given for several nodes: `clients`."""
-    return _asking(function, are_several=True)
+    """Like `admin_options`, but `--admin` may be repeated; the command gets `clients`."""
+    return _with_admin_options(function, are_several=True)
 
 
 def _token_in(file: Path) -> str:
-    """The token in a file, as the node reads it too."""
+    """Read the token from a file, the same way as the node does."""
     try:
         token = text_of(file, file.read_bytes()).strip()
     except (OSError, ValueError) as error:
@@ -57,7 +57,7 @@ def _token_in(file: Path) -> str:
     return token
 
 
-def _asking(function: Callable[..., R], *, are_several: bool) -> Callable[..., R]:
+def _with_admin_options(function: Callable[..., R], *, are_several: bool) -> Callable[..., R]:
     @click.option(
         "--admin",
         metavar="URL",
@@ -67,7 +67,7 @@ def _asking(function: Callable[..., R], *, are_several: bool) -> Callable[..., R
         show_envvar=True,
         multiple=are_several,
         help="The node's admin API: http://HOST:PORT or unix:/PATH."
-        + (" Give it for each node that can be asked." if are_several else ""),
+        + (" Repeat it for each node." if are_several else ""),
     )
     @click.option(
         "--token-file",
@@ -75,9 +75,9 @@ def _asking(function: Callable[..., R], *, are_several: bool) -> Callable[..., R
         envvar="MESHLB_TOKEN_FILE",
         show_envvar=True,
         type=click.Path(exists=True, dir_okay=False, path_type=Path),
-        help="The file with the admin token, where the node asks for one.",
+        help="The file with the admin token, if the node requires one.",
     )
-    @click.option("--json", "as_json", is_flag=True, help="The answer as JSON, for programs.")
+    @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
     @functools.wraps(function)
     def wrapper(*args: Any, admin: Any, token_file: Path | None, **kwargs: Any) -> R:
         token = None if token_file is None else _token_in(token_file)
@@ -88,10 +88,10 @@ def _asking(function: Callable[..., R], *, are_several: bool) -> Callable[..., R
             kwargs["client"] = client(admin)
         try:
             return function(*args, **kwargs)
-        except NodeUnreachableError as nobody:
+        except NodeUnreachableError as error:
             source = click.get_current_context().get_parameter_source("admin")
             if source is not ParameterSource.DEFAULT and admin != stated().get("MESHLB_ADMIN"):
                 raise
-            raise NodeUnreachableError(f"{nobody}; {next_step()}") from None
+            raise NodeUnreachableError(f"{error}; {next_step()}") from None
 
     return wrapper

@@ -1,7 +1,7 @@
-"""The node of this machine: what commands ask where nobody names another one.
+"""Finds the local node, which commands talk to unless they are given another one.
 
-Owns the reading of the file that `meshlb init` and `meshlb join` write, which the unit for systemd
-gives to the node as well. Imports little: every command reads it.
+Owns the reading of the environment file that `meshlb init` and `meshlb join` write, and that the
+systemd unit passes to the node too. Imports little, as every command reads it.
 """
 
 import os
@@ -13,17 +13,17 @@ PLACES: Final = ("MESHLB_ADMIN", "MESHLB_TOKEN_FILE")
 
 
 def find_own_node(file: str = FILE) -> None:
-    """Put into the environment how to reach it, unless that says so already."""
+    """Set the variables for reaching the local node, unless one of them is set already."""
     if any(name in os.environ for name in PLACES):
         return
     os.environ.update(stated(file))
 
 
 def stated(file: str = FILE) -> dict[str, str]:
-    """How to reach it, as its file says."""
+    """Return the variables in `file` that say how to reach the local node."""
     try:
         with open(file, encoding="utf-8", errors="replace") as lines:
             named = [line.strip().partition("=") for line in lines]
     except OSError:
-        return {}  # There is none, or it is not for this user.
+        return {}  # The file is missing, or this user may not read it.
     return {name: value.strip("\"'") for name, _, value in named if name in PLACES}

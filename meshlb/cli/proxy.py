@@ -26,19 +26,19 @@ if TYPE_CHECKING:
     from meshlb.node.view import LiveNode
 
 PORT: Final = 8080
-"""For clients, if it is free and nobody says anything else."""
+"""The default port for clients, if it is free."""
 
 ADMIN_PORT: Final = 7900
 
 SCHEMES: Final = {"http": "http", "ws": "http", "https": "https", "wss": "https"}
-"""What a URL may begin with, and how the proxy speaks with such a server."""
+"""The accepted URL schemes, and the protocol that the proxy uses for each."""
 
 DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 
 THIS_MACHINE: Final = ("0.0.0.0", "::", "*")
 """What servers print as their address when they listen at all of them."""
 
-OF_THIS_RUN: Final = """\
+RUN_TABLES: Final = """\
 [node]
 shutdown_timeout = "2s"
 
@@ -47,9 +47,10 @@ bind = "127.0.0.1:{admin}"
 
 """
 
-OF_A_FILE: Final = """\
-# A sticky proxy, by `meshlb proxy`. `meshlb run FILE` runs it, and `meshlb check FILE` names every
-# fault in it. `meshlb init` begins a cluster, which has the same tables in its file.
+FILE_HEADER: Final = """\
+# A sticky proxy, written by `meshlb proxy`. `meshlb run FILE` runs it, and `meshlb check FILE`
+# lists
+# its errors. For a cluster, use `meshlb init`, which writes the same tables.
 
 """
 
@@ -79,7 +80,7 @@ class OriginServer:
 
 @dataclass(frozen=True, slots=True)
 class ListenAddress:
-    """Where clients come in."""
+    """The address at which the proxy accepts clients."""
 
     host: str
     port: int
@@ -103,13 +104,13 @@ class ListenAddress:
     "--port",
     "listen",
     metavar="[HOST:]PORT",
-    help="Where clients come in.  [default: the first free port from 8080, for this machine alone]",
+    help="The address for clients.  [default: the first free port from 8080, on localhost only]",
 )
 @click.option(
-    "--print-config", is_flag=True, help="Print the same as a configuration file, and stop."
+    "--print-config", is_flag=True, help="Print the equivalent configuration file and exit."
 )
 def proxy(servers: Sequence[str], listen: str | None, *, print_config: bool) -> None:
-    """Put a sticky proxy in front of your own servers, until Ctrl-C.
+    """Put a sticky proxy in front of your servers, until Ctrl-C.
 
     SERVER is a port of this machine, HOST:PORT or a URL:
 
@@ -120,26 +121,26 @@ def proxy(servers: Sequence[str], listen: str | None, *, print_config: bool) -> 
     from meshlb.demo.ports import Ports
     from meshlb.errors import ListenError
 
-    behind = [_read_server(each) for each in servers]
-    _check_together(behind)
+    origins = [_read_server(each) for each in servers]
+    _check_together(origins)
     host, port = _read_listen(listen)
-    own_ports = {each.port for each in behind if each.is_here and each.port}
+    own_ports = {each.port for each in origins if each.is_here and each.port}
     if port in own_ports:
         raise CommandUsageError(f"{port} is the port of a server: choose another one for the proxy")
     with Ports() as ports:
         try:
-            door = ListenAddress(host, port or ports.allocate(PORT, avoided=own_ports))
+            listen_at = ListenAddress(host, port or ports.allocate(PORT, avoided=own_ports))
             if print_config:
-                click.echo(OF_A_FILE + _tables(door, behind), nl=False)
+                click.echo(FILE_HEADER + _tables(listen_at, origins), nl=False)
                 return
-            admin = ports.allocate(ADMIN_PORT, avoided={*own_ports, door.port})
+            admin = ports.allocate(ADMIN_PORT, avoided={*own_ports, listen_at.port})
         except ListenError as error:
             raise NodeRefusedError(str(error)) from None
-        _serve(door, admin, behind, servers)
+        _serve(listen_at, admin, origins, servers)
 
 
 def _serve(
-    door: ListenAddress, admin: int, behind: Sequence[OriginServer], typed: Sequence[str]
+    listen_at: ListenAddress, admin: int, origins: Sequence[OriginServer], typed: Sequence[str]
 ) -> None:
     """Run the node until it is told to stop."""
     from meshlb import logs
@@ -148,14 +149,14 @@ def _serve(
     from meshlb.net.memory_files import memory_file, path_of
 
     # Browsers send a cookie to all ports of a host, and several proxies may run on this machine.
-    rule = f'{{ by = "cookie", name = "MESHLB-{door.port}" }}'
-    text = OF_THIS_RUN.format(admin=admin) + _tables(door, behind, cookie_rule=rule)
+    rule = f'{{ by = "cookie", name = "MESHLB-{listen_at.port}" }}'
+    text = RUN_TABLES.format(admin=admin) + _tables(listen_at, origins, cookie_rule=rule)
     descriptor = memory_file()
     os.write(descriptor, text.encode())
     file = ConfigFile(path_of(descriptor))
     settings = file.load()
     file.came_into_force()
-    _check_port(door)
+    _check_port(listen_at)
     survives_terminal = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN  # nohup(1) has set that.
 
     def ready(node: "LiveNode") -> None:
@@ -165,7 +166,7 @@ def _serve(
             signal.SIG_IGN if survives_terminal else lambda *_: signal.raise_signal(signal.SIGTERM),
         )
         with contextlib.suppress(OSError):  # Nobody reads it any more.
-            click.echo("\n".join(_introduction(node, door, admin, behind, typed)))
+            click.echo("\n".join(_introduction(node, listen_at, admin, origins, typed)))
         logs.configure(level="info", form="text")
 
     logs.unblock()
@@ -175,19 +176,19 @@ def _serve(
 
 def _introduction(
     node: "LiveNode",
-    door: ListenAddress,
+    listen_at: ListenAddress,
     admin: int,
-    behind: Sequence[OriginServer],
+    origins: Sequence[OriginServer],
     typed: Sequence[str],
 ) -> Iterator[str]:
     """Yield the lines that a user reads first."""
     from meshlb.demo.own_command import own_command
 
-    yield f"{door.url} is ready. Each client keeps its server:"
+    yield f"{listen_at.url} is ready. Each client keeps its server:"
     yield ""
     (pool,) = node.pools()
-    width = max(len(each.address) for each in behind)
-    for backend, server in zip(pool.backends, behind, strict=True):
+    width = max(len(each.address) for each in origins)
+    for backend, server in zip(pool.backends, origins, strict=True):
         state = "up"
         if backend.state != "up":
             reason = legible(backend.reason.rpartition(": ")[2])
@@ -197,11 +198,11 @@ def _introduction(
     yield "Try this:"
     command, url = own_command(), f"http://127.0.0.1:{admin}"
     steps = [
-        ("open it", door.url),
-        ("look inside", f"{url}/"),
+        ("open it", listen_at.url),
+        ("see the dashboard", f"{url}/"),
         ("drain a server", f"{command} drain --admin {url} {pool.backends[0].name}"),
     ]
-    again = shlex.join([*typed, f"--listen={door}", "--print-config"])
+    again = shlex.join([*typed, f"--listen={listen_at}", "--print-config"])
     steps.append(("keep it as a file", f"{command} proxy {again} > meshlb.toml"))
     steps.append(("and run that", f"{command} run meshlb.toml"))
     for what, how in steps:
@@ -211,29 +212,29 @@ def _introduction(
 
 
 def _tables(
-    door: ListenAddress, behind: Sequence[OriginServer], *, cookie_rule: str = COOKIE_RULE
+    listen_at: ListenAddress, origins: Sequence[OriginServer], *, cookie_rule: str = COOKIE_RULE
 ) -> str:
     """Return the configuration of the listener and of the pool."""
     listener, pool = [], ['health = { interval = "1s", rise = 1 }']
-    if behind[0].scheme == "https":
-        # Certificates for this machine are self-signed, and nobody is on the way to it.
-        is_here = all(each.is_here for each in behind)
+    if origins[0].scheme == "https":
+        # Certificates for this machine are self-signed, and loopback cannot be intercepted.
+        is_here = all(each.is_here for each in origins)
         pool.append("tls = { verify = false }" if is_here else "tls = {}")
-        hosts = {each.host for each in behind}
+        hosts = {each.host for each in origins}
         if not is_here and len(hosts) == 1:
             (host,) = hosts
             listener.append(f'headers = {{ set_request = {{ Host = "{_in_brackets(host)}" }} }}')
-    addresses = [each.address for each in behind]
+    addresses = [each.address for each in origins]
     return listener_and_pool(
-        str(door), addresses, cookie_rule=cookie_rule, listener_lines=listener, pool_lines=pool
+        str(listen_at), addresses, cookie_rule=cookie_rule, listener_lines=listener, pool_lines=pool
     )
 
 
 def _read_server(typed: str) -> OriginServer:
-    """Return the server that somebody means by `typed`.
+    """Parse a SERVER argument.
 
     Raises:
-        Misused: it is something else; the message says what is expected.
+        CommandUsageError: it is something else; the message says what is expected.
     """
     if typed.startswith("unix:"):
         return OriginServer(typed, "http", _checked(typed, typed), "", 0)
@@ -246,15 +247,12 @@ def _read_server(typed: str) -> OriginServer:
         raise CommandUsageError(f"{typed}: {expected}") from None
     scheme = SCHEMES.get(url.scheme)
     if scheme is None:
-        raise CommandUsageError(
-            f"{typed}: {expected}; the proxy speaks http and https with servers"
-        )
+        raise CommandUsageError(f"{typed}: {expected}; the proxy supports only http and https")
     if url.username is not None:
         raise CommandUsageError(f"{typed}: {expected}, without a user name")
     if url.path not in ("", "/") or url.query or url.fragment:
         raise CommandUsageError(
-            f"{typed}: {expected}, without a path: clients ask the proxy for the same paths as the"
-            " server"
+            f"{typed}: {expected}, without a path: the proxy passes paths on unchanged"
         )
     if host in THIS_MACHINE:
         host = "localhost"
@@ -264,10 +262,10 @@ def _read_server(typed: str) -> OriginServer:
 
 
 def _checked(typed: str, address: str) -> str:
-    """Return `address` if the configuration may have it.
+    """Return `address` if the configuration accepts it.
 
     Raises:
-        Misused: it may not.
+        CommandUsageError: it does not.
     """
     from meshlb.config import Settings, paths
 
@@ -279,19 +277,19 @@ def _checked(typed: str, address: str) -> str:
     return address
 
 
-def _check_together(behind: Sequence[OriginServer]) -> None:
+def _check_together(origins: Sequence[OriginServer]) -> None:
     """Refuse servers that cannot be behind one proxy.
 
     Raises:
-        Misused: two are the same, or only some speak TLS.
+        CommandUsageError: two are the same, or only some speak TLS.
     """
-    addresses = [each.address for each in behind]
-    for each in behind:
+    addresses = [each.address for each in origins]
+    for each in origins:
         if addresses.count(each.address) > 1:
             raise CommandUsageError(f"{each.address} is named twice; name each server once")
-    if len({each.scheme for each in behind}) > 1:
+    if len({each.scheme for each in origins}) > 1:
         raise CommandUsageError(
-            "some servers speak https and some http; all behind one proxy must be alike"
+            "some servers use https and some http; all must use the same scheme"
         )
 
 
@@ -299,7 +297,7 @@ def _read_listen(typed: str | None) -> tuple[str, int]:
     """Return the host and the port in `--listen`; port 0 stands for the first free one.
 
     Raises:
-        Misused: it is something else.
+        CommandUsageError: it is something else.
     """
     if typed is None:
         return "127.0.0.1", 0
@@ -316,29 +314,29 @@ def _read_listen(typed: str | None) -> tuple[str, int]:
     except ValueError:
         raise CommandUsageError(
             f"--listen {typed}: expected a port, or an IP address of this machine and a port, such"
-            " as 0.0.0.0:8080 for clients on other machines, too"
+            " as 0.0.0.0:8080 to accept clients from other machines too"
         ) from None
     return str(address), int(port)
 
 
-def _check_port(door: ListenAddress) -> None:
+def _check_port(listen_at: ListenAddress) -> None:
     """Refuse an address that cannot be bound.
 
     Raises:
-        Refused: with the reason, and what to do.
+        NodeRefusedError: with the reason, and what to do.
     """
     from meshlb.errors import ListenError
     from meshlb.model import Address
     from meshlb.net.sockets import bind_tcp, describe
 
     try:
-        with bind_tcp(Address(door.host, door.port)) as sock:
+        with bind_tcp(Address(listen_at.host, listen_at.port)) as sock:
             sock.listen()
         return
     except ListenError as error:
         reason = str(error)
     except OSError as error:
-        reason = f"cannot listen on {door}: {describe(error)}"
+        reason = f"cannot listen on {listen_at}: {describe(error)}"
     raise NodeRefusedError(f"{reason}. Without --port the proxy takes a free one")
 
 

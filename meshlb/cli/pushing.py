@@ -1,6 +1,6 @@
 """The command that gives all nodes one configuration file: push.
 
-Owns its words, and those that say who is waited for. The nodes decide: see `meshlb.node.pushing`.
+Owns its output, including the progress lines. The nodes decide: see `meshlb.node.pushing`.
 """
 
 import base64
@@ -25,7 +25,7 @@ PUSH_S_MAX: Final = 130.0
 """Every node probes new backends first, and a probe may take a minute."""
 
 POLL_S: Final = 2.0
-"""How often to look whom a push waits for; a usual one has ended by then."""
+"""How often to check which nodes a push waits for; most pushes finish sooner."""
 
 
 @click.command()
@@ -36,13 +36,13 @@ POLL_S: Final = 2.0
 @click.option(
     "--for-upgrade",
     is_flag=True,
-    help="Also take settings that need `meshlb upgrade`; say that on each node then.",
+    help="Also accept settings that need `meshlb upgrade`; run that on each node afterwards.",
 )
 @click.option(
     "--without-files",
     "is_alone",
     is_flag=True,
-    help="Send FILE alone: each node goes by its own certificates and other files.",
+    help="Send only FILE: each node uses its own certificates and other files.",
 )
 @click.argument("file", type=click.File("rb"))
 def push(
@@ -53,12 +53,14 @@ def push(
     is_alone: bool,
     file: BinaryIO,
 ) -> None:
-    """Have all nodes go by FILE, in one step; `-` reads standard input.
+    """Apply the configuration FILE on all nodes, or on none.
 
-    The certificates, keys, lists of users and pages that FILE names go with it, if they are in its
-    folder or below. Every node checks everything first. If one refuses it, none takes it, and each
-    fault is told with the name of its node. A node that is away takes it when it comes back. What
-    differs by node stands in the `own_file` of each.
+    The certificates, keys, user lists and pages that FILE names are sent with it, if they are in
+    its folder or below. Every node checks everything first. If one refuses, none applies it, and
+    each error is listed with the name of its node. A node that is away applies it when it comes
+    back. Settings that differ from node to node belong in each node's `own_file`.
+
+    `-` reads FILE from standard input.
     """
     content = file.read(FILE_BYTES_MAX + 1)
     if len(content) > FILE_BYTES_MAX:
@@ -78,13 +80,13 @@ def push(
             timeout_s=PUSH_S_MAX,
             force=str(force).lower(),
             for_upgrade=str(for_upgrade).lower(),
-            by=_whoever_asks(),
+            by=_user_at_host(),
         )
     show_json(answer) if as_json else show.line(_summary(answer))
 
 
 def _files_of(content: bytes, file: Path) -> dict[str, bytes]:
-    """What goes with a configuration; what it names and is not there is told."""
+    """Return the files to send with a configuration; warn of named files that are missing."""
     from meshlb.config.common_files import beside, named_in
     from meshlb.text_files import text_of
 
@@ -98,36 +100,39 @@ def _files_of(content: bytes, file: Path) -> dict[str, bytes]:
         raise CommandUsageError(f"{error}; nothing was pushed") from None
     if others := [name for name in named_in(document) if name not in found]:
         echo(
-            f"each node goes by its own {', '.join(others)}, for that is not beside {file}",
+            f"not sent, because not found next to {file}: {', '.join(others)}; each node uses its"
+            " own copy",
             err=True,
         )
     return found
 
 
 def _refuse_to_leave_out(client: AdminClient, beside: Collection[str]) -> None:
-    """Refuse to send files to a node whose program takes none."""
+    """Refuse to send files to a node whose version cannot receive them."""
     for member in client.ask("/v1/members")["members"]:
         if member["is_self"] and "files" not in member.get("features", ()):
             raise NodeRefusedError(
-                f"{member['name']} runs meshlb {member.get('version')}, which takes no files with a"
-                f" push: upgrade it first, or copy {', '.join(beside)} to each node and push"
+                f"{member['name']} runs meshlb {member.get('version')}, which cannot receive files"
+                f" with a push: upgrade it first, or copy {', '.join(beside)} to each node and push"
                 " --without-files"
             )
 
 
 def _summary(answer: Mapping[str, Any]) -> str:
-    told = f"push {answer['number']}: {', '.join(answer['taken_by']) or 'no node'} run by this file"
+    told = f"push {answer['number']}: applied by {', '.join(answer['taken_by']) or 'no node'}"
     if answer["to_upgrade"]:
-        told += f"; {', '.join(answer['to_upgrade'])} will after `meshlb upgrade` there"
+        told += f"; {', '.join(answer['to_upgrade'])} will apply it after `meshlb upgrade` there"
     if answer["waiting_for"]:
-        told += f"; {', '.join(answer['waiting_for'])} will in a moment, see `meshlb status`"
+        told += (
+            f"; {', '.join(answer['waiting_for'])} will apply it in a moment, see `meshlb status`"
+        )
     if answer["away"]:
-        told += f"; {', '.join(answer['away'])} will when back"
+        told += f"; {', '.join(answer['away'])} will apply it on returning"
     return told
 
 
-def _whoever_asks() -> str:
-    """Who is at this terminal, for those who ask later."""
+def _user_at_host() -> str:
+    """Return user@host, which the nodes record as the author of the push."""
     try:
         user = getpass.getuser()
     except (KeyError, OSError):
@@ -137,7 +142,7 @@ def _whoever_asks() -> str:
 
 @contextmanager
 def _printing_progress(client: AdminClient) -> Iterator[None]:
-    """Say on stderr, every now and then, which nodes are still checking."""
+    """Print on stderr, from time to time, which nodes are still checking."""
     has_ended = threading.Event()
 
     def look() -> None:
@@ -152,8 +157,8 @@ def _printing_progress(client: AdminClient) -> Iterator[None]:
                 echo(f"waiting for {told}", err=True)
                 before = told
 
-    teller = threading.Thread(target=look, daemon=True)
-    teller.start()
+    reporter = threading.Thread(target=look, daemon=True)
+    reporter.start()
     try:
         yield
     finally:

@@ -1,7 +1,7 @@
 """The commands that only read: status, members, pools, pins, explain, heals.
 
-Owns their options, and the words of `meshlb status`. Must not know how answers travel (see
-`client`).
+Owns their options, and the output of `meshlb status`. Must not know how requests reach the node
+(see `client`).
 """
 
 from collections.abc import Iterable
@@ -12,16 +12,24 @@ import click
 from meshlb.cli import show
 from meshlb.cli.client import AdminClient, show_json, the_pool, the_pool_for
 from meshlb.cli.exit_codes import CommandUsageError
-from meshlb.cli.options import admin_options, pool_option, unseen
+from meshlb.cli.options import admin_options, pool_option, secret_argument
 
 NAMES_SHOWN: Final = 3
-"""Of a certificate, or of backends that are down; `--json` has all."""
+"""The most names shown for a certificate, or of down backends; `--json` has all."""
+RANKS: Final = {
+    "quorate": "quorate: agreed on the side of the majority",
+    "minority": "minority: agreed while cut off from the majority",
+    "provisional": "provisional: made by one node, not agreed yet",
+}
 
 
 @click.command()
 @admin_options
 def status(client: AdminClient, as_json: bool) -> int:
-    """The node at a glance. The exit code is 1 while it lets no clients in, but with --json."""
+    """Show the state of the node at a glance.
+
+    The exit code is 1 while the node is not ready, except with --json.
+    """
     answer = client.ask("/v1/status")
     if as_json:
         show_json(answer)
@@ -36,7 +44,7 @@ def status(client: AdminClient, as_json: bool) -> int:
             "not served": "\n".join(_unserved(answer)),
             "backends down": _down(answer.get("backends_down", {})),
             "limits reached": "\n".join(map(show.limit, answer.get("limits", ()))),
-            "cluster": answer["cluster"] or "none, the node stands alone",
+            "cluster": answer["cluster"] or "none (standalone node)",
             "zone": answer.get("zone"),
             "members": f"{alive} alive" + (f", {rest}" if rest else ""),
             "pins": f"{answer['pins']:,}",
@@ -48,15 +56,15 @@ def status(client: AdminClient, as_json: bool) -> int:
             ),
             **_addresses(answer.get("addresses", {})),
             "dns": _names(answer.get("dns")),
-            "if it leaves": answer.get("cost_of_leaving") or None,
+            "do not stop": answer.get("cost_of_leaving") or None,
             "disk": None if answer["store"]["written"] else _unwritten(answer["store"]),
             **_configuration(answer["config"]),
             **_discovery(answer.get("discovery", {})),
             **_certificates(answer.get("certificates", ())),
             "reload failed": "; ".join(answer["config"].get("faults", ())),
             "upgrade failed": _failure(answer["upgrade"]),
-            "workers": _crew(answer["workers"]),
-            "tunnels": _carrier(answer["kernel_relay"]),
+            "workers": _workers(answer["workers"]),
+            "tunnels": _kernel_relay(answer["kernel_relay"]),
             "publish/subscribe": _pubsub(answer.get("pubsub")),
             "values": _values(answer.get("values")),
             "ready": "yes" if answer["ready"] else f"no: {answer['reason']}",
@@ -68,12 +76,12 @@ def status(client: AdminClient, as_json: bool) -> int:
 
 
 def _unserved(status: dict[str, Any]) -> list[str]:
-    """Who gets no answer, and why; earlier nodes do not say it."""
+    """Return which clients are not served, and why; older nodes do not report it."""
     return [*status.get("unserved", ()), *status.get("unserved_pools", {}).values()]
 
 
 def _down(pools: dict[str, list[str]]) -> str:
-    """The backends that are down where others serve."""
+    """List the down backends of pools that still have one that is up."""
     told = []
     for pool, names in pools.items():
         more = f" and {len(names) - NAMES_SHOWN:,} more" if len(names) > NAMES_SHOWN else ""
@@ -82,97 +90,97 @@ def _down(pools: dict[str, list[str]]) -> str:
 
 
 def _configuration(config: dict[str, Any]) -> dict[str, str]:
-    """Since when it counts, who has pushed it, and which nodes run by another file."""
+    """Describe when it was applied, who pushed it, and which nodes use another file."""
     told, pushed = f"in force since {show.moment(config['loaded_at'])}", config.get("pushed")
     if pushed is None:
         return {"configuration": told}
     told += f"; push {pushed['number']} was by {pushed['by']}, {show.moment(pushed['at'])}"
     others = "; ".join(f"{node}: {why}" for node, why in config["differing"].items())
-    others += "; `meshlb push` has all go by one" if others else ""
+    others += "; `meshlb push` gives all nodes the same file" if others else ""
     return {"configuration": told, "other files": others}
 
 
 def _minority(status: dict[str, Any]) -> str:
     unmet = ", ".join(status.get("unmet", ()))
-    reason = status.get("minority") or (f"nobody was met at {unmet}" if unmet else "")
-    return "no: this node is with a minority" + (f"; {reason}" if reason else "")
+    reason = status.get("minority") or (f"no node answered at {unmet}" if unmet else "")
+    return "no: this node is in a minority" + (f"; {reason}" if reason else "")
 
 
 def _addresses(addresses: dict[str, Any]) -> dict[str, str]:
-    """Who has each floating address."""
+    """Describe which node holds each floating address."""
     return {
         f"address {address}": (f"at {known['holder']}" if known["holder"] else "at no node")
         + (f" since {show.moment(known['since'])}" if known.get("since") else "")
         + (f", because {known['why']}" if known.get("why") else "")
         + (f"; another machine has it too: {known['also_at']}" if known.get("also_at") else "")
-        + (f"; not here: {known['why_not']}" if known["why_not"] else "")
+        + (f"; this node cannot take it: {known['why_not']}" if known["why_not"] else "")
         for address, known in addresses.items()
     }
 
 
 def _names(dns: dict[str, Any] | None) -> str | None:
-    """Where the names lead to for which the node answers DNS, if there are any."""
+    """Describe the DNS names that the node answers for, if any, and their addresses."""
     if dns is None:
         return None
-    answers = ", ".join(dns["answers"]) or "no node, for none serves"
+    answers = ", ".join(dns["answers"]) or "no address, because no node is serving"
     return f"{', '.join(dns['names'])}: {answers}"
 
 
 def _failure(upgrade: dict[str, Any]) -> str | None:
-    """The last upgrade that has failed, if one has."""
+    """Describe the last failed upgrade, if any."""
     failed_at = upgrade["failed_at"]
     return failed_at and f"{show.moment(failed_at)}: {upgrade['reason']}"
 
 
 def _discovery(pools: dict[str, Any]) -> dict[str, str]:
-    """The pools whose backends are found by a name, and whether that works."""
+    """Describe the pools whose backends are discovered by DNS, and any failed look-up."""
     return {
-        f"pool {name}": f"{found['backends']} backends by {found['source']}"
-        + (f"; the last look-up has changed nothing: {found['reason']}" if found["reason"] else "")
+        f"pool {name}": f"{found['backends']} backends from {found['source']}"
+        + (f"; the last look-up was not used: {found['reason']}" if found["reason"] else "")
         for name, found in pools.items()
     }
 
 
 def _certificates(certificates: Iterable[dict[str, Any]]) -> dict[str, str]:
-    """Those that the cluster gets by itself."""
+    """Describe the certificates that the cluster orders automatically."""
     told = {}
     for each in certificates:
         ends, again = each["ends"], show.moment(each["next_order"])
         line = (
-            f"until {show.moment(ends)}"
+            f"valid until {show.moment(ends)}"
             if ends
             else "none yet, clients see a self-signed or an earlier one"
         )
         names, more = each["names"][:NAMES_SHOWN], len(each["names"]) - NAMES_SHOWN
         if each["ordered_by"]:
-            line += f"; {each['ordered_by']} deals with the authority"
+            line += f"; {each['ordered_by']} is ordering one now"
         elif each["reason"]:
-            line += f"; tried again {again}, or soon after `meshlb reload`"
+            line += f"; next attempt at {again}, or soon after `meshlb reload`"
         else:
-            line += f"; the next one is ordered {again}"
+            line += f"; the next one will be ordered at {again}"
         if each["reason"]:
             line += f"; failed for {', '.join(each['names'])}: {each['reason']}"
         told[f"certificate {', '.join(names)}" + (f" and {more} more" if more > 0 else "")] = line
     return told
 
 
-def _crew(workers: list[dict[str, Any]]) -> str | None:
-    """The processes that serve clients, where the node has several."""
+def _workers(workers: list[dict[str, Any]]) -> str | None:
+    """Describe the worker processes, if the node has any."""
     if not workers:
         return None
     accepting = sum(worker["accepting"] for worker in workers)
     clients = ", ".join(str(worker["connections"] + worker["tunnels"]) for worker in workers)
-    told = f"{accepting} of {len(workers)} let clients in; clients: {clients}"
+    told = f"{accepting} of {len(workers)} accepting; clients per worker: {clients}"
     restarts = sum(worker["restarts"] for worker in workers)
-    return f"{told}; replaced: {restarts}" if restarts else told
+    return f"{told}; restarts: {restarts}" if restarts else told
 
 
-def _carrier(relay: dict[str, Any]) -> str:
+def _kernel_relay(relay: dict[str, Any]) -> str:
     return "relayed by the kernel" if relay["active"] else f"in user space: {relay['reason']}"
 
 
 def _pubsub(pubsub: dict[str, Any] | None) -> str | None:
-    """Publish and subscribe, where the node has it."""
+    """Describe publish and subscribe, if the node offers it."""
     if pubsub is None:
         return None
     counts = f"{pubsub['clients']} clients with {pubsub['subscriptions']} subscriptions"
@@ -180,28 +188,28 @@ def _pubsub(pubsub: dict[str, Any] | None) -> str | None:
 
 
 def _values(values: dict[str, Any] | None) -> str | None:
-    """What Redis clients have stored, where the node keeps that."""
+    """Describe the values that Redis clients have stored, if the node keeps any."""
     if values is None:
         return None
     room = f"{show.size(values['size_bytes'])} of {show.size(values['room_bytes'])}"
-    voters = ", ".join(values["voters"]) or "nobody yet"
-    told = f"{values['keys']:,}, {room}; with a vote: {voters}"
+    voters = ", ".join(values["voters"]) or "none yet"
+    told = f"{values['keys']:,}, {room}; voters: {voters}"
     if not values["written"]:
-        return f"{told}; not written, clients are refused: {values['reason']}"
+        return f"{told}; cannot be saved, so clients are refused: {values['reason']}"
     return told if values["in_sync"] else f"{told}; catching up"
 
 
 def _unwritten(store: dict[str, Any]) -> str:
     return (
-        f"the stick table is not written ({store['reason']}):"
-        f" {store['waiting']:,} records are in memory alone"
+        f"the stick table cannot be saved ({store['reason']}):"
+        f" {store['waiting']:,} records are only in memory"
     )
 
 
 @click.command()
 @admin_options
 def members(client: AdminClient, as_json: bool) -> None:
-    """The members of the cluster as this node sees them."""
+    """List the members of the cluster as this node sees them."""
     answer = client.ask("/v1/members")
     show_json(answer) if as_json else show.members(answer["members"])
 
@@ -210,7 +218,7 @@ def members(client: AdminClient, as_json: bool) -> None:
 @admin_options
 @pool_option
 def pools(client: AdminClient, as_json: bool, pool: str | None) -> None:
-    """The pools and their backends."""
+    """List the pools and their backends."""
     answer = client.ask("/v1/pools")
     if pool is not None:
         known = {each["name"]: each for each in answer["pools"]}
@@ -229,7 +237,7 @@ def pools(client: AdminClient, as_json: bool, pool: str | None) -> None:
 def pins(
     client: AdminClient, as_json: bool, pool: str | None, backend: str | None, limit: int
 ) -> None:
-    """Live pins in this node's replica; keys are shown hashed."""
+    """List the live pins of this node, with hashed keys."""
     params = {"limit": str(limit)}
     if pool is not None or backend is not None:
         params["pool"] = the_pool(client, pool, backend=backend)
@@ -242,9 +250,11 @@ def pins(
 @click.command()
 @admin_options
 @pool_option
-@click.option("--url", help="What the client asks for: says its route, and so the pool.")
-@click.option("--from", "address", help="The client's address, where the route depends on it.")
-@click.argument("key", required=False, callback=unseen)
+@click.option(
+    "--url", help="The URL that the client requests; shows its route and selects the pool."
+)
+@click.option("--from", "address", help="The client's address, if the route depends on it.")
+@click.argument("key", required=False, callback=secret_argument)
 def explain(
     client: AdminClient,
     as_json: bool,
@@ -253,12 +263,12 @@ def explain(
     address: str | None,
     key: str | None,
 ) -> None:
-    """Why the session KEY, or a request for a URL, goes where it goes.
+    """Explain how the session KEY, or a URL, is routed.
 
-    Tells who pinned the session, when, and why it moved. KEY is what the client sends: a cookie's
-    value, a header's value, an address; or the hash that `meshlb pins` shows. `-` reads it from
-    standard input, where no other user sees it. With --url it tells the listener, the route and the
-    pool.
+    Shows which node pinned the session, when, and why it moved. KEY is what the client sends (a
+    cookie's value, a header's value, an address), or the hash that `meshlb pins` shows. `-` reads
+    it from standard input, where no other user sees it. With --url, shows the listener, the route
+    and the pool.
     """
     if key is None and url is None:
         raise CommandUsageError("name the KEY of a session, or a URL with --url, or both")
@@ -276,17 +286,17 @@ def explain(
     if as_json:
         show_json(answer)
         return
-    home = f"{answer['home']}, {answer['backup'] or 'none'}" if answer["home"] else None
+    copy = f"with a copy at {answer['backup']}" if answer["backup"] else "without a backup"
     state = ", ".join(filter(None, (answer["backend_state"], answer.get("reserve"))))
     facts = {
         "backend": f"{answer['backend']} ({state}) of pool {answer['pool']}",
         "address": answer.get("endpoint"),
-        "known by": answer["by"],
-        "made by": f"{answer['made_by']}, {show.moment(answer['made_at'])}",
+        "recognised by": answer["by"],
+        "pinned by": f"{answer['made_by']}, {show.moment(answer['made_at'])}",
         "moved": show.times(answer["epoch"]),
-        "rank": answer["rank"],
+        "rank": RANKS.get(answer["rank"], answer["rank"]),
         "expires in": f"{show.duration(answer['expires_in_s'])}, unless used",
-        "home, backup": home,
+        "kept by": f"{answer['home']}, {copy}" if answer["home"] else None,
     }
     show.facts(facts)
     for change in answer["history"]:
@@ -295,9 +305,11 @@ def explain(
 
 @click.command()
 @admin_options
-@click.option("--all", "shows_all", is_flag=True, help="Every pin that moved, as far as listed.")
+@click.option(
+    "--all", "shows_all", is_flag=True, help="Show every recorded move, not only the first ten."
+)
 def heals(client: AdminClient, as_json: bool, shows_all: bool) -> None:
-    """The partitions that have ended, and which pins moved."""
+    """List healed partitions, and the pins that moved."""
     answer = client.ask("/v1/heals")
     if as_json:
         show_json(answer)

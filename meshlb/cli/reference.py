@@ -1,7 +1,7 @@
-"""The command that prints what a configuration may say: options.
+"""`meshlb options`: prints the reference of the configuration.
 
-Owns how a chapter is found. The text is that of `meshlb.config.reference`, so that every machine
-with the program has it, of the same version.
+Owns the search for a chapter. The text comes from `meshlb.config.reference`, so it is available on
+every machine and matches the installed version.
 """
 
 import re
@@ -17,7 +17,7 @@ _CHAPTERS: Final = re.compile(r"^(?=##+ `)", re.MULTILINE)
 
 _TITLE: Final = re.compile(r"##+ `\[*([^\]`]+)")
 _POOL: Final = re.compile(r"^pool\.[^.]+")
-"""A pool of the reader's own, whose options are those of any pool."""
+"""Matches the name of any pool, since all pools have the same options."""
 
 _LINK: Final = re.compile(r"\[([^][]+)\]\([^()]*\)")
 
@@ -25,7 +25,7 @@ _LINK: Final = re.compile(r"\[([^][]+)\]\([^()]*\)")
 @click.command()
 @click.argument("name", required=False)
 def options(name: str | None) -> None:
-    """Explain the options of the configuration, each with its default.
+    """Explain the configuration options and their defaults.
 
     NAME is a table or an option, such as `listener.routes` or `max_connections`. Without it, all
     options are listed.
@@ -44,7 +44,7 @@ def options(name: str | None) -> None:
 
 
 def _chapters_of(name: str, text: str) -> list[str]:
-    """The chapters of a table with its options, or of each option that is called `name`."""
+    """Return the chapters of a table with its options, or of each option that is called `name`."""
     table, _, option = name.rpartition(".")
     found, current, is_in = list[str](), "", False
     for chapter in _CHAPTERS.split(text)[1:]:

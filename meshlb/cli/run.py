@@ -31,7 +31,7 @@ FORMATS: Final = ("auto", "text", "json")
 @click.option("--log-level", type=click.Choice(LEVELS), default="info", show_default=True)
 @click.option("--log-format", type=click.Choice(FORMATS), default="auto", show_default=True)
 def run(config: Path, log_level: str, log_format: str) -> None:
-    """Run a node by the file CONFIG, until SIGTERM or Ctrl-C."""
+    """Run a node with the file CONFIG, until SIGTERM or Ctrl-C."""
     if log_format == "json" or (log_format == "auto" and not sys.stderr.isatty()):
         _load_structlog_without_rich()
     import structlog
@@ -48,12 +48,12 @@ def run(config: Path, log_level: str, log_format: str) -> None:
     except ConfigError as error:
         from meshlb.node.upgrading import refuse_heritage
 
-        refuse_heritage(error.faults)  # In an upgrade the process before this one goes on.
+        refuse_heritage(error.faults)  # In an upgrade, the old process keeps running.
         report(config, error)
     logs.unblock()
     logs.configure(level=log_level, form=log_format)
     for warning in advice.exposed_secrets(settings, config):
-        log.warning("a secret can be read by everybody", file=warning)
+        log.warning("secret file is readable by all users", file=warning)
     run_node(settings, file)
 
 
@@ -63,7 +63,7 @@ def run_node(
     """Run a node in this process until it has left; `ready` is called once it serves.
 
     Raises:
-        Refused: why it could not start or go on.
+        NodeRefusedError: the node could not start, or failed later.
     """
     import trio
 
@@ -81,11 +81,11 @@ def run_node(
 
 
 def _load_structlog_without_rich() -> None:
-    """Have it draw no tracebacks for terminals: to load rich takes a tenth of the start."""
+    """Import structlog without rich, which would take a tenth of the start-up time."""
     if "rich" in sys.modules:
         return
-    sys.modules["rich"] = None  # type: ignore[assignment]  # says that there is no such module
-    import structlog  # noqa: F401 - to be found loaded
+    sys.modules["rich"] = None  # type: ignore[assignment]  # makes its import fail
+    import structlog  # noqa: F401 - imported only to load it now
 
     del sys.modules["rich"]
 
@@ -93,16 +93,16 @@ def _load_structlog_without_rich() -> None:
 @click.command()
 @click.argument("config", type=CONFIG)
 def check(config: Path) -> None:
-    """Say whether the file CONFIG is good, or all its faults.
+    """Check the configuration file CONFIG and list all its errors.
 
-    The exit code is 2 where there are any. No port is opened: a node may run beside it.
+    The exit code is 2 if there are any. Opens no ports, so it is safe while a node runs.
     """
     from meshlb.config import advice, load
     from meshlb.config.lifetimes import out_of_date, utc_now
 
     try:
         settings = load(config)
-        # A running node goes on with an expired certificate, so loading does not refuse it.
+        # A running node continues with an expired certificate, so loading does not refuse it.
         if (cluster := settings.cluster) is not None and cluster.tls is not None:
             stale = list(out_of_date(cluster.tls.cert, utc_now()))
             if stale:
@@ -122,7 +122,7 @@ def check(config: Path) -> None:
 
 
 def homeless_addresses(settings: "Settings") -> Iterator[str]:
-    """Floating addresses that no interface of this machine could have."""
+    """Yield a warning for each floating address that no interface of this machine can take."""
     if settings.cluster is None or not settings.cluster.addresses:
         return
     from meshlb.net.interfaces import Interfaces, interfaces_for, why_no_interface
@@ -138,11 +138,14 @@ def homeless_addresses(settings: "Settings") -> Iterator[str]:
     for address in settings.cluster.addresses:
         if str(address.ip) not in places:
             reason = why_no_interface(address, there)
-            yield f'cluster.addresses: "{address}": {reason}, so a node here does not take it'
+            yield (
+                f'cluster.addresses: "{address}": {reason}, so a node on this machine cannot hold'
+                " it"
+            )
 
 
 def _logs_without_directory(settings: "Settings") -> Iterator[str]:
-    """Access logs that cannot be created. None is created here: its owner has to be the node."""
+    """Yield an error for each access log without a directory; only the node may create logs."""
     for index, listener in enumerate(settings.listeners):
         path = listener.access_log
         if path is not None and not path.parent.is_dir():

@@ -21,7 +21,7 @@ JUST_NOW_S = 1.5
 """Tables are compared every second or so."""
 
 NOT_FOUND = 404
-"""What requests get that no route takes."""
+"""The status of requests that match no route."""
 
 STYLES = {
     "alive": "green",
@@ -41,12 +41,12 @@ STYLES = {
 
 
 def line(text: str) -> None:
-    """One line, taken literally."""
+    """Print one line, without interpreting markup."""
     show(Text(legible(text)))
 
 
 def facts(named: Mapping[str, str | None]) -> None:
-    """A name and a value a line; what is None or empty is left out."""
+    """Print a name and its value on each line, skipping values that are None or empty."""
     table = Table("", "~", has_header=False)
     for name, value in named.items():
         if value:
@@ -55,12 +55,12 @@ def facts(named: Mapping[str, str | None]) -> None:
 
 
 def state(word: str) -> Text:
-    """A state in its colour."""
+    """Return a state in its colour."""
     return Text(word, STYLES.get(word, ""))
 
 
 def duration(seconds: float) -> str:
-    """The two largest units: `1 h 30 min`."""
+    """Format a duration by its two largest units: `1 h 30 min`."""
     rest = round(seconds)
     parts = []
     for unit, size in (("d", 86_400), ("h", 3_600), ("min", 60), ("s", 1)):
@@ -71,7 +71,7 @@ def duration(seconds: float) -> str:
 
 
 def size(size_bytes: int) -> str:
-    """Bytes in the largest unit that leaves a whole number: `12 MiB`."""
+    """Format a size in its largest unit, rounded down: `12 MiB`."""
     for unit, bits in (("GiB", 30), ("MiB", 20), ("KiB", 10)):
         if size_bytes >> bits:
             return f"{size_bytes >> bits} {unit}"
@@ -79,28 +79,28 @@ def size(size_bytes: int) -> str:
 
 
 def ago_of(seconds: float) -> str:
-    """How long ago something was."""
+    """Format how long ago something happened."""
     return "now" if seconds < JUST_NOW_S else f"{duration(seconds)} ago"
 
 
 def times(count: int) -> str:
-    """How often something has happened."""
+    """Return how often something has happened."""
     return {0: "never", 1: "once"}.get(count, f"{count} times")
 
 
 def limit(reached: Fields) -> str:
-    """A limit that is reached, where, and what follows."""
+    """Describe a limit that is reached, where, and the consequence."""
     where = f" of {reached['where']}" if reached["where"] else ""
     return f"{reached['most']:,} {reached['limit']}{where}: {reached['beyond']}"
 
 
 def members(listed: Sequence[Fields]) -> None:
-    """The members, this node marked."""
+    """Print the members, with this node marked."""
     show(members_table(listed))
 
 
 def members_table(listed: Sequence[Fields]) -> Table:
-    """A row a member."""
+    """Return a table with a row for each member."""
     table = Table(
         "member",
         "state",
@@ -129,11 +129,11 @@ def members_table(listed: Sequence[Fields]) -> Table:
 
 
 def _stick_table(member: Fields) -> Text:
-    """What the member says of its stick table, and how this node's last comparison ended."""
+    """Describe a member's stick table, by its own report and by the last comparison."""
     if member["state"] in ("dead", "left"):
         return Text("unknown", "dim")
     if member.get("witness"):
-        return Text("none, a witness")
+        return Text("none (witness)")
     if not member["synced"]:
         return Text("behind", "yellow")
     sync = member.get("sync")
@@ -146,7 +146,7 @@ def _stick_table(member: Fields) -> Text:
 
 
 def table_of(status: Fields) -> str:
-    """What a node says of its own stick table, and the member it was last compared with."""
+    """Describe a node's own stick table, and its last comparison with a peer."""
     if not status["in_sync"]:
         return "behind"
     if not status["sync"]:
@@ -160,10 +160,10 @@ def table_of(status: Fields) -> str:
 
 
 def healed_partitions(listed: Sequence[Fields], *, moves_max: int | None) -> None:
-    """The healed partitions, the latest first: who came back, and which pins moved."""
+    """Print the healed partitions, latest first: who came back, and which pins moved."""
     for partition in reversed(listed):
         names = ", ".join(partition["members"])
-        state_now = "" if partition["over"] else ", going on"
+        state_now = "" if partition["over"] else ", still merging"
         count = partition["pins_moved"]
         line(f"{moment(partition['at'])}  {names} came back{state_now}; {moved(count)}")
         shown = partition["moves"][:moves_max]
@@ -175,20 +175,20 @@ def healed_partitions(listed: Sequence[Fields], *, moves_max: int | None) -> Non
 
 
 def moved(count: int) -> str:
-    """How many pins have moved."""
+    """Return how many pins have moved."""
     return f"{count:,} pin{'' if count == 1 else 's'} moved" if count else "no pin moved"
 
 
 def pools(listed: Sequence[Fields]) -> None:
-    """A table a pool."""
+    """Print a table for each pool."""
     show(*map(pool_table, listed))
 
 
 def pool_table(pool: Fields) -> Table:
-    """A row a backend."""
+    """Return a table with a row for each backend."""
     found, title = pool.get("discovery"), pool["name"]
     if found is not None:
-        title += f", by {found['source']}" + (f" ({found['reason']})" if found["reason"] else "")
+        title += f", from {found['source']}" + (f" ({found['reason']})" if found["reason"] else "")
     names = ("backend", "state", "~address", "?#weight", "#connections", "#pins")
     lately = ("?#requests", "?#errors", "?#median", "?#95 %")
     table = Table(*names, *lately, "~", title=title)
@@ -201,54 +201,51 @@ def pool_table(pool: Fields) -> Table:
             str(backend["weight"]),
             _connections(backend, pool.get("max_connections")),
             f"{backend['pins']:,}",
-            *_lately(backend),
+            *_recent_requests(backend),
             Text(_why(backend), "dim"),
         )
     return table
 
 
 def _connections(backend: Fields, most: int | None) -> str:
-    """Those of this node; where there is a limit, which is for all nodes, those of all of them."""
+    """Format the connections of this node, or of all nodes if the pool has a limit."""
     if most is None:
         return f"{backend['connections']:,}"
     count = backend["connections"] + backend["connections_elsewhere"]
     waiting = backend["waiting"] + backend["waiting_elsewhere"]
-    return f"{count:,} of {most:,}" + (f", {waiting:,} wait" if waiting else "")
+    return f"{count:,} of {most:,}" + (f", {waiting:,} waiting" if waiting else "")
 
 
-def _lately(backend: Fields) -> tuple[str | Text, ...]:
-    """How many requests of the last minutes it has answered, how many with 5xx, and how soon."""
+def _recent_requests(backend: Fields) -> tuple[str | Text, ...]:
+    """Return the cells for the last minutes: requests, 5xx responses, and latencies."""
     if not backend.get("requests"):
         return "", "", "", ""
     errors = f"{backend['errors']:,}"
     return (
         f"{backend['requests']:,}",
         Text(errors, "bold red") if backend["errors"] else errors,
-        _soon(backend["median_s"]),
-        _soon(backend["p95_s"]),
+        _latency(backend["median_s"]),
+        _latency(backend["p95_s"]),
     )
 
 
-def _soon(seconds: float | None) -> str:
+def _latency(seconds: float | None) -> str:
     if seconds is None:
         return ""
     return f"{seconds:.1f} s" if seconds >= 1 else f"{seconds * 1_000:.0f} ms"
 
 
 def _why(backend: Fields) -> str:
-    """Why a backend is in its state: an operator's override, and the result of the last probe.
-
-    Or why it is in reserve.
-    """
+    """Explain a backend's state by its override, its last probe, and why it is in reserve."""
     reasons = [each for each in (backend["reason"], backend.get("reserve")) if each]
     override = backend.get("order")
     if override is not None and override["state"] != "up":
-        reasons.insert(0, f"ordered at {override['by']}, {moment(override['at'])}")
+        reasons.insert(0, f"set by an operator at {override['by']}, {moment(override['at'])}")
     return "; ".join(reasons)
 
 
 def routes(listed: Sequence[Fields]) -> None:
-    """A line a listener: the route that a request takes there, and who answers."""
+    """Print a line for each listener: the route that a request takes there, and its target."""
     for route in listed:
         by = f"route {route['route']}" if route["route"] else "any host and path"
         if route["pool"] is not None:
@@ -260,27 +257,30 @@ def routes(listed: Sequence[Fields]) -> None:
         else:
             by, end = "no route", str(route["status"])
         line(f"listener {route['listener']}, {by} → {end}")
-        for each in route.get("passed", ()):  # Earlier nodes do not say it.
-            line(f"  not {each['route'] or 'for any host and path'}, because of its {each['why']}")
+        for each in route.get("passed", ()):  # Older nodes do not report it.
+            line(
+                f"  skipped route {each['route'] or 'for any host and path'}, because of its"
+                f" {each['why']}"
+            )
     if not listed:
         line("the node has no listener for HTTP")
 
 
 def moment(iso: str) -> str:
-    """A time as people write it, to the second."""
+    """Format an ISO time for people, to the second."""
     assert iso.endswith(("+00:00", "Z")), iso
     return f"{iso[:10]} {iso[11:19]} UTC"
 
 
 def pins(listed: Sequence[Fields]) -> None:
-    """A row a pin."""
+    """Print a table with a row for each pin."""
     table = Table(
         "key (hashed)",
         "pool",
         "backend",
         "?by",
         "?rank",
-        "?made by",
+        "?pinned by",
         "?#moves",
         "?#expires in",
     )
@@ -299,7 +299,7 @@ def pins(listed: Sequence[Fields]) -> None:
 
 
 def keys(listed: Sequence[Fields]) -> None:
-    """A row a secret, a column a member."""
+    """Print a table with a row for each secret and a column for each member."""
     members = list(dict.fromkeys(name for key in listed for name in key["members"]))
     table = Table("key", *members)
     for key in listed:

@@ -25,7 +25,7 @@ def listener_and_pool(
         backends: their addresses, as the configuration has them.
         cookie_rule: the rule that recognizes returning clients.
         listener_lines: further options of the listener, as lines of TOML.
-        pool_lines: likewise of the pool.
+        pool_lines: further options of the pool.
     """
     return "\n".join(
         [
@@ -36,7 +36,7 @@ def listener_and_pool(
             *listener_lines,
             "",
             "[pool.app]",
-            f"sticky = [{cookie_rule}]    # a client comes back to its backend by a cookie",
+            f"sticky = [{cookie_rule}]    # a cookie keeps each client on its backend",
             *pool_lines,
             "backend = [",
             *(

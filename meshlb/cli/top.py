@@ -24,9 +24,9 @@ FRAMES_PER_SECOND: Final = 4
 @admin_options
 @click.option("--interval", default=1.0, show_default=True, type=click.FloatRange(0.1, 60.0))
 def top(client: AdminClient, as_json: bool, interval: float) -> None:
-    """A live view of the node, until Ctrl-C.
+    """Show a live view of the node, until Ctrl-C.
 
-    Outside a terminal it is one picture.
+    If the output is not a terminal, prints it once.
     """
     if as_json:
         show_json({part: client.ask(f"/v1/{part}") for part in ("status", "members", "pools")})
@@ -50,7 +50,7 @@ def top(client: AdminClient, as_json: bool, interval: float) -> None:
 
 
 def _picture(client: AdminClient) -> "RenderableType":
-    """The whole picture, problems first: a low terminal cuts off its end."""
+    """Return the whole screen, problems first, as a short terminal cuts off the end."""
     from rich.console import Group
     from rich.text import Text
 
@@ -62,7 +62,7 @@ def _picture(client: AdminClient) -> "RenderableType":
         style="dim",
     )
     if not status["quorate"]:
-        title.append(" · with a minority", style="bold red")
+        title.append(" · in a minority", style="bold red")
     members = client.ask("/v1/members")["members"]
     pools = client.ask("/v1/pools")["pools"]
     if dead := [member["name"] for member in members if member["state"] == "dead"]:

@@ -89,7 +89,7 @@ def test_further_machines_join_by_what_the_first_one_prints(machines):
     admin = ("--admin", f"http://{second.host.address}:7900")
     token = ("--token-file", str(third.folder / "token"))
     pushed = third.says("push", str(third.folder / "new.toml"), *admin, *token)
-    assert pushed.stdout == "push 1: lb-1, lb-2, lb-3 run by this file\n", pushed.stderr
+    assert pushed.stdout == "push 1: applied by lb-1, lb-2, lb-3\n", pushed.stderr
     assert {(each.folder / "node.toml").read_text() for each in machines} == {changed}
 
 

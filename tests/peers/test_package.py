@@ -75,7 +75,7 @@ def test_200_websockets_and_all_requests_outlast_what_apt_and_dpkg_do_to_the_pro
             failed = await asyncio.to_thread(apt_install, machine, broken)
             assert failed.returncode != 0
             assert "No module named 'of_no_package'" in failed.stdout
-            assert "serves on" in failed.stdout
+            assert "keeps serving" in failed.stdout
             assert main_process(machine) == first
             await more(going, ["s1", "s2"])
 

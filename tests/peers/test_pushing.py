@@ -127,7 +127,7 @@ def add_own(node: Node, text: str) -> None:
 def test_a_file_reaches_all_nodes_or_none(cluster: Cluster, tmp_path: Path) -> None:
     first, second, third = cluster.nodes
     pushed = cluster.push(cluster.text("s1", "s2"))
-    assert pushed.stdout == "push 1: lb-1, lb-2, lb-3 run by this file\n", pushed.stderr
+    assert pushed.stdout == "push 1: applied by lb-1, lb-2, lb-3\n", pushed.stderr
     assert cluster.run_by("s1", "s2")
 
     # A fault is told with its line, once.
@@ -254,7 +254,7 @@ def test_settings_that_need_an_upgrade_wait_for_it(cluster: Cluster) -> None:
     first, _, third = cluster.nodes
     later = cluster.text("s1").replace("[node]", '[node]\nkernel_relay = "off"')
     pushed = cluster.push(later, "--for-upgrade")
-    assert "lb-1, lb-2, lb-3 will after `meshlb upgrade` there" in pushed.stdout, pushed
+    assert "lb-1, lb-2, lb-3 will apply it after `meshlb upgrade` there" in pushed.stdout, pushed
     assert {node.config.read_text() for node in cluster.nodes} == {later}
     assert "after `meshlb upgrade`" in differing(third)["lb-1"]
     assert first.ask("/v1/upgrade", method="POST", timeout_s=START_PATIENCE_S)[0] == 202
@@ -271,7 +271,7 @@ def test_who_is_away_catches_up_and_who_is_cut_off_is_told(cluster: Cluster) -> 
     third.kill()
     wait_until(lambda: first.members()["lb-3"] == "dead", "lb-3 is missed")
     pushed = cluster.push(cluster.text("s1", "s3"))
-    assert pushed.stdout == "push 2: lb-1, lb-2 run by this file; lb-3 will when back\n"
+    assert pushed.stdout == "push 2: applied by lb-1, lb-2; lb-3 will apply it on returning\n"
     cluster.mesh.start_again([third])
     assert cluster.run_by("s1", "s3"), "before it lets clients in"
 
@@ -362,7 +362,7 @@ def test_a_node_of_the_package_may_write_its_file(tmp_path: Path) -> None:
         config = "/etc/meshlb/node.toml"
         about = machine.says("stat", "--format=%U %G %a", config)
         machine.says("tee", "/srv/new.toml", text=machine.says("cat", config) + "# new\n")
-        assert "lb-1 run by this file" in machine.meshlb("push /srv/new.toml")
+        assert "applied by lb-1" in machine.meshlb("push /srv/new.toml")
         assert machine.says("cat", config).endswith("# new\n")
         assert machine.says("stat", "--format=%U %G %a", config) == about == "root meshlb 664\n"
         machine.says("chmod", "g-w", config)
@@ -387,7 +387,7 @@ def test_the_file_of_one_node_is_none_for_all(start_mesh: StartMesh) -> None:
     text = "".join(common).replace("[node]\n", '[node]\nown_file = "own.toml"\n')
     (first.folder / "new.toml").write_text(text)
     pushed = meshlb(first, "push", str(first.folder / "new.toml"))
-    assert pushed.stdout == "push 1: lb-1, lb-2 run by this file\n", pushed.stderr
+    assert pushed.stdout == "push 1: applied by lb-1, lb-2\n", pushed.stderr
     assert first.config.read_text() == second.config.read_text() == text
 
 
@@ -419,7 +419,7 @@ def test_a_node_that_takes_no_files_is_named_and_goes_by_its_own(
     secure = cluster.text("s1", more='tls = { cert = "site.pem", key = "site.key" }')
     told = cluster.refused(secure)
     assert re.search(rf"lb-3: runs {AN_OLD_RELEASE}, which takes no files with a push", told)
-    assert "takes no files with a push" in cluster.refused(secure, at=2)
+    assert "cannot receive files with a push" in cluster.refused(secure, at=2)
     for node in cluster.nodes:
         for file in (files.cert, files.key):
             shutil.copy(file, node.folder)

@@ -212,7 +212,7 @@ def test_a_name_server_that_fails_is_said_and_changes_nothing(
 ) -> None:
     mesh = start(start_mesh, town)
     node, server = mesh.nodes[0], town.servers[mesh.nodes[0].name]
-    assert f"3 backends by srv:{SERVICE}" in meshlb(node, "status").stdout
+    assert f"3 backends from srv:{SERVICE}" in meshlb(node, "status").stdout
     server.rcode = dns.rcode.SERVFAIL
     wait_until(lambda: "SERVFAIL" in meshlb(node, "status").stdout, "the status has it")
     assert "cannot be looked up" in node.output()

@@ -201,7 +201,7 @@ def test_who_is_there_goes_on_once_an_operator_has_given_up_the_lost_majority(
     wait_until(lambda: list(left.members().values()).count("dead") == 2, "two are given up")
     refused = meshlb(left, "forget")
     assert (refused.returncode, refused.stdout) == (1, "")
-    assert "Nothing was forgotten; --yes" in refused.stderr
+    assert "Nothing was forgotten; use --yes" in refused.stderr
     assert meshlb(left, "forget", "--yes").returncode == 0
     wait_until(lambda: left.status()["quorate"], "it is the majority")
     assert mesh.redis(left).set("basket", "bread")

@@ -1,6 +1,6 @@
 """`meshlb drill`: proves on a running cluster that clients come back to their backend.
 
-`command` reads the command line, `drill` runs the sessions, `nodes` asks the admin APIs and sets
-the state of the backend that a scenario consists of, `machine` loses a whole machine, and `report`
-says how the sessions fared. What a session is, and who judges it, is in `meshlb.drill`.
+`command` reads the command line, `drill` runs the sessions, `nodes` queries the admin APIs and
+sets the state of the scenario's backend, `machine` simulates the loss of a machine, and `report`
+presents the results. The sessions themselves, and their judgement, are in `meshlb.drill`.
 """

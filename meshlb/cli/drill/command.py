@@ -1,7 +1,7 @@
 """The command line of `meshlb drill`.
 
 Owns the options and the exit code. `drill` and whatever it needs are imported only when a drill
-runs, so that `--help` stays quick; the options have the names of the fields of `drill.Plan`.
+runs, so that `--help` stays quick; the options are named like the fields of `DrillOptions`.
 """
 
 import math
@@ -29,7 +29,8 @@ if TYPE_CHECKING:
     "urls",
     metavar="URL",
     multiple=True,
-    help="Where clients reach a node; give it for each node. Default: what the nodes tell.",
+    help="The URL at which clients reach a node; repeat it for each node. Default: the listeners"
+    " that the nodes report.",
 )
 @click.option("--sessions", default=50, show_default=True, type=click.IntRange(1, 1_000))
 @click.option(
@@ -37,13 +38,13 @@ if TYPE_CHECKING:
     default=20.0,
     show_default=True,
     type=click.FloatRange(0.1, 500.0),
-    help="Requests a second, of all sessions together.",
+    help="Requests per second, for all sessions together.",
 )
 @click.option(
     "--seconds",
     default=math.inf,
     type=click.FloatRange(1.0),
-    help="End after so long. Default: when the scenario is over, or at Ctrl-C.",
+    help="Stop after this many seconds. Default: when the scenario is over, or at Ctrl-C.",
 )
 @click.option(
     "--hold",
@@ -51,7 +52,7 @@ if TYPE_CHECKING:
     default=10.0,
     show_default=True,
     type=click.FloatRange(1.0, 3_600.0),
-    help="Seconds until the order to the backend is taken back.",
+    help="Seconds for which the backend, or the machine, stays out of service.",
 )
 @click.option(
     "--timeout",
@@ -62,29 +63,30 @@ if TYPE_CHECKING:
     help="Seconds that a session waits for an answer.",
 )
 @click.option(
-    "--websocket", metavar="PATH", default="", help="Keep WebSockets to PATH instead of asking."
+    "--websocket",
+    metavar="PATH",
+    default="",
+    help="Open WebSockets to PATH instead of sending HTTP requests.",
 )
 @click.option(
     "--host",
     metavar="NAME",
     default="",
-    help="The site, where --url has addresses; certificates have to name it.",
+    help="The host name to send if --url has IP addresses; certificates must match it.",
 )
-@click.option(
-    "--path", metavar="PATH", default="", help="What to ask for, where --url has no path."
-)
+@click.option("--path", metavar="PATH", default="", help="The path to request if --url has none.")
 @click.option(
     "--cookie",
     metavar="NAME",
     default="",
-    help="The cookie that sessions go by. Default: the one that pins go by.",
+    help="The cookie that identifies a session. Default: the one that the pool pins by.",
 )
-@click.option("--header", metavar="NAME", default="", help="The header that sessions go by.")
+@click.option("--header", metavar="NAME", default="", help="The header that identifies a session.")
 @click.option(
     "--backend-header",
     metavar="NAME",
     default="",
-    help="Where backends name themselves in answers: the drill compares that too.",
+    help="The response header in which backends give their name; the drill checks it too.",
 )
 @click.argument(
     "scenario",
@@ -102,16 +104,14 @@ def drill(
 ) -> None:
     """Prove that clients come back to their backend.
 
-    Opens sessions of its own, has them come back through random nodes, and says how they fared.
+    Opens test sessions, sends their requests through random nodes, and reports the results.
 
-    The scenario `watch` changes nothing: kill nodes or pull cables meanwhile. `drain` and
-    `maintenance` do to BACKEND what the commands of that name do, and take it back in any case.
+    The scenario `watch` changes nothing: kill nodes or pull cables while it runs. `drain` and
+    `maintenance` do to BACKEND what the commands of that name do, and always undo it afterwards.
+    `machine` touches neither the running nodes nor the network: it reads the configuration FILE,
+    starts three nodes with the floating addresses in network namespaces, and cuts one of them off.
 
-    `machine` asks no running node, and leaves the network alone: it reads the configuration FILE,
-    has three nodes of its own hold the floating addresses in network namespaces, and takes the
-    machine of one away.
-
-    Exits with 0 only if no session has lost its backend without a cause.
+    Exits with 0 only if no session lost its backend without cause.
     """
     if options["scenario"] == "machine":
         _lose_a_machine(pool, as_json=as_json, **options)
@@ -133,16 +133,16 @@ def drill(
     found, problem = conduct(plan, clients, the_pool(clients[0], pool))
     if found is None and not problem:
         raise click.Abort
-    told = [] if found is None else lines(found, members=members)
-    _end(found, problem, told, as_json=as_json)
+    output = [] if found is None else lines(found, members=members)
+    _end(found, problem, output, as_json=as_json)
 
 
-def _end(found: "Report | None", problem: str, told: Sequence[str], *, as_json: bool) -> NoReturn:
-    """Print what a drill has found, `told` for people, and exit."""
+def _end(found: "Report | None", problem: str, output: Sequence[str], *, as_json: bool) -> NoReturn:
+    """Print the results, as JSON or as the lines `output`, and exit."""
     if found is not None and as_json:
         show_json(asdict(found))
     elif found is not None:
-        for line in told:
+        for line in output:
             show.line(line)
     if found is None or problem:
         raise NodeRefusedError(problem)
@@ -160,7 +160,7 @@ def _lose_a_machine(
     timeout_s: float,
     **_: Any,
 ) -> NoReturn:
-    """The scenario `machine`, which has no use for the other options."""
+    """Run the scenario `machine`, which ignores the other options."""
     from meshlb.cli.drill.machine import conduct, read
     from meshlb.cli.drill.report import lines
 
@@ -176,7 +176,7 @@ def _lose_a_machine(
 
 
 def _members(client: AdminClient, urls: Sequence[Any]) -> int:
-    """How many nodes there are; 0 where a host name may lead to all of them."""
+    """Return the number of live members; 0 if a URL has a host name, which may lead to all."""
     if not all(url.host.replace(".", "").isdigit() or ":" in url.host for url in urls):
         return 0
     members = client.ask("/v1/members")["members"]

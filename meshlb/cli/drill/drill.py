@@ -44,7 +44,7 @@ RETRY_S: Final = 0.25
 POLL_S: Final = 0.1
 FRAMES_PER_SECOND: Final = 4
 ERRORS_MAX: Final = 100
-"""Kinds of errors that are counted separately."""
+"""The most kinds of errors that are counted separately."""
 
 USER_AGENT: Final = "meshlb-drill"
 
@@ -53,7 +53,7 @@ UNSERVED: Final = (502, 503, 504)
 
 
 class UnservedError(MeshlbError):
-    """The node could not have the request served."""
+    """The node responded, but no backend served the request."""
 
 
 FAILURES: Final = (*CONNECTION_ERRORS, UnservedError)
@@ -61,7 +61,7 @@ FAILURES: Final = (*CONNECTION_ERRORS, UnservedError)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrillOptions:
-    """What the command line asks for, where most fields are described: see `command`.
+    """The options of the command line; `command` describes most of them.
 
     Raises:
         click.UsageError: the options contradict each other.
@@ -82,19 +82,19 @@ class DrillOptions:
     """The Host field, and the name in the nodes' certificates; empty: that of the URL."""
     header: str = ""
     cookie: str = ""
-    """The cookie that carries the session key; empty: the one by which the nodes know a pin."""
+    """The cookie that carries the session key; empty: the one that the pool pins by."""
     backend_header: str = ""
 
     def __post_init__(self) -> None:
         if self.websocket and not self.websocket.startswith("/"):
-            raise click.UsageError(f"--websocket {self.websocket}: a path begins with /")
+            raise click.UsageError(f"--websocket {self.websocket}: the path must begin with /")
         if (self.scenario in STATES) != bool(self.backend):
             wanted = "needs a" if self.scenario in STATES else "takes no"
             raise click.UsageError(f"the scenario {self.scenario!r} {wanted} BACKEND")
         if self.backend and self.hold_s < self.round_s:
             raise click.UsageError(
                 f"--hold {self.hold_s:g} is too short: {self.sessions} sessions at --rate"
-                f" {self.rate:g} have their turn once in {self.round_s:g} s"
+                f" {self.rate:g} need {self.round_s:g} s to send one request each"
             )
 
     @property
@@ -104,7 +104,7 @@ class DrillOptions:
 
     @property
     def patience_s(self) -> float:
-        """How long to wait for what the nodes need a moment for."""
+        """How long to wait for the nodes to agree or to recover."""
         return self.settle_s + self.timeout_s
 
 
@@ -114,8 +114,8 @@ def conduct(
     """Run a drill.
 
     Returns:
-        What the drill has found, None if it ended before all sessions were open; and what the drill
-        could not do or not undo, empty where all went well.
+        The report, or None if the drill ended before all sessions were open; and what the drill
+        failed to do or to undo, empty if nothing failed.
     """
 
     async def run() -> tuple[Report | None, str]:
@@ -136,21 +136,21 @@ class SessionResponse:
     backend: str
     """What the backend calls itself; empty where it does not say so."""
     stay: Callable[[float], Awaitable[None]]
-    """Wait for so many seconds with the connection open; raises one of `FAILURES` if it is lost."""
+    """Waits this many seconds with the connection open; raises one of `FAILURES` if it is lost."""
 
 
 Visit = Callable[[httpx.URL, ClientSession], AbstractAsyncContextManager[SessionResponse]]
-"""Has a node answer a session; fails with one of `FAILURES`, or an `ExceptionGroup` of them."""
+"""Sends a session's request to a node; raises one of `FAILURES`, or a group of them."""
 
 
 @asynccontextmanager
 async def visits(plan: DrillOptions) -> AsyncIterator[Visit]:
-    """How the sessions of a drill ask a node; the block owns what all sessions share."""
+    """Yield the function that sends the sessions' requests; the block owns their HTTP client."""
     trust = ssl.create_default_context()
     async with httpx.AsyncClient(
         # The sessions share this client, and each keeps its own cookies.
         cookies=CookieJar(DefaultCookiePolicy(allowed_domains=[])),
-        # A connection for each request, as of clients that have just arrived.
+        # A connection for each request, like clients that have just arrived.
         limits=httpx.Limits(max_keepalive_connections=0),
         timeout=plan.timeout_s,
         trust_env=False,
@@ -193,7 +193,7 @@ async def _open_websocket(
 
 
 async def _listen(socket: Any, timeout_s: float, seconds: float) -> None:
-    """Take messages for some time, then ping: a machine without power sends no sign of its end."""
+    """Receive messages for a while, then ping: a machine that loses power closes nothing."""
 
     async def take_messages() -> None:
         while True:  # Unread messages would hold up the answer to the ping.
@@ -208,12 +208,12 @@ async def _listen(socket: Any, timeout_s: float, seconds: float) -> None:
 
 
 def reason_of(failure: BaseException) -> str:
-    """One of `FAILURES`, or a group of them, in a few words that are the same each time."""
+    """Describe one of `FAILURES`, or a group of them, in a few constant words."""
     failure = first_of(failure)
     cause: BaseException | None = failure
     while cause is not None:
         if isinstance(cause, ssl.SSLCertVerificationError):
-            return f"its certificate is refused: {cause.verify_message}"
+            return f"its certificate was rejected: {cause.verify_message}"
         cause = cause.__cause__ or cause.__context__
     match failure:
         case ConnectionRejected():
@@ -224,9 +224,9 @@ def reason_of(failure: BaseException) -> str:
         case httpx.TimeoutException() | trio.TooSlowError():
             return "no answer in time"
         case httpx.ConnectError() | OSError():
-            return "cannot be connected to"
+            return "cannot connect"
         case httpx.HTTPError() | trio.BrokenResourceError():
-            return "the connection broke off"
+            return "the connection was lost"
         case UnservedError():
             return str(failure)
     return type(failure).__name__
@@ -236,7 +236,7 @@ def reason_of(failure: BaseException) -> str:
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Wait for a condition by looking again and again."""
+    """Poll until `condition` holds."""
     while True:
         if condition():
             return
@@ -259,7 +259,7 @@ class Drill:
     """One run.
 
     Attributes:
-        problem: what the drill could not do, or not undo; empty where all went well.
+        problem: what the drill failed to do or to undo; empty if nothing failed.
     """
 
     def __init__(
@@ -269,11 +269,11 @@ class Drill:
         pool: str,
         visit: Visit,
         *,
-        happening: Callable[[], Awaitable[None]] = trio.sleep_forever,
+        disruption: Callable[[], Awaitable[None]] = trio.sleep_forever,
     ) -> None:
-        """`happening` is what befalls the nodes meanwhile; the scenario ends with it."""
+        """Prepare the drill; `disruption` runs meanwhile, and the scenario ends when it returns."""
         self.problem = ""
-        self._plan, self._happening = plan, happening
+        self._plan, self._disruption = plan, disruption
         self._outages = Outages()
         self._nodes = DrillNodes(clients, pool, self._outages)
         self._visit = visit
@@ -288,10 +288,10 @@ class Drill:
         self._began_at: float | None = None
         self._ended_at: float | None = None
         self._phase = trio.CancelScope()
-        """What a signal ends: the scenario, and later the wait for sessions to be served again."""
+        """The scope that a signal cancels: first the scenario, then the wait for recovery."""
 
     async def run(self) -> Report | None:
-        """The whole drill; None if it ended before all sessions were open."""
+        """Run the drill and return its report; None if it ended before all sessions were open."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self._obey_signals)
             nursery.start_soon(self._nodes.run)
@@ -313,13 +313,13 @@ class Drill:
             return None
         if found.unchecked and not self.problem:
             self.problem = (
-                f"no node could be asked in the end which backend {found.unchecked} sessions are"
-                " with; give --admin for more than one node"
+                f"the final backend of {found.unchecked} sessions is unknown, because no admin API"
+                " could be reached; give --admin for more than one node"
             )
         return found
 
     def report(self) -> Report:
-        """How the sessions have fared until now."""
+        """Return the results so far."""
         now = trio.current_time() if self._ended_at is None else self._ended_at
         return build(
             [record for record in self._records.values() if record.pin],
@@ -344,10 +344,10 @@ class Drill:
                 self._phase.cancel()
 
     async def _open_sessions(self, nursery: trio.Nursery) -> None:
-        """Have every session served, and pinned to a backend.
+        """Start all sessions, and wait until each is pinned to a backend.
 
         Raises:
-            Refused: a node does not serve, or no node knows the pins of the sessions.
+            NodeRefusedError: a node does not serve, or no node knows the pins of the sessions.
         """
         if self._override is not None:
             await self._override.check()
@@ -366,7 +366,7 @@ class Drill:
     async def _run_scenario(self) -> None:
         with trio.move_on_after(self._plan.seconds):
             if self._override is None:
-                await self._happening()
+                await self._disruption()
                 return
             try:
                 await self._override.hold(self._plan.hold_s)
@@ -375,7 +375,7 @@ class Drill:
             await trio.sleep(self._plan.round_s)
 
     async def _find_cookie(self, url: httpx.URL) -> None:
-        """Have a node serve the first session, and find out which cookie is its session key."""
+        """Send the first session to a node, and find out which cookie is its session key."""
         session = next(iter(self._records))
         if reason := await self._ask(session, url):
             raise NodeRefusedError(f"{url}: {reason}")
@@ -387,18 +387,17 @@ class Drill:
                 await trio.sleep(POLL_S)
         if not known:
             raise NodeRefusedError(
-                f"{url}: the nodes that can be asked know no session by what this one is sent; is"
-                " it of their cluster, and does the pool go by a cookie, --cookie, or --header?"
+                f"{url}: the nodes at --admin have no pin for the test session; check that this URL"
+                " belongs to their cluster and that the pool pins by a cookie, or use --cookie or"
+                " --header"
             )
         # A browser gets one session under two names where the pool is reached by TLS too.
         if len({session.key(name) for name in known}) > 1:
-            raise NodeRefusedError(
-                f"name the cookie that decides with --cookie: {' or '.join(known)}"
-            )
+            raise NodeRefusedError(f"name the session cookie with --cookie: {' or '.join(known)}")
         self._cookie = known[0]
 
     async def _run_session(self, session: ClientSession) -> None:
-        """Have one session come back again and again, through any node."""
+        """Send the requests of one session through random nodes, until cancelled."""
         failed_at, tries_again = None, False
         while True:
             # After a failure a session tries another node at once and out of turn, as browsers do.
@@ -413,7 +412,7 @@ class Drill:
                 await trio.sleep(RETRY_S)
 
     async def _ask(self, session: ClientSession, url: httpx.URL, *, stay_s: float = 0.0) -> str:
-        """Have a node answer a session, and record the outcome; why it failed, or nothing."""
+        """Send one request of a session and record the outcome; return why it failed, if it did."""
         self._requests += 1
         record = self._records[session]
         reason, since, answered_at = "", trio.current_time(), None

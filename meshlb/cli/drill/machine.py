@@ -1,8 +1,8 @@
 """The scenario `machine`: a whole machine is lost, and its floating addresses answer elsewhere.
 
-Owns what is tried of a configuration, and the backends that answer in place of the real ones. The
-machines are those of `meshlb.drill.machines`, in network namespaces of this process: so the drill
-can use the addresses of a cluster that is in use, and reaches nobody there.
+Owns the part of a configuration that is tested, and the stand-ins for its backends. The machines
+are those of `meshlb.drill.machines`, in network namespaces of this process: so the drill can use
+the addresses of a live cluster without reaching it.
 """
 
 import contextlib
@@ -33,29 +33,29 @@ from meshlb.records import dataclass
 BACKENDS_MAX: Final = 16
 """Backends of the pool that have a stand-in; more would only take longer."""
 
-NAMED: Final = "X-Backend"
+BACKEND_HEADER: Final = "X-Backend"
 HEAD_BYTES_MAX: Final = 65_536
-"""Of a request to a stand-in, which ends the connection of a longer one."""
+"""The longest request head that a stand-in reads; beyond it, it closes the connection."""
 
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """What is tried of a configuration."""
+    """The part of a configuration that the drill tests."""
 
     pool: str
     addresses: Sequence[Network]
     backends: Sequence[str]
     sticky: Mapping[str, str]
-    """The rule by which the pool knows its clients again."""
+    """The rule by which the pool recognises returning clients."""
     remarks: Sequence[str] = ()
-    """What is not as in the configuration."""
+    """Notes on how the test differs from the configuration."""
 
 
 def read(path: Path, pool: str | None) -> Trial:
-    """What to try of a configuration file.
+    """Return the part of a configuration file to test.
 
     Raises:
-        Refused: it cannot be used, or has several pools and `pool` names none of them.
+        NodeRefusedError: it cannot be used, or has several pools and `pool` names none of them.
     """
     try:
         settings = load(path)
@@ -66,19 +66,21 @@ def read(path: Path, pool: str | None) -> Trial:
     addresses: Sequence[Network] = () if settings.cluster is None else settings.cluster.addresses
     if not addresses:
         addresses = SAMPLE
-        remarks.append("cluster.addresses is not set: three others are tried in their place")
+        remarks.append("cluster.addresses is not set: the drill uses three sample addresses")
     backends = [str(backend.name) for backend in chosen.backends[:BACKENDS_MAX]]
     sticky = {"by": "cookie"}
     rule = next((rule for rule in chosen.sticky if rule.by in _KNOWN), None)
     if rule is None:
-        remarks.append(f"the sessions of the pool {name} go by a cookie here")
+        remarks.append(
+            f"the drill pins the sessions of pool {name} by a cookie, unlike its configuration"
+        )
     else:
         sticky = {"by": rule.by.value, **({"name": rule.name} if rule.name else {})}
     return Trial(name, addresses, backends or ["s1", "s2"], sticky, remarks)
 
 
 _KNOWN: Final = (KeySource.COOKIE, KeySource.APP_COOKIE, KeySource.HEADER)
-"""What the clients of a drill are known by."""
+"""The kinds of session keys that the clients of a drill can send."""
 
 
 def _pool(settings: Settings, name: str | None) -> tuple[str, PoolSettings]:
@@ -98,14 +100,14 @@ def conduct(
     """Run the drill; returns what `meshlb.cli.drill.drill.conduct` does.
 
     Raises:
-        Refused: there can be no machines here.
+        NodeRefusedError: the network namespaces cannot be set up here.
     """
     try:
         isolate()
     except OSError as error:
         raise NodeRefusedError(
-            f"no network namespace can be made here: {error.strerror}. Run the drill as root, or"
-            " where plain users may make user namespaces; a container needs CAP_SYS_ADMIN"
+            f"cannot create a network namespace: {error.strerror}. Run the drill as root, or"
+            " allow unprivileged user namespaces; a container needs CAP_SYS_ADMIN"
         ) from None
     plan = partial(DrillOptions, sessions=sessions, rate=rate, hold_s=hold_s, timeout_s=timeout_s)
     with tempfile.TemporaryDirectory(prefix="meshlb-drill-") as folder:
@@ -139,26 +141,26 @@ async def _drill(
     lost = next(m for m in machines.machines if m.node.name == holders[machines.addresses[0]])
     silent_s: dict[str, float | None] = {}
 
-    async def happening() -> None:
+    async def disruption() -> None:
         machines.lose(lost)
         theirs = [address for address, name in holders.items() if name == lost.node.name]
         silent_s.update(await machines.silent_s(theirs))
-        await trio.sleep(whole.hold_s)
+        await trio.sleep(options.hold_s)
         machines.bring_back(lost)
-        await trio.sleep(whole.round_s)
+        await trio.sleep(options.round_s)
 
     by, name = trial.sticky["by"], trial.sticky.get("name", "")
-    whole = plan(
+    options = plan(
         scenario="machine",
         urls=[httpx.URL(f"http://{Address(address, 80)}/") for address in machines.addresses],
-        backend_header=NAMED,
+        backend_header=BACKEND_HEADER,
         header=name if by == KeySource.HEADER else "",
         cookie=name if by == KeySource.APP_COOKIE else "",
     )
-    # What the lost node believes of the backends meanwhile excuses nobody.
+    # The lost node sees all backends as down, which must not excuse a session that moves.
     clients = [AdminClient(f"unix:{m.admin}", token=None) for m in machines.machines if m != lost]
-    async with visits(whole) as visit:
-        drill = Drill(whole, clients, trial.pool, visit, happening=happening)
+    async with visits(options) as visit:
+        drill = Drill(options, clients, trial.pool, visit, disruption=disruption)
         found = await drill.run()
     away = [address for address, waited_s in silent_s.items() if waited_s is None]
     if away:
@@ -174,7 +176,7 @@ async def _drill(
 
 
 async def _pool_with_stand_ins(nursery: trio.Nursery, trial: Trial, host: str) -> str:
-    """Serve in place of all backends; returns the pool as the configuration has it."""
+    """Start a stand-in for each backend; return the pool's table as TOML."""
     rule = ", ".join(f"{option} = {json.dumps(value)}" for option, value in trial.sticky.items())
     lines = [f"[pool.{trial.pool}]", f"sticky = [{{ {rule} }}]"]
     lines += [f"[pool.{trial.pool}.health]", 'interval = "500ms"', "rise = 1"]
@@ -189,7 +191,7 @@ async def _pool_with_stand_ins(nursery: trio.Nursery, trial: Trial, host: str) -
 
 
 async def _stand_in(name: str, cookie: str, stream: trio.SocketStream) -> None:
-    """Answer each GET with the name of a backend, which begins a session where it has a cookie."""
+    """Answer each GET with the backend's name; set `cookie`, if given, for new clients."""
     head = b""
     with contextlib.suppress(trio.BrokenResourceError):
         async for chunk in stream:
@@ -198,7 +200,7 @@ async def _stand_in(name: str, cookie: str, stream: trio.SocketStream) -> None:
                 return
             if not head.endswith(b"\r\n\r\n"):
                 continue
-            lines = ["HTTP/1.1 200 OK", f"{NAMED}: {name}", "Content-Length: 0"]
+            lines = ["HTTP/1.1 200 OK", f"{BACKEND_HEADER}: {name}", "Content-Length: 0"]
             if cookie and f"{cookie}=".encode() not in head:
                 lines.append(f"Set-Cookie: {cookie}={secrets.token_hex(8)}")
             await stream.send_all("\r\n".join([*lines, "", ""]).encode())

@@ -1,9 +1,8 @@
-"""The nodes as a drill asks them through their admin APIs, and its override of a backend state.
+"""A drill's access to the nodes' admin APIs, and its override of a backend's state.
 
-Owns who can be asked, for any of the nodes may be the one that is killed, and the promise that the
-drill leaves no trace: whatever ends the drill, its override is taken back. Only SIGKILL can break
-that promise; then `meshlb pools` shows the override, and `meshlb ready` ends it. Must not know the
-sessions.
+Owns the choice of the node to ask, since any of them may be killed, and the promise that the drill
+leaves no trace: however it ends, its override is undone. Only SIGKILL can break that promise; then
+`meshlb pools` shows the override, and `meshlb ready` undoes it. Must not know the sessions.
 """
 
 from collections.abc import Mapping, Sequence
@@ -24,7 +23,7 @@ OVERRIDE_S_MAX: Final = 15.0
 """A node waits some seconds for members that do not acknowledge."""
 POLL_S: Final = 0.5
 ASKED_AT_ONCE: Final = 4
-"""Questions to one node at a time; the drill must not be in the way of the node's clients."""
+"""The most concurrent requests to one node, so that the drill does not slow its clients."""
 
 REVOKE_S_MAX: Final = 60.0
 """How long to try to take an override back while no node answers."""
@@ -32,19 +31,19 @@ TRY_AGAIN_S: Final = 0.5
 
 
 class DrillNode:
-    """The admin API of one node. Questions run in threads, because `AdminClient` blocks."""
+    """The admin API of one node. Requests run in threads, because `AdminClient` blocks."""
 
     def __init__(self, client: AdminClient) -> None:
         self.address = client.address
         self.answers = True
-        """False once a question got no answer; `DrillNodes.run` finds out when the node is back."""
+        """False once a request got no answer; `DrillNodes.run` finds out when the node is back."""
         self._client = client
         self._limit = trio.CapacityLimiter(ASKED_AT_ONCE)
 
     async def ask(
         self, method: str, path: str, *, timeout_s: float = ASK_S_MAX, **arguments: Any
     ) -> Any:
-        """The node's answer; arguments and errors are those of `AdminClient.send`."""
+        """Return the node's response; arguments and errors are those of `AdminClient.send`."""
 
         def send() -> Any:
             return self._client.send(method, path, timeout_s=timeout_s, **arguments)
@@ -62,13 +61,13 @@ class DrillNodes:
     """All nodes that can be asked, about one pool."""
 
     def __init__(self, clients: Sequence[AdminClient], pool: str, outages: Outages) -> None:
-        """Whatever the nodes say of their backends is noted in `outages`."""
+        """Record in `outages` what the nodes report about their backends."""
         self.pool = pool
         self._nodes = [DrillNode(client) for client in clients]
         self._outages = outages
 
     async def run(self) -> None:
-        """Follow the backends through every node."""
+        """Poll the state of the backends at every node."""
         async with trio.open_nursery() as nursery:
             for node in self._nodes:
                 nursery.start_soon(self._follow, node)
@@ -80,10 +79,10 @@ class DrillNodes:
             await trio.sleep(POLL_S)
 
     async def backends(self, node: DrillNode) -> dict[str, Any]:
-        """The pool's backends by their names, as a node sees them now.
+        """Return the pool's backends by their names, as a node sees them now.
 
         Raises:
-            Refused: the node does not answer, or has no such pool.
+            NodeRefusedError: the node does not answer, or has no such pool.
         """
         pools = (await node.ask("GET", "/v1/pools"))["pools"]
         found = next((pool for pool in pools if pool["name"] == self.pool), None)
@@ -95,7 +94,7 @@ class DrillNodes:
         return {str(backend["name"]): backend for backend in found["backends"]}
 
     async def pins(self, key: str) -> list[ReportedPin] | None:
-        """The pin of a session, by each node that knows one; None if no node can be asked."""
+        """Return a session's pin from each node that has one; None if no node can be asked."""
         found: list[ReportedPin] = []
 
         async def ask(node: DrillNode) -> None:
@@ -114,10 +113,10 @@ class DrillNodes:
         return found if any(node.answers for node in self._nodes) else None
 
     async def first(self) -> DrillNode:
-        """A node that answers now.
+        """Return a node that answers now.
 
         Raises:
-            Refused: no node answers; the reason is that of the last node.
+            NodeRefusedError: no node answers; the reason is that of the last node.
         """
         refusal = NodeRefusedError("no node to ask")
         for node in self._nodes:
@@ -133,7 +132,7 @@ class DrillNodes:
         """Put a backend of the pool into a state, cluster-wide.
 
         Raises:
-            Refused: the node refused or cannot be reached. Then the override may still be in force.
+            NodeRefusedError: the node refused or cannot be reached; the override may still apply.
         """
         path = state_path(self.pool, backend)
         await node.ask("PUT", path, body={"state": state}, timeout_s=OVERRIDE_S_MAX)
@@ -143,7 +142,7 @@ class Override:
     """The state `draining` or `maintenance` for one backend, for a limited time.
 
     Attributes:
-        problem: why the override could not be taken back; empty where it was.
+        problem: why the override could not be undone; empty if it was.
     """
 
     def __init__(self, nodes: DrillNodes, backend: str, state: str) -> None:
@@ -153,17 +152,17 @@ class Override:
         self._state = state
 
     async def check(self) -> None:
-        """See that the override would harm nobody, and that taking it back restores what was.
+        """Check that the override leaves a backend up, and that undoing it restores the state.
 
         Raises:
-            Refused: the backend is unknown, out of service, or the only one that is up.
+            NodeRefusedError: the backend is unknown, out of service, or the only one that is up.
         """
         backends = await self._nodes.backends(await self._nodes.first())
         pool, name = self._nodes.pool, self._backend
         if name not in backends:
             raise NodeRefusedError(f"the pool {pool!r} has no backend {name!r}")
         if backends[name]["state"] != "up":
-            raise NodeRefusedError(f"{name} is out of service already: {backends[name]['state']}")
+            raise NodeRefusedError(f"{name} is already out of service: {backends[name]['state']}")
         others = [other for other in backends.values() if other["name"] != name]
         if not any(other["state"] == "up" for other in others):
             raise NodeRefusedError(f"{name} is the only backend of the pool {pool!r} that is up")
@@ -172,7 +171,7 @@ class Override:
         """Set the state, wait, and take it back, whatever happens meanwhile.
 
         Raises:
-            Refused: the override was refused; nothing is left of it.
+            NodeRefusedError: the override was refused; nothing is left of it.
         """
         node = await self._nodes.first()
         ours: dict[str, Any] | None = None
@@ -199,8 +198,8 @@ class Override:
                     reason = error.format_message()
                     await trio.sleep(TRY_AGAIN_S)
         self.problem = (
-            f"{self._backend} may still be {self._state}, for it could not be taken back: {reason};"
-            f" say `meshlb ready {self._backend} --pool {self._nodes.pool}`"
+            f"{self._backend} may still be {self._state}, because the drill could not undo that:"
+            f" {reason}; run `meshlb ready {self._backend} --pool {self._nodes.pool}`"
         )
 
     async def _latest(self, node: DrillNode) -> dict[str, Any] | None:
@@ -212,10 +211,10 @@ class Override:
 
 
 def parse_urls(texts: Sequence[str]) -> list[httpx.URL]:
-    """The addresses of the command line.
+    """Parse the values of `--url`.
 
     Raises:
-        click.UsageError: one of them is no address.
+        click.UsageError: one of them is not a valid URL.
     """
     urls = []
     for text in texts:
@@ -230,25 +229,25 @@ def parse_urls(texts: Sequence[str]) -> list[httpx.URL]:
 
 
 def with_path(urls: Sequence[httpx.URL], path: str) -> list[httpx.URL]:
-    """`urls`, those without a path with this one.
+    """Return `urls`, with `path` added to those that have none.
 
     Raises:
-        click.UsageError: `path` is none.
+        click.UsageError: `path` does not begin with a slash.
     """
     if path and not path.startswith("/"):
-        raise click.UsageError(f"--path {path}: a path begins with /")
+        raise click.UsageError(f"--path {path}: the path must begin with /")
     if not path:
         return list(urls)
     return [_at(url, path) if url.raw_path == b"/" else url for url in urls]
 
 
 def _at(url: httpx.URL, path: str) -> httpx.URL:
-    """`path`, which may have a query, at the host of `url`."""
+    """Return `path`, which may have a query, at the host of `url`."""
     return url.copy_with(raw_path=httpx.URL(f"http://host{path}").raw_path)
 
 
 def site(url: httpx.URL, host: str, path: str) -> str:
-    """What clients call the place that is asked for, where `url` has the address of a node.
+    """Return the URL as clients know it, given a `url` with the address of a node.
 
     `host` is the Host field, perhaps with a port, and `path` the path; empty: those of `url`.
     """
@@ -259,17 +258,17 @@ def site(url: httpx.URL, host: str, path: str) -> str:
 
 
 def listener_urls(clients: Sequence[AdminClient]) -> list[httpx.URL]:
-    """The address of each node's listener, as the admin APIs tell it.
+    """Return the URL of each node's listener, as its admin API reports it.
 
     Raises:
         click.UsageError: a node has several listeners, or none.
-        Refused: a node does not answer.
+        NodeRefusedError: a node does not answer.
     """
     return [listener(client.ask("/v1/status"), client.address) for client in clients]
 
 
 def listener(status: Mapping[str, Any], admin: str) -> httpx.URL:
-    """The address of a node's one listener, by its answer to `/v1/status`.
+    """Return the URL of a node's only listener, from its response to `/v1/status`.
 
     The host of its `admin` API stands for a listener that is bound to all addresses.
     """
@@ -277,7 +276,7 @@ def listener(status: Mapping[str, Any], admin: str) -> httpx.URL:
     if len(listeners) != 1:
         known = ", ".join(f"{name} at {bound}" for name, bound in listeners.items()) or "none"
         raise click.UsageError(
-            f"say with --url where clients reach the nodes; listeners of {status['node']}: {known}"
+            f"give each node's client address with --url; listeners of {status['node']}: {known}"
         )
     bound = Address.parse(next(iter(listeners.values())))
     host = bound.host

@@ -12,7 +12,7 @@ from meshlb.drill.judgement import Outages, SessionRecord, Violation, judge
 from meshlb.records import dataclass
 
 SHOWN_MAX: Final = 10
-"""Violations, and kinds of errors, that are shown to people; programs get all."""
+"""The most violations, and kinds of errors, that are printed; `--json` has all."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -22,11 +22,11 @@ class Report:
     scenario: str
     pool: str
     nodes: int
-    """Addresses that the sessions came through."""
+    """The number of addresses that the sessions came through."""
     seconds: float
     sessions: int
     affected: int
-    """Sessions of which a request has failed, or whose backend has changed."""
+    """Sessions with a failed request or a change of backend."""
     returned: int
     """Affected sessions that are back with their backend."""
     rehomed: int
@@ -41,18 +41,18 @@ class Report:
     errors: Mapping[str, int]
     """How often a request has failed, by node and reason."""
     violations: Sequence[Violation]
-    """At most one a session."""
+    """At most one per session."""
     addresses_silent_s: Mapping[str, float] = field(default_factory=dict)
     """How long each floating address of the lost machine did not answer."""
 
 
 def percentile(values: Sequence[float], percent: float) -> float:
-    """The percentile of `values` by the nearest rank: always one of the values."""
+    """Return the percentile of `values` by the nearest rank: always one of the values."""
     return sorted(values)[max(0, math.ceil(len(values) * percent / 100) - 1)]
 
 
 def build(records: Sequence[SessionRecord], outages: Outages, **facts: Any) -> Report:
-    """The report on all sessions; `facts` are the fields that no record has."""
+    """Return the report on all sessions; `facts` are the fields that no record has."""
     affected = [record for record in records if record.affected]
     unserved = sum(record.failing for record in affected)
     rehomed = sum(record.rehomed and not record.failing for record in affected)
@@ -78,9 +78,9 @@ def build(records: Sequence[SessionRecord], outages: Outages, **facts: Any) -> R
 
 
 def lines(report: Report, *, members: int = 0) -> list[str]:
-    """For people; the last line says whether all is well.
+    """Return the report as lines of text; the last ones are the verdict.
 
-    `members`: how many nodes the cluster has; 0: nobody knows which of them were tried.
+    `members`: how many nodes the cluster has; 0 if it is unknown which of them were tested.
     """
     failed = sum(report.errors.values())
     rows = [
@@ -110,13 +110,13 @@ def lines(report: Report, *, members: int = 0) -> list[str]:
 
 
 def partial_trial(tried: int, members: int) -> str:
-    """What a drill does not prove that reaches some nodes alone; empty where it reaches all."""
+    """Return a warning if the drill reaches only some of the nodes; else an empty string."""
     if tried >= members:
         return ""
-    are_tried = "is tried" if tried == 1 else "are tried"
+    are_tested = "is tested" if tried == 1 else "are tested"
     return (
-        f"only {tried} of {members} nodes {are_tried}, which proves nothing of the others: name"
-        " each with --url, and two admin APIs with --admin"
+        f"only {tried} of {members} nodes {are_tested}, which proves nothing about the others: name"
+        " each node with --url, and two admin APIs with --admin"
     )
 
 
@@ -125,7 +125,7 @@ def _verdict(report: Report, members: int) -> list[str]:
     if not violations and (missing := partial_trial(report.nodes, members)):
         return [f"no violations, but {missing}"]
     if not violations:
-        return ["no violations: nobody has lost a backend without a cause"]
+        return ["no violations: no session lost its backend without cause"]
     more = len(violations) - SHOWN_MAX
     return [
         f"{len(violations):,} VIOLATION{'' if len(violations) == 1 else 'S'}",
@@ -135,7 +135,7 @@ def _verdict(report: Report, members: int) -> list[str]:
 
 
 def progress(report: Report) -> str:
-    """One line on how the sessions fare, while the drill runs."""
+    """Return a line of progress for a running drill."""
     failed = sum(report.errors.values())
     return (
         f"{report.scenario}, {report.seconds:.0f} s: {report.sessions} sessions,"

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from meshlb.cli.change_commands import COMES_BACK
+from meshlb.cli.change_commands import REJOIN_HINT
 from meshlb.model import BackendState
 from tests.fakes.node import FakeNode
 from tests.unit.cli.conftest import Invoke, one_line
@@ -80,7 +80,7 @@ def test_a_forget_that_may_lose_something_needs_somebody_who_says_yes(
         refused = ask("forget", *arguments)
         assert refused.exit_code == 1
         assert "cannot be reached: lb-3. Start" in one_line(refused)
-        assert "Nothing was forgotten; --yes" in one_line(refused)
+        assert "Nothing was forgotten; use --yes" in one_line(refused)
     assert lost_majority.forgotten == []
     assert ask("forget", "--yes", "lb-3").stdout == "lb-3 is forgotten\n"
 
@@ -96,7 +96,7 @@ def test_nobody_is_forgotten_unnamed_while_there_is_a_majority(ask: Invoke, node
     node.voters = ("lb-1", "lb-2", "lb-3")
     result = ask("forget", "--yes")
     assert (result.exit_code, node.forgotten) == (2, [])
-    assert "which member?" in one_line(result)
+    assert "name the MEMBER to forget" in one_line(result)
     assert ask("forget", "lb-3").exit_code == 0
 
 
@@ -112,7 +112,7 @@ def test_at_a_terminal_a_forget_asks_first(
 def test_a_name_of_odd_bytes_is_not_known_and_an_empty_one_is_none(ask: Invoke) -> None:
     assert "has no backend" in one_line(ask("drain", "--pool", "app", os.fsdecode(b"\xff")))
     result = ask("forget", "")
-    assert (result.exit_code, one_line(result)) == (2, "meshlb: a name is not empty")
+    assert (result.exit_code, one_line(result)) == (2, "meshlb: a name must not be empty")
 
 
 FAULTS = ("listener[0].pool: no such pool", "node.name: a → b; this needs a restart")
@@ -122,11 +122,11 @@ FAULTS = ("listener[0].pool: no such pool", "node.name: a → b; this needs a re
     ("known", "words", "printed"),
     [
         ({}, "unpin --pool app alice", "unpinned"),
-        ({}, "leave", f"leaving\n{COMES_BACK}"),
+        ({}, "leave", f"leaving\n{REJOIN_HINT}"),
         (
             {"cost_of_leaving": "2 of 3 are there"},
             "leave",
-            f"leaving\n2 of 3 are there.\n{COMES_BACK}",
+            f"leaving\n2 of 3 are there.\n{REJOIN_HINT}",
         ),
         (
             {"deaf": ("lb-3", "lb-4")},
@@ -137,9 +137,9 @@ FAULTS = ("listener[0].pool: no such pool", "node.name: a → b; this needs a re
             {"states": {"s1": "down"}},
             "drain s2 --pool app",
             "s2 of pool app: draining\n"
-            "no backend of pool app takes new sessions now: their clients get 503",
+            "no backend of pool app accepts new sessions now: new clients get 503",
         ),
-        ({}, "reload", "reloaded, certificates too; no setting is different"),
+        ({}, "reload", "reloaded, including certificates; no setting has changed"),
         (
             {"changes": ("pool.a: added", "pool.b: removed")},
             "reload",

@@ -83,13 +83,13 @@ def test_a_listener_in_place_of_the_admin_api_is_exit_1(
     pool = ["--pool", "app"] if order in ("unpin a", "drain a") else []
     result = invoke(*order.split(), *pool, "--admin", stranger)
     assert result.exit_code == 1
-    assert "this is no admin API of meshlb" in one_line(result)
+    assert "not a meshlb admin API" in one_line(result)
 
 
 def test_whoever_is_no_node_is_exit_1(invoke: Invoke, stranger: str) -> None:
     result = invoke("status", "--admin", stranger)
     assert result.exit_code == 1
-    assert "this is no admin API of meshlb (status 404)" in one_line(result)
+    assert "not a meshlb admin API (status 404)" in one_line(result)
 
 
 def test_a_node_is_named_by_the_environment_or_without_a_scheme(invoke: Invoke, admin: str) -> None:
@@ -204,9 +204,9 @@ def test_a_proxy_before_the_node_may_answer_in_any_form(form: str) -> None:
     ("answer", "reason"),
     [
         (b"", "closed connection without response"),
-        (b"HTTP/1.1 200 OK\r\nContent-Le", "no admin API"),
+        (b"HTTP/1.1 200 OK\r\nContent-Le", "not a meshlb admin API"),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n{}", "was cut off"),
-        (b"SSH-2.0-OpenSSH\r\n\r\n", "no admin API"),
+        (b"SSH-2.0-OpenSSH\r\n\r\n", "not a meshlb admin API"),
         (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n", "was cut off"),
     ],
 )

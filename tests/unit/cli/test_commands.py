@@ -94,7 +94,7 @@ def test_a_secret_that_a_full_disk_does_not_take_is_an_error_of_one_line() -> No
             check=False,
         )
     assert ended.returncode == 1
-    assert ended.stderr == "meshlb: the disk is full: the output is not written\n"
+    assert ended.stderr == "meshlb: the disk is full: the output could not be written\n"
 
 
 @pytest.mark.parametrize(("typed", "meant"), [("stauts", "status"), ("relaod", "reload")])

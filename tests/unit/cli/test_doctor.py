@@ -3,7 +3,7 @@
 import json
 import tarfile
 
-from meshlb.cli.doctor import _hiding
+from meshlb.cli.doctor import _redactor
 from tests.unit.cli.test_run import MINIMAL
 
 FIELDS = """
@@ -52,7 +52,7 @@ def test_a_report_has_no_secrets_and_is_written_once(ask, tmp_path):
 
 
 def test_what_the_settings_are_without_is_left_out_of_the_log_as_well():
-    hide = _hiding({"hush-api"})
+    hide = _redactor({"hush-api"})
     before = r"""{"changes": ["listener.web.headers.set_request: (('A', 'hush'),) \u2192 ()"]}"""
     assert hide(before) == '{"changes": ["listener.web.headers.set_request: changed"]}'
     assert hide("GET http://me:hush@app/x?key=hush&rd={path} hush-api") == (

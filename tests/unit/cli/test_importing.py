@@ -10,8 +10,8 @@ OLD = """listen app
 """
 
 IN_FRONT = (
-    "meshlb: is there a proxy in front of %s? Name it in `trusted_proxies`: else applications take "
-    "it for the client, and hear `http` where it ends TLS"
+    "meshlb: is there a proxy in front of %s? Add it to `trusted_proxies`: otherwise applications"
+    " see it as the client, and see the scheme `http` even if it terminates TLS"
 )
 
 
@@ -40,7 +40,7 @@ def test_a_file_is_written_once_and_over_another_one_only_if_told(
     new.write_text("mine")
     refused = invoke(*arguments)
     assert (refused.exit_code, new.read_text()) == (2, "mine")
-    assert refused.stderr == f"meshlb: {new} exists; --force writes over it\n"
+    assert refused.stderr == f"meshlb: {new} exists; --force overwrites it\n"
     assert invoke(*arguments, "--force").exit_code == 0
     assert "[pool.app]" in new.read_text()
 
@@ -65,7 +65,7 @@ def test_a_list_of_users_becomes_a_file_beside_the_new_one(invoke: Invoke, tmp_p
     new.unlink()
     users.write_text("mine")
     refused = invoke(*arguments)
-    assert refused.stderr == f"meshlb: {users} exists; --force writes over it\n"
+    assert refused.stderr == f"meshlb: {users} exists; --force overwrites it\n"
     assert not new.exists()
     assert invoke(*arguments, "--force").exit_code == 0
     assert users.read_text().startswith("ali:")

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.cli.exit_codes import NodeRefusedError
-from meshlb.cli.joining import OWN, _of_witness, _with_own_lines, made_own
+from meshlb.cli.joining import OWN, _with_own_lines, _witness_files, made_own
 from meshlb.config import load
 from meshlb.node.invitations import InvitationFiles
 
@@ -29,7 +29,7 @@ def test_the_first_file_is_good_and_has_what_was_said(invoke, tmp_path: Path):
     before = (folder / "node.toml").read_bytes()
     again = invoke(*words)
     assert again.exit_code == 1
-    assert "is there already" in again.stderr
+    assert "already exists" in again.stderr
     assert (folder / "node.toml").read_bytes() == before
 
 
@@ -43,7 +43,7 @@ def test_the_first_file_is_good_and_has_what_was_said(invoke, tmp_path: Path):
         (("--name", "my shop"), "expected 1 to 63 characters"),
         (("--listen", "7900"), 'admin.bind is already bound to "10.0.0.1:7900"'),
         (("--address", "10.0.0.1/24"), "expected an IP address of this machine"),
-        (("--address", "127.0.0.1"), "other machines cannot reach this one by that"),
+        (("--address", "127.0.0.1"), "other machines cannot reach this one at that address"),
     ],
 )
 def test_a_command_with_a_slip_writes_nothing_and_can_be_said_again(
@@ -64,7 +64,7 @@ def test_what_is_there_already_stays(invoke, tmp_path: Path):
     words = ("init", "--folder", str(tmp_path), *INIT)
     done = invoke(*words)
     assert done.exit_code == 1
-    assert "has own.toml already, which somebody has written for another node" in done.stderr
+    assert "already has own.toml from another node" in done.stderr
     assert sorted(path.name for path in tmp_path.iterdir()) == ["own.toml", "secret"]
     (tmp_path / "own.toml").unlink()
     assert invoke(*words).exit_code == 0
@@ -120,7 +120,7 @@ def test_join_refuses_a_token_that_has_expired(invoke, tmp_path):
 
     token = str(invite("a", b"s" * 32, ["http://127.0.0.1:1"], now=0))
     done = invoke("join", "--folder", str(tmp_path), token)
-    assert "`meshlb invite` prints another one" in done.stderr
+    assert "`meshlb invite` prints a new one" in done.stderr
     assert not list(tmp_path.iterdir())
 
 
@@ -151,7 +151,7 @@ def test_a_witness_gets_what_the_cluster_needs_however_it_is_named(tmp_path: Pat
     files = InvitationFiles(
         "10.0.0.1", "node.toml", {n: (0o640, t.encode()) for n, t in content.items()}
     )
-    made = dict(_of_witness(files, "10.0.0.9", folder))
+    made = dict(_witness_files(files, "10.0.0.9", folder))
     assert made.keys() == {"node.toml", "secret"}
     cluster = tomllib.loads(made["node.toml"][1].decode())["cluster"]
     assert cluster == {
@@ -167,4 +167,4 @@ def test_a_witness_gets_what_the_cluster_needs_however_it_is_named(tmp_path: Pat
 def test_a_witness_is_told_that_the_member_s_file_is_faulty(tmp_path: Path, text: str):
     files = InvitationFiles("10.0.0.1", "node.toml", {"node.toml": (0o640, text.encode())})
     with pytest.raises(NodeRefusedError, match="meshlb check"):
-        dict(_of_witness(files, "10.0.0.9", tmp_path))
+        dict(_witness_files(files, "10.0.0.9", tmp_path))

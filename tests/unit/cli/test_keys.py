@@ -35,10 +35,10 @@ def test_the_steps_of_a_rotation_say_who_has_followed(keys: Invoke, node: FakeNo
     assert installed.stdout.splitlines() == [
         f"lb-1 holds {SECRET_ID}",
         f"lb-2 holds {SECRET_ID}",
-        "lb-3 is away and follows when it returns",
+        "lb-3 is away and will catch up when it returns",
     ]
     assert keys("use", SECRET_ID.upper()).stdout.startswith(f"lb-1 seals with {SECRET_ID}\n")
-    assert keys("remove", "00000001").stdout.startswith("lb-1 has forgotten 00000001\n")
+    assert keys("remove", "00000001").stdout.startswith("lb-1 has removed 00000001\n")
     assert (node.sealing, node.held) == (SECRET_ID, ["00000002", SECRET_ID])
 
 
@@ -58,7 +58,7 @@ def test_a_live_member_that_has_not_followed_is_a_failure(keys: Invoke, node: Fa
     node.silent = True
     result = keys("install", TEXT)
     assert result.exit_code == 1
-    assert "no word yet from lb-2" in result.stderr
+    assert "not acknowledged yet by lb-2" in result.stderr
     assert result.stdout.splitlines()[0] == f"lb-1 holds {SECRET_ID}"
 
 

@@ -40,6 +40,6 @@ def test_a_node_has_its_files_with_their_modes_and_there_is_one(tmp_path: Path) 
 
 
 def test_who_finds_no_node_is_told_what_comes_next(tmp_path: Path) -> None:
-    assert "`meshlb init --backend HOST:PORT` makes the first one" in next_step(tmp_path)
+    assert "`meshlb init --backend HOST:PORT` starts a new cluster" in next_step(tmp_path)
     (tmp_path / "node.toml").touch()
     assert next_step(tmp_path) == f"`meshlb run {tmp_path}/node.toml` starts the node"

@@ -61,7 +61,7 @@ def test_anything_else_is_refused_with_what_is_expected(
     ("arguments", "told"),
     [
         (["3000", "localhost:3000"], "named twice"),
-        (["http://localhost:3000", "https://localhost:3001"], "must be alike"),
+        (["http://localhost:3000", "https://localhost:3001"], "must use the same scheme"),
         (["3000", "--port=3000"], "port of a server"),
         (["3000", "--port=99999"], "expected a port"),
         (["3000", "--listen=shop.example:80"], "IP address of this machine"),

@@ -19,7 +19,7 @@ def file(tmp_path: Path) -> str:
 def test_the_file_goes_out_as_it_is(ask: Invoke, node: FakeNode, file: str) -> None:
     node.away = ("lb-4",)
     result = ask("push", file, "--force")
-    assert result.stdout == "push 7: lb-1, lb-2 run by this file; lb-4 will when back\n"
+    assert result.stdout == "push 7: applied by lb-1, lb-2; lb-4 will apply it on returning\n"
     (content, by, is_forced, _) = node.pushed
     assert content == Path(file).read_bytes()
     assert "@" in by
@@ -33,7 +33,7 @@ def test_files_that_it_names_go_with_it(ask: Invoke, node: FakeNode, tmp_path: P
     file = tmp_path / "node.toml"
     file.write_text('[[listener]]\ntls = { cert = "site.pem", key = "/elsewhere/key" }\n')
     result = ask("push", str(file))
-    assert "each node goes by its own /elsewhere/key, for that is not beside" in result.stderr
+    assert ": /elsewhere/key; each node uses its own copy" in result.stderr
     assert node.pushed[0] == file.read_bytes()
     assert node.brought == {"site.pem": b"pem"}
     assert ask("push", "--without-files", str(file)).exit_code == 0
@@ -41,7 +41,7 @@ def test_files_that_it_names_go_with_it(ask: Invoke, node: FakeNode, tmp_path: P
     node.features = ("broadcast",)
     refused = ask("push", str(file))
     assert refused.exit_code == 1
-    assert "takes no files with a push: upgrade it first, or copy site.pem" in refused.stderr
+    assert "cannot receive files with a push: upgrade it first, or copy site.pem" in refused.stderr
 
 
 def test_each_fault_is_a_line(ask: Invoke, node: FakeNode, file: str) -> None:

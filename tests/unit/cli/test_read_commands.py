@@ -48,23 +48,27 @@ AT_LB_2 = FloatingAddressView(
     ("name", "value", "said"),
     [
         ("unready", "waiting for the table", "no: waiting for the table"),
-        ("unmet", ("10.0.0.3:7946",), "with a minority; nobody was met at 10.0.0.3:7946"),
-        ("disk_trouble", "full", "not written (full): 1,234 records are in memory alone"),
-        ("workers", WORKERS, "1 of 2 let clients in; clients: 5, 0; replaced: 4"),
+        ("unmet", ("10.0.0.3:7946",), "in a minority; no node answered at 10.0.0.3:7946"),
+        ("disk_trouble", "full", "cannot be saved (full): 1,234 records are only in memory"),
+        ("workers", WORKERS, "1 of 2 accepting; clients per worker: 5, 0; restarts: 4"),
         ("pubsub", PubsubView(address="a:1", clients=2, subscriptions=4), "a:1, 2 clients with 4"),
-        ("values", VALUES, "1,234, 13 MiB of 256 MiB; with a vote: lb-1, lb-2"),
-        ("values", replace(VALUES, in_sync=False, size_bytes=700), "700 B of 256 MiB; with a vote"),
+        ("values", VALUES, "1,234, 13 MiB of 256 MiB; voters: lb-1, lb-2"),
+        ("values", replace(VALUES, in_sync=False, size_bytes=700), "700 B of 256 MiB; voters"),
         ("values", replace(VALUES, in_sync=False), "lb-2; catching up"),
         ("values", replace(VALUES, written=False, reason="full"), "clients are refused: full"),
         (
             "certificates",
             (CERTIFICATE,),
-            "www.shop.example until 2026-04-01 00:00:00 UTC;",
+            "www.shop.example valid until 2026-04-01 00:00:00 UTC;",
         ),
-        ("certificates", (CERTIFICATE,), "the next one is ordered 2026-03-01 00:00:00 UTC"),
-        ("certificates", (NO_CERTIFICATE,), "a self-signed or an earlier one; lb-2 deals"),
+        ("certificates", (CERTIFICATE,), "the next one will be ordered at 2026-03-01 00:00:00 UTC"),
+        ("certificates", (NO_CERTIFICATE,), "a self-signed or an earlier one; lb-2 is ordering"),
         ("certificates", (NO_CERTIFICATE,), "for shop.example, www.shop.example: dns: no A record"),
-        ("addresses", {"a": AT_LB_2}, "at lb-2 since 2026-01-02 03:04:05 UTC; not here: no such"),
+        (
+            "addresses",
+            {"a": AT_LB_2},
+            "at lb-2 since 2026-01-02 03:04:05 UTC; this node cannot take it: no such",
+        ),
         ("addresses", {"a": FloatingAddressView(holder=None, why_not="")}, "at no node"),
         ("unserved_pools", {"app": "Nobody is served"}, "not served Nobody is served cluster"),
         (
@@ -114,7 +118,7 @@ def test_pools_says_who_has_put_a_backend_out_of_service_and_when(
     node.states["s1"] = BackendState.DRAINING
     node.states["s2"] = BackendState.UP
     printed = ask("pools", "--pool", "app").stdout
-    assert "ordered at lb-2, 2026-01-02 03:04:05 UTC" in printed
+    assert "set by an operator at lb-2, 2026-01-02 03:04:05 UTC" in printed
     assert printed.count("lb-2") == 1
 
 

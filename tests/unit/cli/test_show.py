@@ -63,7 +63,7 @@ def test_nothing_is_cut_in_a_pipe(capsys: pytest.CaptureFixture[str]) -> None:
 def test_where_connections_have_a_limit_those_of_all_nodes_count() -> None:
     backend = {"name": "s1", "state": "up", "address": "10.0.0.1:80", "weight": 1, "pins": 0}
     backend |= {"connections": 12, "connections_elsewhere": 18, "reason": ""}
-    for waiting, shown in ((0, "30 of 30"), (1_000, "30 of 30, 1,007 wait")):
+    for waiting, shown in ((0, "30 of 30"), (1_000, "30 of 30, 1,007 waiting")):
         backend |= {"waiting": waiting, "waiting_elsewhere": 7 if waiting else 0}
         wide = Console(width=200, file=StringIO())
         wide.print(show.pool_table({"name": "a", "backends": [backend], "max_connections": 30}))

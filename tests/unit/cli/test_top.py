@@ -22,7 +22,7 @@ def test_top_begins_with_what_is_dead_or_down(ask: Invoke, node: FakeNode) -> No
 def test_top_says_that_the_node_is_with_a_minority(ask: Invoke, node: FakeNode) -> None:
     assert "minority" not in ask("top").stdout
     node.quorate = False
-    assert "with a minority" in ask("top").stdout
+    assert "in a minority" in ask("top").stdout
 
 
 def test_top_for_programs_is_all_that_it_shows(ask: Invoke) -> None:

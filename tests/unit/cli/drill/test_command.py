@@ -74,7 +74,7 @@ def test_a_backend_that_is_out_of_service_or_not_there_is_left_alone(
 
     assert refused("s9").endswith("the pool 'app' has no backend 's9'")
     node.states["s1"] = BackendState.MAINTENANCE
-    assert refused("s1").endswith("s1 is out of service already: maintenance")
+    assert refused("s1").endswith("s1 is already out of service: maintenance")
     assert refused("s2").endswith("s2 is the only backend of the pool 'app' that is up")
     assert node.states == {"s1": BackendState.MAINTENANCE}
     assert door.requests == 0

@@ -91,7 +91,10 @@ def test_a_drill_whose_nodes_cannot_be_asked_any_more_has_proved_nothing(
     found, problem = conduct(plan(door, timeout_s=1), [client], "app")
     assert found is not None
     assert found.violations == []
-    assert "3 sessions are with; give --admin for more than one node" in problem
+    assert (
+        "3 sessions is unknown, because no admin API could be reached; give --admin for more than"
+        " one node" in problem
+    )
 
 
 def test_a_drill_that_is_interrupted_before_it_has_begun_has_no_report(
@@ -106,11 +109,11 @@ def test_a_node_whose_sessions_nobody_knows_is_refused(admin: str, door: Door) -
     client = AdminClient(admin, token=None)
     found, problem = conduct(plan(door, cookie="theme", timeout_s=1), [client], "app")
     assert found is None
-    assert problem.startswith(f"{door.url}: the nodes that can be asked know no session")
+    assert problem.startswith(f"{door.url}: the nodes at --admin have no pin for the test session")
 
 
 def test_an_order_has_to_be_held_until_every_session_had_its_turn() -> None:
-    with pytest.raises(click.UsageError, match=r"once in 50 s"):
+    with pytest.raises(click.UsageError, match=r"need 50 s to send"):
         DrillOptions(urls=[], scenario="drain", backend="s1", sessions=500, rate=10, hold_s=49)
 
 
@@ -165,7 +168,7 @@ async def test_a_visit_brings_cookies_and_the_name_of_the_backend(websocket: str
 @MANNERS
 async def test_a_node_that_is_not_there_is_a_failure(websocket: str) -> None:
     reason = await visit_once(visiting(websocket=websocket), "http://127.0.0.1:1/")
-    assert reason == "cannot be connected to"
+    assert reason == "cannot connect"
 
 
 async def test_a_websocket_that_is_closed_is_lost_at_once() -> None:
@@ -212,7 +215,7 @@ async def test_a_node_that_is_named_by_its_address_is_checked_for_the_name_of_th
     async with trio.open_nursery() as nursery:
         url = f"https://127.0.0.1:{await nursery.start(serve)}/"
         refused = await visit_once(visiting(websocket=websocket), url)
-        assert refused.startswith("its certificate is refused: IP address mismatch")
+        assert refused.startswith("its certificate was rejected: IP address mismatch")
         answered = await visit_once(visiting(websocket=websocket, host="shop.example"), url)
         assert answered == ("status 404" if websocket else "")
         (head,) = heads

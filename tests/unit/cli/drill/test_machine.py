@@ -39,7 +39,7 @@ def test_a_drill_takes_a_machine_away_and_every_session_keeps_its_backend(tmp_pa
     file.write_text(CONFIG)
     options = ["--json", "--sessions=10", "--rate=10", "--hold=2", "--timeout=10"]
     done = drill(str(file), *options)
-    if "namespace can be made" in done.stderr or "machines can be made" in done.stderr:
+    if "create a network namespace" in done.stderr or "set up the simulated" in done.stderr:
         pytest.skip(done.stderr)
     assert done.returncode == 0, done.stdout + done.stderr
     report = json.loads(done.stdout)

@@ -106,7 +106,7 @@ async def test_an_override_that_cannot_be_taken_back_is_told_with_what_to_do(
         nursery.start_soon(override.hold, 10)
         await trio.sleep(1)
         nodes.back_at = trio.current_time() + 3600
-    assert "lb-1: cannot be reached; say `meshlb ready s1 --pool app`" in override.problem
+    assert "lb-1: cannot be reached; run `meshlb ready s1 --pool app`" in override.problem
 
 
 async def test_what_somebody_else_has_said_since_then_is_left_alone(
@@ -150,7 +150,7 @@ def test_a_node_tells_of_its_listener(bound: str, admin: str, url: str) -> None:
 
 def test_of_several_listeners_the_operator_has_to_choose() -> None:
     listeners = {"web": "10.0.0.1:80", "api": "10.0.0.1:81"}
-    with pytest.raises(click.UsageError, match=r"--url .* web at 10.0.0.1:80, api at 10.0.0.1:81"):
+    with pytest.raises(click.UsageError, match=r"--url; .* web at 10.0.0.1:80, api at 10.0.0.1:81"):
         listener({"node": "lb-1", "listeners": listeners}, "lb-1:7900")
 
 

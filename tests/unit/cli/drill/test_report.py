@@ -58,7 +58,7 @@ requests       1,234   7 failed
                    2   http://10.0.0.2: no answer in time
 served again after     p50 0.10 s, p99 2.00 s, max 2.00 s
 
-no violations: nobody has lost a backend without a cause"""
+no violations: no session lost its backend without cause"""
     )
 
 
