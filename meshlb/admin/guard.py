@@ -71,33 +71,39 @@ class Guard:
 
     def _refusal(self, method: str, path: str, headers: Headers) -> JSONResponse | None:
         if headers.get("sec-fetch-site", "none") not in ("none", "same-origin"):
-            return error_response(403, "cross_origin", "another site caused this request")
+            return error_response(403, "cross_origin", "cross-origin requests are not allowed")
         origin = headers.get("origin")
         if origin is not None and origin.partition("://")[2] != headers.get("host"):
-            return error_response(403, "cross_origin", "another site caused this request")
+            return error_response(403, "cross_origin", "cross-origin requests are not allowed")
         token = self._current_token()
         if token is None:
-            return self._refusal_here(path, headers, is_order=method not in ("GET", "HEAD"))
+            return self._refusal_here(path, headers, is_change=method not in ("GET", "HEAD"))
         if path not in OPEN_PATHS and not _is_bearer(headers.get("authorization", ""), token):
-            message = "a bearer token is required; the commands take it by --token-file"
+            message = "a bearer token is required; pass it to commands with --token-file"
             if "authorization" in headers:
                 message = (
-                    "this is not the token that the node has read from admin.token_file; where"
-                    " the file has changed since then, send the node a SIGHUP"
+                    "wrong token: it differs from the one that the node read from"
+                    " admin.token_file; if that file has changed since, send the node a SIGHUP"
                 )
             return error_response(401, "unauthorized", message, {"WWW-Authenticate": "Bearer"})
         return None
 
-    def _refusal_here(self, path: str, headers: Headers, *, is_order: bool) -> JSONResponse | None:
+    def _refusal_here(self, path: str, headers: Headers, *, is_change: bool) -> JSONResponse | None:
         """Return the refusal of a request if there is no token, so that all clients are local."""
         if not _is_address(headers.get("host", "")):
-            message = "name this node by its address, or set admin.token_file"
+            message = (
+                "without a token, the admin API must be addressed by IP address or as localhost;"
+                " to use a host name, set admin.token_file"
+            )
             return error_response(403, "unknown_host", message)
         if path in OPEN_HERE:
             return None
-        if is_order and "x-forwarded-for" in headers:
+        if is_change and "x-forwarded-for" in headers:
             # A listener of this node runs as its user, whoever sends the request.
-            message = "a proxy has passed this on; to show the dashboard, use `status_page`"
+            message = (
+                "changes through a proxy are refused without a token; to show the dashboard, use"
+                " `status_page`"
+            )
             return error_response(403, "passed_on", message)
         self._was_owners = self._was_owners or self._is_owners()
         if self._was_owners:

@@ -37,14 +37,16 @@ def is_owners(connection: socket | SocketType) -> bool:
         connection.getpeername()
     except OSError:
         return False
-    return user == 0 or (user == os.geteuid() and (user != UNNAMED or _names_everybody()))
+    return user == 0 or (user == os.geteuid() and (user != UNNAMED or _maps_all_users()))
 
 
 def user_of(client: Ends, server: Ends) -> int | None:
     """Return the user id of the client connected from `client`; None if it is not local."""
     with suppress(OSError):
         return owner_of(client, server)
-    wanted = {(_shown(client, each), _shown(server, each)) for each in (False, True)}
+    wanted = {
+        (_kernel_format(client, each), _kernel_format(server, each)) for each in (False, True)
+    }
     for table in TABLES:
         with suppress(FileNotFoundError), table.open() as lines:
             next(lines)
@@ -55,7 +57,7 @@ def user_of(client: Ends, server: Ends) -> int | None:
     return None
 
 
-def _shown(end: Ends, is_mapped: bool) -> str:
+def _kernel_format(end: Ends, is_mapped: bool) -> str:
     """Format an address as the kernel does: 32-bit words in the byte order of x86 and ARM."""
     host, port = end
     packed = ipaddress.ip_address(host.partition("%")[0]).packed
@@ -65,6 +67,6 @@ def _shown(end: Ends, is_mapped: bool) -> str:
     return f"{''.join(words).upper()}:{port:04X}"
 
 
-def _names_everybody() -> bool:
+def _maps_all_users() -> bool:
     """Return whether each user of the machine has a distinct id here."""
     return Path("/proc/self/uid_map").read_text().split() == ["0", "0", "4294967295"]

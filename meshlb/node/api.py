@@ -199,10 +199,10 @@ async def _pins(node: LiveNode, request: Request) -> Response:
     given = request.query_params
     pool, backend = given.get("pool"), given.get("backend")
     if backend is not None and pool is None:
-        raise _bad_request("`backend` needs the `pool` that it is of")
+        raise _bad_request("`backend` requires `pool`")
     text = given.get("limit", str(PINS_LIMIT_DEFAULT))
     if not text.isascii() or not text.isdigit() or not 1 <= int(text[:9]) <= PINS_LIMIT_MAX:
-        raise _bad_request(f"`limit` is a number from 1 to {PINS_LIMIT_MAX}")
+        raise _bad_request(f"`limit` must be a number from 1 to {PINS_LIMIT_MAX}")
     if pool is not None:
         _check(node, pool, backend)
     pins = await node.pins(
@@ -231,7 +231,7 @@ async def _explain(node: LiveNode, request: Request) -> Response:
 async def _routes(node: LiveNode, request: Request) -> Response:
     url, client = request.query_params.get("url", ""), request.query_params.get("client", "")
     if client and not is_ip(client):
-        raise _bad_request("`client` is an IP address")
+        raise _bad_request("`client` must be an IP address")
     try:
         return await _json({"routes": node.routes(url, client)})
     except ValueError as error:
@@ -259,7 +259,7 @@ async def _wanted_state(request: Request) -> BackendState:
     wanted = (await _body(request)).get("state")
     if wanted not in SETTABLE_STATES:
         words = ", ".join(f'"{state}"' for state in SETTABLE_STATES)
-        raise _bad_request(f"`state` is one of {words}")
+        raise _bad_request(f"`state` must be one of {words}")
     return BackendState(wanted)
 
 
@@ -274,17 +274,17 @@ async def _key(node: LiveNode, request: Request) -> Response:
     if request.method == "DELETE":
         force = request.query_params.get("force", "false")
         if force not in ("true", "false"):
-            raise _bad_request("`force` is `true` or `false`")
+            raise _bad_request("`force` must be `true` or `false`")
         return await _json(await node.keys.remove(key_id, force=force == "true"))
     body = await _body(request)
     if body.get("use") is not True or not isinstance(body.get("force", False), bool):
-        raise _bad_request('the body is {"use": true}, perhaps with "force": true')
+        raise _bad_request('the body must be {"use": true}, optionally with "force": true')
     return await _json(await node.keys.use(key_id, force=body.get("force", False)))
 
 
 def _key_id(text: str) -> KeyId:
     if KEY_ID.fullmatch(text) is None:
-        raise _bad_request(f"a key is named by {2 * KEY_ID_BYTES} hexadecimal digits")
+        raise _bad_request(f"a key id must be {2 * KEY_ID_BYTES} hexadecimal digits")
     return KeyId(bytes.fromhex(text))
 
 
@@ -293,7 +293,7 @@ def _secret(text: object) -> ClusterSecret:
     try:
         return ClusterSecret(SECRET.read(text, Path()))
     except ValueError:
-        message = f"`secret` is the base64 of {CLUSTER_SECRET_BYTES} bytes"
+        message = f"`secret` must be {CLUSTER_SECRET_BYTES} bytes in base64"
         raise _bad_request(message) from None
 
 
@@ -307,9 +307,9 @@ async def _push(node: LiveNode, request: Request) -> Response:
     flags = {name: given.get(name, "false") for name in ("force", "for_upgrade")}
     for name, flag in flags.items():
         if flag not in ("true", "false"):
-            raise _bad_request(f"`{name}` is `true` or `false`")
+            raise _bad_request(f"`{name}` must be `true` or `false`")
     if len(by) > BY_CHARACTERS_MAX or not by.isprintable():
-        raise _bad_request(f"`by` has at most {BY_CHARACTERS_MAX} printable characters")
+        raise _bad_request(f"`by` must have at most {BY_CHARACTERS_MAX} printable characters")
     content, beside = _with_files(request, await _content(request, PUSHED_BYTES_MAX))
     pushed = await node.push(
         content,
@@ -326,12 +326,12 @@ def _with_files(request: Request, body: bytes) -> tuple[bytes, dict[str, bytes]]
     if request.headers.get("content-type") != "application/json":
         return body, {}
     try:
-        said = json.loads(body)
-        files = {str(name): b64decode(each, validate=True) for name, each in said["files"].items()}
-        return b64decode(said["configuration"], validate=True), files
+        sent = json.loads(body)
+        files = {str(name): b64decode(each, validate=True) for name, each in sent["files"].items()}
+        return b64decode(sent["configuration"], validate=True), files
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         message = '{"configuration": BASE64, "files": {NAME: BASE64}}'
-        raise _bad_request(f"the body is a configuration file, or {message}") from None
+        raise _bad_request(f"the body must be a configuration file, or {message}") from None
 
 
 async def _upgrade(node: LiveNode, request: Request) -> Response:
@@ -346,7 +346,7 @@ async def _leave(node: LiveNode, request: Request) -> Response:
 async def _invitation(node: LiveNode, request: Request) -> Response:
     until = request.query_params.get("until", "")
     if not until.isascii() or not until.isdigit():
-        raise _bad_request("`until` is in seconds since 1970")
+        raise _bad_request("`until` must be a time in seconds since 1970")
     sealed = await trio.to_thread.run_sync(node.invitation, int(until[:12]))
     return await _json({"sealed": b64encode(sealed).decode()})
 
@@ -354,7 +354,7 @@ async def _invitation(node: LiveNode, request: Request) -> Response:
 async def _set_own_state(node: LiveNode, request: Request) -> Response:
     wanted = (await _body(request)).get("state")
     if wanted not in OWN_STATES:
-        raise _bad_request('`state` is one of "up", "draining"')
+        raise _bad_request('`state` must be one of "up", "draining"')
     await node.set_drained(wanted == "draining")
     return await _json({"state": wanted})
 
@@ -364,9 +364,9 @@ async def _body(request: Request) -> dict[str, Any]:
     try:
         body = json.loads(await _content(request, BODY_BYTES_MAX))
     except (ValueError, RecursionError):
-        raise _bad_request("the body is no JSON") from None
+        raise _bad_request("the body is not valid JSON") from None
     if not isinstance(body, dict):
-        raise _bad_request("the body is no JSON object")
+        raise _bad_request("the body is not a JSON object")
     return body
 
 
@@ -378,7 +378,9 @@ async def _content(request: Request, bytes_max: int) -> bytes:
             async for chunk in chunks:
                 content += chunk
                 if len(content) > bytes_max:
-                    raise AdminError(413, "too_large", f"at most {bytes_max} bytes")
+                    raise AdminError(
+                        413, "too_large", f"the body must have at most {bytes_max} bytes"
+                    )
     except ClientDisconnect:
         raise _bad_request("the body is incomplete") from None
     return bytes(content)
@@ -392,7 +394,7 @@ def _pool_and_key(node: LiveNode, request: Request) -> tuple[PoolName, str]:
     if not pool or not key:
         raise _bad_request("`pool` and `key` are required")
     if len(key) > KEY_CHARACTERS_MAX:
-        raise _bad_request(f"`key` has at most {KEY_CHARACTERS_MAX} characters")
+        raise _bad_request(f"`key` must have at most {KEY_CHARACTERS_MAX} characters")
     _check(node, pool, None)
     return PoolName(pool), key
 
@@ -466,4 +468,4 @@ async def _on_http_error(request: Request, error: Exception) -> Response:
 
 async def _on_our_error(request: Request, error: Exception) -> Response:
     log.error("admin request failed", path=request.url.path, exc_info=error)
-    return error_response(500, "internal", "meshlb failed to answer; its log says more")
+    return error_response(500, "internal", "internal error; see the node's log")

@@ -30,22 +30,22 @@ def why_pool(
         if most is None or min(taken) < most or not (waiting or settings.queue_timeout_s == 0):
             return ""
         return (
-            f"Pool {name} is full: its backends have {sum(taken):,} requests, no more have room by "
-            f"`max_connections`, and {waiting:,} wait"
+            f"Pool {name} is full: its backends have {sum(taken):,} requests, all that"
+            f" `max_connections` allows, and {waiting:,} more are waiting"
         )
     if not backends:
-        source = "" if discovery is None else f": {discovery.source} leads to none"
+        source = "" if discovery is None else f": {discovery.source} resolves to none"
         fault = f" ({discovery.reason})" if discovery is not None and discovery.reason else ""
-        return f"Nobody is served by pool {name}, which has no backend{source}{fault}"
-    told = [_told(backend) for backend in backends[:BACKENDS_NAMED_MAX]]
-    if len(backends) > len(told):
-        told.append(f"and {len(backends) - len(told):,} more do not serve either")
+        return f"Pool {name} has no backend, so clients get 503{source}{fault}"
+    states = [_describe(backend) for backend in backends[:BACKENDS_NAMED_MAX]]
+    if len(backends) > len(states):
+        states.append(f"and {len(backends) - len(states):,} more are not up either")
     is_draining = any(backend.state is BackendState.DRAINING for backend in backends)
-    who = "Nobody new" if is_draining else "Nobody"
-    return f"{who} is served by pool {name}: {', '.join(told)}"
+    who = "new clients" if is_draining else "clients"
+    return f"No backend of pool {name} is up, so {who} get 503: {', '.join(states)}"
 
 
-def _told(backend: BackendView) -> str:
+def _describe(backend: BackendView) -> str:
     state = {BackendState.MAINTENANCE: "in maintenance"}.get(backend.state, backend.state.value)
     return f"{backend.name} is {state}" + (f" ({backend.reason})" if backend.reason else "")
 
@@ -65,7 +65,7 @@ def full_listeners(
         if each.full_by_limit + each.full_by_descriptors < processes:
             continue
         found[name] = (
-            f"the node has no free descriptor, as it may have {descriptors:,} open files;"
+            f"the node has run out of file descriptors, at its limit of {descriptors:,} open files;"
             " raise the limit (`ulimit -Hn`, LimitNOFILE= of systemd)"
             if each.full_by_descriptors
             else "it has as many connections as `max_connections` allows"
@@ -95,12 +95,12 @@ def why_node(
         yield f'New sessions are refused without a majority (`mode = "strict"`){reason}'
     for address, known in addresses.items():
         if known.holder is None:
-            reason = f"; not this one: {known.why_not}" if known.why_not else ""
-            yield f"Nobody is served at {address}: no node has the address{reason}"
+            reason = f"; this node cannot take it: {known.why_not}" if known.why_not else ""
+            yield f"No client is served at {address}: no node holds the address{reason}"
     for listener, reason in full.items():
-        yield f"Nobody new is served by listener {listener}: {reason}. Newcomers wait"
+        yield f"No new client is served by listener {listener}: {reason}. New clients wait"
     for listener, count in unrouted.items():
         yield (
-            f"Nobody is served by listener {listener}: it has no route for what clients ask for; "
-            f"{count:,} {'request' if count == 1 else 'requests'} got 404, and no other one came"
+            f"No client is served by listener {listener}: no route matches their requests; "
+            f"{count:,} {'request' if count == 1 else 'requests'} got 404, and there were no others"
         )

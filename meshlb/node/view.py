@@ -374,7 +374,7 @@ class LiveNode:
             looks = SCAN_PINS if len(page) > SCAN_PINS // 4 else SEARCHED_PINS
             now = self._mesh.clock.now()
             live = (
-                PinView(**_told_of(key, pin, now))
+                PinView(**_pin_fields(key, pin, now))
                 for key, pin in page
                 if pin.is_live(now) and not is_endpoint(pin.backend)
             )
@@ -396,7 +396,7 @@ class LiveNode:
         primary, backup = self._mesh.holders(session_key)
         notes = self._mesh.commit_loop.history.of(session_key)
         return Explanation(
-            **_told_of(session_key, pin, self._mesh.clock.now()),
+            **_pin_fields(session_key, pin, self._mesh.clock.now()),
             home=primary or "",
             backup=backup or "",
             backend_state=state,
@@ -458,7 +458,7 @@ class LiveNode:
         if not self._mesh.forget(name):
             state = known[name].name.lower()
             raise AdminError(
-                409, "not_dead", f"{member} is {state}; only a member that is gone is forgotten"
+                409, "not_dead", f"{member} is {state}; only a dead member can be forgotten"
             )
 
     async def reload(self) -> tuple[str, ...]:
@@ -492,7 +492,7 @@ class LiveNode:
         `beside` contains the files that it names.
         """
         if self.node.pushing is None:
-            message = "this node is of no cluster: write its file, and `meshlb reload`"
+            message = "this node is not in a cluster: edit its file and run `meshlb reload`"
             raise AdminError(409, "no_cluster", message)
         return await self.node.pushing.push(
             content, beside=beside, by=by, is_forced=is_forced, is_for_upgrade=is_for_upgrade
@@ -514,9 +514,11 @@ class LiveNode:
         """Return the node's files, encrypted for holders of a token valid until `until`."""
         cluster, keys = self.node.settings.cluster, self._mesh.keys
         if cluster is None or keys is None:
-            raise AdminError(409, "no_cluster", "this node is of no cluster that one could join")
+            raise AdminError(
+                409, "no_cluster", "this node is not in a cluster, so it cannot be joined"
+            )
         if not time.time() < until <= time.time() + VALID_S + CLOCKS_APART_S:
-            message = "the token has expired; `meshlb invite` on a member prints another one"
+            message = "the token has expired; `meshlb invite` on a member prints a new one"
             raise AdminError(410, "expired", message)
         config = self.node.parts.config.path
         try:
@@ -617,9 +619,11 @@ def _place(address: Address) -> str:
 
 def _reason(pool: Pool, backend: Backend) -> str:
     if backend.presence is DnsPresence.LEAVING and pool.settings.discover is None:
-        return "the file of another node has it, and this node's not yet: reload this one, too"
+        return (
+            "configured on another node, but not yet on this one: update and reload this node too"
+        )
     if backend.presence is DnsPresence.LEAVING and not backend.reason:
-        return f"{pool.settings.discover} does not lead to it any more"
+        return f"{pool.settings.discover} no longer resolves to it"
     return backend.reason
 
 
@@ -635,7 +639,7 @@ def _answers(lately: Answers | None) -> dict[str, Any]:
     }
 
 
-def _told_of(key: SessionKey, pin: Pin, now: float) -> dict[str, Any]:
+def _pin_fields(key: SessionKey, pin: Pin, now: float) -> dict[str, Any]:
     """Return the fields that a pin has both in a list of pins and in an explanation."""
     return {
         "key": key.hex(),

@@ -74,12 +74,14 @@ def test_the_dashboard_asks_for_the_token_says_what_is_wrong_and_drains_a_backen
 ) -> None:
     with Browser(tmp_path) as browser, browser.open(f"http://127.0.0.1:{port}/") as page:
         give_token(page, "guess")
-        page.wait_for(f"{shown('token-fault')}.includes('this is not the token')")
+        page.wait_for(f"{shown('token-fault')}.includes('wrong token')")
         give_token(page, TOKEN)
         page.wait_for("document.getElementById('ask-token').hidden")
         page.wait_for(f"{shown('members')}.includes('lb-1 (this node)')")
         page.wait_for(f"{shown('pools')}.includes('connection refused')")
-        page.wait_for(f"{shown('trouble')}.includes('Nobody is served by pool app: s1 is down')")
+        page.wait_for(
+            f"{shown('trouble')}.includes('pool app is up, so clients get 503: s1 is down')"
+        )
 
         button = "order/app/s1"
         page.wait_for("document.querySelectorAll('#traffic svg polyline').length >= 2")
@@ -88,11 +90,11 @@ def test_the_dashboard_asks_for_the_token_says_what_is_wrong_and_drains_a_backen
         assert "Drain s1 of pool app on all nodes?" in page.evaluate(shown("order-text"))
         page.click("order-no")
         page.wait_for("!document.getElementById('order').open")
-        assert "ordered at" not in page.evaluate(shown("pools"))
+        assert "set by an operator at" not in page.evaluate(shown("pools"))
 
         page.click(button)
         page.click("order-yes")
-        page.wait_for(f"{shown('pools')}.includes('ordered at lb-1')")
+        page.wait_for(f"{shown('pools')}.includes('set by an operator at lb-1')")
         page.wait_for(f"{shown(button)} === 'Serve again'")
         page.screenshot(Path(os.environ.get("MESHLB_SCREENSHOT", tmp_path / "dashboard.png")))
 
@@ -117,14 +119,14 @@ def test_without_its_token_the_dashboard_says_where_it_is_and_shows_nothing_else
     with Browser(tmp_path) as browser, browser.open(f"http://127.0.0.1:{port}/") as page:
         page.wait_for("document.getElementById('ask-token')?.hidden === false")
         lines = [line for line in page.evaluate(VISIBLE).splitlines() if line]
-        assert lines[:3] == ["meshlb", "This node asks for its token", "Admin token"]
+        assert lines[:3] == ["meshlb", "This node requires its admin token", "Admin token"]
         assert "sudo cat /etc/meshlb/token" in page.evaluate(VISIBLE)
         assert "Members" not in page.evaluate(VISIBLE)
         give_token(page, TOKEN)
         page.wait_for(f"{VISIBLE}.includes('Members')")
 
         page.evaluate("sessionStorage.setItem('meshlb-token', 'that of yesterday')")
-        page.wait_for(f"{VISIBLE}.includes('this is not the token')")
+        page.wait_for(f"{VISIBLE}.includes('wrong token')")
         assert "Members" not in page.evaluate(VISIBLE)
 
 
@@ -175,10 +177,15 @@ def answering(status: int, body: str, *, page_class: str = "") -> Iterator[str]:
 @pytest.mark.parametrize(
     ("status", "body", "page_class", "told"),
     [
-        (403, '{"error": {"message": "only root may"}}', "", "This node refuses: only root may"),
+        (
+            403,
+            '{"error": {"message": "only root may"}}',
+            "",
+            "This node refused the request: only root may",
+        ),
         (401, '{"error": {"message": "no token"}}', "reader", "it cannot read the file"),
-        (502, "<h1>Bad Gateway</h1>", "", "the answer is not a node's, status 502"),
-        (200, "", "", "the answer is not a node's, status 200"),
+        (502, "<h1>Bad Gateway</h1>", "", "not from a meshlb node (status 502)"),
+        (200, "", "", "not from a meshlb node (status 200)"),
     ],
     ids=["another user", "a reader without the node's token", "a proxy in between", "nothing"],
 )

@@ -37,13 +37,17 @@ def backends(*states: BackendState, busy: int = 0, waiting: int = 0) -> tuple[Ba
     ("states", "said"),
     [
         ((UP, DOWN), ""),
-        ((DOWN,), "Nobody is served by pool app: s1 is down (refused)"),
-        ((DOWN, MAINTENANCE), "Nobody is served by pool app: s1 is down (refused), s2 is in main"),
+        ((DOWN,), "No backend of pool app is up, so clients get 503: s1 is down (refused)"),
+        (
+            (DOWN, MAINTENANCE),
+            "No backend of pool app is up, so clients get 503: s1 is down (refused), s2 is in main",
+        ),
         (
             (DRAINING, DOWN),
-            "Nobody new is served by pool app: s1 is draining, s2 is down (refused)",
+            "No backend of pool app is up, so new clients get 503: s1 is draining, s2 is down"
+            " (refused)",
         ),
-        ((DOWN,) * 5, "s3 is down (refused), and 2 more do not serve either"),
+        ((DOWN,) * 5, "s3 is down (refused), and 2 more are not up either"),
     ],
 )
 def test_a_pool_serves_nobody_where_no_backend_is_up(states, said) -> None:
@@ -55,7 +59,7 @@ def test_a_pool_serves_nobody_where_no_backend_is_up(states, said) -> None:
 def test_a_pool_without_backends_names_what_should_lead_to_them() -> None:
     known = DiscoveryView(source="dns:app:80", backends=0, answered_at=None, reason="no name")
     assert why_pool("app", PoolSettings(), (), known) == (
-        "Nobody is served by pool app, which has no backend: dns:app:80 leads to none (no name)"
+        "Pool app has no backend, so clients get 503: dns:app:80 resolves to none (no name)"
     )
 
 
@@ -83,7 +87,9 @@ def test_a_listener_is_full_once_no_process_lets_anybody_in():
     assert "1,024 open files" in found["web"]
     assert "`max_connections`" in found["api"]
     (said, _) = why_node(is_strict=False, minority="", addresses={}, unrouted={}, full=found)
-    assert said.startswith("Nobody new is served by listener web: the node has no free descriptor")
+    assert said.startswith(
+        "No new client is served by listener web: the node has run out of file descriptors"
+    )
 
 
 def test_a_node_says_who_does_not_come_as_far_as_a_pool() -> None:
@@ -96,7 +102,9 @@ def test_a_node_says_who_does_not_come_as_far_as_a_pool() -> None:
         unrouted={"web": 1},
     )
     for said, part in zip(
-        found, ("refused without a majority", "at 10.0.0.2: no node", "has no route"), strict=True
+        found,
+        ("refused without a majority", "at 10.0.0.2: no node", "no route matches"),
+        strict=True,
     ):
         assert part in said
     assert not list(
