@@ -55,7 +55,7 @@ class SharedByClients:
     """The time between two messages of a client."""
     stay_s: tuple[float, float] = (4.0, 12.0)
     """The time on one connection, before the client roams to another node."""
-    word_s: float = 3.0
+    report_delay_s: float = 3.0
     """How long it may take until a node reports that a backend is out of service."""
 
 
@@ -143,7 +143,7 @@ class DemoClient:
         if self._met is not None and about.get("boot") == self._met.boot:
             self._world.score.asked += 1
         elif self._met is not None:
-            what = f"asked {node} and met {about.get('backend')}"
+            what = f"sent a request through {node} and reached {about.get('backend')}"
             if fault := await self._fault(self._met, what):
                 self._lose(fault)
 
@@ -210,7 +210,7 @@ class DemoClient:
         """Return why the process should still be the `former` one; empty if it need not be."""
         change = BackendChange(former.backend, former.at, trio.current_time(), what)
         if self._world.outages.fault(change):
-            await trio.sleep(self._world.word_s)
+            await trio.sleep(self._world.report_delay_s)
         return self._world.outages.fault(change)
 
     def _lose(self, how: str, what: str = "BACKEND") -> None:

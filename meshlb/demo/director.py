@@ -135,7 +135,7 @@ class Director:
         if self._problem:
             return
         self._is_whole = True
-        self._story.add("the mesh is whole: every node is ready and sees every other", "good")
+        self._story.add("the mesh is up: every node is ready and sees every other", "good")
         for child in self._stage.children:
             nursery.start_soon(self._keep_running, child)
         nursery.start_soon(watch.run)
@@ -170,16 +170,16 @@ class Director:
             while True:
                 for child in self._stage.children:
                     if not child.is_running:
-                        return f"{child.name} ended at once\n{child.last_words()}"
+                        return f"{child.name} exited during start-up\n{child.log_tail()}"
                 await watch.poll()
                 up = [backend["state"] == "up" for backend in watch.backends.values()]
                 if watch.is_whole and all(up):
                     return ""
                 await trio.sleep(LOOK_S)
         words = [
-            f"{node.name}: {node.child.last_words()}"
+            f"{node.name}: {node.child.log_tail()}"
             for node in self._stage.nodes
-            if not watch.sights[node.name].is_ready
+            if not watch.snapshots[node.name].is_ready
         ]
         return "\n".join([f"the mesh did not come up within {START_S:g} s", *words])
 
@@ -205,7 +205,7 @@ class Director:
         victim = among[1]
         self._story.add(
             f"the demo now kills {victim.name} (pid {victim.child.pid}) with SIGKILL; "
-            "--no-kill leaves it alone"
+            "--no-kill turns this off"
         )
         victim.child.kill()
 

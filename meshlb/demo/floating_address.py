@@ -69,7 +69,7 @@ def main() -> None:
         isolate()
         trio.run(show, Path(sys.argv[1]))
     except OSError as error:
-        emit(f"no floating address is shown: namespaces cannot be made here ({error.strerror})")
+        emit(f"no floating address is shown: cannot create network namespaces ({error.strerror})")
     except MachinesError as error:
         emit(f"no floating address is shown: {' '.join(str(error).split())}")
 

@@ -51,7 +51,7 @@ class MeshWatch:
         self._nodes = nodes
         self._story = story
         self._http = http
-        self.sights: dict[str, NodeSnapshot] = {node.name: NodeSnapshot() for node in nodes}
+        self.snapshots: dict[str, NodeSnapshot] = {node.name: NodeSnapshot() for node in nodes}
         self._outages = outages
 
     async def run(self) -> None:
@@ -70,11 +70,11 @@ class MeshWatch:
         async with trio.open_nursery() as nursery:
             for node in self._nodes:
                 nursery.start_soon(look_at, node)
-        before = self.sights
-        self.sights = {node.name: found[node.name] for node in self._nodes}
-        for sight in self.sights.values():
-            if sight.answers:
-                self._outages.note(sight.backends.values(), trio.current_time())
+        before = self.snapshots
+        self.snapshots = {node.name: found[node.name] for node in self._nodes}
+        for snapshot in self.snapshots.values():
+            if snapshot.answers:
+                self._outages.note(snapshot.backends.values(), trio.current_time())
         self._report_changes(before)
 
     @property
@@ -82,20 +82,20 @@ class MeshWatch:
         """Whether every node is ready and sees all others as alive."""
         names = {node.name for node in self._nodes}
         return all(
-            sight.is_ready
-            and {name for name, at in sight.members.items() if at == "alive"} == names
-            for sight in self.sights.values()
+            snapshot.is_ready
+            and {name for name, at in snapshot.members.items() if at == "alive"} == names
+            for snapshot in self.snapshots.values()
         )
 
     @property
     def backends(self) -> dict[str, dict[str, Any]]:
         """The backends as one node sees them, with the connections of all nodes added up."""
-        answering = [sight for sight in self.sights.values() if sight.answers]
+        answering = [snapshot for snapshot in self.snapshots.values() if snapshot.answers]
         if not answering:
             return {}
         summed = {name: dict(backend) for name, backend in answering[0].backends.items()}
-        for sight in answering[1:]:
-            for name, backend in sight.backends.items():
+        for snapshot in answering[1:]:
+            for name, backend in snapshot.backends.items():
                 summed[name]["connections"] += backend["connections"]
         return summed
 
@@ -133,14 +133,14 @@ class MeshWatch:
     def _report_changes(self, before: dict[str, NodeSnapshot]) -> None:
         """Add one line to the story for each new state, with all nodes that see it."""
         witnesses: dict[tuple[str, str, str], list[str]] = {}
-        for observer, sight in self.sights.items():
+        for observer, snapshot in self.snapshots.items():
             former = before[observer]
-            if not (sight.answers and former.answers):
+            if not (snapshot.answers and former.answers):
                 continue
-            for name, state in sight.members.items():
+            for name, state in snapshot.members.items():
                 if former.members.get(name) not in (None, state):
                     witnesses.setdefault(("sees", name, state), []).append(observer)
-            for name, backend in sight.backends.items():
+            for name, backend in snapshot.backends.items():
                 known = former.backends.get(name, backend)["state"]
                 if known != backend["state"]:
                     witnesses.setdefault(("finds", name, backend["state"]), []).append(observer)

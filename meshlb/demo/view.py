@@ -66,19 +66,21 @@ class Picture:
     def _nodes(self) -> Table:
         table = _grid("node", "pid", "state", "open in a browser", "#pins", "#tunnels", "sees")
         for node in self.stage.nodes:
-            sight = self.watch.sights[node.name]
-            state = "ready" if sight.is_ready else "starting" if node.child.is_running else "gone"
-            seen = Text(" ").join(
-                Text(name, style=COLOURS.get(at, "dim")) for name, at in sight.members.items()
+            snapshot = self.watch.snapshots[node.name]
+            state = (
+                "ready" if snapshot.is_ready else "starting" if node.child.is_running else "gone"
             )
-            connections = sum(backend["connections"] for backend in sight.backends.values())
+            seen = Text(" ").join(
+                Text(name, style=COLOURS.get(at, "dim")) for name, at in snapshot.members.items()
+            )
+            connections = sum(backend["connections"] for backend in snapshot.backends.values())
             table.add_row(
                 node.name,
                 str(node.child.pid),
                 Text(state, style=COLOURS[state]),
                 f"http://{node.http}/",
-                str(sight.status.get("pins", "")),
-                str(connections) if sight.answers else "",
+                str(snapshot.status.get("pins", "")),
+                str(connections) if snapshot.answers else "",
                 seen,
             )
         return table
@@ -122,7 +124,7 @@ def hints(stage: Stage) -> Text:
     for what, how in (
         (
             "shop in a browser",
-            f"http://{stage.nodes[0].http}/   # by HTTP/2: https://{stage.nodes[0].https}/",
+            f"http://{stage.nodes[0].http}/   # with HTTP/2: https://{stage.nodes[0].https}/",
         ),
         (
             "kill a node",
@@ -136,7 +138,7 @@ def hints(stage: Stage) -> Text:
             "drain a backend",
             f"{own_command()} drain --admin http://{node.admin} {stage.backends[-1].name}",
         ),
-        ("look inside", f"http://{stage.nodes[0].admin}/   # the dashboard"),
+        ("see the dashboard", f"http://{stage.nodes[0].admin}/"),
     ):
         text.append(f"{what:<19}", style="dim")
         text.append(how + "\n")
@@ -165,9 +167,10 @@ def summary(score: Score, *, title: str, conflicts: int | None) -> Sequence[str]
     told = "unknown" if conflicts is None else str(conflicts)
     return (
         title,
-        f"  messages              {score.said:,}, and {score.asked:,} requests by other nodes",
+        f"  messages              {score.said:,}, and {score.asked:,} requests through other nodes",
         f"  connections lost      {score.dropped}",
-        f"  returns               {score.returns}, {score.through_another_node} by another node",
+        f"  returns               {score.returns}, {score.through_another_node} through another"
+        " node",
         f"  kept their backend    {score.kept}",
         f"  moved with cause      {score.moved}, {score.moved_with_session} still signed in",
         f"  lost without cause    {len(score.losses)}",

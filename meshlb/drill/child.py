@@ -85,7 +85,7 @@ class Child:
     async def wait(self) -> int:
         """Wait for the end of the process; return its exit status, negative for a signal."""
         assert self._process is not None
-        while (status := self._process.poll()) is None:  # noqa: ASYNC110 - the kernel's word
+        while (status := self._process.poll()) is None:  # noqa: ASYNC110 - see POLL_S
             await trio.sleep(POLL_S)
         return status
 
@@ -104,7 +104,7 @@ class Child:
         self.kill()
         self._process.wait()
 
-    def last_words(self) -> str:
+    def log_tail(self) -> str:
         """Return the end of the log, for a process that ended unexpectedly."""
         with contextlib.suppress(OSError):
             lines = self._log.read_text(encoding="utf-8", errors="replace").splitlines()
@@ -114,4 +114,6 @@ class Child:
 
 def ending(status: int) -> str:
     """Describe how a process ended."""
-    return f"died by {signal.Signals(-status).name}" if status < 0 else f"exited with {status}"
+    return (
+        f"was killed by {signal.Signals(-status).name}" if status < 0 else f"exited with {status}"
+    )

@@ -112,12 +112,12 @@ class DrillMachines:
         self.address = str(ours[0].ip)
         self._binds = [Address(str(own[0].ip), CLUSTER_PORT) for own in theirs]
         try:
-            ip("link add switch type bridge", "link set lo up", *_has("switch", ours))
+            ip("link add switch type bridge", "link set lo up", *_address_commands("switch", ours))
             self.machines = [
                 self._plug_in(f"lb-{number}", own) for number, own in enumerate(theirs, start=1)
             ]
         except OSError as error:
-            raise MachinesError(f"no machines can be made here: {error}") from error
+            raise MachinesError(f"cannot set up the simulated machines: {error}") from error
 
     def _plug_in(self, name: str, own: Sequence[Network]) -> DrillMachine:
         folder, namespace = self._folder, NetworkNamespace()
@@ -127,7 +127,7 @@ class DrillMachines:
             f"link set {name} master switch up",
         )
         with namespace.entered():
-            ip("link set lo up", *_has("eth0", own))
+            ip("link set lo up", *_address_commands("eth0", own))
         node = Child(
             name,
             ["meshlb", "run", str(folder / f"{name}.toml")],
@@ -171,12 +171,12 @@ class DrillMachines:
             while not await self._is_up():
                 for machine in self.machines:
                     if not machine.node.is_running:
-                        words = machine.node.last_words()
-                        raise MachinesError(f"{machine.node.name} ended at once\n{words}")
+                        tail = machine.node.log_tail()
+                        raise MachinesError(f"{machine.node.name} exited during start-up\n{tail}")
                 await trio.sleep(LOOK_S)
             return
-        words = self.machines[0].node.last_words()
-        raise MachinesError(f"the nodes did not come up within {START_S:g} s\n{words}")
+        tail = self.machines[0].node.log_tail()
+        raise MachinesError(f"the nodes did not come up within {START_S:g} s\n{tail}")
 
     async def _is_up(self) -> bool:
         """Return whether all nodes see each other, and each address has a holder and answers."""
@@ -283,7 +283,7 @@ def own_addresses(floating: Network, taken: Collection[Network]) -> list[Network
     return found
 
 
-def _has(interface: str, addresses: Sequence[Network]) -> list[str]:
+def _address_commands(interface: str, addresses: Sequence[Network]) -> list[str]:
     """Return the commands that give an interface its addresses, and bring it up."""
     return [
         *(

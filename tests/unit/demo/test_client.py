@@ -25,7 +25,7 @@ async def play(nodes: dict[str, str], *out_of_service: str) -> Score:
             http=http,
             speak_s=(0.0, 0.01),
             stay_s=(0.0, 0.1),
-            word_s=0.1,
+            report_delay_s=0.1,
         )
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:

@@ -31,7 +31,7 @@ def test_an_unattended_demo_kills_a_node_and_a_backend_and_loses_no_client_nor_b
     assert ended.returncode == 0, ended.stdout + ended.stderr
     assert ended.stderr == ""
     assert "lost without cause    0" in ended.stdout
-    assert len(re.findall(r"(?:lb-2|s2) \(pid \d+\) died by SIGKILL", ended.stdout)) == 2
+    assert len(re.findall(r"(?:lb-2|s2) \(pid \d+\) was killed by SIGKILL", ended.stdout)) == 2
     (moved, signed_in) = re.findall(
         r"moved with cause +(\d+), (\d+) still signed in", ended.stdout
     )[0]

@@ -57,6 +57,6 @@ async def test_a_node_that_does_not_answer_is_no_fault(tmp_path: Path) -> None:
     async with httpx.AsyncClient(trust_env=False) as http:
         watch = MeshWatch([gone], Story(trio.current_time, told.append), http, Outages())
         await watch.poll()
-        assert not watch.sights["lb-1"].answers
+        assert not watch.snapshots["lb-1"].answers
         assert await watch.count_conflicts() is None
     assert told == []

@@ -31,7 +31,7 @@ async def draw(stage: Stage, *, height: int) -> str:
     backend = {"name": "s1", "state": "up", "pins": 7, "connections": 3}
     async with httpx.AsyncClient() as http:
         watch = MeshWatch(stage.nodes, story, http, Outages())
-    watch.sights["lb-1"] = NodeSnapshot(
+    watch.snapshots["lb-1"] = NodeSnapshot(
         status={"ready": True, "pins": 7},
         members={"lb-1": "alive", "lb-2": "dead"},
         backends={"s1": backend},

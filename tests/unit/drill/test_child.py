@@ -22,7 +22,7 @@ async def test_a_child_that_is_killed_reports_its_signal_and_can_start_again(chi
     first = child.pid
     child.kill()
     with trio.fail_after(60):
-        assert ending(await child.wait()) == "died by SIGKILL"
+        assert ending(await child.wait()) == "was killed by SIGKILL"
     child.start()
     assert child.pid != first
     await child.stop()
@@ -45,14 +45,14 @@ async def test_stopping_what_does_not_run_does_nothing(child: Child) -> None:
     assert child.pid == 0
 
 
-async def test_the_last_words_are_the_end_of_the_log(tmp_path: Path) -> None:
+async def test_the_log_tail_is_the_end_of_the_log(tmp_path: Path) -> None:
     child = Child(
         "talker", ["timeit", "-n1", "-r1", "raise SystemExit('no way')"], tmp_path / "log"
     )
     child.start()
     with trio.fail_after(60):
         assert ending(await child.wait()) == "exited with 1"
-    assert child.last_words().endswith("no way")
+    assert child.log_tail().endswith("no way")
 
 
 PARENT = """
