@@ -9,7 +9,7 @@ STAMP := $(VENV)/.installed
 INSTALLING := $(VENV)/.installing
 TESTS_COMPILED := $(VENV)/.tests-compiled
 
-# That of the system, as users have it; `make PYTHON=/path/to/python` overrides it.
+# The system's Python, as users have it; `make PYTHON=/path/to/python` overrides it.
 PYTHON ?= $(shell for candidate in /usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11; do \
 	$$candidate -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null \
 		&& { command -v $$candidate; break; }; done)
@@ -18,7 +18,7 @@ PYTHON ?= $(shell for candidate in /usr/bin/python3 python3 python3.14 python3.1
 DEMO_SECONDS ?=
 DEMO_ARGS    ?=
 
-# Without what earlier ones have compiled a node needs twice the time to start.
+# Without cached bytecode a node takes twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
 # What `make bench` measures: http, http2, bytecode, bodies, kinds, crowds, workers, tls, growth, websocket,
@@ -40,15 +40,15 @@ PYTEST_ARGS ?=
 .DEFAULT_GOAL := help
 .PHONY: help venv install-dependencies install-meshlb test check fmt demo bench sim beside model fuzz lock deb image dist clean
 
-help: ## say what the targets do
+help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-8s %s\n", $$1, $$2 }' Makefile
 
-venv: $(STAMP) ## make .venv with the locked dependencies and meshlb itself
+venv: $(STAMP) ## create .venv with the locked dependencies and meshlb itself
 
-# Of most packages a part is imported, which Python compiles then.
+# Only a part of most packages is imported, and Python compiles that part on demand.
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --no-compile
 
-# Installs by the command $(1), after any other `make` of this checkout, which may have done it.
+# Installs with the command $(1), after waiting for any other `make` here, which may have done it.
 # After Ctrl-C some shells go on, because pip ends as if it had failed: hence the trap.
 install = exec 9< Makefile; flock 9; \
 	test ! -e $(INSTALLING) && \
@@ -80,32 +80,32 @@ install-meshlb:
 	@$(PIP_INSTALL) --no-deps --editable .
 
 # In a new checkout each process of pytest would compile all tests, so one does it first.
-test: $(STAMP) ## the fast checks and, beside them, every test
+test: $(STAMP) ## run all tests, and the fast checks in parallel
 	{ $(CHECK); } & checks=$$!; \
 	test -e $(TESTS_COMPILED) || $(BIN)/python -m pytest --collect-only >/dev/null; touch $(TESTS_COMPILED); \
 	$(BIN)/python -m pytest --numprocesses $(JOBS) --dist worksteal $(PYTEST_ARGS); tests=$$?; \
 	wait $$checks && exit $$tests
 
-check: $(STAMP) ## lint, format, types, import contracts
+check: $(STAMP) ## check lint, format, types and import contracts
 	$(CHECK)
 
-fmt: $(STAMP) ## format, and repair what ruff can
+fmt: $(STAMP) ## format the code, and fix what ruff can
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-demo: $(RUNTIME_STAMP) ## three nodes, three backends, a live view
+demo: $(RUNTIME_STAMP) ## run three nodes and three backends, with a live view
 	@seconds="$(DEMO_SECONDS)"; \
 	if [ -z "$$seconds" ] && [ ! -t 1 ]; then seconds=30; fi; \
 	exec $(BIN)/meshlb demo $${seconds:+--seconds $$seconds} $(DEMO_ARGS)
 
-bench: $(STAMP) ## CPU per request beside HAProxy and nginx; BENCH=websocket for tunnels
+bench: $(STAMP) ## compare CPU per request with HAProxy and nginx; BENCH=websocket for tunnels
 	$(BIN)/python -m tests.bench $(BENCH) $(BENCH_ARGS)
 
-sim: $(STAMP) ## whole nodes in virtual time: SEED=7 NODES=5 STEPS=200, or SEEDS=20000 for a sweep; ROLL=up: mixed releases; WITNESS=1: and a witness; START=1: trouble around starts
+sim: $(STAMP) ## simulate whole nodes in virtual time: SEED=7 NODES=5 STEPS=200, or SEEDS=20000 for a sweep; ROLL=up: mixed releases; WITNESS=1: add a witness; START=1: faults during start-up
 	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),200)) \
 		$(if $(NODES),--nodes $(NODES)) $(if $(STEPS),--steps $(STEPS)) $(if $(ROLL),--roll $(ROLL)) $(if $(START),--start) $(if $(WITNESS),--witness)
 
-beside: $(STAMP) ## imported configurations beside HAProxy and nginx: PROXY=nginx SEED=7 SAMPLES=500
+beside: $(STAMP) ## compare imported configurations with HAProxy and nginx: PROXY=nginx SEED=7 SAMPLES=500
 	$(BIN)/python -m tests.peers.beside $(PROXY) $(if $(SEED),--seed $(SEED)) --samples $(or $(SAMPLES),500)
 
 model: $(STAMP) ## check the models of the protocol with Spin
@@ -121,19 +121,19 @@ fuzz: $(STAMP) ## fuzz with atheris: TARGET=codec, fast_path, http, imports, mem
 	done; \
 	[ -z "$$failed" ] || { echo "fuzz: found faults in$$failed; the inputs are in tests/fuzz/found" >&2; exit 1; }
 
-lock: $(STAMP) ## pin the dependencies anew (versions only: no hashes, no addresses)
+lock: $(STAMP) ## update the pinned dependencies (versions only: no hashes, no addresses)
 	$(BIN)/pip install --quiet --disable-pip-version-check pip-tools
 	$(BIN)/pip-compile --quiet --upgrade --extra dev --strip-extras --no-header --no-annotate \
 		--no-emit-index-url --no-emit-trusted-host --no-emit-find-links \
 		--output-file requirements-dev.lock pyproject.toml
 
-deb: ## a package for this Debian: dist/meshlb_*.deb
+deb: ## build a package for this Debian release: dist/meshlb_*.deb
 	docker/debian/build
 
-image: ## an OCI archive of the image, without Docker: dist/meshlb-image.tar
+image: ## build an OCI archive of the image, without Docker: dist/meshlb-image.tar
 	docker/image
 
-dist: $(STAMP) ## a wheel with the compiled part, and the sources
+dist: $(STAMP) ## build a wheel with the compiled part, and a source archive
 	$(BIN)/pip install --quiet --disable-pip-version-check build
 	MESHLB_NATIVE=1 $(BIN)/python -m build --outdir dist .
 

@@ -24,7 +24,7 @@ COPY dist/meshlb.deb /build/dist/
 FROM built AS package
 
 FROM ${DEBIAN}
-# Before the package, which would give its user any number.
+# Create the user first, because the package would give it an arbitrary uid.
 RUN groupadd --system --gid 7946 meshlb \
     && useradd --system --uid 7946 --gid meshlb --no-create-home --shell /usr/sbin/nologin meshlb \
     && install --directory --owner meshlb --group root --mode 0770 /var/lib/meshlb /run/meshlb
@@ -39,7 +39,7 @@ VOLUME /var/lib/meshlb
 # 8080 clients; 7946 members, both UDP and TCP. The admin API stays inside the container.
 EXPOSE 8080 7946/tcp 7946/udp
 STOPSIGNAL SIGTERM
-# Healthy is a node that lets clients in.
+# A node is healthy if it accepts clients.
 HEALTHCHECK --interval=15s --timeout=10s --start-period=30s --retries=3 \
     CMD ["meshlb", "status"]
 ENTRYPOINT ["entrypoint"]

@@ -1,12 +1,12 @@
-# Three nodes before three backends, on one network where the name `mesh` resolves to all nodes.
+# Three nodes in front of three backends, on one network where `mesh` resolves to all nodes.
 #
 #   openssl rand -base64 32 > docker/meshlb.secret     # as `meshlb keygen` makes one
 #   docker compose -f docker/compose.yaml up --build
-#   curl -i http://127.0.0.1:8081/      # and 8082, 8083: keep the cookie, meet the same backend
+#   curl -i http://127.0.0.1:8081/      # and 8082, 8083: keep the cookie, reach the same backend
 #   docker compose -f docker/compose.yaml kill lb-2
 #   docker compose -f docker/compose.yaml exec lb-1 meshlb members
 #
-# It takes Compose 2.23.1 or newer, for the configurations of the backends that stand below. The
+# This needs Compose 2.23.1 or newer, for the inline configurations of the backends below. The
 # secret is a file, which user 7946 has to be able to read: a container whose file system is
 # read-only gets no secret from the environment.
 
@@ -16,7 +16,7 @@ x-node: &node
     dockerfile: docker/Dockerfile
   image: meshlb
   restart: unless-stopped
-  init: true # Takes in what `docker compose exec` may leave behind.
+  init: true # Reaps processes that `docker compose exec` may leave behind.
   stop_grace_period: 15s
   read_only: true
   tmpfs:

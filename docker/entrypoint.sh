@@ -4,8 +4,8 @@
 # NODE_NAME and NODE_ADDRESS, in the template as ${NODE_NAME} and ${NODE_ADDRESS}, default to the
 # container's host name and its first address. TEMPLATE and CONFIG say where to read and write.
 #
-# A container whose address is an IPv6 one is reached by that: it stands in brackets where a port
-# follows, and `0.0.0.0:` in the template, all of its addresses, is `[::]:` there.
+# If the container's address is IPv6, it is put in brackets wherever a port follows, and `0.0.0.0:`
+# in the template becomes `[::]:`.
 set -eu
 
 template=${TEMPLATE:-/etc/meshlb/node.toml}
@@ -13,7 +13,7 @@ config=${CONFIG:-/run/meshlb/node.toml}
 name=${NODE_NAME:-$(hostname)}
 address=${NODE_ADDRESS:-$(hostname -i | cut -d ' ' -f 1)}
 
-# What `sed` would take for more than a character.
+# Escapes the characters that are special in a replacement of `sed`.
 literally() {
     printf '%s' "$1" | sed 's/[\\&|]/\\&/g'
 }

@@ -1,14 +1,14 @@
-# Three nodes before the pods of a StatefulSet `app`, whose headless Service is `app` too, with a port
-# named `http`. The nodes find the pods by that Service: `kubectl scale statefulset app` is enough.
+# Three nodes in front of the pods of a StatefulSet `app`. Its headless Service is also `app`, with
+# a port named `http`. The nodes find the pods through it: `kubectl scale statefulset app` is enough.
 #
 #   kubectl create secret generic meshlb --from-literal=secret="$(openssl rand -base64 32)" \
 #       --from-literal=token="$(openssl rand -hex 32)"
 #   kubectl apply -f docker/kubernetes.yaml
 #   kubectl exec meshlb-0 -- meshlb members
 #
-# `image` is what docker/Dockerfile builds, in a registry that the cluster can reach. In a cluster
-# with IPv6 addresses the entry point has the node listen at those; in one with both kinds, at that
-# kind which is the first of a pod's.
+# `image` is what docker/Dockerfile builds, in a registry that the cluster can reach. In an IPv6
+# cluster the entry point makes the node listen on IPv6; in a dual-stack cluster it uses the family
+# of the pod's first address.
 
 apiVersion: v1
 kind: Service
@@ -16,7 +16,7 @@ metadata:
   name: meshlb
 spec:
   type: LoadBalancer
-  externalTrafficPolicy: Local # Nodes see who the client is.
+  externalTrafficPolicy: Local # Nodes see the client's address.
   selector: { app: meshlb }
   ports:
     - { name: web, port: 80, targetPort: web }
@@ -38,7 +38,7 @@ kind: PodDisruptionBudget
 metadata:
   name: meshlb
 spec:
-  maxUnavailable: 1 # While machines are emptied, too, nodes leave one by one.
+  maxUnavailable: 1 # Nodes leave one at a time, also while machines are drained.
   selector:
     matchLabels: { app: meshlb }
 ---
@@ -110,10 +110,10 @@ spec:
             - { name: mesh, containerPort: 7946 }
             - { name: mesh-udp, containerPort: 7946, protocol: UDP }
           lifecycle:
-            # New clients come until every machine, and a load balancer before them, has heard that
-            # the pod ends. The node serves them meanwhile, and leaves after that.
+            # New clients keep coming until every machine, and any load balancer in front, knows
+            # that the pod is terminating. The node serves them meanwhile, and leaves after that.
             preStop: { exec: { command: [sleep, "10"] } }
-          startupProbe: # After a crash the node reads its pins through before it answers.
+          startupProbe: # After a crash the node reads all its pins before it answers.
             httpGet: { path: /healthz, port: admin }
             periodSeconds: 2
             failureThreshold: 150

@@ -11,13 +11,13 @@ ESCAPED = str.maketrans({"\\": r"\e", "-": r"\-"})
 
 
 def text(plain: str) -> str:
-    """Words for a manual page: no line of it is taken for a request."""
+    """Escape text for a manual page, so that no line is read as a roff request."""
     lines = plain.translate(ESCAPED).splitlines()
     return "\n".join(r"\&" + line if line.startswith((".", "'")) else line for line in lines)
 
 
 def options(command: click.Command, context: click.Context) -> str:
-    """A paragraph for each option and argument."""
+    """Return a paragraph for each option and argument."""
     records = [parameter.get_help_record(context) for parameter in command.get_params(context)]
     return "".join(
         f".TP\n.B {text(names)}\n{text(words)}\n" for names, words in filter(None, records)
@@ -25,7 +25,7 @@ def options(command: click.Command, context: click.Context) -> str:
 
 
 def page() -> str:
-    """The whole page."""
+    """Return the whole page."""
     date = time.strftime("%Y-%m-%d", time.gmtime())
     parts = [
         f'.TH MESHLB 1 "{date}" "meshlb {__version__}" "User Commands"',

@@ -1,7 +1,7 @@
-# What is often changed in docker/kubernetes.yaml. Copy this file to `kustomization.yaml` in a folder
-# of yours, keep of it what you need, and say: kubectl apply -k FOLDER
+# Common changes to docker/kubernetes.yaml. Copy this file to `kustomization.yaml` in a folder
+# of yours, keep what you need, and run: kubectl apply -k FOLDER
 
-resources: [../meshlb/docker] # In a checkout beside that folder.
+resources: [../meshlb/docker] # In a checkout next to that folder.
 namespace: shop
 
 # Instead of a load balancer; at most one of them.
@@ -11,12 +11,12 @@ namespace: shop
 replicas: [{ name: meshlb, count: 5 }]
 images: [{ name: meshlb, newName: registry.example/meshlb, newTag: "0.2" }]
 
-# That of the ConfigMap in docker/kubernetes.yaml, with your pools. When it changes, the pods are
-# replaced one by one.
+# node.toml is the file from the ConfigMap in docker/kubernetes.yaml, with your pools. When it
+# changes, the pods are replaced one by one.
 configMapGenerator:
   - { name: meshlb-config, files: [node.toml] }
 
-# Each made by `meshlb keygen`. Or leave this out, and have the last line name a Secret that is there.
+# Create both files with `meshlb keygen`. Or omit this, and name an existing Secret in the last line.
 secretGenerator:
   - { name: meshlb, files: [secret, token] }
 

@@ -1,5 +1,5 @@
-# An ingress controller stands before the nodes. It has to be in `trusted_proxies` of node.toml, for
-# nodes to see who the client is.
+# An ingress controller is in front of the nodes. Add it to `trusted_proxies` in node.toml, so that
+# the nodes see the client's address.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources: [ingress.yaml]
