@@ -21,7 +21,7 @@ DEMO_ARGS    ?=
 # Without cached bytecode a node takes twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-# What `make bench` measures: http, http2, bytecode, bodies, kinds, crowds, workers, tls, growth, websocket,
+# What `make bench` measures: http, https, bytecode, bodies, kinds, crowds, workers, growth, websocket,
 # idle_tunnels, race, claims, agreement, visibility, join, restart, crash, replacement,
 # values, stored, losses, express, latency, sites, addresses, acme, limits, limited or start.
 BENCH      ?= http

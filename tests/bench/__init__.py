@@ -3,9 +3,10 @@
 `docs/performance.md` has the figures, and says which goals are missed. A ratio is to the better of
 HAProxy and nginx in the same run, or to Redis. `frame` says what a bench is.
 
-- HTTP: CPU of a sticky request 1.0, without the compiled part 1.3, by HTTP/2 1.2, on a kept TLS
-  connection 1.0; requests a second with two workers 1.0; p50 and p99 under half of the load that
-  saturates 1.0; new TLS connections a second 0.9.
+- HTTP: CPU of a sticky request 1.0, without the compiled part 1.3; requests a second with two
+  workers 1.0; p50 and p99 under half of the load that saturates 1.0.
+- HTTPS: CPU of a request by HTTP/1.1, also plain, and of a WebSocket message 0.8; every other row
+  of `https` but the memory 1.0; clients that keep no cookies leave no pins.
 - WebSockets: added round trip 0.25; CPU at 4,000 messages a second 0.4, saturated 0.9; bulk for a
   second of CPU 2; memory of an idle one with a pin, in the kernel relay, 1,000 bytes.
 - New pins: 0.45 of the rate of HAProxy's peers; a claim takes 1 ms more than a known key, at
@@ -21,11 +22,9 @@ The figures are those of these commands, on a quiet machine, with Debian's Pytho
     make bench BENCH=latency BENCH_ARGS="--rounds 4 --seconds 3"
     make bench BENCH=bodies BENCH_ARGS="--rounds 2 --seconds 2"
     make bench BENCH=kinds BENCH_ARGS="--rounds 2"
-    make bench BENCH=http2 BENCH_ARGS="--seconds 3"
     make bench BENCH=workers BENCH_ARGS="--rounds 3 --seconds 3"
     make bench BENCH=crowds BENCH_ARGS="--rounds 6"
     make bench BENCH=start BENCH_ARGS="--beside release=/path/to/its/python"
-    make bench BENCH=tls BENCH_ARGS="--rounds 2 --seconds 2"
     make bench BENCH=claims BENCH_ARGS=--haproxy
     make bench BENCH=values BENCH_ARGS="--seconds 3"
     make bench BENCH=express BENCH_ARGS="--rounds 3 --seconds 4"            # and --rate 100

@@ -21,8 +21,7 @@ from rich.console import Console
 from rich.table import Table
 
 from tests.bench.http import many_routes
-from tests.bench.http2 import cookie_of_new_client
-from tests.bench.load import collect_cookies, h2load
+from tests.bench.load import collect_cookies, cookie_of_new_client, h2load
 from tests.bench.proxies import meshlb, side_by_side
 from tests.peers.harness.backends import Backend
 from tests.peers.harness.child import REPOSITORY, wait_until

@@ -89,6 +89,8 @@ def ending(children: Sequence[Child]) -> Iterator[None]:
 
 def chosen(names: str, among: Mapping[str, T]) -> dict[str, T]:
     """Those that an option names, separated by commas; all where it names none."""
+    if unknown := [name for name in names.split(",") if names and name not in among]:
+        raise SystemExit(f"expected some of {', '.join(among)}; got {', '.join(unknown)}")
     return {name: among[name] for name in names.split(",")} if names else {**among}
 
 
@@ -110,14 +112,18 @@ def mesh_of_three(root: Path, **plan: Any) -> Mesh:
 
 
 def in_turn(
-    rounds: int, subjects: Mapping[str, T], measure: Callable[[T], Sequence[float]]
+    rounds: int,
+    subjects: Mapping[str, T],
+    measure: Callable[[T], Sequence[float]],
+    *,
+    warm_up: bool = True,
 ) -> dict[str, list[float]]:
-    """The medians of what `measure` says of each subject; a first round warms up."""
+    """The medians of what `measure` says of each subject; a first round may warm up."""
     rows: dict[str, list[Sequence[float]]] = {name: [] for name in subjects}
-    for _ in range(1 + rounds):
+    for _ in range(warm_up + rounds):
         for name, subject in subjects.items():
             rows[name].append(measure(subject))
-    return {name: medians(measured[1:]) for name, measured in rows.items()}
+    return {name: medians(measured[warm_up:]) for name, measured in rows.items()}
 
 
 def medians(rows: Sequence[Sequence[float]]) -> list[float]:

@@ -3,7 +3,7 @@
     --rounds N --seconds N --proxies haproxy,nginx,meshlb
 
 A first round finds out how much each proxy can do; then all get half of what the slowest of them
-could, at an even pace. As in `http2`, the clients send the same cookie.
+could, at an even pace. The clients send the same cookie, for h2load knows one list of fields.
 """
 
 from pathlib import Path

@@ -152,6 +152,17 @@ def collect_cookies(proxy: Backend, clients: int = CLIENTS) -> list[str]:
     return cookies
 
 
+def cookie_of_new_client(port: int) -> str:
+    """What a client that comes for the first time would send in its Cookie field from then on."""
+    argv = [tool("curl"), "-sS", "--http2-prior-knowledge", "-o/dev/null", "-D-"]
+    head = subprocess.run(
+        [*argv, f"http://127.0.0.1:{port}/"], capture_output=True, text=True, check=True
+    ).stdout
+    # nginx sets no cookie; there the client brings the one of its application.
+    cookie = re.search(r"(?im)^set-cookie: ([^;\r]+)", head)
+    return cookie[1] if cookie else "LB=1"
+
+
 def found(pattern: str, report: str) -> str:
     """What the group of `pattern` matches in a report that always has it."""
     match = re.search(pattern, report)

@@ -2,7 +2,8 @@
 
 One process and one core each; or several `workers`, which may use all cores. With certificate files
 they end TLS, each by its own defaults, which come to the same. With `http2` clients speak that,
-from their first byte where there is no TLS. Whatever else a bench wants of one is more lines of its
+from their first byte where there is no TLS. With `grpc` backends speak it too, and nothing is
+sticky, as gRPC clients keep no cookies. Whatever else a bench wants of one is more lines of its
 configuration.
 """
 
@@ -48,7 +49,7 @@ backend app
     balance roundrobin
     option forwardfor
     http-reuse always
-    cookie LB insert indirect nocache
+    {cookie}
 {servers}
 """
 
@@ -73,7 +74,7 @@ http {{
         listen 127.0.0.1:{port} backlog=4096 {tls}
         location / {{
             {location}
-            proxy_pass http://app;
+            {forward}
             proxy_http_version 1.1;
             proxy_read_timeout 1h;
             proxy_set_header Host $http_host;
@@ -84,6 +85,8 @@ http {{
     }}
 }}
 """
+
+NGINX_GRPC = "grpc_pass grpc://app; grpc_set_header X-Forwarded-For $proxy_add_x_forwarded_for;"
 
 MESHLB_CONFIG = """
 [node]
@@ -116,6 +119,7 @@ def haproxy(
     workers: int = 0,
     clients: int = CLIENTS,
     http2: bool = False,
+    grpc: bool = False,
     frontend: str = "",
 ) -> Backend:
     """HAProxy, which inserts its own cookie that names the server."""
@@ -123,9 +127,10 @@ def haproxy(
     if files is not None:
         both = folder / "both.pem"
         both.write_bytes(files.cert.read_bytes() + files.key.read_bytes())
-        tls = f"ssl crt {both} alpn {'h2' if http2 else 'http/1.1'}"
+        tls = f"ssl crt {both} alpn {'h2,http/1.1' if http2 else 'http/1.1'}"
     servers = "\n".join(
         f"    server {backend.name} 127.0.0.1:{backend.port} cookie {backend.name}"
+        + (" proto h2" if grpc else "")
         for backend in backends
     )
     port, config = free_port(), folder / "haproxy.cfg"
@@ -137,6 +142,7 @@ def haproxy(
             workers=workers or 1,
             clients=clients,
             frontend=frontend,
+            cookie="" if grpc else "cookie LB insert indirect nocache",
         )
     )
     return _on_its_core(haproxy_with(config, folder, port), workers)
@@ -164,6 +170,7 @@ def nginx(
     workers: int = 0,
     clients: int = CLIENTS,  # more than that may connect
     http2: bool = False,
+    grpc: bool = False,
     http: str = "",
     location: str = "",
 ) -> Backend:
@@ -186,6 +193,7 @@ def nginx(
             tls=tls,
             http=http,
             location=location,
+            forward=NGINX_GRPC if grpc else "proxy_pass http://app;",
         )
     )
     argv = [tool("nginx"), "-e", "stderr", "-p", str(folder), "-c", str(config)]
@@ -202,6 +210,7 @@ def meshlb(
     workers: int = 0,
     clients: int = CLIENTS,
     http2: bool = False,
+    grpc: bool = False,
     listener: str = "",
     pool: str = "",
     environment: Mapping[str, str] | None = None,
@@ -225,8 +234,8 @@ def meshlb(
             workers=workers,
             clients=clients,
             listener=listener,
-            pool=pool,
-            sticky=sticky,
+            pool=pool + ('\nprotocol = "h2"' if grpc else ""),
+            sticky="" if grpc else sticky,
         )
     )
     node = Backend("meshlb", [PYTHON, "-m", module, "run", str(config)], folder, port)

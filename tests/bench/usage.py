@@ -1,6 +1,7 @@
 """What processes use: CPU time and memory, and CPU time that the kernel spends on their behalf."""
 
 import os
+import time
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,6 +13,9 @@ TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 KERNEL_THREADS = 2
 """The parent of all of them."""
+
+PROCESS_CLOCK = 2
+"""The low bits of the id that `clock_getcpuclockid` makes of a pid."""
 
 BLOCK_BYTES = 512
 """The unit of `st_blocks`, whatever the file system's."""
@@ -49,6 +53,31 @@ class CpuTime:
     @property
     def total_s(self) -> float:
         return self.user_s + self.system_s
+
+
+@dataclass(frozen=True, slots=True)
+class Scheduling:
+    """How long threads have run, by a finer clock than `CpuTime`'s, and how often they slept."""
+
+    running_s: float
+    sleeps: int
+    """Voluntary context switches."""
+
+    @classmethod
+    def of(cls, child: Child) -> "Scheduling":
+        """Add up the threads of a process and of its descendants."""
+        running_ns = sleeps = 0
+        for pid in family(child.pid):
+            for task in Path(f"/proc/{pid}/task").iterdir():
+                with suppress(OSError):  # It has ended meanwhile.
+                    status = (task / "status").read_text()
+                    sleeps += int(status.partition("\nvoluntary_ctxt_switches:")[2].split()[0])
+            # The clock of a process also counts its threads that have ended.
+            running_ns += time.clock_gettime_ns(~pid << 3 | PROCESS_CLOCK)
+        return cls(running_ns / 1e9, sleeps)
+
+    def __sub__(self, earlier: "Scheduling") -> "Scheduling":
+        return Scheduling(self.running_s - earlier.running_s, self.sleeps - earlier.sleeps)
 
 
 def used_cpu_s() -> float:
