@@ -26,6 +26,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # values, stored, losses, express, latency, sites, addresses, acme, limits, limited or start.
 BENCH      ?= http
 BENCH_ARGS ?=
+# `https` runs in a root of Debian 13 where the machine has another release: BENCH_ROOT=folder or none.
 
 # Tests at a time: those with real processes mostly wait for time-outs, so more than there are cores.
 JOBS ?= $(shell jobs=$$(($$(nproc) * 3)); echo $$((jobs < 16 ? jobs : 16)))

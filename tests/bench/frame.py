@@ -26,7 +26,7 @@ from typing import Any, TypeVar
 from rich.console import Console
 from rich.table import Table
 
-from tests.bench import rivals
+from tests.bench import debian_root, rivals
 from tests.peers.harness import backends
 from tests.peers.harness.backends import Backend
 from tests.peers.harness.child import Child
@@ -46,6 +46,8 @@ def main() -> None:
     name = sys.argv[1]
     module = import_module(f"tests.bench.{name}")
     given = options(module.bench, sys.argv[2:], name=name, description=module.__doc__)
+    if getattr(module, "NEEDS_DEBIAN_13", False):
+        debian_root.enter(name, sys.argv[2:])
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(max(soft, OPEN_FILES), hard), hard))
     rivals.prefer()

@@ -25,13 +25,16 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from tests.bench import https_load
+from tests.bench import debian_root, https_load
 from tests.bench.frame import LOAD_CORE, chosen, ending, in_turn
 from tests.bench.https_load import CALL, FILE, HOST, MESSAGE, UPLOAD, Clients, Load, clients_of
 from tests.bench.proxies import PROXIES, Start, side_by_side
 from tests.bench.usage import CpuTime, Scheduling
 from tests.fakes.certificates import Authority, Files
 from tests.peers.harness.backends import Backend
+
+NEEDS_DEBIAN_13 = True
+"""All proxies are to use the same OpenSSL; see `debian_root`."""
 
 PLAIN_PYTHON = "meshlb as plain Python"
 
@@ -111,6 +114,7 @@ def bench(
         shown = (f"{kind} {getattr(f, row.figure):,.1f}" for kind, f in results[name].items())
         print("", ", ".join(shown), flush=True)
     print_tables(results, [*kinds])
+    print(debian_root.describe())
 
 
 def rows_named(words: str) -> dict[str, Row]:
@@ -169,8 +173,14 @@ def measure_row(
             kind: (proxy, stack.enter_context(clients_of(proxy, row.load, stage.root)))
             for kind, proxy in started.items()
         }
-        for _, clients in subjects.values():
-            clients.run(min(WARM_UP_S, seconds))
+        agreed = {
+            kind: clients.run(min(WARM_UP_S, seconds)).algorithms
+            for kind, (_, clients) in subjects.items()
+        }
+        if len(set(agreed.values())) > 1:
+            print(f"(WARNING: the proxies chose different algorithms: {agreed}) ", end="")
+        elif row.load.tls and row.load.closes:
+            print(f"({set(agreed.values()).pop()}) ", end="", flush=True)
         one_round = partial(measure, load=row.load, seconds=seconds)
         medians = in_turn(rounds, subjects, lambda each: astuple(one_round(*each)), warm_up=False)
     return {kind: Figures(*figures) for kind, figures in medians.items()}
@@ -227,7 +237,7 @@ def print_tables(results: Results, kinds: Sequence[str]) -> None:
         "CPU µs of the proxy for each, unless the row says otherwise", "", *kinds, *ratios
     )
     main.columns[1].justify = "left"
-    how = _table("sleeps for each request · busy · user µs · requests/s", *kinds)
+    how = _table("sleeps/request, busy, user µs, requests/s", *kinds)
     for name, by_kind in results.items():
         row = ROWS[name]
         values = {kind: getattr(figures, row.figure) for kind, figures in by_kind.items()}

@@ -3,8 +3,8 @@
  *     https_client PORT SCRIPT STREAMS ANSWER_BYTES [tls] [h2] [close] [resume] [websocket] [grpc]
  *
  * For each line of its input, a number of seconds, it keeps STREAMS requests in flight on each
- * connection, waits for the last answer, and prints the count, the seconds and the median µs.
- * Anything but status 200 with a body of ANSWER_BYTES ends it with an error.
+ * connection, waits for the last answer, and prints the count, the seconds, the median µs and the
+ * algorithms of TLS. Anything but status 200 with a body of ANSWER_BYTES ends it with an error.
  *
  * SCRIPT is made of 32-bit numbers and of strings that begin with their size: the body of each
  * request (or the WebSocket message), the number of connections, and for each connection the number
@@ -55,6 +55,7 @@ static int port, poll_fd, stream_count;
 static long answer_bytes, body_bytes, busy, answered, pages;
 static const uint8_t *body;
 static SSL_CTX *context;
+static const char *group = "", *cipher = "";
 static float samples_us[SAMPLES_MAX];
 
 static double now_s(void) {
@@ -222,6 +223,8 @@ static bool shake_hands(Connection *c) {
         FAIL("the TLS handshake failed: %s", ERR_error_string(ERR_get_error(), NULL));
     }
     if (c->session && !SSL_session_reused(c->tls)) FAIL("a TLS session was not resumed");
+    group = SSL_group_to_name(c->tls, SSL_get_negotiated_group(c->tls));
+    cipher = SSL_get_cipher_name(c->tls);
     return true;
 }
 
@@ -299,7 +302,7 @@ static void run(Connection *connections, int count, double seconds) {
     double took_s = now_s() - began_s;
     long sampled = MIN(answered, SAMPLES_MAX);
     qsort(samples_us, sampled, sizeof *samples_us, ascending);
-    printf("%ld %f %f\n", answered, took_s, samples_us[sampled / 2]);
+    printf("%ld %f %f %s %s\n", answered, took_s, samples_us[sampled / 2], group, cipher);
     fflush(stdout);
 }
 
@@ -355,6 +358,10 @@ int main(int argc, char **argv) {
     pages = time(NULL) % 100 * 1000000; /* Not the pages of the previous run. */
     context = SSL_CTX_new(TLS_client_method());
     SSL_CTX_set_min_proto_version(context, TLS1_3_VERSION);
+    /* The key shares of browsers, whatever the machine prefers; the first needs OpenSSL 3.5. */
+    if (!SSL_CTX_set1_groups_list(context, "*X25519MLKEM768:*X25519"))
+        SSL_CTX_set1_groups_list(context, "X25519");
+    ERR_clear_error();
     SSL_CTX_set_read_ahead(context, 1);
     SSL_CTX_set_options(context, SSL_OP_IGNORE_UNEXPECTED_EOF);
     SSL_CTX_set_mode(context, SSL_MODE_ENABLE_PARTIAL_WRITE | SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER);

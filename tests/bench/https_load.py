@@ -118,6 +118,8 @@ class Run:
     requests: int
     took_s: float
     median_us: float
+    algorithms: str
+    """The key exchange and the cipher of TLS."""
 
 
 def build(root: Path) -> None:
@@ -161,7 +163,7 @@ class Clients:
         report = process.stdout.readline().split()
         if not report:
             raise SystemExit(f"{self._name} failed a request: {process.stderr.read().strip()}")
-        return Run(int(report[0]), float(report[1]), float(report[2]))
+        return Run(int(report[0]), float(report[1]), float(report[2]), " ".join(report[3:]))
 
 
 @contextmanager
