@@ -194,7 +194,8 @@ static bool must_wait(Connection *c, int result) {
 static bool receive(Connection *c) {
     do {
         uint8_t *room = reserve(&c->in, READ_BYTES_MAX);
-        int size = by_tls ? SSL_read(c->tls, room, READ_BYTES_MAX) : read(c->fd, room, READ_BYTES_MAX);
+        int size = by_tls ? SSL_read(c->tls, room, READ_BYTES_MAX)
+                          : read(c->fd, room, READ_BYTES_MAX);
         if (size <= 0) return must_wait(c, size);
         c->in.end += size;
         by_h2 ? parse_http2(c) : parse_http1(c);
@@ -208,7 +209,8 @@ static void ask_and_send(Connection *c) {
         send_body(c, s);
     }
     for (int size; (size = size_of(&c->out)); c->out.begin += size) {
-        size = by_tls ? SSL_write(c->tls, front(&c->out), size) : write(c->fd, front(&c->out), size);
+        size = by_tls ? SSL_write(c->tls, front(&c->out), size)
+                      : write(c->fd, front(&c->out), size);
         if (size > 0) continue;
         if (must_wait(c, size)) break;
         FAIL("cannot send to the proxy: %s", strerror(errno));

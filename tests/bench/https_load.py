@@ -149,8 +149,8 @@ def start_origins(root: Path, count: int = 2) -> list[Backend]:
 class Clients:
     """The clients of one proxy. They keep their connections and TLS sessions between runs."""
 
-    def __init__(self, name: str, process: "subprocess.Popen[str]") -> None:
-        self._name = name
+    def __init__(self, proxy: Backend, process: "subprocess.Popen[str]") -> None:
+        self._proxy = proxy
         self._process = process
 
     def run(self, seconds: float) -> Run:
@@ -162,7 +162,8 @@ class Clients:
         os.write(process.stdin.fileno(), f"{seconds}\n".encode())
         report = process.stdout.readline().split()
         if not report:
-            raise SystemExit(f"{self._name} failed a request: {process.stderr.read().strip()}")
+            complaint, log = process.stderr.read().strip(), self._proxy.output().splitlines()[-3:]
+            raise SystemExit("\n".join([f"{self._proxy.name} failed a request: {complaint}", *log]))
         return Run(int(report[0]), float(report[1]), float(report[2]), " ".join(report[3:]))
 
 
@@ -184,7 +185,7 @@ def clients_of(proxy: Backend, load: Load, root: Path) -> Iterator[Clients]:
     pipe = subprocess.PIPE
     with subprocess.Popen(argv, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as process:
         try:
-            yield Clients(proxy.name, process)
+            yield Clients(proxy, process)
         finally:
             process.kill()
 

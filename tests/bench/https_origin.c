@@ -1,4 +1,4 @@
-/* The backend of the bench `https`. It costs less than any proxy, so that a proxy never waits for it.
+/* The backend of the bench `https`. It is cheap, so that a proxy seldom waits for it.
  *
  *     https_origin PORT PAGE_BYTES FILE_BYTES
  *
@@ -20,7 +20,7 @@ typedef struct {
     Queue in, out;
     long unread, answer_bytes;
     uint32_t used_window;
-    bool is_watched, has_answered;
+    bool is_watched;
 } Connection;
 
 static int poll_fd;
@@ -49,13 +49,14 @@ static void accept_http2(Connection *c) {
 /* Each of these handles what has come in its state, and returns false if it needs more. */
 
 static bool on_head(Connection *c) {
-    if (size_of(&c->in) < strlen(PREFACE) && size_of(&c->in) >= 4 && !memcmp(front(&c->in), "PRI ", 4))
-        return false;
+    size_t size = size_of(&c->in);
+    if (size < strlen(PREFACE) && !memcmp(front(&c->in), PREFACE, size)) return false;
     const char *head = next_head(&c->in), *key;
     if (!head) return false;
     if (!strncmp(head, "PRI ", 4)) {
         accept_http2(c);
-    } else if (!strncmp(head, "GET /messages/", 14) && (key = strcasestr(head, "\nsec-websocket-key:"))) {
+    } else if (!strncmp(head, "GET /messages/", 14) &&
+               (key = strcasestr(head, "\nsec-websocket-key:"))) {
         accept_websocket(c, strchr(key, ':') + 1);
     } else {
         c->unread = strncmp(head, "POST ", 5) ? 0 : content_length(head);
@@ -97,23 +98,21 @@ static bool on_message(Connection *c) {
 
 /* Send windows are not tracked: the proxies refill theirs long before small answers use them up. */
 static void answer_call(Connection *c, uint32_t stream) {
-    static const char first_head[] = "\x88\x5f\x10" "application/grpc";
-    static const char first_trailers[] = "\x40\x0b" "grpc-status" "\x01" "0";
-    bool is_first = !c->has_answered; /* Afterwards both fields are in the dynamic table. */
-    const char *head = is_first ? first_head : "\x88\xbf";
-    const char *trailers = is_first ? first_trailers : "\xbe";
-    append_frame(&c->out, HEADERS, END_HEADERS, stream, head, strlen(head));
+    /* No field enters the dynamic table, because nginx has none. */
+    static const char head[] = "\x88\x0f\x10\x10" "application/grpc";
+    static const char trailers[] = "\x00\x0b" "grpc-status" "\x01" "0";
+    append_frame(&c->out, HEADERS, END_HEADERS, stream, head, sizeof head - 1);
     uint8_t *message = append_frame(&c->out, DATA, 0, stream, content, page_bytes);
     message[0] = 0;
     memcpy(message + 1, &(uint32_t){htonl(page_bytes - 5)}, 4);
-    append_frame(&c->out, HEADERS, END_HEADERS | END_STREAM, stream, trailers, strlen(trailers));
-    c->has_answered = true;
+    append_frame(&c->out, HEADERS, END_HEADERS | END_STREAM, stream, trailers, sizeof trailers - 1);
 }
 
 static bool on_frame(Connection *c) {
     Frame frame;
     if (!next_frame(&c->in, &frame)) return false;
-    if (frame.type == SETTINGS && !(frame.flags & ACK)) append_frame(&c->out, SETTINGS, ACK, 0, NULL, 0);
+    if (frame.type == SETTINGS && !(frame.flags & ACK))
+        append_frame(&c->out, SETTINGS, ACK, 0, NULL, 0);
     if (frame.type == PING && !(frame.flags & ACK))
         append_frame(&c->out, PING, ACK, 0, frame.payload, frame.size);
     if (frame.type == DATA) refill(&c->out, 0, &c->used_window, frame.size);
