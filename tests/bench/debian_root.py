@@ -80,7 +80,7 @@ def update_copy(checkout: Path, copy: Path) -> None:
             continue
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(source, target)
-        for each in (name, *Path(name).parents):
+        for each in (Path(name), *Path(name).parents):
             os.chown(copy / each, owner.st_uid, owner.st_gid)
     (copy / COPIED).write_text("\n".join(names))
 

@@ -213,7 +213,7 @@ def known_cookies(proxy: Backend, count: int, *, tls: bool) -> list[str]:
     with trusting().wrap_socket(raw) if tls else raw as client, client.makefile("rb") as answers:
 
         def next_cookie() -> str:
-            head = b"".join(takewhile(bytes.strip, answers)).decode()
+            head = b"".join(takewhile(lambda line: line != b"\r\n", answers)).decode()
             if not head.startswith("HTTP/1.1 200"):
                 raise SystemExit(f"expected status 200 from {proxy.name}, got {head!r}")
             answers.read(PAGE_BYTES)
