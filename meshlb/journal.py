@@ -1,19 +1,19 @@
 """The priority of lines on stderr, where that is the journal of systemd.
 
-There a line says by a number in front how bad it is, see sd-daemon(3), and `journalctl -p warning`
-finds it. Imports nothing that takes time: every command needs it to complain.
+The journal reads the priority from a prefix of each line (see sd-daemon(3)), so that
+`journalctl -p warning` finds it. Imports nothing slow: every command needs it to report errors.
 """
 
 import os
 
 PRIORITIES = {"critical": 2, "error": 3, "warning": 4, "info": 6, "debug": 7}
-"""Of syslog, by the levels of our log."""
+"""The syslog priority of each log level."""
 
 STDERR = 2
 
 
 def is_stderr() -> bool:
-    """Whether stderr goes to the journal: $JOURNAL_STREAM names its device and inode."""
+    """Return whether stderr goes to the journal: $JOURNAL_STREAM names its device and inode."""
     stated = os.environ.get("JOURNAL_STREAM")
     if stated is None:
         return False
@@ -25,6 +25,6 @@ def is_stderr() -> bool:
 
 
 def with_priority(text: str, level: str) -> str:
-    """The text with the priority before each of its lines."""
+    """Return the text with the priority before each of its lines."""
     prefix = f"<{PRIORITIES.get(level, PRIORITIES['info'])}>"
     return prefix + text.replace("\n", f"\n{prefix}")

@@ -112,7 +112,7 @@ class StderrOutlet(io.TextIOBase):
             elif self._pass_on(lines) and self._lines.qsize() < LINES_MAX // 2:
                 count, self._told = self.dropped - self._told, self.dropped
                 if count:
-                    log.warning("lines of this log were dropped", lines=count)
+                    log.warning("log lines dropped", lines=count)
 
     def _pass_on(self, lines: bytes) -> bool:
         """Write, however long it takes; return whether that succeeded."""
@@ -229,7 +229,7 @@ class _AcceptFailures(logging.Handler):
         self._next_at = now + WAITING_LOG_EVERY_S
         error = record.exc_info[1] if record.exc_info else None
         reason = getattr(error, "strerror", None) or record.getMessage()
-        log.error("new connections wait; logged at most once a minute", reason=reason)
+        log.error("cannot accept new connections; logged at most once a minute", reason=reason)
 
 
 class _Quoted:

@@ -86,11 +86,11 @@ class UnixAddress(Address):
 
     @classmethod
     def at(cls, path: str) -> Self:
-        """The socket at a path."""
+        """Return the address of the Unix socket at `path`."""
         return cls("localhost", 0, path)
 
     def __str__(self) -> str:
-        """As in the configuration."""
+        """Return the address as it is written in the configuration."""
         return f"unix:{self.path}"
 
 

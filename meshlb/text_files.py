@@ -8,10 +8,10 @@ from pathlib import Path
 
 
 def text_of(path: Path, content: bytes) -> str:
-    """Return what the file at `path` says whose content is this, whichever encoding it has.
+    """Decode `content`, which was read from `path`, as UTF-8 or UTF-16.
 
     Raises:
-        ValueError: it is no text; names the file and the line.
+        ValueError: it is not valid text; the message names the file and the line.
     """
     try:
         # Some editors begin a file with a byte order mark, and some then go on in UTF-16.
@@ -19,4 +19,6 @@ def text_of(path: Path, content: bytes) -> str:
         return content.decode("utf-16" if marked else "utf-8-sig")
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
-        raise ValueError(f"{path}, line {line}: no UTF-8; save the file in that encoding") from None
+        raise ValueError(
+            f"{path}, line {line}: not valid UTF-8; save the file in that encoding"
+        ) from None

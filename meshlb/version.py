@@ -13,7 +13,7 @@ NEXT_RELEASE = "0.2.0.dev0"
 """A release has no `dev`, and then no commit either."""
 
 REVISION_CHARACTERS = 9
-"""That are shown: `g` and eight digits, as `git describe` has them."""
+"""The length of the revision that is shown: `g` and eight digits, as in `git describe`."""
 
 
 def current_version() -> str:

@@ -238,7 +238,7 @@ class RepairSchedule:
     def _hasten_all(self, now: float) -> None:
         for peer, until in list(self._awaited.items()):
             if now >= until:
-                _log.warning("a table was not compared in time", peer=peer)
+                _log.warning("timed out comparing stick tables with a peer", peer=peer)
                 self._met(peer)
             else:
                 self._send_digest(peer)

@@ -126,7 +126,7 @@ class BackendLoads:
     def _receive(self, sender: NodeName, loads: Loads) -> None:
         """Update the numbers of a member; those of backends that it does not name stay."""
         if not all(0 <= load.number <= CONNECTIONS_MAX for load in loads):
-            raise ValueError("so many connections cannot be")
+            raise ValueError("a connection count is out of range")
         entries = {(load.pool, load.backend): load.number for load in loads}
         said = self._by_member.setdefault(sender, {})
         for backend, count in entries.items():

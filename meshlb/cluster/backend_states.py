@@ -90,8 +90,8 @@ class Overrides:
             self._is_saved = self._file.try_to_save(
                 tuple(self._latest.values()),
                 _log.error,
-                "what operators have said of backends could not be written, and is lost at this"
-                " node if it stops; trying on",
+                "cannot save backend overrides; retrying, as this node would lose them if it"
+                " stopped",
             )
 
     def latest(self, pool: PoolName, backend: BackendName) -> BackendOverride | None:

@@ -140,7 +140,9 @@ class Broadcasts:
         """
         payload = topic.pack(said)
         if len(payload) > PAYLOAD_BYTES_MAX:
-            raise ValueError(f"a payload of {len(payload)} bytes; {PAYLOAD_BYTES_MAX} are allowed")
+            raise ValueError(
+                f"a payload may have at most {PAYLOAD_BYTES_MAX} bytes, found {len(payload)}"
+            )
         async with self._slots:
             self._numbers += 1
             message = Broadcast(self._numbers, topic.name, payload)
@@ -195,7 +197,7 @@ class Broadcasts:
             handler(peer, message.payload)
         except MALFORMED as error:
             _log.warning(
-                "a malformed broadcast", sender=peer, topic=message.topic, reason=str(error)
+                "ignored a malformed broadcast", sender=peer, topic=message.topic, reason=str(error)
             )
 
 

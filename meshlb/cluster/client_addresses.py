@@ -53,7 +53,7 @@ class ClientAddresses:
 
     def _receive(self, sender: NodeName, told: MemberAddresses) -> None:
         if len(told.addresses) > ADDRESSES_MAX or not all(map(_is_address, told.addresses)):
-            raise ValueError("it does not say where its clients go")
+            raise ValueError("the list of addresses for clients is malformed or too long")
         self._known[sender] = told
         self._linked.add(sender)
 

@@ -295,14 +295,14 @@ class Reachability:
                 is_known = self._asked.has_long
                 if self._asked.grow(peer, now) and not is_known:
                     _log.warning(
-                        "no datagram reaches this node at its address",
+                        "UDP from a member does not reach this node at its advertised address",
                         address=str(self._me),
                         member=peer,
                         check=REACHABILITY_CHECK.format("this node's"),
                     )
             elif isinstance(message, Ack) and self._answered.grow(peer, now):
                 _log.warning(
-                    "no datagram reaches a member at its address",
+                    "UDP does not reach a member at its advertised address",
                     address=str(address),
                     member=peer,
                     check=REACHABILITY_CHECK.format("that node's"),

@@ -295,7 +295,7 @@ class Dispatcher:
 
     def link_closed(self, link: Link) -> None:
         """Notify all parts that `link` has closed, and that messages on it may be lost."""
-        _log.info("link closed", peer=link.name, reason=link.close_reason)
+        _log.info("link to a peer closed", peer=link.name, reason=link.close_reason)
         are_synced = self.is_synced() and self.is_synced(link.peer)
         self._synced_peers.closed(link.name, link.peer.boot_id, are_synced=are_synced)
         self.ended.closed(link.name, link.close_reason, self._membership.members())

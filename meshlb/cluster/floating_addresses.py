@@ -113,7 +113,11 @@ class AddressCleanup:
         except OSError as error:
             if not self._is_told:
                 self._is_told = True
-                _log.warning("addresses move late if this node is killed", reason=str(error))
+                _log.warning(
+                    "cannot set up crash clean-up: floating addresses will move more slowly if"
+                    " this node is killed",
+                    reason=str(error),
+                )
 
     def revoke(self) -> None:
         """Cancel the clean-up."""
@@ -256,7 +260,7 @@ class FloatingAddresses:
     def receive_question(self, sender: NodeName, question: LeaseRequest) -> None:
         """Handle the request of a member, which reports its addresses and asks for leases."""
         if max(map(len, (question.held, question.sought, question.able))) > NAMED_MAX:
-            raise ValueError("it names too many addresses")
+            raise ValueError("the lease request lists too many addresses")
         now = self._now()
         if self._holder.receive(sender, question, now):
             self._is_free.set()
@@ -350,14 +354,16 @@ class FloatingAddresses:
                 self._remove(address)  # This process was suspended meanwhile.
                 return
         except InterfaceError as error:
-            _log.error("an address cannot be had", address=address, reason=str(error))
+            _log.error(
+                "cannot add a floating address to its interface", address=address, reason=str(error)
+            )
             self._refused(str(error))
             return
         if address not in self._announcing:
             self.taken += 1
             self._announcing[address] = self._now(), 0
             reason = self._holder.history[address].why
-            _log.info("address taken", address=address, reason=reason)
+            _log.info("floating address acquired", address=address, reason=reason)
             self._announce_again(self._now(), (address,))
             self.on_taken(address)
 
@@ -445,7 +451,7 @@ class FloatingAddresses:
             async with self._without_clients(here) if here else contextlib.nullcontext():
                 self._is_away |= for_good
                 there = [address for address in here if address in self._holder.history]
-                self._release(there, "another node has fewer")
+                self._release(there, "rebalancing: another node holds fewer addresses")
                 if self.addresses and not self._is_resting:
                     self._step(may_serve=self._may_serve())
 
@@ -468,11 +474,11 @@ class FloatingAddresses:
         for address in step.given_up:
             self._remove(address)
             if address in able:
-                self._released[address] = "another node has it since they were cut off"
+                self._released[address] = "another node took it during a partition"
         for address in self._announcing.keys() - self._holder.history.keys():
             del self._announcing[address]
             reason = self._why_given_up(address, may_serve=may_serve)
-            _log.info("address given up", address=address, reason=reason)
+            _log.info("floating address released", address=address, reason=reason)
         self._doubts.forget_all_but(step.probed)
         self._announce_again(now, self._announcing.keys() - {*step.probed})
         self._question = step.question
@@ -486,7 +492,7 @@ class FloatingAddresses:
 
     def _why_given_up(self, address: str, *, may_serve: bool) -> str:
         if self._is_away:
-            return "this node is drained, or leaves"
+            return "this node is drained or leaving"
         if reason := self.why_not(address):
             return reason
         if not may_serve:
@@ -517,7 +523,7 @@ class FloatingAddresses:
             self._places = interfaces_for([*self.addresses.values()], there)
             self._silence.set_interfaces({*self._places.values()}, there, now)
         except OSError as error:
-            self._refused(f"the kernel does not tell of the interfaces: {error}")
+            self._refused(f"cannot read the network interfaces: {error}")
             there, self._places = [], {}
         found = {str(each.address.ip): each.interface for each in there}
         return {address: found[address] for address in self.addresses if address in found}
@@ -543,4 +549,8 @@ class FloatingAddresses:
                 try:
                     self._neighbours.announce(self.addresses[address].ip, self._places[address])
                 except (OSError, KeyError) as error:
-                    _log.warning("an address was not announced", address=address, reason=str(error))
+                    _log.warning(
+                        "cannot announce a floating address to the network",
+                        address=address,
+                        reason=str(error),
+                    )

@@ -97,7 +97,7 @@ class History:
                 before, why = NO_BACKEND, f"the pin to {before} had expired"
             what = _what(backend, epoch, before, is_first=not notes)
             how = "" if rank == Rank.QUORATE else f", {Rank(rank).name.lower()}"
-            told = "" if teller == claimer else f" (told by {teller})"
+            told = "" if teller == claimer else f" (reported by {teller})"
             line = f"{what} by {claimer}, epoch {epoch}{how}{told}"
             notes.append(PinEvent(at, f"{line}: {why}" if why else line))
             before, ended_at = backend, until
@@ -234,7 +234,7 @@ class HealedPartitions:
         return self._over_at
 
     def handle_timer(self, now: float) -> None:
-        """Note that the partition has healed, if its time is over."""
+        """Note that the partition has healed, once it has been over for long enough."""
         if now < self._over_at:
             return
         self._over_at = math.inf
@@ -242,7 +242,7 @@ class HealedPartitions:
         partition.end()
         self.moved += partition.moved
         _log.info(
-            "a partition has healed",
+            "partition healed",
             members=sorted(partition.members),
             pins_moved=partition.moved,
             keys=[move.key.hex() for move in partition.moves[:8]],

@@ -118,7 +118,7 @@ def judge(now: SyncSituation) -> SyncDecision:
     if not now.linked and now.exclusions:
         return SyncDecision(_excluded(now))
     if not now.others and now.age_s < now.may_be_sought_s:
-        return SyncDecision("waiting for members that look for this node")
+        return SyncDecision("waiting for other members to contact this node")
     if unknown := set(now.linked) - {member.name for member in now.others}:
         return SyncDecision(f"waiting to hear from {min(unknown)}")
     live = [member for member in now.others if member.is_live]
@@ -144,7 +144,7 @@ def judge(now: SyncSituation) -> SyncDecision:
             return _pull(unpulled)
         first = min((member.name for member in linked), default=now.me)
         if first < now.me and now.age_s < LINKS_S_MAX:
-            return SyncDecision(f"letting {first} be in sync first")
+            return SyncDecision(f"waiting for {first} to be in sync first")
     return IN_SYNC
 
 
@@ -174,13 +174,13 @@ def _link(member: Member) -> SyncDecision:
 
 def _pull(candidates: list[Member]) -> SyncDecision:
     first = candidates[0]
-    return SyncDecision(f"pulling the table from {first.name}", first, waits_for=first)
+    return SyncDecision(f"pulling the stick table from {first.name}", first, waits_for=first)
 
 
 REFUSED_S: Final = 30.0
 """How long a refusal is remembered: longer than the wait between two dials and their timeouts."""
 
-MTU_CHECK: Final = "the MTU on the way between the two nodes, and that ICMP passes"
+MTU_CHECK: Final = "the path MTU between the two nodes, and that ICMP is not blocked"
 
 
 class TableSync:
@@ -269,7 +269,7 @@ class TableSync:
             self.reason = self._stalled(verdict) or verdict.reason
             if not verdict.reason:
                 self._is_in_sync = True
-                _log.info("in sync", after_s=round(now - self._started_at, 3))
+                _log.info("node in sync with the cluster", after_s=round(now - self._started_at, 3))
                 self._on_synced(now)
             pull_from = verdict.pull_from
         else:
@@ -287,12 +287,12 @@ class TableSync:
         if member.name not in self._logged_stalled:
             self._logged_stalled.add(member.name)
             _log.warning(
-                "a stream to a member opens, but nothing large arrives",
+                "connected to a member, but nothing large arrives; the path MTU may be wrong",
                 member=member.name,
                 address=str(member.address),
                 check=MTU_CHECK,
             )
-        return f"a stream to {member.name} opens, but nothing large arrives: check {MTU_CHECK}"
+        return f"connected to {member.name}, but nothing large arrives: check {MTU_CHECK}"
 
 
 LIVES_MAX: Final = 1_024

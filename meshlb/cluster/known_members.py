@@ -31,7 +31,7 @@ class KnownMembers:
         try:
             self.addresses = tuple(member.address for member in file.load() or ())
         except StoreError as error:
-            _log.warning("the addresses of the members are not known", reason=str(error))
+            _log.warning("cannot read the saved addresses of members", reason=str(error))
         self._saved = frozenset(self.addresses)
 
     def note(self, others: Iterable[Member]) -> None:
@@ -39,6 +39,6 @@ class KnownMembers:
         live = [member.update() for member in others if member.is_live]
         addresses = frozenset(member.address for member in live)
         if live and addresses != self._saved:
-            complaint = "the addresses of the members are not written"
+            complaint = "cannot save the addresses of members"
             if self._file.try_to_save(live, _log.warning, complaint):
                 self._saved = addresses

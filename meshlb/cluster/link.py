@@ -185,7 +185,7 @@ class Link(ABC):
             for plain in self._established.opener.receive(chunk):
                 messages = decode(plain, self._on_unknown)
                 if not STREAM_MESSAGES.issuperset(map(type, messages)):
-                    raise WireError("a message that does not belong on a stream")
+                    raise WireError("received a type of message that is not allowed on a stream")
                 has_frame = True
                 heard += messages
         except (SealError, WireError):

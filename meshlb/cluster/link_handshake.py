@@ -147,4 +147,6 @@ def _with_names(greeting: Greeting, stream: TlsStream) -> Greeting:
     ):
         return greeting
     names = ", ".join(stream.names()) or "nobody"
-    return replace(greeting, detail=f"the certificate of {greeting.claimed_name} names {names}")
+    return replace(
+        greeting, detail=(f"the certificate of {greeting.claimed_name} was issued for {names}")
+    )

@@ -535,18 +535,20 @@ REFUSING_ADDRESSES_MAX: Final = 1_024
 """The number of addresses whose last refusal is remembered; the oldest makes room."""
 
 _MEANING: Final = {
-    Refusal.OTHER_SECRET: "none of this node's secrets is one of the cluster's",
-    Refusal.OTHER_CLUSTER: "the member belongs to a cluster of another name",
-    Refusal.SEPARATE: "the member belongs to another cluster of the same name, and both stay apart;"
-    " to have a node join the other one, move its data_dir away",
+    Refusal.OTHER_SECRET: "this node has none of the cluster's secrets",
+    Refusal.OTHER_CLUSTER: "the member belongs to a cluster with a different name",
+    Refusal.SEPARATE: (
+        "the member belongs to a separate cluster with the same name, and the two do not merge; to"
+        " move a node to the other cluster, move its data_dir away"
+    ),
     Refusal.NAME_TAKEN: "a live member at another address has this node's name",
     Refusal.OTHER_VERSION: "the member speaks no protocol version that this node speaks",
-    Refusal.CLUSTER_FULL: f"the cluster has {MEMBERS_LIVE_MAX} members, as many as it may have",
+    Refusal.CLUSTER_FULL: f"the cluster already has the maximum of {MEMBERS_LIVE_MAX} members",
     Refusal.TOO_MANY: "the member has too many connections",
-    Refusal.TLS_REQUIRED: "the member takes streams over TLS alone; this node has no [cluster] tls",
-    Refusal.NO_TLS: "the member does not speak TLS; this node has [cluster] tls",
-    Refusal.CERTIFICATE: "one of the two does not accept the other's certificate",
-    Refusal.UNKNOWN: "for a reason that only a later version knows",
+    Refusal.TLS_REQUIRED: "the member requires TLS, but this node has no [cluster] tls",
+    Refusal.NO_TLS: "the member does not use TLS, but this node has [cluster] tls",
+    Refusal.CERTIFICATE: "one of the two nodes rejects the other's certificate",
+    Refusal.UNKNOWN: "the member gave a reason that only a later version knows",
 }
 
 
@@ -567,7 +569,7 @@ class RefusalLog:
             del self._told[next(iter(self._told))]
         self._told[address] = reason
         _log.error(
-            "refused by a member; trying on",
+            "a member refused this node; retrying",
             member=str(address),
             reason=reason.value,
             meaning=_MEANING[reason],

@@ -175,7 +175,11 @@ class LostClients:
     def _complain(self, error: OSError) -> None:
         if str(error) != self._fault:
             self._fault = str(error)
-            _log.warning("clients of lost nodes notice late", reason=self._fault)
+            _log.warning(
+                "cannot track or reset connections; clients of a failed node will notice only by a"
+                " timeout",
+                reason=self._fault,
+            )
 
     def _tell_members(self, address: str, changes: ClientReportChanges) -> None:
         able = {*self._addresses.able(address)}
@@ -206,7 +210,7 @@ class LostClients:
                     is_told = True
                     self.told += count
                     _log.info(
-                        "clients told that their connections are lost",
+                        "prompted the clients of a failed node to reconnect",
                         address=address,
                         clients=count,
                     )

@@ -64,9 +64,9 @@ class MemberChanges:
         if is_quorate != self._is_quorate:
             self._is_quorate = is_quorate
             if is_quorate:
-                _log.info("this node is with the majority")
+                _log.info("this node is in the majority")
             else:
-                _log.warning("this node is with a minority", reason=reason)
+                _log.warning("this node is in a minority", reason=reason)
 
     def changed(self, member: Member, previous_state: MemberState | None, reason: str) -> None:
         """Handle a change of the view; see `meshlb.core.membership.events.MemberChanged`."""
@@ -111,7 +111,8 @@ class MemberChanges:
                 self._dials[member.name] += 1
                 if self._dials[member.name] == IN_VAIN_MIN:
                     _log.warning(
-                        "a member lives, and neither side can open a stream to the other",
+                        "a member is alive, but neither side can open a TCP connection to the"
+                        " other",
                         member=member.name,
                         address=str(member.address),
                         check=REACHABILITY_CHECK.format("both nodes'"),
@@ -141,12 +142,12 @@ class TakenOut:
         """Log if one of the new voters was removed before."""
         voters = {*names}
         for name in sorted(self._out & voters):
-            _log.warning("a member that was taken out votes again", member=name, check=KEPT_OUT)
+            _log.warning("a member that was removed is a voter again", member=name, check=KEPT_OUT)
         self._out = (self._out | self._given_up) - voters
         self._given_up &= voters
 
 
-KEPT_OUT: Final = "if it is to stay out: `meshlb leave` and `systemctl disable meshlb` there"
+KEPT_OUT: Final = "to keep it out, run `meshlb leave` and `systemctl disable meshlb` on that node"
 
 IN_VAIN_MIN: Final = 12
 """The number of dials to a live member without a stream after which that is logged; on one site
@@ -162,28 +163,32 @@ def why_minority(membership: Membership) -> str:
     if membership.ownership.quorate:
         return ""
     if not (membership.me.synced or membership.me.is_witness):
-        return "it is not in sync itself"
+        return "this node is not in sync yet"
     members = membership.members()
     live = {member.name for member in members if member.is_live}
     if voters := membership.voters:
         there = len(voters & live)
-        told = [f"{there} of {len(voters)} voters {'is' if there == 1 else 'are'} there"]
+        told = [f"{there} of {len(voters)} voters {'is' if there == 1 else 'are'} present"]
         if away := _called(membership, voters - live):
-            told.append(f"away: {_some(away)} (`meshlb forget NAME` each that will not come back)")
+            told.append(
+                f"missing: {_some(away)} (run `meshlb forget NAME` for each that will not come"
+                " back)"
+            )
         elif not membership.has_majority:
             told.append("too few of them answer")
         else:
             told.append("not enough of them are in sync yet")
         return "; ".join(told)
-    told = [f"{len(live)} of {membership.count} nodes to begin with are there"]
+    told = [f"{len(live)} of the {membership.count} initial nodes are present"]
     if unmet := sorted(map(str, membership.unmet)):
         told.append(
-            f"nobody was met at {_some(unmet)} (where no node belongs, take the address out of"
-            " `cluster.join`, or say how many nodes there are in `cluster.size`)"
+            f"no node answered at {_some(unmet)} (if none is expected there, remove the address"
+            " from `cluster.join`, or set `cluster.size` to the number of nodes)"
         )
     elif len(live) == 1:
         told.append(
-            "what it joins by leads to no other node yet (if there is none, say `cluster.size = 1`)"
+            "`cluster.join` has not led to another node yet (if there is none, set `cluster.size ="
+            " 1`)"
         )
     return "; ".join(told)
 
@@ -197,10 +202,10 @@ def cost_of_leaving(membership: Membership) -> str:
         return ""
     away = _called(membership, voters - there)
     return (
-        f"{len(there)} of {len(voters)} voters are there"
-        + (f", {_some(away)} {'is' if len(away) == 1 else 'are'} away" if away else "")
-        + ": without this node no new session is agreed on and no value written until another one"
-        " is back"
+        f"{len(there)} of {len(voters)} voters are present"
+        + (f", {_some(away)} {'is' if len(away) == 1 else 'are'} missing" if away else "")
+        + ": without this node the cluster cannot agree on new sessions or write values until"
+        " another voter is back"
     )
 
 

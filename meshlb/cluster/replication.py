@@ -217,7 +217,7 @@ class Replication:
                 pull.copy.activate()
                 pull.copy, pull.is_replaying = None, True
         except (StoreError, WireError) as error:
-            _log.warning("a copy of the table came to nothing", peer=peer, reason=str(error))
+            _log.warning("copying a peer's stick table failed", peer=peer, reason=str(error))
             self._plain.add(peer)
             self._give_up()
         else:

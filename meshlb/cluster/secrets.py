@@ -107,7 +107,7 @@ class ClusterKeys:
         if len(self._reports) >= PEERS_MAX:
             del self._reports[next(iter(self._reports))]
         self._reports[peer] = state
-        self._adopt(self._book.merge(state), f"told by {peer}")
+        self._adopt(self._book.merge(state), f"update from {peer}")
 
     def serve(self) -> None:
         """Fix the key for session keys, as clients are accepted from now on."""
@@ -116,7 +116,7 @@ class ClusterKeys:
     def _adopt(self, book: KeyBook, reason: str) -> None:
         keyring = book.keyring()
         if keyring is None:
-            _log.error("a word that leaves no secret is ignored", reason=reason)
+            _log.error("ignored a keyring update that would remove the last secret", reason=reason)
             return
         before, self._book = self.state, book
         self.state = book.state()
@@ -126,8 +126,8 @@ class ClusterKeys:
         self.save()
         if before.hash_key != self.state.hash_key and before.hash_key_born_ms:
             _log.warning(
-                "session keys are hashed anew: two clusters have become one, and the pins of the"
-                " younger one that were not made by cookie are lost"
+                "two clusters have merged and the hash of session keys has changed: the younger"
+                " cluster's pins are lost, except those made by cookie"
             )
         if (before.held, before.sealing) != (self.state.held, self.state.sealing):
             _log.info(
@@ -141,7 +141,7 @@ class ClusterKeys:
 
     def save(self) -> None:
         """Write the keyring if it has changed: with an old one, a restarted node may be refused."""
-        complaint = "the keyring could not be kept; trying on"
+        complaint = "cannot save the keyring; retrying"
         if self._kept != self.state and self._file.try_to_save(self.state, _log.error, complaint):
             self._kept = self.state
 
@@ -172,7 +172,7 @@ class ClusterKeys:
                 "too_many", f"the cluster holds {KEYRING_SECRETS_MAX} secrets; remove one first"
             )
         book = self._book.install(secret, by=self._me, wall_ms=self._wall_ms())
-        self._adopt(book, "ordered here")
+        self._adopt(book, "command at this node")
         return key_id
 
     def use(self, key_id: KeyId, *, live: Collection[NodeName], force: bool) -> None:
@@ -188,10 +188,11 @@ class ClusterKeys:
         if lacking and not force:
             raise KeyCommandError(
                 "not_installed",
-                f"not all members have the secret {key_id.hex()} yet: {', '.join(sorted(lacking))}",
+                f"these members do not have the secret {key_id.hex()} yet:"
+                f" {', '.join(sorted(lacking))}",
             )
         book = self._book.use_key(key_id, by=self._me, wall_ms=self._wall_ms())
-        self._adopt(book, "ordered here")
+        self._adopt(book, "command at this node")
 
     def remove(self, key_id: KeyId, *, members: Collection[NodeName], force: bool) -> None:
         """Make all members forget a secret.
@@ -205,7 +206,8 @@ class ClusterKeys:
         sealing = self.keyring.key_ids[0]
         if key_id == sealing:
             raise KeyCommandError(
-                "in_use", f"this node seals with the secret {key_id.hex()}; use another one first"
+                "in_use",
+                f"this node still encrypts with the secret {key_id.hex()}; use another one first",
             )
         needing = [name for name in members if not self._is_free_of(name, key_id, sealing)]
         if needing and not force:
@@ -215,7 +217,7 @@ class ClusterKeys:
                 f" {', '.join(sorted(needing))}",
             )
         book = self._book.remove(key_id, by=self._me, wall_ms=self._wall_ms())
-        self._adopt(book, "ordered here")
+        self._adopt(book, "command at this node")
 
     def sealed_until(self, key_id: KeyId) -> float | None:
         """Return until when members may have sealed with a secret, in seconds of the wall clock.
@@ -239,4 +241,4 @@ class ClusterKeys:
 
 
 def _unknown(key_id: KeyId) -> KeyCommandError:
-    return KeyCommandError("unknown_key", f"there is no secret {key_id.hex()} here")
+    return KeyCommandError("unknown_key", f"this node has no secret {key_id.hex()}")

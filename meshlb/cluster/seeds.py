@@ -114,13 +114,15 @@ class Discovery:
                 sought = "IPv6" if self._family is socket.AF_INET6 else "IPv4"
                 reason = f"no {sought} address: {why or f'no answer within {RESOLVE_S:g} s'}"
                 _log.warning(
-                    "a name to join by does not resolve; trying on", name=seed.name, reason=reason
+                    "a name in `cluster.join` does not resolve; retrying",
+                    name=seed.name,
+                    reason=reason,
                 )
             return
         self._known[seed] = [Address(str(place[0]), seed.port) for *_, place in answers]
         if seed in self._failing:
             self._failing.discard(seed)
-            _log.info("a name to join by resolves again", name=seed.name)
+            _log.info("a name in `cluster.join` resolves again", name=seed.name)
 
 
 class JoinAttempts:

@@ -118,7 +118,7 @@ class SharedClock:
     def _receive(self, member: NodeName, shown: ClockReport) -> None:
         now = trio.current_time()
         if not all(map(math.isfinite, shown)):
-            raise ValueError("a time is no number")
+            raise ValueError("a time in the clock report is not a finite number")
         self._told[member] = int(shown.name)
         told = _Clock(int(shown.name), now - shown.age_s, shown.shown_ms - now * 1000)
         if told.name == self._clock.name:

@@ -179,20 +179,22 @@ class Doubts:
         self.reasons[address] = reply.error or reply.why_unproven
         if reply.other is not None:
             other = reply.other.hardware_address
-            self.reasons[address] = f"another machine has it, or takes it: {other}"
+            self.reasons[address] = f"another machine holds it or is claiming it: {other}"
         if reply.other is not None or not reply.why_unproven:
             self._unproven_since.pop(address, None)
         elif now >= self._unproven_since.setdefault(address, now) + UNPROVEN_S:
             self._unproven_since[address] = math.inf
             if is_here:
                 _log.warning(
-                    "clients may not reach a floating address of this node",
+                    "a floating address of this node may be unreachable for clients",
                     address=address,
                     reason=reply.why_unproven,
                 )
             else:
                 _log.warning(
-                    "floating address not taken", address=address, reason=reply.why_unproven
+                    "floating address not acquired: cannot verify that it is free",
+                    address=address,
+                    reason=reply.why_unproven,
                 )
 
     def forget_all_but(self, addresses: Collection[str]) -> None:

@@ -79,7 +79,7 @@ class MemberTable:
         elif self._is_quorate():
             self._pins.claim_soon(proposal, lambda pin: on_done(self._if_agreed(pin)))
         else:
-            on_done(self._refused("this node is with a minority of the cluster"))
+            on_done(self._refused("this node is in a minority of the cluster"))
 
     async def claim(self, proposal: Proposal) -> Pin:
         """Claim a pin from a task; see `claim_soon`."""

@@ -342,7 +342,7 @@ class ReplicatedValues:
         if not self.machine.has_all:
             if not self._lacks_keys:
                 raise ValuesError(
-                    "ERR", "this node has no vote and no list of keys: ask another one"
+                    "ERR", "this node is not a voter and cannot list keys: ask another node"
                 )
             self.machine.hurry()
             raise ValuesError("LOADING", "this node does not have all keys yet: try again")
@@ -387,11 +387,13 @@ class ReplicatedValues:
     def _refusal(self, key: bytes) -> ValuesError | None:
         """Return why nothing can be done now, or None."""
         if not 1 <= len(key) <= KEY_BYTES_MAX:
-            return ValuesError("ERR", f"a key has 1 to {KEY_BYTES_MAX} bytes")
+            return ValuesError("ERR", f"a key must have 1 to {KEY_BYTES_MAX} bytes")
         if self.degraded is not None:
-            return ValuesError("MISCONF", f"this node cannot write its disk: {self.degraded}")
+            return ValuesError("MISCONF", f"this node cannot write to its disk: {self.degraded}")
         if len(self._waiting) >= CHANGES_WAITING_MAX:
-            return ValuesError("BUSY", f"{CHANGES_WAITING_MAX:,} commands wait already; try again")
+            return ValuesError(
+                "BUSY", (f"{CHANGES_WAITING_MAX:,} commands are already waiting; try again")
+            )
         return None
 
     def has_room(self, more_bytes: int) -> bool:
@@ -551,7 +553,7 @@ class ReplicatedValues:
         assert self._committing_since is not None
         took_s, self._committing_since = trio.current_time() - self._committing_since, None
         if took_s > SLOW_S:
-            _log.warning("the disk is slow to take values", took_s=round(took_s, 1))
+            _log.warning("writing values to disk is slow", took_s=round(took_s, 1))
         try:
             is_written = self._store.end_commit(outcome)
         except StoreError as error:
@@ -572,7 +574,7 @@ class ReplicatedValues:
 
     def _tell_next(self) -> None:
         if self.degraded is not None:
-            _log.info("the values are written again")
+            _log.info("writing values to disk again")
             self.degraded = None
         told, self._told_next = self._told_next, []
         self._emit(told)
@@ -580,11 +582,11 @@ class ReplicatedValues:
     def _refuse(self, reason: str) -> None:
         """Fail all waiting commands, as the disk accepts no writes."""
         if self.degraded is None:
-            _log.error("the values cannot be written: clients are refused", reason=reason)
+            _log.error("cannot write values to disk: refusing commands", reason=reason)
         self.degraded, self._retry_at = reason, trio.current_time() + RETRY_S
         waiting, self._waiting = self._waiting, {}
         for each in waiting.values():
-            about = f"{reason}; what was asked for may take effect later"
+            about = f"{reason}; the command may still take effect later"
             each.end(ValuesError("MISCONF", about))
 
     def _bearable(self, events: Iterable[Event]) -> Iterable[Event]:
@@ -621,7 +623,7 @@ class ReplicatedValues:
                 self._tell_voters(effect)
             else:
                 _log.warning(
-                    "the values that this node had without the voters were offered to them",
+                    "offered the cluster the values that this node stored apart from the voters",
                     taken=effect.taken,
                     known_already=effect.refused,
                 )
@@ -636,18 +638,17 @@ class ReplicatedValues:
 
     def _tell_voters(self, change: VotersChanged) -> None:
         names = [voter.name for voter in change.voters]
-        _log.info("members vote", number=change.number, voters=names)
+        _log.info("voters changed", number=change.number, voters=names)
         self._taken_out.voters_changed(names)
         if change.is_loss_possible:
             _log.error(
-                "most members that had a vote are gone for good: values that were answered for may"
-                " be lost",
+                "a majority of the voters is permanently gone: acknowledged writes may be lost",
                 voters=names,
             )
         if change.is_left_out:
             _log.warning(
-                "the cluster goes on without the votes of which this node's was one: it offers the"
-                " values that it has, and those are dropped that the cluster has too",
+                "the cluster has replaced the set of voters that this node belonged to; this node"
+                " offers its values, and the cluster keeps only keys that it does not have",
                 voters=names,
             )
 
@@ -689,7 +690,7 @@ class _QueuedChange:
         after, answer = self._made
         self._is_write = after is not present
         if self._is_write and self._is_late():
-            about = "this node came to it too late; nothing was changed"
+            about = "this node was too slow to start the command; nothing was changed"
             return present, ValuesError("TRYAGAIN", about)
         if self._is_write and after is not None and not self._is_own:
             more_bytes = len(after.data) - (
@@ -711,7 +712,7 @@ class _QueuedChange:
     def _refusal(self, value_bytes: int, more_bytes: int) -> ValuesError | None:
         value_bytes_max = self._values.room.value_bytes
         if value_bytes > value_bytes_max:
-            return ValuesError("ERR", f"a value has at most {value_bytes_max:,} bytes")
+            return ValuesError("ERR", f"a value may have at most {value_bytes_max:,} bytes")
         if more_bytes > 0 and not self._values.has_room(more_bytes):
             return StoreFullError()
         return None

@@ -81,10 +81,10 @@ class PushedFile(NamedTuple):
             others = msgpack.packb(dict(beside))
             packed += zlib.compress(others)
         if max(len(content), len(others)) > FILE_BYTES_MAX or len(packed) > PACKED_BYTES_MAX:
-            among = f" and {len(beside)} with it {len(others):,}" if beside else ""
+            among = f" and the {len(beside)} sent with it have {len(others):,}" if beside else ""
             raise ValueError(
-                f"the file has {len(content):,} bytes{among}, {len(packed):,} when compressed;"
-                f" {FILE_BYTES_MAX:,} and {PACKED_BYTES_MAX:,} are allowed"
+                f"the file has {len(content):,} bytes{among}, {len(packed):,} when compressed; the"
+                f" limits are {FILE_BYTES_MAX:,} and {PACKED_BYTES_MAX:,}"
             )
         return cls(ident, packed, digest_of(content), by, asked)
 

@@ -114,7 +114,7 @@ def _read_host(host: str) -> tuple[str, IPv4Network | IPv6Network | None]:
 
 def _read_port(text: str) -> int:
     if not (text.isascii() and text.isdigit() and 1 <= int(text[:6]) <= PORT_MAX):
-        raise ValueError(f"{text!r} is no port")
+        raise ValueError(f"{text!r} is not a port")
     return int(text)
 
 

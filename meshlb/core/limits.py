@@ -368,7 +368,7 @@ class Limits:
         if not all(len(key) <= KEY_BYTES_MAX for key in counts) or not all(
             0 < count <= COUNT_MAX for count in counts.values()
         ):
-            raise ValueError("it does not say what was let in")
+            raise ValueError("the report of admitted requests is malformed")
         limit = self._limits.get(id_)
         if limit is not None:  # Otherwise the sender has another configuration.
             for key, count in counts.items():

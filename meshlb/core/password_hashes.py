@@ -72,8 +72,7 @@ _SHA512_ORDER: Final = (
 
 
 _UNKNOWN: Final = (
-    "expected NAME:HASH, as `htpasswd -B` writes it; plain text and hashes of DES and yescrypt are "
-    "not taken"
+    "expected NAME:HASH, as `htpasswd -B` writes it; plain text, DES and yescrypt are not supported"
 )
 
 
@@ -85,7 +84,7 @@ def fault_of(hashed: bytes) -> str:
         return ""
     if (match := _sha(hashed)) is not None:
         if int(match[2] or 0) > SHA_ROUNDS_MAX:
-            return f"more than {SHA_ROUNDS_MAX} rounds take too long; `htpasswd -B` is as safe"
+            return f"more than {SHA_ROUNDS_MAX} rounds take too long; `htpasswd -B` is just as safe"
         return "" if len(match[4]) == (43 if match[1] == b"5" else 86) else _UNKNOWN
     return "" if _md5(hashed) or _sha1(hashed) else _UNKNOWN
 

@@ -130,7 +130,7 @@ def read(wire: bytes) -> DnsQuestion:
         parser = dns.wire.Parser(wire)
         number, flags, questions, answers, authorities, others = parser.get_struct("!HHHHHH")
         if (questions, answers, authorities) != (1, 0, 0) or others > RECORDS_MAX:
-            raise MalformedError("not one question")
+            raise MalformedError("expected exactly one question")
         name = parser.get_name()
         kind, rdclass = parser.get_struct("!HH")
         edns = None
@@ -140,10 +140,10 @@ def read(wire: bytes) -> DnsQuestion:
             parser.get_bytes(length)
             if record == RdataType.OPT:
                 if edns is not None or owner != dns.name.root:
-                    raise MalformedError("EDNS out of place")
+                    raise MalformedError("a misplaced or repeated EDNS record")
                 edns = Edns(size, more >> 16 & 0xFF, bool(more & dns.flags.DO))
         if parser.remaining():
-            raise MalformedError("more than a question")
+            raise MalformedError("extra bytes after the question")
     except dns.exception.DNSException as error:
         raise MalformedError(str(error)) from error
     return DnsQuestion(

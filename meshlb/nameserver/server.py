@@ -49,7 +49,7 @@ _READ_BYTES: Final = 4_096
 TROUBLES: Final = {
     DnsOutcome.UNSERVED: (
         "warning",
-        "no answer to DNS questions for an address: no node serves clients",
+        "cannot answer DNS questions for an address: no node is serving clients",
     ),
     DnsOutcome.REFUSED: ("info", "refused a DNS question for a name that is not in `dns.names`"),
     DnsOutcome.DROPPED: (

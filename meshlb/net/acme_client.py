@@ -72,11 +72,11 @@ _PASSING: Final = (*_AT_FAULT_ITSELF, "rateLimited", "orderNotReady")
 
 _REMEDIES: Final = {
     "caa": "allow the authority in the CAA records of the domain",
-    "connection": "let the authority reach these nodes by the name",
-    "dns": "have DNS lead the name to these nodes",
-    "incorrectResponse": "have DNS lead the name to these nodes alone",
+    "connection": "make these nodes reachable for the authority under the name",
+    "dns": "point the name at these nodes in DNS",
+    "incorrectResponse": "point the name only at these nodes in DNS",
     "rejectedIdentifier": "",
-    "unauthorized": "have DNS lead the name to these nodes alone",
+    "unauthorized": "point the name only at these nodes in DNS",
     "unsupportedIdentifier": "",
 }
 """What an operator can do about a problem with a name, by its kind, other than remove the name."""
@@ -209,8 +209,8 @@ class AuthorityClient:
             raise AuthorityError(f"set `accept_terms = true` if you agree to the terms in {terms}")
         if meta is not None and meta.external_account_required and account.binding is None:
             raise AuthorityError(
-                "the authority asks for an account that you have there already: set `account_id`"
-                " and `account_key_file`"
+                "the authority requires an existing account (external account binding): set"
+                " `account_id` and `account_key_file`"
             )
         binding = None
         if account.binding is not None:
@@ -220,7 +220,9 @@ class AuthorityClient:
                     public, *account.binding, self._directory
                 )
             except ValueError as error:
-                raise AuthorityError("`account_key_file` holds no key in base64url") from error
+                raise AuthorityError(
+                    "`account_key_file` does not contain a base64url key"
+                ) from error
         contact = () if account.contact is None else (f"mailto:{account.contact}",)
         registration = messages.NewRegistration(
             contact=contact,
@@ -242,7 +244,9 @@ class AuthorityClient:
         try:
             self._ask(account, _Json(contact=contact))
         except messages.Error as problem:
-            _log.warning("the authority does not take the contact", reason=str(problem.detail))
+            _log.warning(
+                "the certificate authority rejected the contact address", reason=str(problem.detail)
+            )
 
     # Orders ------------------------------------------------------------------------------
 
@@ -298,7 +302,8 @@ class AuthorityClient:
                 offered = {each["type"]: each for each in authorization["challenges"]}
                 if kind not in offered:
                     raise AuthorityError(
-                        f"{name}: the authority offers {', '.join(offered)}, and not {kind}",
+                        f"{name}: the authority offers the challenges {', '.join(offered)}, but"
+                        f" not {kind}",
                         ends_order=True,
                         blamed=[name],
                     )
@@ -351,7 +356,7 @@ class AuthorityClient:
         with self._judging():
             chain: bytes = self._ask(order.certificate).content
         if len(chain) > CHAIN_BYTES_MAX:
-            raise AuthorityError("the certificate is too long", ends_order=True)
+            raise AuthorityError("the certificate chain is too large", ends_order=True)
         return chain
 
     def renewal(self, chain: bytes) -> RenewalWindow:
@@ -364,7 +369,7 @@ class AuthorityClient:
             window = messages.RenewalInfo.from_json(said).suggested_window
             begin, end = window.start.timestamp(), window.end.timestamp()
             if end <= begin:
-                raise ValueError("the time of renewal ends before it begins")
+                raise ValueError("the renewal window ends before it begins")
         see = str(said.get("explanationURL") or "")
         return RenewalWindow(random.uniform(begin, end), self.retry_after_s, see)
 
@@ -503,8 +508,8 @@ def _with_remedy(reason: str, kinds: Collection[str]) -> str:
     if kinds <= {"rateLimited", "serverInternal"}:
         return reason  # Only time helps, and the next attempt is automatic.
     remedies = [*dict.fromkeys(filter(None, map(_REMEDIES.get, sorted(kinds))))]
-    remedies.append("take the name out of `names`")
-    return f"{reason[:REASON_CHARACTERS_MAX]}; what helps: {', or '.join(remedies)}"
+    remedies.append("remove the name from `names`")
+    return f"{reason[:REASON_CHARACTERS_MAX]}; to fix it: {', or '.join(remedies)}"
 
 
 def _order(url: str, said: Mapping[str, Any]) -> Order:

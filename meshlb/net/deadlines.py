@@ -29,11 +29,11 @@ class Abortable(Protocol):
 
 def end_failed(subject: Abortable) -> None:
     """Log the exception that is being handled, and end `subject`."""
-    log.exception("a connection failed", kind=type(subject).__name__)
+    log.exception("internal error on a connection; closing it", kind=type(subject).__name__)
     try:
         subject.abort()
     except Exception:
-        log.exception("could not end a failed connection", kind=type(subject).__name__)
+        log.exception("could not close a failed connection", kind=type(subject).__name__)
 
 
 TICK_S = 0.1

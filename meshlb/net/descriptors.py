@@ -83,6 +83,6 @@ def raise_limit() -> None:
         highest = soft
     if highest != resource.RLIM_INFINITY and highest < DESCRIPTORS_MIN:
         raise DescriptorError(
-            f"this process may have {highest} open files, and a node needs at least"
-            f" {DESCRIPTORS_MIN}: raise the limit (`ulimit -Hn`, LimitNOFILE= of systemd)"
+            f"a node needs at least {DESCRIPTORS_MIN} open files, but this process may have only"
+            f" {highest}: raise the limit (`ulimit -Hn`, or LimitNOFILE= in systemd)"
         )

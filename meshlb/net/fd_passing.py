@@ -107,7 +107,7 @@ class ParcelService:
             while DESCRIPTORS_MAX <= len(fds) < count:
                 await self._receive_with(fds, 1)
             if size > PARCEL_BYTES_MAX or count != len(fds):
-                raise HandOverError("the other process sent no parcel")
+                raise HandOverError("the other process sent a malformed message")
             what, facts = _read(await self._receive_exactly(size))
         except BaseException as error:
             for fd in fds:
@@ -132,7 +132,9 @@ class ParcelService:
         parcel = await self.receive()
         if parcel.what != what:
             parcel.close()
-            raise HandOverError(f"the other process said {parcel.what}, and not {what}")
+            raise HandOverError(
+                f"expected the message {what} from the other process, got {parcel.what}"
+            )
         return parcel
 
     async def _receive_with(self, fds: list[int], size_bytes: int) -> bytes:
@@ -165,7 +167,7 @@ def _read(content: bytes) -> tuple[object, Any]:
     try:
         what, facts = msgpack.unpackb(content)
     except (ValueError, TypeError, msgpack.exceptions.UnpackException) as error:
-        raise HandOverError("the other process sent no parcel") from error
+        raise HandOverError("the other process sent a malformed message") from error
     return what, facts
 
 

@@ -262,7 +262,7 @@ class Interfaces:
                 return
             reason = describe(error)
             if error.errno == errno.EPERM:
-                reason += "; this takes CAP_NET_ADMIN"
+                reason += "; this needs CAP_NET_ADMIN"
             raise InterfaceError(reason) from error
 
     def _ask(self, kind: int, flags: int, body: bytes, *, answers: int = 0) -> Iterator[bytes]:

@@ -79,7 +79,7 @@ def tls_failure(error: BaseException) -> TlsFailure | None:
         return None
     reason = cause.reason or ""
     if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
-        return TlsFailure(True, "the peer shows no certificate")
+        return TlsFailure(True, "the peer presented no certificate")
     said = reason.partition("ALERT_")[2].lower().replace("_", " ")
     if "certificate" in said or said == "unknown ca":
         return TlsFailure(True, f"the peer does not accept this node's certificate: {said}")

@@ -90,7 +90,7 @@ def ip(*commands: str) -> None:
     """
     program = shutil.which("ip") or shutil.which("ip", path="/usr/sbin:/sbin")
     if program is None:
-        raise FileNotFoundError("there is no program `ip`; Debian has it in `iproute2`")
+        raise FileNotFoundError("the program `ip` is not installed; on Debian it is in `iproute2`")
     done = subprocess.run(
         [program, "-batch", "-"],
         input="\n".join(commands),

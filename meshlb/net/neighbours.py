@@ -132,7 +132,7 @@ class Neighbours:
         name = socket.if_indextoname(index)
         own = _hardware_address(name)
         if own is None or _speaks_no_arp(name):
-            raise OSError(f"{name} has no ARP")
+            raise OSError(f"{name} does not support ARP")
         free = self._listening[address, index]
         sock = free.pop() if free else _listening(address, index, name)
         try:

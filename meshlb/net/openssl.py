@@ -211,7 +211,7 @@ class _Tickets:
             return self._open(connection, name, iv, cipher, mac)
         except Exception:
             # The client makes a full handshake instead.
-            log.exception("a session ticket could not be handled")
+            log.exception("internal error while handling a TLS session ticket")
             return _NO_ANSWER
 
     def _seal(self, name: int, iv: int, cipher: int, mac: int) -> int:
@@ -274,13 +274,13 @@ def find() -> OpenSsl:
         UnavailableError: Python or the library is not as expected.
     """
     if sys.implementation.name != "cpython" or ssl.OPENSSL_VERSION_INFO < (3, 0):
-        raise UnavailableError(f"no CPython with OpenSSL 3: {ssl.OPENSSL_VERSION}")
+        raise UnavailableError(f"expected CPython with OpenSSL 3, found {ssl.OPENSSL_VERSION}")
     try:
         # Symbols are found in the libraries that the module is linked with.
         library = ctypes.PyDLL(getattr(sys.modules["_ssl"], "__file__", None))
         openssl = OpenSsl(library)
     except (OSError, AttributeError) as error:
-        raise UnavailableError(f"OpenSSL cannot be reached: {error}") from error
+        raise UnavailableError(f"cannot load OpenSSL's functions: {error}") from error
     _check_layout(openssl)
     return openssl
 

@@ -123,7 +123,7 @@ class Reactor:
         self._epoll = select.epoll()
         self._handlers: dict[int, Handler] = {}
         self._changed: dict[int, int] = {}
-        """By descriptor: the events that it has been watched for ever since the batch began."""
+        """The events that each descriptor has been watched for since the batch began."""
         self._ration = select.epoll()
         self._ration_fd = self._ration.fileno()
         self._epoll.register(self._ration_fd, READ)

@@ -129,7 +129,7 @@ def _bind(
         sock.close()
         reason = describe(error)
         if error.errno == errno.EACCES:
-            reason += "; a port below 1024 takes CAP_NET_BIND_SERVICE"
+            reason += "; a port below 1024 needs CAP_NET_BIND_SERVICE"
         elif error.errno == errno.EADDRNOTAVAIL:
             reason = "this machine has no such address"
         raise ListenError(f"cannot listen on {address}: {reason}") from error

@@ -48,7 +48,8 @@ def openssl_of_python() -> openssl.OpenSsl | None:
         return openssl.find()
     except openssl.UnavailableError as error:
         log.warning(
-            "TLS sessions can be resumed only where they began, and no half of a connection ended",
+            "cannot call OpenSSL directly: TLS sessions resume only where they began, and TLS"
+            " half-close is unavailable",
             reason=str(error),
         )
         return None
@@ -255,7 +256,7 @@ def handshake_fault(error: OSError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the peer's certificate: {error.verify_message}"
     if was_broken_off(error) or not isinstance(error, ssl.SSLError):
-        return "broken off"
+        return "the peer closed the connection"
     return (error.reason or "no TLS").lower().replace("_", " ")
 
 
@@ -270,4 +271,4 @@ def load_certificate(context: ssl.SSLContext, cert: Path, key: Path | None) -> N
 
 
 def _refuse_passphrase() -> str:
-    raise ValueError("the key has a passphrase, and nobody to ask for it")
+    raise ValueError("the key has a passphrase, which is not supported")

@@ -80,7 +80,9 @@ class ClientTls:
             )
         except (OSError, ValueError) as error:
             sock.close()
-            raise UpstreamError(502, f"{describe_address(address)}: no TLS: {error}") from error
+            raise UpstreamError(
+                502, f"{describe_address(address)}: cannot start TLS: {error}"
+            ) from error
         try:
             with trio.fail_at(until):
                 await _shake_hands(channel)
@@ -93,7 +95,7 @@ class ClientTls:
             self._sessions.pop(address, None)
             raise UpstreamError(
                 502,
-                f"{describe_address(address)}: no TLS: {handshake_fault(error)}",
+                f"{describe_address(address)}: TLS handshake failed: {handshake_fault(error)}",
                 may_be_restart=was_broken_off(error),
             ) from error
         except BaseException:
@@ -101,7 +103,10 @@ class ClientTls:
             raise
         if self._needs_http2 and channel.tls.selected_alpn_protocol() != "h2":
             channel.close()
-            fault = f"{describe_address(address)}: TLS, but no HTTP/2 (ALPN)"
+            fault = (
+                f"{describe_address(address)}: the backend speaks TLS but does not offer HTTP/2"
+                " (ALPN)"
+            )
             raise UpstreamError(502, fault)
         if len(self._sessions) > SESSIONS_MAX:
             self._sessions.clear()

@@ -328,7 +328,9 @@ def _can_share_tickets(pair: CertificateSettings) -> bool:
         _share_tickets(context, TicketKeys((b"trial",), purpose=b"trial"), lambda: 0.0)
     works = resumes_at(*contexts)
     if not works:
-        log.warning("TLS sessions can be resumed only where they began: sharing was tried in vain")
+        log.warning(
+            "self-test of shared TLS session tickets failed: sessions resume only where they began"
+        )
     return works
 
 

@@ -62,7 +62,7 @@ async def open_websocket(
                 max_message_size=MESSAGE_BYTES_MAX,
             )
         if handshake.cancelled_caught:
-            raise trio.BrokenResourceError("the connection has ended within the handshake")
+            raise trio.BrokenResourceError("the connection ended during the handshake")
         yield socket
         with trio.move_on_after(CLOSE_S_MAX):
             await socket.aclose()

@@ -141,10 +141,12 @@ class AddressWatch:
         for reason in {*hindrances.values()}:
             new = [a for a, why in hindrances.items() if why == reason != self._hindrances.get(a)]
             if new:
-                log.warning("floating addresses cannot be here", addresses=new, reason=reason)
+                log.warning(
+                    "this node cannot hold floating addresses", addresses=new, reason=reason
+                )
         freed = [a for a in self._hindrances if a not in hindrances]
         if freed:
-            log.info("floating addresses can be here again", addresses=freed)
+            log.info("this node can hold floating addresses again", addresses=freed)
         self._hindrances = hindrances
         return places
 
@@ -157,7 +159,9 @@ class AddressWatch:
             if now >= since + UNHELD_S and address not in self._warned_of:
                 self._warned_of.add(address)
                 reason = self._why_not(address)
-                log.warning("no node has a floating address", address=address, not_here=reason)
+                log.warning(
+                    "a floating address is not held by any node", address=address, not_here=reason
+                )
 
     async def _ask(self, address: IPv4Address | IPv6Address, index: int) -> str | None:
         """Return the hardware address of another machine that uses `address`, or None."""
@@ -176,9 +180,16 @@ class AddressWatch:
         if self._floating.holders().get(address) != self._name:
             return  # The address has moved meanwhile, and its new holder answers.
         if other is not None and other != before:
-            log.error("another machine has a floating address, too", address=address, at=other)
+            log.error(
+                "address conflict: another machine also has a floating address of this node",
+                address=address,
+                at=other,
+            )
         elif other is None and before is not None:
-            log.info("no other machine has the floating address any more", address=address)
+            log.info(
+                "address conflict resolved: no other machine has the floating address",
+                address=address,
+            )
         others = {a: at for a, at in self.others.items() if a != address}
         self.others = others if other is None else {**others, address: other}
 
@@ -191,7 +202,7 @@ def watch(floating: FloatingAddresses, mesh: Mesh, serving: Serving) -> AddressW
             return reason
         if floating.is_away:
             return "an operator has drained the node"
-        return "" if mesh.is_quorate else "this node is with a minority"
+        return "" if mesh.is_quorate else "this node is in a minority"
 
     return AddressWatch(
         floating,

@@ -149,7 +149,7 @@ def _read(rows: Iterable[Sequence[Any]]) -> ByBackend:
     for pool, name, *numbers in rows:
         is_sound = [*map(type, (pool, name, *numbers))] == [str, str, *[int] * _NUMBERS]
         if not is_sound or not all(0 <= number <= _NUMBER_MAX for number in numbers):
-            raise ValueError("it is no list of answers")
+            raise ValueError("the report of backend responses is malformed")
         requests, errors, *times = numbers
         found[pool, name] = Answers(requests, errors, tuple(times))
     return found

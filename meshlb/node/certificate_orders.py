@@ -264,7 +264,11 @@ class Issuing:
                 try:
                     await self._kept.set_keyring(keyring)
                 except StoreError as error:
-                    _log.error("certificates open under the earlier secrets", reason=str(error))
+                    _log.error(
+                        "cannot re-encrypt stored certificates: they still need the earlier"
+                        " secrets",
+                        reason=str(error),
+                    )
                 else:
                     self._new_keyring = None if self._new_keyring is keyring else self._new_keyring
             await trio.sleep(ARRANGE_EVERY_S)
@@ -361,7 +365,10 @@ class Issuing:
             some = dict(said[start : start + NAMES_AT_A_TIME])
             receipt = await self._tell(ExpectedChallenge(ident, thumbprint, some))
             if receipt.waiting_for:
-                _log.warning("members cannot answer the authority yet", members=receipt.waiting_for)
+                _log.warning(
+                    "some members are not ready to answer the ACME challenge yet",
+                    members=receipt.waiting_for,
+                )
 
     # The value -----------------------------------------------------------------------------
 
@@ -403,16 +410,16 @@ class Issuing:
                 self._latest[name] = ChallengeResponse(now.thumbprint, digest)
         self._arrange()
         if now.chain and now.chain != before.chain:
-            _log.info("a certificate is shown", names=now.names.split(), ends=_day(now.ends_ms))
+            _log.info(
+                "now serving a new certificate", names=now.names.split(), ends=_day(now.ends_ms)
+            )
 
     async def _tend(self, ident: bytes, scope: trio.CancelScope) -> None:
         """Keep one certificate up to date until `scope` is cancelled."""
         with scope:
             names = issuance.shares(self.wanted[ident].hosts, self._known[ident])[0]
             if not issuance.stand_ins(names, self._known.values()):
-                _log.warning(
-                    "clients see a self-signed certificate until there is one", names=names
-                )
+                _log.warning("serving a self-signed certificate until one is issued", names=names)
             while (wanted := self.wanted.get(ident)) is not None:
                 news = self._news[ident] = trio.Event()
                 wait_s = await self._do_next(wanted)
@@ -451,7 +458,9 @@ class Issuing:
                 self._under_way -= names
             return 0.0 if is_dealt_with else AGAIN_S
         except (ValuesError, StoreError) as error:
-            _log.info("the nodes cannot agree on certificates now", reason=str(error))
+            _log.info(
+                "cannot read or update the cluster's certificates; retrying", reason=str(error)
+            )
             return AGAIN_S
 
     async def _begin_task(self, wanted: WantedCertificate, task: IssuanceTask) -> bool:
@@ -487,7 +496,7 @@ class Issuing:
         except (ValuesError, StoreError):
             raise
         except Exception as error:
-            _log.exception("an order has met a fault of meshlb")
+            _log.exception("internal error while ordering a certificate")
             await self._note_failure(wanted, AuthorityError(repr(error), ends_order=True))
 
     async def _hold(self, wanted: WantedCertificate, ordering: trio.CancelScope) -> None:
@@ -559,13 +568,15 @@ class Issuing:
                     raise
             else:
                 if order.status != "invalid":
-                    _log.info("an order goes on", names=order.names, status=order.status)
+                    _log.info(
+                        "resuming a certificate order", names=order.names, status=order.status
+                    )
                     return order, known
         from meshlb.net.made_certificates import new_key
 
         key, names = new_key(), issuance.shares(wanted.hosts, known)[0]
         order = await _in_thread(partial(client.order, names, predecessor=known.chain))
-        _log.info("a certificate is ordered", names=names, by=wanted.acme.directory)
+        _log.info("certificate ordered", names=names, by=wanted.acme.directory)
 
         def begin(now: Issuance, _: int) -> Issuance:
             digests = {names[0]: b""}  # No challenge is known yet.
@@ -583,12 +594,14 @@ class Issuing:
             if now.status != order.status:
                 return now
             if trio.current_time() > end_at:
-                raise AuthorityError("the authority takes long; it is asked again later")
+                raise AuthorityError(
+                    "the authority is slow to respond; the order will be checked again later"
+                )
             if order.status == "pending" and trio.current_time() > judged_at:
                 judged_at = math.inf
                 _, undecided = await _in_thread(partial(client.refusal, order))
                 if len(undecided) < len(order.names):
-                    reason = f"the authority does not come to an end with {', '.join(undecided)}"
+                    reason = f"the authority has not finished validating {', '.join(undecided)}"
                     raise AuthorityError(reason, ends_order=True, blamed=undecided)
             pause_s = min(2 * pause_s, POLL_S_MAX)
 
@@ -633,14 +646,14 @@ class Issuing:
         known = await self._note(
             wanted, lambda now, at: issuance.issued(now, pair, names, at, draw=draw, **times)
         )
-        _log.info("a certificate was issued", names=names, renewed=_day(known.renew_ms))
+        _log.info("certificate issued", names=names, renewed=_day(known.renew_ms))
 
     async def _note(
         self, wanted: WantedCertificate, step: Callable[[Issuance, int], Issuance]
     ) -> Issuance:
         known = await self._change(wanted, self._while_held(step))
         if known is None:
-            raise ValuesError("TRYAGAIN", "another node deals with the authority")
+            raise ValuesError("TRYAGAIN", "another node has taken over the certificate order")
         return known
 
     async def _ask_for_renewal(self, wanted: WantedCertificate, known: Issuance) -> None:
@@ -657,13 +670,17 @@ class Issuing:
             finally:
                 client.close()
         except AuthorityError as error:
-            _log.info("the authority does not say when to renew", reason=str(error))
+            _log.info("cannot get a renewal time from the certificate authority", reason=str(error))
         else:
             ask_after_s = renewal.ask_after_s
             renew_ms = None if renewal.at is None else round(renewal.at * SECOND_MS)
             if renewal.see:
                 names = known.names.split()
-                _log.info("the authority explains a renewal", names=names, see=renewal.see)
+                _log.info(
+                    "the certificate authority gave an explanation for the renewal time",
+                    names=names,
+                    see=renewal.see,
+                )
 
         def note(now: Issuance, at_ms: int) -> Issuance:
             now = replace(now, contact=contact)
@@ -707,7 +724,7 @@ class Issuing:
             after = await self._change(wanted, self._while_held(fail))
         again_s = 0.0 if after is None else (after.retry_ms - self._values.clock_ms()) / SECOND_MS
         _log.error(
-            "no certificate could be had",
+            "certificate order failed",
             names=outcasts if error.blamed and outcasts else names,
             reason=str(error),
             again_in_s=round(again_s),
@@ -718,7 +735,7 @@ def _unpacked(value: Value) -> Issuance:
     try:
         return issuance.unpack(value.data)
     except (ValueError, TypeError, msgpack.UnpackException):
-        _log.error("what was known of a certificate cannot be read, and begins anew")
+        _log.error("the stored state of a certificate is unreadable; starting over")
         return Issuance()
 
 
@@ -756,7 +773,9 @@ def _lifetime(chain: bytes) -> tuple[int, int]:
     try:
         first = x509.load_pem_x509_certificates(chain)[0]
     except ValueError as error:
-        raise AuthorityError("what it has issued is no certificate", ends_order=True) from error
+        raise AuthorityError(
+            "the authority returned an invalid certificate", ends_order=True
+        ) from error
     times = first.not_valid_before_utc, first.not_valid_after_utc
     begins_ms, ends_ms = (round(time.timestamp() * SECOND_MS) for time in times)
     return begins_ms, ends_ms

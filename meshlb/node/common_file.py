@@ -71,7 +71,10 @@ FAULT_CHARACTERS_MAX: Final = 1_000
 """Limits for the reported faults of a file, so that they fit a payload."""
 
 TO_UPGRADE: Final = "it is on the disk, and in force after `meshlb upgrade` there"
-"""The message of a node about a file that only an upgrade can apply."""
+"""The message of a node about a file that only an upgrade can apply.
+
+Nodes of all releases send this text to each other and compare it, so it must not change.
+"""
 
 _log = structlog.get_logger("meshlb.configuration")
 
@@ -130,7 +133,7 @@ def taken_file(folder: Path, label: ClusterLabel) -> "ClusterFile[tuple[int, byt
         label,
         pack=_TAKEN.pack,
         unpack=_TAKEN.unpack,
-        remedy="remove it: the node takes the file that was pushed last",
+        remedy="remove it: the node then fetches the most recently pushed configuration",
     )
 
 
@@ -139,7 +142,10 @@ def _loaded(kept: "ClusterFile[tuple[int, bytes]]") -> tuple[int, bytes]:
     try:
         return kept.load() or (0, b"")
     except StoreError as error:
-        _log.warning("the node takes the common file anew", reason=str(error))
+        _log.warning(
+            "cannot read the record of the last push; fetching the pushed configuration again",
+            reason=str(error),
+        )
         return 0, b""
 
 
@@ -328,7 +334,7 @@ class CommonFile:
             agreed = await self.read_agreed()
             file = agreed.proposed
             if file is None or file.ident != ident:
-                raise ConfigError(["the file was withdrawn"])
+                raise ConfigError(["the push was withdrawn"])
             await in_thread(partial(self._refuse_to_lose, agreed, file, is_forced=is_forced))
             new = await self._brought(agreed, file, is_forced=is_forced)
 
@@ -418,8 +424,8 @@ class CommonFile:
         if agreed.number > 0 and not is_known and not is_forced:
             raise ConfigError(
                 [
-                    f"{self.file.path} was changed there since push {agreed.number}; --force"
-                    " replaces it, and leaves a copy beside it"
+                    f"{self.file.path} was edited on that node after push {agreed.number}; --force"
+                    " replaces it and keeps a copy next to it"
                 ]
             )
 
@@ -482,7 +488,7 @@ class CommonFile:
             faults = _shortened(("this node refuses it", *error.faults))
             if faults != self._faults:
                 _log.error(
-                    "this node goes on by its former file, for it cannot go by the one of all",
+                    "keeping the previous configuration: this node cannot apply the pushed one",
                     number=agreed.number,
                     faults=faults,
                 )
@@ -499,7 +505,7 @@ class CommonFile:
             await in_thread(self._replace, agreed)
         except (OSError, StoreError) as error:
             _log.error(
-                "the common file could not be written; `meshlb push` it again once it can",
+                "cannot write the pushed configuration; fix the cause and run `meshlb push` again",
                 path=str(self.file.path),
                 reason=str(error),
             )
@@ -517,9 +523,13 @@ class CommonFile:
         if digest != file.digest:
             if not self._is_known(agreed, digest, None):
                 copy = self.file.back_up(agreed.number, self._folder)
-                _log.warning("the former file was of no push; a copy is kept", copy=str(copy))
+                _log.warning(
+                    "the configuration file did not come from a push; saved a copy before"
+                    " overwriting it",
+                    copy=str(copy),
+                )
             self.file.replace(file.content)
-            _log.info("the common file is written", number=agreed.number, by=file.by)
+            _log.info("pushed configuration written to disk", number=agreed.number, by=file.by)
         self._taken = agreed.number, file.digest
         self._kept.save(self._taken)
 
@@ -531,7 +541,7 @@ def _shortened(faults: Iterable[str]) -> tuple[str, ...]:
     for fault in (each[:FAULT_CHARACTERS_MAX] for each in faults):
         size = len(fault.encode(errors="replace")) + 8
         if size > room:
-            return (*told, "… and more; `meshlb check` there names every fault")
+            return (*told, "… and more; `meshlb check` on that node lists every fault")
         told.append(fault)
         room -= size
     return tuple(told)

@@ -54,7 +54,8 @@ class CertificateDates:
                 log.error("other members refuse this node's certificate", fault=warning)
             else:
                 log.warning(
-                    "a certificate is out of its time, or soon will be", certificate=warning
+                    "a certificate has expired, expires soon or is not valid yet",
+                    certificate=warning,
                 )
 
     def next_check_s(self, now: datetime) -> float:
@@ -74,4 +75,4 @@ async def watch_dates(in_use: Callable[[], CertificateDates]) -> None:
 def advise(settings: Settings) -> None:
     """Log each odd setting; called when a node starts and at each reload."""
     for warning in advice.warnings(settings):
-        log.warning("the configuration is hardly meant so", warning=warning)
+        log.warning("suspicious configuration", warning=warning)

@@ -78,7 +78,10 @@ class JoinToken(NamedTuple):
             packed = base64.urlsafe_b64decode(text.strip() + "=" * (-len(text.strip()) % 4))
             return _TOKEN.unpack(packed)
         except ValueError:
-            raise InvitationError("this is no token, or not all of it") from None
+            raise InvitationError(
+                "not a join token, or part of it is missing; `meshlb invite` on a node prints a"
+                " new one"
+            ) from None
 
 
 class InvitationFiles(NamedTuple):
@@ -154,7 +157,7 @@ def open_sealed(sealed: bytes, key: bytes) -> InvitationFiles:
         own, config, content = _FILES.unpack(plain)
     except (InvalidTag, ValueError):
         raise InvitationError(
-            "the cluster has other secrets than this token was made with"
+            "the cluster's secrets differ from those that this token was made with"
         ) from None
     here = Path("/folder")
     places = {name: place_of(name, here) for name in content}

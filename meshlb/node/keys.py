@@ -90,13 +90,15 @@ class KeyCommands:
             raise AdminError(
                 409,
                 "in_use",
-                f"clients still have cookies that the secret {key_id.hex()} has sealed, and would"
-                f" lose their backends: remove it in {math.ceil(left_s / 60)} min, or by force now",
+                f"clients still have cookies sealed with the secret {key_id.hex()} and would lose"
+                f" their backends: remove it in {math.ceil(left_s / 60)} min, or by force now",
             )
 
     def _cluster_keys(self) -> ClusterKeys:
         if self._mesh.keys is None:
-            raise AdminError(409, "alone", "this node stands alone; it has no cluster's secrets")
+            raise AdminError(
+                409, "alone", "this node is not part of a cluster, so it has no cluster secrets"
+            )
         return self._mesh.keys
 
     async def _followed(self, has_followed: Callable[[KeyringState], bool]) -> None:

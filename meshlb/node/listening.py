@@ -70,10 +70,12 @@ async def wait_for_addresses(settings: Settings) -> bool:
             nursery.start_soon(leave_when_told, nursery.cancel_scope)
             told: list[str] = []
             while missing:
-                reason = f"waits until this machine has the address {', '.join(missing)}"
+                reason = f"waiting until this machine has the address {', '.join(missing)}"
                 if missing != told:
                     told = missing
-                    log.warning("the node waits for an address", missing=missing)
+                    log.warning(
+                        "waiting until this machine has the addresses to listen on", missing=missing
+                    )
                 sd_notify.tell_waiting(reason, again_s=SILENCE_S_MAX)
                 await trio.sleep(ADDRESS_POLL_S)
                 missing = _missing(settings)

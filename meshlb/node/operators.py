@@ -14,7 +14,7 @@ import structlog
 import trio
 
 from meshlb.net.sockets import describe
-from meshlb.node.upkeep import spare_the_collector
+from meshlb.node.upkeep import freeze_gc
 from meshlb.node.wiring import Node
 from meshlb.records import constructors
 
@@ -59,7 +59,7 @@ async def serve_operators(node: Node, ready: "Callable[[LiveNode], None] | None"
         except OSError as error:  # No descriptor is free to read a module.
             log.error("the admin API cannot be loaded; trying again", reason=describe(error))
             await trio.sleep(LOAD_AGAIN_S)
-    spare_the_collector()
+    freeze_gc()
 
     view = LiveNode(node)
     async with trio.open_nursery() as nursery:

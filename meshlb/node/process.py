@@ -35,7 +35,7 @@ from meshlb.node.upgrading import (
     directory_in,
     parcel_of,
 )
-from meshlb.node.upkeep import spare_the_collector
+from meshlb.node.upkeep import freeze_gc
 from meshlb.node.wiring import Node, ProcessParts
 from meshlb.store import Owner, open_pins
 from meshlb.store.directory import StoreDirectory
@@ -75,7 +75,7 @@ async def run(
     """
     use_own_threads()
     descriptors.raise_limit()
-    spare_the_collector()
+    freeze_gc()
     inheritance = NodeHandoff.expected()
     try:
         await _run(settings, config, ready=ready, inheritance=inheritance)
@@ -187,5 +187,5 @@ async def _hand_over(
     for sock, _ in parts.redis_clients:
         sock.close()
     parts.listening.hand_over()
-    log.info("the node goes on in another process", pid=successor.pid)
+    log.info("a new process has taken over this node", pid=successor.pid)
     return True

@@ -20,7 +20,7 @@ from meshlb.errors import ConfigError
 MODE: Final = 0o640
 """The mode of a new file: as it may contain a secret, only the node and its group can read it."""
 
-FORCE: Final = "--force replaces it, and leaves a copy"
+FORCE: Final = "--force replaces it and keeps a copy"
 
 
 class _Differing(NamedTuple):
@@ -65,13 +65,13 @@ def brought(
             lost = names_in(each.here) - names_in(each.content)
             if lost:
                 faults.append(
-                    f"{each.path} is a certificate for {', '.join(sorted(lost))}, and the pushed"
-                    " one is not. If each node has its own, name it in the `own_file`; else"
-                    f" {FORCE}"
+                    f"{each.path} is a certificate for {', '.join(sorted(lost))}, but the pushed"
+                    " one is not. If each node has its own certificate, name it in the"
+                    f" `own_file`; otherwise {FORCE}"
                 )
             new |= _written(each, number, is_known=False)
         elif each.content != before:
-            faults.append(f"{each.path} was changed there since push {number - 1}; {FORCE}")
+            faults.append(f"{each.path} was edited on that node after push {number - 1}; {FORCE}")
     if faults:
         raise ConfigError(faults)
     return new
@@ -91,7 +91,9 @@ def _differing(config: Path, file: PushedFile) -> Iterator[_Differing]:
     for name, (content, since_ms) in file.beside.items():
         path = place_of(name, folder)
         if path is None:
-            raise ConfigError([f"{name} is not in {folder}: files go there with a push, or below"])
+            raise ConfigError(
+                [f"{name} is not in {folder}: a push writes files only to that folder or below it"]
+            )
         try:
             here = read_content(path) if path.exists() else None
         except ValueError as error:

@@ -135,7 +135,9 @@ class Pushing:
             )
             await self.common.check(file, is_forced=is_forced)
             if strange := beside.keys() - {*named_in(tomllib.loads(text))}:
-                raise ValueError(f"the file does not name {', '.join(sorted(strange))}")
+                raise ValueError(
+                    f"the configuration does not refer to {', '.join(sorted(strange))}"
+                )
         except ConfigError as error:
             raise _refused(f"{name}: {fault}" for fault in error.faults) from None
         except ValueError as error:
@@ -153,7 +155,7 @@ class Pushing:
             raise
         agreed = await self._decide(file)
         self._ask_all()
-        log.info("a pushed file counts", number=agreed.number, by=by)
+        log.info("push accepted by the cluster", number=agreed.number, by=by)
         return await self._follow(agreed)
 
     async def _with_kept(self, text: str, beside: Mapping[str, bytes]) -> dict[str, AttachedFile]:
@@ -203,9 +205,9 @@ class Pushing:
         """
         if beside and (lacking := self._lacking()):
             raise _refused(
-                f"{name}: runs {self._release_of(name)}, which takes no files with a push:"
-                f" upgrade it first, or copy {', '.join(beside)} to each node"
-                " and push --without-files"
+                f"{name}: runs {self._release_of(name)}, which cannot receive files with a push:"
+                f" upgrade it first, or copy {', '.join(beside)} to each node and push"
+                " --without-files"
                 for name in lacking
             )
 
@@ -217,7 +219,8 @@ class Pushing:
         if name in self.common.heard:
             return f"{name}: does not answer; see `meshlb members`"
         return (
-            f"{name}: runs {self._release_of(name)}, which knows no `meshlb push`; upgrade it first"
+            f"{name}: runs {self._release_of(name)}, which does not support `meshlb push`; upgrade"
+            " it first"
         )
 
     def _release_of(self, name: NodeName) -> str:
@@ -252,8 +255,8 @@ class Pushing:
             raise AdminError(
                 409,
                 "outdated",
-                f"this is the file of an earlier push; {agreed.file.by} has replaced it by push"
-                f" {agreed.number}. --force goes back to it",
+                f"this is the file of an earlier push; {agreed.file.by} replaced it with push"
+                f" {agreed.number}. Use --force to go back to it",
             )
 
     async def _drop(self, file: PushedFile) -> None:
@@ -303,7 +306,7 @@ class Pushing:
             if not self.waiting_for:
                 return
             if now >= begun_at + TRIAL_S_MAX:
-                about = f"has not tried the file out within {TRIAL_S_MAX:g} s"
+                about = f"did not finish checking the file within {TRIAL_S_MAX:g} s"
                 raise _refused(f"{name}: {about}" for name in self.waiting_for)
             self._ask_all()
             with trio.move_on_after(ASK_EVERY_S):
@@ -337,11 +340,11 @@ class Pushing:
                 raise AdminError(
                     504,
                     "undecided",
-                    f"the majority was lost in the middle ({error}): whether the file counts shows"
-                    " in `meshlb status` once it is back, and then all nodes do the same",
+                    f"the majority was lost during the push ({error}): once it is back, either all"
+                    " nodes apply the file or none does; `meshlb status` shows which",
                 ) from None
             if agreed is None:
-                raise _refused(["a member has given up waiting; push it again"])
+                raise _refused(["a member timed out waiting; push again"])
             return agreed
 
     async def _follow(self, agreed: AgreedFile) -> PushView:
@@ -380,13 +383,13 @@ class Pushing:
             running = self.common.running if name == self.common.name else None
             running = running or self.common.others.get(name)
             if running is None:
-                told[name] = "does not say by which file it runs"
+                told[name] = "has not reported which configuration it runs"
             elif running.faults:
                 told[name] = f"push {agreed.number}: {'; '.join(running.faults)}"
             elif running.number < agreed.number:
-                told[name] = f"has yet to take push {agreed.number}"
+                told[name] = f"has not applied push {agreed.number} yet"
             else:
-                told[name] = f"its file was changed there since push {agreed.number}"
+                told[name] = f"its file was edited after push {agreed.number}"
         return told
 
     def _to_upgrade(self, agreed: AgreedFile) -> tuple[NodeName, ...]:
@@ -433,13 +436,13 @@ def _refused(faults: Iterable[str]) -> AdminError:
 
 
 def _busy(node: NodeName, by: str = "") -> AdminError:
-    whose = f"of {by} " if by else ""
+    whose = f"by {by} " if by else ""
     return AdminError(409, "busy", f"another push {whose}at {node} is under way; try again soon")
 
 
 def _cut_off(reason: str) -> AdminError:
     return AdminError(
-        409, "no_majority", f"this node is not with the majority, and nothing was changed: {reason}"
+        409, "no_majority", f"this node is not in the majority, so nothing was changed: {reason}"
     )
 
 

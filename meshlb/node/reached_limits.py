@@ -110,7 +110,7 @@ def uses(node: "Node") -> Iterator[Use]:
     yield state("live members", MEMBERS_LIVE_MAX, live, "further nodes are refused")
     if node.serving.workers or node.settings.cluster is not None:
         backends = sum(1 for _ in node.serving.backends())
-        beyond = "for the rest each process counts its own connections towards `max_connections`"
+        beyond = "for the remaining backends `max_connections` is enforced per process"
         yield Use("backends counted together", "", BACKENDS_MAX, backends > BACKENDS_MAX, 0, beyond)
     yield counted(
         "pins that the disk has not taken",
@@ -171,7 +171,7 @@ def _of_clients(node: "Node") -> Iterator[Use]:
                 settings[name].max_connections,
                 each.full_by_limit >= processes,
                 0,
-                "newcomers wait",
+                "new clients wait",
             )
     for name, queue in proxy.queues.items():
         pool, _, backend = name.partition("/")

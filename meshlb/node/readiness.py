@@ -14,7 +14,7 @@ def why_closed(mesh: Mesh, serving: Serving) -> str:
     in_sync, reason = mesh.readiness()
     if not in_sync:
         return reason
-    return "" if serving.accepting else "the listeners do not accept yet"
+    return "" if serving.accepting else "the listeners do not accept clients yet"
 
 
 def why_not_ready(
@@ -31,5 +31,5 @@ def why_not_ready(
     if reason := why_closed(mesh, serving):
         return reason
     if addresses.is_away:
-        return "an operator has drained the node; `meshlb ready --node` ends that"
+        return "an operator has drained the node; `meshlb ready --node` undoes that"
     return lacks()

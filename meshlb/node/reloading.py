@@ -178,7 +178,10 @@ class Reloader:
                 except ConfigError as error:
                     if not left:
                         self.last_failure = ReloadFailure(time.time(), tuple(error.faults))
-                        log.error("listeners stay where they were", faults=error.faults)
+                        log.error(
+                            "cannot move listeners to their new addresses; keeping the old ones",
+                            faults=error.faults,
+                        )
             await trio.sleep(SETTLE_EVERY_S)
 
     async def _reload(
@@ -230,9 +233,9 @@ class Reloader:
 
     def _refuse_if_leaving(self) -> None:
         if self._serving.plane.draining:
-            raise ConfigError(["the node is leaving; it takes no other configuration"])
+            raise ConfigError(["the node is leaving and cannot change its configuration"])
         if self._serving.is_paused:
-            raise ConfigError(["another process is about to take over; tell that one"])
+            raise ConfigError(["another process is about to take over; reload after the upgrade"])
 
     def _override_new(self, known: set[Backend]) -> Iterator[str]:
         """Apply existing overrides to backends that were added after operators had made them.
@@ -247,9 +250,9 @@ class Reloader:
                 if override.state is not BackendState.UP:
                     place = f"pool.{override.pool}.backend.{override.backend}"
                     yield (
-                        f"{place}: {override.state}, as ordered at {override.by} before;"
-                        f" `meshlb ready {override.backend} --pool {override.pool}`"
-                        " ends that on all nodes"
+                        f"{place}: {override.state}, as set earlier at {override.by}; `meshlb"
+                        f" ready {override.backend} --pool {override.pool}` undoes that on all"
+                        " nodes"
                     )
 
     def _read(
@@ -275,10 +278,10 @@ async def _at_once() -> bool:
 
 def _remedy(refused: Difference, *, is_common: bool) -> str:
     if is_common and refused.is_own:
-        return "what differs by node belongs into the `own_file` of each"
+        return "a setting that differs between nodes belongs in each node's `own_file`"
     if refused.needs_another_node:
-        by_hand = "no push can change it: write it into the file of each node, and restart that"
+        by_hand = "a push cannot change it: edit the file on each node, and restart that node"
         return by_hand if is_common else "this needs a restart"
     if is_common:
-        return "`meshlb push --for-upgrade` takes it, and then `meshlb upgrade` on each node"
+        return "use `meshlb push --for-upgrade`, and then `meshlb upgrade` on each node"
     return "this needs `meshlb upgrade`, or a restart"

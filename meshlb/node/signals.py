@@ -116,7 +116,7 @@ class Supervision:
             while word := await _receive(line):
                 self._pass_signal("its stand-in", word[0])
             # Whoever killed it wanted the node to stop, and may start it again at once.
-            log.error("the process that was watched in place of this one was killed")
+            log.error("the stand-in process that the supervisor watches was killed; stopping")
             for _ in range(2):
                 self._pass_signal("its end", min(stand_in.STOPS))
 
@@ -201,7 +201,10 @@ async def _have_main_process(node: int, *, before: int) -> socket.socket:
             )
             await child.wait()  # It has started another process, which is not a child of this one.
         except OSError as error:
-            log.error("systemd may not wait for the end of this node", reason=str(error))
+            log.error(
+                "cannot start a stand-in process: systemd may not wait for this node to stop",
+                reason=str(error),
+            )
             return here
     with trio.move_on_after(NAMED_S_MAX):
         await _receive(here)

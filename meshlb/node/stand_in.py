@@ -102,11 +102,11 @@ class StandIn:
             time.sleep(LOOK_S)
         if before:
             _name(before)
-        return 0 if self._is_to_stop else 1  # For the unit to start anew, if nobody is left.
+        return 0 if self._is_to_stop else 1  # Makes systemd restart a node that has died.
 
 
 def _parent(pid: int) -> int:
-    """Whose child a process is; 0: it has ended."""
+    """Return the parent of a process, or 0 if the process has ended."""
     try:
         with open(f"/proc/{pid}/stat") as file:
             # The name before it, in parentheses, may hold anything.

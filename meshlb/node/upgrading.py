@@ -153,8 +153,9 @@ class Upgrader:
             raise UpgradeError("an upgrade is under way already")
         if self._is_container:
             error = UpgradeError(
-                "this container ends with this process, and every connection would with it: start"
-                " a container of the new image in its place, and stop this one once that is ready"
+                "an upgrade would end this container and all its connections, because this is its"
+                " main process: start a container of the new image instead, and stop this one once"
+                " that is ready"
             )
             self.failed(str(error))
             raise error
@@ -172,7 +173,7 @@ class Upgrader:
         """Record that the new process does not take over."""
         self.successor = None
         self.failed_at, self.failure = time.time(), "; ".join([reason, *faults])
-        log.error("upgrade failed; this process goes on", reason=reason, faults=list(faults))
+        log.error("upgrade failed; this process keeps serving", reason=reason, faults=list(faults))
 
 
 async def _start(argv: Sequence[str], who: Mapping[str, Any]) -> "Successor":
@@ -199,7 +200,9 @@ async def _start(argv: Sequence[str], who: Mapping[str, Any]) -> "Successor":
         if hello.what != "hello" or hello.facts["conversation"] != CONVERSATION:
             raise UpgradeError("the new program does not know how to take over from this one")
         if hello.facts["identity"] != who:
-            raise UpgradeError("the new configuration is another node's; restart for that")
+            raise UpgradeError(
+                "the new configuration belongs to a different node; that needs a restart"
+            )
     except trio.TooSlowError:
         await successor.give_up()
         raise UpgradeError(f"the new program did not start within {START_S_MAX:g} s") from None
@@ -267,7 +270,7 @@ class Successor:
                 await self._service.send(parcel)
             with trio.fail_after(READY_S_MAX):
                 ready = await self._hear("ready")
-            log.info("upgrade: the new process serves", pid=self.pid)
+            log.info("upgrade: the new process is serving", pid=self.pid)
             deadline = trio.current_time() + timeout_s
             lines = await self._connect(serving.accepting_processes, ready.facts["hands"])
             hindered = await serving.send_connections(lines, timeout_s=timeout_s)
@@ -292,7 +295,7 @@ class Successor:
             raise HandOverError("; ".join(map(str, parcel.facts)))
         if parcel.what != what:
             parcel.close()
-            raise HandOverError(f"it said {parcel.what}, and not {what}")
+            raise HandOverError(f"expected the message {what}, got {parcel.what}")
         return parcel
 
     async def _connect(self, here: int, there: int) -> list[socket.socket]:
@@ -413,7 +416,10 @@ class NodeHandoff:
                 await is_known.wait()
                 await self._service.send(Parcel("goodbye"))
             except HandOverError as error:
-                log.warning("the process before this one ended early", reason=str(error))
+                log.warning(
+                    "upgrade: the previous process ended before the handover was complete",
+                    reason=str(error),
+                )
             finally:
                 self._service.close()
             directory.own()

@@ -63,13 +63,13 @@ async def keep_store(store: LmdbPins, mesh: Mesh) -> None:
                 await trio.to_thread.run_sync(store.environment.sync)
             except StoreError as error:
                 if is_flushed:
-                    log.error("the pins could not be flushed to the disk", reason=str(error))
+                    log.error("cannot flush pins to disk", reason=str(error))
                 is_flushed = False
             except RuntimeError:
                 pass  # No thread can be started right now.
             else:
                 if not is_flushed:
-                    log.info("the pins are flushed to the disk again")
+                    log.info("flushing pins to disk again")
                 is_flushed = True
             synced_at = trio.current_time()
 
@@ -87,7 +87,7 @@ A full collection stops a node with full caches for 60 ms and finds little: it r
 new objects instead of 70,000."""
 
 
-def spare_the_collector() -> None:
+def freeze_gc() -> None:
     """Exempt all present objects from garbage collection, as they live as long as the node.
 
     Present garbage stays too: there is little of it, and searching all modules for it would take up

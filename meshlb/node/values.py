@@ -108,7 +108,10 @@ class NodeValues:
             self._store.set_keyring(self._keyring())
         except StoreError as error:
             if self._is_sealed:
-                log.error("the values open under the earlier secrets only", reason=str(error))
+                log.error(
+                    "cannot re-encrypt stored values: they still need the earlier secrets",
+                    reason=str(error),
+                )
             self._is_sealed = False
         else:
             self._is_sealed = True
@@ -132,7 +135,7 @@ class NodeValues:
                 await trio.to_thread.run_sync(self._store.environment.sync)
             except StoreError as error:
                 if is_flushed:
-                    log.error("the values could not be flushed to the disk", reason=str(error))
+                    log.error("cannot flush values to disk", reason=str(error))
                 is_flushed = False
             except RuntimeError:
                 pass  # No thread can be started right now.
@@ -171,9 +174,7 @@ class NodeValues:
         try:
             self._store.open_journal()
         except StoreError as error:
-            log.warning(
-                "values are written without a journal, which takes longer", reason=str(error)
-            )
+            log.warning("cannot open the journal: writing values will be slower", reason=str(error))
 
     def close(self) -> None:
         """Stop taking part, and close the store; closing twice does no harm."""

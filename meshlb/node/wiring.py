@@ -59,7 +59,7 @@ from meshlb.node.upgrading import (
     UpgradeError,
     Upgrader,
 )
-from meshlb.node.upkeep import keep_store, keep_temporary, spare_the_collector
+from meshlb.node.upkeep import freeze_gc, keep_store, keep_temporary
 from meshlb.proxy.factory import ProcessRole
 from meshlb.proxy.plane import DataPlane
 from meshlb.records import dataclass
@@ -447,7 +447,7 @@ class Node:
         self.pubsub.open()
         self.pubsub.adopt(parts.redis_clients)
         parts.redis_clients = ()
-        spare_the_collector()
+        freeze_gc()
         log.info("node ready", node=self.settings.node.name)
         sd_notify.tell_ready()
         if (inheritance := parts.inheritance) is not None:
@@ -480,7 +480,7 @@ class Node:
                 if not self.reloader.is_waiting:
                     nursery.start_soon(self._reload)
             elif self._leaving.is_set():
-                log.warning("node stops at once")
+                log.warning("node stopping immediately")
                 self.parts.nursery.cancel_scope.cancel()
             else:
                 self.leave()
@@ -497,7 +497,7 @@ class Node:
             UpgradeError: it cannot take over, and nothing has changed.
         """
         if not self.serving.accepting or self._leaving.is_set():
-            raise UpgradeError("the node does not serve just now")
+            raise UpgradeError("the node is not serving clients at the moment")
         successor = await self.parts.upgrader.start(self.reloader.settings)
         self.parts.nursery.start_soon(self._end_for_successor)
         return successor
@@ -543,9 +543,9 @@ class Node:
         ends_at = trio.current_time() + total_s
         farewell_s = min(LEAVE_S_MAX, total_s * LEAVE_FRACTION_MAX)
         sd_notify.tell_stopping()
-        log.info("node leaves", node=self.settings.node.name, within_s=total_s)
+        log.info("node leaving", node=self.settings.node.name, within_s=total_s)
         if cost := cost_of_leaving(self.mesh.membership):
-            log.warning("the others need this node", reason=cost)
+            log.warning("the cluster loses its majority without this node", reason=cost)
         self.names.leave()
         with trio.move_on_after(total_s * INHERIT_FRACTION_MAX):
             await self._has_all.wait()
@@ -558,7 +558,7 @@ class Node:
         await self.pubsub.close(timeout_s=max(0.0, ends_at - trio.current_time()))
         with trio.move_on_after(farewell_s):
             await self.mesh.leave()
-        log.info("node has left", node=self.settings.node.name)
+        log.info("node left", node=self.settings.node.name)
 
     def _update_secrets(self) -> None:
         """Apply changed secrets of the cluster at once to cookies, session keys and stored data."""
@@ -575,7 +575,7 @@ class Node:
         if known is None:
             found_by = self.serving.plane.discoverer.of(pool)
             if found_by is not None:
-                return f"{found_by.source} does not lead to {backend} any more"
+                return f"{found_by.source} no longer resolves to {backend}"
             return f"{backend} is not configured any more"
         if known.state is BackendState.MAINTENANCE:
             return f"{backend} is in maintenance"
@@ -595,11 +595,13 @@ class Node:
         backend = self.serving.backend(override.pool, override.backend)
         if backend is None:
             log.info(
-                "a word on a backend not known here", pool=override.pool, backend=override.backend
+                "ignored an override for a backend that this node does not have",
+                pool=override.pool,
+                backend=override.backend,
             )
             return
         log.info(
-            "backend ordered",
+            "backend state set by an operator",
             pool=override.pool,
             backend=override.backend,
             state=override.state,

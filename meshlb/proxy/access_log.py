@@ -67,14 +67,14 @@ class AccessLog:
             self._counters.access_lines_lost += len(lines)
             if not self._is_failing:
                 log.error(
-                    "an access log cannot be written, and loses lines",
+                    "cannot write an access log; dropping its lines",
                     path=str(self._path),
                     reason=describe(error),
                 )
             self._is_failing = True
         else:
             if self._is_failing:
-                log.info("an access log is written again", path=str(self._path))
+                log.info("writing an access log again", path=str(self._path))
             self._is_failing = False
 
     def _append(self, batch: bytes) -> None:

@@ -165,7 +165,7 @@ def _id_of(*parts: object) -> bytes:
 def too_many(route: str, wait_s: float) -> RefusalResponse:
     """Return the refusal of a client that may try again after `wait_s`."""
     retry_after_s = min(max(1, math.ceil(wait_s)), RETRY_AFTER_S_MAX)
-    reason = f"a client makes more requests than `limit` of the route {route or 'for all'} has it"
+    reason = f"a client exceeded the request `limit` of the route {route or 'for all'}"
     return RefusalResponse(TOO_MANY, 429, reason, retry_after_s, wait_s)
 
 

@@ -527,7 +527,7 @@ class Exchange(ResponseReceiver):
         asked = b"" if request is None else request.upgrade
         protocol = agreed_protocols(asked, response.field(b"upgrade"))
         if request is None or not protocol:
-            raise UpstreamError(502, "the backend switched to a protocol nobody asked for")
+            raise UpstreamError(502, "the backend switched to a protocol that was not requested")
         assert decision is not None
         state.finish_at_once(101, switched=upstream.backend)
         self._detach_upstream()
@@ -687,7 +687,7 @@ class Exchange(ResponseReceiver):
         elif connection.backlog or self.state.phase is COMPLETING:
             connection.abort()
         elif upstream.answering:
-            reason = "the backend was silent within its response for `timeouts.idle`"
+            reason = "the backend sent nothing for `timeouts.idle` in the middle of its response"
             self.state.log_failure(UpstreamError(504, reason), upstream.backend.name)
             self.drop_upstream(FAILED)
             connection.abort()

@@ -40,13 +40,13 @@ class FailureLog:
         """Log requests that were refused for their content, or for taking too long to arrive."""
         times = self._due("", reason, now, times)
         if times:
-            what = "a request was refused; logged at most once a minute"
+            what = "request refused; logged at most once a minute"
             fields = {"client": client, "status": status, "reason": reason, "times": times}
             log.info(what, listener=self._listener, **fields)
 
     def about_upgrade(self, client: str, reason: str, *, now: float) -> None:
         """Log a request that goes to its backend without the upgrade that it asks for."""
-        what = "an upgrade is not passed on; logged at most once a minute"
+        what = "request forwarded without its Upgrade header; logged at most once a minute"
         self._tell(log.info, what, reason, now, client=client)
 
     def about_backend(self, backend: str, reason: str, *, status: int, now: float) -> None:
@@ -54,17 +54,22 @@ class FailureLog:
 
         `backend` is empty if no backend was available.
         """
-        what = "a request came to nothing; logged at most once a minute"
+        what = "request failed; logged at most once a minute"
         self._tell(log.warning, what, reason, now, backend=backend or None, status=status)
 
     def about_connection(self, reason: str, *, now: float) -> None:
         """Log a connection of a `tcp` listener that no backend accepts."""
-        what = "a connection came to nothing; logged at most once a minute"
+        what = "no backend accepted a connection; logged at most once a minute"
         self._tell(log.warning, what, reason, now)
 
     def about_pause(self, reason: str, *, now: float) -> None:
         """Log that the listener accepts no clients for a moment."""
-        self._tell(log.warning, "listener pauses; logged at most once a minute", reason, now)
+        self._tell(
+            log.warning,
+            "listener paused accepting clients; logged at most once a minute",
+            reason,
+            now,
+        )
 
     def _tell(
         self, say: Callable[..., object], what: str, reason: str, now: float, **fields: Any

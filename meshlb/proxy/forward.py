@@ -217,7 +217,7 @@ class ForwardExchange(Exchange):
         self.state.login_proof = users.proof_of(user)
         if user == ANONYMOUS:
             self._deny(
-                DownstreamError(407, "the name or the password for this proxy is missing or wrong")
+                DownstreamError(407, "the user name or password for this proxy is missing or wrong")
             )
         else:
             self._lead(request)
@@ -233,7 +233,7 @@ class ForwardExchange(Exchange):
             return
         if (request.field(b"via") or b"").count(b" " + VIA_SERVER) >= LOOPS_MAX:
             self._deny(
-                DownstreamError(508, "the request goes round: a forward proxy is led to itself")
+                DownstreamError(508, "proxy loop: the request has come back to this forward proxy")
             )
             return
         hop = self._hop = self._routes.hop(request, destination)
@@ -341,7 +341,7 @@ class ForwardExchange(Exchange):
         Raise an error for a 407, which is meant for this proxy and not for its client.
         """
         if response.status == 407:
-            raise UpstreamError(502, "the parent proxy refuses the name or the password")
+            raise UpstreamError(502, "the parent proxy rejected the user name or password")
         return False
 
     def begin_response(self, response: ResponseHead, body: bytes) -> bool:

@@ -356,7 +356,7 @@ async def send_connections(
         await giver.finish()
     finally:
         giver.close()
-        log.info("connections moved", moved=giver.moved, left=count(plane))
+        log.info("connections handed over", moved=giver.moved, left=count(plane))
 
 
 class _Giver:
@@ -398,11 +398,13 @@ class _Giver:
 
     def _drop(self, line: ParcelService, error: Exception) -> None:
         reason = str(error) or "it took too long"
-        log.warning("a process that takes connections over is lost", reason=reason)
+        log.warning("lost contact with a process that was taking over connections", reason=reason)
         line.close()
         self._lines.remove(line)
         if not self._lines:
-            raise HandOverError(f"nobody takes the connections over: {reason}") from error
+            raise HandOverError(
+                f"no process is left to take over the connections: {reason}"
+            ) from error
 
     def close(self) -> None:
         for line in self._lines:
@@ -420,6 +422,6 @@ async def receive_connections(plane: DataPlane, line: ParcelService) -> None:
                     unpack(plane, parcel.facts, parcel.sockets)
                     await line.send(Parcel("taken"))
     except HandOverError as error:
-        log.warning("a process that gave its connections ended early", reason=str(error))
+        log.warning("a process ended while handing over its connections", reason=str(error))
     finally:
         line.close()

@@ -164,7 +164,7 @@ class ProxyHandshake(Handshake[AddressPair | None]):
     def fail(self, reason: str) -> None:
         """End the handshake, see `Handshake`; a disconnect is not logged."""
         if reason == TIMED_OUT:
-            self._refuse("it did not come in time")
+            self._refuse("the PROXY header did not arrive in time")
         else:
             self.abort()
 
@@ -178,7 +178,7 @@ class ProxyHandshake(Handshake[AddressPair | None]):
             if piece:
                 self._take(piece, is_peeked=not missing)
             elif self._begun:
-                self._refuse("it is cut off")
+                self._refuse("the PROXY header is cut off")
             else:
                 self.close()
         except BlockingIOError:
@@ -204,7 +204,7 @@ class ProxyHandshake(Handshake[AddressPair | None]):
 
     def _refuse(self, reason: str) -> None:
         self._context.listener_counters.proxy_headers_refused += 1
-        log.info("no PROXY header", listener=self._context.name, reason=reason)
+        log.info("missing or invalid PROXY header", listener=self._context.name, reason=reason)
         self.abort()
 
 
@@ -300,7 +300,7 @@ class TlsHandshake(Handshake[TlsChannel | DownstreamError]):
             return True
         elif first.isalpha() and self._context.settings.speaks_http:
             self._context.listener_counters.handshakes_failed[PLAIN] += 1
-            self._finish(DownstreamError(400, "plain HTTP where TLS is spoken"))
+            self._finish(DownstreamError(400, "plain HTTP was sent to a TLS port"))
         else:
             self.fail(PLAIN)
         return False
@@ -399,4 +399,4 @@ def log_failure(context: ListenerContext, reason: str) -> None:
     now = context.reactor.now
     if now >= context.next_handshake_log_at:
         context.next_handshake_log_at = now + LOG_EVERY_S
-        log.info("no TLS handshake", listener=context.name, reason=reason)
+        log.info("TLS handshake failed", listener=context.name, reason=reason)

@@ -490,7 +490,9 @@ class Http2Stream(RequestStream, ClientConnection):
                 raise DownstreamError(431, "HTTP/2: the header list is too long")
             request = context.http2_parser.parse(connection.head_of(fields, has_body=not ended))
             if ended and request.body.kind is not NONE:
-                raise MalformedMessageError("a body is stated, and none comes")
+                raise MalformedMessageError(
+                    "Content-Length announces a body, but the stream ended without one"
+                )
         except MalformedMessageError as error:
             context.listener_counters.malformed += 1
             connection.log_violation(str(error))

@@ -48,5 +48,5 @@ class Allowance:
         session.useless_frames = max(0, session.useless_frames - int(passed_s * USELESS_FRAMES_MAX))
         session.resets = max(0, session.resets - int(passed_s * GIVEN_UP_PER_S))
         if session.useless_frames > USELESS_FRAMES_MAX:
-            return "frames that bring nothing"
-        return "requests that are given up at once" if session.resets > GIVEN_UP_MAX else ""
+            return "useless frames"
+        return "requests that are reset immediately" if session.resets > GIVEN_UP_MAX else ""

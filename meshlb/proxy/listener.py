@@ -226,7 +226,7 @@ class Frontend:
             if self._sock is None:
                 return False
             if self.is_full():
-                self._pause("the limit of connections is reached")
+                self._pause("the connection limit is reached")
                 return False
             try:
                 sock, peer = accept(self._sock, self._family)
@@ -437,7 +437,7 @@ class Frontend:
             stream = make()
         except Exception:
             # Even if that fails, the listener must go on.
-            log.exception("a client could not be welcomed", listener=self.name)
+            log.exception("internal error while accepting a client", listener=self.name)
             self._reactor.unregister(sock.fileno())
             sock.close()
             return

@@ -132,7 +132,7 @@ class ServiceLogin:
         decision = pool.router.route(question.request, question.client, question.now)
         head = self.head(question, target)
         inquiry = AuthRequest(question, pool, decision, passes_401=settings.sign_in is None)
-        reason = "has not answered in time"
+        reason = "did not answer in time"
         with trio.move_on_after(settings.timeout_s) as patience:
             try:
                 await _ask(inquiry, question, decision, head)
@@ -144,7 +144,7 @@ class ServiceLogin:
             return None
         response = inquiry.response
         if response is not None and response.status < 300 and self._is_for_people(inquiry):
-            reason = "answers with a page, which lets nobody in; see `auth.path`"
+            reason = "answered with a web page, which does not count as approval; see `auth.path`"
             response = None
         if response is None:
             closed = UpstreamError(503, f"the login service, pool `{pool.name}`: {reason}")
@@ -408,11 +408,11 @@ class AuthRequest(ResponseReceiver):
 
     def switch(self, upstream: Upstream, response: ResponseHead, rest: bytes) -> None:
         """Fail, because no upgrade was requested."""
-        raise UpstreamError(502, "it switched to a protocol nobody asked for")
+        raise UpstreamError(502, "it switched to a protocol that was not requested")
 
     def unconnected(self, upstream: Upstream, waited_s: float) -> None:
         """Fail, because the service has not accepted the connection."""
-        self.upstream_failed(upstream, UpstreamError(502, "it accepts no connection"))
+        self.upstream_failed(upstream, UpstreamError(502, "it did not accept the connection"))
 
     def keep(self, upstream: Upstream) -> None:
         """Close the connection, because no client can log in on a connection to the service."""
@@ -423,7 +423,9 @@ class AuthRequest(ResponseReceiver):
         if self.is_passed:
             self._question.asker.abort()
         elif self._upstream is not None:
-            self.upstream_failed(self._upstream, UpstreamError(502, "the inquiry has failed"))
+            self.upstream_failed(
+                self._upstream, UpstreamError(502, "internal error while asking it")
+            )
 
     def interim(self, response: ResponseHead) -> None:
         """Ignore 1xx responses."""

@@ -153,7 +153,7 @@ class PasswordLogin:
     def _rule(self, user: str, *, has_tried: bool) -> LoginDecision:
         if user != ANONYMOUS:
             return LoginDecision(user=user)
-        error = DownstreamError(401, "the name or the password for a route is wrong")
+        error = DownstreamError(401, "wrong user name or password for a route")
         return LoginDecision(
             status=401, error=error if has_tried else None, response_lines=self._challenge
         )

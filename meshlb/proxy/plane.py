@@ -558,7 +558,10 @@ class DataPlane:
                 try:
                     self._tls = {**self._tls, **self._factory.tls([listener])}
                 except ConfigError as error:
-                    log.error("a listener keeps its certificates", reason=str(error))
+                    log.error(
+                        "cannot load a listener's new certificates; keeping the previous ones",
+                        reason=str(error),
+                    )
         for frontend in self._frontends:
             tls = self._tls.get(frontend.name)
             if isinstance(frontend, Frontend) and (answers_change or tls is not frontend.tls):
@@ -629,7 +632,7 @@ class DataPlane:
                 nursery.cancel_scope.cancel()
         if scope.cancelled_caught:
             log.warning(
-                "drain cut short",
+                "drain timed out; closing the remaining connections",
                 clients=sum(c.connections for c in self.counters.listeners.values()),
                 tunnels=len(self.tunnels),
             )

@@ -276,7 +276,9 @@ class FileFolder:
             self._next_log_at = now + LOG_EVERY_S
             name = b"/".join(segments).decode(errors="replace")
             folder = str(self._path)
-            log.warning("a file cannot be read", folder=folder, file=name, reason=error.strerror)
+            log.warning(
+                "cannot read a static file", folder=folder, file=name, reason=error.strerror
+            )
 
     def _refuse(self, status: int, method: bytes, block: bytes, lines: bytes = b"") -> FileReply:
         """Return a reply without a file: a page from the configuration, or a short line."""
@@ -371,7 +373,7 @@ class FileServer:
                 await _send_file(sock, reply)
         except (OSError, RuntimeError) as error:  # RuntimeError: no thread can start.
             if not isinstance(error, (BrokenPipeError, ConnectionResetError)):
-                log.warning("a file was not sent", reason=str(error))
+                log.warning("cannot send a static file", reason=str(error))
         finally:
             if reply is not None:
                 reply.close()

@@ -82,7 +82,7 @@ class Users:
                 await checking.wait()
                 continue
             if len(self._checks) >= WAITING_MAX:
-                raise UpstreamError(503, "too many passwords wait to be checked")
+                raise UpstreamError(503, "too many passwords are waiting to be checked")
             self._checks[digest] = trio.Event()
             try:
                 name = await trio.to_thread.run_sync(

@@ -103,7 +103,7 @@ async def at_once(
             if await copy.commit():
                 return answer
             await trio.sleep(random.uniform(0, PAUSE_S * 2**number))
-    raise ValuesError("TRYAGAIN", "others change these keys all the time; nothing was changed")
+    raise ValuesError("TRYAGAIN", "other clients keep changing these keys; nothing was changed")
 
 
 async def carry_out_in_order(keyspace: Keyspace, plans: Sequence[CommandPlan], tell: Tell) -> None:

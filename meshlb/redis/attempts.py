@@ -287,7 +287,9 @@ class Attempt:
                 if not await self._fetch(missing):
                     return False
         if len(new.after.names) > PARTS_MAX:
-            raise DocumentError(f"ERR a key has at most {PARTS_MAX:,} parts here")
+            raise DocumentError(
+                f"ERR the value is too large: a key may have at most {PARTS_MAX:,} parts"
+            )
         self._contents.update(new.contents)
         if not isinstance(elements, EntryStream):
             replaced = {*new.before.names} - {*new.after.names}

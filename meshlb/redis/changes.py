@@ -30,7 +30,7 @@ class SeveralKeysError(CommandError):
     """A change concerns other keys as well, so it needs a transaction."""
 
     def __init__(self) -> None:
-        super().__init__("ERR this concerns several keys, which is not served here")
+        super().__init__("ERR this command affects several keys, which is not supported here")
 
 
 class KeyOutcome(NamedTuple):
@@ -181,7 +181,7 @@ class SteppedChange(ABC):
 
     def __call__(self, document: Document | None, now_ms: int) -> KeyOutcome:
         """Raise an error: such a change is never called directly, but through `steps_of`."""
-        raise AssertionError("a change is done in its steps")
+        raise AssertionError("this change must be run through `steps_of`")
 
 
 def steps_of(

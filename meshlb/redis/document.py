@@ -99,14 +99,14 @@ def encode(document: Document) -> Value:
         version = WITH_GAPS if isinstance(content, EntryStream) and content.gone else form.version
         packed = [version, form.letter, form.pack(content)]
     if largest > ELEMENTS_MAX:
-        raise DocumentError(f"ERR a {form.name} has at most {ELEMENTS_MAX} elements here")
+        raise DocumentError(f"ERR a {form.name} may have at most {ELEMENTS_MAX} elements")
     return _value(packed, document.expires_at_ms)
 
 
 def _value(packed: list[Any], expires_at_ms: int = 0) -> Value:
     data: bytes = _packer.pack(packed)
     if len(data) > VALUE_BYTES_MAX:
-        raise DocumentError(f"ERR a value has at most {VALUE_BYTES_MAX} bytes here")
+        raise DocumentError(f"ERR a value may have at most {VALUE_BYTES_MAX} bytes")
     return Value(data, expires_at_ms)
 
 
@@ -152,7 +152,9 @@ def decode(
                 return Document(content, value.expires_at_ms)
     except (ValueError, TypeError, KeyError, RecursionError) as error:
         raise DocumentError("ERR the value is damaged") from error
-    raise DocumentError("ERR the value is of a later release of meshlb: use an upgraded node")
+    raise DocumentError(
+        "ERR the value was written by a later release of meshlb: use an upgraded node"
+    )
 
 
 def _unpacked(value: Value) -> Any:
@@ -189,7 +191,7 @@ class _Form(NamedTuple):
 
 def _unpack_string(packed: Any) -> bytes:
     if not isinstance(packed, bytes):
-        raise TypeError("a string is no bytes")
+        raise TypeError("a string is not of type bytes")
     return packed
 
 
@@ -241,7 +243,7 @@ def _unpack_stream(packed: Any) -> EntryStream:
 
 def _check_all(elements: Iterable[Any], kind: type) -> None:
     if not set(map(type, elements)) <= {kind}:
-        raise TypeError(f"an element is not of {kind}")
+        raise TypeError(f"an element is not of type {kind}")
 
 
 _FORMS: Final[dict[type, _Form]] = {

@@ -395,7 +395,7 @@ class Keyspace:
 
     def _place_of(self, key: bytes) -> bytes:
         if len(key) > USER_KEY_BYTES_MAX:
-            raise CommandError(f"ERR a key has at most {USER_KEY_BYTES_MAX} bytes here")
+            raise CommandError(f"ERR a key may have at most {USER_KEY_BYTES_MAX} bytes")
         return self._database + key
 
     async def read(self, key: bytes, *, is_whole: bool = False) -> Document | None:

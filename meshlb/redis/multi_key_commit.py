@@ -430,7 +430,7 @@ class Commits(ValueLayer[SharedValues]):
         except ValuesError:
             pass  # The verdict stays, for nodes that find one of the claims.
         except Exception:
-            log.exception("a commit was not cleared away")
+            log.exception("internal error while cleaning up after a multi-key commit")
         finally:
             self._releasing.remove(end)
             end.set()
@@ -445,8 +445,8 @@ def _packed(claim: _Claim) -> Value:
     if len(data) > VALUE_BYTES_MAX:
         raise ValuesError(
             "ERR",
-            f"what a transaction stores in one of several keys, and what is there, has at most"
-            f" {VALUE_BYTES_MAX:,} bytes together here",
+            "in a transaction on several keys, the old and the new value of a key may together"
+            f" have at most {VALUE_BYTES_MAX:,} bytes",
         )
     return Value(data)
 

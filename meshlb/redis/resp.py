@@ -138,7 +138,9 @@ class RequestReader:
             if count is None:
                 return False
             if count > self.limits.arguments_max:
-                raise RequestError(f"a request has at most {self.limits.arguments_max} arguments")
+                raise RequestError(
+                    f"a request may have at most {self.limits.arguments_max} arguments"
+                )
             self._missing = max(0, count)
         unread = self._unread
         while self._missing:
@@ -149,7 +151,7 @@ class RequestReader:
             if len(unread) < end + len(_LINE_END):
                 return False
             if not unread.startswith(_LINE_END, end):
-                raise RequestError("an argument is longer than it says")
+                raise RequestError("an argument is longer than its stated length")
             self._arguments.append(bytes(unread[start:end]))
             self._at, self._next_bytes = end + len(_LINE_END), None
             self._missing -= 1
@@ -172,9 +174,9 @@ class RequestReader:
         self._arguments = words_of(bytes(self._unread[self._at : end]))
         self._at = end + 1
         if len(self._arguments) > self.limits.arguments_max:
-            raise RequestError(f"a request has at most {self.limits.arguments_max} arguments")
+            raise RequestError(f"a request may have at most {self.limits.arguments_max} arguments")
         if self._arguments and _HTTP.fullmatch(self._arguments[-1]):
-            raise RequestError("this port speaks Redis' protocol, and no HTTP")
+            raise RequestError("this port speaks the Redis protocol, not HTTP")
         return True
 
     def _read_length(self) -> bool:
@@ -186,7 +188,7 @@ class RequestReader:
             raise RequestError("invalid bulk length")
         self._size_bytes += length
         if self._size_bytes > self.limits.size_bytes_max:
-            raise RequestError(f"a request has at most {self.limits.size_bytes_max} bytes")
+            raise RequestError(f"a request may have at most {self.limits.size_bytes_max} bytes")
         self._next_bytes = length
         return True
 
@@ -200,11 +202,11 @@ class RequestReader:
         end = unread.find(_LINE_END, start, start + LINE_BYTES_MAX)
         if end < 0:
             if len(unread) >= start + LINE_BYTES_MAX:
-                raise RequestError("a length is too long")
+                raise RequestError("a length field is too long")
             return None
         digits = unread[start + 1 : end]
         if not digits.isdigit() and not digits.removeprefix(b"-").isdigit():
-            raise RequestError("a length is no number")
+            raise RequestError("a length is not a number")
         self._at = end + len(_LINE_END)
         return int(digits)
 

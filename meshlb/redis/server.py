@@ -212,7 +212,7 @@ class PubsubServer:
         self._password = password
         if self._clients is not None and self._connections:
             log.info(
-                "the password has changed; clients log in again", clients=self.counters.clients
+                "Redis password changed; clients must log in again", clients=self.counters.clients
             )
             self._clients.start_soon(self._dismiss, frozenset(self._connections))
 
@@ -230,7 +230,7 @@ class PubsubServer:
     def stop(self) -> None:
         """Disconnect all clients, whatever they are doing."""
         if left := sum(not each.has_said_all for each in self._connections):
-            log.warning("Redis clients are cut off in the middle of commands", clients=left)
+            log.warning("disconnected Redis clients in the middle of commands", clients=left)
         self._scope.cancel()
 
     async def _serve(self, sock: socket.socket, state: dict[str, Any] | None = None) -> None:
@@ -272,6 +272,6 @@ class PubsubServer:
                 if connection.parked is None:
                     self._connections.remove(connection)
         except Exception:
-            log.exception("a connection failed", kind="pubsub")
+            log.exception("internal error on a connection; closing it", kind="pubsub")
         finally:
             self.counters.clients -= 1

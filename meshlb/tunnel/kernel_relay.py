@@ -670,7 +670,10 @@ def open_relay(
     except BpfError as error:
         if mode == "required":
             raise RelayError(f'node.kernel_relay is "required", but {error}') from error
-        log.info("tunnels stay in user space", reason=str(error))
+        log.info(
+            "kernel relay unavailable: WebSockets and TCP work, but cost more CPU",
+            reason=str(error),
+        )
         return None, RelayChoice(False, str(error))
     return relay, RelayChoice(True)
 

@@ -49,13 +49,15 @@ def _relay(
 ) -> None:
     rows = program.rows
     if _read(near, len(_EARLY)) != _EARLY or rows[PASSED] != len(_EARLY):
-        raise BpfError("this kernel does not count what a socket had received before")
+        raise BpfError(
+            "this kernel does not count the bytes that a socket received before relaying began"
+        )
     rows[FORWARDED] = len(_EARLY)
     rows[LIMIT] = rows[COLUMNS + LIMIT] = 1 << 32
     for sender, receiver, message in ((client, backend, _PING), (backend, client, _PONG)):
         sender.sendall(message)
         if _read(receiver, len(message)) != message:
-            raise BpfError("this kernel does not relay what it was told to")
+            raise BpfError("this kernel does not relay the test bytes")
     client.shutdown(socket.SHUT_WR)
     if _read(near, 1) != b"":
         raise BpfError("this kernel does not report the end of a relayed connection")
@@ -63,7 +65,7 @@ def _relay(
     if _read(client, len(_PONG)) != _PONG:
         raise BpfError("this kernel ends both directions of a relayed connection at once")
     if rows[PASSED] != len(_EARLY):
-        raise BpfError("this kernel gives relayed bytes to user space too")
+        raise BpfError("this kernel also delivers relayed bytes to user space")
 
 
 def _read(sock: socket.socket, size: int) -> bytes:

@@ -227,7 +227,7 @@ class Capacity:
                 if turn.offer is not None:
                     turn.offer.wake_next()
         self._waits_failed += 1
-        reason = "has its `max_connections`, and others wait; see `queue_timeout`"
+        reason = "is at `max_connections`, and its queue is full or too slow; see `queue_timeout`"
         raise UpstreamError(503, f"{self._backend.name} {reason}")
 
     async def _has_turn(self, turn: QueuedRequest) -> bool:

@@ -377,7 +377,7 @@ class Upstream(ReactorStream):
         if self.client is None:
             self._leave_idle()
         else:
-            failure = UpstreamError(502, f"the backend broke off: {error}")
+            failure = UpstreamError(502, f"the connection to the backend broke: {error}")
             self.client.upstream_failed(self, failure, unanswered=self._is_unanswered())
 
     def received(self, chunk: bytes, *, may_have_more: bool = False) -> None:
@@ -425,7 +425,7 @@ class Upstream(ReactorStream):
         """Collect the head; pass on interim responses at once."""
         if self._begun_in == self._reactor.batch:
             # These bytes had arrived before the request was sent, so they do not answer it.
-            out_of_turn = UpstreamError(502, "the backend spoke out of turn")
+            out_of_turn = UpstreamError(502, "the backend sent bytes before it had the request")
             client.upstream_failed(self, out_of_turn, unanswered=True)
             return
         latest = self._latest

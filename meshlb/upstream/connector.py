@@ -471,7 +471,7 @@ class Connector:
             until = RESTART_S_MAX + (min(outage.since, begun_at) if has_other else begun_at)
             backend.whole.on_failure(backend)
         backend.record(BackendVerdict.UNREACHED)
-        self._log("no connection", backend, latest)
+        self._log("cannot connect to a backend", backend, latest)
         raise latest
 
     def _log(self, event: str, backend: Backend, error: UpstreamError) -> None:

@@ -133,7 +133,7 @@ class Hop:
             answer = [ip for ip in answer if allowed.takes_address(ip_address(ip), port)]
         if not answer:
             raise DownstreamError(
-                403, f"`{host}` leads to no address of the Internet, nor to one in `allow`"
+                403, f"`{host}` resolves neither to a public address nor to one in `allow`"
             )
         self._use(answer[:ADDRESSES_MAX])
 

@@ -177,7 +177,9 @@ class Prober:
     def _rest(self, backend: Backend, watch: _Watch) -> None:
         rest_s = watch.pool.settings.health.rest_s
         watch.rests_until = trio.current_time() + rest_s
-        reason = f"rests for {rest_s:g} s, as it has failed {backend.failures} requests in a row"
+        reason = (
+            f"out of service for {rest_s:g} s after {backend.failures} failed requests in a row"
+        )
         _set_health(backend, watch.pool, healthy=False, reason=reason)
 
     async def probe_new(self, pools: Iterable[Pool]) -> None:
@@ -455,7 +457,7 @@ async def _probe_by_connection(
             else:
                 await probe_page(sock, settings.path, host)
         except OSError as error:
-            fault = f"the backend broke off: {describe(error)}"
+            fault = f"the connection to the backend broke: {describe(error)}"
             raise UpstreamError(status_of(error), fault) from error
 
 

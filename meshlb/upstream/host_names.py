@@ -174,7 +174,7 @@ class Resolver:
             return
         if before:
             log.info(
-                "the name of a backend leads elsewhere",
+                "the name of a backend resolves to different addresses",
                 pool=watch.pool,
                 backend=backend.name,
                 name=backend.address.host,

@@ -260,7 +260,7 @@ class StreamChannel(StreamState):
             return len(chunk)  # The exchange will learn of it, and may send all of it again.
         is_lost = not self._shared.can_write and bool(self.stream_id or self._shared.closed)
         if is_lost or self.has_sent_end:
-            raise BrokenPipeError("the backend takes no more of the request")
+            raise BrokenPipeError("the backend accepts no more of the request")
         if not self.stream_id:
             self._begin(bytes(chunk))
             return len(chunk)
@@ -292,12 +292,15 @@ class StreamChannel(StreamState):
         block, length, fields_bytes = shared.block_of(head)
         fields_bytes_max = shared.session.fields_bytes_max
         if not shared.takes_streams:
-            reason = "the backend is leaving the connection"
+            reason = "the backend is closing the connection"
             self._end_early(UpstreamError(502, reason, is_untouched=True))
             return
         if fields_bytes > fields_bytes_max:
             # Some servers would end the connection, and with it other clients' requests.
-            reason = f"the fields count {fields_bytes} bytes; the backend takes {fields_bytes_max}"
+            reason = (
+                f"the header list has {fields_bytes} bytes; the backend accepts at most"
+                f" {fields_bytes_max}"
+            )
             self._end_early(UpstreamError(431, reason))
             return
         if length == UNSTATED:
@@ -355,7 +358,7 @@ class StreamChannel(StreamState):
         if fault:
             self.fail(UpstreamError(502, f"invalid response: {fault}"))
         elif code == ErrorCode.REFUSED_STREAM:
-            reason = "the backend does not take the request up (REFUSED_STREAM or GOAWAY)"
+            reason = "the backend refused the request (REFUSED_STREAM or GOAWAY)"
             self.fail(UpstreamError(503, reason, code=code, is_untouched=True))
         else:
             name = (
@@ -666,7 +669,7 @@ class SharedConnection(ReactorStream):
 
     def abort(self) -> None:
         """End at once, after a handler has raised."""
-        self._fail("an error in this node")
+        self._fail("internal error in this node")
 
     def close(self) -> None:
         """Close the connection; the caller has to notify the streams."""

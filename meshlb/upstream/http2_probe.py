@@ -86,12 +86,12 @@ async def check_health(sock: socket.socket, host: str, *, has_tls: bool) -> None
     await _exchange(sock, session, answer, needs_body=True)
     status = answer.fields.get(b"grpc-status", b"")
     if answer.status != 200 or not status:
-        raise UpstreamError(502, f"answered {answer.status}, and not as gRPC does")
+        raise UpstreamError(502, f"answered {answer.status}, which is not a gRPC response")
     if status != b"0":
         message = answer.fields.get(b"grpc-message", b"").decode("latin-1")
         raise UpstreamError(502, f"the health service answered {status.decode()} {message}".strip())
     if answer.body != _SERVING:
-        state = _STATES.get(answer.body[5:], "a status that is not known")
+        state = _STATES.get(answer.body[5:], "an unknown status")
         raise UpstreamError(502, f"the health service says {state}")
 
 

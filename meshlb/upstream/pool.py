@@ -132,7 +132,7 @@ class Pool:
         return {
             settings.name: "in reserve, as a backup"
             if self.backends[settings.name].precedence[0] > first[0]
-            else f"in reserve, as it stands in zone {settings.zone}"
+            else f"in reserve, as it is in zone {settings.zone}"
             for settings in self._listed
             if self.backends[settings.name].takes_new
             and self.backends[settings.name].precedence > first

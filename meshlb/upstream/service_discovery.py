@@ -325,11 +325,11 @@ class Discoverer:
         known = {settings.name: settings for settings in pool.found}
         found = discovery.backends(answer, known)
         if not found:
-            self._fail(name, discovery, "the answer has no backend")
+            self._fail(name, discovery, "the DNS answer lists no backend")
             return RETRY_S
         if discovery.fault:
             log.info(
-                "the backends of a pool are found again", pool=name, name=str(discovery.source)
+                "discovery of a pool's backends works again", pool=name, name=str(discovery.source)
             )
         discovery.record_answer(answer, asked_at)
         self._apply_answer(pool, discovery, found)
@@ -341,7 +341,7 @@ class Discoverer:
         if reason != discovery.fault:
             discovery.fault = reason
             log.warning(
-                "the backends of a pool cannot be looked up; those that are known stay",
+                "discovery of a pool's backends failed; keeping the known ones",
                 pool=name,
                 name=str(discovery.source),
                 reason=reason,
@@ -445,7 +445,9 @@ class Discoverer:
             new = pool.set_discovered([*pool.found, settings][-FOUND_MAX:])
             for backend in new:
                 backend.set_presence(DnsPresence.LEAVING)
-            log.info("another node has a new backend", pool=pool_name, backend=name)
+            log.info(
+                "added a backend that another node has discovered", pool=pool_name, backend=name
+            )
             self._on_change()
             self.on_found(pool, new)
         pool.unknown.decide(name, gone_before=asked_at)

@@ -142,7 +142,7 @@ def derive_keys(
     try:
         shared = private.exchange(X25519PublicKey.from_public_bytes(public))
     except ValueError as error:
-        raise WireError("the public key has a low order") from error
+        raise WireError("the public key is a low-order point") from error
     purpose = b"meshlb stream" + transcript
     okm = derive(shared, salt=secret, purpose=purpose, size_bytes=4 * 32)
     return StreamKeys(key_id, okm[:32], okm[32:64], okm[64:96], okm[96:])
@@ -283,12 +283,12 @@ class _Side:
         try:
             kind = FrameKind(self._buffer[0])
         except ValueError as error:
-            raise WireError("expected a message of the handshake") from error
+            raise WireError("expected a handshake message") from error
         if len(self._buffer) < _FRAME.size:
             return None
         _, length = _FRAME.unpack_from(self._buffer)
         if length > HANDSHAKE_FRAME_BYTES_MAX:
-            raise WireError("a message of the handshake is too long")
+            raise WireError("a handshake message is too long")
         end = _FRAME.size + length
         if len(self._buffer) < end:
             return None

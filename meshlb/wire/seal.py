@@ -311,6 +311,6 @@ class FrameOpener:
         try:
             plain = self._cipher.decrypt(_NONCE.pack(0, self._counter), sealed, header)
         except InvalidTag as error:
-            raise SealError("a frame is not authentic") from error
+            raise SealError("a frame failed authentication") from error
         self._counter += 1
         return plain

@@ -63,7 +63,7 @@ class PayloadCodec(Generic[T]):
         try:
             return self.read(msgpack.unpackb(payload, use_list=False, strict_map_key=False))
         except (WireError, ValueError, TypeError) as error:
-            raise ValueError(f"payload of another type than expected: {error}") from error
+            raise ValueError(f"the payload has an unexpected type: {error}") from error
 
     @cached_property
     def read(self) -> Callable[[Any], T]:

@@ -75,7 +75,7 @@ class Channel:
             WorkerError: the other end does not read; the message is lost.
         """
         if self.outbox_bytes > OUTBOX_BYTES_MAX:
-            raise WorkerError("the other process does not read what it is told")
+            raise WorkerError("the other process is not reading its messages")
         encoded = encode(message)
         self._queue.append((encoded, [os.dup(fd) for fd in fds]))
         self._queued_bytes += len(encoded)
@@ -167,7 +167,7 @@ class Channel:
         while len(self._buffer) - start >= _HEADER.size:
             (size,) = _HEADER.unpack_from(self._buffer, start)
             if size > MESSAGE_BYTES_MAX:
-                raise WorkerError("a frame of the other process is too large")
+                raise WorkerError("the other process sent a frame that is too large")
             begin = start + _HEADER.size
             if len(self._buffer) < begin + size:
                 break

@@ -175,6 +175,6 @@ async def obey(
                 await slot.obeyed.wait()
         for slot in asked:
             if not slot.obeyed.is_set():
-                log.error("a worker is stuck, and is ended", worker=slot.number, pid=slot.pid)
+                log.error("worker is stuck; killing it", worker=slot.number, pid=slot.pid)
                 slot.kill()
         return [slot.fault for slot in asked if slot.fault]

@@ -330,4 +330,4 @@ def decode(batch: bytes) -> list[Message]:
         unpacker.feed(batch)
         return [_FORMS[number].read(said) for number, said in unpacker]
     except (WireError, ValueError, TypeError, IndexError, msgpack.UnpackException) as error:
-        raise WorkerError(f"a message is not as it should be: {error}") from error
+        raise WorkerError(f"malformed message: {error}") from error

@@ -130,7 +130,8 @@ class Supervisor:
         if place is None:
             if not was_full:
                 log.warning(
-                    "workers count the connections of further backends each for itself",
+                    "too many backends for the shared scoreboard: `max_connections` of the rest is"
+                    " enforced per worker",
                     pool=pool,
                     backend=settings.name,
                     counted_together=BACKENDS_MAX,
@@ -243,7 +244,7 @@ class Supervisor:
             for slot in self.slots:
                 await slot.vacant.wait()
             return
-        log.warning("workers did not end in time", workers=[p.number for p in self.slots if p.pid])
+        log.warning("workers did not exit in time", workers=[p.number for p in self.slots if p.pid])
         for slot in self.slots:
             slot.kill()
 
@@ -342,7 +343,7 @@ class Supervisor:
             strikes = 0 if lived_s >= LIVED_WELL_S else strikes + 1
             pause_s = _pause_s(strikes)
             log.error(
-                "a worker has ended, and is replaced",
+                "worker exited; restarting it",
                 worker=slot.number,
                 how=how,
                 lived_s=round(lived_s, 3),

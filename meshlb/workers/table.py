@@ -116,7 +116,7 @@ class WorkerTable:
         """Make the member agree on a pin with the cluster, and pass it to `on_done`."""
         if len(self._waiting) >= CLAIMS_WAITING_MAX:
             self._counters.claims_refused += 1
-            on_done(NoQuorumError("too many sessions begin at once"))
+            on_done(NoQuorumError("too many new sessions at once"))
             return
         token = next(self._tokens)
         try:

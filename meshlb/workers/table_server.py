@@ -77,7 +77,7 @@ class TableServer:
 def _check(epoch: int, *lifetimes_s: float) -> None:
     """Raise `WorkerError` if no pin can have these values, which a store has no room for."""
     if epoch > EPOCH_MAX or not all(0 <= each <= LIFETIME_S_MAX for each in lifetimes_s):
-        raise WorkerError("it speaks of a pin that cannot be")
+        raise WorkerError("the epoch or lifetime of a pin is out of range")
 
 
 def _checked(proposal: Proposal) -> Proposal:

@@ -75,7 +75,7 @@ async def serve(sock: socket.socket) -> None:
             nursery.start_soon(channel.send_all)
             setup, *early = await channel.receive()
             if not isinstance(setup, messages.Setup):
-                raise WorkerError("a worker is set up first")
+                raise WorkerError("expected Setup as the first message to a worker")
             structlog.contextvars.bind_contextvars(worker=setup.number)
             worker = Worker(channel, setup)
             try:
@@ -158,7 +158,11 @@ class Worker:
         try:
             return PinReader(directory, changes=changes, readers=readers)
         except StoreError as error:
-            log.error("a worker asks for each session, and is slower", reason=str(error))
+            log.error(
+                "worker cannot read the stick table directly; it asks the main process for each"
+                " session, which is slower",
+                reason=str(error),
+            )
             return None
 
     def _now(self) -> float:
@@ -186,7 +190,7 @@ class Worker:
     def _bind(self, listener: ListenerSettings, floats: bool, shares_port: bool) -> socket.socket:
         sock = self._given.pop(listener.name, None)
         if sock is None:
-            raise ListenError(f"the member has no socket for {listener.bind}")
+            raise ListenError(f"the main process passed no socket for {listener.bind}")
         return sock
 
     def _make_backend(self, pool: PoolName, settings: BackendSettings) -> Backend:
@@ -262,7 +266,9 @@ class Worker:
                 lines = message.lines if isinstance(message, messages.SendConnections) else 0
                 self._nursery.start_soon(self._obey, message, self._take_lines(lines))
             case _:
-                raise WorkerError(f"a member does not say {type(message).__name__}")
+                raise WorkerError(
+                    f"unexpected message from the main process: {type(message).__name__}"
+                )
 
     def _apply_states(self, backends: Iterable[messages.BackendSeen]) -> None:
         for (pool, name), healthy, admin_state, states in backends:

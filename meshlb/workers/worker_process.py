@@ -67,7 +67,7 @@ class WorkerProcess:
         if not await _ends_soon(self):
             self.kill()
             if not await _ends_soon(self):
-                return "not yet: the kernel does not let go of it"
+                return "not yet: it is stuck in the kernel"
         return how(self._status or 0)
 
 
@@ -154,7 +154,7 @@ class _Template:
                 )
         except OSError as error:
             self._orders.close()
-            raise WorkerError(f"no worker can be started: {error}") from error
+            raise WorkerError(f"cannot start a worker: {error}") from error
 
     @property
     def is_alive(self) -> bool:
@@ -186,7 +186,7 @@ class _Template:
                 (pid,) = _PID.unpack(await _hear(ours, FORK_S_MAX))
         except OSError as error:
             ours.close()
-            raise WorkerError(f"no worker can be started: {error}") from error
+            raise WorkerError(f"cannot start a worker: {error}") from error
         except BaseException:
             ours.close()
             raise
@@ -206,8 +206,8 @@ async def _hear(sock: socket.socket, limit_s: float) -> bytes:
         with contextlib.suppress(ConnectionError):
             if heard := sock.recv(_PID.size):
                 return heard
-        raise WorkerError("no worker can be started: its process has ended")
-    raise WorkerError(f"no worker can be started: its process was not ready within {limit_s:g} s")
+        raise WorkerError("cannot start a worker: its process has ended")
+    raise WorkerError(f"cannot start a worker: its process was not ready within {limit_s:g} s")
 
 
 class Standby:

@@ -107,7 +107,11 @@ class WorkerSlot:
         except* WorkerGoneError:
             pass
         except* WorkerError as group:
-            log.error("a worker makes no sense", worker=self.number, reason=str(group.exceptions))
+            log.error(
+                "worker sent a malformed message; killing it",
+                worker=self.number,
+                reason=str(group.exceptions),
+            )
             process.kill()
         finally:
             table_server.close()
@@ -148,7 +152,7 @@ class WorkerSlot:
             case _ if isinstance(message, messages.News):
                 self._on_news(self, message)
             case _:
-                raise WorkerError(f"a worker does not say {type(message).__name__}")
+                raise WorkerError(f"unexpected message from a worker: {type(message).__name__}")
 
     def send(self, message: messages.Message, fds: Sequence[int] = ()) -> None:
         """Send a message to the worker, if there is one; kill a worker that does not read."""
@@ -156,7 +160,11 @@ class WorkerSlot:
             try:
                 self.channel.put(message, fds)
             except WorkerError as error:
-                log.error("a worker is stuck", worker=self.number, reason=str(error))
+                log.error(
+                    "worker is not reading its messages; killing it",
+                    worker=self.number,
+                    reason=str(error),
+                )
                 self.kill()
 
     def _answer(self, channel: Channel, answer: messages.ClaimResult) -> None:
@@ -181,7 +189,7 @@ class WorkerSlot:
         """Count a tick without a message; a ready worker sends at least one every second."""
         self._silent_ticks += 1
         if self.is_ready and self._silent_ticks > SILENT_TICKS_MAX:
-            log.error("a worker is stuck, and is ended", worker=self.number, pid=self.pid)
+            log.error("worker is stuck; killing it", worker=self.number, pid=self.pid)
             self.kill()
 
     def kill(self) -> None:

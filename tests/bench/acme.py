@@ -90,7 +90,7 @@ def _ordering(mesh: Mesh, name: str) -> list[Node]:
     return [
         node
         for node in mesh.nodes
-        if any("a certificate is ordered" in s and name in s for s in node.output().splitlines())
+        if any("certificate ordered" in s and name in s for s in node.output().splitlines())
     ]
 
 
@@ -108,5 +108,5 @@ def _wait_shown(mesh: Mesh, pebble: Pebble, root: str, name: str) -> None:
 
 def _orders(mesh: Mesh, pebble: Pebble) -> tuple[int, int]:
     """Orders that the authority has taken, and attempts that have failed."""
-    failed = sum(node.output().count("no certificate could be had") for node in mesh.nodes)
+    failed = sum(node.output().count("certificate order failed") for node in mesh.nodes)
     return pebble.output().count("Added order "), failed

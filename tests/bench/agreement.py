@@ -35,7 +35,7 @@ from meshlb.model import (
     PoolName,
     SessionKey,
 )
-from meshlb.node.upkeep import spare_the_collector
+from meshlb.node.upkeep import freeze_gc
 from meshlb.store.pins import LmdbPins
 from meshlb.wire.codec import decode, encode_message, join
 from meshlb.wire.limits import MESSAGES_PER_FRAME_MAX
@@ -177,7 +177,7 @@ def bench(
         with ExitStack() as stack:
             nodes = connected(stack)
             run(nodes, size, WARM_UP_S)
-            spare_the_collector()
+            freeze_gc()
             before = counted(nodes)
             profiler = cProfile.Profile()
             if profile:

@@ -175,9 +175,7 @@ class FakeNode:
                 failed_at="2026-01-02T04:00:00Z" if self.faults else None,
                 faults=self.faults,
                 pushed=self.last_push,
-                differing={"lb-2": "its file was changed there since push 7"}
-                if self.last_push
-                else {},
+                differing={"lb-2": "its file was edited after push 7"} if self.last_push else {},
             ),
         )
 

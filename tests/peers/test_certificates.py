@@ -79,7 +79,7 @@ def test_three_nodes_get_one_certificate_though_the_authority_asks_any_of_them(
     redis_port = free_port()
     mesh = start_mesh(tables=tables(pebble, 'challenge = "http-01"'), redis_port=redis_port)
     certificate = wait_issued(mesh, pebble)
-    orders = sum(node.output().count("a certificate was issued") for node in mesh.nodes)
+    orders = sum(node.output().count("certificate issued") for node in mesh.nodes)
     assert orders == 1
     root = pebble.root()
     pebble.kill()
@@ -110,7 +110,7 @@ def test_an_order_outlives_the_node_that_has_begun_it(
     mesh = start_mesh(tables=tables(pebble, 'challenge = "http-01"'))
 
     def ordering() -> list[Node]:
-        return [node for node in mesh.nodes if "a certificate is ordered" in node.output()]
+        return [node for node in mesh.nodes if "certificate ordered" in node.output()]
 
     wait_until(lambda: bool(ordering()), "a node orders")
     dead = ordering()[0]

@@ -116,7 +116,7 @@ def test_an_upgrade_that_would_end_the_container_is_refused_and_the_node_goes_on
     wait_until(lambda: node.is_ready, "ready")
     status, answer = node.ask("/v1/upgrade", method="POST")
     assert status == 409, answer
-    assert "this container ends with this process" in answer["error"]["message"]
+    assert "an upgrade would end this container" in answer["error"]["message"]
     assert node.is_ready
     assert "upgrade" in node.status()
 

@@ -139,7 +139,7 @@ def test_a_data_dir_that_was_removed_costs_no_client_its_backend_nor_does_a_new_
         "the workers are replaced",
     )
     assert asyncio.run(ask_anybody([node.port], list(before))) == before
-    assert "a worker asks for each session" in node.output()
+    assert "it asks the main process for each session" in node.output()
     assert node.terminate() == 0
 
 

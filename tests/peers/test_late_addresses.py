@@ -68,7 +68,7 @@ def test_a_node_waits_for_addresses_that_come_late_and_tells_its_supervisor(
         machine.ip("address add fd00::5/128 dev lo")
         while "READY=1" not in told:
             told = supervisor.recv(1000).decode()
-    assert "waits for an address" in late.output()
+    assert "the addresses to listen on" in late.output()
     assert late.terminate() == 0
 
 
@@ -76,7 +76,7 @@ def test_a_node_that_waits_for_an_address_leaves_when_it_is_told(
     machine: Namespace, tmp_path: Path
 ) -> None:
     late = node(machine, tmp_path, web="10.1.2.4:80", log="127.0.0.1:514")
-    wait_until(lambda: "waits for an address" in late.output(), "it waits")
+    wait_until(lambda: "the addresses to listen on" in late.output(), "it waits")
     assert late.terminate() == 0
 
 

@@ -200,13 +200,13 @@ def test_the_commands_of_the_readme_make_three_empty_machines_a_cluster(
     assert "this machine has a node" in refusal(last, token)
     last.says("systemctl", "stop", "meshlb")
     last.says("rm", "-r", "/etc/meshlb")
-    assert "not all of it" in refusal(last, token[:-9])
+    assert "part of it is missing" in refusal(last, token[:-9])
     secret = b64decode(first.says("cat", "/etc/meshlb/secret"))
     door = f"http://{first.host.address}:7900"
     old = invite("meshlb", secret, [door], time.time() - VALID_S - 1)
     assert "the token has expired" in refusal(last, str(old))
     foreign = invite("shop", os.urandom(32), [door], time.time())
-    assert "other secrets than this token" in refusal(last, str(foreign))
+    assert "secrets differ from those that this token" in refusal(last, str(foreign))
     nobody = invite("meshlb", secret, [f"http://{first.host.address}:7999"], time.time())
     assert "cannot be reached" in refusal(last, str(nobody))
     again = "apt-get install --yes --reinstall /srv/meshlb_1_amd64.deb"

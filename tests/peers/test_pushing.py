@@ -167,7 +167,7 @@ def test_a_file_reaches_all_nodes_or_none(cluster: Cluster, tmp_path: Path) -> N
     # What a reload cannot change needs more than a push.
     told = cluster.refused(cluster.text("s1").replace("workers = ", "workers = 1"))
     assert (
-        f"lb-3: node.workers: {WORKERS} → 1{WORKERS}; `meshlb push --for-upgrade` takes it, and"
+        f"lb-3: node.workers: {WORKERS} → 1{WORKERS}; use `meshlb push --for-upgrade`, and"
         " then `meshlb upgrade` on each node" in told
     )
 
@@ -202,7 +202,7 @@ def test_certificates_go_with_the_file_that_names_them(cluster: Cluster, tmp_pat
     before, held = shown(), key.read_bytes()
     authority.sign("site")
     key.write_bytes(authority.sign("other").key.read_bytes())
-    assert f"lb-3: {key} was changed there since push 2" in cluster.refused(secure)
+    assert f"lb-3: {key} was edited on that node after push 2" in cluster.refused(secure)
     assert shown() == before
 
     # Who was away takes them too.
@@ -237,7 +237,7 @@ def test_a_change_by_hand_is_named_everywhere_and_not_lost(cluster: Cluster) -> 
     assert second.ask("/v1/reload", method="POST")[0] == 200
     for node in cluster.nodes:
         wait_until(lambda node=node: [*differing(node)] == ["lb-2"], f"{node.name} names lb-2")
-    assert "changed there since push 1" in differing(third)["lb-2"]
+    assert "edited after push 1" in differing(third)["lb-2"]
     assert "--force" in cluster.refused(cluster.text("s1"))
     assert cluster.push(cluster.text("s1"), "--force").returncode == 0
     assert cluster.run_by("s1")
@@ -288,7 +288,7 @@ def test_who_is_away_catches_up_and_who_is_cut_off_is_told(cluster: Cluster) -> 
     assert pushed.returncode == 0, pushed.stderr
     cluster.mesh.start_again([third])
     wait_until(lambda: "files" in differing(first).get("lb-3", ""), "lb-3 says what it lacks")
-    assert "goes on by its former file" in third.output()
+    assert "keeping the previous configuration" in third.output()
     assert sorted(third.backend_states()) == ["s1", "s3"]
     (third.folder / "files").mkdir()
     assert third.ask("/v1/reload", method="POST")[0] == 200
@@ -297,7 +297,7 @@ def test_who_is_away_catches_up_and_who_is_cut_off_is_told(cluster: Cluster) -> 
     for node in (second, third):
         node.kill()
     wait_until(lambda: not first.status()["quorate"], "lb-1 is alone")
-    assert "not with the majority" in cluster.refused(cluster.text("s1", "s2"))
+    assert "not in the majority" in cluster.refused(cluster.text("s1", "s2"))
 
 
 def test_a_cut_ends_with_one_file(tmp_path: Path, start_backends: StartBackends) -> None:
@@ -308,7 +308,7 @@ def test_a_cut_ends_with_one_file(tmp_path: Path, start_backends: StartBackends)
         network.cut(hosts[:2], hosts[2:])
         wait_until(lambda: first.members()["lb-3"] == "dead", "lb-3 is missed")
         wait_until(lambda: not third.status()["quorate"], "lb-3 is alone")
-        assert "not with the majority" in cluster.refused(cluster.text("s2"), at=2)
+        assert "not in the majority" in cluster.refused(cluster.text("s2"), at=2)
         assert cluster.push(cluster.text("s1", "s2")).returncode == 0
         assert [*third.backend_states()] == ["s1"]
         network.heal()
@@ -402,7 +402,7 @@ def test_a_node_that_is_too_old_is_named(
     pushed = meshlb(new, "push", str(new.config))
     assert pushed.returncode == 1
     assert re.search(
-        rf"lb-2: runs {AN_OLD_RELEASE}, which knows no `meshlb push`", pushed.stderr
+        rf"lb-2: runs {AN_OLD_RELEASE}, which does not support `meshlb push`", pushed.stderr
     ), pushed
     assert old.is_ready
 
@@ -418,8 +418,8 @@ def test_a_node_that_takes_no_files_is_named_and_goes_by_its_own(
     files = Authority(tmp_path).sign("site")
     secure = cluster.text("s1", more='tls = { cert = "site.pem", key = "site.key" }')
     told = cluster.refused(secure)
-    assert re.search(rf"lb-3: runs {AN_OLD_RELEASE}, which takes no files with a push", told)
     assert "cannot receive files with a push" in cluster.refused(secure, at=2)
+    assert re.search(rf"lb-3: runs {AN_OLD_RELEASE}, which cannot receive files with a push", told)
     for node in cluster.nodes:
         for file in (files.cert, files.key):
             shutil.copy(file, node.folder)

@@ -72,7 +72,7 @@ UNITS = {
         "XADD with LIMIT consecutive calls": "other numbers of entries go together",
         "XTRIM with LIMIT delete entries no more than limit": "the same",
     },
-    "unit/type/string": {"Very big payload in GET/SET": "a value has at most 1 MiB"},
+    "unit/type/string": {"Very big payload in GET/SET": "a value may have at most 1 MiB"},
     "unit/type/zset": {},
 }
 """The files, and what is different on purpose: the name of a test, and the reason."""

@@ -33,7 +33,7 @@ def rotate(mesh: Mesh, secret: str) -> tuple[str, str]:
     assert all(f"{node.name} holds {new}" in installed.stdout for node in mesh.nodes)
     early = meshlb(two, "keys", "remove", old)
     assert early.returncode == 1
-    assert f"seals with the secret {old}" in early.stderr
+    assert f"still encrypts with the secret {old}" in early.stderr
     assert meshlb(two, "keys", "use", new).returncode == 0
     return old, new
 

@@ -215,7 +215,7 @@ def test_a_name_server_that_fails_is_said_and_changes_nothing(
     assert f"3 backends from srv:{SERVICE}" in meshlb(node, "status").stdout
     server.rcode = dns.rcode.SERVFAIL
     wait_until(lambda: "SERVFAIL" in meshlb(node, "status").stdout, "the status has it")
-    assert "cannot be looked up" in node.output()
+    assert "backends failed; keeping the known ones" in node.output()
     assert taking(node) == STAYING
     assert "SERVFAIL" in meshlb(node, "pools").stdout
 

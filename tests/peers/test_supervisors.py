@@ -119,7 +119,9 @@ def test_who_has_started_a_node_stops_it_after_upgrades_as_before(start_node: St
 def test_a_node_ends_with_the_process_that_is_watched(start_node: StartNode) -> None:
     node = start_node(echo=1)
     pid = asyncio.run(upgraded(node))
-    wait_until(lambda: "connections moved" in node.output(), "the first process has given all")
+    wait_until(
+        lambda: "connections handed over" in node.output(), "the first process has given all"
+    )
     node.kill()
     wait_until(lambda: not is_there(pid), "whoever starts it anew finds its ports free")
 

@@ -39,7 +39,8 @@ def test_a_node_whose_certificate_has_expired_stays_outside_and_serves_and_all_s
     wait_until(lambda: "certificate expired" in late.output(), "it says so")
     assert "other members refuse this node's certificate" in late.output()
     wait_until(
-        lambda: any("has expired" in node.output() for node in mesh.nodes[:2]), "they say so"
+        lambda: any(": certificate has expired" in node.output() for node in mesh.nodes[:2]),
+        "they say so",
     )
     assert alive(mesh.nodes[0]) == {"lb-1", "lb-2"}
     late.terminate()

@@ -263,7 +263,7 @@ def test_a_new_process_that_fails_leaves_the_old_one_serving_with_everything(
             said = await refused(('pool = "app"', 'pool = "gone"'), ("max_head", "max_heads"))
             assert "listener[0].pool" in said
             assert "max_heads: unknown key" in said
-            assert "another node" in await refused((f'"{node.name}"', '"lb-9"'))
+            assert "a different node" in await refused((f'"{node.name}"', '"lb-9"'))
             # It fails once the old process has given up its place in the cluster.
             node.config.write_text(good)
             replace_in_file(node, (node.cluster_address, f"127.0.0.1:{taken}"))

@@ -22,5 +22,5 @@ def test_a_text_is_read_as_any_editor_saves_it(saved: bytes) -> None:
 
 
 def test_the_line_of_what_is_no_text_is_named() -> None:
-    with pytest.raises(ValueError, match="token, line 2: no UTF-8"):
+    with pytest.raises(ValueError, match="token, line 2: not valid UTF-8"):
         text_of(FILE, b"a\n\xff\n")

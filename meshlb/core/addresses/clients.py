@@ -183,7 +183,7 @@ class OthersClients:
         if unit is None:
             return
         if len(come) % unit or len(gone) % unit:
-            raise ValueError("it names a part of a client")
+            raise ValueError("the list of clients is truncated")
         if anew or (sender, address) not in self._heard:
             self._heard[sender, address] = _Heard(unit)
         heard = self._heard[sender, address]

@@ -153,7 +153,9 @@ class Holder:
         self._leased_at = dict.fromkeys(present, now - (LEASE_S - KERNEL_S))
         """When this member requested the lease of each address that a majority granted last."""
         self._network = Network(self._leased_at, now)
-        self.history = dict.fromkeys(self._leased_at, Acquired(now, "its last process had it"))
+        self.history = dict.fromkeys(
+            self._leased_at, Acquired(now, "the previous process of this node held it")
+        )
         self.had_last = {*self._leased_at}
         self._told: dict[NodeName, Mapping[str, Acquired]] = {}
         """The `history` of other members, as far as they have reported it."""
@@ -419,8 +421,8 @@ class Holder:
     def _why_free(self, address: str, now: float) -> str:
         latest = self._latest.pop(address, None)
         if latest is None:
-            return "no node had it"
-        return f"{latest} has given it up" if latest in self._recent(now) else f"{latest} was lost"
+            return "no node held it"
+        return f"{latest} released it" if latest in self._recent(now) else f"{latest} failed"
 
     def _lose(self, address: str, now: float) -> None:
         del self._leased_at[address]

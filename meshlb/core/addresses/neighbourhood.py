@@ -107,7 +107,7 @@ class Neighbourhood:
             needed = [*gateways]
         if needed:
             return f"the gateway {needed[0]} does not answer"
-        return "" if outside else "no known machine at its network answers"
+        return "" if outside else "no known machine on its network answers"
 
     def _remember(
         self, answers: Mapping[str, Answer], others: Collection[str], gateways: Collection[str]

@@ -93,7 +93,7 @@ class StickTable(Protocol):
         """
 
 
-_REASON: Final = "another process of this node goes on with its sessions"
+_REASON: Final = "another process of this node has taken over its sessions"
 
 
 class ClosedTable:

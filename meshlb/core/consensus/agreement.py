@@ -144,7 +144,7 @@ class Agreement:
         """What is missing before others may rely on this member; empty if nothing is."""
         if self._proposer.is_alone or self.has_all or (self.is_in_sync and not self.is_voter):
             return ""
-        return "getting the values that it lacks" if self.is_voter else "waiting for its vote"
+        return "fetching missing values" if self.is_voter else "waiting to become a voter"
 
     @property
     def is_alone(self) -> bool:

@@ -92,7 +92,9 @@ def apply(
             continue
         is_forgotten = now >= asked.known_until
         if asked.tried and (is_forgotten or _may_be_left_out(asked.tried, record.earlier)):
-            asked.answer = NoMajorityError("nobody knows whether this was done; it may be")
+            asked.answer = NoMajorityError(
+                "the outcome is unknown; the change may have taken effect"
+            )
             continue
         if asked.base is not None and asked.base != accepted:
             asked.answer = False
@@ -104,7 +106,7 @@ def apply(
         seen = expired if has_waited else present
         after, asked.answer = asked.change(seen)
         if after is not None and len(after.data) > VALUE_BYTES_MAX:
-            asked.answer = ValuesError("ERR", f"a value has at most {VALUE_BYTES_MAX} bytes")
+            asked.answer = ValuesError("ERR", f"a value may have at most {VALUE_BYTES_MAX} bytes")
         elif after is not seen:
             is_end = is_end and (after is not None or not has_waited)
             present, expired = (None, after) if has_expired(after, wall_ms) else (after, None)

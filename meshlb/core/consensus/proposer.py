@@ -606,7 +606,7 @@ class Proposer:
 
     def _give_up(self, attempt: _Attempt, late: list[PendingChange], now: float) -> None:
         for asked in late:
-            about = "it may take effect yet" if asked.tried else "nothing was changed"
+            about = "the change may still take effect" if asked.tried else "nothing was changed"
             error = NoMajorityError(f"too few members answer; {about}")
             self._end(asked, attempt.key, error=error)
         tokens = {asked.token for asked in late}

@@ -331,7 +331,7 @@ def find_head_end(
     if len(buffer) >= limit:
         raise DownstreamError(431, f"the head is longer than {limit} bytes")
     if buffer and not _BLANK < buffer[0] < _DELETE and buffer[0] != _CR:
-        raise DownstreamError(400, "this is no HTTP; perhaps it is TLS")
+        raise DownstreamError(400, "not an HTTP request; perhaps it is TLS")
     if buffer.count(b"\n", scanned) != buffer.count(b"\r\n", max(scanned - 1, 0)):
         raise DownstreamError(400, "a line of the head ends in a bare LF")
     return -1

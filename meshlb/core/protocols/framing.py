@@ -104,7 +104,7 @@ def is_chunked(found: Found) -> bool:
     if values is None:
         return False
     if len(values) > 1 or b"content-length" in found:
-        raise DownstreamError(400, "the end of the body is stated more than once")
+        raise DownstreamError(400, "Transfer-Encoding is repeated, or combined with Content-Length")
     if values[0].lower() == b"chunked":
         return True
     *inner, final = (coding.strip(b" ").lower() for coding in values[0].split(b","))
@@ -114,9 +114,9 @@ def is_chunked(found: Found) -> bool:
         )
     if not all(inner) or b"chunked" in inner:
         raise DownstreamError(
-            400, "Transfer-Encoding is no list of codings with chunked at its end alone"
+            400, "Transfer-Encoding must be a list of codings in which only the last is chunked"
         )
-    raise DownstreamError(501, "no transfer coding but chunked is known here")
+    raise DownstreamError(501, "only the transfer coding chunked is supported")
 
 
 # Chunks ------------------------------------------------------------------------------------
@@ -430,7 +430,7 @@ class ChunkedReader:
         part = piece[position:end] if end else piece[position:]
         line = self._line + part if self._line else part
         if len(line) > self._line_bytes_max(state):
-            raise BodyError("a line between chunks, or the trailers, are too long")
+            raise BodyError("a chunk-size line or the trailer section is too long")
         if not end:
             self._line = line
             if self._is_response:
@@ -495,5 +495,5 @@ class ChunkedReader:
                 self.trailers += line
             return line
         if not self._is_response:
-            raise BodyError("a trailer that must not be one")
+            raise BodyError("a field that is not allowed in trailers")
         return b""

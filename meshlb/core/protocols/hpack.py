@@ -109,7 +109,7 @@ class Decoder:
                 field = self._field(index)
             elif first & 0xE0 == 0x20:
                 if fields:
-                    raise HpackError("the size of the table changes within a block")
+                    raise HpackError("a table size update in the middle of a header block")
                 room_bytes, at = _integer(block, at, 0x1F)
                 if room_bytes > TABLE_BYTES:
                     raise HpackError("the table is larger than allowed")
@@ -131,7 +131,7 @@ class Decoder:
             if size_bytes <= self._list_bytes_max:
                 fields.append(field)
         if size_bytes > self._list_bytes_max:
-            raise TooLongListError(f"the fields count more than {self._list_bytes_max} bytes")
+            raise TooLongListError(f"the header list is larger than {self._list_bytes_max} bytes")
         if keeps:
             if len(self._decoded) >= BLOCKS_MAX:
                 self._decoded.forget()
@@ -143,7 +143,7 @@ class Decoder:
             return STATIC_TABLE[index]
         place = len(self._table) - 1 - (index - len(STATIC_TABLE))
         if index == 0 or place < 0:
-            raise HpackError("an index leads nowhere")
+            raise HpackError("a table index is out of range")
         return self._table[place]
 
     def _add(self, field: Field) -> None:
@@ -301,7 +301,7 @@ def _unpacked(packed: bytes) -> bytes:
         said.append(step[0])
         node = step[1]
     if node not in _ENDS:
-        raise HpackError("a string does not end in its padding")
+        raise HpackError("a Huffman string has invalid padding")
     return b"".join(said)
 
 
@@ -312,7 +312,7 @@ def _step(node: int, byte: int) -> tuple[bytes, int]:
         if node < 0:
             symbol = ~node
             if symbol > 0xFF:
-                raise HpackError("a string has its end within")
+                raise HpackError("a Huffman string contains the EOS symbol")
             said.append(symbol)
             node = _ROOT
     return bytes(said), node

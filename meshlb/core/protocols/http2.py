@@ -88,12 +88,12 @@ def request_head(headers: Iterable[Field], *, has_body: bool, websocket_key: byt
             has_length = has_length or name == b"content-length"
             lines.append(b"%b: %b\r\n" % (name, value))
         elif value != b"trailers":
-            raise MalformedMessageError("TE with more than `trailers`")
+            raise MalformedMessageError("TE has a value other than `trailers`")
     method, target = pseudo.get(b":method", b""), pseudo.get(b":path", b"")
     authority = pseudo.get(b":authority") or (hosts[0] if hosts else b"")
     if method == b"CONNECT":
         if pseudo.get(b":protocol") != WEBSOCKET:
-            raise DownstreamError(501, "CONNECT for anything but a WebSocket")
+            raise DownstreamError(501, "CONNECT is supported only for WebSockets")
         method, has_body = b"GET", False
         if has_length:  # there is no body, and a backend must not wait for one
             lines = [line for line in lines if not line.startswith(b"content-length:")]
@@ -189,10 +189,10 @@ def response_lines(headers: Sequence[Field]) -> tuple[int, bytes, int]:
         MalformedMessageError: the response violates a rule.
     """
     if not headers or headers[0][0] != b":status":
-        raise MalformedMessageError("a response without its status")
+        raise MalformedMessageError("a response without :status")
     status = headers[0][1]
     if len(status) != 3 or not status.isdigit() or status < b"100" or status == b"101":
-        raise MalformedMessageError("a status that HTTP/2 does not have")
+        raise MalformedMessageError("a status that is not valid in HTTP/2")
     length = UNSTATED
     for name, value in headers:
         if name == b"content-length":

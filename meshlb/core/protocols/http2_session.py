@@ -497,7 +497,7 @@ class Http2Session:
                 self._begun = chunk
                 return
             if not chunk.startswith(self._awaits):
-                raise SessionError(ErrorCode.PROTOCOL_ERROR, "no preface")
+                raise SessionError(ErrorCode.PROTOCOL_ERROR, "no connection preface")
             at, self._awaits = len(self._awaits), b""
         while end - at >= _HEAD_BYTES:
             size_and_kind, flags, stream_id = _head.unpack_from(chunk, at)
@@ -531,7 +531,7 @@ class Http2Session:
 
     def _receive_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
         if self._block_of and (kind != _CONTINUATION or stream_id != self._block_of):
-            raise SessionError(ErrorCode.PROTOCOL_ERROR, "a frame within a header list")
+            raise SessionError(ErrorCode.PROTOCOL_ERROR, "a frame within a header block")
         if not self.has_settings:
             if kind != _SETTINGS or flags & _ACK:
                 raise SessionError(ErrorCode.PROTOCOL_ERROR, "the first frame is not SETTINGS")
@@ -554,12 +554,12 @@ class Http2Session:
 
     def _receive_headers(self, flags: int, stream_id: int, payload: bytes) -> None:
         if not stream_id:
-            raise SessionError(ErrorCode.PROTOCOL_ERROR, "HEADERS without a stream")
+            raise SessionError(ErrorCode.PROTOCOL_ERROR, "HEADERS on stream 0")
         if flags & _PADDED:
             payload = _unpadded(payload)
         if flags & _HAS_PRIORITY:
             if len(payload) < 5:
-                raise SessionError(ErrorCode.FRAME_SIZE_ERROR, "HEADERS without their priority")
+                raise SessionError(ErrorCode.FRAME_SIZE_ERROR, "HEADERS lacks its priority fields")
             if _number.unpack_from(payload)[0] & WINDOW_MAX == stream_id:
                 raise SessionError(ErrorCode.PROTOCOL_ERROR, "a stream that depends on itself")
             payload = payload[5:]
@@ -571,11 +571,11 @@ class Http2Session:
 
     def _receive_continuation(self, flags: int, payload: bytes) -> None:
         if not self._block_of:
-            raise SessionError(ErrorCode.PROTOCOL_ERROR, "CONTINUATION of nothing")
+            raise SessionError(ErrorCode.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
         self._block_frames += 1
         frames_max = RESPONSE_CONTINUATIONS_MAX if self._is_client else CONTINUATIONS_MAX
         if self._block_frames > frames_max:
-            raise SessionError(ErrorCode.ENHANCE_YOUR_CALM, "a header list without an end")
+            raise SessionError(ErrorCode.ENHANCE_YOUR_CALM, "too many CONTINUATION frames")
         self._block += payload
         if flags & _END_HEADERS:
             stream_id, self._block_of = self._block_of, 0
@@ -596,11 +596,11 @@ class Http2Session:
         if stream is None:
             self._receive_request(stream_id, fields, ended=ended)
         elif stream.has_received_end:
-            self._fail(stream, ErrorCode.STREAM_CLOSED, "HEADERS behind the end")
+            self._fail(stream, ErrorCode.STREAM_CLOSED, "HEADERS after END_STREAM")
         elif fields is None:
             self._fail(stream, ErrorCode.ENHANCE_YOUR_CALM, too_long)
         elif not (self._is_client or ended):
-            self._fail(stream, ErrorCode.PROTOCOL_ERROR, "trailers behind which a body goes on")
+            self._fail(stream, ErrorCode.PROTOCOL_ERROR, "trailers without END_STREAM")
         else:
             stream.on_headers(fields)
             if ended and stream_id in self.streams:
@@ -629,15 +629,15 @@ class Http2Session:
         if stream_id in self._reset_streams or (self._is_client and not self._is_idle(stream_id)):
             return
         if self._is_client or not stream_id & 1:
-            raise SessionError(ErrorCode.PROTOCOL_ERROR, "a stream that the peer cannot begin")
-        raise SessionError(ErrorCode.STREAM_CLOSED, "HEADERS of a stream that has ended")
+            raise SessionError(ErrorCode.PROTOCOL_ERROR, "a stream that the peer may not open")
+        raise SessionError(ErrorCode.STREAM_CLOSED, "HEADERS on a closed stream")
 
     def _receive_body(self, flags: int, stream_id: int, payload: bytes) -> None:
         size = len(payload)
         content = _unpadded(payload) if flags & _PADDED else payload
         self._receive_window -= size
         if self._receive_window < 0:
-            raise SessionError(ErrorCode.FLOW_CONTROL_ERROR, "more than the connection's window")
+            raise SessionError(ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the connection window")
         ended = flags & _END_STREAM
         if not (content or ended):
             self.useless_frames += 1
@@ -645,22 +645,22 @@ class Http2Session:
         if stream is None or stream.has_received_end:
             self._give_back(size)
             if stream is not None:
-                self._fail(stream, ErrorCode.STREAM_CLOSED, "DATA behind the end")
+                self._fail(stream, ErrorCode.STREAM_CLOSED, "DATA after END_STREAM")
             elif self._is_idle(stream_id) or not stream_id:
-                raise SessionError(ErrorCode.PROTOCOL_ERROR, "DATA of a stream that has not begun")
+                raise SessionError(ErrorCode.PROTOCOL_ERROR, "DATA on an idle stream")
             elif stream_id not in self._reset_streams:
                 self._refuse(stream_id, ErrorCode.STREAM_CLOSED)
             return
         stream.receive_window -= size
         if stream.receive_window < 0:
             self._give_back(size)
-            self._fail(stream, ErrorCode.FLOW_CONTROL_ERROR, "more than the stream's window")
+            self._fail(stream, ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the stream window")
             return
         if stream.stated_bytes >= 0:
             stream.stated_bytes -= len(content)
             if stream.stated_bytes < 0:
                 self._give_back(size)
-                self._fail(stream, ErrorCode.PROTOCOL_ERROR, "more than Content-Length says")
+                self._fail(stream, ErrorCode.PROTOCOL_ERROR, "body longer than Content-Length")
                 return
         if size:
             stream.on_data(content, size)
@@ -669,7 +669,7 @@ class Http2Session:
 
     def _received_end(self, stream: StreamState) -> None:
         if stream.stated_bytes > 0 and not stream.has_sent_end:
-            self._fail(stream, ErrorCode.PROTOCOL_ERROR, "less than Content-Length says")
+            self._fail(stream, ErrorCode.PROTOCOL_ERROR, "body shorter than Content-Length")
             return
         stream.has_received_end = True
         if stream.has_sent_end:
@@ -705,7 +705,7 @@ class Http2Session:
                 self.useless_frames += 1
             if not by or self._send_window > WINDOW_MAX:
                 code = ErrorCode.FLOW_CONTROL_ERROR if by else ErrorCode.PROTOCOL_ERROR
-                raise SessionError(code, "a window that grows by nothing, or by too much")
+                raise SessionError(code, "a window increment that is zero or too large")
             return
         stream = self.streams.get(stream_id)
         if stream is None or stream.send_window + by > self._first_send_window:
@@ -714,13 +714,13 @@ class Http2Session:
             stream.send_window += by
             if not by or stream.send_window > WINDOW_MAX:
                 code = ErrorCode.FLOW_CONTROL_ERROR if by else ErrorCode.PROTOCOL_ERROR
-                self._fail(stream, code, "a window that grows by nothing, or by too much")
+                self._fail(stream, code, "a window increment that is zero or too large")
         elif self._is_idle(stream_id):
-            raise SessionError(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE of a stream that is idle")
+            raise SessionError(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE on an idle stream")
 
     def _receive_settings(self, flags: int, stream_id: int, payload: bytes) -> None:
         if stream_id:
-            raise SessionError(ErrorCode.PROTOCOL_ERROR, "SETTINGS of a stream")
+            raise SessionError(ErrorCode.PROTOCOL_ERROR, "SETTINGS on a stream other than 0")
         if len(payload) % _setting.size or (flags & _ACK and payload):
             raise SessionError(ErrorCode.FRAME_SIZE_ERROR, "malformed SETTINGS")
         if flags & _ACK:
@@ -755,7 +755,7 @@ class Http2Session:
             if size != 4:
                 raise SessionError(ErrorCode.FRAME_SIZE_ERROR, "a malformed RST_STREAM")
             if self._is_idle(stream_id) or not stream_id:
-                raise SessionError(ErrorCode.PROTOCOL_ERROR, "RST_STREAM of a stream that is idle")
+                raise SessionError(ErrorCode.PROTOCOL_ERROR, "RST_STREAM on an idle stream")
             stream = self.streams.get(stream_id)
             if stream is not None:
                 self.resets += 1
@@ -796,5 +796,5 @@ class Http2Session:
 
 def _unpadded(payload: bytes) -> bytes:
     if not payload or payload[0] >= len(payload):
-        raise SessionError(ErrorCode.PROTOCOL_ERROR, "more padding than there is")
+        raise SessionError(ErrorCode.PROTOCOL_ERROR, "the padding is longer than the frame")
     return payload[1 : len(payload) - payload[0]]

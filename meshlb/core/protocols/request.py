@@ -116,9 +116,9 @@ def parse_unusual_line(head: bytes) -> RequestLine:
         raise DownstreamError(400, "the request line is malformed")
     method, target, major, minor = match.groups()
     if major != b"1" or minor not in b"01":
-        raise DownstreamError(505, "this is a gateway for HTTP/1.0 and HTTP/1.1")
+        raise DownstreamError(505, "unsupported version: expected HTTP/1.0 or HTTP/1.1")
     if method == b"CONNECT":
-        raise DownstreamError(405, "CONNECT is for forward proxies")
+        raise DownstreamError(405, "CONNECT is allowed only at a forward proxy")
     escaped = _beyond_ascii.sub(lambda octet: b"%%%02X" % ord(octet[0]), target)
     target, host = _to_origin_form(method, escaped)
     return RequestLine(match.end(), method, target, int(minor), host)
@@ -232,7 +232,9 @@ def read_controls(found: Found) -> RequestControls:
     if not _NEVER_NOMINATED.isdisjoint(nominated):
         raise DownstreamError(400, "Connection names a field that is not hop-by-hop")
     if not _DISGUISED_FRAMING.isdisjoint(found):
-        raise DownstreamError(400, "a field that might be taken for the framing")
+        raise DownstreamError(
+            400, "a field that could be mistaken for Content-Length or Transfer-Encoding"
+        )
     body = _read_body(found)
     upgrade, upgrade_fault = b"", ""
     if b"upgrade" in found:
@@ -286,7 +288,7 @@ def _read_host(found: Found) -> bytes | None:
     if values is None:
         return None
     if len(values) > 1 or is_host(values[0]) is None:
-        raise DownstreamError(400, "Host is malformed, or there are several")
+        raise DownstreamError(400, "Host is malformed or repeated")
     return values[0]
 
 
@@ -295,7 +297,7 @@ def _read_expect(found: Found) -> bool:
     if values is None:
         return False
     if list_items(values) != [b"100-continue"]:
-        raise DownstreamError(417, "an expectation that is not 100-continue")
+        raise DownstreamError(417, "Expect has a value other than 100-continue")
     return True
 
 
@@ -597,7 +599,9 @@ class RequestParser:
         self, method: bytes, target: bytes, is_http11: bool, line: bytes, block: bytes
     ) -> RequestHead:
         if method == b"TRACE":
-            raise DownstreamError(405, "TRACE would tell a client what proxies add to its requests")
+            raise DownstreamError(
+                405, "TRACE is refused: it would reveal what proxies add to a request"
+            )
         fields, cookies = self._read(block)
         request = RequestHead(method, target, line, fields, cookies)
         request.minor = self._minor
@@ -621,7 +625,7 @@ class RequestParser:
     def _adapt_http10(self, request: RequestHead, controls: RequestControls) -> None:
         """Adapt the request to HTTP/1.0, which has fewer fields and forbids some others."""
         if controls.body.kind is CHUNKED:
-            raise DownstreamError(400, "HTTP/1.0 has no Transfer-Encoding")
+            raise DownstreamError(400, "Transfer-Encoding is not allowed in HTTP/1.0")
         request.minor = 0
         request.line = b"%b %b HTTP/1.1\r\n" % (request.method, request.target)
         request.keep_alive = controls.keeps and not controls.closes
@@ -693,7 +697,9 @@ class ForwardRequestParser(RequestParser):
             if match[1] == b"CONNECT":
                 return self._parse_connect(head, match)
             if not match[2][:7].lower().startswith((b"http://", b"ws://")):
-                raise DownstreamError(400, "a forward proxy takes CONNECT and `http://` targets")
+                raise DownstreamError(
+                    400, "a forward proxy accepts only CONNECT and `http://` targets"
+                )
         return super()._parse(head)
 
     def _parse_connect(self, head: bytes, match: re.Match[bytes]) -> RequestHead:
@@ -704,7 +710,7 @@ class ForwardRequestParser(RequestParser):
         if len(head) > self.head_bytes_max:
             raise DownstreamError(431, f"the head is longer than {self.head_bytes_max} bytes")
         if match[3] != b"1" or match[4] not in b"01":
-            raise DownstreamError(505, "this is a proxy for HTTP/1.0 and HTTP/1.1")
+            raise DownstreamError(505, "unsupported version: expected HTTP/1.0 or HTTP/1.1")
         target = match[2]
         if is_host(target) is None:
             raise DownstreamError(400, "the target of CONNECT is malformed")

@@ -327,7 +327,9 @@ def _states_body(found: Found) -> bool:
 def _read_body(found: Found, *, status: int, to_head: bool) -> tuple[Body, bytes]:
     """Return how the body is framed (RFC 9112 6.3), and the lines that tell the client."""
     if status < 200 and status != SWITCHING_PROTOCOLS and _stated_length(found):
-        raise _fault("Content-Length of an interim response, behind which some wait for a body")
+        raise _fault(
+            "Content-Length in an interim response, which makes some clients wait for a body"
+        )
     if status < 200 or status == NO_CONTENT:
         return NO_BODY, b""  # whatever the fields say, because the status decides
     chunked, length = _is_chunked(found), _stated_length(found)
@@ -349,7 +351,9 @@ def _is_chunked(found: Found) -> bool:
         return False
     codings = list_items(values)
     if codings != [b"chunked"]:
-        raise _fault(f"Transfer-Encoding is {shown(b', '.join(codings))}, not `chunked` alone")
+        raise _fault(
+            f"Transfer-Encoding is {shown(b', '.join(codings))}; only `chunked` is supported"
+        )
     return True
 
 
@@ -365,7 +369,7 @@ def _stated_length(found: Found) -> int | None:
             raise _fault("Content-Length is not a number")
         lengths.add(int(digits))
     if len(lengths) > 1:
-        raise _fault("Content-Length is there with several values")
+        raise _fault("Content-Length has conflicting values")
     return lengths.pop()
 
 

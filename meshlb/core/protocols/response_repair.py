@@ -62,14 +62,16 @@ def mended_head(head: bytes) -> bytes:
             what = (
                 f"{shown(name)} is folded over several lines"
                 if name
-                else "a blank begins the first field"
+                else "the first field begins with whitespace"
             )
             raise backend_fault(400, what)
         name = line.partition(b":")[0]
         was_behind_lf, follows_lf = follows_lf, not line.endswith(b"\r")
         if has_crlf and (was_behind_lf or follows_lf) and name.strip(b" \t").lower() in _FRAMING:
             # To a reader that accepts only CRLF, the field has another value, or is part of one.
-            raise backend_fault(400, f"{shown(name)} stands beside a bare LF, unlike other lines")
+            raise backend_fault(
+                400, f"{shown(name)} is next to a bare LF, while other lines end in CRLF"
+            )
         if not follows_lf:
             has_crlf = True
             line = line[:-1]
@@ -78,7 +80,7 @@ def mended_head(head: bytes) -> bytes:
         except MalformedLineError as error:
             raise backend_fault(400, str(error)) from None
     if has_crlf and follows_lf:
-        raise backend_fault(400, f"the head ends behind a bare LF, that of {shown(name)}")
+        raise backend_fault(400, f"the head ends after a bare LF, in the line of {shown(name)}")
     return b"\r\n".join((*mended, b"", b""))
 
 
@@ -95,9 +97,9 @@ def mended_line(line: bytes) -> bytes:
         raise MalformedLineError("a field is malformed: a line has no colon")
     name = name.rstrip(b" \t")
     if _is_token(name) is None:
-        raise MalformedLineError(f"a field is malformed: {shown(name)} is no name")
+        raise MalformedLineError(f"a field is malformed: {shown(name)} is not a valid name")
     if b"\r" in value or b"\0" in value:
-        raise MalformedLineError(f"{shown(name)} holds a bare CR or a NUL")
+        raise MalformedLineError(f"{shown(name)} contains a bare CR or a NUL")
     return b"%b: %b" % (name, value.translate(_WITHOUT_CONTROLS).strip(b" \t"))
 
 

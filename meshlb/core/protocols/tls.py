@@ -83,7 +83,7 @@ class ClientHelloReader:
         self.received += chunk
         while self._read_record():
             if self._records == RECORDS_MAX:
-                raise ClientHelloError("in too many records")
+                raise ClientHelloError("the ClientHello is split into too many records")
             self._records += 1
             if self._is_complete():
                 self.name = _server_name(bytes(self._message[_MESSAGE_HEADER_BYTES:]))
@@ -98,12 +98,12 @@ class ClientHelloReader:
         if header and header[0] != _HANDSHAKE:
             raise ClientHelloError("not a TLS handshake")
         if len(header) > 1 and header[1] != _MAJOR_VERSION:
-            raise ClientHelloError("not a version of TLS")
+            raise ClientHelloError("unknown TLS version")
         if len(header) < _RECORD_HEADER_BYTES:
             return False
         size = int.from_bytes(header[3:], "big")
         if not 0 < size <= _RECORD_BYTES_MAX:
-            raise ClientHelloError("a record of no allowed size")
+            raise ClientHelloError("a TLS record has an invalid size")
         content = begin + _RECORD_HEADER_BYTES
         if len(self.received) < content + size:
             return False
@@ -114,14 +114,14 @@ class ClientHelloReader:
     def _is_complete(self) -> bool:
         message = self._message
         if message[0] != _CLIENT_HELLO:
-            raise ClientHelloError("another message than a ClientHello")
+            raise ClientHelloError("the first message is not a ClientHello")
         if len(message) < _MESSAGE_HEADER_BYTES:
             return False
         size = int.from_bytes(message[1:_MESSAGE_HEADER_BYTES], "big")
         if size > HELLO_BYTES_MAX:
-            raise ClientHelloError("too large")
+            raise ClientHelloError("the ClientHello is too large")
         if len(message) > _MESSAGE_HEADER_BYTES + size:
-            raise ClientHelloError("followed by something else")
+            raise ClientHelloError("extra bytes after the ClientHello")
         return len(message) == _MESSAGE_HEADER_BYTES + size
 
 
@@ -139,7 +139,7 @@ class _Vectors:
     def read(self, size: int) -> bytes:
         end = self._position + size
         if end > len(self._message):
-            raise ClientHelloError("a length beyond the end")
+            raise ClientHelloError("a length field exceeds the ClientHello")
         taken, self._position = self._message[self._position : end], end
         return taken
 
@@ -160,7 +160,7 @@ def _server_name(hello: bytes) -> str | None:
         return None
     extensions = _Vectors(fields.vector(2))
     if fields:
-        raise ClientHelloError("bytes behind the extensions")
+        raise ClientHelloError("extra bytes after the extensions")
     name: str | None = None
     seen = False
     while extensions:

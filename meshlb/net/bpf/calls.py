@@ -94,7 +94,7 @@ def create_map(
 ) -> int:
     """Create a map; the caller owns the returned descriptor."""
     arguments = _MapArguments(kind, key_bytes, value_bytes, entries_max, flags)
-    return _obtain(_MAP_CREATE, arguments, "make a map")
+    return _obtain(_MAP_CREATE, arguments, "create a BPF map")
 
 
 def load_program(instructions: bytes) -> int:
@@ -113,7 +113,7 @@ def load_program(instructions: bytes) -> int:
         ctypes.cast(_LICENSE, ctypes.c_void_p).value,
     )
     try:
-        return _obtain(_PROGRAM_LOAD, arguments, "load a program")
+        return _obtain(_PROGRAM_LOAD, arguments, "load a BPF program")
     except BpfError as error:
         # Try again with the verifier's log, which costs time that a success does not need.
         arguments.log_level, arguments.log_bytes = 1, _COMPLAINT_BYTES
@@ -128,7 +128,7 @@ def attach_program(map_fd: int, program_fd: int) -> None:
     """Attach the program to every socket that is put into the map from now on."""
     arguments = _AttachArguments(map_fd, program_fd, SK_SKB_VERDICT, 0)
     if _call(_PROGRAM_ATTACH, arguments) < 0:
-        raise _failure("attach a program")
+        raise _failure("attach a BPF program")
 
 
 class Elements:
@@ -148,7 +148,7 @@ class Elements:
         """Set an element; a socket has to be connected."""
         self._key.value, self._value.value = key, value
         if _call(_MAP_UPDATE, self._arguments) < 0:
-            raise _failure("change a map")
+            raise _failure("update a BPF map")
 
     def delete(self, key: int) -> None:
         """Delete an element; a missing one is not an error."""
@@ -182,7 +182,7 @@ def _call(command: int, arguments: ctypes.Structure) -> int:
 def _failure(purpose: str) -> BpfError:
     number = ctypes.get_errno()
     if number == errno.EPERM:
-        need = "it takes the capabilities CAP_BPF and CAP_NET_ADMIN"
+        need = "this needs the capabilities CAP_BPF and CAP_NET_ADMIN"
     elif number == errno.ENOSYS:
         need = "this system has no BPF"
     else:

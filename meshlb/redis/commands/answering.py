@@ -106,7 +106,7 @@ def plan_of(client: ClientState, call: Call | ErrorReply) -> CommandPlan | None:
 def _queue(client: ClientState, call: Call) -> Reply:
     if client.transaction.queue(call, call.arguments):
         return QUEUED
-    return ErrorReply(f"ERR a transaction has at most {QUEUED_BYTES_MAX:,} bytes here")
+    return ErrorReply(f"ERR a transaction may have at most {QUEUED_BYTES_MAX:,} bytes")
 
 
 def _unknown(client: ClientState, name: str) -> ErrorReply:

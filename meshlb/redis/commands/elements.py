@@ -100,7 +100,9 @@ class Draw:
     def __init__(self, count: int) -> None:
         """Raises a `CommandError` if too many are requested."""
         if count < -DRAWN_MAX:
-            raise CommandError(f"ERR value is out of range: at most {DRAWN_MAX:,} are drawn")
+            raise CommandError(
+                f"ERR value is out of range: at most {DRAWN_MAX:,} elements can be drawn"
+            )
         self._count = count
         self.begin_anew()
 
@@ -172,7 +174,7 @@ def matcher_of(pattern: bytes) -> Callable[[bytes], object]:
         CommandError: the pattern is too long.
     """
     if len(pattern) > PATTERN_BYTES_MAX:
-        raise CommandError(f"ERR a pattern has at most {PATTERN_BYTES_MAX:,} bytes")
+        raise CommandError(f"ERR a pattern may have at most {PATTERN_BYTES_MAX:,} bytes")
     return compiled(pattern).fullmatch
 
 

@@ -330,4 +330,4 @@ async def _settings(client: ClientState, keyspace: Keyspace, arguments: Request)
 async def _set(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
     if {name.lower() for name in arguments[::2]} == {_EVENTS}:
         return OK
-    raise CommandError("ERR CONFIG SET is not for clients: a meshlb node has a file of its own")
+    raise CommandError("ERR CONFIG SET is not supported: a meshlb node is configured by its file")

@@ -25,10 +25,11 @@ from meshlb.redis.resp import Request
 from meshlb.redis.turns import STEPS_PER_TURN, TaskPace
 
 _NO_ROOM: Final = ErrorReply(
-    "ERR this node has no room for more subscriptions: the names of those that its clients have "
-    f"may take {SUBSCRIPTIONS_BYTES_MAX >> 20} MiB; unsubscribe from some, or use another node too"
+    "ERR this node has no room for more subscriptions: their names may take"
+    f" {SUBSCRIPTIONS_BYTES_MAX >> 20} MiB in total; unsubscribe from some, or use another node"
+    " too"
 )
-_LONG_NAME: Final = ErrorReply(f"ERR a channel or pattern has at most {NAME_BYTES_MAX} bytes")
+_LONG_NAME: Final = ErrorReply(f"ERR a channel or pattern may have at most {NAME_BYTES_MAX} bytes")
 
 COMMANDS: Final = CommandTable()
 
@@ -75,7 +76,7 @@ def publication(kind: SubscriptionKind, arguments: Request) -> Publication:
     if len(channel) > NAME_BYTES_MAX:
         raise CommandError(_LONG_NAME)
     if len(channel) + len(message) > MESSAGE_BYTES_MAX:
-        raise CommandError(f"ERR a message has at most {MESSAGE_BYTES_MAX} bytes")
+        raise CommandError(f"ERR a message may have at most {MESSAGE_BYTES_MAX} bytes")
     return Publication(SubscribedName(kind, channel), message)
 
 

@@ -184,7 +184,7 @@ async def _evaluate(asked: _Run, keyspace: Keyspace) -> Reply:
         for key, events in calls.events:
             keyspace.announce(key, events)
         return reply
-    raise CommandError("ERR a script with several keys needs too much of large ones here")
+    raise CommandError("ERR a script with several keys needs too much data from large keys")
 
 
 def _put(new: Document | None, document: Document | None, now_ms: int) -> KeyOutcome:
@@ -304,7 +304,7 @@ class _Calls:
     def _count(self, elements: int) -> None:
         self._elements += elements
         if self._elements > ELEMENTS_CALLED_MAX:
-            raise UncaughtError("a script with so many calls on so large a key is not served")
+            raise UncaughtError("the script makes too many calls for a key of this size")
 
 
 def _copied(document: Document | None) -> Document | None:
@@ -335,10 +335,11 @@ def _plan(request: Request, *, is_reading: bool) -> CommandPlan:
     planner: Planner | None = None if command is None else command.ordered or command.plan
     if command is None:
         raise CommandError(
-            f"ERR Unknown Redis command called from script: {name[:40]} is not served in a script"
+            f"ERR Unknown Redis command called from script: {name[:40]} is not supported in a"
+            " script"
         )
     if planner is None:
-        raise UncaughtError(f"{name} is not served in a script")
+        raise UncaughtError(f"{name} is not supported in a script")
     if len(request) - 1 not in command.arguments:
         raise CommandError("ERR Wrong number of args calling Redis command from script")
     return planner(request[1:])

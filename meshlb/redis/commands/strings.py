@@ -293,7 +293,7 @@ def _set_range(arguments: Request) -> CommandPlan:
         if offset + len(more) > STRING_BYTES_MAX:
             raise CommandError("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
         if offset + len(more) > VALUE_BYTES_MAX:
-            raise CommandError(f"ERR a value has at most {VALUE_BYTES_MAX} bytes here")
+            raise CommandError(f"ERR a value may have at most {VALUE_BYTES_MAX} bytes")
         changed = text[:offset].ljust(offset, b"\0") + more + text[offset + len(more) :]
         return KeyOutcome(with_content(document, changed), len(changed), ("setrange",))
 

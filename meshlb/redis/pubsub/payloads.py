@@ -81,7 +81,7 @@ class PartJoiner:
         """
         number, index, count, data = part
         if not 0 <= index < count <= PARTS_MAX:
-            raise ValueError("there is no such part")
+            raise ValueError("the index or count of a part is out of range")
         if index == 0:
             self._number, self._parts = number, []
         elif number != self._number or index != len(self._parts):
@@ -123,7 +123,7 @@ class SubscriberCounts(NamedTuple):
             ValueError: a number is out of range.
         """
         if not all(0 <= count.number <= COUNT_MAX for count in self.changed):
-            raise ValueError("it tells no subscriptions")
+            raise ValueError("a subscription count is out of range")
         return {SubscribedName(kind, text): number for kind, text, number in self.changed}
 
 

@@ -81,7 +81,7 @@ class Formats:
             them, which is -1 at the end.
         """
         if limit < 0 or not 0 <= offset <= len(data):
-            raise ScriptError(f"ERR cmsgpack.unpack: no values at {offset}, or {limit} of them")
+            raise ScriptError(f"ERR cmsgpack.unpack: invalid offset {offset} or limit {limit}")
         data = data[offset:]
         unpacker = msgpack.Unpacker(
             max_buffer_size=len(data) or 1,
@@ -129,7 +129,7 @@ class Formats:
                 return self._table(dict(pairs))
             case list():
                 return self._table([self._as_lua(each, null) for each in value])
-        raise ValueError("there is a value that Lua does not have")
+        raise ValueError("a value has a type that Lua does not have")
 
 
 def _is_key(value: Any) -> bool:
@@ -140,7 +140,7 @@ def _is_key(value: Any) -> bool:
 def _items(table: Any, depth: int) -> tuple[list[tuple[Any, Any]], int | None]:
     """Return the pairs of a table and its last index, or None for the index of a non-list."""
     if depth > DEPTH_MAX:
-        raise ScriptError(f"ERR a table has at most {DEPTH_MAX} levels")
+        raise ScriptError(f"ERR a table may have at most {DEPTH_MAX} levels")
     items = [*table.items()]
     if all(type(key) is int and key > 0 for key, _ in items):
         return items, max((key for key, _ in items), default=0)

@@ -50,7 +50,7 @@ RedisCall: TypeAlias = Callable[[list[bytes]], Answer]
 
 
 def _no_attributes(of: object, name: object, is_setting: bool) -> Any:
-    raise AttributeError("scripts see nothing of Python")
+    raise AttributeError("scripts cannot access Python attributes")
 
 
 class Interpreter:
@@ -108,7 +108,7 @@ class Interpreter:
         if text.startswith(b"#!"):
             text = b"--" + text
         if text.startswith(b"\x1b"):
-            raise ScriptError("ERR a script has to be text")
+            raise ScriptError("ERR a script must be source text, not bytecode")
         found = self._within_limits(self._compile, text)
         if isinstance(found, tuple):
             raise ScriptError(f"ERR Error compiling script (new function): {_shown(found[1])}")
@@ -186,10 +186,12 @@ class Interpreter:
     def _called(self, *words: Any) -> Any:
         self._calls += 1
         if self._calls > CALLS_MAX:
-            raise EndingError("ERR the script has too many commands")
+            raise EndingError("ERR the script calls too many commands")
         request = [_argument(each) for each in words]
         if sum(map(len, request)) > CALL_BYTES_MAX:
-            raise ScriptError(f"ERR a command of a script has at most {CALL_BYTES_MAX:,} bytes")
+            raise ScriptError(
+                f"ERR a command in a script may have at most {CALL_BYTES_MAX:,} bytes"
+            )
         return self._as_value(self._call(request))
 
     def _as_value(self, answer: Answer) -> Any:
@@ -253,7 +255,7 @@ class _Reply:
         """Convert `value` as Redis does: numbers lose their fraction, and a list ends at a nil."""
         self._size_bytes += REPLY_BYTES_EACH + (len(value) if isinstance(value, bytes) else 0)
         if self._size_bytes > REPLY_BYTES_MAX or depth > DEPTH_MAX:
-            raise ScriptError("ERR the script returns too much")
+            raise ScriptError("ERR the script's result is too large")
         if isinstance(value, bool):
             return 1 if value else None
         if isinstance(value, int | float):

@@ -43,7 +43,7 @@ def script_of(text: bytes) -> Script:
         CommandError: it is too long, or its first line is malformed.
     """
     if len(text) > SCRIPT_BYTES_MAX:
-        raise CommandError(f"ERR a script has at most {SCRIPT_BYTES_MAX:,} bytes")
+        raise CommandError(f"ERR a script may have at most {SCRIPT_BYTES_MAX:,} bytes")
     name = sha1(text, usedforsecurity=False).hexdigest().encode()
     return Script(name, text, "no-writes" in _flags(text))
 

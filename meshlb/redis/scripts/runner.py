@@ -285,7 +285,7 @@ class _Processes:
         try:
             process = _Process()
         except OSError as error:
-            raise UncaughtError(f"no process can be started for the script: {error}") from error
+            raise UncaughtError(f"cannot start a process for the script: {error}") from error
         self._count += 1
         return process
 
@@ -293,8 +293,8 @@ class _Processes:
         """Return the error for the client of a script whose process has ended."""
         ended_by = process.end()
         is_late = ended_by in (-signal.SIGPROF, -signal.SIGALRM)
-        reason = "takes too long" if is_late else "needs too much memory, or meets a fault of Lua"
-        log.warning("script ended its process", script=script.name.decode(), reason=reason)
+        reason = "takes too long" if is_late else "needs too much memory, or crashed Lua"
+        log.warning("the process of a Lua script died", script=script.name.decode(), reason=reason)
         return UncaughtError(f"the script {reason}")
 
     def _give_back(self, process: _Process, *, is_done: bool) -> None:

@@ -22,7 +22,9 @@ def is_there(pid: int) -> bool:
 
 def next_pid(node: Child) -> int | None:
     """The process that goes on after an upgrade, as the node says it."""
-    said = re.findall(r'"the node goes on in another process", "pid": (\d+)', node.output())
+    # The second text is that of earlier releases, from which tests upgrade.
+    event = "a new process has taken over this node|the node goes on in another process"
+    said = re.findall(rf'"(?:{event})", "pid": (\d+)', node.output())
     return int(said[-1]) if said else None
 
 

@@ -180,7 +180,7 @@ async def test_who_shows_no_certificate_is_refused(authority: Authority) -> None
             with pytest.raises(trio.BrokenResourceError) as caught, trio.fail_after(60):
                 await stream.receive_some(1)
         assert "CERTIFICATE_REQUIRED" in str(caught.value.__cause__)
-        assert told(lines, "warning") == [("certificate", "the peer shows no certificate")]
+        assert told(lines, "warning") == [("certificate", "the peer presented no certificate")]
 
 
 async def test_the_secret_is_needed_beside_the_certificate(authority: Authority) -> None:

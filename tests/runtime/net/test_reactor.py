@@ -82,7 +82,7 @@ async def test_a_callback_that_raises_costs_its_owner_and_nobody_else(reactor: R
     assert bad.aborted
     assert (good.events, good.aborted) == (1, False)
     assert len(reactor) == 1
-    assert [line["event"] for line in logs] == ["a connection failed"]
+    assert [line["event"] for line in logs] == ["internal error on a connection; closing it"]
     good.close()
 
 

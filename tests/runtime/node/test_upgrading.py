@@ -100,7 +100,7 @@ async def refusal(folder: Path, program: str, *changes: tuple[str, str]) -> Upgr
         ("import os; os._exit(0)", "ended with status 0"),
         ("import os, signal; os.kill(os.getpid(), signal.SIGKILL)", "ended with status -9"),
         (hello(conversation=99, version="9", identity={}), "does not know how to take over"),
-        (hello(conversation=CONVERSATION, version="9", identity={}), "another node's"),
+        (hello(conversation=CONVERSATION, version="9", identity={}), "a different node"),
         (HELLO.format(parcel='Parcel("ready")'), "does not know how to take over"),
         (HELLO.format(parcel='Parcel("faults", ["a", "b"])'), "refuses its configuration"),
     ],

@@ -104,7 +104,7 @@ class DictTable:
         self.claims.append(proposal)
         await self.answers.wait()
         if self.refuses:
-            raise NoQuorumError("this node is with a minority of the cluster")
+            raise NoQuorumError("this node is in a minority of the cluster")
         pin = self.look_up(proposal.key, self.now())
         if pin is None or (proposal.moved_from and proposal.rejects(pin)):
             epoch = proposal.moved_from_epoch + 1 if proposal.moved_from else 0

@@ -228,7 +228,7 @@ async def test_a_new_session_that_a_minority_may_not_begin_gets_503_with_retry_a
             answer = await client.message()
         assert is_own_answer(answer, 503)
         assert int(answer["retry-after"]) > 0
-        assert "this node is with a minority of the cluster" in str(logs)
+        assert "this node is in a minority of the cluster" in str(logs)
         await client.ended()
         assert not rig.origins["s1"].wires
 

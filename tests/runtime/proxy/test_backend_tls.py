@@ -296,6 +296,6 @@ async def test_http2_is_agreed_on_in_the_handshake(tmp_path, site):
 async def test_a_backend_whose_tls_offers_no_http2_is_down(tmp_path, site):
     settings = f'protocol = "h2"\n{pool(site)}'
     async with farm(tmp_path, site, pool=settings) as (rig, _):
-        assert rig.backend().reason.endswith("TLS, but no HTTP/2 (ALPN)")
+        assert rig.backend().reason.endswith("speaks TLS but does not offer HTTP/2 (ALPN)")
         client = await rig.exchange(get())
         assert (await client.message()).status == 503

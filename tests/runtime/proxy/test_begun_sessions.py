@@ -110,7 +110,7 @@ async def test_a_session_that_the_cluster_does_not_agree_on_is_answered_all_the_
 
 async def test_a_session_that_is_refused_at_once_is_answered_at_once(tmp_path, monkeypatch):
     async with scripted(tmp_path, "s1", sticky=BY_APPLICATION + BY_LINK) as rig:
-        refusal = NoQuorumError("this node is with a minority of the cluster")
+        refusal = NoQuorumError("this node is in a minority of the cluster")
         monkeypatch.setattr(rig.table, "claim_soon", lambda _, on_done: on_done(refusal))
         client = await rig.exchange(get())
         backend = await rig.accept_request("s1")

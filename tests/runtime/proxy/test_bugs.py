@@ -45,7 +45,7 @@ async def test_a_table_that_fails_costs_the_connection_that_asked(tmp_path, verb
         with capture_logs() as logs:
             client = await rig.exchange(get(b"/", b"X-Key: k"))
             await client.broken()
-        assert [line["event"] for line in logs] == ["a connection failed"]
+        assert [line["event"] for line in logs] == ["internal error on a connection; closing it"]
         await rig.settled()
         table.verbs.clear()
         await served(rig)
@@ -98,7 +98,7 @@ async def test_a_bug_in_reading_a_response_costs_one_exchange(rig: Rig):
         await backend.say(ok())
         await client.broken()
         await backend.gone()
-    assert [line["event"] for line in logs] == ["a connection failed"]
+    assert [line["event"] for line in logs] == ["internal error on a connection; closing it"]
     await rig.settled()
     await served(rig)
 

@@ -103,7 +103,7 @@ async def test_a_backend_that_fails_in_a_row_rests_and_then_has_its_sessions_aga
             assert state(rig) is BackendState.UP
             assert await first.ask() == b"HTTP/1.1 500 Internal Server Error"
         assert state(rig) is BackendState.DOWN
-        assert "3 requests in a row" in rig.backend().reason
+        assert "3 failed requests in a row" in rig.backend().reason
         # Who comes meanwhile gets another backend, and stays there.
         assert await first.ask() == b"HTTP/1.1 200 OK"
         s1.answer = ok()

@@ -203,7 +203,9 @@ async def test_a_public_name_leads_to_no_address_around_the_proxy(tmp_path, name
         assert await refused(rig, connect(rig, "a.test")) == 403
         url = b"http://a.test:%d/" % port_of(rig)
         assert await refused(rig, head(b"GET %b HTTP/1.1" % url, b"Host: a")) == 403
-        assert "leads to no address" in (await lines(rig, tmp_path, 2))[0]["reason"]
+        assert (
+            "resolves neither to a public address" in (await lines(rig, tmp_path, 2))[0]["reason"]
+        )
 
 
 async def test_an_answer_that_changes_after_the_check_leads_nowhere(tmp_path, names):

@@ -56,7 +56,7 @@ async def test_a_page_is_judged_by_its_status(tmp_path, status, said):
             {},
             "the health service answered 5 who?",
         ),
-        (None, {b":status": b"404"}, {}, "answered 404, and not as gRPC does"),
+        (None, {b":status": b"404"}, {}, "answered 404, which is not a gRPC response"),
     ],
 )
 async def test_a_grpc_server_says_whether_it_serves(tmp_path, message, fields, trailers, said):

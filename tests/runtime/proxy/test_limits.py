@@ -94,7 +94,7 @@ async def test_clients_leave_descriptors_to_members_and_the_admin_api(rig: Rig):
         await eventually(lambda: rig.tally.pauses)
         for _ in range(5):
             stack.enter_context(socket.socket())
-    assert [line["times"] for line in logged if "listener pauses" in line["event"]] == [1]
+    assert [line["times"] for line in logged if "listener paused" in line["event"]] == [1]
     await eventually(lambda: rig.tally.accepted == 60)
 
 

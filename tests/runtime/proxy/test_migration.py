@@ -98,7 +98,7 @@ async def test_without_a_line_everybody_stays(tmp_path):
         ours, theirs = lines(2)
         for line in theirs:
             line.close()
-        with pytest.raises(HandOverError, match="nobody takes"):
+        with pytest.raises(HandOverError, match="no process is left"):
             await migration.send_connections(rig.plane, ours, timeout_s=5)
         handover.resume(rig.plane)
         assert rig.tally.connections == len(clients)

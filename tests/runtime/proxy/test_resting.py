@@ -114,7 +114,7 @@ async def test_a_tunnel_that_cannot_rest_ends_and_nobody_else():
             tunnel.rest_soon()
             with pytest.raises(trio.BrokenResourceError):
                 await client.receive_some()
-        assert [line["event"] for line in logs] == ["a connection failed"]
+        assert [line["event"] for line in logs] == ["internal error on a connection; closing it"]
         await other_client.send_all(b"still there")
         assert await other_backend.receive_some() == b"still there"
 

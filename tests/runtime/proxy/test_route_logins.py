@@ -302,7 +302,7 @@ async def test_a_service_that_is_down_or_silent_closes_the_door(rig: Rig, unhurr
         rig.origins["l1"].close()
         assert (await refusal(rig, get(b"/app"))).status == 503
     reasons = [line["reason"] for line in logs if "login service" in line.get("reason", "")]
-    assert reasons[0] == "the login service, pool `login`: has not answered in time"
+    assert reasons[0] == "the login service, pool `login`: did not answer in time"
 
 
 async def test_a_service_that_has_closed_an_idle_connection_is_asked_again(rig: Rig):

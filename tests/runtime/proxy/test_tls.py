@@ -232,7 +232,7 @@ async def test_a_flood_of_failures_is_counted_and_logged_once(rig: Rig, site, mo
         for _ in range(5):
             await (await rig.exchange(HELLO_HEADER + bytes(512))).gone()
         await eventually(lambda: failures(rig) == {tls_handshake.REFUSED: 5})
-    assert [line["event"] for line in lines] == ["no TLS handshake"]
+    assert [line["event"] for line in lines] == ["TLS handshake failed"]
     assert failures(rig) == {tls_handshake.REFUSED: 5}
 
 

@@ -378,7 +378,7 @@ async def test_a_flow_that_strikes_a_bug_ends_and_the_others_go_on():
         with capture_logs() as logs:
             await rig.send(ill, b"question")
             await eventually(lambda: bool(logs))
-        assert [line["event"] for line in logs] == ["a connection failed"]
+        assert [line["event"] for line in logs] == ["internal error on a connection; closing it"]
         frontend.router.route = route
         await rig.exchange(well, "s1")
         await rig.exchange(ill, "s1")

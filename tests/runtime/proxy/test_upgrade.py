@@ -157,7 +157,7 @@ async def test_an_upgrade_to_more_http_or_a_faulty_one_is_left_out_and_logged(ri
             name.decode() for name, _ in request.fields
         }
         await backend.answer(client)
-    (line,) = [line for line in logged if "upgrade is not passed on" in line["event"]]
+    (line,) = [line for line in logged if "without its Upgrade header" in line["event"]]
     assert "pgrade" in line["reason"]
 
 
@@ -354,7 +354,7 @@ async def test_tcp_clients_without_a_backend_are_reset_counted_and_logged_once(t
                 assert await client.broken() == b""
         await rig.settled()
         assert rig.tally.unserved == 3
-        reasons = [line["reason"] for line in logged if "a connection came" in line["event"]]
+        reasons = [line["reason"] for line in logged if "no backend accepted" in line["event"]]
         assert reasons
         assert len(reasons) == len(set(reasons))
 

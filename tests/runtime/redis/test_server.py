@@ -156,7 +156,7 @@ async def test_who_sends_too_much_can_read_why() -> None:
         value = bytes(connection.REQUEST_BYTES_MAX)
         await client.stream.send_all(request("SET", "a", value))
         answer = await client.read_to_the_end()
-        assert answer.startswith(b"-ERR Protocol error: a request has at most")
+        assert answer.startswith(b"-ERR Protocol error: a request may have at most")
 
 
 async def test_a_client_without_the_password_may_send_little_and_stay_for_a_moment(

@@ -409,7 +409,7 @@ async def test_connections_that_nobody_takes_stay_where_they_are(tmp_path, nurse
             theirs.close()
         hindered = await team.serving.send_connections([ours for ours, _ in lines], timeout_s=5)
         assert len(hindered) == 2
-        assert "nobody takes" in hindered[0]
+        assert "no process is left" in hindered[0]
         team.go_on()
         for client in clients:
             assert await ask(client) == "s1"
@@ -424,5 +424,5 @@ async def test_backends_without_a_place_on_the_board_serve_and_the_log_says_so_o
             await answer(team, nursery)
             served = {await ask(await team.client()) for _ in range(12)}
     assert served == {"s1", "s2", "s3"}
-    told = [line["backend"] for line in logs if "each for itself" in line["event"]]
+    told = [line["backend"] for line in logs if "enforced per worker" in line["event"]]
     assert told == ["s2"]

@@ -107,7 +107,7 @@ def test_a_further_node_joins_by_the_member_that_has_let_it_in():
 
 
 @pytest.mark.parametrize(
-    ("token", "reason"), [("x", "this is no token"), ("lKFhAJCg", "this is no token")]
+    ("token", "reason"), [("x", "not a join token"), ("lKFhAJCg", "not a join token")]
 )
 def test_join_says_what_is_wrong_with_a_token(invoke, tmp_path, token, reason):
     done = invoke("join", "--folder", str(tmp_path), token)

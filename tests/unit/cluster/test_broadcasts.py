@@ -147,7 +147,7 @@ async def test_only_so_many_are_under_way_and_the_others_wait_their_turn(
 
 
 async def test_a_payload_that_is_too_long_is_refused() -> None:
-    with pytest.raises(ValueError, match="16384 are allowed"):
+    with pytest.raises(ValueError, match="at most 16384 bytes"):
         await Rig().broadcasts.broadcast(NEWS, Payload(bytes(PAYLOAD_BYTES_MAX + 1)))
 
 
@@ -165,7 +165,7 @@ def test_what_is_malformed_is_logged_and_acknowledged() -> None:
     with capture_logs() as lines:
         rig.broadcasts.receive(B, BOOT, Broadcast(1, NEWS.name, Payload(b"\xc1")))
     assert [(line["event"], line["sender"], line["topic"]) for line in lines] == [
-        ("a malformed broadcast", B, NEWS.name)
+        ("ignored a malformed broadcast", B, NEWS.name)
     ]
     assert rig.sent == [(B, BroadcastAck(1))]
 

@@ -385,7 +385,7 @@ async def test_since_when_a_member_has_an_address_is_told_once_and_to_newcomers_
     assert hearer.floating.holdings()[X] == (
         "b",
         pytest.approx(began_at, abs=0.1),
-        "its last process had it",
+        "the previous process of this node held it",
     )
 
 
@@ -447,8 +447,12 @@ async def test_where_nobody_could_have_answered_a_node_takes_no_address_and_says
     with capture_logs() as log:
         await trio.sleep(60.0)
     assert "give" not in alone.kinds()
-    assert alone.floating.why_not(X) == "no known machine at its network answers"
-    told = [each for each in log if each["event"] == "floating address not taken"]
+    assert alone.floating.why_not(X) == "no known machine on its network answers"
+    told = [
+        each
+        for each in log
+        if each["event"] == "floating address not acquired: cannot verify that it is free"
+    ]
     assert [(each["address"], each["reason"]) for each in told] == [(X, alone.floating.why_not(X))]
     alone.answers = True
     await trio.sleep(2.0)

@@ -20,7 +20,7 @@ def test_a_history_tells_who_did_what_and_who_told() -> None:
     history.note(key(1), replace(PIN, backend=BackendName(""), epoch=2, claimer=B), teller=B, now=3)
     assert [(note.at, note.what) for note in history.of(key(1))] == [
         (1.0, "pinned to s1 by a, epoch 0, provisional"),
-        (2.0, "moved from s1 to s2 by a, epoch 1 (told by b)"),
+        (2.0, "moved from s1 to s2 by a, epoch 1 (reported by b)"),
         (3, "unpinned by b, epoch 2"),
     ]
 

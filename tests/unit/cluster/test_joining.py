@@ -145,7 +145,7 @@ def test_where_nobody_is_in_sync_those_with_lesser_names_are_first_but_not_for_e
     pulled = replace(ALONE, others=(COLD_A, COLD_B), linked={"a", "b"}, pulled={"a", "b"})
     assert judge(replace(pulled, me=NodeName("0"))) == IN_SYNC
     waiting = replace(pulled, me=NodeName("c"))
-    assert judge(waiting).reason == "letting a be in sync first"
+    assert judge(waiting).reason == "waiting for a to be in sync first"
     assert judge(replace(waiting, age_s=LINKS_S_MAX)) == IN_SYNC
     assert judge(replace(waiting, others=(A, COLD_B))).pull_from == A
 

@@ -31,12 +31,12 @@ def voter(*others: str) -> Membership:
 @pytest.mark.parametrize(
     ("machine", "reason"),
     [
-        (voter("c", "d"), "1 of 3 voters is there; away: c, d (`meshlb forget NAME`"),
+        (voter("c", "d"), "1 of 3 voters is present; missing: c, d (run `meshlb forget NAME`"),
         (voter(*(f"x{number}" for number in range(LISTED_MAX + 2))), "x7 and 2 more ("),
-        (node(seeds=[ELSEWHERE]), "nobody was met at 10.9.9.9:7946"),
+        (node(seeds=[ELSEWHERE]), "no node answered at 10.9.9.9:7946"),
         (node(seeds=[ELSEWHERE]), "cluster.size"),
-        (node(has_unresolved=True), "say `cluster.size = 1`"),
-        (node(synced=False), "it is not in sync itself"),
+        (node(has_unresolved=True), "set `cluster.size = 1`"),
+        (node(synced=False), "this node is not in sync yet"),
     ],
 )
 def test_an_operator_is_told_what_is_missing_and_how_to_go_on_without(
@@ -49,7 +49,7 @@ def test_an_operator_is_told_what_is_missing_and_how_to_go_on_without(
 def test_voters_that_are_live_and_do_not_answer_are_told_of() -> None:
     machine = voter("b", "c")
     machine.receive(StreamReceived(NodeName("b"), (told("b"), told("c"))), 0.0)
-    assert why_minority(machine) == "3 of 3 voters are there; too few of them answer"
+    assert why_minority(machine) == "3 of 3 voters are present; too few of them answer"
 
 
 def test_an_operator_is_told_before_the_last_but_one_of_three_voters_leaves() -> None:
@@ -59,7 +59,7 @@ def test_an_operator_is_told_before_the_last_but_one_of_three_voters_leaves() ->
     assert cost_of_leaving(machine) == ""
     machine.receive(StreamReceived(NodeName("b"), (told("c", LEFT),)), 0.0)
     assert cost_of_leaving(machine).startswith(
-        "2 of 3 voters are there, c is away: without this node no new"
+        "2 of 3 voters are present, c is missing: without this node the cluster cannot"
     )
 
 

@@ -113,7 +113,7 @@ def test_a_table_that_never_arrives_is_told_of_in_words_that_help() -> None:
     with capture_logs() as logs:
         node.consider()
         node.consider()
-    assert "nothing large arrives: check the MTU" in node.syncing.reason
+    assert "nothing large arrives: check the path MTU" in node.syncing.reason
     assert [line["member"] for line in logs] == [B]
     node.world.turns.receive_frame(B, [PullChunk(2, (), last=True)])
     node.consider()
@@ -135,7 +135,7 @@ def test_who_replaces_a_machine_whose_address_others_know_lets_them_find_it() ->
     longest_s = node.membership.may_be_sought_s
     assert longest_s > LAN.contact_max_s
     node.syncing.consider(set(), longest_s - 0.1)
-    assert node.syncing.reason == "waiting for members that look for this node"
+    assert node.syncing.reason == "waiting for other members to contact this node"
     node.meet(synced=True)
     node.syncing.consider({B}, longest_s - 0.1)
     assert "pulling" in node.syncing.reason

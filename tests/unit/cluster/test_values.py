@@ -127,7 +127,7 @@ async def test_what_comes_at_once_is_committed_once(tmp_path: Path) -> None:
 
 async def test_values_keep_to_their_room(tmp_path: Path) -> None:
     async with with_values(tmp_path) as (values, _store):
-        with pytest.raises(ValuesError, match="a value has at most 500 bytes"):
+        with pytest.raises(ValuesError, match="a value may have at most 500 bytes"):
             await values.change(b"alice", partial(put, bytes(501)))
         await values.change(b"alice", partial(put, bytes(500)))
         with pytest.raises(StoreFullError, match="command not allowed when used memory"):
@@ -143,7 +143,7 @@ async def test_values_keep_to_their_room(tmp_path: Path) -> None:
 @pytest.mark.parametrize("key", [b"", bytes(481)])
 async def test_a_key_that_no_store_takes_is_refused(tmp_path: Path, key: bytes) -> None:
     async with with_values(tmp_path) as (values, _store):
-        with pytest.raises(ValuesError, match="a key has 1 to 480 bytes"):
+        with pytest.raises(ValuesError, match="a key must have 1 to 480 bytes"):
             await values.change(key, read)
 
 
@@ -164,9 +164,9 @@ async def test_nobody_is_told_of_what_a_full_disk_has_not_taken(
 
     async with with_values(tmp_path) as (values, store):
         store.fault = "no room"
-        with pytest.raises(ValuesError, match="no room; what was asked for may take effect later"):
+        with pytest.raises(ValuesError, match="no room; the command may still take effect later"):
             await values.change(b"alice", partial(put, b"basket"))
-        with pytest.raises(ValuesError, match="this node cannot write its disk: no room"):
+        with pytest.raises(ValuesError, match="this node cannot write to its disk: no room"):
             await values.change(b"alice", read)
         assert values.counters.refused == {"MISCONF": 2}
         store.fault = None
@@ -179,7 +179,7 @@ async def test_no_change_begins_that_nobody_waits_for(tmp_path: Path) -> None:
     async with with_values(tmp_path) as (values, _store):
         await values.change(b"alice", partial(put, b"new"))
         token = ASKER.set(lambda: False)
-        with pytest.raises(ValuesError, match="too late; nothing was changed"):
+        with pytest.raises(ValuesError, match="too slow to start the command; nothing was changed"):
             await values.change(b"alice", partial(put, b"old"))
         assert await values.change(b"alice", read) == b"new"
         ASKER.reset(token)
@@ -262,9 +262,9 @@ async def test_a_disk_that_is_far_behind_refuses_clients_until_it_has_caught_up(
         while len(told) < 200:  # noqa: ASYNC110 - as clients wait
             await trio.sleep(0.001)
         assert {str(error) for error in told} == {
-            "the disk is too slow; what was asked for may take effect later"
+            "the disk is too slow; the command may still take effect later"
         }
-        with pytest.raises(ValuesError, match="cannot write its disk: the disk is too slow"):
+        with pytest.raises(ValuesError, match="cannot write to its disk: the disk is too slow"):
             await values.change(b"alice", read)
         store.goes_on.set()
         while values.degraded is not None:  # noqa: ASYNC110 - as a client tries again

@@ -267,7 +267,11 @@ def test_a_file_that_is_no_configuration_is_one_fault(tmp_path: Path) -> None:
     huge = tmp_path / "huge"
     with huge.open("wb") as file:
         file.truncate(FILE_BYTES_MAX + 1)
-    for path, expected in ((binary, "no UTF-8"), (huge, "larger than"), (tmp_path, "directory")):
+    for path, expected in (
+        (binary, "not valid UTF-8"),
+        (huge, "larger than"),
+        (tmp_path, "directory"),
+    ):
         with pytest.raises(ConfigError, match=expected) as caught:
             load(path)
         assert len(caught.value.faults) == 1

@@ -86,7 +86,7 @@ def test_the_value_says_it_all_and_a_later_release_may_say_more():
 
 @pytest.mark.parametrize("content", [bytes(FILE_BYTES_MAX + 1), os.urandom(PACKED_BYTES_MAX)])
 def test_a_file_that_does_not_fit_is_refused(content: bytes):
-    with pytest.raises(ValueError, match="are allowed"):
+    with pytest.raises(ValueError, match="the limits are"):
         file(b"a", content)
 
 
@@ -99,7 +99,7 @@ def test_files_go_with_the_content_and_earlier_releases_pass_over_them():
     earlier = zlib.decompressobj().decompress(with_files.packed, FILE_BYTES_MAX)
     assert earlier == b"[node]"
     assert file(b"a").beside == {}
-    with pytest.raises(ValueError, match="and 1 with it 600,012, "):
+    with pytest.raises(ValueError, match="and the 1 sent with it have 600,012, "):
         PushedFile.of(
             b"a", b"", by="me", asked=ONE, beside={"key": AttachedFile(os.urandom(600_000), 0)}
         )

@@ -163,7 +163,7 @@ def test_many_clients_take_several_payloads() -> None:
 def test_what_does_not_say_what_was_let_in_changes_nothing(payload: bytes) -> None:
     owner = Limits()
     limit = limit_of(owner)
-    with pytest.raises(ValueError, match=r"does not say|another type than expected"):
+    with pytest.raises(ValueError, match=r"is malformed|has an unexpected type"):
         owner.receive(payload, 1.0)
     assert len(limit) == 0
 

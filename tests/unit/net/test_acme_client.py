@@ -247,8 +247,8 @@ def test_names_that_the_authority_does_not_find_here_are_named_with_what_helps(
     refusal, undecided = client.refusal(client.order(["a.test", "b.test", "c.test"]))
     assert (refusal.blamed, undecided) == (["b.test"], ["c.test"])
     assert str(refusal) == (
-        "b.test: dns: NXDOMAIN; what helps: have DNS lead the name to these nodes, or take the name"
-        " out of `names`"
+        "b.test: dns: NXDOMAIN; to fix it: point the name at these nodes in DNS, or remove the name"
+        " from `names`"
     )
 
 

@@ -28,7 +28,7 @@ def test_a_node_takes_as_many_descriptors_as_it_may_have() -> None:
 
 def test_too_few_descriptors_are_an_error_that_says_what_to_do() -> None:
     said = with_limit(DESCRIPTORS_MIN - 1).stderr.splitlines()[-1]
-    assert f"this process may have {DESCRIPTORS_MIN - 1} open files" in said
+    assert f"this process may have only {DESCRIPTORS_MIN - 1}" in said
     assert "raise the limit" in said
 
 

@@ -86,6 +86,6 @@ async def test_what_was_not_expected_is_refused_and_its_sockets_are_closed() -> 
     before = open_descriptors()
     with both() as (here, there), socket.socket() as sock:
         await here.send(Parcel("that", None, [sock]))
-        with pytest.raises(HandOverError, match="said that, and not this"):
+        with pytest.raises(HandOverError, match="this from the other process, got that"):
             await there.expect("this")
     assert open_descriptors() == before

@@ -51,7 +51,10 @@ def ssl_error(reason: str) -> ssl.SSLError:
 @pytest.mark.parametrize(
     ("reason", "failure"),
     [
-        ("PEER_DID_NOT_RETURN_A_CERTIFICATE", TlsFailure(True, "the peer shows no certificate")),
+        (
+            "PEER_DID_NOT_RETURN_A_CERTIFICATE",
+            TlsFailure(True, "the peer presented no certificate"),
+        ),
         (
             "TLSV1_ALERT_UNKNOWN_CA",
             TlsFailure(True, "the peer does not accept this node's certificate: unknown ca"),

@@ -185,5 +185,5 @@ def test_where_nobody_can_be_asked_silence_is_an_error() -> None:
     with Network() as network:
         host = network.host()
         host.ip("link set eth0 arp off")
-        with pytest.raises(OSError, match="eth0 has no ARP"):
+        with pytest.raises(OSError, match="eth0 does not support ARP"):
             other(host, "10.77.0.101")

@@ -102,7 +102,7 @@ def test_who_may_not_have_a_port_is_told_what_it_takes():
     first_free = int(Path("/proc/sys/net/ipv4/ip_unprivileged_port_start").read_text())
     if first_free < 2:
         pytest.skip("every user may have every port here")
-    with pytest.raises(ListenError, match="denied; a port below 1024 takes CAP_NET_BIND_SERVICE"):
+    with pytest.raises(ListenError, match="denied; a port below 1024 needs CAP_NET_BIND_SERVICE"):
         as_nobody(lambda: sockets.bind_tcp(Address("127.0.0.1", 1)).close())
 
 

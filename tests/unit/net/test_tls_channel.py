@@ -246,7 +246,7 @@ def test_why_a_handshake_failed_is_told() -> None:
     refused = ssl.SSLError(1, "[SSL: NO_SHARED_CIPHER] no shared cipher")
     refused.reason = "NO_SHARED_CIPHER"
     assert handshake_fault(refused) == "no shared cipher"
-    assert handshake_fault(ConnectionResetError()) == "broken off"
+    assert handshake_fault(ConnectionResetError()) == "the peer closed the connection"
     assert was_broken_off(ssl.SSLEOFError())
     assert not was_broken_off(refused)
 

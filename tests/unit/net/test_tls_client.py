@@ -51,7 +51,7 @@ async def test_who_does_not_speak_tls_is_at_fault() -> None:
         serve = await nursery.start(trio.serve_tcp, answer, 0)
         port = serve[0].socket.getsockname()[1]
         tls = ClientTls(PoolTlsSettings(), pool="app")
-        with pytest.raises(UpstreamError, match=r"no TLS: \w+") as caught:
+        with pytest.raises(UpstreamError, match=r"TLS handshake failed: \w+") as caught:
             await connect(Address("127.0.0.1", port), tls, timeout_s=5)
         assert caught.value.status == 502
         nursery.cancel_scope.cancel()

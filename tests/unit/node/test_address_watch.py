@@ -28,7 +28,7 @@ class Rig:
             addresses={each: ip_interface(f"{each}/24") for each in (X, Y)},
             holders=lambda: self.holding,
             holdings=lambda: {
-                address: name and Holding(name, 0.0, "no node had it")
+                address: name and Holding(name, 0.0, "no node held it")
                 for address, name in self.holding.items()
             },
             held_for_s=lambda: dict.fromkeys(self.holding, self.held_for_s),
@@ -68,7 +68,7 @@ async def rig(nursery):
 async def test_operators_see_who_has_an_address_since_when_and_why(autojump_clock, rig):
     rig.holding[X], rig.held_for_s = None, 3_600.0
     nobodys, held = rig.watch.view().values()
-    assert (held.holder, held.why, held.also_at) == ("lb-2", "no node had it", None)
+    assert (held.holder, held.why, held.also_at) == ("lb-2", "no node held it", None)
     an_hour_ago = datetime.now(UTC) - timedelta(hours=1)
     assert abs(datetime.fromisoformat(held.since) - an_hour_ago) < timedelta(minutes=10)
     assert (nobodys.holder, nobodys.since) == (None, None)
@@ -76,7 +76,7 @@ async def test_operators_see_who_has_an_address_since_when_and_why(autojump_cloc
 
 async def test_operators_see_why_an_address_is_not_here(autojump_clock, rig):
     assert rig.why_not() == {X: "", Y: ""}
-    rig.away = "this node is with a minority"
+    rig.away = "this node is in a minority"
     assert rig.why_not() == {X: "", Y: rig.away}
 
     rig.holding = {X: "lb-2", Y: "lb-2"}
@@ -101,7 +101,7 @@ async def test_operators_see_why_an_address_is_not_here(autojump_clock, rig):
 
 async def test_the_log_tells_once_of_an_address_that_no_node_has(autojump_clock, rig):
     with capture_logs() as log:
-        rig.holding, rig.away = {X: None, Y: "lb-2"}, "this node is with a minority"
+        rig.holding, rig.away = {X: None, Y: "lb-2"}, "this node is in a minority"
         await trio.sleep(UNHELD_S / 2)
         assert log == []
         await trio.sleep(5 * UNHELD_S)

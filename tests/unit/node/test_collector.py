@@ -4,7 +4,7 @@ import gc
 
 import pytest
 
-from meshlb.node.upkeep import COLLECT_AFTER, spare_the_collector
+from meshlb.node.upkeep import COLLECT_AFTER, freeze_gc
 
 
 @pytest.fixture
@@ -16,6 +16,6 @@ def collector():
 
 
 def test_what_is_alive_is_not_looked_at_again(collector: None) -> None:
-    spare_the_collector()
+    freeze_gc()
     assert gc.get_freeze_count() > 0
     assert gc.get_threshold() == COLLECT_AFTER

@@ -63,13 +63,13 @@ def test_another_token_opens_nothing(tmp_path, changed):
     config.write_text("a = 1")
     about = {"secret": SECRET, "cluster": "a", "until": 1}
     sealed = seal(files_beside(config, "10.0.0.1"), key_of(**about))
-    with pytest.raises(InvitationError, match="other secrets"):
+    with pytest.raises(InvitationError, match="secrets differ"):
         open_sealed(sealed, key_of(**{**about, **changed}))
 
 
 @pytest.mark.parametrize("text", ["", "hello", "é", "gaNhYmM", "lKZtZXNobGLOaylykpG1"])
 def test_what_is_no_token_is_said_so(text):
-    with pytest.raises(InvitationError, match="no token"):
+    with pytest.raises(InvitationError, match="not a join token"):
         JoinToken.parse(text)
 
 

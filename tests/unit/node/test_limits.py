@@ -140,7 +140,7 @@ def test_one_node_tells_who_has_begun_anew_what_counts_and_nobody_else() -> None
 
 def test_a_malformed_broadcast_changes_nothing() -> None:
     node = Node()
-    with pytest.raises(ValueError, match="another type than expected"):
+    with pytest.raises(ValueError, match="has an unexpected type"):
         node.hear(NodeName("one"), Payload(msgpack.packb(5)))
     assert node.limit.admit(b"c", 1.0)
 

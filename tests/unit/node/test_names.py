@@ -62,7 +62,7 @@ def test_all_nodes_that_are_ready_are_named() -> None:
     assert rig.named() == [OWN, OTHER]
     assert rig.names.addresses(6) == ()
     assert rig.names.view().answers == (OWN, OTHER)
-    rig.lacks = "waiting for its vote"
+    rig.lacks = "waiting to become a voter"
     assert rig.named() == [OTHER]
     rig.hear(NodeStanding.CLOSED)
     assert rig.named() == [OWN]

@@ -41,7 +41,7 @@ def test_a_node_keeps_a_certificate_of_its_own_unless_told_otherwise(
 ) -> None:
     own, site = (Authority(tmp_path).sign(name).cert.read_bytes() for name in ("lb-2", "shop"))
     config.with_name("pem").write_bytes(own)
-    with pytest.raises(ConfigError, match="is a certificate for lb-2, and the pushed one is not"):
+    with pytest.raises(ConfigError, match="is a certificate for lb-2, but the pushed one is not"):
         brought(config, pushed(pem=site), 1, former={}, is_forced=False)
     assert len(brought(config, pushed(pem=site), 1, former={}, is_forced=True)) == 2
 

@@ -180,7 +180,9 @@ async def test_all_members_take_a_file_or_none(clock: MockClock, cluster: Cluste
     assert cluster.all_run_by(OTHER)
     with pytest.raises(AdminError) as caught:
         await first.push("# é".encode("latin-1"))
-    assert caught.value.faults == ("the file, line 1: no UTF-8; save the file in that encoding",)
+    assert caught.value.faults == (
+        "the file, line 1: not valid UTF-8; save the file in that encoding",
+    )
     third.refusal = ["a port is taken", "a file is missing"]
     with pytest.raises(AdminError) as caught:
         await second.push(MINIMAL.encode())
@@ -197,7 +199,8 @@ async def test_a_member_that_knows_no_pushes_is_named(clock: MockClock, cluster:
         await first.push()
     assert caught.value.faults == (
         "lb-3: does not answer; see `meshlb members`",
-        "lb-4: runs an earlier release of meshlb, which knows no `meshlb push`; upgrade it first",
+        "lb-4: runs an earlier release of meshlb, which does not support `meshlb push`;"
+        " upgrade it first",
     )
     assert cluster.all_run_by(MINIMAL.encode())
 
@@ -209,7 +212,7 @@ async def test_a_member_that_hangs_ends_the_push_unless_it_dies(
     third.is_deaf = True
     with pytest.raises(AdminError) as caught:
         await first.push()
-    assert caught.value.faults == ("lb-3: has not tried the file out within 75 s",)
+    assert caught.value.faults == ("lb-3: did not finish checking the file within 75 s",)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(first.push)
         await trio.sleep(20)
@@ -229,7 +232,7 @@ async def test_where_the_asked_member_dies_the_others_let_go(
         first.is_cut_off = True
         nursery.cancel_scope.cancel()
     assert cluster.agreed.proposed is not None
-    with pytest.raises(AdminError, match="another push of me at lb-1 is under way"):
+    with pytest.raises(AdminError, match="another push by me at lb-1 is under way"):
         await second.push()
     cluster.live.remove(first.name)
     await trio.sleep(2)
@@ -261,7 +264,7 @@ async def test_who_is_cut_off_in_the_middle_goes_by_the_file_later(
 async def test_who_asks_without_the_majority_is_told(clock: MockClock, cluster: Cluster) -> None:
     first = cluster.members[NAMES[0]]
     first.is_cut_off = True
-    with pytest.raises(AdminError, match="not with the majority, and nothing was changed: it is"):
+    with pytest.raises(AdminError, match="the majority, so nothing was changed: this node is"):
         await first.push()
 
 
@@ -272,7 +275,7 @@ async def test_a_majority_that_is_lost_at_the_decision_leaves_it_open(
     third.is_deaf = True
 
     async def push() -> None:
-        with pytest.raises(AdminError, match="the majority was lost in the middle"):
+        with pytest.raises(AdminError, match="the majority was lost during the push"):
             await first.push()
 
     async with trio.open_nursery() as nursery:
@@ -358,7 +361,7 @@ async def test_what_was_changed_by_hand_stays_or_leaves_a_copy(
     with pytest.raises(AdminError) as caught:
         await first.push(more, beside={"lists/users": BEA})
     assert caught.value.faults == (
-        f"lb-2: {place} was changed there since push 2; --force replaces it, and leaves a copy",
+        f"lb-2: {place} was edited on that node after push 2; --force replaces it and keeps a copy",
     )
     await first.push(more, beside={"lists/users": BEA}, is_forced=True)
     assert users_at(cluster) == [BEA] * 3
@@ -395,7 +398,7 @@ async def test_members_that_take_no_files_are_named(clock: MockClock, cluster: C
     with pytest.raises(AdminError) as caught:
         await first.push(WITH_USERS, beside={"lists/users": ALI})
     (fault,) = caught.value.faults
-    assert fault.startswith("lb-3: runs meshlb 0.1.0, which takes no files with a push")
+    assert fault.startswith("lb-3: runs meshlb 0.1.0, which cannot receive files with a push")
     assert "copy lists/users to each node and push --without-files" in fault
     assert users_at(cluster) == [None] * 3
     await first.push()

@@ -9,15 +9,15 @@ def test_a_node_is_ready_once_it_serves_and_lacks_nothing() -> None:
     addresses = SimpleNamespace(is_away=True)
 
     def why() -> str:
-        return why_not_ready(mesh, serving, addresses, lambda: "waiting for its vote")
+        return why_not_ready(mesh, serving, addresses, lambda: "waiting to become a voter")
 
     assert why() == why_closed(mesh, serving) == "the node is leaving"
     serving.plane.draining = False
     assert why() == "pulls the table"
     mesh.readiness = lambda: (True, "")
-    assert why() == "the listeners do not accept yet"
+    assert why() == "the listeners do not accept clients yet"
     serving.accepting = True
     assert why_closed(mesh, serving) == ""
     assert why().startswith("an operator has drained the node")
     addresses.is_away = False
-    assert why() == "waiting for its vote"
+    assert why() == "waiting to become a voter"

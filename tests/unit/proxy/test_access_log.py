@@ -55,8 +55,8 @@ def test_lines_that_cannot_be_written_are_counted_and_told_of_once(scene):
         scene.write(5)
     assert scene.counters.access_lines_lost == 3
     assert [entry["event"] for entry in said] == [
-        "an access log cannot be written, and loses lines",
-        "an access log is written again",
+        "cannot write an access log; dropping its lines",
+        "writing an access log again",
     ]
     assert scene.numbers() == [4, 5]
 

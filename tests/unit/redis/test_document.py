@@ -55,7 +55,7 @@ def test_whatever_else_is_stored_is_refused(data: bytes) -> None:
 )
 def test_what_is_too_large_is_refused(content: Content) -> None:
     kind = Members(content) if isinstance(content, dict) else content
-    with pytest.raises(DocumentError, match="has at most"):
+    with pytest.raises(DocumentError, match="may have at most"):
         encode(Document(kind))
     assert ELEMENTS_MAX == 65_536
 

@@ -44,7 +44,7 @@ async def test_a_pattern_that_would_hold_up_others_is_refused(command: str) -> N
     long = "[^a]" * (PATTERN_BYTES_MAX // 4)
     assert (await client.ask(*command.format(long).split())).startswith(b"*")
     said = await client.ask(*command.format(f"{long}*").split())
-    assert said == b"-ERR a pattern has at most 4,096 bytes\r\n"
+    assert said == b"-ERR a pattern may have at most 4,096 bytes\r\n"
 
 
 def test_a_hostile_pattern_takes_no_longer_than_an_honest_one() -> None:

@@ -65,7 +65,7 @@ async def test_who_gives_up_keeps_nobody_waiting(autojump_clock):
         nursery.start_soon(capacity.wait)
         await trio.testing.wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
-    with pytest.raises(UpstreamError, match="s1 has its `max_connections`") as refused:
+    with pytest.raises(UpstreamError, match="s1 is at `max_connections`") as refused:
         await capacity.wait()
     assert refused.value.status == 503
 

@@ -205,7 +205,7 @@ async def test_an_answer_that_fails_or_is_empty_changes_nothing(
     assert scene.open == ["app-0", "app-1"]
     found = scene.discoverer.of(APP)
     assert found is not None
-    assert found.fault == (error or "the answer has no backend")
+    assert found.fault == (error or "the DNS answer lists no backend")
 
     scene.error, scene.services = "", [pod(0), pod(1)]
     await trio.sleep(service_discovery.RETRY_S)

@@ -95,7 +95,7 @@ def test_both_learn_who_the_other_is_and_frames_pass_both_ways() -> None:
 
 def test_a_frame_cannot_be_played_back_to_its_sender() -> None:
     at_alice, _ = shake(initiator(), responder())
-    with pytest.raises(SealError, match="not authentic"):
+    with pytest.raises(SealError, match="failed authentication"):
         list(at_alice.opener.receive(at_alice.sealer.seal(b"to bob")))
 
 
@@ -239,7 +239,7 @@ def test_a_recorded_handshake_proves_nothing_to_another_start() -> None:
 def test_a_public_key_of_low_order_is_no_handshake() -> None:
     dialler = initiator()
     dialler._public = handshake.PublicKey(bytes(32))
-    with pytest.raises(WireError, match="low order"):
+    with pytest.raises(WireError, match="low-order"):
         responder().receive(dialler.start().payload)
 
 

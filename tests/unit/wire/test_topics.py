@@ -49,5 +49,5 @@ def test_a_payload_travels_as_it_is() -> None:
     ],
 )
 def test_another_form_is_refused(form: Any, said: Any) -> None:
-    with pytest.raises(ValueError, match="another type than expected"):
+    with pytest.raises(ValueError, match="has an unexpected type"):
         PayloadCodec(form).unpack(msgpack.packb(said))

@@ -100,7 +100,7 @@ async def test_who_does_not_read_is_given_up(pair, monkeypatch) -> None:
     monkeypatch.setattr(channel_module, "OUTBOX_BYTES_MAX", 10_000)
     for _ in range(10):
         here.put(Secrets([b"x" * 1_000], b""))
-    with pytest.raises(WorkerError, match="does not read"):
+    with pytest.raises(WorkerError, match="is not reading"):
         here.put(Ready())
     assert here.outbox_bytes < 12_000
 

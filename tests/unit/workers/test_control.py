@@ -56,7 +56,7 @@ async def test_limits_are_shared_by_as_many_processes_as_it_is_told() -> None:
     async with serving() as plane:
         apply(plane, ShareLimits(0.5, 6))
         assert plane.limits.side == (6, 0.5)
-        with pytest.raises(ValueError, match="another type than expected"):
+        with pytest.raises(ValueError, match="has an unexpected type"):
             apply(plane, Admitted(b"\x05"))
 
 
@@ -76,7 +76,7 @@ async def test_connections_that_nobody_takes_are_told_of() -> None:
         there.close()
         await carry_out(plane, Pause(60.0))
         fault = await carry_out(plane, SendConnections(1, 1.0), [ParcelService(here)])
-        assert fault.startswith("nobody takes the connections over")
+        assert fault.startswith("no process is left to take over the connections")
 
 
 async def test_what_is_malformed_reaches_no_other_worker() -> None:
@@ -91,6 +91,6 @@ async def test_what_is_malformed_reaches_no_other_worker() -> None:
     told: list[Message] = []
     workers.slots = [SimpleNamespace(send=told.append)]
     workers.on_admitted = lambda payload: Limits().receive(payload, 0.0)
-    with pytest.raises(ValueError, match="another type than expected"):
+    with pytest.raises(ValueError, match="has an unexpected type"):
         workers._relay_admitted(SimpleNamespace(), Admitted(b"\x05"))
     assert told == []

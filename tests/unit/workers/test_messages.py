@@ -11,8 +11,8 @@ from meshlb.workers import messages
 from meshlb.workers.messages import (
     BackendSeen,
     Certificates,
-    ChallengeResponse,
     Claim,
+    ClaimResult,
     CreateUnclaimed,
     Message,
     Open,
@@ -34,9 +34,9 @@ PAIR = CertificatePair(b"chain", b"key")
     [
         Open(),
         Touch(a_key(), S1[1], 3, 60.0),
-        ChallengeResponse(7, a_pin("", by=KeySource.COOKIE, epoch=9), ""),
-        ChallengeResponse(7, a_pin(ends_at=5.5), ""),
-        ChallengeResponse(7, None, "the cluster did not agree"),
+        ClaimResult(7, a_pin("", by=KeySource.COOKIE, epoch=9), ""),
+        ClaimResult(7, a_pin(ends_at=5.5), ""),
+        ClaimResult(7, None, "the cluster did not agree"),
         Claim(1, a_proposal(a_key())),
         Claim(1, a_proposal(a_key(), max_age_s=9.0, moved_from="s2", moved_from_epoch=4)),
         CreateUnclaimed(a_proposal(a_key()), None),

@@ -47,7 +47,7 @@ async def test_what_is_configured_no_longer_is_not_reported() -> None:
 
 async def test_a_member_that_does_not_read_is_not_told() -> None:
     def refuse(message: Message) -> None:
-        raise WorkerError("the other process does not read what it is told")
+        raise WorkerError("the other process is not reading its messages")
 
     s1 = a_backend("s1")
     ReportedHealth([OnePool(s1)], refuse).report_failure(s1)

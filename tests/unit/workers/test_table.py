@@ -45,7 +45,7 @@ class Scene:
 
     def put(self, message: Message) -> None:
         if self.is_stuck:
-            raise WorkerError("the other process does not read what it is told")
+            raise WorkerError("the other process is not reading its messages")
         self.said.append(message)
 
     def claim(self, **changes) -> int:

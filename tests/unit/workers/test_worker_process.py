@@ -140,7 +140,7 @@ async def test_a_machine_that_lets_no_process_begin_is_an_error_with_a_reason(
     async with standing_by() as standby:
         with monkeypatch.context() as for_now:
             for_now.setattr(sys, "executable", "/nothing/python")
-            with pytest.raises(WorkerError, match=r"no worker can be started: .*/nothing/python"):
+            with pytest.raises(WorkerError, match=r"cannot start a worker: .*/nothing/python"):
                 await standby.worker()
             for_now.setattr(sys, "executable", "/bin/false")
             with pytest.raises(WorkerError, match="its process has ended"):

@@ -152,7 +152,7 @@ def test_what_is_remembered_of_a_member_is_bounded(monkeypatch):
 def test_what_tells_of_no_clients_changes_nothing():
     others = OthersClients([X, SIX])
     for address, come, gone in ((X, bytes(7), b""), (SIX, b"", bytes(8))):
-        with pytest.raises(ValueError, match="part of a client"):
+        with pytest.raises(ValueError, match="list of clients is truncated"):
             others.receive("b", ClientReport(address, True, come, gone), 0.0)
     others.receive("b", ClientReport(Y, True, bytes(8), b""), 0.0)
     assert others.count == 0, "nor does an address that this member cannot have"

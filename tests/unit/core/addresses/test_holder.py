@@ -98,8 +98,8 @@ def test_a_member_knows_since_when_another_one_has_an_address():
     assert member.holders(13.0) == {X: ("b", 10.0, ""), Y: ("b", 13.0, "")}
     member.receive("b", LeaseRequest(20, (1, 7), 2, (X,), (), (X, Y)), 20.0)
     assert member.holders(20.0) == {X: ("b", 20.0, "")}, "it was away, and so was the address"
-    member.history_received("b", {X: Acquired(4.0, "no node had it")})
-    assert member.holders(20.0) == {X: ("b", 4.0, "no node had it")}, "it knows better"
+    member.history_received("b", {X: Acquired(4.0, "no node held it")})
+    assert member.holders(20.0) == {X: ("b", 4.0, "no node held it")}, "it knows better"
 
 
 def test_a_member_knows_why_an_address_was_free():
@@ -111,7 +111,7 @@ def test_a_member_knows_why_an_address_was_free():
         for voter in "ac":
             member.answered(voter, question.number, question.sought, now)
     whys = {address: taken.why for address, taken in member.history.items()}
-    assert whys == {X: "b has given it up", Y: "b was lost"}
+    assert whys == {X: "b released it", Y: "b failed"}
 
 
 def test_a_member_that_is_back_gets_an_address_after_a_while():

@@ -39,13 +39,13 @@ class Member:
 
 def test_any_neighbour_proves_a_silence_where_there_is_no_gateway():
     member = Member(calm=[PEER])
-    assert member.why() == "no known machine at its network answers"
+    assert member.why() == "no known machine on its network answers"
     assert member.why(HOST) == ""
 
 
 def test_a_virtual_machine_of_its_own_proves_nothing():
     member = Member(calm=[PEER, GUEST])
-    assert member.why(GUEST) == "no known machine at its network answers"
+    assert member.why(GUEST) == "no known machine on its network answers"
     assert Member().why(GUEST, HOST), "nobody knows yet which port is the cable"
 
 

@@ -139,8 +139,8 @@ FAULTS = {
         "an unknown setting": (0, frame(SETTINGS, 0, 0, setting(0xFF, 1))),
     },
     STREAM: {
-        "DATA behind the end": (5, GET + frame(DATA, 0, 1, b"x")),
-        "HEADERS behind the end": (5, GET + GET),
+        "DATA after END_STREAM": (5, GET + frame(DATA, 0, 1, b"x")),
+        "HEADERS after END_STREAM": (5, GET + GET),
         "DATA of a stream that was reset": (5, RESET_POST + frame(DATA, 0, 1, b"x")),
         "too many streams": (
             ErrorCode.REFUSED_STREAM,
@@ -161,12 +161,15 @@ FAULTS = {
         "DATA of an idle stream": (1, frame(DATA, 0, 1, b"x")),
         "RST_STREAM of an idle stream": (1, frame(RST, 0, 1, number(8))),
         "WINDOW_UPDATE of an idle stream": (1, frame(WINDOW, 0, 1, number(8))),
-        "CONTINUATION of nothing": (1, frame(CONTINUATION, 0, 1, ASK)),
+        "CONTINUATION without HEADERS": (1, frame(CONTINUATION, 0, 1, ASK)),
         "HEADERS of a stream that was reset": (5, RESET_POST + GET),
         "an even stream": (1, frame(HEADERS, BOTH, 2, ASK)),
         "a lower stream": (5, frame(HEADERS, BOTH, 5, ASK) + frame(HEADERS, BOTH, 3, ASK)),
-        "HEADERS without a stream": (1, frame(HEADERS, BOTH, 0, ASK)),
-        "more padding than there is": (1, frame(HEADERS, BOTH | PADDED, 1, b"\x09" + ASK[:3])),
+        "HEADERS on stream 0": (1, frame(HEADERS, BOTH, 0, ASK)),
+        "the padding is longer than the frame": (
+            1,
+            frame(HEADERS, BOTH | PADDED, 1, b"\x09" + ASK[:3]),
+        ),
         "HEADERS that depend on themselves": (
             1,
             frame(HEADERS, BOTH | HAS_PRIORITY, 1, number(1) + b"\x10" + ASK),
@@ -176,7 +179,7 @@ FAULTS = {
             1,
             frame(HEADERS, END_STREAM, 1, ASK) + frame(CONTINUATION, END_HEADERS, 3, ASK),
         ),
-        "a header list without an end": (
+        "too many CONTINUATION frames": (
             ErrorCode.ENHANCE_YOUR_CALM,
             frame(HEADERS, 0, 1, ASK) + frame(CONTINUATION, 0, 1) * 17,
         ),
@@ -184,7 +187,7 @@ FAULTS = {
         "PRIORITY without a stream": (1, frame(PRIORITY, 0, 0, bytes(5))),
         "RST_STREAM of a wrong size": (6, POST + frame(RST, 0, 1, bytes(3))),
         "RST_STREAM without a stream": (1, frame(RST, 0, 0, bytes(4))),
-        "SETTINGS of a stream": (1, frame(SETTINGS, 0, 1)),
+        "SETTINGS on a stream other than 0": (1, frame(SETTINGS, 0, 1)),
         "SETTINGS of a wrong size": (6, frame(SETTINGS, 0, 0, bytes(3))),
         "an acknowledgement that says more": (6, frame(SETTINGS, ACK, 0, bytes(6))),
         "ENABLE_PUSH of 2": (1, frame(SETTINGS, 0, 0, setting(2, 2))),
@@ -291,12 +294,12 @@ def test_windows_grow_as_the_body_is_used():
     assert all(20 * 16_000 - WINDOW_BYTES < by <= 20 * 16_000 for by in grown.values())
 
 
-@pytest.mark.parametrize(("sent", "fault"), [(b"x" * 4, "less"), (b"x" * 6, "more")])
+@pytest.mark.parametrize(("sent", "fault"), [(b"x" * 4, "shorter"), (b"x" * 6, "longer")])
 def test_a_body_of_another_length_than_stated_is_refused(sent, fault):
     server, stream = Server.asked(POST)
     stream.stated_bytes = 5
     server.session.receive_data(frame(DATA, END_STREAM, 1, sent))
-    assert stream.events[-1] == f"{fault} than Content-Length says"
+    assert stream.events[-1] == f"body {fault} than Content-Length"
 
 
 @pytest.mark.parametrize(("stated", "sent", "used"), [(5, 1, 0), (-1, 7, 6)])
@@ -307,7 +310,10 @@ def test_data_that_costs_its_stream_leaves_the_connections_window_to_others(stat
         made = server.made[-1]
         made.stated_bytes = stated
         server.session.receive_data(frame(DATA, 0, stream, bytes(16_000)) * sent)
-        assert "more than" in made.events[-1]
+        assert made.events[-1] in (
+            "body longer than Content-Length",
+            "DATA exceeds the stream window",
+        )
         server.session.acknowledge(made, used * 16_000)
 
 
@@ -488,7 +494,7 @@ def test_a_header_list_that_is_too_long_costs_its_stream_alone_and_is_named() ->
     client.session.receive_data(b"".join([frame.serialize() for frame in frames]))
     client.server.send_headers(3, [(b":status", b"200")], end_stream=True)
     client.talk()
-    assert first.events == ["the fields count more than 16384 bytes"]
+    assert first.events == ["the header list is larger than 16384 bytes"]
     assert second.events == [[(b":status", b"200")], "end"]
 
 

@@ -103,15 +103,15 @@ def test_a_malformed_status_line_is_refused(start):
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
-        (" A: b", "a blank begins the first field"),
+        (" A: b", "the first field begins with whitespace"),
         ("A: b\r\n c", "`A` is folded"),
         ("A", "no colon"),
-        (": b", "`` is no name"),
-        ("A b: c", "`A b` is no name"),
-        ("A: b\x00", "`A` holds"),
-        ("A: b\rc", "`A` holds"),
-        ("A: b\nContent-Length: 1", "`Content-Length` stands beside a bare LF"),
-        ("A" * 99 + "/: b", "`" + "A" * 40 + "` is no name"),
+        (": b", "`` is not a valid name"),
+        ("A b: c", "`A b` is not a valid name"),
+        ("A: b\x00", "`A` contains"),
+        ("A: b\rc", "`A` contains"),
+        ("A: b\nContent-Length: 1", "`Content-Length` is next to a bare LF"),
+        ("A" * 99 + "/: b", "`" + "A" * 40 + "` is not a valid name"),
     ],
 )
 def test_a_malformed_field_is_refused_by_its_name(line, reason):

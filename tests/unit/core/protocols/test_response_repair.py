@@ -34,11 +34,11 @@ def test_a_head_with_too_many_lines_is_not_looked_at() -> None:
 @pytest.mark.parametrize(
     ("lines", "reason"),
     [
-        (b"A: b\nContent-Length: 5\r\n\r\n", "`Content-Length` stands beside a bare LF"),
-        (b"A: b\nTransfer-Encoding : chunked\r\n\r\n", "`Transfer-Encoding ` stands beside"),
-        (b"Content-Length: 5\nA: b\r\n\r\n", "`Content-Length` stands beside a bare LF"),
-        (b"Location: /\n\n", "the head ends behind a bare LF, that of `Location`"),
-        (b"Location: /\n\r\n", "the head ends behind a bare LF, that of `Location`"),
+        (b"A: b\nContent-Length: 5\r\n\r\n", "`Content-Length` is next to a bare LF"),
+        (b"A: b\nTransfer-Encoding : chunked\r\n\r\n", "`Transfer-Encoding ` is next to"),
+        (b"Content-Length: 5\nA: b\r\n\r\n", "`Content-Length` is next to a bare LF"),
+        (b"Location: /\n\n", "the head ends after a bare LF, in the line of `Location`"),
+        (b"Location: /\n\r\n", "the head ends after a bare LF, in the line of `Location`"),
     ],
 )
 def test_a_bare_lf_that_only_some_take_for_an_end_frames_nothing(lines: bytes, reason: str) -> None:

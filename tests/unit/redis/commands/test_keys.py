@@ -82,7 +82,7 @@ async def test_a_key_beyond_the_limit_is_refused_with_the_limit() -> None:
 async def test_of_the_configuration_clients_may_set_the_news_of_keys_alone() -> None:
     client = RedisClient()
     assert await client.ask("CONFIG", "SET", "Notify-Keyspace-Events", "Ex") == b"+OK\r\n"
-    assert b"not for clients" in await client.ask("CONFIG", "SET", "maxmemory", "1")
+    assert b"CONFIG SET is not supported" in await client.ask("CONFIG", "SET", "maxmemory", "1")
 
 
 async def test_a_library_may_name_itself() -> None:

@@ -17,15 +17,15 @@ from tests.fakes.values import ValuesInMemory
         ("while true do pcall(function() while true do end end) end", "takes too long"),
         ("for i = 1, 1e6 do redis.pcall('get', KEYS[1]) end", "too many commands"),
         ("local t = {} for i = 1, 1e6 do t[i] = ('x'):rep(1e6) .. i end", "too much memory"),
-        ("return redis.call('keys', '*')", "KEYS is not served in a script"),
-        ("return redis.call('xreadgroup', KEYS[1])", "XREADGROUP is not served in a script"),
+        ("return redis.call('keys', '*')", "KEYS is not supported in a script"),
+        ("return redis.call('xreadgroup', KEYS[1])", "XREADGROUP is not supported in a script"),
         ("x = 1", "global variable 'x'"),
         ("return x", "nonexistent global variable 'x'"),
         ("string.rep = nil", "readonly table"),
         ("return 1 ~ 2", "Error compiling script"),
-        ("\x1bLua", "has to be text"),
+        ("\x1bLua", "must be source text"),
         (" " * SCRIPT_BYTES_MAX + "return 1", "at most 262,144 bytes"),
-        ("local a = {1} for i = 1, 30 do a = {a, a} end return a", "returns too much"),
+        ("local a = {1} for i = 1, 30 do a = {a, a} end return a", "result is too large"),
         ("local a = {1} for i = 1, 99 do a = {a} end return cjson.encode(a)", "at most 40 levels"),
         ("return io.open('/etc/passwd')", "nonexistent global variable 'io'"),
         ("getmetatable(_G).__index = {}", "readonly table"),
@@ -66,10 +66,10 @@ async def test_a_script_may_not_go_through_a_large_key_again_and_again() -> None
     await client.ask("SADD", "a", *range(ELEMENTS_MAX))
     script = "for i = 1, {} do redis.call('smembers', KEYS[1]) end return 1"
     assert await client.ask("EVAL", script.format(8), 1, "a") == b":1\r\n"
-    assert b"so large a key" in await client.ask("EVAL", script.format(10), 1, "a")
+    assert b"a key of this size" in await client.ask("EVAL", script.format(10), 1, "a")
     await client.ask("ZADD", "z", *(word for n in range(ELEMENTS_MAX) for word in (n, n)))
     script = script.replace("'smembers', KEYS[1]", "'zrange', KEYS[1], 0, -1")
-    assert b"so large a key" in await client.ask("EVAL", script.format(10), 1, "z")
+    assert b"a key of this size" in await client.ask("EVAL", script.format(10), 1, "z")
 
 
 async def test_a_script_with_several_keys_changes_all_or_none() -> None:
@@ -209,4 +209,4 @@ async def test_scripts_that_take_turns_have_their_own_limits_and_errors() -> Non
         nursery.start_soon(ask, "c", calls.format(200, "keys"))
     assert replies["a"] == b":300\r\n"
     assert replies["b"].startswith(b"-WRONGTYPE")
-    assert b"KEYS is not served" in replies["c"]
+    assert b"KEYS is not supported" in replies["c"]

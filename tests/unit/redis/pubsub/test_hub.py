@@ -98,8 +98,8 @@ def test_a_change_of_nothing_is_not_told() -> None:
 def test_a_malformed_broadcast_changes_nothing() -> None:
     pair, ear = Pair(), Ear()
     pair.a.subscribe(ear, [NEWS])
-    with pytest.raises(ValueError, match="another type than expected"):
+    with pytest.raises(ValueError, match="has an unexpected type"):
         pair.a.hear_publication(B, PublicationPart(1, 0, 1, b"x"))
-    with pytest.raises(ValueError, match="no subscriptions"):
+    with pytest.raises(ValueError, match="count is out of range"):
         pair.a.hear_subscriptions(B, SubscriberCounts(True, (SubscriberCount(*NEWS, -1),)))
     assert (ear.heard, pair.a.count(NEWS)) == ([], 1)

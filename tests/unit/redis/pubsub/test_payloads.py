@@ -59,7 +59,7 @@ def test_where_a_part_is_lost_its_publication_is_and_no_other(lost: set[int]) ->
 )  # fmt: skip
 def test_what_is_no_part_is_refused(payload: bytes) -> None:
     joiner = PartJoiner()
-    with pytest.raises(ValueError, match=r"another type than expected|no such part"):
+    with pytest.raises(ValueError, match=r"has an unexpected type|of a part is out of range"):
         joiner.join(PUBLICATIONS.unpack(payload))
     *_, heard = [joiner.join(part) for part in PartCutter().cut(LONG)]
     assert heard == LONG
@@ -92,5 +92,5 @@ def test_many_names_take_several_payloads_of_which_the_first_one_begins_anew() -
 
 @pytest.mark.parametrize("number", [-1, COUNT_MAX + 1])
 def test_a_number_of_subscribers_that_cannot_be_is_refused(number: int) -> None:
-    with pytest.raises(ValueError, match="no subscriptions"):
+    with pytest.raises(ValueError, match="count is out of range"):
         SubscriberCounts(True, (SubscriberCount(*NEWS, number),)).by_name()

@@ -72,7 +72,7 @@ async def test_a_script_whose_process_is_killed_gets_an_error_and_the_next_one_r
         await trio.testing.wait_all_tasks_blocked()
         for pid in processes():
             os.kill(pid, signal.SIGKILL)
-    assert replies[0].startswith(b"-ERR the script needs too much memory, or meets a fault")
+    assert replies[0].startswith(b"-ERR the script needs too much memory, or crashed Lua")
     assert await client.ask("EVAL", "return 3", 0) == b":3\r\n"
 
 
