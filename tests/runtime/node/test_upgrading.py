@@ -53,11 +53,11 @@ address = "127.0.0.1:1"
 """
 HELLO = """
 import trio
-from meshlb.node.upgrading import Inheritance
+from meshlb.node.upgrading import NodeHandoff
 from meshlb.net.fd_passing import Parcel
 
 async def run():
-    heritage = Inheritance.expected()
+    heritage = NodeHandoff.expected()
     await heritage._service.send({parcel})
     await trio.sleep_forever()
 
