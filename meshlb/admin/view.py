@@ -410,6 +410,10 @@ class PinChange:
     what: str
 
 
+RANK_OF_COOKIES = "cookie"
+"""The `rank` in the explanation of a load-balancer cookie whose pin the node does not have."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Explanation(PinView):
     """Why a session key is routed to its backend."""

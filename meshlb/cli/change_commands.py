@@ -318,6 +318,11 @@ def _set_state(
     show.line(f"{who}: {answer['state']}{but}")
     if backend is None or state == "up":
         return
-    known = {each["name"]: each["backends"] for each in client.ask("/v1/pools")["pools"]}
-    if not any(each["state"] == "up" for each in known.get(pool, ())):
+    known = {each["name"]: each for each in client.ask("/v1/pools")["pools"]}.get(pool, {})
+    if not any(each["state"] == "up" for each in known.get("backends", ())):
         show.line(f"no backend of pool {pool} accepts new sessions now: new clients get 503")
+    if state == "draining" and (ttl_s := known.get("cookie_ttl_s")):
+        show.line(
+            "clients that have made only one request are not counted in its pins, and may return"
+            f" for {show.duration(ttl_s)}"
+        )

@@ -298,6 +298,9 @@ def explain(
         "expires in": f"{show.duration(answer['expires_in_s'])}, unless used",
         "kept by": f"{answer['home']}, {copy}" if answer["home"] else None,
     }
+    if not answer["made_by"]:
+        facts["made by"] = None
+        facts["rank"] = "none: only the cookie names the backend, until it comes back"
     show.facts(facts)
     for change in answer["history"]:
         show.line(f"{show.moment(change['at'])}  {change['what']}")

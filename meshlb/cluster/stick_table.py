@@ -98,6 +98,11 @@ class MemberTable:
             self._commit_loop.stored(proposal.key, pin)
         return pin
 
+    def supersedes(self, key: SessionKey, epoch: int) -> bool:
+        """Return whether a pin or tombstone of `key` takes precedence over a cookie of `epoch`."""
+        known = self._replica.stored(key)
+        return known is not None and known.expires_at > self._now() and known.epoch >= epoch
+
     def _refused(self, reason: str) -> NoQuorumError:
         self._pins.counters.sessions_refused += 1
         return NoQuorumError(reason)

@@ -19,6 +19,7 @@ from prometheus_client.core import Metric
 from meshlb import __version__
 from meshlb.admin.exposition import collect
 from meshlb.admin.view import (
+    RANK_OF_COOKIES,
     AdminError,
     BackendView,
     CertificateView,
@@ -48,9 +49,10 @@ from meshlb.admin.view import (
 )
 from meshlb.cluster.broadcasts import Receipt
 from meshlb.cluster.member_changes import cost_of_leaving, why_minority
+from meshlb.core.affinity.cookie import LbCookie
 from meshlb.core.issuance import SECOND_MS, Issuance, next_order_ms
 from meshlb.core.membership.members import Member
-from meshlb.core.pins.pin import Pin, endpoint_key
+from meshlb.core.pins.pin import Pin, Proposal, endpoint_key, new_lifetime
 from meshlb.errors import ConfigError
 from meshlb.model import (
     Address,
@@ -387,20 +389,25 @@ class LiveNode:
     def explain(self, pool: PoolName, key: str) -> Explanation | None:
         """Return the details of the pin of `key`, which is written as a client sends it."""
         found = self._pool(pool)
-        if (known := self._find(found, key)) is None:
+        now = self._mesh.clock.now()
+        if (known := self._find(found, key)) is not None:
+            session_key, name, told = known[0], known[1].backend, _told_of(*known, now)
+        elif (unrecorded := self._find_unrecorded(found, key)) is not None:
+            proposal, cookie = unrecorded
+            session_key, name, told = cookie.key, cookie.backend, _told_by(cookie, proposal, now)
+        else:
             return None
-        session_key, pin = known
-        backend = found.backends.get(pin.backend)
+        backend = found.backends.get(name)
         state = backend.state.value if backend is not None else "removed"
         endpoint = "" if backend is None else found.connector.endpoints.of(session_key, backend)
         primary, backup = self._mesh.holders(session_key)
         notes = self._mesh.commit_loop.history.of(session_key)
         return Explanation(
-            **_pin_fields(session_key, pin, self._mesh.clock.now()),
+            **told,
             home=primary or "",
             backup=backup or "",
             backend_state=state,
-            reserve=found.reserve().get(pin.backend, ""),
+            reserve=found.reserve().get(name, ""),
             history=tuple(PinChange(at=_iso(note.at), what=note.what) for note in notes),
             endpoint=endpoint,
         )
@@ -426,7 +433,11 @@ class LiveNode:
 
     async def unpin(self, pool: PoolName, key: str) -> bool:
         """Delete the pin of `key` in the whole cluster; False if there was none."""
-        if (known := self._find(self._pool(pool), key)) is None:
+        found = self._pool(pool)
+        if (unrecorded := self._find_unrecorded(found, key)) is not None:
+            proposal, cookie = unrecorded  # Only a tombstone keeps the cookie from being followed.
+            self._mesh.table.create_unclaimed(proposal, epoch=cookie.epoch)
+        if (known := self._find(found, key)) is None:
             return False
         session_key, _ = known
         self._mesh.table.unpin(endpoint_key(session_key))
@@ -568,6 +579,13 @@ class LiveNode:
                 return candidate, pin
         return None
 
+    def _find_unrecorded(self, pool: Pool, key: str) -> tuple[Proposal, LbCookie] | None:
+        """Return the pin to be and the content of `key`, if it is a cookie that has no pin yet."""
+        found = pool.router.unrecorded(key.encode(errors="surrogateescape"), self._mesh.clock.now())
+        if found is None or self._mesh.table.supersedes(found[1].key, found[1].epoch):
+            return None
+        return found
+
 
 def _pushed(pushing: Pushing) -> dict[str, Any]:
     """Return the fields about the configuration that all nodes have in common."""
@@ -651,4 +669,20 @@ def _pin_fields(key: SessionKey, pin: Pin, now: float) -> dict[str, Any]:
         "made_by": pin.claimer,
         "made_at": _iso(pin.stamp_ms / 1000),
         "expires_in_s": max(0.0, pin.expires_at - now),
+    }
+
+
+def _told_by(cookie: LbCookie, proposal: Proposal, now: float) -> dict[str, Any]:
+    """Return the same fields as `_told_of`, for a session that only its cookie knows of."""
+    expires_at, _ = new_lifetime(proposal, cookie.refreshed_at)
+    return {
+        "key": cookie.key.hex(),
+        "pool": proposal.pool,
+        "backend": cookie.backend,
+        "by": proposal.by.value,
+        "epoch": cookie.epoch,
+        "rank": RANK_OF_COOKIES,
+        "made_by": "",
+        "made_at": _iso(cookie.made_at),
+        "expires_in_s": max(0.0, expires_at - now),
     }

@@ -113,7 +113,7 @@ class Backend:
         presence: see `DnsPresence`; `set_presence` changes it.
         whole: for an endpoint, the backend that it belongs to; else the backend itself.
         capacity: the queue before the backend; None if connections are not limited.
-        on_share: called when its share of new sessions has changed, or `takes_new` has.
+        on_share: called when its share of new sessions has changed, or `takes_new` or `spreads`.
         failures: how many visits in a row have failed, not counting those without a verdict.
         patience: `on_failure` is called after this many failures in a row, and after each further
             multiple of it; 0: never.
@@ -471,8 +471,9 @@ def set_addresses(backend: Backend, places: Sequence[tuple[str, int]]) -> None:
             after[code] = known.get(ip) or Endpoint(backend, ip, since_ms)
     backend.endpoints = list(after.values())
     sixes = sum(":" in endpoint.ip for endpoint in backend.endpoints)
-    if len(after) - sixes > 1 or (sixes > 1 and sixes == len(after)):
+    if not backend.spreads and (len(after) - sixes > 1 or (sixes > 1 and sixes == len(after))):
         backend.spreads = True
+        backend.on_share()
     for endpoint in before:
         if endpoint not in backend.endpoints:
             endpoint.retire()

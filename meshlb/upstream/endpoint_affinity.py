@@ -20,10 +20,11 @@ import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
-from meshlb.core.affinity.router import Decision
+from meshlb.core.affinity.cookie import LbCookie
+from meshlb.core.affinity.router import Decision, pinned_at
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.balancing import FindPlace, first_place, score
-from meshlb.core.pins.pin import NO_BACKEND, Pin, Proposal, endpoint_key
+from meshlb.core.pins.pin import MS_PER_S, NO_BACKEND, Pin, Proposal, endpoint_key
 from meshlb.errors import NoQuorumError
 from meshlb.model import PoolName, SessionKey
 from meshlb.upstream.backend import NOT_PROBED, Backend, Endpoint
@@ -87,7 +88,7 @@ class EndpointChooser:
             backend.turn += 1
             return here[backend.turn % len(here)]
         if not backend.spreads:
-            return _choose(here, key, decision.pin)
+            return _choose(here, key, decision.pin, decision.client_cookie)
         now = self._table_now()
         pin = self._table.look_up(endpoint_key(key), now)
         if pin is not None:
@@ -97,7 +98,7 @@ class EndpointChooser:
             return found
         if not decision.minted:
             return None
-        chosen = _choose(here, key, decision.pin)
+        chosen = _choose(here, key, decision.pin, decision.client_cookie)
         self._table.create_unclaimed(self._proposal(decision, chosen, None))
         return chosen
 
@@ -125,7 +126,7 @@ class EndpointChooser:
             return None
         if decision.rule is None or key is None:
             return here[0]
-        chosen = _choose(here, key, decision.pin)
+        chosen = _choose(here, key, decision.pin, decision.client_cookie)
         if not backend.spreads:
             return chosen
         pin = self._table.look_up(endpoint_key(key), self._table_now())
@@ -188,11 +189,13 @@ def _is_news(pin: Pin) -> bool:
     return time.time() * 1_000 < pin.stamp_ms + NEWS_MS
 
 
-def _choose(here: Sequence[Endpoint], key: bytes, pin: Pin | None) -> Endpoint:
+def _choose(
+    here: Sequence[Endpoint], key: bytes, pin: Pin | None, came: LbCookie | None = None
+) -> Endpoint:
     """Choose by rendezvous hashing, among endpoints older than the session if there are any."""
     if len(here) == 1:
         return here[0]
-    if pin is not None and pin.stamp_ms:
-        since_ms = max(pin.stamp_ms - NEWS_MS, min(endpoint.since_ms for endpoint in here))
+    if pin is not None and (pinned_ms := round(pinned_at(pin, came) * MS_PER_S)):
+        since_ms = max(pinned_ms - NEWS_MS, min(endpoint.since_ms for endpoint in here))
         here = [endpoint for endpoint in here if endpoint.since_ms <= since_ms]
     return max(here, key=lambda endpoint: score(key, endpoint.ip, 1))

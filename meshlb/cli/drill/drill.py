@@ -355,7 +355,8 @@ class Drill:
             await self._find_cookie(url)
         for session in self._records:
             nursery.start_soon(self._run_session, session)
-        with trio.move_on_after(self._plan.round_s + self._plan.patience_s):
+        # A session by meshlb's own cookie gets its pin with its second request.
+        with trio.move_on_after(2 * self._plan.round_s + self._plan.patience_s):
             await until(lambda: all(record.pin for record in self._records.values()))
             self._began_at = trio.current_time()
         if self._began_at is None:
@@ -383,7 +384,7 @@ class Drill:
         with trio.move_on_after(self._plan.patience_s):
             while not known:
                 names = [self._cookie] if self._cookie or self._plan.header else session.jar.values
-                known = [name for name in names if await self._nodes.pins(session.key(name))]
+                known = [n for n in names if await self._nodes.pins(session.key(n), or_cookie=True)]
                 await trio.sleep(POLL_S)
         if not known:
             raise NodeRefusedError(

@@ -13,6 +13,7 @@ import click
 import httpx
 import trio
 
+from meshlb.admin.view import RANK_OF_COOKIES
 from meshlb.cli.client import AdminClient, state_path
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.drill.judgement import Outages, ReportedPin
@@ -93,13 +94,18 @@ class DrillNodes:
         self._outages.note(found["backends"], trio.current_time())
         return {str(backend["name"]): backend for backend in found["backends"]}
 
-    async def pins(self, key: str) -> list[ReportedPin] | None:
-        """Return a session's pin from each node that has one; None if no node can be asked."""
+    async def pins(self, key: str, *, or_cookie: bool = False) -> list[ReportedPin] | None:
+        """Return the pin of a session from each node that knows one; None if none can be asked.
+
+        With `or_cookie`, a load-balancer cookie that has no pin yet counts as one.
+        """
         found: list[ReportedPin] = []
 
         async def ask(node: DrillNode) -> None:
             with suppress(NodeRefusedError):
                 answer = await node.ask("GET", "/v1/explain", pool=self.pool, key=key)
+                if answer["rank"] == RANK_OF_COOKIES and not or_cookie:
+                    return
                 found.append(
                     ReportedPin(
                         answer["backend"], answer["epoch"], agreed=answer["rank"] == "quorate"

@@ -26,6 +26,7 @@ A secret should be rotated before it has sealed 2**32 cookies (random nonces, NI
 import base64
 import hashlib
 import struct
+from binascii import b2a_base64
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import ClassVar, Final
@@ -53,6 +54,7 @@ _VALUE = b"\0"
 
 _FIXED = struct.Struct(">16sLLL")
 _NUMBER_MAX = 2**32 - 1
+_URL_SAFE = bytes.maketrans(b"+/", b"-_")
 _AES_KEY_BYTES = 32
 _KEY_PURPOSE = b"meshlb-cookie"
 
@@ -76,7 +78,7 @@ class LbCookie:
 
 @dataclass(frozen=True, slots=True)
 class _SealingKey:
-    key_id: int
+    key_id: bytes
     cipher: AESGCM
     is_older: bool
 
@@ -114,15 +116,23 @@ class CookieSealer:
             nonce: `NONCE_BYTES` random bytes that were never used before.
         """
         assert len(nonce) == self.NONCE_BYTES
-        key = self._keys[0]
         plain = _FIXED.pack(
             cookie.key,
             min(cookie.epoch, _NUMBER_MAX),
             min(max(int(cookie.made_at), 0), _NUMBER_MAX),
             min(max(int(cookie.refreshed_at), 0), _NUMBER_MAX),
         )
-        sealed = key.cipher.encrypt(nonce, plain + cookie.backend.encode(), self._associated)
-        return base64.urlsafe_b64encode(bytes((key.key_id,)) + nonce + sealed).rstrip(b"=")
+        return self._seal(plain + cookie.backend.encode(), nonce)
+
+    def seal_first(self, key: SessionKey, backend: BackendName, now: float, nonce: bytes) -> bytes:
+        """Do as `seal` for a session that begins `now`, without the cost of an `LbCookie`."""
+        at = int(now) if 0 <= now <= _NUMBER_MAX else _NUMBER_MAX if now > 0 else 0
+        return self._seal(_FIXED.pack(key, 0, at, at) + backend.encode(), nonce)
+
+    def _seal(self, plain: bytes, nonce: bytes) -> bytes:
+        key = self._keys[0]
+        sealed = key.cipher.encrypt(nonce, plain, self._associated)
+        return b2a_base64(key.key_id + nonce + sealed).translate(_URL_SAFE, b"=\n")
 
     def open(self, value: bytes) -> LbCookie | None:
         """Return the cookie in `value`, or None.
@@ -155,7 +165,7 @@ class CookieSealer:
         if len(nonce) < self.NONCE_BYTES:
             return None
         for key in self._keys:
-            if key.key_id == raw[0]:
+            if key.key_id == raw[:1]:
                 try:
                     plain = key.cipher.decrypt(nonce, sealed, self._associated)
                 except InvalidTag:
@@ -178,11 +188,11 @@ def set_cookie_lines(
         is_taken: whether another pool has the name; see the module's docstring.
         meets_tls: whether the client may also have been here by TLS.
     """
-    return value.join(_around_value(rule, pool, secure, is_taken, meets_tls))
+    return value.join(around_value(rule, pool, secure, is_taken, meets_tls))
 
 
 @lru_cache(LINES_REMEMBERED_MAX)
-def _around_value(
+def around_value(
     rule: KeyRule, pool: PoolName, secure: bool, is_taken: bool, meets_tls: bool
 ) -> list[bytes]:
     """Return the text before, between and after the values, which is the same for all clients."""
@@ -220,7 +230,7 @@ def _derive(secret: bytes, *, is_older: bool) -> _SealingKey:
     derived = hashlib.blake2b(
         digest_size=_AES_KEY_BYTES + 1, key=secret, person=_KEY_PURPOSE
     ).digest()
-    return _SealingKey(derived[-1], AESGCM(derived[:_AES_KEY_BYTES]), is_older)
+    return _SealingKey(derived[-1:], AESGCM(derived[:_AES_KEY_BYTES]), is_older)
 
 
 def _read(plain: bytes, *, sealed_by_older_key: bool) -> LbCookie:

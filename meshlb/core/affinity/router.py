@@ -3,20 +3,26 @@
 Owns the order in which the rules of a pool are tried, and what a pin means for a request: follow
 the pin, move it, or make one. The router never waits. If the cluster has to agree first, the
 decision carries a `proposal`; the caller claims it and comes back with `apply_pin`. When a backend
-turns out to be unusable, `redirect` finds another one. Must not know sockets or tasks.
+turns out to be unusable, `redirect` finds another one. A session by the load-balancer cookie gets
+its pin only when that cookie comes back (decision 52). Must not know sockets or tasks.
 
 Spec: protocol/spec/pins.md; docs/stickiness.md describes it for users.
 """
 
 import math
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+import struct
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from copy import copy
-from dataclasses import replace
-from itertools import dropwhile, takewhile
+from itertools import takewhile
 from typing import Final, Generic, Protocol, TypeVar
 
-from meshlb.core.affinity import issued_session_ids
-from meshlb.core.affinity.cookie import CookieSealer, LbCookie, set_cookie_lines
+from meshlb.core.affinity.cookie import CookieSealer, LbCookie, around_value, set_cookie_lines
+from meshlb.core.affinity.rule_order import (
+    given_by_applications,
+    rule_without_keys,
+    rules_handed_out,
+    rules_of_first_visits,
+)
 from meshlb.core.affinity.session_key import (
     NOTHING_SAID,
     KeyRule,
@@ -38,6 +44,15 @@ from meshlb.wire.messages import Rank
 FRESH_S: Final = 30.0
 """The age below which a cookie is not sealed again, even if its client may be about to leave the
 site."""
+
+UNRECORDED_S_MAX: Final = 5.0
+"""The age of a first request from which `renew` stores its pin. Most requests end earlier, and
+leave none even if a timer happens to find them in progress."""
+
+SESSIONS_PER_DRAW: Final = 128
+"""The number of new sessions whose keys and nonces are drawn at once, to save system calls."""
+
+_KEY_AND_NONCE: Final = struct.Struct(f"{SESSION_KEY_BYTES}s{CookieSealer.NONCE_BYTES}s")
 
 _COOKIE: Final[KeySource] = KeySource.COOKIE
 _APP_COOKIE: Final[KeySource] = KeySource.APP_COOKIE
@@ -71,6 +86,10 @@ class Routable(Candidate, Protocol):
     def is_sticky(self) -> bool:
         """Whether sessions are pinned here; if not, existing pins stay as they are."""
 
+    @property
+    def spreads(self) -> bool:
+        """Whether sessions are pinned to one of several addresses, which no cookie names."""
+
 
 B = TypeVar("B", bound=Routable)
 
@@ -91,13 +110,15 @@ class Decision(Generic[B]):
     key: SessionKey | None = None
     """The session key; None with plain balancing."""
     pin: Pin | None = None
-    """The pin to follow; None while a claim is due."""
+    """The pin to follow; None while a claim is due, or if only the cookie names the backend."""
     proposal: Proposal | None = None
     """The proposal to claim first; None if no claim is due."""
     minted: bool = False
-    """Whether the pin was made just now, without a claim."""
+    """Whether the key was made just now, without a claim."""
     cookie: bytes | None = None
     """The value of the load-balancer cookie to set with the response; None to set none."""
+    minted_at: float = 0.0
+    """The table time at which the key was made, if it is `minted`."""
     client_cookie: LbCookie | None = None
     """The load-balancer cookie that came with the request; None if there was no usable one."""
     refusal: str = ""
@@ -158,12 +179,12 @@ class Router(Generic[B]):
         self.begins_with_cookie = bool(self._cookie_rules)
         self.app_cookies = [rule.token for rule in self._cookie_rules if rule.by is _APP_COOKIE]
         self._first_visit_rules = tuple(
-            _rules_of_first_visits(rules, takes_connections=takes_connections)
+            rules_of_first_visits(rules, takes_connections=takes_connections)
         )
-        self._rules_given = tuple(_given_by_applications(rules))
+        self._rules_given = tuple(given_by_applications(rules))
         self.learns = bool(self._rules_given)
         self.soap_names = tuple(rule.name for rule in self._rules_given if rule.by is _SOAP)
-        self._handed_out = tuple(_rules_handed_out(rules))
+        self._handed_out = tuple(rules_handed_out(rules))
         by_application = dict.fromkeys((*self._rules_given, *self._handed_out))
         self._rules_by_field = tuple(r for r in by_application if r.by is KeySource.HEADER)
         self.knows_handed_out = bool(self._handed_out)
@@ -179,6 +200,15 @@ class Router(Generic[B]):
         self.is_notified = self.may_wait = False
         self._candidates: list[B] | None = None
         self._has_far = False
+        self._cookie_suffices = False
+        """Whether a cookie alone can keep a session at each of `_candidates`."""
+        self._keyless_rule = rule_without_keys(rules, takes_connections=takes_connections)
+        self._usual_lines = [
+            around_value(rule, pool, secure, False, meets_tls)
+            for secure in (False, True)
+            if (rule := self._keyless_rule) is not None
+        ]
+        self._random: list[tuple[SessionKey, bytes]] = []
 
     def backends_changed(self) -> None:
         """Handle a change in the backends that take new pins, their weights or their order."""
@@ -205,6 +235,22 @@ class Router(Generic[B]):
                         return self._by_further_cookies(rule, request, key, now)
                     return self._claim(rule, key)
         return Decision(self._choose(b""))
+
+    def begin_unrecorded(self, now: float) -> Decision[B] | None:
+        """Decide on a request that has no key of any rule, and asks for no upgrade.
+
+        The decision has a backend and a cookie. Nothing is stored, so it may be dropped unused.
+
+        Returns:
+            None if such a request needs `route`; the policy has made no choice then.
+        """
+        rule = self._keyless_rule
+        if rule is None or self._table.is_strict:
+            return None
+        if self._candidates is None or not self.is_notified:
+            self._find_candidates(())
+        chosen = self._choose(b"") if self._cookie_suffices else None
+        return None if chosen is None else self._unrecorded(rule, chosen, now)
 
     def route_near(
         self, backend: B, request: RequestHead, client: bytes, now: float
@@ -266,6 +312,19 @@ class Router(Generic[B]):
         keys += [self.hash(rule, value) for rule in self._handed_out if rule not in self._rules]
         return keys
 
+    def unrecorded(self, value: bytes, now: float) -> tuple[Proposal, LbCookie] | None:
+        """Return the pin that the cookie `value` would get if it came back `now`, and its content.
+
+        Return None if `value` is not a cookie of this pool, or if its session has ended.
+        """
+        rule = next((rule for rule in self._rules if rule.by is _COOKIE), None)
+        cookie = None if self._sealer is None else self._sealer.open(value)
+        if rule is None or cookie is None or _is_over(rule, cookie, now):
+            return None
+        if rule.max_age_s is not None and now > cookie.made_at + rule.max_age_s:
+            return None
+        return self._propose(rule, cookie.key, cookie.backend), cookie
+
     def apply_pin(self, decision: Decision[B], pin: Pin, now: float) -> None:
         """Apply the `pin` with which the claim of `decision` has ended.
 
@@ -275,7 +334,7 @@ class Router(Generic[B]):
         decision.pin = pin
         backend = self._backends.get(pin.backend)
         if backend is None:
-            backend = self._find_unknown(pin.backend, pin.stamp_ms / MS_PER_S)
+            backend = self._find_unknown(pin.backend, pinned_at(pin, decision.client_cookie))
         decision.backend = backend if backend is not None and backend.takes_pinned else None
         if decision.rule is not None and decision.rule.by is _COOKIE:
             self._set_cookie(decision, now)
@@ -316,6 +375,8 @@ class Router(Generic[B]):
         sealer = self._sealer
         if decision.cookie is None or decision.rule is None or sealer is None:
             return b""
+        if decision.rule is self._keyless_rule and not (beside_others or request.lb_cookies):
+            return decision.cookie.join(self._usual_lines[secure])
         return set_cookie_lines(
             decision.rule,
             decision.cookie,
@@ -356,7 +417,7 @@ class Router(Generic[B]):
             for value in filter(None, values):
                 key = self.hash(rule, value)
                 if self._table.look_up(key, now) is None:
-                    proposals.append(self._propose(rule, key, backend))
+                    proposals.append(self._propose(rule, key, backend.name))
         return proposals
 
     @property
@@ -407,6 +468,8 @@ class Router(Generic[B]):
         """Keep the pins of `decision` alive, because its exchange or tunnel is still under way."""
         rule, session_key = decision.rule, decision.key
         if rule is not None and session_key is not None:
+            if decision.minted and now >= decision.minted_at + min(UNRECORDED_S_MAX, rule.reseal_s):
+                self._record(decision)
             for key in (session_key, endpoint_key(session_key)):
                 pin = self._table.look_up(key, now)
                 if pin is not None and pin.expires_at < now + rule.quiet_s:
@@ -419,6 +482,9 @@ class Router(Generic[B]):
         pinned there, and neither is set if no backend is left.
         """
         chosen = self._choose(decision.key or b"", failed)
+        if decision.minted and decision.pin is None:
+            self._begin_elsewhere(decision, chosen)
+            return
         if decision.rule is None or decision.key is None or chosen is None or not chosen.is_sticky:
             decision.backend = chosen
             decision.proposal = None
@@ -428,7 +494,7 @@ class Router(Generic[B]):
             moved_from, epoch = decision.pin.backend, decision.pin.epoch
         decision.backend = None
         decision.proposal = self._propose(
-            decision.rule, decision.key, chosen, moved_from=moved_from, epoch=epoch
+            decision.rule, decision.key, chosen.name, moved_from=moved_from, epoch=epoch
         )
 
     def has_alternative(self, backend: B, failed: Collection[BackendName] = ()) -> bool:
@@ -499,7 +565,7 @@ class Router(Generic[B]):
             pin = self._restore(rule, cookie, now)
             if pin is None:
                 return self._begin_again(rule, cookie, now)
-        decision = self._follow(rule, cookie.key, pin, now)
+        decision = self._follow(rule, cookie.key, pin, now, cookie)
         decision.client_cookie = cookie
         if (
             pin.epoch != cookie.epoch
@@ -527,16 +593,18 @@ class Router(Generic[B]):
             decision = self._follow(in_cookie, key, pin, now)
             self._set_cookie(decision, now)
             return decision
-        return self._mint(rule, now)
+        return self._mint(rule, request, now)
 
-    def _follow(self, rule: KeyRule, key: SessionKey, pin: Pin, now: float) -> Decision[B]:
+    def _follow(
+        self, rule: KeyRule, key: SessionKey, pin: Pin, now: float, came: LbCookie | None = None
+    ) -> Decision[B]:
         backend = self._backends.get(pin.backend)
         if backend is not None and backend.takes_pinned:
             if pin.expires_at < now + rule.quiet_s:
                 self._table.touch(key, pin, rule.ttl_s)
             return Decision(backend, rule, key, pin)
         if backend is None:
-            unknown = self._find_unknown(pin.backend, pin.stamp_ms / MS_PER_S)
+            unknown = self._find_unknown(pin.backend, pinned_at(pin, came))
             if unknown is not None and unknown.takes_pinned:
                 return Decision(unknown, rule, key, pin)
         return self._claim(rule, key, moved_from=pin.backend, epoch=pin.epoch)
@@ -558,37 +626,65 @@ class Router(Generic[B]):
             return Decision(None, rule, key)
         if not chosen.is_sticky:
             return Decision(chosen)
-        proposal = self._propose(rule, key, chosen, moved_from=moved_from, epoch=epoch)
+        proposal = self._propose(rule, key, chosen.name, moved_from=moved_from, epoch=epoch)
         return Decision(None, rule, key, None, proposal)
 
-    def _mint(self, rule: KeyRule, now: float) -> Decision[B]:
+    def _mint(self, rule: KeyRule, request: RequestHead, now: float) -> Decision[B]:
         """Make a new key for a client without a usable cookie.
 
         No other node can be claiming that key. It is still claimed if a session must not start
         without agreement.
         """
-        key = SessionKey(self._draw(SESSION_KEY_BYTES))
         if self._table.is_strict:
-            return self._claim(rule, key)
+            return self._claim(rule, SessionKey(self._draw(SESSION_KEY_BYTES)))
         chosen = self._choose(b"")
         if chosen is None:
             return Decision(None, rule)
         if not chosen.is_sticky:
             return Decision(chosen)
-        pin = self._table.create_unclaimed(self._propose(rule, key, chosen))
-        decision = Decision(chosen, rule, key, pin, minted=True)
-        self._set_cookie(decision, now)
+        decision = self._unrecorded(rule, chosen, now)
+        if request.upgrade or chosen.spreads:
+            self._record(decision)
         return decision
 
+    def _unrecorded(self, rule: KeyRule, backend: B, now: float) -> Decision[B]:
+        """Begin a session that only its cookie knows of."""
+        assert self._sealer is not None
+        if not self._random:
+            drawn = self._draw(SESSIONS_PER_DRAW * _KEY_AND_NONCE.size)
+            self._random = list(_KEY_AND_NONCE.iter_unpack(drawn))
+        key, nonce = self._random.pop()
+        cookie = self._sealer.seal_first(key, backend.name, now, nonce)
+        return Decision(backend, rule, key, None, None, True, cookie, now)
+
+    def _record(self, decision: Decision[B]) -> None:
+        """Store the pin of a minted key now, unless it has one or the table makes no such pins."""
+        rule, key, backend = decision.rule, decision.key, decision.backend
+        if decision.pin is not None or decision.cookie is None or self._table.is_strict:
+            return
+        if rule is not None and key is not None and backend is not None:
+            decision.pin = self._table.create_unclaimed(self._propose(rule, key, backend.name))
+
+    def _begin_elsewhere(self, decision: Decision[B], chosen: B | None) -> None:
+        """Give a session another backend before anybody has seen its cookie, so nothing moves."""
+        assert decision.rule is not None
+        decision.backend, decision.key, decision.cookie = chosen, None, None
+        if chosen is not None and chosen.is_sticky:
+            other = self._unrecorded(decision.rule, chosen, decision.minted_at)
+            decision.key, decision.cookie = other.key, other.cookie
+            if chosen.spreads:
+                self._record(decision)
+
     def _restore(self, rule: KeyRule, cookie: LbCookie, now: float) -> Pin | None:
-        """Restore the cookie's pin, which the table has lost; return None if it is unusable."""
-        backend = self._backends.get(cookie.backend)
-        if backend is None:
-            backend = self._find_unknown(cookie.backend, cookie.refreshed_at)
-        if backend is None or not backend.takes_pinned or _is_over(rule, cookie, now):
+        """Store the pin that the cookie describes; return None if it has expired or was unpinned.
+
+        That is done even if the backend cannot be used. The pin then moves like any other, to a
+        later epoch, so it cannot conflict with that of a node which still reaches the backend.
+        """
+        if _is_over(rule, cookie, now):
             return None
         pin = self._table.create_unclaimed(
-            self._propose(rule, cookie.key, backend), epoch=cookie.epoch
+            self._propose(rule, cookie.key, cookie.backend), epoch=cookie.epoch
         )
         return pin if pin.is_live(now) else None
 
@@ -609,7 +705,7 @@ class Router(Generic[B]):
         self,
         rule: KeyRule,
         key: SessionKey,
-        backend: B,
+        backend: BackendName,
         *,
         moved_from: BackendName = NO_BACKEND,
         epoch: int = 0,
@@ -617,7 +713,7 @@ class Router(Generic[B]):
         return Proposal(
             key,
             self._pool,
-            backend.name,
+            backend,
             rule.by,
             rule.ttl_s,
             rule.max_age_s,
@@ -646,22 +742,26 @@ class Router(Generic[B]):
             return near
         candidates = self._candidates
         if candidates is None or failed or not self.is_notified:
-            candidates = [
-                b for b in self._backends.values() if b.takes_new and b.name not in failed
-            ]
-            backup, is_far = _first_of(candidates)
-            if self.may_wait:
-                candidates = [b for b in candidates if b.precedence[0] == backup]
-            else:
-                candidates = [b for b in candidates if b.precedence == (backup, is_far)]
-            if not failed:
-                self._candidates = candidates
-                self._has_far = any(b.precedence[1] for b in candidates)
+            candidates = self._find_candidates(failed)
         if self.may_wait:
             candidates = [b for b in candidates if not b.is_full] or candidates
             if self._has_far:
                 candidates = [b for b in candidates if not b.precedence[1]] or candidates
         return self._policy.choose(candidates, key) if candidates else None
+
+    def _find_candidates(self, failed: Collection[BackendName]) -> list[B]:
+        """Return the backends where new sessions may start, and remember them if none `failed`."""
+        candidates = [b for b in self._backends.values() if b.takes_new and b.name not in failed]
+        backup, is_far = _first_of(candidates)
+        if self.may_wait:
+            candidates = [b for b in candidates if b.precedence[0] == backup]
+        else:
+            candidates = [b for b in candidates if b.precedence == (backup, is_far)]
+        if not failed:
+            self._candidates = candidates
+            self._has_far = any(b.precedence[1] for b in candidates)
+            self._cookie_suffices = all(b.is_sticky and not b.spreads for b in candidates)
+        return candidates
 
     @property
     def first(self) -> tuple[int, bool]:
@@ -674,39 +774,13 @@ def _first_of(candidates: Iterable[Routable]) -> tuple[int, bool]:
     return min((b.precedence for b in candidates), default=(0, False))
 
 
-def _rules_of_first_visits(
-    rules: Sequence[KeyRule], *, takes_connections: bool
-) -> Iterator[tuple[KeyRule, KeyRule]]:
-    """Yield each rule after a `cookie` rule, with a cookie rule that has its lifetime."""
-    asked = dropwhile(lambda rule: rule.by is not _COOKIE, rules)
-    cookie = next(asked, None)
-    if cookie is not None:
-        for rule in asked:
-            if rule.by is KeySource.SOURCE_IP and takes_connections:
-                return
-            yield rule, replace(cookie, ttl_s=rule.ttl_s, max_age_s=rule.max_age_s)
-
-
-def _given_by_applications(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
-    """Return the rules that can be reached and whose keys a response can issue."""
-    asked = takewhile(lambda rule: rule.by is not KeySource.SOURCE_IP, rules)
-    return (rule for rule in asked if rule.source.given is not None)
-
-
-def _rules_handed_out(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
-    """Yield the rules for issued session ids.
-
-    One that is not configured gets the lifetime of the cookie.
-    """
-    stated = list(takewhile(lambda rule: rule.by is not KeySource.SOURCE_IP, rules))
-    cookie = next((rule for rule in stated if rule.by is _COOKIE), None)
-    known = {(rule.by, rule.name.lower()): rule for rule in stated}
-    for by, name in issued_session_ids.PLACES:
-        rule = known.get((by, name.lower()))
-        if rule is None and cookie is not None:
-            rule = KeyRule(by, name, cookie.ttl_s, cookie.max_age_s)
-        if rule is not None:
-            yield rule
+def pinned_at(pin: Pin, came: LbCookie | None) -> float:
+    """Return since when a session is at the backend of `pin`; its cookie may be older than that."""
+    made_at = pin.stamp_ms / MS_PER_S
+    if came is None or came.backend != pin.backend or came.epoch != pin.epoch:
+        return made_at
+    # Cookies have whole seconds, and a pin that a worker has just restored has no stamp yet.
+    return min(made_at, came.refreshed_at + 1) if made_at else came.refreshed_at
 
 
 def _is_over(rule: KeyRule, cookie: LbCookie, now: float) -> bool:

@@ -50,6 +50,7 @@ class SimBackend:
     connections: int = 0
     precedence: tuple[int, bool] = (0, False)
     is_sticky: bool = True
+    spreads: bool = False
 
     @property
     def takes_new(self) -> bool:

@@ -1,9 +1,9 @@
 """What is decided for one request, by the table, the rules and the backends; no I/O at all."""
 
-import itertools
 from array import array
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from random import Random
 
 import pytest
 
@@ -34,6 +34,7 @@ class Backend:
     is_full: bool = False
     precedence: tuple[int, bool] = (0, False)
     is_sticky: bool = True
+    spreads: bool = False
     weight: int = 1
     load: int = 0
 
@@ -88,7 +89,6 @@ class World:
         self.table = Table()
         self.backends = {name: Backend(BackendName(name)) for name in ("s1", "s2", "s3")}
         self.sealer = CookieSealer([SECRET], pool=POOL, name="MESHLB")
-        drawn = itertools.count(1)
         self.router: Router[Backend] = Router(
             POOL,
             rules=rules,
@@ -97,7 +97,7 @@ class World:
             table=self.table,
             sealer=self.sealer,
             key_secret=SECRET,
-            draw=lambda size: next(drawn).to_bytes(size),
+            draw=Random(0).randbytes,
             takes_connections=takes_connections,
         )
         self.parser = RequestParser(drop_cookies=[b"MESHLB"])

@@ -1,0 +1,59 @@
+"""The sticky rules of a pool that apply to each kind of client, which follows from their order.
+
+Must not know requests, pins or backends: `router` applies the rules.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import dropwhile, takewhile
+
+from meshlb.core.affinity import issued_session_ids
+from meshlb.core.affinity.session_key import KeyRule
+from meshlb.model import KeySource
+
+
+def rule_without_keys(rules: Sequence[KeyRule], *, takes_connections: bool) -> KeyRule | None:
+    """Return the `cookie` rule, if it makes the key of a request that has none.
+
+    It does not if a `source-ip` rule applies, because every request has an address.
+    """
+    later = (rule for rule, _ in rules_of_first_visits(rules, takes_connections=takes_connections))
+    earlier = takewhile(lambda rule: rule.by is not KeySource.COOKIE, rules)
+    if any(rule.by is KeySource.SOURCE_IP for rule in (*earlier, *later)):
+        return None
+    return next((rule for rule in rules if rule.by is KeySource.COOKIE), None)
+
+
+def rules_of_first_visits(
+    rules: Sequence[KeyRule], *, takes_connections: bool
+) -> Iterator[tuple[KeyRule, KeyRule]]:
+    """Yield each rule after a `cookie` rule, with a cookie rule that has its lifetime."""
+    asked = dropwhile(lambda rule: rule.by is not KeySource.COOKIE, rules)
+    cookie = next(asked, None)
+    if cookie is not None:
+        for rule in asked:
+            if rule.by is KeySource.SOURCE_IP and takes_connections:
+                return
+            yield rule, replace(cookie, ttl_s=rule.ttl_s, max_age_s=rule.max_age_s)
+
+
+def given_by_applications(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
+    """Return the rules that can be reached and whose keys a response can issue."""
+    asked = takewhile(lambda rule: rule.by is not KeySource.SOURCE_IP, rules)
+    return (rule for rule in asked if rule.source.given is not None)
+
+
+def rules_handed_out(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
+    """Yield the rules for issued session ids.
+
+    One that is not configured gets the lifetime of the cookie.
+    """
+    stated = list(takewhile(lambda rule: rule.by is not KeySource.SOURCE_IP, rules))
+    cookie = next((rule for rule in stated if rule.by is KeySource.COOKIE), None)
+    known = {(rule.by, rule.name.lower()): rule for rule in stated}
+    for by, name in issued_session_ids.PLACES:
+        rule = known.get((by, name.lower()))
+        if rule is None and cookie is not None:
+            rule = KeyRule(by, name, cookie.ttl_s, cookie.max_age_s)
+        if rule is not None:
+            yield rule
