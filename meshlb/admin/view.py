@@ -353,6 +353,7 @@ class PoolView:
     max_connections: int | None = None
     discovery: DiscoveryView | None = None
     unserved: str = ""
+    cookie_ttl_s: float | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -323,6 +323,6 @@ def _set_state(
         show.line(f"no backend of pool {pool} accepts new sessions now: new clients get 503")
     if state == "draining" and (ttl_s := known.get("cookie_ttl_s")):
         show.line(
-            "clients that have made only one request are not counted in its pins, and may return"
+            "its pins do not include clients that have made only one request; those may return"
             f" for {show.duration(ttl_s)}"
         )

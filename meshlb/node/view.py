@@ -58,6 +58,7 @@ from meshlb.model import (
     Address,
     BackendName,
     BackendState,
+    KeySource,
     NodeName,
     PoolName,
     SessionKey,
@@ -314,6 +315,7 @@ class LiveNode:
                 max_connections=pool.settings.max_connections,
                 discovery=discovery,
                 unserved=why_pool(pool.name, pool.settings, backends, discovery),
+                cookie_ttl_s=next((r.ttl_s for r in pool.rules if r.by is KeySource.COOKIE), None),
             )
 
         return tuple(map(view, pools))

@@ -77,7 +77,7 @@ class StickTable(Protocol):
         """Pin a key that no other node can be claiming, and replicate the pin at once.
 
         The key is either new, because its load-balancer cookie has just been minted, or from a
-        cookie that a client brought back and whose pin this table has lost. `epoch` is that of the
+        cookie that a client brought back and whose pin this table lacks. `epoch` is that of the
         cookie in the second case, and None in the first. If the table holds a newer pin after all,
         that one is returned.
 

@@ -177,14 +177,14 @@ def test_in_strict_mode_what_a_client_brings_back_is_followed_without_a_claim():
     assert (again.proposal, name(again)) == (None, "s1")
 
 
-def test_a_client_without_a_cookie_is_pinned_at_once_without_a_claim():
+def test_a_client_without_a_cookie_gets_one_at_once_and_leaves_no_pin():
     world = World(COOKIE)
     first, second = world.ask(), world.ask()
     assert (name(first), name(second)) == ("s1", "s2")
     assert first.key != second.key
     assert first.minted
     assert first.proposal is None
-    assert world.table.pins[first.key].backend == "s1"
+    assert world.table.pins == {}
     opened = world.sealer.open(first.cookie)
     assert (opened.key, opened.backend, opened.epoch) == (first.key, "s1", 0)
     assert (opened.made_at, opened.refreshed_at) == (NOW, NOW)
@@ -194,7 +194,8 @@ def test_a_cookie_is_followed_and_its_pin_touched_only_when_it_is_worth_it():
     world = World(COOKIE)
     first = world.ask()
     again = world.ask(cookie_field(first))
-    assert (name(again), again.pin, again.cookie) == ("s1", first.pin, None)
+    assert (name(again), again.pin.backend, again.cookie) == ("s1", "s1", None)
+    assert world.table.pins == {first.key: again.pin}
     assert not again.minted
     assert world.table.touched == []
     world.ask(cookie_field(first), now=NOW + 700)
@@ -203,7 +204,7 @@ def test_a_cookie_is_followed_and_its_pin_touched_only_when_it_is_worth_it():
 
 def test_what_is_under_way_keeps_its_pin_alive_and_brings_no_lost_one_back():
     world = World(COOKIE)
-    decision = world.ask()
+    decision = world.ask(cookie_field(world.ask()))
     world.router.renew(decision, NOW)
     assert world.table.touched == []
     world.router.renew(decision, NOW + 700)

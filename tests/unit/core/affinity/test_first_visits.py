@@ -1,0 +1,132 @@
+"""A session by the load-balancer cookie has no pin until that cookie comes back."""
+
+import base64
+from dataclasses import replace
+
+import pytest
+
+from meshlb.core.affinity.router import SESSIONS_PER_DRAW, UNRECORDED_S_MAX, pinned_at
+from meshlb.core.protocols.request import RequestParser
+from tests.unit.core.affinity.test_router import (
+    ADDRESS,
+    COOKIE,
+    HEADER,
+    NOW,
+    World,
+    cookie_field,
+    name,
+    pin_of,
+)
+
+
+@pytest.mark.parametrize("rules", [(COOKIE,), (HEADER, COOKIE), (COOKIE, HEADER)])
+def test_the_short_way_decides_like_the_full_one(rules):
+    short, full = World(*rules), World(*rules)
+    request = RequestParser().parse(b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n")
+    for secure in (False, True, False, True):
+        got, expected = short.router.begin_unrecorded(NOW), full.ask()
+        assert (name(got), got.key, got.cookie) == (name(expected), expected.key, expected.cookie)
+        assert short.router.cookie_lines(got, request, secure=secure) == (
+            b"Set-Cookie: MESHLB=%b; Path=/; HttpOnly%b\r\n" % (got.cookie, b"; Secure" * secure)
+        )
+    assert short.table.pins == full.table.pins == {}
+
+
+@pytest.mark.parametrize("rules", [(), (HEADER,), (ADDRESS, COOKIE), (COOKIE, ADDRESS)])
+def test_there_is_no_short_way_unless_the_cookie_rule_makes_the_key(rules):
+    assert World(*rules).router.begin_unrecorded(NOW) is None
+
+
+def test_an_address_rule_for_tcp_clients_leaves_the_short_way_open():
+    assert name(World(COOKIE, ADDRESS, takes_connections=True).router.begin_unrecorded(NOW)) == "s1"
+
+
+@pytest.mark.parametrize(("attribute", "value"), [("spreads", True), ("is_sticky", False)])
+def test_a_backend_that_needs_the_full_way_closes_the_short_one_and_loses_no_turn(attribute, value):
+    world = World(COOKIE)
+    world.router.is_notified = True
+    assert name(world.router.begin_unrecorded(NOW)) == "s1"
+    setattr(world.backends["s3"], attribute, value)
+    world.router.backends_changed()
+    assert world.router.begin_unrecorded(NOW) is None
+    assert name(world.ask()) == "s2"
+
+
+def test_there_is_no_short_way_in_strict_mode_or_without_a_backend():
+    strict, empty = World(COOKIE), World(COOKIE)
+    strict.table.is_strict = True
+    empty.backends.clear()
+    assert [each.router.begin_unrecorded(NOW) for each in (strict, empty)] == [None, None]
+
+
+def test_no_key_or_nonce_is_used_twice_across_draws():
+    world, count = World(COOKIE), 2 * SESSIONS_PER_DRAW + 1
+    decisions = [world.router.begin_unrecorded(NOW) for _ in range(count)]
+    assert len({each.key for each in decisions}) == count
+    assert len({base64.urlsafe_b64decode(each.cookie + b"==")[1:13] for each in decisions}) == count
+
+
+def test_an_upgrade_and_a_backend_with_several_addresses_get_their_pin_at_once():
+    world = World(COOKIE)
+    world.backends["s2"].spreads = True
+    upgrade, spread = world.ask(b"Connection: upgrade", b"Upgrade: tunnel"), world.ask()
+    world.ask()
+    pinned = {key: pin.backend for key, pin in world.table.pins.items()}
+    assert pinned == {upgrade.key: "s1", spread.key: "s2"}
+
+
+def test_a_first_response_gets_its_pin_only_if_it_takes_long():
+    world = World(COOKIE)
+    first = world.ask()
+    world.router.renew(first, NOW + UNRECORDED_S_MAX - 0.1)
+    assert world.table.pins == {}
+    world.router.renew(first, NOW + UNRECORDED_S_MAX)
+    assert world.table.pins[first.key].backend == "s1"
+    world.table.pins.clear()
+    world.router.renew(first, NOW + 2 * UNRECORDED_S_MAX)
+    assert world.table.pins == {}
+
+
+def test_a_first_request_that_is_refused_gets_the_cookie_of_another_backend_and_no_pin():
+    world = World(COOKIE)
+    first = world.ask()
+    world.router.redirect(first, {"s1"})
+    opened = world.sealer.open(first.cookie)
+    assert name(first) in ("s2", "s3")
+    assert (opened.key, opened.backend, opened.epoch) == (first.key, name(first), 0)
+    assert (first.proposal, world.table.pins) == (None, {})
+
+
+def test_a_first_request_that_ends_at_a_backend_without_sessions_gets_no_cookie():
+    world = World(COOKIE)
+    world.backends["s3"].is_sticky = False
+    first = world.ask()
+    world.router.redirect(first, {"s1", "s2"})
+    world.router.renew(first, NOW + UNRECORDED_S_MAX)
+    assert (name(first), first.cookie, world.table.pins) == ("s3", None, {})
+
+
+def test_a_cookie_that_comes_back_to_a_draining_backend_stays_there():
+    world = World(COOKIE)
+    first = world.ask()
+    world.backends["s1"].takes_new = False
+    assert name(world.ask(cookie_field(first))) == "s1"
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_a_cookie_of_an_unusable_backend_gets_its_pin_before_it_moves(is_removed):
+    world = World(COOKIE)
+    first = world.ask()
+    world.backends["s1"].takes_new = world.backends["s1"].takes_pinned = False
+    if is_removed:
+        del world.backends["s1"]
+    proposal = world.ask(cookie_field(first)).proposal
+    assert (proposal.key, proposal.moved_from, proposal.moved_from_epoch) == (first.key, "s1", 0)
+    assert world.table.pins[first.key].backend == "s1"
+
+
+def test_a_session_is_as_old_as_its_cookie_even_if_its_pin_is_new():
+    world = World(COOKIE)
+    came = world.sealer.open(world.ask(now=NOW - 60).cookie)
+    pin, moved = (replace(pin_of("s1", epoch=n), stamp_ms=int(NOW * 1000)) for n in (0, 1))
+    assert [pinned_at(pin, came), pinned_at(moved, came)] == [NOW - 59, NOW]
