@@ -5,9 +5,8 @@
 Every request brings a header key that nobody has seen, so it has to be agreed on before it is
 answered. First as fast as it goes, then paced at `PACED_PER_S` in total, beside the same pace of
 keys that each node knows already: the difference is what the agreement costs a client. Then every
-request begins a session by cookie. All three nodes pin it just the same, but its key was drawn by
-the node that was asked, so nobody else can propose another backend, and it waits for nobody. With
-`--haproxy` its peers are measured as well.
+request begins a session by cookie. It waits for nobody and leaves no pin, because the cookie never
+comes back. With `--haproxy` its peers are measured as well.
 
 Nothing is pinned to a core: nodes, backends and load share the machine, so the rate is the whole
 machine's, and `CPU µs` is the time of all three nodes for each request that was answered.

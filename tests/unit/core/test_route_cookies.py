@@ -53,7 +53,7 @@ def test_a_cookie_that_a_slow_clock_has_dated_does_not_move_its_session():
     """Its pin was on the way to a node that was starved, and whose clock was an hour ahead."""
     world = World(COOKIE)
     first = world.ask()
-    del world.table.pins[first.key]
+    assert first.key not in world.table.pins
     there = world.ask(cookie_field(first), now=NOW + 3_600)
     assert (there.proposal.key, there.proposal.backend) == (first.key, name(first))
 
@@ -63,7 +63,7 @@ def test_a_session_that_is_over_begins_elsewhere_where_its_backend_takes_no_new_
     world = World(COOKIE)
     first = world.ask()
     old = name(first)
-    del world.table.pins[first.key]
+    assert first.key not in world.table.pins
     if fate == "gone":
         del world.backends[old]
     else:
