@@ -174,20 +174,6 @@ class Router(Generic[B]):
                 move.
         """
         self._pool = pool
-        self._rules = tuple(rules)
-        self._cookie_rules = tuple(takewhile(lambda rule: rule.by in (_COOKIE, _APP_COOKIE), rules))
-        self.begins_with_cookie = bool(self._cookie_rules)
-        self.app_cookies = [rule.token for rule in self._cookie_rules if rule.by is _APP_COOKIE]
-        self._first_visit_rules = tuple(
-            rules_of_first_visits(rules, takes_connections=takes_connections)
-        )
-        self._rules_given = tuple(given_by_applications(rules))
-        self.learns = bool(self._rules_given)
-        self.soap_names = tuple(rule.name for rule in self._rules_given if rule.by is _SOAP)
-        self._handed_out = tuple(rules_handed_out(rules))
-        by_application = dict.fromkeys((*self._rules_given, *self._handed_out))
-        self._rules_by_field = tuple(r for r in by_application if r.by is KeySource.HEADER)
-        self.knows_handed_out = bool(self._handed_out)
         self._backends = backends
         self._policy = policy
         self._table = table
@@ -202,13 +188,30 @@ class Router(Generic[B]):
         self._has_far = False
         self._cookie_suffices = False
         """Whether a cookie alone can keep a session at each of `_candidates`."""
+        self._random: list[tuple[SessionKey, bytes]] = []
+        self._sort_rules(rules, takes_connections=takes_connections)
+
+    def _sort_rules(self, rules: Sequence[KeyRule], *, takes_connections: bool) -> None:
+        self._rules = tuple(rules)
+        self._cookie_rules = tuple(takewhile(lambda rule: rule.by in (_COOKIE, _APP_COOKIE), rules))
+        self.begins_with_cookie = bool(self._cookie_rules)
+        self.app_cookies = [rule.token for rule in self._cookie_rules if rule.by is _APP_COOKIE]
+        self._first_visit_rules = tuple(
+            rules_of_first_visits(rules, takes_connections=takes_connections)
+        )
+        self._rules_given = tuple(given_by_applications(rules))
+        self.learns = bool(self._rules_given)
+        self.soap_names = tuple(rule.name for rule in self._rules_given if rule.by is _SOAP)
+        self._handed_out = tuple(rules_handed_out(rules))
+        by_application = dict.fromkeys((*self._rules_given, *self._handed_out))
+        self._rules_by_field = tuple(r for r in by_application if r.by is KeySource.HEADER)
+        self.knows_handed_out = bool(self._handed_out)
         self._keyless_rule = rule_without_keys(rules, takes_connections=takes_connections)
         self._usual_lines = [
-            around_value(rule, pool, secure, False, meets_tls)
+            around_value(rule, self._pool, secure, False, self._meets_tls)
             for secure in (False, True)
             if (rule := self._keyless_rule) is not None
         ]
-        self._random: list[tuple[SessionKey, bytes]] = []
 
     def backends_changed(self) -> None:
         """Handle a change in the backends that take new pins, their weights or their order."""

@@ -1,0 +1,20 @@
+"""Which rule makes the key of a request that has none."""
+
+import pytest
+
+from meshlb.core.affinity.rule_order import rule_without_keys
+from tests.unit.core.affinity.test_router import ADDRESS, COOKIE, HEADER
+
+
+@pytest.mark.parametrize(
+    ("rules", "takes_connections", "expected"),
+    [
+        ((HEADER, COOKIE), False, COOKIE),
+        ((HEADER,), False, None),
+        ((COOKIE, ADDRESS), False, None),
+        ((COOKIE, ADDRESS), True, COOKIE),
+        ((ADDRESS, COOKIE), True, None),
+    ],
+)
+def test_it_is_the_cookie_rule_unless_the_address_is_a_key(rules, takes_connections, expected):
+    assert rule_without_keys(rules, takes_connections=takes_connections) is expected
