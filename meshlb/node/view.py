@@ -393,10 +393,14 @@ class LiveNode:
         found = self._pool(pool)
         now = self._mesh.clock.now()
         if (known := self._find(found, key)) is not None:
-            session_key, name, told = known[0], known[1].backend, _told_of(*known, now)
+            session_key, name, fields = known[0], known[1].backend, _pin_fields(*known, now)
         elif (unrecorded := self._find_unrecorded(found, key)) is not None:
             proposal, cookie = unrecorded
-            session_key, name, told = cookie.key, cookie.backend, _told_by(cookie, proposal, now)
+            session_key, name, fields = (
+                cookie.key,
+                cookie.backend,
+                _cookie_fields(cookie, proposal, now),
+            )
         else:
             return None
         backend = found.backends.get(name)
@@ -405,7 +409,7 @@ class LiveNode:
         primary, backup = self._mesh.holders(session_key)
         notes = self._mesh.commit_loop.history.of(session_key)
         return Explanation(
-            **told,
+            **fields,
             home=primary or "",
             backup=backup or "",
             backend_state=state,
@@ -674,8 +678,8 @@ def _pin_fields(key: SessionKey, pin: Pin, now: float) -> dict[str, Any]:
     }
 
 
-def _told_by(cookie: LbCookie, proposal: Proposal, now: float) -> dict[str, Any]:
-    """Return the same fields as `_told_of`, for a session that only its cookie knows of."""
+def _cookie_fields(cookie: LbCookie, proposal: Proposal, now: float) -> dict[str, Any]:
+    """Return the same fields as `_pin_fields`, for a session that only its cookie knows of."""
     expires_at, _ = new_lifetime(proposal, cookie.refreshed_at)
     return {
         "key": cookie.key.hex(),
