@@ -1,4 +1,4 @@
-"""Builds the native part of the data plane, `meshlb/proxy/_fast_path.c`, wherever that is possible.
+"""Builds the native part of the data plane, `meshlb/proxy/native`, wherever that is possible.
 
 Without a C compiler or the headers of Python the installation goes on, and meshlb is plain Python:
 it does the same, at a higher cost. `meshlb --version` says which one it is. `MESHLB_NATIVE=0`
@@ -18,6 +18,7 @@ import compileall
 import hashlib
 import os
 import sys
+from glob import glob
 from pathlib import Path
 
 from setuptools import Extension, setup
@@ -75,8 +76,8 @@ wanted = os.environ.get("MESHLB_NATIVE") or os.environ.get("MESHLB_COMPILE")
 
 fast_path = Extension(
     "meshlb.proxy._fast_path",
-    ["meshlb/proxy/_fast_path.c"],
-    depends=["meshlb/proxy/_fast_path_http.h"],
+    ["meshlb/proxy/native/module.c"],
+    depends=sorted(glob("meshlb/proxy/native/*.h")),
     extra_compile_args=["-O2", "-Wall", "-Wextra"],
     optional=wanted != "1",
 )

@@ -1,6 +1,6 @@
 """The fast path forwards ordinary HTTP/1.1 exchanges from socket to socket without Python code.
 
-`_fast_path.c` implements it. If no C compiler was available when meshlb was installed, everything
+The C code in `native/` implements it. If no C compiler was available when meshlb was installed, everything
 goes through `http1`, `exchange` and `upstream.connection`, with the same result at three times the
 cost. An exchange is ordinary if
 

@@ -36,7 +36,7 @@ SESSION_BYTES_MAX: Final = 2_048
 class KnownSession(NamedTuple):
     """The decision for the load-balancer cookies of a client on one route.
 
-    A client has several if pools share a host. `_fast_path.c` reads the fields in this order.
+    A client has several if pools share a host. The fast path reads the fields in this order.
     """
 
     backend: Backend

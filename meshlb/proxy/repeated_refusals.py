@@ -1,7 +1,7 @@
 """Remembers refusals that the fast path repeats, so that an attack on a limit costs little.
 
 A client beyond its limit has to wait, and gets the same response until then. Python sends the first
-one; `_fast_path.c` repeats it while it is valid, and counts the repetitions. Owns the data for
+one; the fast path repeats it while it is valid, and counts the repetitions. Owns the data for
 that. Must not know connections.
 """
 

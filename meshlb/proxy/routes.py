@@ -289,7 +289,7 @@ def is_for(host: bytes, asked: bytes) -> bool:
 
 
 class PathKind(IntEnum):
-    """How the path of a route is matched; `_fast_path.c` has the same numbers."""
+    """How the path of a route is matched; the fast path has the same numbers."""
 
     PATTERN = 0
     EXACT = 1

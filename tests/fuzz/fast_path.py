@@ -1,4 +1,4 @@
-"""Two readers of the usual exchange, `_fast_path.c` and the parsers in Python: they never differ.
+"""Two readers of the usual exchange, the fast path and the parsers in Python: they never differ.
 
 The native one may leave anything to Python. What it takes, Python takes too, as a usual request or
 response, and forwards byte by byte as the native one does.

@@ -20,7 +20,7 @@ from meshlb.native import is_compiled
 pytestmark = [pytest.mark.peers, pytest.mark.slow]
 
 REPOSITORY = Path(__file__).parents[2]
-SOURCE = Path("meshlb/proxy/_fast_path.c")
+SOURCE = Path("meshlb/proxy/native/module.c")
 SUFFIX = sysconfig.get_config_var("EXT_SUFFIX")
 OPTIONS = [
     *("-g", "-O0", "-fPIC", "-shared", "-Wall", "-Wextra", "-Werror"),
@@ -60,7 +60,7 @@ def test_nothing_is_read_or_written_out_of_bounds(copy: Path) -> None:
         pytest.skip("gcc is not installed")
     libraries = library("libasan.so"), library("libubsan.so")
     include = f"-I{sysconfig.get_path('include')}"
-    built = copy / SOURCE.with_name("_fast_path" + SUFFIX)
+    built = copy / SOURCE.parent.with_name("_fast_path" + SUFFIX)
     subprocess.run(["gcc", *OPTIONS, include, SOURCE, "-o", built], cwd=copy, check=True)
     tested = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *TESTS],

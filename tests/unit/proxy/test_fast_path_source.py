@@ -6,21 +6,23 @@ from pathlib import Path
 import meshlb
 
 ROOT = Path(meshlb.__file__).parent
-SOURCE = ROOT / "proxy" / "_fast_path.c"
-READERS = SOURCE.with_name("_fast_path_http.h")
+FILES = sorted((ROOT / "proxy" / "native").glob("*.[ch]"))
+DECIDING = [path for path in FILES if not path.stem.endswith("_syntax")]
+"""The others read and write a protocol, whose numbers and words its specification fixes."""
 NUMBERS_MAX = 99
 """Smaller ones count and index."""
 
 MS_PER_S = "1000"
 
 
-def code_of(path: Path) -> str:
-    """Without comments."""
-    return re.sub(r"/\*.*?\*/", "", path.read_text(), flags=re.DOTALL)
+def code_of(paths: list[Path]) -> str:
+    """Return their text without comments."""
+    text = "".join(path.read_text() for path in paths)
+    return re.sub(r"/\*.*?\*/", "", text, flags=re.DOTALL)
 
 
 def test_no_limit_of_the_compiled_part_has_the_name_of_one_in_python() -> None:
-    own = re.findall(r"^#define ([A-Z_]+) \d+$", code_of(SOURCE) + code_of(READERS), re.MULTILINE)
+    own = re.findall(r"^#define ([A-Z_]+) \d+$", code_of(FILES), re.MULTILINE)
     stated = {
         name
         for path in ROOT.rglob("*.py")
@@ -31,20 +33,20 @@ def test_no_limit_of_the_compiled_part_has_the_name_of_one_in_python() -> None:
 
 
 def test_whatever_else_it_goes_by_is_asked_of_python() -> None:
-    asked = re.findall(r'LIMIT\(\w+, (\w+), "([\w.]+)"\)', SOURCE.read_text())
-    asked += re.findall(r'OBJECT\((\w+), "([\w.]+)"\)', SOURCE.read_text())
+    asked = re.findall(r'LIMIT\(\w+, (\w+), "([\w.]+)"\)', code_of(FILES))
+    asked += re.findall(r'OBJECT\((\w+), "([\w.]+)"\)', code_of(FILES))
     assert len(asked) > 10
     for name, module in asked:
         stating = ROOT.joinpath(*module.split(".")).with_suffix(".py").read_text()
         assert re.search(rf"^(?:\w+, )*{name}\b", stating, re.MULTILINE)
-    code = re.sub(r"^#define.*$", "", code_of(SOURCE), flags=re.MULTILINE)
+    code = re.sub(r"^#define.*$", "", code_of(DECIDING), flags=re.MULTILINE)
     numbers = set(re.findall(r"(?<![\w.\"])\d+(?![\w.\"])", re.sub(r'"[^"\n]*"', '""', code)))
     assert {each for each in numbers if int(each) > NUMBERS_MAX} <= {MS_PER_S}
 
 
 def test_it_writes_and_looks_for_no_words_of_its_own() -> None:
     texts = re.findall(
-        r'\b(?:APPEND|NAMED|BEGINS|strcmp|memmem)\([^;]*?"([^"\n]*)"', code_of(SOURCE)
+        r'\b(?:APPEND|NAMED|BEGINS|strcmp|memmem)\([^;]*?"([^"\n]*)"', code_of(DECIDING)
     )
     assert texts
     assert [text for text in texts if re.search(r"[A-Za-z]{2}", text)] == []

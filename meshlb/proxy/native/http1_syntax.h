@@ -1,6 +1,6 @@
 /* The usual request and response of HTTP/1.1: what they say, and what is forwarded of them.
  *
- * A part of `_fast_path.c` that knows bytes alone, and nothing of Python. It reads a part of the grammar
+ * This file knows bytes alone, and nothing of Python. It reads a part of the grammar
  * of `core.protocols`, and writes what that would write; everything else it leaves "for Python".
  */
 
@@ -9,7 +9,7 @@
 #include <string.h>
 #include <time.h>
 
-/* Limits that Python states; `_fast_path.c` asks it for them. */
+/* Limits that Python states; `python_objects.h` asks it for them. */
 static struct {
     long fields_max;
     long session_bytes_max;

@@ -1,0 +1,289 @@
+/* The type `FastPath`, which takes the events of a reactor; see `net/reactor.py`. */
+
+static int
+FastPath_init(FastPath *self, PyObject *args, PyObject *kwargs)
+{
+    static char *names[] = {"reactor",  "clock",   "epoll",    "ration",
+                            "handlers", "changed", "rationed", NULL};
+    PyObject *reactor, *clock, *handlers, *changed, *rationed;
+    int epoll_fd, ration_fd;
+    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "$OOiiO!O!O:FastPath", names, &reactor, &clock,
+                                     &epoll_fd, &ration_fd, &PyDict_Type, &handlers, &PyDict_Type,
+                                     &changed, &rationed))
+        return -1;
+    if (self->handlers != NULL) {
+        PyErr_SetString(PyExc_RuntimeError, "made already");
+        return -1;
+    }
+    self->epoll_fd = epoll_fd;
+    self->ration_fd = ration_fd;
+    PyObject *batch = PyObject_GetAttrString(reactor, "batch");
+    if (batch == NULL)
+        return -1;
+    self->batch = PyLong_AsUnsignedLong(batch); /* The reactor may have run for a while. */
+    Py_DECREF(batch);
+    self->reactor = Py_NewRef(reactor);
+    self->clock = Py_NewRef(clock);
+    self->handlers = Py_NewRef(handlers);
+    self->changed = Py_NewRef(changed);
+    self->rationed = Py_NewRef(rationed);
+    self->events = PyMem_Calloc(BATCH_EVENTS_MAX, sizeof(*self->events));
+    self->in = PyMem_Malloc(READ_BYTES);
+    self->out = PyMem_Malloc(out_bytes());
+    self->key = PyMem_Malloc(key_bytes());
+    if (self->events == NULL || self->in == NULL || self->out == NULL || self->key == NULL) {
+        PyErr_NoMemory();
+        return -1;
+    }
+    self->now = PyFloat_FromDouble(0.0);
+    self->nothing = PyFloat_FromDouble(0.0);
+    self->forever = PyFloat_FromDouble(Py_HUGE_VAL);
+    self->failed = Py_NewRef(Py_None);
+    return self->now == NULL || self->nothing == NULL || self->forever == NULL ? -1 : 0;
+}
+
+static int
+FastPath_traverse(FastPath *self, visitproc visit, void *arg)
+{
+    Py_VISIT(self->reactor);
+    Py_VISIT(self->clock);
+    Py_VISIT(self->handlers);
+    Py_VISIT(self->changed);
+    Py_VISIT(self->rationed);
+    Py_VISIT(self->failed);
+    for (size_t fd = 0; fd < self->room; fd++) {
+        Flight *flight = self->flights[fd];
+        if (flight != NULL && (size_t)flight->client_fd == fd) {
+            Py_VISIT(flight->connection);
+            Py_VISIT(flight->upstream);
+            Py_VISIT(flight->session);
+        }
+    }
+    return 0;
+}
+
+static int
+FastPath_clear(FastPath *self)
+{
+    for (size_t fd = 0; fd < self->room; fd++)
+        if (self->flights[fd] != NULL)
+            end_flight(self, self->flights[fd]);
+    Py_CLEAR(self->reactor);
+    Py_CLEAR(self->clock);
+    Py_CLEAR(self->handlers);
+    Py_CLEAR(self->changed);
+    Py_CLEAR(self->rationed);
+    Py_CLEAR(self->failed);
+    return 0;
+}
+
+static void
+FastPath_dealloc(FastPath *self)
+{
+    PyObject_GC_UnTrack(self);
+    FastPath_clear(self);
+    while (self->free != NULL) {
+        Flight *flight = self->free;
+        self->free = flight->next_free;
+        PyMem_Free(flight->head);
+        PyMem_Free(flight);
+    }
+    PyMem_Free(self->flights);
+    PyMem_Free(self->events);
+    PyMem_Free(self->in);
+    PyMem_Free(self->out);
+    PyMem_Free(self->key);
+    Py_CLEAR(self->now);
+    Py_CLEAR(self->nothing);
+    Py_CLEAR(self->forever);
+    Py_TYPE(self)->tp_free((PyObject *)self);
+}
+
+/* The event mask less what the descriptor is watched for no longer; see `net.reactor`. */
+static uint32_t
+still_watched(FastPath *self, PyObject *fd, uint32_t mask)
+{
+    if (!PyDict_GET_SIZE(self->changed))
+        return mask;
+    PyObject *left = PyDict_GetItemWithError(self->changed, fd);
+    return left == NULL ? mask : mask & (uint32_t)PyLong_AsLong(left);
+}
+
+static int
+handle_event(FastPath *self, struct epoll_event *event)
+{
+    int result = -1, number = event->data.fd;
+    uint32_t ready = event->events;
+    if (ready & (EPOLLRDHUP | EPOLLERR | EPOLLHUP)) {
+        if (self->ends == ENDS_MAX)
+            return 0;
+        self->ends++;
+        if (ready & EPOLLIN) /* Who reads finds the end behind what has come before it. */
+            ready &= ~(uint32_t)EPOLLRDHUP;
+    }
+    PyObject *fd = PyLong_FromLong(number);
+    if (fd == NULL)
+        return -1;
+    PyObject *handler = PyDict_GetItemWithError(self->handlers, fd);
+    uint32_t mask = handler == NULL ? 0 : still_watched(self, fd, ready);
+    if (!mask) {
+        result = 0;
+        if (handler == NULL && number == self->ration_fd) {
+            PyObject *done = sync_reactor(self) < 0 ? NULL : PyObject_CallNoArgs(self->rationed);
+            Py_XDECREF(done);
+            result = done == NULL ? -1 : 0;
+        }
+        Py_DECREF(fd);
+        return result;
+    }
+    Py_INCREF(handler);
+    int taken = 0;
+    Flight *flight = (size_t)number < self->room ? self->flights[number] : NULL;
+    if (flight != NULL) {
+        int awaited_fd = flight->rest.is_over ? flight->upstream_fd : flight->client_fd;
+        if (number != awaited_fd || mask != EPOLLIN)
+            taken = resume_python(self, flight);
+        else if (flight->rest.is_over)
+            taken = receive_response(self, flight);
+        else
+            taken = receive_body(self, flight);
+    }
+    else if (mask == EPOLLIN && PyMethod_Check(handler)) {
+        PyObject *connection = PyMethod_GET_SELF(handler);
+        if ((PyObject *)Py_TYPE(connection) == connection_class)
+            taken = receive_request(self, number, connection);
+    }
+    if (taken)
+        result = taken < 0 ? -1 : 0;
+    else {
+        PyObject *events = PyLong_FromUnsignedLong(mask);
+        PyObject *done =
+            events == NULL || sync_reactor(self) < 0 ? NULL : PyObject_CallOneArg(handler, events);
+        Py_XDECREF(events);
+        Py_XDECREF(done);
+        result = done == NULL ? -1 : 0;
+    }
+    if (result < 0)
+        Py_XSETREF(self->failed, PyTuple_Pack(2, fd, handler));
+    Py_DECREF(handler);
+    Py_DECREF(fd);
+    return result;
+}
+
+/* Begins the next batch with what is ready now. -1 with an exception. */
+static int
+poll_ready(FastPath *self)
+{
+    if (PyDict_GET_SIZE(self->changed))
+        PyDict_Clear(self->changed);
+    int ready = epoll_wait(self->epoll_fd, self->events, BATCH_EVENTS_MAX, 0);
+    if (ready < 0 && errno != EINTR) {
+        PyErr_SetFromErrno(PyExc_OSError);
+        return -1;
+    }
+    PyObject *now = PyObject_CallNoArgs(self->clock);
+    if (now == NULL)
+        return -1;
+    Py_SETREF(self->now, now);
+    self->now_s = PyFloat_AsDouble(now);
+    self->ready = ready < 0 ? 0 : ready;
+    self->next = self->ends = 0;
+    self->batch++;
+    self->is_synced = 0;
+    return 0;
+}
+
+/* Waits for the next event; 1 if there is one, and nobody else has something to do. */
+static int
+wait_for_more(FastPath *self, double until, int trio_fd)
+{
+    double left_s = until - self->now_s;
+    if (left_s <= 0)
+        return 0;
+    int timeout_ms = left_s < DIRECT_POLL_S ? (int)(left_s * 1000) + 1 : (int)(DIRECT_POLL_S * 1000);
+    struct pollfd both[] = {{self->epoll_fd, POLLIN, 0}, {trio_fd, POLLIN, 0}};
+    int found;
+    Py_BEGIN_ALLOW_THREADS
+    found = poll(both, 2, timeout_ms);
+    Py_END_ALLOW_THREADS
+    return found > 0 && !both[1].revents;
+}
+
+PyDoc_STRVAR(serve_doc, "serve(until, trio_fd) -> int\n\nSee `net.reactor.FastPath`.");
+
+static PyObject *
+FastPath_serve(FastPath *self, PyObject *const *args, Py_ssize_t count)
+{
+    if (count != 2) {
+        PyErr_SetString(PyExc_TypeError, "serve(until: float, trio_fd: int)");
+        return NULL;
+    }
+    double until = PyFloat_AsDouble(args[0]), look_at = 0;
+    int trio_fd = (int)PyLong_AsLong(args[1]);
+    if (PyErr_Occurred())
+        return NULL;
+    if (self->next == self->ready && poll_ready(self) < 0)
+        return NULL;
+    for (;;) {
+        while (self->next < self->ready)
+            if (handle_event(self, &self->events[self->next++]) < 0)
+                return NULL;
+        if (self->is_synced || !self->ready || trio_fd < 0)
+            break;
+        if (self->ready < BUSY_EVENTS_MIN || self->now_s >= look_at) {
+            if (!wait_for_more(self, until, trio_fd))
+                break;
+            look_at = self->now_s + YIELD_S_MAX;
+        }
+        if (poll_ready(self) < 0)
+            return NULL;
+    }
+    if (sync_reactor(self) < 0)
+        return NULL;
+    return PyLong_FromLong(self->ready);
+}
+
+PyDoc_STRVAR(leave_doc, "leave(fd) -> None\n\n"
+                         "Have Python go on with what is under way here for the client behind `fd`.");
+
+static PyObject *
+FastPath_leave(FastPath *self, PyObject *number)
+{
+    long fd = PyLong_AsLong(number);
+    if (fd == -1 && PyErr_Occurred())
+        return NULL;
+    Flight *flight = fd >= 0 && (size_t)fd < self->room ? self->flights[fd] : NULL;
+    if (flight == NULL || flight->client_fd != fd) {
+        PyErr_SetString(PyExc_KeyError, "nothing is under way for this client");
+        return NULL;
+    }
+    if (resume_python(self, flight) < 0)
+        return NULL;
+    Py_RETURN_NONE;
+}
+
+static PyMethodDef FastPath_methods[] = {
+    {"serve", (PyCFunction)(void (*)(void))FastPath_serve, METH_FASTCALL, serve_doc},
+    {"leave", (PyCFunction)FastPath_leave, METH_O, leave_doc},
+    {NULL, NULL, 0, NULL},
+};
+
+static PyMemberDef FastPath_members[] = {
+    {"ends", T_INT, offsetof(FastPath, ends), READONLY, "Connections that have ended in the last batch."},
+    {"failed", T_OBJECT, offsetof(FastPath, failed), READONLY, "Descriptor and handler."},
+    {NULL, 0, 0, 0, NULL},
+};
+
+static PyTypeObject FastPath_Type = {
+    PyVarObject_HEAD_INIT(NULL, 0)
+    .tp_name = "meshlb.proxy._fast_path.FastPath",
+    .tp_basicsize = sizeof(FastPath),
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
+    .tp_new = PyType_GenericNew,
+    .tp_init = (initproc)FastPath_init,
+    .tp_dealloc = (destructor)FastPath_dealloc,
+    .tp_traverse = (traverseproc)FastPath_traverse,
+    .tp_clear = (inquiry)FastPath_clear,
+    .tp_methods = FastPath_methods,
+    .tp_members = FastPath_members,
+};

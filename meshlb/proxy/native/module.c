@@ -1,0 +1,179 @@
+/* The fast path: ordinary exchanges, from socket to socket without Python code.
+ *
+ * `fast_path.py` says which exchanges are ordinary. One rule keeps this code and Python in agreement:
+ * this code never refuses or repairs anything, though it may repeat a refusal. Whatever it does not
+ * recognise in full goes to Python as it came, before a byte of it has been forwarded.
+ *
+ * The state of connections stays in the slots of their Python objects, which are read and written in
+ * place. The files below are compiled as one; each uses only those above it.
+ */
+
+#define PY_SSIZE_T_CLEAN
+#include <Python.h>
+#include <structmember.h>
+
+#include <errno.h>
+#include <poll.h>
+#include <stdint.h>
+#include <string.h>
+#include <strings.h>
+#include <sys/epoll.h>
+#include <sys/socket.h>
+
+#include "http1_syntax.h"
+#include "python_objects.h"
+#include "sessions.h"
+#include "rewriting.h"
+#include "rate_limits.h"
+#include "flights.h"
+#include "sockets.h"
+#include "exchange.h"
+#include "event_loop.h"
+
+/* What tests compare with the parsers in Python ---------------------------------------------- */
+
+PyDoc_STRVAR(read_request_doc,
+             "read_request(chunk, cookies, app_cookies) -> "
+             "(forward, host, session, body, is_over, is_chunked, left_bytes, is_last) | None"
+             "\n\n"
+             "What goes to the backend for a usual request, without the lines about its client.");
+
+static PyObject *
+module_read_request(PyObject *module, PyObject *args)
+{
+    (void)module;
+    Py_ssize_t size;
+    const char *head;
+    PyObject *cookies, *app_cookies;
+    CookieNames names;
+    if (!PyArg_ParseTuple(args, "y#O!O!", &head, &size, &PyTuple_Type, &cookies, &PyTuple_Type,
+                          &app_cookies))
+        return NULL;
+    if (size > READ_BYTES)
+        Py_RETURN_NONE;
+    if (read_names(cookies, app_cookies, &names) < 0)
+        return NULL;
+    char *out = PyMem_Malloc(out_bytes() + key_bytes());
+    if (out == NULL) {
+        PyMem_Free((void *)names.at);
+        return PyErr_NoMemory();
+    }
+    Request request = {.key = out + out_bytes()};
+    char *end = read_request(head, size, names, out, &request);
+    PyObject *result =
+        end == NULL || !request.session.size
+            ? Py_NewRef(Py_None)
+            : Py_BuildValue("(y#y#y#y#iinO)", out, (Py_ssize_t)(end - out), request.host.at,
+                                    (Py_ssize_t)request.host.size, request.session.at,
+                                    (Py_ssize_t)request.session.size, request.body.at,
+                                    (Py_ssize_t)request.body.size, request.rest.is_over,
+                                    request.rest.is_chunked, (Py_ssize_t)request.rest.left_bytes,
+                                    request.is_last ? Py_True : Py_False);
+    PyMem_Free((void *)names.at);
+    PyMem_Free(out);
+    return result;
+}
+
+PyDoc_STRVAR(read_response_doc,
+             "read_response(pieces, is_head, is_last, at_s) -> "
+             "(forward, status, idle_s, may_begin_login, body_bytes, is_over, is_chunked, left_bytes, closes)"
+             " | None\n\n"
+             "What goes to the client for a usual response, of which `pieces` have come.");
+
+static PyObject *
+module_read_response(PyObject *module, PyObject *args)
+{
+    (void)module;
+    Py_ssize_t size, more_bytes;
+    const char *chunk, *more;
+    int is_head, is_last;
+    long long at_s;
+    if (!PyArg_ParseTuple(args, "(y#y#)ppL", &chunk, &size, &more, &more_bytes, &is_head, &is_last, &at_s))
+        return NULL;
+    if (size > READ_BYTES || more_bytes > READ_BYTES)
+        Py_RETURN_NONE;
+    char *out = PyMem_Malloc(out_bytes() + READ_BYTES);
+    if (out == NULL)
+        return PyErr_NoMemory();
+    Edits none = {.removed_count = 0, .added = {"", 0}};
+    Response response;
+    char *end = read_response(chunk, size, !is_head, is_last, at_s, &none, out, &response);
+    if (end != NULL && more_bytes) {
+        end = read_body(&response.rest, more, more + more_bytes) ? append(end, more, more_bytes) : NULL;
+        response.body_bytes += more_bytes;
+    }
+    PyObject *result =
+        end == NULL ? Py_NewRef(Py_None)
+                    : Py_BuildValue("(y#iiiniini)", out, (Py_ssize_t)(end - out), response.status,
+                                    response.idle_s, response.may_begin_login,
+                                    (Py_ssize_t)response.body_bytes, response.rest.is_over,
+                                    response.rest.is_chunked, (Py_ssize_t)response.rest.left_bytes,
+                                    response.closes);
+    PyMem_Free(out);
+    return result;
+}
+
+PyDoc_STRVAR(find_route_doc, "find_route(hosts, host, path) -> Route | None\n\n"
+                             "As `RouteTable.find`, of a host in `hosts`.");
+
+static PyObject *
+module_find_route(PyObject *module, PyObject *args)
+{
+    (void)module;
+    PyObject *hosts;
+    const char *host, *path;
+    Py_ssize_t host_bytes, path_bytes;
+    if (!PyArg_ParseTuple(args, "O!y#y#", &PyDict_Type, &hosts, &host, &host_bytes, &path, &path_bytes))
+        return NULL;
+    if (!path_bytes || path[0] != '/') {
+        PyErr_SetString(PyExc_ValueError, "the path has no slash");
+        return NULL;
+    }
+    PyObject *route = find_route(hosts, (Span){host, host_bytes}, (Span){path, path_bytes});
+    return route != NULL || PyErr_Occurred() ? Py_XNewRef(route) : Py_NewRef(Py_None);
+}
+
+PyDoc_STRVAR(admit_doc, "admit(limit, key, now) -> bool\n\n"
+                         "As `Limit.admit`; False: that has to be asked.");
+
+static PyObject *
+module_admit(PyObject *module, PyObject *args)
+{
+    (void)module;
+    PyObject *limit, *key, *now;
+    if (!PyArg_ParseTuple(args, "OSO!", &limit, &key, &PyFloat_Type, &now))
+        return NULL;
+    int done = admit(limit, key, now);
+    return done < 0 ? NULL : PyBool_FromLong(done);
+}
+
+static PyMethodDef module_methods[] = {
+    {"admit", module_admit, METH_VARARGS, admit_doc},
+    {"find_route", module_find_route, METH_VARARGS, find_route_doc},
+    {"read_request", module_read_request, METH_VARARGS, read_request_doc},
+    {"read_response", module_read_response, METH_VARARGS, read_response_doc},
+    {NULL, NULL, 0, NULL},
+};
+
+static struct PyModuleDef module = {
+    PyModuleDef_HEAD_INIT,
+    .m_name = "meshlb.proxy._fast_path",
+    .m_doc = "The usual exchange of HTTP/1.1, in C; see `meshlb.proxy.fast_path`.",
+    .m_size = -1,
+    .m_methods = module_methods,
+};
+
+PyMODINIT_FUNC
+PyInit__fast_path(void)
+{
+    fill_kinds();
+    if (import_constants() < 0 || find_slots() < 0)
+        return NULL;
+    PyObject *made = PyModule_Create(&module);
+    if (made == NULL || PyModule_AddType(made, &Sessions_Type) < 0 ||
+        PyModule_AddType(made, &FastPath_Type) < 0) {
+        Py_XDECREF(made);
+        return NULL;
+    }
+    return made;
+}

@@ -1,0 +1,215 @@
+/* The constants, classes and slots of meshlb's Python code that the fast path uses.
+ *
+ * Python alone defines them. They are looked up by name when the module is imported, so the import
+ * fails if one of them has been renamed there and not here.
+ */
+
+/* Numbers that hold here as in Python, which alone states them: type, name, module. */
+#define LIMITS(LIMIT) \
+    LIMIT(long, READ_BYTES, "net.stream") \
+    LIMIT(long, BATCH_EVENTS_MAX, "net.reactor") \
+    LIMIT(long, BUSY_EVENTS_MIN, "net.reactor") \
+    LIMIT(long, ENDS_MAX, "net.reactor") \
+    LIMIT(double, YIELD_S_MAX, "net.reactor") \
+    LIMIT(double, DIRECT_POLL_S, "net.direct_poll") \
+    LIMIT(long, IDLE_CONNECTIONS_MAX, "upstream.backend") \
+    LIMIT(double, UNSTATED_IDLE_S, "upstream.connection") \
+    LIMIT(long, FAILURE_STATUS_MIN, "upstream.outcome") \
+    LIMIT(double, IDLE_MARGIN_S, "core.protocols.response") \
+    LIMIT(long, ENDED_MAX, "proxy.request_counts") \
+    LIMIT(double, QUICK_S, "proxy.request_counts") \
+    LIMIT(long, QUICK_STATUS, "proxy.request_counts") \
+    LIMIT(long, FIELDS_MAX, "core.protocols.fields") \
+    LIMIT(long, SESSION_BYTES_MAX, "proxy.known_sessions") \
+    LIMIT(long, LEAST_BYTES, "proxy.compression")
+
+#define DECLARE_LIMIT(type, name, module) static type name;
+LIMITS(DECLARE_LIMIT)
+
+/* Texts and other objects, likewise: name, module. */
+#define OBJECTS(OBJECT) \
+    OBJECT(CLIENT, "proxy.headers") \
+    OBJECT(HOST, "proxy.headers") \
+    OBJECT(HINTS, "core.affinity.issued_session_ids") \
+    OBJECT(ADMIT, "core.limits") \
+    OBJECT(TAKE_BACK, "core.limits") \
+    OBJECT(IS_FULL, "upstream.capacity") \
+    OBJECT(GAINS, "proxy.compression") \
+    OBJECT(HEAD, "proxy.http1") \
+    OBJECT(FAST, "proxy.http1")
+
+#define DECLARE_OBJECT(name, module) static PyObject *name##_OBJECT;
+OBJECTS(DECLARE_OBJECT)
+
+static PyObject *
+import_attribute(const char *module, const char *name)
+{
+    PyObject *imported = PyImport_ImportModule(module);
+    PyObject *value = imported == NULL ? NULL : PyObject_GetAttrString(imported, name);
+    Py_XDECREF(imported);
+    return value;
+}
+
+static int
+import_number(const char *module, const char *name, double *number)
+{
+    PyObject *value = import_attribute(module, name);
+    *number = value == NULL ? -1 : PyFloat_AsDouble(value);
+    Py_XDECREF(value);
+    return PyErr_Occurred() ? -1 : 0;
+}
+
+/* Asks Python for all of them; -1 with an exception. */
+static int
+import_constants(void)
+{
+#define ASK_OBJECT(name, module) \
+    if ((name##_OBJECT = import_attribute("meshlb." module, #name)) == NULL) \
+        return -1;
+    OBJECTS(ASK_OBJECT)
+    double number;
+#define ASK_LIMIT(type, name, module) \
+    if (import_number("meshlb." module, #name, &number) < 0) \
+        return -1; \
+    name = (type)number;
+    LIMITS(ASK_LIMIT)
+    heads.fields_max = FIELDS_MAX;
+    heads.session_bytes_max = SESSION_BYTES_MAX;
+    return 0;
+}
+
+/* The classes whose objects are looked into here: as `SLOTS` calls them, name, module. */
+#define CLASSES(CLASS) \
+    CLASS(connection, Http1Connection, "proxy.http1") \
+    CLASS(exchange, Exchange, "proxy.exchange") \
+    CLASS(upstream, Upstream, "upstream.connection") \
+    CLASS(backend, Backend, "upstream.backend") \
+    CLASS(capacity, Capacity, "upstream.capacity") \
+    CLASS(paths, Paths, "proxy.routes") \
+    CLASS(route, Route, "proxy.route") \
+    CLASS(edits, HeaderEdits, "proxy.headers") \
+    CLASS(context, ListenerContext, "proxy.context") \
+    CLASS(requests, RequestCounts, "proxy.request_counts") \
+    CLASS(latest, Latest, "proxy.request_counts") \
+    CLASS(limit, Limit, "core.limits") \
+    CLASS(bucket, Bucket, "core.limits") \
+    CLASS(refused, Refused, "proxy.repeated_refusals") \
+    CLASS(repeated, Repeated, "proxy.repeated_refusals")
+
+#define DECLARE_CLASS(owner, name, module) static PyObject *owner##_class;
+CLASSES(DECLARE_CLASS)
+static PyObject *socket_class; /* Of sockets without TLS. */
+
+/* The slots that are read or written here, by the class that has them. */
+#define SLOTS(SLOT) \
+    SLOT(connection, phase) SLOT(connection, _buffer) SLOT(connection, _ended) \
+    SLOT(connection, backlog) SLOT(connection, _sock) SLOT(connection, progress_at) \
+    SLOT(connection, _phase_since) SLOT(connection, _context) SLOT(connection, exchange) \
+    SLOT(connection, client) SLOT(connection, secure) \
+    SLOT(exchange, _kept) \
+    SLOT(upstream, _sock) SLOT(upstream, fd) SLOT(upstream, closed) SLOT(upstream, backlog) \
+    SLOT(upstream, progress_at) SLOT(upstream, idle_s_max) SLOT(upstream, reused) \
+    SLOT(upstream, connect_s) \
+    SLOT(backend, idle) SLOT(backend, connections) SLOT(backend, occupancy) \
+    SLOT(backend, takes_pinned) SLOT(backend, whole) SLOT(backend, spreads) SLOT(backend, failures) \
+    SLOT(backend, capacity) SLOT(capacity, waiting) SLOT(capacity, roaming) \
+    SLOT(capacity, part) SLOT(capacity, part_until) \
+    SLOT(paths, _exact) SLOT(paths, _prefixes) SLOT(paths, _depth) SLOT(paths, _beginnings) \
+    SLOT(paths, _patterns) \
+    SLOT(route, id) SLOT(route, rewrites) SLOT(route, strip) SLOT(route, maps_places) \
+    SLOT(route, prefix_line) SLOT(route, by_client) SLOT(route, behind) SLOT(route, redirect) \
+    SLOT(route, max_body_bytes) SLOT(route, maps_cookies) SLOT(route, by_request) \
+    SLOT(route, request_edits) SLOT(route, response_edits) SLOT(route, compresses) \
+    SLOT(edits, _names) SLOT(edits, _constant) SLOT(edits, _varying) \
+    SLOT(context, sessions) SLOT(context, draining) SLOT(context, parking) \
+    SLOT(context, access_log) SLOT(context, requests) \
+    SLOT(requests, latest) \
+    SLOT(latest, quick) SLOT(latest, quick_s) SLOT(latest, quick_bytes) SLOT(latest, ended) \
+    SLOT(limit, _buckets) SLOT(limit, _rate_per_s) SLOT(limit, _brim) SLOT(limit, _credit_max) \
+    SLOT(limit, _calm) SLOT(limit, _warm) SLOT(limit, _heat_max) \
+    SLOT(bucket, at) SLOT(bucket, level) SLOT(bucket, credit) SLOT(bucket, heat) \
+    SLOT(bucket, untold) SLOT(bucket, is_news) \
+    SLOT(refused, answer) SLOT(refused, until) SLOT(refused, repeated) SLOT(repeated, times)
+
+#define DECLARE(owner, name) Py_ssize_t owner##_##name;
+static struct {
+    SLOTS(DECLARE)
+} offsets;
+
+static inline PyObject *
+get(PyObject *object, Py_ssize_t offset)
+{
+    return *(PyObject **)((char *)object + offset);
+}
+
+static inline void
+set(PyObject *object, Py_ssize_t offset, PyObject *value)
+{
+    PyObject **slot = (PyObject **)((char *)object + offset), *old = *slot;
+    *slot = Py_NewRef(value);
+    Py_XDECREF(old);
+}
+
+#define GET(owner, name, object) get(object, offsets.owner##_##name)
+#define SET(owner, name, object, value) set(object, offsets.owner##_##name, value)
+
+static int
+find_slot(PyObject *type, const char *name, Py_ssize_t *offset)
+{
+    PyObject *descriptor = PyObject_GetAttrString(type, name);
+    if (descriptor == NULL)
+        return -1;
+    if (!Py_IS_TYPE(descriptor, &PyMemberDescr_Type)) {
+        PyErr_Format(PyExc_TypeError, "%R has no slot %s", type, name);
+        Py_DECREF(descriptor);
+        return -1;
+    }
+    *offset = ((PyMemberDescrObject *)descriptor)->d_member->offset;
+    Py_DECREF(descriptor);
+    return 0;
+}
+
+/* Asks Python for the classes, and where their objects have the slots; -1 with an exception. */
+static int
+find_slots(void)
+{
+#define ASK_CLASS(owner, name, module) \
+    if ((owner##_class = import_attribute("meshlb." module, #name)) == NULL) \
+        return -1;
+    CLASSES(ASK_CLASS)
+#define FIND(owner, name) \
+    if (find_slot(owner##_class, #name, &offsets.owner##_##name) < 0) \
+        return -1;
+    SLOTS(FIND)
+    socket_class = import_attribute("socket", "socket");
+    return socket_class == NULL ? -1 : 0;
+}
+
+static inline double
+number(PyObject *object, Py_ssize_t offset)
+{
+    return PyFloat_AsDouble(get(object, offset));
+}
+
+static int
+set_number(PyObject *object, Py_ssize_t offset, double value)
+{
+    PyObject *number = PyFloat_FromDouble(value);
+    if (number == NULL)
+        return -1;
+    set(object, offset, number);
+    Py_DECREF(number);
+    return 0;
+}
+
+#define NUMBER(owner, name, object) number(object, offsets.owner##_##name)
+#define SET_NUMBER(owner, name, object, value) set_number(object, offsets.owner##_##name, value)
+
+static PyObject *
+look_up(PyObject *by_bytes, const char *at, size_t size)
+{
+    PyObject *key = PyBytes_FromStringAndSize(at, size);
+    PyObject *found = key == NULL ? NULL : PyDict_GetItemWithError(by_bytes, key);
+    Py_XDECREF(key);
+    return found;
+}

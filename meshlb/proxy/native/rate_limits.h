@@ -1,0 +1,51 @@
+/* The request limits of routes; see `core/limits.py`. */
+
+/* As `Limit.admit`, of a client that is counted already and is let in, and of whom the others need not
+ * hear anew. 1: done; 0: nothing has changed, and Python has to say; -1 with an exception. */
+static int
+admit(PyObject *limit, PyObject *key, PyObject *now)
+{
+    PyObject *bucket = PyDict_GetItemWithError(GET(limit, _buckets, limit), key);
+    if (bucket == NULL)
+        return PyErr_Occurred() ? -1 : 0;
+    double level = NUMBER(bucket, level, bucket), credit = NUMBER(bucket, credit, bucket);
+    double heat = NUMBER(bucket, heat, bucket), untold = NUMBER(bucket, untold, bucket);
+    double warm = NUMBER(limit, _warm, limit);
+    double leaks = (PyFloat_AsDouble(now) - NUMBER(bucket, at, bucket)) * NUMBER(limit, _rate_per_s, limit);
+    int is_news = GET(bucket, is_news, bucket) == Py_True, is_later = leaks > 0;
+    if (is_later) {
+        level -= leaks;
+        if (level < 0) {
+            credit = Py_MIN(credit - level, NUMBER(limit, _credit_max, limit));
+            level = 0;
+        }
+        heat = Py_MAX(heat - leaks * NUMBER(limit, _calm, limit), 0);
+        if (!is_news)
+            untold = Py_MAX(untold - leaks, 0);
+    }
+    heat = Py_MIN(heat + 1, NUMBER(limit, _heat_max, limit));
+    if (level > NUMBER(limit, _brim, limit) || (warm && heat > warm && !is_news) || PyErr_Occurred())
+        return PyErr_Occurred() ? -1 : 0;
+    if (is_later)
+        SET(bucket, at, bucket, now);
+    if (SET_NUMBER(bucket, level, bucket, level + 1) < 0 ||
+        (credit != NUMBER(bucket, credit, bucket) && SET_NUMBER(bucket, credit, bucket, credit) < 0))
+        return -1;
+    if (warm && (SET_NUMBER(bucket, heat, bucket, heat) < 0 ||
+                 SET_NUMBER(bucket, untold, bucket, untold + 1) < 0))
+        return -1;
+    return 1;
+}
+
+/* Calls a method of the limit of `session`, which is a `core.limits.Limit`, with the key of the client, and
+ * `now` unless that is NULL. 1 unless it says False; -1 with an exception. */
+static int
+call_limit(PyObject *session, PyObject *method, PyObject *now)
+{
+    PyObject *limit = PyTuple_GET_ITEM(session, SESSION_LIMIT);
+    if (limit == Py_None)
+        return 1;
+    PyObject *said = PyObject_CallMethodObjArgs(limit, method, PyTuple_GET_ITEM(session, LIMIT_KEY), now, NULL);
+    Py_XDECREF(said);
+    return said == NULL ? -1 : said != Py_False;
+}
