@@ -94,6 +94,7 @@ UNMIRRORED = {
         f"meshlb/{name}.py": "tests/runtime/proxy: seen from both ends of real sockets"
         for name in (
             "proxy/context",
+            "proxy/http2_stream",
             "proxy/listener",
             "proxy/login_settings",
             "proxy/request_state",

@@ -39,12 +39,8 @@ from meshlb.core.protocols.http2 import (
     response_lines,
     trailer_lines,
 )
-from meshlb.core.protocols.http2_session import (
-    ErrorCode,
-    Http2Session,
-    SessionError,
-    StreamState,
-)
+from meshlb.core.protocols.http2_frames import ErrorCode
+from meshlb.core.protocols.http2_session import Http2Session, SessionError, StreamState
 from meshlb.core.protocols.response import NO_CONTENT, NOT_MODIFIED, ResponseParser
 from meshlb.errors import UpstreamError
 from meshlb.net.connecting import describe_address

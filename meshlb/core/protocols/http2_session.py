@@ -16,9 +16,7 @@ bounded. A stream starts with a small window, which grows as its data is used, o
 all streams share.
 """
 
-import enum
 import math
-import struct
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
@@ -31,14 +29,39 @@ from meshlb.core.protocols.hpack import (
     HpackError,
     TooLongListError,
 )
-from meshlb.core.protocols.http2 import PREFACE_HEAD
-
-PREFACE: Final = PREFACE_HEAD + b"SM\r\n\r\n"
-"""The bytes with which the client starts."""
-
-FRAME_BYTES_MAX: Final = 16_384
-"""The largest frame that is accepted here, which is the smallest limit that HTTP/2 allows. A larger
-one ends the connection."""
+from meshlb.core.protocols.http2_frames import (
+    ACK,
+    CONTINUATION,
+    DATA,
+    ENABLE_CONNECT_PROTOCOL,
+    ENABLE_PUSH,
+    END_HEADERS,
+    END_STREAM,
+    FIRST_WINDOW,
+    FRAME_BYTES_MAX,
+    FRAME_HEAD,
+    FRAME_HEAD_BYTES,
+    GOAWAY,
+    HAS_PRIORITY,
+    HEADERS,
+    INITIAL_WINDOW_SIZE,
+    MAX_CONCURRENT_STREAMS,
+    MAX_FRAME_SIZE,
+    MAX_HEADER_LIST_SIZE,
+    NUMBER,
+    PADDED,
+    PING,
+    PREFACE,
+    PRIORITY,
+    PUSH_PROMISE,
+    RST_STREAM,
+    SETTING,
+    SETTINGS,
+    TWO_NUMBERS,
+    WINDOW_MAX,
+    WINDOW_UPDATE,
+    ErrorCode,
+)
 
 CONTINUATIONS_MAX: Final = 16
 """The maximum number of CONTINUATION frames in one header list of a client. More of them end the
@@ -48,12 +71,6 @@ RESPONSE_CONTINUATIONS_MAX: Final = 64
 """The maximum number of CONTINUATION frames in one header list of a server. It is higher because
 many clients may share the connection: a list that is too long should fail only its own request."""
 
-WINDOW_MAX: Final = (1 << 31) - 1
-"""The largest window, and the highest stream number (RFC 9113 5.1.1, 6.9.1)."""
-
-FIRST_WINDOW: Final = 65_535
-"""The window of each side until it states another one (6.9.2)."""
-
 STREAMS_MAX_UNSTATED: Final = 100
 """The number of concurrent requests that a server is assumed to allow until it states a number."""
 
@@ -62,57 +79,8 @@ _RESETS_KNOWN: Final = 256
 still on their way are ignored."""
 
 
-class ErrorCode(enum.IntEnum):
-    """The reason why a stream or a connection ends (section 7)."""
-
-    NO_ERROR = 0x0
-    PROTOCOL_ERROR = 0x1
-    INTERNAL_ERROR = 0x2
-    FLOW_CONTROL_ERROR = 0x3
-    STREAM_CLOSED = 0x5
-    FRAME_SIZE_ERROR = 0x6
-    REFUSED_STREAM = 0x7
-    CANCEL = 0x8
-    COMPRESSION_ERROR = 0x9
-    ENHANCE_YOUR_CALM = 0xB
-    HTTP_1_1_REQUIRED = 0xD
-
-
-_DATA: Final = 0x0
-_HEADERS: Final = 0x1
-_PRIORITY: Final = 0x2
-_RST_STREAM: Final = 0x3
-_SETTINGS: Final = 0x4
-_PUSH_PROMISE: Final = 0x5
-_PING: Final = 0x6
-_GOAWAY: Final = 0x7
-_WINDOW_UPDATE: Final = 0x8
-_CONTINUATION: Final = 0x9
-
-_ACK: Final = 0x1
-_END_STREAM: Final = 0x1
-_END_HEADERS: Final = 0x4
-_PADDED: Final = 0x8
-_HAS_PRIORITY: Final = 0x20
-
 _LEAVING: Final = b"leaving?"
 """The payload of a PING that follows the first GOAWAY: a client that answers it has seen both."""
-
-_ENABLE_PUSH: Final = 0x2
-_MAX_CONCURRENT_STREAMS: Final = 0x3
-_INITIAL_WINDOW_SIZE: Final = 0x4
-_MAX_FRAME_SIZE: Final = 0x5
-_MAX_HEADER_LIST_SIZE: Final = 0x6
-_ENABLE_CONNECT_PROTOCOL: Final = 0x8
-
-_head = struct.Struct(">LBL")
-"""The head of a frame: its length in three bytes and its type in the fourth, flags, the stream."""
-
-_setting = struct.Struct(">HL")
-_number = struct.Struct(">L")
-_two_numbers = struct.Struct(">LL")
-
-_HEAD_BYTES: Final = _head.size
 
 
 class SessionError(Exception):
@@ -289,13 +257,13 @@ class Http2Session:
         self.streams: dict[int, StreamState] = {}
         self.streams_max = STREAMS_MAX_UNSTATED
         self.completed = self.resets = self.useless_frames = 0
-        settings = [(_INITIAL_WINDOW_SIZE, window_bytes), (_MAX_HEADER_LIST_SIZE, list_bytes_max)]
+        settings = [(INITIAL_WINDOW_SIZE, window_bytes), (MAX_HEADER_LIST_SIZE, list_bytes_max)]
         if is_client:
-            settings.append((_ENABLE_PUSH, 0))
+            settings.append((ENABLE_PUSH, 0))
         else:
-            settings += [(_MAX_CONCURRENT_STREAMS, streams_max), (_ENABLE_CONNECT_PROTOCOL, 1)]
+            settings += [(MAX_CONCURRENT_STREAMS, streams_max), (ENABLE_CONNECT_PROTOCOL, 1)]
         self._out = bytearray(PREFACE if is_client else b"")
-        self._write(_SETTINGS, 0, 0, b"".join([_setting.pack(*setting) for setting in settings]))
+        self._write(SETTINGS, 0, 0, b"".join([SETTING.pack(*setting) for setting in settings]))
         if whole_window > FIRST_WINDOW:
             self._grow(0, whole_window - FIRST_WINDOW)
 
@@ -315,7 +283,7 @@ class Http2Session:
         return frames
 
     def _write(self, kind: int, flags: int, stream_id: int, payload: bytes | bytearray) -> None:
-        self._out += _head.pack(len(payload) << 8 | kind, flags, stream_id)
+        self._out += FRAME_HEAD.pack(len(payload) << 8 | kind, flags, stream_id)
         self._out += payload
 
     def send_request(self, stream: StreamState, block: bytes, *, ended: bool) -> None:
@@ -340,15 +308,15 @@ class Http2Session:
         if self._owes_table_size:
             self._owes_table_size = False
             block = NO_TABLE + block
-        flags = _END_STREAM if ended else 0
+        flags = END_STREAM if ended else 0
         size_max = FRAME_BYTES_MAX
         if len(block) <= size_max:
-            self._write(_HEADERS, flags | _END_HEADERS, stream.stream_id, block)
+            self._write(HEADERS, flags | END_HEADERS, stream.stream_id, block)
         else:
-            self._write(_HEADERS, flags, stream.stream_id, block[:size_max])
+            self._write(HEADERS, flags, stream.stream_id, block[:size_max])
             for at in range(size_max, len(block), size_max):
-                flags = _END_HEADERS if at + size_max >= len(block) else 0
-                self._write(_CONTINUATION, flags, stream.stream_id, block[at : at + size_max])
+                flags = END_HEADERS if at + size_max >= len(block) else 0
+                self._write(CONTINUATION, flags, stream.stream_id, block[at : at + size_max])
         if ended:
             self._sent_end(stream)
 
@@ -366,11 +334,11 @@ class Http2Session:
         size, size_max = len(content), FRAME_BYTES_MAX
         self._use_window(stream, size)
         if size <= size_max:
-            self._write(_DATA, _END_STREAM if ended else 0, stream.stream_id, content)
+            self._write(DATA, END_STREAM if ended else 0, stream.stream_id, content)
         else:
             for at in range(0, size, size_max):
-                flags = _END_STREAM if ended and at + size_max >= size else 0
-                self._write(_DATA, flags, stream.stream_id, content[at : at + size_max])
+                flags = END_STREAM if ended and at + size_max >= size else 0
+                self._write(DATA, flags, stream.stream_id, content[at : at + size_max])
         if ended:
             self._sent_end(stream)
 
@@ -385,9 +353,9 @@ class Http2Session:
         self._use_window(stream, size)
         self._out += b"".join(
             (
-                _head.pack(block_size << 8 | _HEADERS, _END_HEADERS, stream.stream_id),
+                FRAME_HEAD.pack(block_size << 8 | HEADERS, END_HEADERS, stream.stream_id),
                 block,
-                _head.pack(size << 8 | _DATA, _END_STREAM, stream.stream_id),
+                FRAME_HEAD.pack(size << 8 | DATA, END_STREAM, stream.stream_id),
                 content,
             )
         )
@@ -432,7 +400,7 @@ class Http2Session:
             self._unacknowledged_bytes = 0
 
     def _grow(self, stream_id: int, by: int) -> None:
-        self._write(_WINDOW_UPDATE, 0, stream_id, _number.pack(by))
+        self._write(WINDOW_UPDATE, 0, stream_id, NUMBER.pack(by))
 
     def reset(self, stream: StreamState, code: ErrorCode) -> None:
         """End a stream early; it gets no more events."""
@@ -443,7 +411,7 @@ class Http2Session:
 
     def _refuse(self, stream_id: int, code: ErrorCode) -> None:
         self._reset_streams.append(stream_id)
-        self._write(_RST_STREAM, 0, stream_id, _number.pack(code))
+        self._write(RST_STREAM, 0, stream_id, NUMBER.pack(code))
 
     def announce_goaway(self) -> None:
         """Ask the client for no further requests; `send_goaway` follows once it has answered.
@@ -451,13 +419,13 @@ class Http2Session:
         Requests that are on their way until then are still accepted (6.8).
         """
         self._is_leaving = True
-        self._write(_GOAWAY, 0, 0, _two_numbers.pack(WINDOW_MAX, ErrorCode.NO_ERROR))
-        self._write(_PING, 0, 0, _LEAVING)
+        self._write(GOAWAY, 0, 0, TWO_NUMBERS.pack(WINDOW_MAX, ErrorCode.NO_ERROR))
+        self._write(PING, 0, 0, _LEAVING)
 
     def send_goaway(self, code: ErrorCode = ErrorCode.NO_ERROR) -> None:
         """Announce that no further requests are accepted; those under way continue."""
         self.has_sent_goaway = True
-        self._write(_GOAWAY, 0, 0, _two_numbers.pack(self._latest, code))
+        self._write(GOAWAY, 0, 0, TWO_NUMBERS.pack(self._latest, code))
 
     def _sent_end(self, stream: StreamState) -> None:
         stream.has_sent_end = True
@@ -499,12 +467,12 @@ class Http2Session:
             if not chunk.startswith(self._awaits):
                 raise SessionError(ErrorCode.PROTOCOL_ERROR, "no connection preface")
             at, self._awaits = len(self._awaits), b""
-        while end - at >= _HEAD_BYTES:
-            size_and_kind, flags, stream_id = _head.unpack_from(chunk, at)
+        while end - at >= FRAME_HEAD_BYTES:
+            size_and_kind, flags, stream_id = FRAME_HEAD.unpack_from(chunk, at)
             size = size_and_kind >> 8
             if size > FRAME_BYTES_MAX:
                 raise SessionError(ErrorCode.FRAME_SIZE_ERROR, "a frame is too long")
-            begin = at + _HEAD_BYTES
+            begin = at + FRAME_HEAD_BYTES
             if begin + size > end:
                 break
             at = begin + size
@@ -524,27 +492,27 @@ class Http2Session:
         """
         if self._block_of:
             return True
-        if len(self._begun) < _HEAD_BYTES or self._awaits:
+        if len(self._begun) < FRAME_HEAD_BYTES or self._awaits:
             return bool(self._begun)
-        size_and_kind, _, stream_id = _head.unpack_from(self._begun)
-        return size_and_kind & 0xFF != _DATA or stream_id & WINDOW_MAX not in self.streams
+        size_and_kind, _, stream_id = FRAME_HEAD.unpack_from(self._begun)
+        return size_and_kind & 0xFF != DATA or stream_id & WINDOW_MAX not in self.streams
 
     def _receive_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
-        if self._block_of and (kind != _CONTINUATION or stream_id != self._block_of):
+        if self._block_of and (kind != CONTINUATION or stream_id != self._block_of):
             raise SessionError(ErrorCode.PROTOCOL_ERROR, "a frame within a header block")
         if not self.has_settings:
-            if kind != _SETTINGS or flags & _ACK:
+            if kind != SETTINGS or flags & ACK:
                 raise SessionError(ErrorCode.PROTOCOL_ERROR, "the first frame is not SETTINGS")
             self.has_settings = True
-        if kind == _HEADERS:
+        if kind == HEADERS:
             self._receive_headers(flags, stream_id, payload)
-        elif kind == _DATA:
+        elif kind == DATA:
             self._receive_body(flags, stream_id, payload)
-        elif kind == _CONTINUATION:
+        elif kind == CONTINUATION:
             self._receive_continuation(flags, payload)
-        elif kind == _WINDOW_UPDATE:
+        elif kind == WINDOW_UPDATE:
             self._receive_window_update(stream_id, payload)
-        elif kind == _SETTINGS:
+        elif kind == SETTINGS:
             self._receive_settings(flags, stream_id, payload)
         else:
             self.useless_frames += 1
@@ -555,16 +523,16 @@ class Http2Session:
     def _receive_headers(self, flags: int, stream_id: int, payload: bytes) -> None:
         if not stream_id:
             raise SessionError(ErrorCode.PROTOCOL_ERROR, "HEADERS on stream 0")
-        if flags & _PADDED:
+        if flags & PADDED:
             payload = _unpadded(payload)
-        if flags & _HAS_PRIORITY:
+        if flags & HAS_PRIORITY:
             if len(payload) < 5:
                 raise SessionError(ErrorCode.FRAME_SIZE_ERROR, "HEADERS lacks its priority fields")
-            if _number.unpack_from(payload)[0] & WINDOW_MAX == stream_id:
+            if NUMBER.unpack_from(payload)[0] & WINDOW_MAX == stream_id:
                 raise SessionError(ErrorCode.PROTOCOL_ERROR, "a stream that depends on itself")
             payload = payload[5:]
-        self._block_ends = flags & _END_STREAM != 0
-        if flags & _END_HEADERS:
+        self._block_ends = flags & END_STREAM != 0
+        if flags & END_HEADERS:
             self._receive_block(stream_id, payload)
         else:
             self._block, self._block_of, self._block_frames = payload, stream_id, 0
@@ -577,7 +545,7 @@ class Http2Session:
         if self._block_frames > frames_max:
             raise SessionError(ErrorCode.ENHANCE_YOUR_CALM, "too many CONTINUATION frames")
         self._block += payload
-        if flags & _END_HEADERS:
+        if flags & END_HEADERS:
             stream_id, self._block_of = self._block_of, 0
             block, self._block = self._block, b""
             self._receive_block(stream_id, block)
@@ -634,11 +602,11 @@ class Http2Session:
 
     def _receive_body(self, flags: int, stream_id: int, payload: bytes) -> None:
         size = len(payload)
-        content = _unpadded(payload) if flags & _PADDED else payload
+        content = _unpadded(payload) if flags & PADDED else payload
         self._receive_window -= size
         if self._receive_window < 0:
             raise SessionError(ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the connection window")
-        ended = flags & _END_STREAM
+        ended = flags & END_STREAM
         if not (content or ended):
             self.useless_frames += 1
         stream = self.streams.get(stream_id)
@@ -697,7 +665,7 @@ class Http2Session:
         """Widen a window. The frame is useful if it returns what was used, even byte by byte."""
         if len(payload) != 4:
             raise SessionError(ErrorCode.FRAME_SIZE_ERROR, "a malformed WINDOW_UPDATE")
-        by = _number.unpack(payload)[0] & WINDOW_MAX
+        by = NUMBER.unpack(payload)[0] & WINDOW_MAX
         if not stream_id:
             self._send_window += by
             if self._send_window > self._widest_send_window:
@@ -721,24 +689,24 @@ class Http2Session:
     def _receive_settings(self, flags: int, stream_id: int, payload: bytes) -> None:
         if stream_id:
             raise SessionError(ErrorCode.PROTOCOL_ERROR, "SETTINGS on a stream other than 0")
-        if len(payload) % _setting.size or (flags & _ACK and payload):
+        if len(payload) % SETTING.size or (flags & ACK and payload):
             raise SessionError(ErrorCode.FRAME_SIZE_ERROR, "malformed SETTINGS")
-        if flags & _ACK:
+        if flags & ACK:
             return
         self.useless_frames += 1
-        for name, value in _setting.iter_unpack(payload):
-            if name == _INITIAL_WINDOW_SIZE:
+        for name, value in SETTING.iter_unpack(payload):
+            if name == INITIAL_WINDOW_SIZE:
                 self._set_initial_window(value)
-            elif name == _MAX_FRAME_SIZE:
+            elif name == MAX_FRAME_SIZE:
                 if not FRAME_BYTES_MAX <= value < 1 << 24:
                     raise SessionError(ErrorCode.PROTOCOL_ERROR, "a frame size that is not allowed")
-            elif name == _MAX_CONCURRENT_STREAMS:
+            elif name == MAX_CONCURRENT_STREAMS:
                 self.streams_max = value
-            elif name == _MAX_HEADER_LIST_SIZE:
+            elif name == MAX_HEADER_LIST_SIZE:
                 self.fields_bytes_max = value
-            elif name in (_ENABLE_PUSH, _ENABLE_CONNECT_PROTOCOL) and value > 1:
+            elif name in (ENABLE_PUSH, ENABLE_CONNECT_PROTOCOL) and value > 1:
                 raise SessionError(ErrorCode.PROTOCOL_ERROR, "a setting that is neither 0 nor 1")
-        self._write(_SETTINGS, _ACK, 0, b"")
+        self._write(SETTINGS, ACK, 0, b"")
 
     def _set_initial_window(self, size_bytes: int) -> None:
         if size_bytes > WINDOW_MAX:
@@ -751,7 +719,7 @@ class Http2Session:
 
     def _receive_other(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
         size = len(payload)
-        if kind == _RST_STREAM:
+        if kind == RST_STREAM:
             if size != 4:
                 raise SessionError(ErrorCode.FRAME_SIZE_ERROR, "a malformed RST_STREAM")
             if self._is_idle(stream_id) or not stream_id:
@@ -761,29 +729,29 @@ class Http2Session:
                 self.resets += 1
                 stream.has_sent_end = stream.has_received_end = True
                 self._remove(stream)
-                stream.on_reset(_number.unpack(payload)[0])
-        elif kind == _PING:
+                stream.on_reset(NUMBER.unpack(payload)[0])
+        elif kind == PING:
             if size != 8 or stream_id:
                 code = ErrorCode.PROTOCOL_ERROR if stream_id else ErrorCode.FRAME_SIZE_ERROR
                 raise SessionError(code, "a malformed PING")
-            if not flags & _ACK:
-                self._write(_PING, _ACK, 0, payload)
+            if not flags & ACK:
+                self._write(PING, ACK, 0, payload)
             elif self._is_leaving and payload == _LEAVING and not self.has_sent_goaway:
                 self.send_goaway()
-        elif kind == _GOAWAY:
+        elif kind == GOAWAY:
             if size < 8 or stream_id:
                 code = ErrorCode.PROTOCOL_ERROR if stream_id else ErrorCode.FRAME_SIZE_ERROR
                 raise SessionError(code, "a malformed GOAWAY")
             self.has_received_goaway = True
             if self._is_client:
-                self._refuse_streams(behind=_number.unpack_from(payload)[0] & WINDOW_MAX)
-        elif kind == _PRIORITY:
+                self._refuse_streams(behind=NUMBER.unpack_from(payload)[0] & WINDOW_MAX)
+        elif kind == PRIORITY:
             if size != 5 or not stream_id:
                 code = ErrorCode.FRAME_SIZE_ERROR if stream_id else ErrorCode.PROTOCOL_ERROR
                 raise SessionError(code, "a malformed PRIORITY")
-            if _number.unpack_from(payload)[0] & WINDOW_MAX == stream_id:
+            if NUMBER.unpack_from(payload)[0] & WINDOW_MAX == stream_id:
                 raise SessionError(ErrorCode.PROTOCOL_ERROR, "a stream that depends on itself")
-        elif kind == _PUSH_PROMISE:
+        elif kind == PUSH_PROMISE:
             raise SessionError(ErrorCode.PROTOCOL_ERROR, "PUSH_PROMISE, which is not allowed")
 
     def _refuse_streams(self, *, behind: int) -> None:

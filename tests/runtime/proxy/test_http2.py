@@ -11,7 +11,7 @@ from h2.events import ConnectionTerminated
 from hyperframe.frame import HeadersFrame, PingFrame, RstStreamFrame
 
 from meshlb.core.protocols.hpack import encode
-from meshlb.core.protocols.http2_session import FIRST_WINDOW, PREFACE
+from meshlb.core.protocols.http2_frames import FIRST_WINDOW, PREFACE
 from meshlb.proxy.http2 import STREAMS_MAX, UNREAD_BYTES_MAX
 from meshlb.proxy.http2_allowance import GIVEN_UP_MAX
 from meshlb.proxy.http2_departure import LEAVE_S

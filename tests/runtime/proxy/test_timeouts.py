@@ -8,7 +8,7 @@ import trio.testing
 from structlog.testing import capture_logs
 
 from meshlb.core.protocols.http2 import PREFACE_HEAD
-from meshlb.core.protocols.http2_session import PREFACE
+from meshlb.core.protocols.http2_frames import PREFACE
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import get, head, ok, post
 from tests.runtime.proxy.rig import Rig, eventually, scripted

@@ -12,14 +12,8 @@ from hyperframe.frame import ContinuationFrame, HeadersFrame
 
 from meshlb.core.protocols import http2_session
 from meshlb.core.protocols.hpack import Field, encode
-from meshlb.core.protocols.http2_session import (
-    FIRST_WINDOW,
-    PREFACE,
-    ErrorCode,
-    Http2Session,
-    RequestStream,
-    SessionError,
-)
+from meshlb.core.protocols.http2_frames import FIRST_WINDOW, PREFACE, ErrorCode
+from meshlb.core.protocols.http2_session import Http2Session, RequestStream, SessionError
 
 DATA, HEADERS, PRIORITY, RST, SETTINGS, PUSH, PING, GOAWAY, WINDOW, CONTINUATION = range(10)
 ACK = END_STREAM = 0x1
