@@ -77,6 +77,7 @@ class OpenSsl:
 
     def __init__(self, library: ctypes.PyDLL) -> None:
         """Look up the functions; raise AttributeError if one is missing."""
+        self._library = library
 
         def function(name: str, result: Any, *arguments: Any) -> Any:
             found = getattr(library, name)
@@ -174,6 +175,15 @@ class OpenSsl:
         self._set_hello_callback(_word(context, 0), callback, None)
         return callback
 
+    def address_of(self, name: str) -> int:
+        """Return the address of a function of the library, for code in C."""
+        return ctypes.cast(getattr(self._library, name), c_void_p).value or 0
+
+    @staticmethod
+    def connection_of(tls: object) -> int:
+        """Return the address of OpenSSL's `SSL` in `tls`, the `_ssl` object of a connection."""
+        return _word(tls, 1)
+
     def send_close_notify(self, tls: object) -> bool:
         """Send the close_notify alert; the peer's data can still be read.
 
@@ -186,7 +196,7 @@ class OpenSsl:
         Returns:
             False if the connection is broken, or the kernel's send buffer is full.
         """
-        if self._shut_down(_word(tls, 1)) >= 0:
+        if self._shut_down(self.connection_of(tls)) >= 0:
             return True
         self._clear_errors()
         return False

@@ -5,7 +5,7 @@ Owns the translation of OpenSSL's results to those of a socket: `BlockingIOError
 sent on a connection.
 
 One `recv` returns one record. OpenSSL reads records from the kernel one by one and buffers none, so
-epoll reports all that there is to read.
+epoll reports all that there is to read. A `RecordLayer` does the same with fewer system calls.
 """
 
 import base64
@@ -16,7 +16,7 @@ import re
 import socket
 import ssl
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import structlog
 
@@ -55,6 +55,22 @@ def openssl_of_python() -> openssl.OpenSsl | None:
         return None
 
 
+class RecordLayer(Protocol):
+    """Reads and writes the records of a `TlsChannel` in its place, many in one system call."""
+
+    def recv(self, size_bytes: int, /) -> bytes:
+        """Read about `size_bytes` from the kernel, and return the data of all whole records."""
+        ...
+
+    def send(self, chunk: bytes | bytearray | memoryview, /) -> int:
+        """Do as `TlsChannel.send`."""
+        ...
+
+    def send_close_notify(self) -> bool:
+        """Send close_notify once; return False if the send buffer is full."""
+        ...
+
+
 class TlsChannel(socket.socket):
     """A TLS connection over a non-blocking socket; call `do_handshake` first.
 
@@ -62,11 +78,12 @@ class TlsChannel(socket.socket):
     and when it is made it asks the kernel for things that are already known here.
 
     Attributes:
+        records: takes over reading and writing once the handshake is done; None: `ssl` does both.
         was_cut: the connection has ended without a close_notify alert. Many peers do that; but if
             the end marks the length of a message, an attacker may have truncated it.
     """
 
-    __slots__ = ("_has_sent_close_notify", "_tls", "was_cut")
+    __slots__ = ("_has_sent_close_notify", "_tls", "records", "was_cut")
 
     def __init__(
         self,
@@ -90,6 +107,7 @@ class TlsChannel(socket.socket):
         name = server_name.encode("idna").decode() if server_name is not None else None
         kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
         super().__init__(type=kind, proto=0, fileno=sock.detach())
+        self.records: RecordLayer | None = None
         self.was_cut = False
         self._has_sent_close_notify = False
         self._tls: ssl.SSLObject | None = None
@@ -117,7 +135,7 @@ class TlsChannel(socket.socket):
         self.tls.do_handshake()
 
     def recv(self, buflen: int = RECORD_BYTES, flags: int = 0) -> bytes:
-        """Return the data of a record, or the rest of it; `b""` at the end.
+        """Return the data of whole records, even if that exceeds `buflen`; `b""` at the end.
 
         `MSG_PEEK` has no effect: the data is consumed.
 
@@ -125,8 +143,10 @@ class TlsChannel(socket.socket):
             BlockingIOError: there is no data; session tickets and new keys are not data.
             OSError: the connection is lost, or the received bytes are not authentic.
         """
+        if self.records is not None:
+            return self.records.recv(buflen)
         try:
-            return self.tls.read(buflen)
+            return self.tls.read(max(buflen, RECORD_BYTES))
         except ssl.SSLWantReadError:
             raise BlockingIOError from None
         except ssl.SSLZeroReturnError:
@@ -155,6 +175,8 @@ class TlsChannel(socket.socket):
             BlockingIOError: nothing was taken. The next call must begin with the same bytes.
             OSError: the connection is lost.
         """
+        if self.records is not None:
+            return self.records.send(data)
         size = len(data)
         if size <= RECORD_BYTES:
             return self._send_record(data) if size else 0
@@ -193,14 +215,17 @@ class TlsChannel(socket.socket):
         if not (self._has_sent_close_notify or self.fileno() < 0 or ends_with_reset(self)):
             self._send_close_notify()
         super().close()
-        self._tls = None
+        self._tls = self.records = None
 
     def _send_close_notify(self) -> bool:
         """Send close_notify once; return False if the send buffer is full."""
         if self._has_sent_close_notify:
             return True
         tls, known = self.tls, openssl_of_python()
-        if known is not None:
+        if self.records is not None:
+            if not self.records.send_close_notify():
+                return False
+        elif known is not None:
             if not known.send_close_notify(tls):
                 if not is_writable(self.fileno()):
                     return False

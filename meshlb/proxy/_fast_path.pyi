@@ -1,5 +1,6 @@
 """The native part of the fast path; see `fast_path`."""
 
+from collections.abc import Callable
 from typing import Any
 
 from meshlb.core.limits import Limit
@@ -35,6 +36,17 @@ class FastPath(_FastPath):
     def __init__(self, **parts: Any) -> None: ...
     def serve(self, until: float, trio_fd: int) -> int: ...
     def leave(self, fd: int) -> None: ...
+
+class TlsRecords:
+    """A `RecordLayer` for the `SSL` of OpenSSL at an address, which has to outlive it."""
+
+    def __init__(self, address: int, fd: int, /) -> None: ...
+    def recv(self, size_bytes: int, /) -> bytes: ...
+    def send(self, chunk: bytes | bytearray | memoryview, /) -> int: ...
+    def send_close_notify(self) -> bool: ...
+
+def use_openssl(address_of: Callable[[str], int], /) -> None:
+    """Look up the functions of OpenSSL that `TlsRecords` needs."""
 
 def admit(limit: Limit, key: bytes, now: float) -> bool:
     """As `Limit.admit` of a usual client; False: Python has to say."""

@@ -28,6 +28,7 @@ from meshlb.core.protocols.websocket import agreed_protocols
 from meshlb.errors import DownstreamError, UpstreamError
 from meshlb.net.reactor import end_failed
 from meshlb.proxy.admission import FRAMING_SHARE, TOO_MANY, RefusalResponse, too_large
+from meshlb.proxy.begun_exchange import BegunExchange
 from meshlb.proxy.body_changes import ChangedBody
 from meshlb.proxy.client_connection import ClientConnection
 from meshlb.proxy.context import ListenerContext
@@ -37,7 +38,6 @@ from meshlb.proxy.request_state import CARRYING, COMPLETING, DECIDING, IDLE, Req
 from meshlb.proxy.route import Route
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connection import (
-    BegunResponse,
     ResponseReceiver,
     Upstream,
     take_idle,
@@ -767,33 +767,27 @@ class Exchange(ResponseReceiver):
 
     # Taking over from the fast path
 
-    def resume(
-        self,
-        request: RequestHead,
-        body_bytes: int,
-        upstream: Upstream,
-        session: KnownSession,
-        asked_at: float,
-        batch: int,
-    ) -> None:
-        """Take over a `request` that `upstream` has; see `Http1Connection.resume_exchange`."""
-        state = self.state
-        state.reset(request, asked_at)
-        state.received_bytes = body_bytes
+    def resume(self, request: RequestHead, begun: BegunExchange) -> None:
+        """Take over `request`, which the fast path has sent to a backend."""
+        state, session, upstream = self.state, begun.session, begun.upstream
+        state.reset(request, begun.asked_at)
+        state.received_bytes = begun.body_bytes
         state.decision, state.route = session.decision, session.route
         state.enter(CARRYING)
         self.method = request.method
-        self.takes_chunks, self._owes_continue = True, False
-        self._forwarded_at = asked_at
+        self.takes_chunks, self._owes_continue = request.minor == 1, False
+        self._forwarded_at = begun.asked_at
         self._connector = session.connector
-        self.learns = self._connector.learns
+        self.learns = self._connector.learns or session.decision.cookie is not None
         self.upstream = upstream
         self._expect_body(request, upstream)
-        upstream.resume(self, begun_in=batch)
-
-    def resume_response(self, begun: BegunResponse, upstream: Upstream) -> None:
-        """Take over a response, after `resume`; the fast path has sent its first part."""
-        self.state.answer_has_begun(begun)
-        self._changed_body = None  # The client gets the rest unchanged, too.
-        self.wants_plain_body = False
-        upstream.resume_response(begun)
+        upstream.resume(self, begun_in=begun.batch)
+        if begun.response is not None:
+            state.answer_has_begun(begun.response)
+            self._changed_body = None  # The client gets the rest unchanged, too.
+            self.wants_plain_body = not self.takes_chunks
+            upstream.resume_response(begun.response, wants_plain_body=self.wants_plain_body)
+            if begun.unsent and not self._connection.send(begun.unsent) and not self.closed:
+                upstream.pause()
+        elif begun.unsent and not upstream.send(begun.unsent):
+            self._connection.watch_reading(False)

@@ -1,33 +1,39 @@
-"""The fast path forwards ordinary HTTP/1.1 exchanges from socket to socket without Python code.
+"""The fast path forwards ordinary exchanges from socket to socket without Python code.
 
-The C code in `native/` implements it. If no C compiler was available when meshlb was installed, everything
-goes through `http1`, `exchange` and `upstream.connection`, with the same result at three times the
-cost. An exchange is ordinary if
+The C code in `native/` implements it, for clients of HTTP/1.1 and HTTP/2, with and without TLS. If
+no C compiler was available when meshlb was installed, everything goes through `http1`, `http2`,
+`exchange` and `upstream.connection`, with the same result at a higher cost. An exchange is ordinary
+if
 
-- a client between two requests sends one complete head with load-balancer cookies that this process
-  knows on its route (`known_sessions`); its body is forwarded as it arrives;
-- the backend of that session has room, and an idle plain-text connection or accepts one at once;
+- one read brings the complete head, with load-balancer cookies that this process knows on its route
+  or with none at all (`known_sessions`); its body is forwarded as it arrives;
+- the backend has room, and an idle plain-text connection of HTTP/1.1 or accepts one at once;
 - the backend takes all of the request's body at once, and does not answer before its end;
 - the first read of the response has its complete head, which states where the response ends and
-  brings the client no newer cookie; its body is forwarded as it arrives, so it is not compressed;
-- the client takes all of that at once.
+  does not replace the client's cookie; its body is forwarded as it arrives, so it is not compressed;
+- the client takes all of that at once, and its HTTP/2 windows have room for it.
 
 Everything else is left to Python: requests with `Expect`, chunks with extensions or trailers,
-`Forwarded` from a trusted proxy, any `{request_id}`, header fields of responses that use `{client}`
-or the like, and, if there are several routes, paths with `%`, `/.`, `//`, `;` or a backslash. So is
-an exchange that stops being ordinary: `leave` hands it to `Http1Connection.resume_exchange`, which
-brings all objects into the state that they would have reached in Python. Until then, the connection
-is in the phase `FAST`.
+HTTP/2 bodies without a length, `Forwarded` from a trusted proxy, any `{request_id}`, header fields
+of responses that use `{client}` or the like, and, if there are several routes, paths with `%`,
+`/.`, `//`, `;` or a backslash. So is an exchange that stops being ordinary: it goes to
+`resume_exchange` of its connection, which brings all objects into the state that they would have
+reached in Python.
 
-The fast path also repeats the last refusal to a client beyond its limit: see `repeated_refusals`.
+The fast path also copies the bytes of tunnels that the kernel does not relay, and repeats the last
+refusal to a client beyond its limit: see `repeated_refusals`.
 
 There is only one definition of a valid request: the C code knows a part of the grammar of
-`core.protocols.request`, and forwards the same bytes for it. `tests/properties/test_fast_path.py`
-compares the two.
+`core.protocols`, and forwards the same bytes for it. `tests/fuzz/fast_path.py` and
+`tests/fuzz/fast_http2.py` compare the two.
 """
+
+from collections.abc import Callable
+from functools import cache
 
 from meshlb.native import is_compiled
 from meshlb.net.reactor import Reactor
+from meshlb.net.tls_channel import RecordLayer, TlsChannel, openssl_of_python
 
 
 def speed_up(reactor: Reactor) -> None:
@@ -36,3 +42,22 @@ def speed_up(reactor: Reactor) -> None:
         from meshlb.proxy._fast_path import FastPath
 
         reactor.install_fast_path(FastPath)
+
+
+def speed_up_tls(channel: TlsChannel) -> None:
+    """Let the fast path read and write the records of a client whose handshake is done."""
+    make = _record_layer()
+    if make is not None:
+        channel.records = make(channel)
+
+
+@cache
+def _record_layer() -> Callable[[TlsChannel], RecordLayer] | None:
+    """Return the function that makes a record layer; None without the C code or OpenSSL 3."""
+    openssl = openssl_of_python() if is_compiled() else None
+    if openssl is None:
+        return None
+    from meshlb.proxy._fast_path import TlsRecords, use_openssl
+
+    use_openssl(openssl.address_of)
+    return lambda channel: TlsRecords(openssl.connection_of(channel.tls), channel.fileno())

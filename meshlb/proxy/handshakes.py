@@ -33,6 +33,7 @@ from meshlb.net.stream import ReactorStream
 from meshlb.net.tls_channel import TlsChannel, handshake_fault, was_broken_off
 from meshlb.net.tls_server import ServerTls
 from meshlb.proxy.context import ListenerContext
+from meshlb.proxy.fast_path import speed_up_tls
 from meshlb.records import dataclass
 
 HANDSHAKES_SHARE: Final = 0.5
@@ -328,6 +329,7 @@ class TlsHandshake(Handshake[TlsChannel | DownstreamError]):
             return
         self._context.listener_counters.handshakes += 1
         self._context.listener_counters.handshakes_resumed += bool(channel.tls.session_reused)
+        speed_up_tls(channel)
         self._finish(channel)
 
     def spend(self) -> None:

@@ -35,6 +35,7 @@ from meshlb.core.protocols.soap import GO_ON, Envelope, open_envelope, with_soap
 from meshlb.errors import DownstreamError
 from meshlb.net.reactor import READ
 from meshlb.net.stream import FEW_BYTES, HUNG_UP, READ_BYTES, ReactorStream, SocketChannel
+from meshlb.proxy.begun_exchange import BegunExchange
 from meshlb.proxy.client_connection import ClientConnection, RenderAnswer
 from meshlb.proxy.context import ListenerContext
 from meshlb.proxy.exchange import Exchange
@@ -44,7 +45,7 @@ from meshlb.proxy.known_sessions import KnownSession
 from meshlb.proxy.leftover import PARTING_S, Leftover
 from meshlb.proxy.request_state import COMPLETING, DECIDING
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.connection import BegunResponse, Upstream
+from meshlb.upstream.connection import Upstream
 
 OWED_BYTES_MAX: Final = 64 << 10
 """The most unread bytes with which a client's connection is closed immediately.
@@ -175,52 +176,19 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     # The fast path
 
-    def resume_exchange(
-        self,
-        head: bytes,
-        body_bytes: int,
-        is_uploading: bool,
-        is_chunked: bool,
-        left_bytes: int,
-        unsent: bytes,
-        upstream: Upstream,
-        session: KnownSession,
-        asked_at: float,
-        batch: int,
-        begun: tuple[int, float, int, bool, int, float, bool] | None,
-    ) -> None:
-        """Take over the current request, which the fast path has sent.
-
-        Args:
-            head: the head of the request.
-            body_bytes: how much of its body has arrived.
-            is_uploading: more of the body is due.
-            left_bytes: what is still due of the body, or of the current chunk; see `ChunkedReader`.
-            unsent: the end of the received bytes, if `upstream`, or the client once the response
-                has begun, did not take all of them.
-            upstream: has all bytes before `unsent`.
-            session: the session by which the request was routed.
-            asked_at: when the request arrived.
-            batch: the reactor's batch in which the request was sent.
-            begun: the fields of a `BegunResponse`; None: `upstream` has not responded yet.
-        """
+    def resume_exchange(self, begun: BegunExchange) -> None:
+        """Take over the current request from the fast path."""
         self.phase = EXCHANGE
         self._asked = b""
-        self.uploading = is_uploading
-        self._left_bytes = left_bytes
+        self.uploading = begun.is_uploading
+        self._left_bytes = begun.left_bytes
         self._chunks = None
-        if is_chunked:
+        if begun.is_chunked:
             self._chunks = ChunkedReader(allows=self.exchange.takes_trailer)
-            self._chunks.resume(left_bytes)
-        request = self._context.parser.parse(head)
+            self._chunks.resume(begun.left_bytes)
+        request = self._context.parser.parse(begun.head)
         self._keep_alive = request.keep_alive
-        self.exchange.resume(request, body_bytes, upstream, session, asked_at, batch)
-        if begun is not None:
-            self.exchange.resume_response(BegunResponse(*begun), upstream)
-            if unsent and not self.send(unsent) and not self.closed:
-                upstream.pause()
-        elif unsent and not upstream.send(unsent):
-            self.watch_reading(False)
+        self.exchange.resume(request, begun)
 
     def log(
         self,

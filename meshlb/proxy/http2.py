@@ -1,7 +1,8 @@
 """Serves a client's HTTP/2 connection: many requests at a time, each with an exchange of its own.
 
 Owns the socket and the bytes that wait for the client; the `Http2Session` owns frames and windows.
-Each request is an `Http2Stream`.
+Each request is an `Http2Stream`, unless the fast path carries it: then the session only counts it,
+until this code needs the requests of the connection and takes them over.
 
 A request that is cancelled in the same read in which it arrived is not even begun. Requests that a
 client cancels later, and frames without effect, are limited by an `Allowance`.
@@ -22,16 +23,18 @@ from meshlb.core.protocols.http2 import (
     request_head,
 )
 from meshlb.core.protocols.http2_frames import ErrorCode
-from meshlb.core.protocols.http2_session import Http2Session, RequestStream, SessionError
+from meshlb.core.protocols.http2_session import Http2Session, SessionError
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.core.protocols.request import RequestHead
 from meshlb.core.protocols.response import ResponseHead
 from meshlb.net.stream import ReactorStream, SocketChannel
+from meshlb.proxy.begun_exchange import BegunExchange
 from meshlb.proxy.context import ListenerContext
 from meshlb.proxy.guards import Admission, Farewell, Guards, admission_of
 from meshlb.proxy.http2_allowance import Allowance
 from meshlb.proxy.http2_departure import Departure
 from meshlb.proxy.http2_stream import Http2Stream
+from meshlb.proxy.known_sessions import KnownSession
 from meshlb.proxy.request_state import DECIDING, RequestState
 
 STREAMS_MAX: Final = 128
@@ -123,7 +126,7 @@ class Http2Connection(ReactorStream):
         self.check_at(self.progress_at + context.recheck_s)
         self.open()
         if begun:
-            self._receive(begun)
+            self.receive_frames(begun)
         if not self.closed:
             self.write_soon()
 
@@ -157,7 +160,7 @@ class Http2Connection(ReactorStream):
             if self.backlog:
                 self.close()
                 return None
-            if not self.session.streams:
+            if self.session.is_idle:
                 self.drain()
         self._departure.go_on(self, now)
         return now + self.context.recheck_s
@@ -165,7 +168,46 @@ class Http2Connection(ReactorStream):
     @property
     def streams(self) -> list[Http2Stream]:
         """The current streams, as a copy, because some may end during an iteration."""
+        self._leave_fast_path()
         return cast("list[Http2Stream]", list(self.session.streams.values()))
+
+    # The fast path
+
+    def resume_exchange(
+        self,
+        begun: BegunExchange,
+        stream_id: int,
+        send_window: int,
+        receive_window: int,
+        window_bytes: int,
+        unacknowledged_bytes: int,
+    ) -> None:
+        """Take over a request from the fast path, with the attributes of its `StreamState`."""
+        stream = self._new_stream()
+        stream.stream_id, stream.has_received_end = stream_id, not begun.is_uploading
+        self.session.take_back(stream)
+        stream.send_window, stream.receive_window = send_window, receive_window
+        stream.window_bytes, stream.unacknowledged_bytes = window_bytes, unacknowledged_bytes
+        stream.resume(begun)
+
+    def log(
+        self,
+        head: bytes,
+        session: KnownSession,
+        status: int,
+        asked_at: float,
+        answered_at: float,
+        sent_bytes: int,
+    ) -> None:
+        """Log a request that the fast path has answered; see `RequestState.log`."""
+        request = self.context.http2_parser.parse(head)
+        state = RequestState(self.context, self.client, secure=self.secure)
+        state.log(request, session, status, asked_at, answered_at, sent_bytes)
+
+    def _leave_fast_path(self) -> None:
+        """Take all requests back from the fast path, because their state is needed."""
+        if self.session.lent_streams:
+            self._reactor.leave_fast_path(self.fd)
 
     # Reading from the client
 
@@ -175,9 +217,12 @@ class Http2Connection(ReactorStream):
             self.on_broken()
             return
         self.progress_at = self._reactor.now
-        self._receive(chunk)
+        self._leave_fast_path()
+        if not self.closed:
+            self.receive_frames(chunk)
 
-    def _receive(self, chunk: bytes) -> None:
+    def receive_frames(self, chunk: bytes) -> None:
+        """Process received bytes that concern none of the requests on the fast path."""
         session = self.session
         try:
             session.receive_data(chunk)
@@ -197,7 +242,7 @@ class Http2Connection(ReactorStream):
             self.context.listener_counters.floods += 1
             session.send_goaway(ErrorCode.ENHANCE_YOUR_CALM)
             self._end(f"a flood of {flood}")
-        elif session.has_received_goaway and not session.streams:
+        elif session.has_received_goaway and session.is_idle:
             self.close()
         else:
             self.write_soon()
@@ -231,7 +276,7 @@ class Http2Connection(ReactorStream):
         self.send(self.session.data_to_send())
         self.close()
 
-    def _new_stream(self) -> RequestStream:
+    def _new_stream(self) -> Http2Stream:
         return self._spare.pop() if self._spare else Http2Stream(self)
 
     def recycle(self, stream: Http2Stream) -> None:
@@ -283,7 +328,7 @@ class Http2Connection(ReactorStream):
         frames = self.session.data_to_send()
         if frames and self.send(frames):
             self.progress_at = self._reactor.now
-        if not (self.closed or self.session.streams or self.backlog):
+        if self.session.is_idle and not (self.closed or self.backlog):
             if self.session.has_sent_goaway:
                 self.close()
             elif self.is_leaving:
@@ -360,6 +405,7 @@ class Http2Connection(ReactorStream):
 
     def drain(self) -> None:
         """End the connection as soon as no request would fail."""
+        self._leave_fast_path()
         self._departure.begin(self, self._reactor.now)
 
     def park(self) -> None:
@@ -378,6 +424,7 @@ class Http2Connection(ReactorStream):
 
     def close(self) -> None:
         """Close the connection, and release what its streams hold."""
+        self._leave_fast_path()
         if not self.closed:
             super().close()
             self.context.forget(self)

@@ -76,7 +76,7 @@ class Departure:
         session = connection.session
         if not self.has_begun or session.has_sent_goaway:
             return
-        if not session.streams:
+        if session.is_idle:
             quiet_at = connection.progress_at + QUIET_S
             if now < min(quiet_at, self._leave_by) and not self.is_urgent:
                 connection.check_at(quiet_at)

@@ -24,6 +24,7 @@ from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.core.protocols.request import RequestHead
 from meshlb.core.protocols.response import ResponseHead
 from meshlb.errors import DownstreamError
+from meshlb.proxy.begun_exchange import BegunExchange
 from meshlb.proxy.client_connection import ClientConnection, RenderAnswer
 from meshlb.proxy.context import ListenerContext
 from meshlb.proxy.exchange import Exchange
@@ -172,6 +173,16 @@ class Http2Stream(RequestStream, ClientConnection):
             if not self._is_chunked and not request.upgrade:
                 self.stated_bytes = request.body.length
         connection.asking.append((self, request))
+
+    def resume(self, begun: BegunExchange) -> None:
+        """Take over a request from the fast path; the session has opened this stream for it."""
+        self.progress_at = self._connection.progress_at
+        self._is_answered = self._is_complete = False
+        self._expect_body()
+        self._flowing = True
+        self.uploading = begun.is_uploading
+        self.stated_bytes = begun.left_bytes
+        self.exchange.resume(self._connection.context.http2_parser.parse(begun.head), begun)
 
     def on_data(self, content: bytes, size_bytes: int) -> None:
         """Handle a piece of the body, which takes up `size_bytes` of the window."""

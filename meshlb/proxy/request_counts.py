@@ -84,7 +84,7 @@ class RequestCounts:
         else:
             latest.ended.append(outcome[:6])
             if len(latest.ended) == ENDED_MAX:
-                self._take(latest)
+                self.take(latest)
 
     def _begin(self, pool: Pool | None, backend: Backend | None) -> Latest:
         name = name_of(pool, backend)
@@ -107,7 +107,7 @@ class RequestCounts:
     def sum_up(self) -> None:
         """Bring the counters up to date."""
         for latest in self.latest.values():
-            self._take(latest)
+            self.take(latest)
 
     def forget_others(self, pools: Collection[Pool]) -> None:
         """Drop the counts of backends that are in none of `pools` any more. Call `sum_up` first.
@@ -127,7 +127,8 @@ class RequestCounts:
     def _counters(self, name: str) -> RequestCounters:
         return self._listener_counters.requests.setdefault(name, RequestCounters())
 
-    def _take(self, latest: Latest) -> None:
+    def take(self, latest: Latest) -> None:
+        """Move the requests of `latest` into their counters."""
         if not (latest.quick or latest.ended):
             return
         counters = self._counters(latest.name)

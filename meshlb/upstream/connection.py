@@ -299,7 +299,7 @@ class Upstream(ReactorStream):
         self._interim_count = 0
         self._buffer = b""
 
-    def resume_response(self, begun: BegunResponse) -> None:
+    def resume_response(self, begun: BegunResponse, *, wants_plain_body: bool) -> None:
         """Continue with the response as well, after `resume`."""
         self.answering = True
         self._reusable = begun.keep_alive
@@ -307,7 +307,7 @@ class Upstream(ReactorStream):
         self._left_bytes = begun.left_bytes
         self._kind = CHUNKED if begun.is_chunked else LENGTH
         if begun.is_chunked:
-            self._chunks = ChunkedReader(is_response=True)
+            self._chunks = ChunkedReader(decode=wants_plain_body, is_response=True)
             self._chunks.resume(begun.left_bytes)
 
     def is_quiet(self) -> bool:

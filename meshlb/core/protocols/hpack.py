@@ -248,6 +248,9 @@ _LENGTHS: Final = (
 """The length in bits of each byte's code, and of the code for the end of a string: `A` for 5, `Z`
 for 30. The code is canonical, so the lengths determine it (RFC 7541, appendix B)."""
 
+HUFFMAN_BITS: Final = bytes([ord(letter) - ord("A") + 5 for letter in _LENGTHS])
+"""The same lengths as numbers."""
+
 _ROOT: Final = 0
 _PADDING_BITS_MAX: Final = 7
 
@@ -259,8 +262,8 @@ def _tree() -> tuple[list[list[int]], frozenset[int]]:
     """
     nodes = [[0, 0]]
     code = bits = 0
-    for symbol in sorted(range(len(_LENGTHS)), key=lambda symbol: (_LENGTHS[symbol], symbol)):
-        more = ord(_LENGTHS[symbol]) - ord("A") + 5 - bits
+    for symbol in sorted(range(len(HUFFMAN_BITS)), key=HUFFMAN_BITS.__getitem__):
+        more = HUFFMAN_BITS[symbol] - bits
         code <<= more
         bits += more
         node = _ROOT

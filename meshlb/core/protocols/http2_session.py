@@ -167,7 +167,9 @@ class Http2Session:
         has_sent_goaway: whether the peer has been told which of its requests is the last one.
         has_settings: whether the peer has shown that it speaks HTTP/2.
         has_received_goaway: whether the peer accepts, or makes, no further requests.
-        streams: the streams that have not ended, by number.
+        lent_streams: the number of open streams that other code carries, such as the fast path.
+            That code sends their frames, and passes none of the peer's on until `take_back`.
+        streams: the other streams that have not ended, by number.
         streams_max: the number of concurrent streams that the peer allows.
         useless_frames: counts the frames that had no effect.
     """
@@ -202,6 +204,7 @@ class Http2Session:
         "has_received_goaway",
         "has_sent_goaway",
         "has_settings",
+        "lent_streams",
         "resets",
         "streams",
         "streams_max",
@@ -256,7 +259,7 @@ class Http2Session:
         self.has_sent_goaway = self.has_received_goaway = False
         self.streams: dict[int, StreamState] = {}
         self.streams_max = STREAMS_MAX_UNSTATED
-        self.completed = self.resets = self.useless_frames = 0
+        self.completed = self.lent_streams = self.resets = self.useless_frames = 0
         settings = [(INITIAL_WINDOW_SIZE, window_bytes), (MAX_HEADER_LIST_SIZE, list_bytes_max)]
         if is_client:
             settings.append((ENABLE_PUSH, 0))
@@ -266,6 +269,16 @@ class Http2Session:
         self._write(SETTINGS, 0, 0, b"".join([SETTING.pack(*setting) for setting in settings]))
         if whole_window > FIRST_WINDOW:
             self._grow(0, whole_window - FIRST_WINDOW)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no stream is open."""
+        return not (self.streams or self.lent_streams)
+
+    def take_back(self, stream: StreamState) -> None:
+        """Open `stream`, which has its number, for one of the `lent_streams`."""
+        self.lent_streams -= 1
+        self._open(stream)
 
     # Sending
 
@@ -579,7 +592,7 @@ class Http2Session:
             self._receive_late_headers(stream_id)
             return
         self._latest = stream_id
-        if self.has_sent_goaway or len(self.streams) >= self._streams_max:
+        if self.has_sent_goaway or len(self.streams) + self.lent_streams >= self._streams_max:
             self.resets += 1
             self._refuse(stream_id, ErrorCode.REFUSED_STREAM)
             return
@@ -594,7 +607,9 @@ class Http2Session:
 
         The stream has ended here, which the peer may not have known.
         """
-        if stream_id in self._reset_streams or (self._is_client and not self._is_idle(stream_id)):
+        if stream_id in self._reset_streams or (
+            self._is_client and not self._is_idle_stream(stream_id)
+        ):
             return
         if self._is_client or not stream_id & 1:
             raise SessionError(ErrorCode.PROTOCOL_ERROR, "a stream that the peer may not open")
@@ -614,7 +629,7 @@ class Http2Session:
             self._give_back(size)
             if stream is not None:
                 self._fail(stream, ErrorCode.STREAM_CLOSED, "DATA after END_STREAM")
-            elif self._is_idle(stream_id) or not stream_id:
+            elif self._is_idle_stream(stream_id) or not stream_id:
                 raise SessionError(ErrorCode.PROTOCOL_ERROR, "DATA on an idle stream")
             elif stream_id not in self._reset_streams:
                 self._refuse(stream_id, ErrorCode.STREAM_CLOSED)
@@ -653,7 +668,7 @@ class Http2Session:
         self.reset(stream, code)
         stream.on_reset(code, fault)
 
-    def _is_idle(self, stream_id: int) -> bool:
+    def _is_idle_stream(self, stream_id: int) -> bool:
         """Return whether the stream has not started yet."""
         if bool(stream_id & 1) is self._is_client:
             return stream_id >= self._next
@@ -683,7 +698,7 @@ class Http2Session:
             if not by or stream.send_window > WINDOW_MAX:
                 code = ErrorCode.FLOW_CONTROL_ERROR if by else ErrorCode.PROTOCOL_ERROR
                 self._fail(stream, code, "a window increment that is zero or too large")
-        elif self._is_idle(stream_id):
+        elif self._is_idle_stream(stream_id):
             raise SessionError(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE on an idle stream")
 
     def _receive_settings(self, flags: int, stream_id: int, payload: bytes) -> None:
@@ -722,7 +737,7 @@ class Http2Session:
         if kind == RST_STREAM:
             if size != 4:
                 raise SessionError(ErrorCode.FRAME_SIZE_ERROR, "a malformed RST_STREAM")
-            if self._is_idle(stream_id) or not stream_id:
+            if self._is_idle_stream(stream_id) or not stream_id:
                 raise SessionError(ErrorCode.PROTOCOL_ERROR, "RST_STREAM on an idle stream")
             stream = self.streams.get(stream_id)
             if stream is not None:

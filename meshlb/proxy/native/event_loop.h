@@ -27,19 +27,13 @@ FastPath_init(FastPath *self, PyObject *args, PyObject *kwargs)
     self->handlers = Py_NewRef(handlers);
     self->changed = Py_NewRef(changed);
     self->rationed = Py_NewRef(rationed);
-    self->events = PyMem_Calloc(BATCH_EVENTS_MAX, sizeof(*self->events));
-    self->in = PyMem_Malloc(READ_BYTES);
-    self->out = PyMem_Malloc(out_bytes());
-    self->key = PyMem_Malloc(key_bytes());
-    if (self->events == NULL || self->in == NULL || self->out == NULL || self->key == NULL) {
-        PyErr_NoMemory();
-        return -1;
-    }
     self->now = PyFloat_FromDouble(0.0);
     self->nothing = PyFloat_FromDouble(0.0);
     self->forever = PyFloat_FromDouble(Py_HUGE_VAL);
     self->failed = Py_NewRef(Py_None);
-    return self->now == NULL || self->nothing == NULL || self->forever == NULL ? -1 : 0;
+    self->no_bytes = PyBytes_FromString("");
+    self->writers = PyList_New(0);
+    return PyErr_Occurred() ? -1 : make_buffers(self);
 }
 
 static int
@@ -51,9 +45,11 @@ FastPath_traverse(FastPath *self, visitproc visit, void *arg)
     Py_VISIT(self->changed);
     Py_VISIT(self->rationed);
     Py_VISIT(self->failed);
+    Py_VISIT(self->writers);
     for (size_t fd = 0; fd < self->room; fd++) {
         Flight *flight = self->flights[fd];
-        if (flight != NULL && (size_t)flight->client_fd == fd) {
+        if (flight != NULL && (size_t)flight->upstream_fd == fd) {
+            Py_VISIT(flight->context);
             Py_VISIT(flight->connection);
             Py_VISIT(flight->upstream);
             Py_VISIT(flight->session);
@@ -66,7 +62,7 @@ static int
 FastPath_clear(FastPath *self)
 {
     for (size_t fd = 0; fd < self->room; fd++)
-        if (self->flights[fd] != NULL)
+        while (self->flights[fd] != NULL)
             end_flight(self, self->flights[fd]);
     Py_CLEAR(self->reactor);
     Py_CLEAR(self->clock);
@@ -74,6 +70,7 @@ FastPath_clear(FastPath *self)
     Py_CLEAR(self->changed);
     Py_CLEAR(self->rationed);
     Py_CLEAR(self->failed);
+    Py_CLEAR(self->writers);
     return 0;
 }
 
@@ -82,21 +79,85 @@ FastPath_dealloc(FastPath *self)
 {
     PyObject_GC_UnTrack(self);
     FastPath_clear(self);
-    while (self->free != NULL) {
-        Flight *flight = self->free;
-        self->free = flight->next_free;
+    while (self->unused != NULL) {
+        Flight *flight = self->unused;
+        self->unused = flight->next;
         PyMem_Free(flight->head);
         PyMem_Free(flight);
     }
     PyMem_Free(self->flights);
     PyMem_Free(self->events);
-    PyMem_Free(self->in);
-    PyMem_Free(self->out);
-    PyMem_Free(self->key);
+    PyMem_Free(self->buffers);
+    Py_CLEAR(self->no_bytes);
     Py_CLEAR(self->now);
     Py_CLEAR(self->nothing);
     Py_CLEAR(self->forever);
     Py_TYPE(self)->tp_free((PyObject *)self);
+}
+
+/* Reads from the backend of a flight. For the result, see `exchange.h`. */
+static int
+receive_response(FastPath *self, Flight *flight)
+{
+    if (flight->batch == self->batch) /* The bytes had arrived before the request was sent. */
+        return resume_python(self, flight);
+    ssize_t size = recv(flight->upstream_fd, self->in, READ_BYTES, 0);
+    if (is_early(size))
+        return 1;
+    PyObject *upstream = flight->upstream; /* The handler of the event keeps it alive. */
+    if (size < 0) {
+        PyObject *error = PyObject_CallFunction(PyExc_OSError, "is", errno, strerror(errno));
+        int failed = error == NULL || resume_python(self, flight) < 0 || call(self, upstream, "broke_off", error) < 0;
+        Py_XDECREF(error);
+        return failed ? -1 : 1;
+    }
+    Piece piece;
+    int done = read_piece(self, flight, size, &piece);
+    if (done)
+        done = (flight->stream.id ? deliver_by_http2 : deliver_by_http1)(self, flight, &piece);
+    if (done)
+        return done;
+    int failed = PyErr_Occurred() || resume_python(self, flight) < 0 ||
+                 call_with_bytes(self, upstream, "received", (Span){self->in, size}) < 0;
+    return failed ? -1 : 1;
+}
+
+/* Handles an event in place of `handler`. For the result, see `exchange.h`. */
+static int
+take_event(FastPath *self, int fd, uint32_t mask, PyObject *handler)
+{
+    PyObject *owner = PyMethod_Check(handler) ? PyMethod_GET_SELF(handler) : handler;
+    PyObject *kind = (PyObject *)Py_TYPE(owner);
+    if (kind == http2_class)
+        return mask == EPOLLIN ? receive_frames(self, fd, owner) : 0;
+    Flight *flight = flight_at(self, fd);
+    if (flight != NULL) {
+        int awaited_fd = flight->rest.is_over ? flight->upstream_fd : flight->client_fd;
+        if (fd != awaited_fd || mask != EPOLLIN)
+            return resume_python(self, flight);
+        return flight->rest.is_over ? receive_response(self, flight) : receive_body(self, flight);
+    }
+    if (mask != EPOLLIN)
+        return 0;
+    if (kind == connection_class)
+        return receive_request(self, fd, owner);
+    return kind == tunnel_end_class ? relay_read(self, owner) : 0;
+}
+
+/* Sends the frames that this batch has brought for HTTP/2 clients; -1 with an exception. */
+static int
+send_all_frames(FastPath *self)
+{
+    for (Py_ssize_t count; (count = PyList_GET_SIZE(self->writers)) > 0;) {
+        PyObject *connection = Py_NewRef(PyList_GET_ITEM(self->writers, count - 1));
+        int failed = PyList_SetSlice(self->writers, count - 1, count, NULL) < 0 || send_frames(self, connection) < 0;
+        if (failed)
+            Py_XSETREF(self->failed, PyTuple_Pack(2, GET(stream, fd, connection), connection));
+        Py_DECREF(connection);
+        if (failed)
+            return -1;
+    }
+    return 0;
 }
 
 /* The event mask less what the descriptor is watched for no longer; see `net.reactor`. */
@@ -137,22 +198,7 @@ handle_event(FastPath *self, struct epoll_event *event)
         return result;
     }
     Py_INCREF(handler);
-    int taken = 0;
-    Flight *flight = (size_t)number < self->room ? self->flights[number] : NULL;
-    if (flight != NULL) {
-        int awaited_fd = flight->rest.is_over ? flight->upstream_fd : flight->client_fd;
-        if (number != awaited_fd || mask != EPOLLIN)
-            taken = resume_python(self, flight);
-        else if (flight->rest.is_over)
-            taken = receive_response(self, flight);
-        else
-            taken = receive_body(self, flight);
-    }
-    else if (mask == EPOLLIN && PyMethod_Check(handler)) {
-        PyObject *connection = PyMethod_GET_SELF(handler);
-        if ((PyObject *)Py_TYPE(connection) == connection_class)
-            taken = receive_request(self, number, connection);
-    }
+    int taken = take_event(self, number, mask, handler);
     if (taken)
         result = taken < 0 ? -1 : 0;
     else {
@@ -228,6 +274,8 @@ FastPath_serve(FastPath *self, PyObject *const *args, Py_ssize_t count)
         while (self->next < self->ready)
             if (handle_event(self, &self->events[self->next++]) < 0)
                 return NULL;
+        if (send_all_frames(self) < 0)
+            return NULL;
         if (self->is_synced || !self->ready || trio_fd < 0)
             break;
         if (self->ready < BUSY_EVENTS_MIN || self->now_s >= look_at) {
@@ -252,12 +300,7 @@ FastPath_leave(FastPath *self, PyObject *number)
     long fd = PyLong_AsLong(number);
     if (fd == -1 && PyErr_Occurred())
         return NULL;
-    Flight *flight = fd >= 0 && (size_t)fd < self->room ? self->flights[fd] : NULL;
-    if (flight == NULL || flight->client_fd != fd) {
-        PyErr_SetString(PyExc_KeyError, "nothing is under way for this client");
-        return NULL;
-    }
-    if (resume_python(self, flight) < 0)
+    if (resume_python_with_all(self, fd) < 0)
         return NULL;
     Py_RETURN_NONE;
 }

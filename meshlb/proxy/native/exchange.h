@@ -1,24 +1,64 @@
-/* An exchange with a backend: the request of a known session, and its response. */
+/* The part of an exchange that is the same for HTTP/1.1 and HTTP/2: everything about the backend.
+ *
+ * Functions that may leave their work to Python return 1 if they have done it, 0 if nothing has been
+ * forwarded and Python has to, and -1 with an exception.
+ */
+
+/* The client that has sent a request. */
+typedef struct {
+    int fd;
+    PyObject *connection, *context, *address;
+    Sessions *sessions;
+} Client;
+
+/* Fills `client`; 0 if the listener has no use for the fast path now, or not with this client. */
+static int
+find_client(Client *client, int fd, PyObject *connection, PyObject *context, PyObject *address,
+            PyObject *secure)
+{
+    *client = (Client){fd, connection, context, address, (Sessions *)GET(context, sessions, context)};
+    return Py_IS_TYPE(client->sessions, &Sessions_Type) && secure == client->sessions->secure &&
+           GET(context, draining, context) == Py_False && GET(context, parking, context) == Py_False &&
+           GET(stream, backlog, connection) == Py_None && is_usable(connection);
+}
+
+/* The request --------------------------------------------------------------------------------- */
 
 /* Changes how many exchanges use a backend; -1 with an exception. */
 static int
 count_use(PyObject *backend, int by)
 {
     PyObject *whole = GET(backend, whole, backend);
-    if (GET(backend, occupancy, whole) != Py_None) {
-        PyObject *done = PyObject_CallMethod(whole, by > 0 ? "enter" : "leave", NULL);
-        Py_XDECREF(done);
-        return done == NULL ? -1 : 0;
-    }
-    PyObject *sum = PyLong_FromLong(PyLong_AsLong(GET(backend, connections, whole)) + by);
-    if (sum == NULL)
-        return -1;
-    SET(backend, connections, whole, sum);
-    Py_DECREF(sum);
-    return 0;
+    if (GET(backend, occupancy, whole) != Py_None)
+        return succeeded(PyObject_CallMethod(whole, by > 0 ? "enter" : "leave", NULL));
+    return ADD_INTEGER(backend, connections, whole, by);
 }
 
-/* The idle connection of `backend` that was used last; NULL: let Python see to it.
+/* Returns whether requests wait for room at `whole`, a backend. Python wakes them when another leaves. */
+static int
+is_awaited(PyObject *whole)
+{
+    PyObject *capacity = GET(backend, capacity, whole);
+    return capacity != Py_None && (PyDict_GET_SIZE(GET(capacity, waiting, capacity)) ||
+                                   PyDict_GET_SIZE(GET(capacity, roaming, capacity)));
+}
+
+/* Returns whether `whole` has room for a request now; 0 also with an exception. */
+static int
+has_room(FastPath *self, PyObject *whole)
+{
+    PyObject *capacity = GET(backend, capacity, whole);
+    if (capacity == Py_None)
+        return 1;
+    if (self->now_s < NUMBER(capacity, part_until, capacity) && !is_awaited(whole) &&
+        INTEGER(backend, connections, whole) < NUMBER(capacity, part, capacity))
+        return 1;
+    PyObject *is_full = PyObject_GetAttr(capacity, IS_FULL_OBJECT);
+    Py_XDECREF(is_full);
+    return is_full == Py_False;
+}
+
+/* Returns the idle connection of `backend` that was used last; NULL: for Python.
  *
  * A request that cannot be sent again goes only where the backend is sure to take it. */
 static PyObject *
@@ -31,87 +71,101 @@ find_idle(FastPath *self, PyObject *backend, int is_repeatable)
     PyObject *upstream = PyList_GET_ITEM(idle, count - 1);
     if ((PyObject *)Py_TYPE(upstream) != upstream_class)
         return NULL;
-    double idle_s = self->now_s - PyFloat_AsDouble(GET(upstream, progress_at, upstream));
-    double idle_s_max = PyFloat_AsDouble(GET(upstream, idle_s_max, upstream));
-    if (idle_s >= idle_s_max ||
-        GET(upstream, closed, upstream) != Py_False || GET(upstream, backlog, upstream) != Py_None ||
-        !is_plain(GET(upstream, _sock, upstream)))
+    double idle_s = self->now_s - NUMBER(stream, progress_at, upstream);
+    double idle_s_max = NUMBER(upstream, idle_s_max, upstream);
+    if (idle_s >= idle_s_max || GET(stream, closed, upstream) != Py_False ||
+        GET(stream, backlog, upstream) != Py_None || !is_plain(upstream))
         return NULL;
-    if (!is_repeatable) {
-        char byte;
-        int fd = (int)PyLong_AsLong(GET(upstream, fd, upstream));
-        if ((idle_s >= UNSTATED_IDLE_S && idle_s_max == Py_HUGE_VAL) ||
-            recv(fd, &byte, 1, MSG_PEEK) >= 0 || errno != EAGAIN)
-            return NULL;
-    }
+    char byte;
+    if (!is_repeatable && ((idle_s >= UNSTATED_IDLE_S && idle_s_max == Py_HUGE_VAL) ||
+                           recv((int)INTEGER(stream, fd, upstream), &byte, 1, MSG_PEEK) >= 0 || errno != EAGAIN))
+        return NULL;
     return upstream;
 }
 
-/* A connection to the backend of `session` that is being opened, as a new reference; NULL: let Python see
- * to it, or an exception. */
+/* Returns a new reference to a connection to the backend of `session` that is being opened; NULL: for
+ * Python, or an exception. */
 static PyObject *
 open_upstream(FastPath *self, PyObject *session, int is_in_pieces)
 {
     if (sync_reactor(self) < 0)
         return NULL;
-    PyObject *connector = PyTuple_GET_ITEM(session, CONNECTOR);
-    PyObject *upstream = PyObject_CallMethod(connector, "open", "OO", PyTuple_GET_ITEM(session, BACKEND),
-                                             is_in_pieces ? Py_True : Py_False);
+    PyObject *upstream = PyObject_CallMethod(PyTuple_GET_ITEM(session, CONNECTOR), "open", "OO",
+                                             PyTuple_GET_ITEM(session, BACKEND), boolean(is_in_pieces));
     if (upstream == Py_None)
         Py_CLEAR(upstream);
     return upstream;
 }
 
-/* Sends `request` to the backend of `session`, by `upstream` or, if that is NULL, by a new connection:
- * `out` has it up to `end`. 1: done; 0: for Python, as the backend has got nothing; -1 with an exception. */
+/* A request on its way to a backend. */
+typedef struct {
+    Request request;
+    Span head;      /* As the client has sent it, or its translation. */
+    Span unsent;    /* What the backend is to get, and in the end what it has not taken. */
+    Flight *flight; /* Set once the backend has taken some of it. */
+} Departure;
+
+/* Sends a request to the backend of `session`, by `upstream` or, if that is NULL, by a new connection. */
 static int
-send_request(FastPath *self, int fd, PyObject *connection, PyObject *session, PyObject *upstream,
-             const Request *request, const char *end)
+send_request(FastPath *self, const Client *client, PyObject *session, PyObject *upstream, Departure *departure)
 {
+    const Request *request = &departure->request;
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
-    int is_new = upstream == NULL, result = -1;
+    int is_new = upstream == NULL;
     if (!is_new)
         Py_INCREF(upstream);
     else if ((upstream = open_upstream(self, session, !request->rest.is_over)) == NULL)
         return PyErr_Occurred() ? -1 : 0;
     PyObject *idle = GET(backend, idle, backend);
-    Py_ssize_t count = PyList_GET_SIZE(idle);
-    int upstream_fd = (int)PyLong_AsLong(GET(upstream, fd, upstream));
-    Flight *flight = add_flight(self, fd, upstream_fd, request->body.at - self->in);
-    ssize_t sent = flight == NULL ? 0 : send(upstream_fd, self->out, end - self->out, MSG_NOSIGNAL);
-    if (sent <= 0) { /* Python finds out in its own way what is wrong with it. */
-        if (flight != NULL) {
-            flight->next_free = self->free;
-            self->free = flight;
-        }
-        result = is_new && (count_use(backend, -1) < 0 || PyList_Append(idle, upstream) < 0) ? -1 : 0;
-        goto done;
+    int upstream_fd = (int)INTEGER(stream, fd, upstream);
+    ssize_t sent = 0;
+    if (reserve_flight(self, client->fd, upstream_fd, departure->head.size))
+        sent = send(upstream_fd, departure->unsent.at, departure->unsent.size, MSG_NOSIGNAL);
+    if (sent <= 0) { /* Python finds out itself what is wrong with the connection. */
+        int failed = is_new && (count_use(backend, -1) < 0 || PyList_Append(idle, upstream) < 0);
+        Py_DECREF(upstream);
+        return failed ? -1 : 0;
     }
+    departure->unsent = without_first(departure->unsent, sent);
+    Flight *flight = departure->flight = begin_flight(self, client->fd, upstream_fd, departure->head);
     flight->body_bytes = request->body.size;
     flight->rest = request->rest;
     flight->is_last = request->is_last;
     flight->is_head = request->is_head;
-    flight->is_answering = 0;
-    flight->connection = Py_NewRef(connection);
-    flight->upstream = Py_NewRef(upstream);
+    flight->connection = Py_NewRef(client->connection);
+    flight->context = Py_NewRef(client->context);
     flight->session = Py_NewRef(session);
-    self->flights[fd] = self->flights[upstream_fd] = flight;
-    if (is_new)
+    flight->upstream = upstream;
+    if (is_new) {
         SET(upstream, connect_s, upstream, self->nothing);
-    else if (PyList_SetSlice(idle, count - 1, count, NULL) < 0 || count_use(backend, 1) < 0)
-        goto done;
-    SET(connection, phase, connection, FAST_OBJECT);
-    SET(connection, progress_at, connection, self->now);
-    result = 1;
-    if (sent < end - self->out &&
-        resume_python_with(self, flight, self->out + sent, end - self->out - sent) < 0)
-        result = -1;
-done:
-    Py_DECREF(upstream);
-    return result;
+        return 1;
+    }
+    Py_ssize_t count = PyList_GET_SIZE(idle);
+    return PyList_SetSlice(idle, count - 1, count, NULL) < 0 || count_use(backend, 1) < 0 ? -1 : 1;
 }
 
-/* Whether the body of `request` may be larger than `route` allows. */
+/* Sends a request to the backend of `session` if that can take it, and if its limit admits it. */
+static int
+follow_session(FastPath *self, const Client *client, PyObject *session, Departure *departure)
+{
+    PyObject *backend = PyTuple_GET_ITEM(session, BACKEND), *whole = GET(backend, whole, backend);
+    if (GET(backend, takes_pinned, backend) != Py_True || GET(backend, spreads, whole) != Py_False ||
+        !has_room(self, whole))
+        return PyErr_Occurred() ? -1 : 0;
+    PyObject *upstream = find_idle(self, backend, departure->request.is_repeatable);
+    if (upstream == NULL && PyList_GET_SIZE(GET(backend, idle, backend)))
+        return 0;
+    PyObject *limit = PyTuple_GET_ITEM(session, SESSION_LIMIT);
+    int done = limit == Py_None ? 1 : admit(limit, PyTuple_GET_ITEM(session, LIMIT_KEY), self->now);
+    if (done == 0)
+        done = call_limit(session, ADMIT_OBJECT, self->now);
+    if (done <= 0)
+        return done;
+    done = send_request(self, client, session, upstream, departure);
+    return done == 0 && call_limit(session, TAKE_BACK_OBJECT, NULL) < 0 ? -1 : done;
+}
+
+/* Returns whether the body of `request` may be larger than `route` allows. */
 static int
 may_be_too_large(PyObject *route, const Request *request)
 {
@@ -120,251 +174,115 @@ may_be_too_large(PyObject *route, const Request *request)
                     request->body.size + request->rest.left_bytes > (unsigned long long)most);
 }
 
-/* Answers `request` as Python has answered the last one of this client, who is beyond a limit. As
- * `receive_request`. */
+/* Completes what the backend gets, which `read_request` has begun in `out`; 0: for Python, or an
+ * exception. `lines` describe the client: see `write_client`. */
 static int
-refuse_again(FastPath *self, Sessions *sessions, int fd, PyObject *connection, const Request *request,
-             Span client)
+compose_request(FastPath *self, const Client *client, PyObject *route, PyObject *lines, Departure *departure)
 {
-    if (!PyDict_GET_SIZE(sessions->refused) || !request->rest.is_over || request->body.size ||
-        request->is_last)
+    const Request *request = &departure->request;
+    Span address = span_of(client->address);
+    char *end = write_client(self->out + departure->unsent.size, lines, request, address);
+    if (end == NULL || may_be_too_large(route, request))
         return 0;
-    PyObject *refused = find_refused(sessions, request, client);
-    if (refused == NULL || self->now_s >= NUMBER(refused, until, refused))
-        return PyErr_Occurred() ? -1 : 0;
-    PyObject *said = Py_NewRef(GET(refused, answer, refused));
-    PyObject *repeated = Py_NewRef(GET(refused, repeated, refused));
-    PyObject *times = PyLong_FromLong(PyLong_AsLong(GET(repeated, times, repeated)) + 1), *rest = NULL;
-    int result = -1;
-    if (times == NULL)
-        goto done;
-    Py_ssize_t size = PyBytes_GET_SIZE(said);
-    PyObject *sock = GET(connection, _sock, connection);
-    ssize_t sent = send_to_client(sock, fd, PyBytes_AS_STRING(said), size);
-    if (sent <= 0) {
-        result = sent == -2 ? -1 : 0;
-        goto done;
+    if (GET(route, rewrites, route) == Py_True) {
+        if (varies(GET(route, request_edits, route)) && !PyBytes_GET_SIZE(lines))
+            return 0; /* The address of the client behind a proxy has to be found. */
+        if ((end = rewrite_request(route, request, address, self->out, end)) == NULL)
+            return 0;
     }
-    SET(repeated, times, repeated, times);
-    SET(connection, progress_at, connection, self->now);
-    SET(connection, _phase_since, connection, self->now);
-    result = 1;
-    if (sent < size) {
-        rest = PyBytes_FromStringAndSize(PyBytes_AS_STRING(said) + sent, size - sent);
-        if (rest == NULL || call(self, connection, "send_rest", rest) < 0)
-            result = -1;
-    }
-done:
-    Py_XDECREF(rest);
-    Py_XDECREF(times);
-    Py_DECREF(repeated);
-    Py_DECREF(said);
-    return result;
+    end = append(APPEND(end, "\r\n"), request->body.at, request->body.size);
+    departure->unsent.size = end - self->out;
+    return 1;
 }
 
-/* Whether the response to `request` may name a session; see `core.affinity.issued_session_ids`. */
+/* Returns whether the response to a request may name a session; see `issued_session_ids`. */
 static int
-has_hint(Span request)
+has_hint(Span head)
 {
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(HINTS_OBJECT); i++) {
-        PyObject *hint = PyTuple_GET_ITEM(HINTS_OBJECT, i);
-        if (memmem(request.at, request.size, PyBytes_AS_STRING(hint), PyBytes_GET_SIZE(hint)) != NULL)
+        Span hint = span_of(PyTuple_GET_ITEM(HINTS_OBJECT, i));
+        if (memmem(head.at, head.size, hint.at, hint.size) != NULL)
             return 1;
     }
     return 0;
 }
 
-/* Whether somebody waits who may have a place at `whole`, a backend: whoever leaves it tells him. */
+/* Forwards a request with cookies that this process knows. */
 static int
-is_awaited(PyObject *whole)
+forward_known(FastPath *self, const Client *client, PyObject *lines, Departure *departure)
 {
-    PyObject *capacity = GET(backend, capacity, whole);
-    return capacity != Py_None && (PyDict_GET_SIZE(GET(capacity, waiting, capacity)) ||
-                                   PyDict_GET_SIZE(GET(capacity, roaming, capacity)));
-}
-
-/* Whether a request finds a place at `whole` at once; 0: for Python, or an exception. */
-static int
-has_room(FastPath *self, PyObject *whole)
-{
-    PyObject *capacity = GET(backend, capacity, whole);
-    if (capacity == Py_None)
-        return 1;
-    if (self->now_s < NUMBER(capacity, part_until, capacity) && !is_awaited(whole) &&
-        PyLong_AsLong(GET(backend, connections, whole)) < NUMBER(capacity, part, capacity))
-        return 1;
-    PyObject *is_full = PyObject_GetAttr(capacity, IS_FULL_OBJECT);
-    Py_XDECREF(is_full);
-    return is_full == Py_False;
-}
-
-/* A client between two requests can be read. 1: done; 0: its own handler has to; -1: an error. */
-static int
-receive_request(FastPath *self, int fd, PyObject *connection)
-{
-    PyObject *context = GET(connection, _context, connection);
-    Sessions *sessions = (Sessions *)GET(context, sessions, context);
-    if (!Py_IS_TYPE(sessions, &Sessions_Type) ||
-        GET(connection, phase, connection) != HEAD_OBJECT ||
-        PyBytes_GET_SIZE(GET(connection, _buffer, connection)) ||
-        GET(connection, backlog, connection) != Py_None ||
-        GET(connection, _ended, connection) != Py_False ||
-        GET(connection, secure, connection) != sessions->secure ||
-        GET(context, draining, context) != Py_False || GET(context, parking, context) != Py_False)
-        return 0;
-    PyObject *exchange = GET(connection, exchange, connection);
-    if (exchange == NULL || GET(exchange, _kept, exchange) != Py_None)
-        return 0;
-
-    ssize_t size = receive(self, GET(connection, _sock, connection), fd);
-    if (size == -2)
-        return -1;
-    if (is_early(size))
-        return 1;
-    if (size < 0)
-        return call(self, connection, "on_broken", NULL) < 0 ? -1 : 1;
-    Request request = {.key = self->key};
-    char *end = NULL;
-    if (size)
-        end = read_request(self->in, size, sessions->names, self->out, &request);
-    if (end == NULL || size - (ssize_t)request.body.size > sessions->head_bytes_max)
-        goto for_python;
-
-    PyObject *client = GET(connection, client, connection);
-    Span address = {PyBytes_AS_STRING(client), PyBytes_GET_SIZE(client)};
-    int done = refuse_again(self, sessions, fd, connection, &request, address);
-    if (done)
-        return done;
-    PyObject *session = request.session.size ? find_session(sessions, &request, address) : NULL;
-    if (session == NULL ||
-        PyLong_AsUnsignedLongLong(PyTuple_GET_ITEM(session, MOVES)) != moves_of(sessions) ||
-        self->now_s >= PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(session, UNTIL)))
-        goto for_python;
-    if (PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(session, CHECK_LOGINS_FROM)) == -Py_HUGE_VAL &&
-        has_hint((Span){self->in, size}))
-        goto for_python;
-    PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
-    PyObject *lines = PyDict_GetItemWithError(sessions->clients, client);
-    if (GET(backend, takes_pinned, backend) != Py_True || lines == NULL ||
-        GET(backend, spreads, GET(backend, whole, backend)) != Py_False ||
-        !has_room(self, GET(backend, whole, backend)))
-        goto for_python;
-    PyObject *upstream = find_idle(self, backend, request.is_repeatable);
-    if (upstream == NULL && PyList_GET_SIZE(GET(backend, idle, backend)))
-        goto for_python;
-
-    end = write_client(end, lines, &request, address);
-    if (end == NULL)
-        goto for_python;
-    PyObject *route = PyTuple_GET_ITEM(session, ROUTE);
-    if (GET(route, rewrites, route) == Py_True &&
-        (varies(GET(route, request_edits, route)) && !PyBytes_GET_SIZE(lines)))
-        goto for_python; /* The address of the client itself is to be found. */
-    if (GET(route, rewrites, route) == Py_True &&
-        (end = rewrite_request(route, &request, address, self->out, end)) == NULL)
-        goto for_python;
-    if (may_be_too_large(route, &request))
-        goto for_python;
-    end = APPEND(end, "\r\n");
-    end = append(end, request.body.at, request.body.size);
-    Py_INCREF(session);
-    PyObject *limit = PyTuple_GET_ITEM(session, SESSION_LIMIT);
-    done = limit == Py_None ? 1 : admit(limit, PyTuple_GET_ITEM(session, LIMIT_KEY), self->now);
-    if (done == 0)
-        done = call_limit(session, ADMIT_OBJECT, self->now);
-    if (done > 0) {
-        done = send_request(self, fd, connection, session, upstream, &request, end);
-        if (done == 0 && call_limit(session, TAKE_BACK_OBJECT, NULL) < 0)
-            done = -1;
-    }
-    Py_DECREF(session);
-    if (done > 0)
-        sessions->followed++;
-    if (done)
-        return done;
-
-for_python:
-    if (PyErr_Occurred())
-        return -1;
-    return pass_to_python(self, connection, size) < 0 ? -1 : 1;
-}
-
-/* The body of a request that is under way here goes on. As `receive_request`. */
-static int
-receive_body(FastPath *self, Flight *flight)
-{
-    PyObject *connection = flight->connection;
-    ssize_t size = receive(self, GET(connection, _sock, connection), flight->client_fd);
-    if (size == -2)
-        return -1;
-    if (is_early(size))
-        return 1;
-    if (size <= 0 || !read_body(&flight->rest, self->in, self->in + size)) {
-        Py_INCREF(connection);
-        int result = resume_python(self, flight);
-        if (result == 0)
-            result = size < 0 ? call(self, connection, "on_broken", NULL)
-                              : pass_to_python(self, connection, size);
-        Py_DECREF(connection);
-        return result < 0 ? -1 : 1;
-    }
-    SET(connection, progress_at, connection, self->now);
-    flight->body_bytes += size;
-    ssize_t sent = send(flight->upstream_fd, self->in, size, MSG_NOSIGNAL);
-    if (sent == size)
-        return 1;
-    if (sent < 0) /* Python finds out in its own way what is wrong with it. */
-        sent = 0;
-    return resume_python_with(self, flight, self->in + sent, size - sent) < 0 ? -1 : 1;
-}
-
-/* Counts an exchange that is over; -1 with an exception. */
-static int
-count_exchange(FastPath *self, PyObject *latest, const Flight *flight)
-{
-    const Response *response = &flight->response;
-    double took_s = self->now_s - flight->asked_at;
-    if (response->status == QUICK_STATUS && took_s <= QUICK_S && !flight->body_bytes &&
-        flight->answered_at == self->now_s) {
-        PyObject *quick = PyLong_FromLong(PyLong_AsLong(GET(latest, quick, latest)) + 1);
-        PyObject *quick_s =
-            PyFloat_FromDouble(PyFloat_AsDouble(GET(latest, quick_s, latest)) + took_s);
-        PyObject *quick_bytes = PyLong_FromLongLong(
-            PyLong_AsLongLong(GET(latest, quick_bytes, latest)) + (long long)response->body_bytes);
-        if (quick != NULL && quick_s != NULL && quick_bytes != NULL) {
-            SET(latest, quick, latest, quick);
-            SET(latest, quick_s, latest, quick_s);
-            SET(latest, quick_bytes, latest, quick_bytes);
-        }
-        Py_XDECREF(quick);
-        Py_XDECREF(quick_s);
-        Py_XDECREF(quick_bytes);
+    Sessions *sessions = client->sessions;
+    PyObject *session = find_session(sessions, sessions->known, &departure->request, span_of(client->address));
+    if (session == NULL || PyLong_AsUnsignedLongLong(PyTuple_GET_ITEM(session, MOVES)) != moves_of(sessions) ||
+        self->now_s >= PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(session, UNTIL)) ||
+        (PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(session, CHECK_LOGINS_FROM)) == -Py_HUGE_VAL &&
+         has_hint(departure->head)) ||
+        !compose_request(self, client, PyTuple_GET_ITEM(session, ROUTE), lines, departure))
         return PyErr_Occurred() ? -1 : 0;
-    }
-    PyObject *ended = Py_BuildValue("(iddOnn)", response->status, flight->asked_at,
-                                    flight->answered_at, self->now, (Py_ssize_t)flight->body_bytes,
-                                    (Py_ssize_t)response->body_bytes);
-    if (ended == NULL)
-        return -1;
-    int result = PyList_Append(GET(latest, ended, latest), ended);
-    Py_DECREF(ended);
-    return result;
+    Py_INCREF(session);
+    int done = follow_session(self, client, session, departure);
+    Py_DECREF(session);
+    sessions->followed += done > 0;
+    return done;
 }
 
-/* Whether an exchange may come to its end here. How a backend serves is Python's to judge, so that sees
- * the first answer after a failure, and each failure: see `pass_response`. So is who comes next. */
+/* Reads `message`, a head with the start of its body, into `departure`; 0: for Python. */
 static int
-may_end(PyObject *context, PyObject *backend, PyObject *latest)
+read_departure(FastPath *self, const Client *client, Span message, Departure *departure)
 {
-    return latest != NULL && PyList_GET_SIZE(GET(latest, ended, latest)) < ENDED_MAX - 1 &&
+    Request *request = &departure->request;
+    request->key = self->key;
+    char *end = read_request(message.at, message.size, client->sessions->names, self->out, request);
+    if (end == NULL)
+        return 0;
+    departure->head = (Span){message.at, message.size - request->body.size};
+    departure->unsent = (Span){self->out, end - self->out};
+    return departure->head.size <= (size_t)client->sessions->head_bytes_max;
+}
+
+/* Forwards the request that `read_departure` has read. */
+static int
+forward_request(FastPath *self, const Client *client, Departure *departure)
+{
+    PyObject *lines = PyDict_GetItemWithError(client->sessions->clients, client->address);
+    if (lines == NULL || !departure->request.session.size)
+        return PyErr_Occurred() ? -1 : 0;
+    return forward_known(self, client, lines, departure);
+}
+
+/* Sends the backend a piece of the request's body; Python continues unless all is taken. -1 with an
+ * exception. */
+static int
+forward_body(FastPath *self, Flight *flight, Span piece)
+{
+    flight->body_bytes += piece.size;
+    Span unsent = piece.size ? send_some(flight->upstream, piece) : piece;
+    return unsent.size ? resume_python_with(self, flight, unsent) : 0;
+}
+
+/* The response -------------------------------------------------------------------------------- */
+
+/* What one read has brought of a response. */
+typedef struct {
+    Span head; /* In `out`, as a client of HTTP/1.1 gets it; empty after the first piece. */
+    Span body;
+    Rest before, rest; /* What was to come of the body before this piece, and what is after it. */
+    PyObject *counts;  /* The `Latest` of the backend. */
+} Piece;
+
+/* Returns whether an exchange may come to its end here. Python judges a backend's health, so it sees each
+ * failure and the first response after one. It also wakes the requests that wait. */
+static int
+may_end(PyObject *context, PyObject *backend, PyObject *counts)
+{
+    return counts != NULL && PyList_GET_SIZE(GET(latest, ended, counts)) < ENDED_MAX &&
            GET(context, draining, context) == Py_False && GET(context, parking, context) == Py_False &&
-           GET(backend, takes_pinned, backend) == Py_True &&
-           PyLong_AsLong(GET(backend, failures, backend)) == 0 &&
+           GET(backend, takes_pinned, backend) == Py_True && INTEGER(backend, failures, backend) == 0 &&
            !is_awaited(GET(backend, whole, backend)) &&
            PyList_GET_SIZE(GET(backend, idle, backend)) < IDLE_CONNECTIONS_MAX;
 }
 
-/* Whether Python may have the client get `response` compressed. */
+/* Returns whether Python might compress `response` for the client. */
 static int
 may_be_compressed(PyObject *route, const Response *response)
 {
@@ -375,141 +293,112 @@ may_be_compressed(PyObject *route, const Response *response)
     return look_up(GAINS_OBJECT, response->kind.at, response->kind.size) != Py_False;
 }
 
-/* Reads what has come of a response: `size` bytes in `in`. Returns where what the client gets begins,
- * and its `end`; NULL: for Python. */
-static const char *
-pass_response(FastPath *self, Flight *flight, size_t size, const char **end)
+/* Reads the first piece of a response, which has its head; 0: for Python, or an exception. */
+static int
+read_first_piece(FastPath *self, Flight *flight, size_t size, Piece *piece)
 {
     Response *response = &flight->response;
-    if (flight->is_answering) {
-        Rest rest = response->rest;
-        if (!read_body(&rest, self->in, self->in + size) || (rest.is_over && size == (size_t)READ_BYTES))
-            return NULL;
-        *end = self->in + size;
-        return self->in;
-    }
     PyObject *route = PyTuple_GET_ITEM(flight->session, ROUTE);
     Edits edits;
     if (!read_edits(GET(route, response_edits, route), &edits))
-        return NULL;
-    *end = read_response(self->in, size, !flight->is_head, flight->is_last, time(NULL), &edits,
-                         self->out, response);
-    if (*end == NULL || response->status >= FAILURE_STATUS_MIN ||
-        (response->rest.is_over && size == (size_t)READ_BYTES) ||
+        return 0;
+    Span cookie_lines = flight->cookie_lines == NULL ? (Span){"", 0} : span_of(flight->cookie_lines);
+    ResponseTerms terms = {!flight->is_head, flight->is_last, time(NULL), &edits, cookie_lines};
+    char *end = read_response(self->in, size, &terms, self->out, response);
+    if (end == NULL || response->status >= FAILURE_STATUS_MIN ||
         (response->may_begin_login &&
          self->now_s > PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(flight->session, CHECK_LOGINS_FROM))) ||
         (response->names_place && GET(route, maps_places, route) != Py_False) ||
         may_be_compressed(route, response))
-        return NULL;
-    return self->out;
-}
-
-/* Ends an exchange whose response has gone to the client, apart from `unsent`; -1 with an exception. */
-static int
-end_exchange(FastPath *self, Flight *flight, PyObject *context, PyObject *latest, const char *unsent,
-             size_t unsent_bytes)
-{
-    PyObject *connection = Py_NewRef(flight->connection), *upstream = Py_NewRef(flight->upstream);
-    PyObject *backend = PyTuple_GET_ITEM(flight->session, BACKEND);
-    const Response *response = &flight->response;
-    PyObject *line = NULL, *rest = NULL, *idle_s = PyFloat_FromDouble(idle_s_max(response));
-    int result = -1, is_last = flight->is_last, may_send_more = flight->body_bytes > 0;
-    int closes = response->closes, is_new = GET(upstream, reused, upstream) != Py_True;
-    if (idle_s == NULL || count_exchange(self, latest, flight) < 0 || count_use(backend, -1) < 0)
-        goto done;
-    SET(upstream, idle_s_max, upstream, idle_s);
-    SET(upstream, progress_at, upstream, self->now);
-    SET(upstream, reused, upstream, Py_True);
-    SET(connection, progress_at, connection, self->now);
-    SET(connection, _phase_since, connection, self->now);
-    SET(connection, phase, connection, HEAD_OBJECT);
-    if (GET(context, access_log, context) != Py_None)
-        line = Py_BuildValue("(y#Oiddn)", flight->head, (Py_ssize_t)flight->head_bytes,
-                             flight->session, response->status, flight->asked_at, flight->answered_at,
-                             (Py_ssize_t)response->body_bytes);
-    if (unsent_bytes)
-        rest = PyBytes_FromStringAndSize(unsent, unsent_bytes);
-    result = PyErr_Occurred() ? -1 : 0;
-    end_flight(self, flight);
-    if (result == 0 && closes)
-        result = call(self, upstream, "close", NULL);
-    else if (result == 0)
-        result = PyList_Append(GET(backend, idle, backend), upstream);
-    if (result == 0 && is_new && !closes)
-        result = call(self, upstream, "prepare", NULL);
-    if (result == 0 && line != NULL)
-        result = call(self, connection, "log", line);
-    if (result == 0 && rest != NULL)
-        result = call(self, connection, "send_rest", rest);
-    if (result == 0 && is_last)
-        result = call(self, connection, "end_after_response", may_send_more ? Py_True : Py_False);
-done:
-    Py_XDECREF(line);
-    Py_XDECREF(rest);
-    Py_XDECREF(idle_s);
-    Py_DECREF(upstream);
-    Py_DECREF(connection);
-    return result;
-}
-
-/* Passes on what has come of a response: `size` bytes in `in`. 1: done; 0: for Python, as nothing has
- * gone to the client; -1 with an exception. */
-static int
-forward_response(FastPath *self, Flight *flight, size_t size)
-{
-    PyObject *connection = flight->connection;
-    PyObject *context = GET(connection, _context, connection);
-    PyObject *backend = PyTuple_GET_ITEM(flight->session, BACKEND);
-    PyObject *latest = PyDict_GetItemWithError(GET(requests, latest, GET(context, requests, context)),
-                                               GET(backend, whole, backend));
-    const char *end, *from;
-    if (!size || !may_end(context, backend, latest) ||
-        (from = pass_response(self, flight, size, &end)) == NULL)
-        return PyErr_Occurred() ? -1 : 0;
-    PyObject *sock = GET(connection, _sock, connection);
-    ssize_t sent = send_to_client(sock, flight->client_fd, from, end - from);
-    if (sent <= 0)
-        return sent == -2 ? -1 : 0;
-    Response *response = &flight->response;
-    if (flight->is_answering) {
-        read_body(&response->rest, self->in, self->in + size);
-        response->body_bytes += size;
-    }
-    else
-        flight->answered_at = self->now_s;
-    flight->is_answering = 1;
-    if (response->rest.is_over)
-        return end_exchange(self, flight, context, latest, from + sent, end - from - sent) < 0 ? -1 : 1;
-    SET(upstream, progress_at, flight->upstream, self->now);
-    if (sent < end - from)
-        return resume_python_with(self, flight, from + sent, end - from - sent) < 0 ? -1 : 1;
+        return 0;
+    piece->head = (Span){self->out, end - self->out};
+    piece->body = without_first((Span){self->in, size}, size - response->body_bytes);
+    piece->rest = response->rest;
+    piece->before = (Rest){.is_chunked = response->rest.is_chunked};
+    response->body_bytes = 0; /* `note_piece` counts them. */
     return 1;
 }
 
-/* A backend has sent something to an exchange that is under way here. As `receive_request`. */
+/* Reads what has come of a response, `size` bytes in `in`; 0: for Python, or an exception. */
 static int
-receive_response(FastPath *self, Flight *flight)
+read_piece(FastPath *self, Flight *flight, size_t size, Piece *piece)
 {
-    if (flight->batch == self->batch) {
-        /* It has come before the request was sent. */
-        return resume_python(self, flight) < 0 ? -1 : 0;
+    PyObject *backend = PyTuple_GET_ITEM(flight->session, BACKEND);
+    PyObject *requests = GET(context, requests, flight->context);
+    piece->counts = PyDict_GetItemWithError(GET(requests, latest, requests), GET(backend, whole, backend));
+    if (!size || !may_end(flight->context, backend, piece->counts))
+        return 0;
+    piece->head = (Span){"", 0};
+    piece->body = (Span){self->in, size};
+    piece->before = piece->rest = flight->response.rest;
+    if (flight->is_answering ? !read_body(&piece->rest, self->in, self->in + size, NULL)
+                             : !read_first_piece(self, flight, size, piece))
+        return 0;
+    return !(piece->rest.is_over && size == (size_t)READ_BYTES); /* More may follow, out of turn. */
+}
+
+/* Notes that the client has got `piece`, with a body of `body_bytes`. */
+static void
+note_piece(FastPath *self, Flight *flight, const Piece *piece, size_t body_bytes)
+{
+    if (!flight->is_answering)
+        flight->answered_at = self->now_s;
+    flight->is_answering = 1;
+    flight->response.rest = piece->rest;
+    flight->response.body_bytes += body_bytes;
+    SET(stream, progress_at, flight->upstream, self->now);
+}
+
+/* Counts an exchange that has ended, as `RequestCounts.add` does; -1 with an exception. */
+static int
+count_exchange(FastPath *self, const Flight *flight, PyObject *counts)
+{
+    const Response *response = &flight->response;
+    double took_s = self->now_s - flight->asked_at;
+    if (response->status == QUICK_STATUS && took_s <= QUICK_S && !flight->body_bytes &&
+        flight->answered_at == self->now_s)
+        return ADD_INTEGER(latest, quick, counts, 1) < 0 ||
+                       SET_NUMBER(latest, quick_s, counts, NUMBER(latest, quick_s, counts) + took_s) < 0
+                   ? -1
+                   : ADD_INTEGER(latest, quick_bytes, counts, response->body_bytes);
+    PyObject *all = GET(latest, ended, counts);
+    PyObject *ended = Py_BuildValue("(iddOnn)", response->status, flight->asked_at, flight->answered_at,
+                                    self->now, (Py_ssize_t)flight->body_bytes, (Py_ssize_t)response->body_bytes);
+    int result = ended == NULL ? -1 : PyList_Append(all, ended);
+    Py_XDECREF(ended);
+    if (result < 0 || PyList_GET_SIZE(all) < ENDED_MAX)
+        return result;
+    return succeeded(PyObject_CallMethod(GET(context, requests, flight->context), "take", "O", counts));
+}
+
+/* Ends a flight whose response is complete: counts and logs it, and releases its backend's connection.
+ * -1 with an exception. */
+static int
+end_exchange(FastPath *self, Flight *flight, PyObject *counts)
+{
+    PyObject *connection = Py_NewRef(flight->connection), *upstream = Py_NewRef(flight->upstream);
+    PyObject *backend = Py_NewRef(PyTuple_GET_ITEM(flight->session, BACKEND)), *line = NULL;
+    const Response *response = &flight->response;
+    int closes = response->closes, is_new = GET(upstream, reused, upstream) != Py_True;
+    int failed = count_exchange(self, flight, counts) < 0 || count_use(backend, -1) < 0 ||
+                 (NUMBER(upstream, idle_s_max, upstream) != idle_s_max(response) &&
+                  SET_NUMBER(upstream, idle_s_max, upstream, idle_s_max(response)) < 0);
+    SET(upstream, reused, upstream, Py_True);
+    SET(stream, progress_at, connection, self->now);
+    if (!failed && GET(context, access_log, flight->context) != Py_None) {
+        line = Py_BuildValue("(y#Oiddn)", flight->head, (Py_ssize_t)flight->head_bytes, flight->session,
+                             response->status, flight->asked_at, flight->answered_at,
+                             (Py_ssize_t)response->body_bytes);
+        failed = line == NULL;
     }
-    ssize_t size = recv(flight->upstream_fd, self->in, READ_BYTES, 0);
-    if (is_early(size))
-        return 1;
-    int result = -1;
-    PyObject *upstream = Py_NewRef(flight->upstream);
-    if (size < 0) {
-        PyObject *error = PyObject_CallFunction(PyExc_OSError, "is", errno, strerror(errno));
-        if (error != NULL && resume_python(self, flight) == 0)
-            result = call(self, upstream, "broke_off", error);
-        Py_XDECREF(error);
-    }
-    else {
-        result = forward_response(self, flight, size);
-        if (result == 0)
-            result = resume_python(self, flight) < 0 ? -1 : pass_to_python(self, upstream, size);
-    }
+    end_flight(self, flight);
+    failed = failed ||
+             (closes ? call(self, upstream, "close", NULL) : PyList_Append(GET(backend, idle, backend), upstream)) < 0 ||
+             (is_new && !closes && call(self, upstream, "prepare", NULL) < 0) ||
+             (line != NULL && call(self, connection, "log", line) < 0);
+    Py_XDECREF(line);
+    Py_DECREF(backend);
     Py_DECREF(upstream);
-    return result < 0 ? -1 : 1;
+    Py_DECREF(connection);
+    return failed ? -1 : 0;
 }

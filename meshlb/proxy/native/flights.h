@@ -1,50 +1,80 @@
-/* The state of the fast path in one reactor, and its flights: the exchanges that it carries. */
+/* The state of the fast path in one reactor, and its flights: the exchanges that it carries.
+ *
+ * Python has no object for a flight. Before it looks at a connection's requests, it takes them over:
+ * see `resume_python`.
+ */
 
-/* An exchange that is under way here. */
+/* The stream of an HTTP/2 request; see `http2_session.StreamState`. */
+typedef struct {
+    uint32_t id; /* 0: the client speaks HTTP/1.1. */
+    long send_window, receive_window, window_bytes, unacknowledged_bytes;
+} Stream;
+
 typedef struct Flight {
-    PyObject *connection, *upstream, *session;
-    double asked_at;
+    PyObject *connection, *context, *upstream, *session;
+    PyObject *cookie_lines; /* For the response to a first visit; NULL: the session is known. */
+    Stream stream;
+    double asked_at, answered_at;
     unsigned long batch;
     int client_fd, upstream_fd;
-    int is_last; /* Request on its connection. */
+    int is_last; /* It is the last request on its connection. */
     int is_head;
     int is_answering; /* The head of the response has gone to the client. */
-    double answered_at;
     Response response;
+    size_t body_bytes; /* How much of the request's body has arrived. */
+    Rest rest;         /* What is still to come of the request's body. */
+    char *head;        /* The head of the request, as HTTP/1.1. */
     size_t head_bytes, room_bytes;
-    size_t body_bytes; /* Of the request, that have come. */
-    Rest rest;         /* Of the request, that is to come. */
-    char *head;
-    struct Flight *next_free;
+    struct Flight *next, *previous; /* The other flights of the client; or the next unused one. */
 } Flight;
 
 typedef struct {
     PyObject_HEAD
     int epoll_fd, ration_fd;
     PyObject *reactor, *clock, *handlers, *changed, *rationed;
-    PyObject *now, *nothing, *forever, *failed;
+    PyObject *now, *nothing, *forever, *no_bytes, *failed;
+    PyObject *writers; /* The HTTP/2 connections to which frames have been added in this batch. */
     double now_s;
     unsigned long batch;
     int is_synced; /* The reactor knows the batch and its time: a handler has been called. */
     int ready, next, ends;
-    Flight **flights; /* By descriptor, of the client and of the backend. */
+    Flight **flights; /* By descriptor: the flight of a backend's, and the latest one of a client's. */
     size_t room;
-    Flight *free;
+    Flight *unused;
     struct epoll_event *events;
-    char *in, *out;
-    char *key; /* Of the session of a request. */
+    char *buffers;    /* The memory of the following ones. */
+    char *in;         /* What has been read. In front of it is room for the start of a frame. */
+    char *out;        /* What is to be sent, as HTTP/1.1. */
+    char *translated; /* A request of HTTP/2 as HTTP/1.1, or a body without its framing. */
+    char *strings;    /* The unpacked strings of a header block, or an encoded block. */
+    char *key;        /* The key of a request's session. */
 } FastPath;
 
-/* Ends what is under way here, as far as this file is concerned. */
-static void
-end_flight(FastPath *self, Flight *flight)
+/* Allocates the buffers; -1 with an exception. */
+static int
+make_buffers(FastPath *self)
 {
-    self->flights[flight->client_fd] = self->flights[flight->upstream_fd] = NULL;
-    Py_CLEAR(flight->connection);
-    Py_CLEAR(flight->upstream);
-    Py_CLEAR(flight->session);
-    flight->next_free = self->free;
-    self->free = flight;
+    size_t frame_bytes = FRAME_HEAD_BYTES + FRAME_BYTES_MAX;
+    size_t sizes[] = {frame_bytes, READ_BYTES, out_bytes(), READ_BYTES, 2 * frame_bytes, key_bytes()};
+    char **starts[] = {&self->in, &self->out, &self->translated, &self->strings, &self->key};
+    size_t total = 0;
+    for (size_t i = 0; i < Py_ARRAY_LENGTH(sizes); i++)
+        total += sizes[i];
+    char *at = self->buffers = PyMem_Malloc(total);
+    self->events = PyMem_Calloc(BATCH_EVENTS_MAX, sizeof(*self->events));
+    if (at == NULL || self->events == NULL) {
+        PyErr_NoMemory();
+        return -1;
+    }
+    for (size_t i = 0; i < Py_ARRAY_LENGTH(starts); i++)
+        *starts[i] = at += sizes[i];
+    return 0;
+}
+
+static inline Flight *
+flight_at(FastPath *self, long fd)
+{
+    return (size_t)fd < self->room ? self->flights[fd] : NULL;
 }
 
 static int
@@ -62,40 +92,56 @@ make_room(FastPath *self, int fd)
     return 0;
 }
 
-/* Notes that an exchange is under way here; NULL where there is no memory. */
-static Flight *
-add_flight(FastPath *self, int client_fd, int upstream_fd, size_t head_bytes)
+/* Makes sure that `begin_flight` cannot fail for these descriptors and a head of `head_bytes`; 0: there is
+ * no memory. */
+static int
+reserve_flight(FastPath *self, int client_fd, int upstream_fd, size_t head_bytes)
 {
-    if (make_room(self, client_fd) < 0 || make_room(self, upstream_fd) < 0)
-        return NULL;
-    Flight *flight = self->free;
-    if (flight == NULL) {
-        flight = PyMem_Calloc(1, sizeof(*flight));
-        if (flight == NULL)
-            return NULL;
-    }
-    else
-        self->free = flight->next_free;
+    if (make_room(self, Py_MAX(client_fd, upstream_fd)) < 0 ||
+        (self->unused == NULL && (self->unused = PyMem_Calloc(1, sizeof(Flight))) == NULL))
+        return 0;
+    Flight *flight = self->unused;
     if (flight->room_bytes < head_bytes) {
         char *head = PyMem_Realloc(flight->head, head_bytes);
-        if (head == NULL) {
-            flight->next_free = self->free;
-            self->free = flight;
-            return NULL;
-        }
+        if (head == NULL)
+            return 0;
         flight->head = head;
         flight->room_bytes = head_bytes;
     }
-    memcpy(flight->head, self->in, head_bytes);
-    flight->head_bytes = head_bytes;
-    flight->asked_at = self->now_s;
-    flight->batch = self->batch;
-    flight->client_fd = client_fd;
-    flight->upstream_fd = upstream_fd;
-    return flight;
+    return 1;
 }
 
-/* Tells the reactor of the batch, before any code of Python runs; -1 with an exception. */
+static Flight *
+begin_flight(FastPath *self, int client_fd, int upstream_fd, Span head)
+{
+    Flight *flight = self->unused, *earlier = self->flights[client_fd];
+    self->unused = flight->next;
+    *flight = (Flight){.asked_at = self->now_s, .batch = self->batch, .client_fd = client_fd,
+                       .upstream_fd = upstream_fd, .head = flight->head, .head_bytes = head.size,
+                       .room_bytes = flight->room_bytes, .next = earlier};
+    memcpy(flight->head, head.at, head.size);
+    if (earlier != NULL)
+        earlier->previous = flight;
+    return self->flights[client_fd] = self->flights[upstream_fd] = flight;
+}
+
+static void
+end_flight(FastPath *self, Flight *flight)
+{
+    self->flights[flight->upstream_fd] = NULL;
+    *(flight->previous == NULL ? &self->flights[flight->client_fd] : &flight->previous->next) = flight->next;
+    if (flight->next != NULL)
+        flight->next->previous = flight->previous;
+    Py_CLEAR(flight->connection);
+    Py_CLEAR(flight->context);
+    Py_CLEAR(flight->upstream);
+    Py_CLEAR(flight->session);
+    Py_CLEAR(flight->cookie_lines);
+    flight->next = self->unused;
+    self->unused = flight;
+}
+
+/* Tells the reactor of the batch, before any code of Python runs that may use it; -1 with an exception. */
 static int
 sync_reactor(FastPath *self)
 {
@@ -103,83 +149,97 @@ sync_reactor(FastPath *self)
         return 0;
     self->is_synced = 1;
     PyObject *batch = PyLong_FromUnsignedLong(self->batch);
-    int result = batch == NULL || PyObject_SetAttrString(self->reactor, "batch", batch) < 0 ||
-                         PyObject_SetAttrString(self->reactor, "now", self->now) < 0
-                     ? -1
-                     : 0;
+    int failed = batch == NULL || PyObject_SetAttrString(self->reactor, "batch", batch) < 0 ||
+                 PyObject_SetAttrString(self->reactor, "now", self->now) < 0;
     Py_XDECREF(batch);
-    return result;
+    return failed ? -1 : 0;
 }
 
-/* Calls a method that may ask the reactor for anything; -1 with an exception.
- *
- * A tuple stands for several arguments. */
+/* Calls a method that may use the reactor; -1 with an exception. A tuple stands for several arguments. */
 static int
 call(FastPath *self, PyObject *object, const char *method, PyObject *argument)
 {
     if (sync_reactor(self) < 0)
         return -1;
-    PyObject *done = argument == NULL ? PyObject_CallMethod(object, method, NULL)
-                                      : PyObject_CallMethod(object, method, "O", argument);
-    Py_XDECREF(done);
-    return done == NULL ? -1 : 0;
+    return succeeded(argument == NULL ? PyObject_CallMethod(object, method, NULL)
+                                      : PyObject_CallMethod(object, method, "O", argument));
 }
 
-/* Has Python go on with bytes that were read here. */
+/* Does as `call`, with bytes as the argument. */
 static int
-pass_to_python(FastPath *self, PyObject *object, size_t size)
+call_with_bytes(FastPath *self, PyObject *object, const char *method, Span bytes)
 {
-    PyObject *chunk = PyBytes_FromStringAndSize(self->in, size);
-    if (chunk == NULL)
-        return -1;
-    int result = call(self, object, "received", chunk);
-    Py_DECREF(chunk);
+    PyObject *argument = PyBytes_FromStringAndSize(bytes.at, bytes.size);
+    int result = argument == NULL ? -1 : call(self, object, method, argument);
+    Py_XDECREF(argument);
     return result;
 }
 
-/* For how long the backend keeps the connection idle after `response`. */
+/* Returns for how long the backend keeps the connection idle after `response`. */
 static double
 idle_s_max(const Response *response)
 {
     return response->idle_s ? response->idle_s - IDLE_MARGIN_S : Py_HUGE_VAL;
 }
 
-/* Ends what is under way here: Python goes on with it, and with what `unsent` has. That is for the
- * backend, or for the client once the response has begun. */
-static int
-resume_python_with(FastPath *self, Flight *flight, const char *unsent, size_t unsent_bytes)
+static inline PyObject *
+boolean(int value)
 {
-    PyObject *connection = Py_NewRef(flight->connection), *begun = Py_NewRef(Py_None);
+    return value ? Py_True : Py_False;
+}
+
+/* Returns `flight` as a `BegunExchange`; NULL with an exception. */
+static PyObject *
+describe_flight(const Flight *flight, Span unsent)
+{
     const Response *response = &flight->response;
+    PyObject *begun = Py_NewRef(Py_None);
     if (flight->is_answering)
-        Py_SETREF(begun, Py_BuildValue("(idnOndO)", response->status, flight->answered_at,
-                                       (Py_ssize_t)response->body_bytes,
-                                       response->rest.is_chunked ? Py_True : Py_False,
-                                       (Py_ssize_t)response->rest.left_bytes, idle_s_max(response),
-                                       response->closes ? Py_False : Py_True));
-    PyObject *state =
-        begun == NULL ? NULL
-                      : Py_BuildValue("(y#nOOny#OOdkO)", flight->head, (Py_ssize_t)flight->head_bytes,
-                                      (Py_ssize_t)flight->body_bytes,
-                                      flight->rest.is_over ? Py_False : Py_True,
-                                      flight->rest.is_chunked ? Py_True : Py_False,
-                                      (Py_ssize_t)flight->rest.left_bytes, unsent, (Py_ssize_t)unsent_bytes, flight->upstream,
-                                      flight->session, flight->asked_at, flight->batch, begun);
-    PyObject *resume = state == NULL ? NULL : PyObject_GetAttrString(connection, "resume_exchange");
-    PyObject *done = NULL;
+        Py_SETREF(begun, PyObject_CallFunction(BegunResponse_OBJECT, "idnOndO", response->status,
+                                               flight->answered_at, (Py_ssize_t)response->body_bytes,
+                                               boolean(response->rest.is_chunked),
+                                               (Py_ssize_t)response->rest.left_bytes, idle_s_max(response),
+                                               boolean(!response->closes)));
+    return begun == NULL
+               ? NULL
+               : PyObject_CallFunction(BegunExchange_OBJECT, "y#nOOny#OOdkN", flight->head,
+                                       (Py_ssize_t)flight->head_bytes, (Py_ssize_t)flight->body_bytes,
+                                       boolean(!flight->rest.is_over), boolean(flight->rest.is_chunked),
+                                       (Py_ssize_t)flight->rest.left_bytes, unsent.at, (Py_ssize_t)unsent.size,
+                                       flight->upstream, flight->session, flight->asked_at, flight->batch, begun);
+}
+
+/* Ends `flight` and lets Python continue with it; -1 with an exception. `unsent` is for the backend, or
+ * for the client once the response has begun. */
+static int
+resume_python_with(FastPath *self, Flight *flight, Span unsent)
+{
+    const Stream *stream = &flight->stream;
+    PyObject *connection = Py_NewRef(flight->connection), *begun = describe_flight(flight, unsent);
+    if (begun != NULL && stream->id)
+        begun = Py_BuildValue("(Nkllll)", begun, (unsigned long)stream->id, stream->send_window,
+                              stream->receive_window, stream->window_bytes, stream->unacknowledged_bytes);
+    else if (begun != NULL)
+        begun = Py_BuildValue("(N)", begun);
     end_flight(self, flight);
-    if (resume != NULL && sync_reactor(self) == 0)
-        done = PyObject_CallObject(resume, state);
+    int result = begun == NULL ? -1 : call(self, connection, "resume_exchange", begun);
     Py_XDECREF(begun);
-    Py_XDECREF(resume);
-    Py_XDECREF(state);
-    Py_XDECREF(done);
     Py_DECREF(connection);
-    return done == NULL ? -1 : 0;
+    return result;
 }
 
 static int
 resume_python(FastPath *self, Flight *flight)
 {
-    return resume_python_with(self, flight, "", 0);
+    return resume_python_with(self, flight, (Span){"", 0});
+}
+
+/* Lets Python continue with all flights of the client at `fd`; -1 with an exception. */
+static int
+resume_python_with_all(FastPath *self, long fd)
+{
+    for (Flight *flight; (flight = flight_at(self, fd)) != NULL && flight->client_fd == fd;)
+        if (resume_python(self, flight) < 0)
+            return -1;
+    return 0;
 }

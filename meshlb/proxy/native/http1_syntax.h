@@ -28,7 +28,8 @@ static struct {
 /* Fields of a request in which proxies tell of its client; clouds and CDNs send half a dozen. */
 #define FORWARDED_MAX 12
 
-enum { TOKEN = 1, VALUE = 2, TARGET = 4, HOST = 8, DIGIT = 16, HEX = 32, SIGN = 64 };
+enum { TOKEN = 1, VALUE = 2, TARGET = 4, HOST = 8, DIGIT = 16, HEX = 32, SIGN = 64, LOWER = 128 };
+/* LOWER: a byte of a token that is not a capital letter. */
 
 static uint8_t kinds[256];
 
@@ -42,6 +43,8 @@ fill_kinds(void)
         uint8_t kind = 0;
         if (is_digit || is_letter || (c && c < 128 && strchr("!#$%&'*+-.^_`|~", c)))
             kind |= is_digit || is_letter ? TOKEN : TOKEN | SIGN;
+        if (kind & TOKEN && !(c >= 'A' && c <= 'Z'))
+            kind |= LOWER;
         if (c >= 0x20 && c != 0x7f) /* Heads with a tab are rare, and for Python. */
             kind |= VALUE;
         if (c == '!' || c == '"' || (c >= '$' && c <= '~'))
@@ -61,6 +64,34 @@ static inline int
 is_kind(char c, uint8_t kind)
 {
     return kinds[(uint8_t)c] & kind;
+}
+
+static inline Span
+without_first(Span text, size_t size)
+{
+    return (Span){text.at + size, text.size - size};
+}
+
+static inline int
+equals(Span one, Span other)
+{
+    return one.size == other.size && !memcmp(one.at, other.at, one.size);
+}
+
+/* Returns the first byte from `p` on that is not of the kind VALUE. It looks at eight bytes at a time. */
+static inline const char *
+skip_value(const char *p, const char *end)
+{
+    const uint64_t ones = UINT64_MAX / 0xff;
+    for (uint64_t word; end - p >= 8; p += 8) {
+        memcpy(&word, p, 8);
+        uint64_t is_delete = word ^ ones * 0x7f; /* It has a zero byte for each DEL. */
+        if ((((word - ones * 0x20) & ~word) | ((is_delete - ones) & ~is_delete)) & ones * 0x80)
+            break;
+    }
+    while (p < end && is_kind(*p, VALUE))
+        p++;
+    return p;
 }
 
 static inline int
@@ -119,13 +150,46 @@ read_line(const char **at, const char *end, Span *name, Span *value)
         return -1;
     p++;
     value->at = p;
-    while (p < end && is_kind(*p, VALUE))
-        p++;
+    p = skip_value(p, end);
     value->size = p - value->at;
     if (end - p < 2 || p[0] != '\r' || p[1] != '\n')
         return -1;
     *at = p + 2;
     return 1;
+}
+
+typedef struct {
+    Span name, value;
+} Field;
+
+/* Returns the field lines of a head that is known to be valid, with the empty line behind them. */
+static inline Span
+field_lines(Span head)
+{
+    return without_first(head, (const char *)memchr(head.at, '\n', head.size) + 1 - head.at);
+}
+
+/* Takes the next of some valid `lines`; 0 at their end. */
+static inline int
+next_field(Span *lines, Field *field)
+{
+    if (lines->size <= 2)
+        return 0;
+    const char *end = memchr(lines->at, '\r', lines->size), *colon = memchr(lines->at, ':', lines->size);
+    *field = (Field){{lines->at, colon - lines->at}, without_blanks((Span){colon + 1, end - colon - 1})};
+    *lines = without_first(*lines, end + 2 - lines->at);
+    return 1;
+}
+
+static char *
+write_content_length(char *to, unsigned long long length)
+{
+    char digits[24], *first = digits + sizeof(digits);
+    do
+        *--first = '0' + length % 10;
+    while (length /= 10);
+    to = append(APPEND(to, "Content-Length: "), first, digits + sizeof(digits) - first);
+    return APPEND(to, "\r\n");
 }
 
 /* Takes the next item, which may be empty, of the comma-separated `list`; 0 at its end. */
@@ -176,13 +240,15 @@ typedef struct {
 /* Reads on in a chunked body. 1: it has ended; 0: more is to come; -1: for Python, as there are
  * extensions, trailers, something behind the end, or a part of a line. */
 static int
-read_chunks(size_t *left_bytes, const char *p, const char *end)
+read_chunks(size_t *left_bytes, const char *p, const char *end, char **content)
 {
     for (;;) {
         if (*left_bytes > 2) {
             size_t taken = *left_bytes - 2;
             if (taken > (size_t)(end - p))
                 taken = end - p;
+            if (content != NULL)
+                *content = append(*content, p, taken);
             p += taken;
             *left_bytes -= taken;
         }
@@ -210,14 +276,15 @@ read_chunks(size_t *left_bytes, const char *p, const char *end)
     }
 }
 
-/* Reads on in a body; 0: for Python, and then `rest` is as it was. */
+/* Reads on in a body; 0: for Python, and then `rest` is as it was. The content of chunks is
+ * written to `*content`, which moves on, unless that is NULL. */
 static int
-read_body(Rest *rest, const char *p, const char *end)
+read_body(Rest *rest, const char *p, const char *end, char **content)
 {
     size_t left_bytes = rest->left_bytes;
     int is_over;
     if (rest->is_chunked)
-        is_over = read_chunks(&left_bytes, p, end);
+        is_over = read_chunks(&left_bytes, p, end, content);
     else if ((size_t)(end - p) > left_bytes)
         return 0;
     else
@@ -271,10 +338,6 @@ typedef struct {
     size_t count;
     size_t app_count; /* Cookies of the application that decide as well; they are behind these. */
 } CookieNames;
-
-typedef struct {
-    Span name, value;
-} Field;
 
 typedef struct {
     Span method;       /* With the space behind it. */
@@ -347,13 +410,13 @@ write_cookie(Span field, CookieNames names, char *out, Taken *taken)
         if (stop == NULL)
             stop = end;
         Span pair = without_blanks((Span){p, stop - p});
-        const char *equals = memchr(pair.at, '=', pair.size);
-        if (equals == NULL)
-            equals = pair.at + pair.size;
-        Span name = without_blanks((Span){pair.at, equals - pair.at});
+        const char *sign = memchr(pair.at, '=', pair.size);
+        if (sign == NULL)
+            sign = pair.at + pair.size;
+        Span name = without_blanks((Span){pair.at, sign - pair.at});
         int place = place_of(name, names), is_ours = place >= 0 && place < 2 * (int)names.count;
         if (place >= 0) {
-            const char *value = equals + (equals < pair.at + pair.size);
+            const char *value = sign + (sign < pair.at + pair.size);
             if (taken->count == COOKIES_MAX)
                 return NULL;
             int at = taken->count++;
@@ -656,12 +719,12 @@ read_request(const char *chunk, size_t size, CookieNames names, char *out, Reque
     request->is_last = options & CLOSES;
     request->body = (Span){p + 2, end - p - 2};
     request->rest = (Rest){.is_chunked = is_chunked, .left_bytes = length < 0 ? 0 : (size_t)length};
-    if (!read_body(&request->rest, p + 2, end))
+    if (!read_body(&request->rest, p + 2, end, NULL))
         return NULL;
     if (is_chunked)
         out = APPEND(out, "Transfer-Encoding: chunked\r\n");
     else if (length >= 0)
-        out += sprintf(out, "Content-Length: %lld\r\n", length);
+        out = write_content_length(out, length);
     if (takes_trailers)
         out = APPEND(out, "TE: trailers\r\nConnection: TE\r\n");
     request->is_repeatable &= length <= 0 && !is_chunked;
@@ -770,15 +833,48 @@ write_status(const char **at, const char *end, char *out, int *status)
     return append(out, reason, *at - reason);
 }
 
-/* Reads `chunk`, a whole head of a response and what has come of its body. Writes to `out` what its
- * client gets, who is told if it `is_last` on the connection; returns the end of that, or NULL: for
- * Python. `has_body`: the request was not HEAD. `at_s`: now, for a backend that says no Date. */
+/* Writes `cookie_lines` behind the field `lines` of a response, with the line that keeps caches from
+ * giving the cookie to others where one is needed; see `ResponseHead.guard`. */
 static char *
-read_response(const char *chunk, size_t size, int has_body, int is_last, time_t at_s,
-              const Edits *edits, char *out, Response *response)
+write_cookie_lines(char *to, Span lines, Span cookie_lines)
+{
+    int may_be_stored = 0, is_private = 0;
+    Field field;
+    while (next_field(&lines, &field)) {
+        if (NAMED(field.name, "expires") || NAMED(field.name, "last-modified"))
+            may_be_stored |= field.value.size > 0;
+        if (!NAMED(field.name, "cache-control"))
+            continue;
+        may_be_stored = 1;
+        for (Span word; next_item(&field.value, &word);) {
+            const char *sign = memchr(word.at, '=', word.size);
+            word.size = sign == NULL ? word.size : (size_t)(sign - word.at);
+            is_private |= NAMED(word, "private") || NAMED(word, "no-store");
+        }
+    }
+    to = append(to, cookie_lines.at, cookie_lines.size);
+    return may_be_stored && !is_private ? APPEND(to, "Cache-Control: no-cache=\"Set-Cookie\"\r\n") : to;
+}
+
+/* What the head of a response depends on, apart from the backend. */
+typedef struct {
+    int has_body;      /* The request was not HEAD. */
+    int is_last;       /* The connection ends after it. */
+    time_t at_s;       /* The time for a response without Date. */
+    const Edits *edits;
+    Span cookie_lines; /* They set the load-balancer cookie. */
+} ResponseTerms;
+
+/* Reads `chunk`, a whole head of a response and what has come of its body. Writes the head that the client
+ * gets to `out`; returns its end, or NULL: for Python. */
+static char *
+read_response(const char *chunk, size_t size, const ResponseTerms *terms, char *out, Response *response)
 {
     const char *p = chunk, *end = chunk + size;
     int status, lines = 0, found, is_dated = 0, is_chunked = 0, options = 0;
+    int has_body = terms->has_body;
+    const Edits *edits = terms->edits;
+    char *head = out;
     out = write_status(&p, end, out, &status);
     if (out == NULL)
         return NULL;
@@ -869,16 +965,17 @@ read_response(const char *chunk, size_t size, int has_body, int is_last, time_t 
     if (chunk[7] == '0') /* HTTP/1.0. */
         response->closes |= !(options & KEEPS_ALIVE) || response->rest.is_chunked;
     response->body_bytes = end - p;
-    if (!read_body(&response->rest, p, end))
+    if (!read_body(&response->rest, p, end, NULL))
         return NULL;
     if (is_chunked)
         out = APPEND(out, "Transfer-Encoding: chunked\r\n");
     else if (length >= 0 && status != 204)
-        out += sprintf(out, "Content-Length: %lld\r\n", length);
+        out = write_content_length(out, length);
+    if (terms->cookie_lines.size)
+        out = write_cookie_lines(out, field_lines((Span){head, out - head}), terms->cookie_lines);
     if (!is_dated)
-        out = write_date(out, at_s);
-    if (is_last)
+        out = write_date(out, terms->at_s);
+    if (terms->is_last)
         out = APPEND(out, "Connection: close\r\n");
-    out = APPEND(out, "\r\n");
-    return append(out, p, end - p);
+    return APPEND(out, "\r\n");
 }

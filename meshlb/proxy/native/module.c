@@ -22,12 +22,18 @@
 
 #include "http1_syntax.h"
 #include "python_objects.h"
+#include "hpack_syntax.h"
+#include "http2_syntax.h"
+#include "tls.h"
 #include "sessions.h"
 #include "rewriting.h"
 #include "rate_limits.h"
 #include "flights.h"
 #include "sockets.h"
 #include "exchange.h"
+#include "http1.h"
+#include "http2.h"
+#include "tunnel.h"
 #include "event_loop.h"
 
 /* What tests compare with the parsers in Python ---------------------------------------------- */
@@ -84,22 +90,26 @@ static PyObject *
 module_read_response(PyObject *module, PyObject *args)
 {
     (void)module;
-    Py_ssize_t size, more_bytes;
-    const char *chunk, *more;
+    Py_ssize_t size, more_bytes, cookie_bytes = 0;
+    const char *chunk, *more, *cookie_lines = "";
     int is_head, is_last;
     long long at_s;
-    if (!PyArg_ParseTuple(args, "(y#y#)ppL", &chunk, &size, &more, &more_bytes, &is_head, &is_last, &at_s))
+    if (!PyArg_ParseTuple(args, "(y#y#)ppL|y#", &chunk, &size, &more, &more_bytes, &is_head, &is_last, &at_s,
+                          &cookie_lines, &cookie_bytes))
         return NULL;
-    if (size > READ_BYTES || more_bytes > READ_BYTES)
+    if (size > READ_BYTES || more_bytes > READ_BYTES || cookie_bytes > CLIENT_ROOM)
         Py_RETURN_NONE;
     char *out = PyMem_Malloc(out_bytes() + READ_BYTES);
     if (out == NULL)
         return PyErr_NoMemory();
     Edits none = {.removed_count = 0, .added = {"", 0}};
     Response response;
-    char *end = read_response(chunk, size, !is_head, is_last, at_s, &none, out, &response);
+    ResponseTerms terms = {!is_head, is_last, at_s, &none, {cookie_lines, cookie_bytes}};
+    char *end = read_response(chunk, size, &terms, out, &response);
+    if (end != NULL)
+        end = append(end, chunk + size - response.body_bytes, response.body_bytes);
     if (end != NULL && more_bytes) {
-        end = read_body(&response.rest, more, more + more_bytes) ? append(end, more, more_bytes) : NULL;
+        end = read_body(&response.rest, more, more + more_bytes, NULL) ? append(end, more, more_bytes) : NULL;
         response.body_bytes += more_bytes;
     }
     PyObject *result =
@@ -148,6 +158,7 @@ module_admit(PyObject *module, PyObject *args)
 }
 
 static PyMethodDef module_methods[] = {
+    {"use_openssl", use_openssl, METH_O, NULL},
     {"admit", module_admit, METH_VARARGS, admit_doc},
     {"find_route", module_find_route, METH_VARARGS, find_route_doc},
     {"read_request", module_read_request, METH_VARARGS, read_request_doc},
@@ -158,7 +169,7 @@ static PyMethodDef module_methods[] = {
 static struct PyModuleDef module = {
     PyModuleDef_HEAD_INIT,
     .m_name = "meshlb.proxy._fast_path",
-    .m_doc = "The usual exchange of HTTP/1.1, in C; see `meshlb.proxy.fast_path`.",
+    .m_doc = "Ordinary exchanges, in C; see `meshlb.proxy.fast_path`.",
     .m_size = -1,
     .m_methods = module_methods,
 };
@@ -169,9 +180,10 @@ PyInit__fast_path(void)
     fill_kinds();
     if (import_constants() < 0 || find_slots() < 0)
         return NULL;
+    fill_hpack_tables();
     PyObject *made = PyModule_Create(&module);
     if (made == NULL || PyModule_AddType(made, &Sessions_Type) < 0 ||
-        PyModule_AddType(made, &FastPath_Type) < 0) {
+        PyModule_AddType(made, &FastPath_Type) < 0 || PyModule_AddType(made, &TlsRecords_Type) < 0) {
         Py_XDECREF(made);
         return NULL;
     }

@@ -21,7 +21,24 @@
     LIMIT(long, QUICK_STATUS, "proxy.request_counts") \
     LIMIT(long, FIELDS_MAX, "core.protocols.fields") \
     LIMIT(long, SESSION_BYTES_MAX, "proxy.known_sessions") \
-    LIMIT(long, LEAST_BYTES, "proxy.compression")
+    LIMIT(long, LEAST_BYTES, "proxy.compression") \
+    LIMIT(long, RECORD_BYTES, "net.tls_channel") \
+    LIMIT(long, BULKY_BYTES_MIN, "tunnel.tunnel") \
+    LIMIT(long, USELESS_FRAMES_MAX, "proxy.http2_allowance") \
+    LIMIT(long, ENTRY_BYTES, "core.protocols.hpack") \
+    LIMIT(long, FRAME_HEAD_BYTES, "core.protocols.http2_frames") \
+    LIMIT(long, FRAME_BYTES_MAX, "core.protocols.http2_frames") \
+    LIMIT(long, WINDOW_MAX, "core.protocols.http2_frames") \
+    LIMIT(long, DATA, "core.protocols.http2_frames") \
+    LIMIT(long, HEADERS, "core.protocols.http2_frames") \
+    LIMIT(long, RST_STREAM, "core.protocols.http2_frames") \
+    LIMIT(long, SETTINGS, "core.protocols.http2_frames") \
+    LIMIT(long, WINDOW_UPDATE, "core.protocols.http2_frames") \
+    LIMIT(long, ACK, "core.protocols.http2_frames") \
+    LIMIT(long, END_STREAM, "core.protocols.http2_frames") \
+    LIMIT(long, END_HEADERS, "core.protocols.http2_frames") \
+    LIMIT(long, PADDED, "core.protocols.http2_frames") \
+    LIMIT(long, HAS_PRIORITY, "core.protocols.http2_frames")
 
 #define DECLARE_LIMIT(type, name, module) static type name;
 LIMITS(DECLARE_LIMIT)
@@ -35,6 +52,11 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(TAKE_BACK, "core.limits") \
     OBJECT(IS_FULL, "upstream.capacity") \
     OBJECT(GAINS, "proxy.compression") \
+    OBJECT(STATIC_TABLE, "core.protocols.hpack") \
+    OBJECT(HUFFMAN_BITS, "core.protocols.hpack") \
+    OBJECT(NO_TABLE, "core.protocols.hpack") \
+    OBJECT(BegunExchange, "proxy.begun_exchange") \
+    OBJECT(BegunResponse, "upstream.connection") \
     OBJECT(HEAD, "proxy.http1") \
     OBJECT(FAST, "proxy.http1")
 
@@ -80,7 +102,14 @@ import_constants(void)
 
 /* The classes whose objects are looked into here: as `SLOTS` calls them, name, module. */
 #define CLASSES(CLASS) \
+    CLASS(stream, ReactorStream, "net.stream") \
+    CLASS(channel, TlsChannel, "net.tls_channel") \
+    CLASS(tunnel_end, TunnelEnd, "tunnel.tunnel") \
     CLASS(connection, Http1Connection, "proxy.http1") \
+    CLASS(http2, Http2Connection, "proxy.http2") \
+    CLASS(departure, Departure, "proxy.http2_departure") \
+    CLASS(session, Http2Session, "core.protocols.http2_session") \
+    CLASS(decoder, Decoder, "core.protocols.hpack") \
     CLASS(exchange, Exchange, "proxy.exchange") \
     CLASS(upstream, Upstream, "upstream.connection") \
     CLASS(backend, Backend, "upstream.backend") \
@@ -102,14 +131,28 @@ static PyObject *socket_class; /* Of sockets without TLS. */
 
 /* The slots that are read or written here, by the class that has them. */
 #define SLOTS(SLOT) \
+    SLOT(stream, _sock) SLOT(stream, fd) SLOT(stream, closed) SLOT(stream, backlog) \
+    SLOT(stream, progress_at) \
+    SLOT(channel, records) \
+    SLOT(tunnel_end, peer) SLOT(tunnel_end, is_bulky) SLOT(tunnel_end, moved_bytes) \
     SLOT(connection, phase) SLOT(connection, _buffer) SLOT(connection, _ended) \
-    SLOT(connection, backlog) SLOT(connection, _sock) SLOT(connection, progress_at) \
     SLOT(connection, _phase_since) SLOT(connection, _context) SLOT(connection, exchange) \
     SLOT(connection, client) SLOT(connection, secure) \
+    SLOT(http2, session) SLOT(http2, context) SLOT(http2, client) SLOT(http2, secure) \
+    SLOT(http2, _departure) SLOT(http2, _head_due_at) SLOT(http2, _writers) \
+    SLOT(departure, has_begun) \
+    SLOT(session, _out) SLOT(session, _begun) SLOT(session, _awaits) SLOT(session, _block_of) \
+    SLOT(session, _decoder) SLOT(session, _latest) SLOT(session, streams) \
+    SLOT(session, lent_streams) SLOT(session, _streams_max) SLOT(session, has_settings) \
+    SLOT(session, has_sent_goaway) SLOT(session, has_received_goaway) SLOT(session, resets) \
+    SLOT(session, useless_frames) SLOT(session, _owes_table_size) SLOT(session, _send_window) \
+    SLOT(session, _first_send_window) SLOT(session, _widest_send_window) \
+    SLOT(session, _receive_window) SLOT(session, _unacknowledged_bytes) SLOT(session, _window_bytes) \
+    SLOT(session, _window_bytes_max) SLOT(session, _spare_window_bytes) \
+    SLOT(decoder, _table) SLOT(decoder, _table_bytes) SLOT(decoder, _room_bytes) \
+    SLOT(decoder, _list_bytes_max) SLOT(decoder, _decoded) \
     SLOT(exchange, _kept) \
-    SLOT(upstream, _sock) SLOT(upstream, fd) SLOT(upstream, closed) SLOT(upstream, backlog) \
-    SLOT(upstream, progress_at) SLOT(upstream, idle_s_max) SLOT(upstream, reused) \
-    SLOT(upstream, connect_s) \
+    SLOT(upstream, idle_s_max) SLOT(upstream, reused) SLOT(upstream, connect_s) \
     SLOT(backend, idle) SLOT(backend, connections) SLOT(backend, occupancy) \
     SLOT(backend, takes_pinned) SLOT(backend, whole) SLOT(backend, spreads) SLOT(backend, failures) \
     SLOT(backend, capacity) SLOT(capacity, waiting) SLOT(capacity, roaming) \
@@ -204,6 +247,35 @@ set_number(PyObject *object, Py_ssize_t offset, double value)
 
 #define NUMBER(owner, name, object) number(object, offsets.owner##_##name)
 #define SET_NUMBER(owner, name, object, value) set_number(object, offsets.owner##_##name, value)
+
+static int
+set_integer(PyObject *object, Py_ssize_t offset, long long value)
+{
+    PyObject *integer = PyLong_FromLongLong(value);
+    if (integer == NULL)
+        return -1;
+    set(object, offset, integer);
+    Py_DECREF(integer);
+    return 0;
+}
+
+#define INTEGER(owner, name, object) PyLong_AsLongLong(GET(owner, name, object))
+#define SET_INTEGER(owner, name, object, value) set_integer(object, offsets.owner##_##name, value)
+#define ADD_INTEGER(owner, name, object, by) SET_INTEGER(owner, name, object, INTEGER(owner, name, object) + (by))
+
+static inline Span
+span_of(PyObject *bytes)
+{
+    return (Span){PyBytes_AS_STRING(bytes), PyBytes_GET_SIZE(bytes)};
+}
+
+/* Releases the result of a call; returns 0, or -1 if the call has raised. */
+static inline int
+succeeded(PyObject *result)
+{
+    Py_XDECREF(result);
+    return result == NULL ? -1 : 0;
+}
 
 static PyObject *
 look_up(PyObject *by_bytes, const char *at, size_t size)

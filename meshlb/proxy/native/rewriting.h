@@ -99,8 +99,8 @@ has_twins(Span value)
     for (int count = 0; at < end; count++) {
         const char *next = memchr(at, ';', end - at);
         Span pair = {at, (next == NULL ? end : next) - at};
-        const char *equals = memchr(pair.at, '=', pair.size);
-        Span name = without_blanks(equals == NULL ? pair : (Span){pair.at, equals - pair.at});
+        const char *sign = memchr(pair.at, '=', pair.size);
+        Span name = without_blanks(sign == NULL ? pair : (Span){pair.at, sign - pair.at});
         if (count == COOKIE_NAMES_MAX)
             return 1;
         for (int i = 0; i < count; i++)

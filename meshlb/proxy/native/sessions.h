@@ -293,13 +293,13 @@ find_refused(Sessions *sessions, const Request *request, Span client)
     return refused;
 }
 
-/* What is known of the session of `request` on its route; NULL: for Python, or an exception. */
+/* Returns what `by_key` has for the cookies of `request` on its route; NULL: for Python, or an exception. */
 static PyObject *
-find_session(Sessions *sessions, Request *request, Span client)
+find_session(Sessions *sessions, PyObject *by_key, const Request *request, Span client)
 {
     Span cookies = request->session;
     if (sessions->hosts == Py_None)
-        return look_up(sessions->known, cookies.at, cookies.size);
+        return look_up(by_key, cookies.at, cookies.size);
     PyObject *route = find_route(sessions->hosts, request->host, request->path), *session = NULL;
     while (route != NULL && route != Py_None && session == NULL && !PyErr_Occurred()) {
         if (GET(route, by_request, route) == Py_True)
@@ -315,7 +315,7 @@ find_session(Sessions *sessions, Request *request, Span client)
             append(key, text.at, text.size);
         else if ((key = write_route(request, text, client)) == NULL)
             return NULL;
-        session = look_up(sessions->known, key, cookies.at + cookies.size - key);
+        session = look_up(by_key, key, cookies.at + cookies.size - key);
         /* Whether a redirection leads back depends on more than the client. */
         if (is_alone || PyBytes_GET_SIZE(GET(route, redirect, route)))
             break;

@@ -1,54 +1,49 @@
-/* Reads from and writes to a client's socket, which may use TLS. */
-
-/* What `read` has found where it took no bytes: 0: nothing yet; else the end, or an error. */
-static inline int
-is_early(ssize_t size)
-{
-    return size < 0 && (errno == EAGAIN || errno == EWOULDBLOCK || errno == EINTR);
-}
+/* Reads from and writes to the socket of a `ReactorStream`, which may use TLS. */
 
 static inline int
-is_plain(PyObject *sock)
+is_plain(PyObject *stream)
 {
-    return (PyObject *)Py_TYPE(sock) == socket_class;
+    return (PyObject *)Py_TYPE(GET(stream, _sock, stream)) == socket_class;
 }
 
-/* After a method of a socket has raised: -1 and `errno`, as a system call has it. */
-static ssize_t
-failed_call(void)
+/* Returns the record layer of `stream`; NULL if it has none here. */
+static inline TlsRecords *
+records_of(PyObject *stream)
 {
-    if (!PyErr_ExceptionMatches(PyExc_OSError))
-        return -2;
-    errno = PyErr_ExceptionMatches(PyExc_BlockingIOError) ? EAGAIN : EIO;
-    PyErr_Clear();
-    return -1;
+    PyObject *sock = GET(stream, _sock, stream);
+    PyObject *records = (PyObject *)Py_TYPE(sock) == channel_class ? GET(channel, records, sock) : Py_None;
+    return Py_IS_TYPE(records, &TlsRecords_Type) ? (TlsRecords *)records : NULL;
 }
 
-/* recv(2) into `in` from a client, who may speak TLS; -2 with an exception. */
-static ssize_t
-receive(FastPath *self, PyObject *sock, int fd)
+/* Returns whether the two functions below can use the socket of `stream`. */
+static inline int
+is_usable(PyObject *stream)
 {
-    if (is_plain(sock))
-        return recv(fd, self->in, READ_BYTES, 0);
-    PyObject *chunk = PyObject_CallMethod(sock, "recv", "i", READ_BYTES);
-    if (chunk == NULL)
-        return failed_call();
-    ssize_t size = PyBytes_GET_SIZE(chunk);
-    memcpy(self->in, PyBytes_AS_STRING(chunk), size);
-    Py_DECREF(chunk);
-    return size;
+    return is_plain(stream) || records_of(stream) != NULL;
 }
 
-/* send(2) to a client, likewise. */
-static ssize_t
-send_to_client(PyObject *sock, int fd, const char *from, size_t size)
+/* Does as recv(2), into `to`, which has room for READ_BYTES. */
+static inline ssize_t
+receive_from(PyObject *stream, char *to)
 {
-    if (is_plain(sock))
-        return send(fd, from, size, MSG_NOSIGNAL);
-    PyObject *sent = PyObject_CallMethod(sock, "send", "y#", from, (Py_ssize_t)size);
-    if (sent == NULL)
-        return failed_call();
-    ssize_t taken = PyLong_AsSsize_t(sent);
-    Py_DECREF(sent);
-    return taken;
+    TlsRecords *records = records_of(stream);
+    return records != NULL ? receive_decrypted(records, to, READ_BYTES)
+                           : recv((int)INTEGER(stream, fd, stream), to, READ_BYTES, 0);
+}
+
+/* Does as send(2). */
+static inline ssize_t
+send_to(PyObject *stream, Span chunk)
+{
+    TlsRecords *records = records_of(stream);
+    return records != NULL ? send_encrypted(records, chunk.at, chunk.size)
+                           : send((int)INTEGER(stream, fd, stream), chunk.at, chunk.size, MSG_NOSIGNAL);
+}
+
+/* Sends `chunk`, and returns the part that was not taken. Python finds out itself why that was so. */
+static inline Span
+send_some(PyObject *stream, Span chunk)
+{
+    ssize_t sent = send_to(stream, chunk);
+    return sent <= 0 ? chunk : without_first(chunk, sent);
 }

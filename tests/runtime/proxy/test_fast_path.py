@@ -533,7 +533,8 @@ async def test_a_backend_that_takes_no_more_of_a_body_stops_the_client(session: 
         await eventually(lambda: session.phase is ConnectionPhase.EXCHANGE)
         (downstream,) = session.rig.downstreams
         await trio.sleep(0.05)
-        assert 0 < len(downstream.exchange.upstream.backlog) <= READ_BYTES + 1_024
+        await eventually(lambda: bool(downstream.exchange.upstream.backlog))
+        assert len(downstream.exchange.upstream.backlog) <= READ_BYTES + 1_024
         assert (await session.backend.message()).body == body
     await session.answered()
 

@@ -1,0 +1,99 @@
+/* The client's side of an exchange of HTTP/1.1; see `http1.py`.
+ *
+ * While a connection has a flight, its phase is FAST. For the results of functions, see `exchange.h`.
+ */
+
+/* Answers `request` as Python has answered the last one of this client, which is beyond a limit. */
+static int
+refuse_again(FastPath *self, const Client *client, const Request *request)
+{
+    if (!PyDict_GET_SIZE(client->sessions->refused) || !request->rest.is_over || request->body.size ||
+        request->is_last)
+        return 0;
+    PyObject *refused = find_refused(client->sessions, request, span_of(client->address));
+    if (refused == NULL || self->now_s >= NUMBER(refused, until, refused))
+        return PyErr_Occurred() ? -1 : 0;
+    if (ADD_INTEGER(repeated, times, GET(refused, repeated, refused), 1) < 0)
+        return -1;
+    SET(stream, progress_at, client->connection, self->now);
+    SET(connection, _phase_since, client->connection, self->now);
+    Span unsent = send_some(client->connection, span_of(GET(refused, answer, refused)));
+    return unsent.size && call_with_bytes(self, client->connection, "send_rest", unsent) < 0 ? -1 : 1;
+}
+
+/* Passes the result of a read, `size` bytes in `in`, to the Python object of a client. */
+static int
+pass_read_to_python(FastPath *self, PyObject *connection, ssize_t size)
+{
+    int result = size < 0 ? call(self, connection, "on_broken", NULL)
+                          : call_with_bytes(self, connection, "received", (Span){self->in, size});
+    return result < 0 ? -1 : 1;
+}
+
+/* Reads from a client that is between two requests. */
+static int
+receive_request(FastPath *self, int fd, PyObject *connection)
+{
+    Client client;
+    PyObject *exchange = GET(connection, exchange, connection);
+    if (!find_client(&client, fd, connection, GET(connection, _context, connection),
+                     GET(connection, client, connection), GET(connection, secure, connection)) ||
+        GET(connection, phase, connection) != HEAD_OBJECT ||
+        PyBytes_GET_SIZE(GET(connection, _buffer, connection)) ||
+        GET(connection, _ended, connection) != Py_False ||
+        exchange == NULL || GET(exchange, _kept, exchange) != Py_None)
+        return 0;
+    ssize_t size = receive_from(connection, self->in);
+    if (is_early(size))
+        return 1;
+    Departure departure;
+    if (size <= 0 || !read_departure(self, &client, (Span){self->in, size}, &departure))
+        return pass_read_to_python(self, connection, size);
+    int done = refuse_again(self, &client, &departure.request);
+    if (done)
+        return done;
+    done = forward_request(self, &client, &departure);
+    if (done <= 0)
+        return done < 0 ? -1 : pass_read_to_python(self, connection, size);
+    SET(connection, phase, connection, FAST_OBJECT);
+    SET(stream, progress_at, connection, self->now);
+    return departure.unsent.size && resume_python_with(self, departure.flight, departure.unsent) < 0 ? -1 : 1;
+}
+
+/* Reads on in the body of a flight's request. */
+static int
+receive_body(FastPath *self, Flight *flight)
+{
+    PyObject *connection = flight->connection; /* The handler of the event keeps it alive. */
+    ssize_t size = receive_from(connection, self->in);
+    if (is_early(size))
+        return 1;
+    if (size <= 0 || !read_body(&flight->rest, self->in, self->in + size, NULL))
+        return resume_python(self, flight) < 0 ? -1 : pass_read_to_python(self, connection, size);
+    SET(stream, progress_at, connection, self->now);
+    return forward_body(self, flight, (Span){self->in, size}) < 0 ? -1 : 1;
+}
+
+/* Sends `piece` of a response to the client. */
+static int
+deliver_by_http1(FastPath *self, Flight *flight, const Piece *piece)
+{
+    Span chunk = piece->body;
+    if (piece->head.size) {
+        append(self->out + piece->head.size, chunk.at, chunk.size);
+        chunk = (Span){self->out, piece->head.size + chunk.size};
+    }
+    Span unsent = send_some(flight->connection, chunk);
+    note_piece(self, flight, piece, piece->body.size);
+    if (!piece->rest.is_over)
+        return unsent.size && resume_python_with(self, flight, unsent) < 0 ? -1 : 1;
+    PyObject *connection = Py_NewRef(flight->connection);
+    int is_last = flight->is_last, may_send_more = flight->body_bytes > 0;
+    SET(connection, _phase_since, connection, self->now);
+    SET(connection, phase, connection, HEAD_OBJECT);
+    int failed = end_exchange(self, flight, piece->counts) < 0 ||
+                 (unsent.size && call_with_bytes(self, connection, "send_rest", unsent) < 0) ||
+                 (is_last && call(self, connection, "end_after_response", boolean(may_send_more)) < 0);
+    Py_DECREF(connection);
+    return failed ? -1 : 1;
+}

@@ -1,0 +1,348 @@
+/* The type `TlsRecords`: the records of a client's TLS connection after its handshake.
+ *
+ * OpenSSL still encrypts, decrypts and checks everything. Left alone, it makes two system calls for each
+ * record that it reads, and one for each that it writes. Here it reads from and writes to memory, so a
+ * turn takes one `recv` or one `send`, however many records it has. See `net.tls_channel.RecordLayer`.
+ *
+ * The library is the one that Python's `ssl` uses. `net.openssl` finds its functions, so that no headers
+ * of OpenSSL are needed to compile this.
+ */
+
+/* The functions of OpenSSL that are used here: result, name, parameters. */
+#define OPENSSL_FUNCTIONS(FUNCTION) \
+    FUNCTION(int, SSL_read, (void *, void *, int)) \
+    FUNCTION(int, SSL_write, (void *, const void *, int)) \
+    FUNCTION(int, SSL_shutdown, (void *)) \
+    FUNCTION(int, SSL_get_error, (const void *, int)) \
+    FUNCTION(void, SSL_set_bio, (void *, void *, void *)) \
+    FUNCTION(void, ERR_clear_error, (void)) \
+    FUNCTION(int, BIO_get_new_index, (void)) \
+    FUNCTION(void *, BIO_meth_new, (int, const char *)) \
+    FUNCTION(int, BIO_meth_set_read, (void *, int (*)(void *, char *, int))) \
+    FUNCTION(int, BIO_meth_set_write, (void *, int (*)(void *, const char *, int))) \
+    FUNCTION(int, BIO_meth_set_ctrl, (void *, long (*)(void *, int, long, void *))) \
+    FUNCTION(void *, BIO_new, (const void *)) \
+    FUNCTION(void, BIO_set_init, (void *, int)) \
+    FUNCTION(void, BIO_set_flags, (void *, int)) \
+    FUNCTION(void, BIO_clear_flags, (void *, int))
+
+#define DECLARE_FUNCTION(result, name, parameters) result (*name) parameters;
+static struct {
+    OPENSSL_FUNCTIONS(DECLARE_FUNCTION)
+    void *memory_method; /* The BIO_METHOD that uses `turn`; NULL before `use_openssl`. */
+} openssl;
+
+/* Numbers of <openssl/bio.h> and <openssl/ssl.h>, which are part of the ABI of OpenSSL 3. */
+#define BIO_TYPE_SOURCE_SINK 0x0400
+#define BIO_CTRL_FLUSH 11
+#define BIO_FLAGS_RETRY_READ 0x09
+#define SSL_ERROR_ZERO_RETURN 6
+
+/* The most plain text that is encrypted before the kernel is asked to take it. A slow client's connection
+ * holds this much of cipher text at most. */
+#define TLS_TURN_BYTES (128 << 10)
+/* Room for the cipher text of a turn. The shortest records that a client can ask for add 6 %. */
+#define TLS_TURN_ROOM (TLS_TURN_BYTES + TLS_TURN_BYTES / 4)
+
+/* The cipher text of the current turn. A turn never releases the GIL, so all connections share this. */
+static struct {
+    Span unread;
+    int wants_more; /* OpenSSL has asked for bytes, and none were left. */
+    size_t written_bytes;
+    char read[TLS_TURN_BYTES];
+    char written[TLS_TURN_ROOM];
+} turn;
+
+static int
+read_from_turn(void *bio, char *to, int room)
+{
+    size_t size = Py_MIN((size_t)room, turn.unread.size);
+    if (!size) {
+        turn.wants_more = 1;
+        openssl.BIO_set_flags(bio, BIO_FLAGS_RETRY_READ);
+        return -1;
+    }
+    openssl.BIO_clear_flags(bio, BIO_FLAGS_RETRY_READ);
+    memcpy(to, turn.unread.at, size);
+    turn.unread = (Span){turn.unread.at + size, turn.unread.size - size};
+    return (int)size;
+}
+
+static int
+write_to_turn(void *bio, const char *from, int size)
+{
+    openssl.BIO_clear_flags(bio, BIO_FLAGS_RETRY_READ);
+    if ((size_t)size > sizeof(turn.written) - turn.written_bytes)
+        return -1;
+    memcpy(turn.written + turn.written_bytes, from, size);
+    turn.written_bytes += size;
+    return size;
+}
+
+static long
+control_turn(void *Py_UNUSED(bio), int command, long Py_UNUSED(number), void *Py_UNUSED(pointer))
+{
+    return command == BIO_CTRL_FLUSH;
+}
+
+typedef struct {
+    PyObject_HEAD
+    void *ssl; /* The channel that has this object keeps it alive. */
+    int fd;
+    int has_ended; /* The client has sent close_notify. */
+    int error;     /* Why the connection cannot be used any more, as an errno; 0: it can. */
+    int has_sent_close_notify;
+    /* Cipher text that the kernel has not taken. While there is some, the caller of `send_encrypted`
+     * believes that its last byte was not taken either, so it waits for room and calls again. */
+    char *unsent;
+    size_t unsent_bytes;
+} TlsRecords;
+
+/* Returns whether a system call with the result `size` has failed only because the socket is not ready. */
+static inline int
+is_early(ssize_t size)
+{
+    return size < 0 && (errno == EAGAIN || errno == EWOULDBLOCK || errno == EINTR);
+}
+
+static inline ssize_t
+failure(int error)
+{
+    errno = error;
+    return -1;
+}
+
+/* Sends what OpenSSL has written in this turn, and keeps the rest; -1 and `errno` if that fails. */
+static int
+send_turn(TlsRecords *self)
+{
+    ssize_t sent = send(self->fd, turn.written, turn.written_bytes, MSG_NOSIGNAL);
+    if (sent < 0 && !is_early(sent))
+        return -1;
+    sent = Py_MAX(sent, 0);
+    size_t left = turn.written_bytes - sent;
+    if (!left)
+        return 0;
+    if ((self->unsent = PyMem_Malloc(left)) == NULL)
+        return failure(self->error = ENOMEM);
+    memcpy(self->unsent, turn.written + sent, left);
+    self->unsent_bytes = left;
+    return 0;
+}
+
+/* Sends the cipher text that is left of an earlier turn; -1 and `errno` unless all of it is gone now. */
+static int
+send_unsent(TlsRecords *self)
+{
+    ssize_t sent = send(self->fd, self->unsent, self->unsent_bytes, MSG_NOSIGNAL);
+    if (sent < 0)
+        return -1;
+    self->unsent_bytes -= sent;
+    if (self->unsent_bytes) {
+        memmove(self->unsent, self->unsent + sent, self->unsent_bytes);
+        return failure(EAGAIN);
+    }
+    PyMem_Free(self->unsent);
+    self->unsent = NULL;
+    return 0;
+}
+
+/* Decrypts what this turn has read, into `to`; returns how many bytes that gave. */
+static size_t
+decrypt_turn(TlsRecords *self, char *to)
+{
+    size_t size = 0;
+    while (turn.unread.size) {
+        turn.wants_more = 0;
+        int more = openssl.SSL_read(self->ssl, to + size, (int)(READ_BYTES - size));
+        if (more > 0)
+            size += more;
+        else if (!turn.wants_more) {
+            self->has_ended = openssl.SSL_get_error(self->ssl, more) == SSL_ERROR_ZERO_RETURN;
+            self->error = self->has_ended ? 0 : ECONNABORTED;
+            openssl.ERR_clear_error();
+            break;
+        }
+    }
+    turn.unread.size = 0;
+    return size;
+}
+
+/* Does as recv(2), into `to`, which has room for READ_BYTES. It holds no whole record back, so the result
+ * may exceed `wanted_bytes` by a record. */
+static ssize_t
+receive_decrypted(TlsRecords *self, char *to, size_t wanted_bytes)
+{
+    if (self->error || self->has_ended)
+        return self->error ? failure(self->error) : 0;
+    ssize_t got = recv(self->fd, turn.read, Py_MIN(wanted_bytes, (size_t)(READ_BYTES - RECORD_BYTES)), 0);
+    if (got <= 0)
+        return got;
+    turn.unread = (Span){turn.read, got};
+    turn.written_bytes = 0;
+    size_t size = decrypt_turn(self, to);
+    /* OpenSSL has written an alert. Nobody waits for room to send that, so it goes now or never. */
+    if (turn.written_bytes && (self->unsent != NULL || send_turn(self) < 0 || self->unsent != NULL))
+        self->error = ECONNABORTED;
+    if (!(self->error || self->has_ended))
+        return size ? (ssize_t)size : failure(EAGAIN);
+    /* The data comes first. This makes epoll report the socket again, so that the end is read next. */
+    if (size)
+        shutdown(self->fd, SHUT_RD);
+    return size ? (ssize_t)size : receive_decrypted(self, to, wanted_bytes);
+}
+
+/* Encrypts `size` bytes into this turn; -1 and `errno` if that fails. */
+static int
+encrypt_turn(TlsRecords *self, const char *from, size_t size)
+{
+    turn.written_bytes = 0;
+    while (size) {
+        int taken = openssl.SSL_write(self->ssl, from, (int)size);
+        if (taken <= 0) {
+            openssl.ERR_clear_error();
+            return failure(self->error = ECONNABORTED);
+        }
+        from += taken;
+        size -= taken;
+    }
+    return 0;
+}
+
+/* Does as send(2). Unless all bytes were taken, the next call has to begin with the first one that was
+ * not. */
+static ssize_t
+send_encrypted(TlsRecords *self, const char *from, size_t size)
+{
+    size_t taken = 0;
+    if (self->error || self->has_sent_close_notify)
+        return failure(self->error ? self->error : EPIPE);
+    if (self->unsent != NULL && size) {
+        if (send_unsent(self) < 0)
+            return -1;
+        taken = 1;
+    }
+    while (taken < size) {
+        size_t more = Py_MIN(size - taken, (size_t)TLS_TURN_BYTES);
+        if (encrypt_turn(self, from + taken, more) < 0 || send_turn(self) < 0)
+            return -1;
+        taken += more;
+        if (self->unsent != NULL)
+            return taken > 1 ? (ssize_t)taken - 1 : failure(EAGAIN);
+    }
+    return taken;
+}
+
+static PyObject *
+TlsRecords_recv(TlsRecords *self, PyObject *wanted)
+{
+    static char plain[TLS_TURN_BYTES];
+    size_t wanted_bytes = PyLong_AsSize_t(wanted);
+    if (PyErr_Occurred())
+        return NULL;
+    ssize_t size = receive_decrypted(self, plain, wanted_bytes);
+    return size < 0 ? PyErr_SetFromErrno(PyExc_OSError) : PyBytes_FromStringAndSize(plain, size);
+}
+
+static PyObject *
+TlsRecords_send(TlsRecords *self, PyObject *chunk)
+{
+    Py_buffer view;
+    if (PyObject_GetBuffer(chunk, &view, PyBUF_SIMPLE) < 0)
+        return NULL;
+    ssize_t sent = send_encrypted(self, view.buf, view.len);
+    PyObject *result = sent < 0 ? PyErr_SetFromErrno(PyExc_OSError) : PyLong_FromSsize_t(sent);
+    PyBuffer_Release(&view);
+    return result;
+}
+
+static PyObject *
+TlsRecords_send_close_notify(TlsRecords *self, PyObject *Py_UNUSED(ignored))
+{
+    if (!self->error && self->unsent != NULL && send_unsent(self) < 0)
+        return PyBool_FromLong(!is_early(-1));
+    if (self->error || self->has_sent_close_notify)
+        Py_RETURN_TRUE;
+    self->has_sent_close_notify = 1;
+    turn.written_bytes = 0;
+    if (openssl.SSL_shutdown(self->ssl) < 0)
+        openssl.ERR_clear_error();
+    return PyBool_FromLong(send_turn(self) < 0 || self->unsent == NULL);
+}
+
+static PyObject *
+TlsRecords_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(kwargs))
+{
+    unsigned long long address;
+    int fd;
+    if (!PyArg_ParseTuple(args, "Ki:TlsRecords", &address, &fd))
+        return NULL;
+    if (openssl.memory_method == NULL)
+        return PyErr_Format(PyExc_RuntimeError, "use_openssl has not been called");
+    TlsRecords *self = (TlsRecords *)type->tp_alloc(type, 0);
+    void *bio = self == NULL ? NULL : openssl.BIO_new(openssl.memory_method);
+    if (bio == NULL) {
+        Py_XDECREF(self);
+        return PyErr_NoMemory();
+    }
+    self->ssl = (void *)(uintptr_t)address;
+    self->fd = fd;
+    openssl.BIO_set_init(bio, 1);
+    openssl.SSL_set_bio(self->ssl, bio, bio);
+    return (PyObject *)self;
+}
+
+static void
+TlsRecords_dealloc(TlsRecords *self)
+{
+    PyMem_Free(self->unsent);
+    Py_TYPE(self)->tp_free((PyObject *)self);
+}
+
+static PyMethodDef TlsRecords_methods[] = {
+    {"recv", (PyCFunction)TlsRecords_recv, METH_O, NULL},
+    {"send", (PyCFunction)TlsRecords_send, METH_O, NULL},
+    {"send_close_notify", (PyCFunction)TlsRecords_send_close_notify, METH_NOARGS, NULL},
+    {NULL, NULL, 0, NULL},
+};
+
+static PyTypeObject TlsRecords_Type = {
+    PyVarObject_HEAD_INIT(NULL, 0)
+    .tp_name = "meshlb.proxy._fast_path.TlsRecords",
+    .tp_basicsize = sizeof(TlsRecords),
+    .tp_flags = Py_TPFLAGS_DEFAULT,
+    .tp_new = TlsRecords_new,
+    .tp_dealloc = (destructor)TlsRecords_dealloc,
+    .tp_methods = TlsRecords_methods,
+};
+
+/* Returns the address that `address_of` has for a function of OpenSSL; NULL with an exception. */
+static void *
+find_function(PyObject *address_of, const char *name)
+{
+    PyObject *address = PyObject_CallFunction(address_of, "s", name);
+    void *function = address == NULL ? NULL : PyLong_AsVoidPtr(address);
+    Py_XDECREF(address);
+    return function;
+}
+
+static PyObject *
+use_openssl(PyObject *Py_UNUSED(module), PyObject *address_of)
+{
+    if (openssl.memory_method != NULL)
+        Py_RETURN_NONE;
+    if (READ_BYTES > TLS_TURN_BYTES)
+        return PyErr_Format(PyExc_RuntimeError, "READ_BYTES exceeds TLS_TURN_BYTES");
+#define FIND_FUNCTION(result, name, parameters) \
+    if ((openssl.name = (result (*) parameters)find_function(address_of, #name)) == NULL) \
+        return NULL;
+    OPENSSL_FUNCTIONS(FIND_FUNCTION)
+    void *method = openssl.BIO_meth_new(openssl.BIO_get_new_index() | BIO_TYPE_SOURCE_SINK, "meshlb");
+    if (method == NULL)
+        return PyErr_NoMemory();
+    openssl.BIO_meth_set_read(method, read_from_turn);
+    openssl.BIO_meth_set_write(method, write_to_turn);
+    openssl.BIO_meth_set_ctrl(method, control_turn);
+    openssl.memory_method = method;
+    Py_RETURN_NONE;
+}

@@ -1,0 +1,24 @@
+/* Copies the bytes of a tunnel that the kernel cannot relay, such as a WebSocket over TLS.
+ *
+ * This is the ordinary case of `TunnelEnd._relay_read`. For the result, see `exchange.h`.
+ */
+
+static int
+relay_read(FastPath *self, PyObject *end)
+{
+    PyObject *peer = GET(tunnel_end, peer, end);
+    if (peer == NULL || GET(stream, backlog, peer) != Py_None || !is_usable(end) || !is_usable(peer) ||
+        (GET(tunnel_end, is_bulky, end) == Py_True && is_plain(end) && is_plain(peer))) /* Python splices. */
+        return 0;
+    ssize_t size = receive_from(end, self->in);
+    if (is_early(size))
+        return 1;
+    if (size <= 0)
+        return call(self, end, size < 0 ? "_lose" : "_end", NULL) < 0 ? -1 : 1;
+    SET(stream, progress_at, end, self->now);
+    SET(tunnel_end, is_bulky, end, boolean(size >= BULKY_BYTES_MIN));
+    if (ADD_INTEGER(tunnel_end, moved_bytes, end, size) < 0)
+        return -1;
+    Span unsent = send_some(peer, (Span){self->in, size});
+    return unsent.size && call_with_bytes(self, end, "_pass_on", unsent) < 0 ? -1 : 1;
+}
