@@ -5,8 +5,9 @@ from typing import Any
 
 from meshlb.core.limits import Limit
 from meshlb.core.protocols.fields import Memo
+from meshlb.core.protocols.hpack import Decoder
 from meshlb.net.reactor import FastPath as _FastPath
-from meshlb.proxy.known_sessions import KnownSession, Remembered
+from meshlb.proxy.known_sessions import FirstVisits, KnownSession, Remembered
 from meshlb.proxy.known_sessions import Sessions as _Sessions
 from meshlb.proxy.repeated_refusals import Refused
 from meshlb.proxy.route import Route
@@ -17,6 +18,7 @@ class Sessions(_Sessions):
         self,
         *,
         known: Remembered[KnownSession],
+        first_visits: Remembered[FirstVisits],
         clients: Remembered[bytes],
         cookies: tuple[tuple[bytes, bytes], ...],
         app_cookies: tuple[bytes, ...],
@@ -54,6 +56,12 @@ def admit(limit: Limit, key: bytes, now: float) -> bool:
 def find_route(hosts: Memo[tuple[Paths, ...]], host: bytes, path: bytes) -> Route | None:
     """As `RouteTable.find`, of a host in `hosts`; None: for Python."""
 
+def read_block(decoder: Decoder, block: bytes) -> bytes | None:
+    """As `request_head` of what `decoder` decodes; None: for Python, and `decoder` is unchanged."""
+
+def write_block(head: bytes) -> bytes:
+    """The header block for a head that `read_response` has written."""
+
 def read_request(
     chunk: bytes, cookies: tuple[tuple[bytes, bytes], ...], app_cookies: tuple[bytes, ...]
 ) -> tuple[bytes, bytes, bytes, bytes, bool, bool, int, bool] | None:
@@ -64,7 +72,7 @@ def read_request(
     """
 
 def read_response(
-    pieces: tuple[bytes, bytes], is_head: bool, is_last: bool, at_s: int
+    pieces: tuple[bytes, bytes], is_head: bool, is_last: bool, at_s: int, cookie_lines: bytes = b""
 ) -> tuple[bytes, int, int, bool, int, bool, bool, int, bool] | None:
     """What goes to the client; the status; the idle time-out; may it begin a login; body bytes.
 

@@ -27,7 +27,7 @@ from meshlb.proxy.access_log import AccessLogs
 from meshlb.proxy.admission import RefusalResponse, too_large, too_many
 from meshlb.proxy.failure_log import FailureLog
 from meshlb.proxy.guards import Admission, Guards
-from meshlb.proxy.known_sessions import Sessions, remember, sessions_of
+from meshlb.proxy.known_sessions import Sessions, remember, remember_first_visit, sessions_of
 from meshlb.proxy.listener_pools import ListenerPools
 from meshlb.proxy.repeated_refusals import RepeatedRefusals, key_of
 from meshlb.proxy.request_counts import RequestCounts
@@ -202,7 +202,8 @@ class ListenerContext:
     def _count_followed(self) -> None:
         if self.sessions is not None:
             self.counters.pins_hit += self.sessions.followed
-            self.sessions.followed = 0
+            self.counters.pins_new += self.sessions.begun
+            self.sessions.followed = self.sessions.begun = 0
 
     def remember(
         self,
@@ -214,17 +215,30 @@ class ListenerContext:
     ) -> None:
         """Let further requests of the session take the fast path, if `known_sessions` allows it."""
         sessions = self.sessions
-        if sessions is not None and (request.lb_cookies or sessions.app_cookies):
+        if sessions is None or not (request.lb_cookies or sessions.app_cookies or decision.minted):
+            return
+        # The fast path does not serve clients for which a proxy in front terminates TLS.
+        lines = self.forwarding.opening(client, secure=self.has_tls)
+        if not decision.minted:
             remember(
                 sessions,
                 request,
                 decision,
                 backend=backend,
                 route=route,
-                # The fast path does not serve clients for which a proxy in front terminates TLS.
-                lines=self.forwarding.opening(client, secure=self.has_tls),
+                lines=lines,
                 client=client,
                 now=self.reactor.now,
+                table_ahead_s=self.table_ahead_s,
+            )
+        elif is_compiled():
+            remember_first_visit(
+                sessions,
+                request,
+                route=route,
+                lines=lines,
+                client=client,
+                secure=self.has_tls,
                 table_ahead_s=self.table_ahead_s,
             )
 

@@ -10,7 +10,7 @@ if
 - the backend has room, and an idle plain-text connection of HTTP/1.1 or accepts one at once;
 - the backend takes all of the request's body at once, and does not answer before its end;
 - the first read of the response has its complete head, which states where the response ends and
-  does not replace the client's cookie; its body is forwarded as it arrives, so it is not compressed;
+  does not replace the client's cookie; its body is forwarded as it arrives, and not compressed;
 - the client takes all of that at once, and its HTTP/2 windows have room for it.
 
 Everything else is left to Python: requests with `Expect`, chunks with extensions or trailers,

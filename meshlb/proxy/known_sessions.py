@@ -3,9 +3,11 @@
 A request may reuse an earlier decision on the same load-balancer cookie without another look at the
 stick table. This requires that the pin is agreed on, that neither the pin nor the cookie is due for
 renewal, and that no pin has moved since. Each listener has one `Sessions` object; the fast path has
-its own version of the class. Must not know connections.
+its own version of the class. A request without any cookie needs no decision from the stick
+table either: see `FirstVisits`. Must not know connections.
 """
 
+import math
 from collections.abc import Callable, Iterable, Sequence
 from random import randrange
 from typing import Final, NamedTuple, TypeVar
@@ -13,6 +15,7 @@ from typing import Final, NamedTuple, TypeVar
 from meshlb.core.affinity.router import Decision
 from meshlb.core.limits import Limit
 from meshlb.core.protocols.request import RequestHead, plain_name
+from meshlb.model import KeySource
 from meshlb.native import is_compiled
 from meshlb.proxy.repeated_refusals import Refused
 from meshlb.proxy.route import Route
@@ -62,6 +65,46 @@ class KnownSession(NamedTuple):
     """The session's key for `limit`."""
 
 
+class FirstVisits:
+    """Begins sessions for the fast path, for requests on one route that have no cookie.
+
+    Such a session leaves no pin until its cookie comes back (decision 52).
+
+    Attributes:
+        route: the route, which the fast path reads.
+    """
+
+    __slots__ = ("_ahead_s", "_around_cookie", "_check_logins_from", "_rest", "_router", "route")
+
+    def __init__(self, route: Route, pool: Pool, *, secure: bool, table_ahead_s: float) -> None:
+        """Begin sessions at `pool`, whose rules are all about cookies."""
+        self.route = route
+        self._router = pool.router
+        self._ahead_s = table_ahead_s
+        self._around_cookie = pool.router.around_first_cookie[secure]
+        self._check_logins_from = -math.inf if pool.router.learns else math.inf
+        self._rest = route, pool.connector, pool.router.moves, None, b""
+
+    def begin(self, now: float) -> tuple[KnownSession, bytes] | None:
+        """Return a session for one request, and the lines that set its cookie.
+
+        None means that the request needs an ordinary decision.
+        """
+        decision = self._router.begin_unrecorded(now + self._ahead_s)
+        if decision is None or decision.cookie is None:
+            return None
+        fields = (decision.backend, now, self._check_logins_from, 0, decision, *self._rest)
+        # This takes a third of the time of `KnownSession(*fields)`.
+        return tuple.__new__(KnownSession, fields), decision.cookie.join(self._around_cookie)
+
+    def put_back(self, backend: Backend) -> None:
+        """Give the next session to `backend`, because the fast path could not reach it.
+
+        Otherwise it would lose its turn, and with two backends perhaps each of its turns.
+        """
+        self._router.prefer(backend)
+
+
 class Remembered(dict[bytes, T]):
     """At most `SESSIONS_MAX` values by their keys.
 
@@ -93,9 +136,11 @@ class Sessions:
 
     Attributes:
         known: the sessions by `Route.session`, which gets the result of `session_of`.
+        first_visits: by `Route.session` without cookies.
         clients: by address, the header lines that describe a client to a backend, up to the host.
             They are empty for a trusted proxy, whose own description of its client is forwarded.
         followed: the number of requests that the fast path has sent for known sessions.
+        begun: the number of sessions that the fast path has begun.
         app_cookies: the names of the application's cookies that pools use as session keys.
     """
 
@@ -103,7 +148,8 @@ class Sessions:
         self.app_cookies = app_cookies
         self.known: Remembered[KnownSession] = Remembered()
         self.clients: Remembered[bytes] = Remembered()
-        self.followed = 0
+        self.first_visits: Remembered[FirstVisits] = Remembered()
+        self.followed = self.begun = 0
 
 
 def sessions_of(
@@ -131,6 +177,7 @@ def sessions_of(
 
     return _fast_path.Sessions(
         known=Remembered(),
+        first_visits=Remembered(),
         clients=Remembered(),
         cookies=tuple([(name, plain_name(name)) for name in cookies]),
         app_cookies=app_cookies,
@@ -145,6 +192,15 @@ def sessions_of(
 def _goes_by_cookie(pool: Pool) -> bool:
     """Return whether cookies alone may decide where a request goes."""
     return pool.router.begins_with_cookie and not pool.connector.announces
+
+
+def _may_skip_decisions(route: Route, pool: Pool) -> bool:
+    """Return whether nothing but its cookies decides what becomes of a request on `route`."""
+    return (
+        route.is_followed
+        and not (route.completes or route.login or route.rewrite)
+        and _goes_by_cookie(pool)
+    )
 
 
 def session_of(request: RequestHead, app_cookies: Sequence[bytes]) -> bytes:
@@ -216,9 +272,7 @@ def remember(
     if (
         cookies
         and pool is not None
-        and route.is_followed
-        and not (route.completes or route.login or route.rewrite)
-        and _goes_by_cookie(pool)
+        and _may_skip_decisions(route, pool)
         and not backend.whole.spreads
         and len(key) <= SESSION_BYTES_MAX
         # Other clients of a trusted proxy may send the same cookies; it has no `lines`.
@@ -245,3 +299,31 @@ def remember(
         limit_key,
     )
     sessions.known.keep(key, session)
+
+
+def remember_first_visit(
+    sessions: Sessions,
+    request: RequestHead,
+    *,
+    route: Route,
+    lines: bytes,
+    client: bytes,
+    secure: bool,
+    table_ahead_s: float,
+) -> None:
+    """Let the fast path begin the sessions of further requests like this one, if it can.
+
+    For the arguments, see `remember`. A trusted proxy has no `lines`, and its word decides whether
+    the cookie is `Secure`.
+    """
+    key, pool = route.session(b"", client, request.method), route.pool
+    if not lines or pool is None or route.rate_limit is not None:
+        return
+    sessions.clients.keep(client, lines)
+    if (
+        key not in sessions.first_visits
+        and _may_skip_decisions(route, pool)
+        and all(rule.by in (KeySource.COOKIE, KeySource.APP_COOKIE) for rule in pool.rules)
+    ):
+        visits = FirstVisits(route, pool, secure=secure, table_ahead_s=table_ahead_s)
+        sessions.first_visits.keep(key, visits)

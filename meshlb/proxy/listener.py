@@ -139,6 +139,7 @@ class Frontend:
     def use_clock(self, *, table_ahead_s: float) -> None:
         """Use another clock for the stick table from now on; see `ListenerContext`."""
         self.context.table_ahead_s = table_ahead_s
+        self.context.forget_sessions()
 
     @property
     def settings(self) -> ListenerSettings:

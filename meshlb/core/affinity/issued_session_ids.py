@@ -78,6 +78,10 @@ PLACES: Final = (
 )
 """Where clients send such ids, if no other rule recognises them."""
 
+ID_PARAMETERS: Final = tuple(b"%b=" % name.encode() for by, name in PLACES if by is KeySource.QUERY)
+ID_FIELDS: Final = tuple(name.lower().encode() for by, name in PLACES if by is KeySource.HEADER)
+"""The same places in the form in which the fast path looks for them."""
+
 
 class NameReader:
     """Looks for a session id in the body of one response.

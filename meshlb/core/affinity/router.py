@@ -207,7 +207,7 @@ class Router(Generic[B]):
         self._rules_by_field = tuple(r for r in by_application if r.by is KeySource.HEADER)
         self.knows_handed_out = bool(self._handed_out)
         self._keyless_rule = rule_without_keys(rules, takes_connections=takes_connections)
-        self._usual_lines = [
+        self.around_first_cookie = [
             around_value(rule, self._pool, secure, False, self._meets_tls)
             for secure in (False, True)
             if (rule := self._keyless_rule) is not None
@@ -255,11 +255,15 @@ class Router(Generic[B]):
         chosen = self._choose(b"") if self._cookie_suffices else None
         return None if chosen is None else self._unrecorded(rule, chosen, now)
 
+    def prefer(self, backend: B) -> None:
+        """Make the next free choice `backend`, for example because it was chosen and not used."""
+        self._near = backend
+
     def route_near(
         self, backend: B, request: RequestHead, client: bytes, now: float
     ) -> Decision[B]:
         """Decide like `route`, but use `backend`, which knows the client, if the choice is free."""
-        self._near = backend
+        self.prefer(backend)
         try:
             return self.route(request, client, now)
         finally:
@@ -379,7 +383,7 @@ class Router(Generic[B]):
         if decision.cookie is None or decision.rule is None or sealer is None:
             return b""
         if decision.rule is self._keyless_rule and not (beside_others or request.lb_cookies):
-            return decision.cookie.join(self._usual_lines[secure])
+            return decision.cookie.join(self.around_first_cookie[secure])
         return set_cookie_lines(
             decision.rule,
             decision.cookie,
@@ -740,7 +744,7 @@ class Router(Generic[B]):
         )
 
     def _choose(self, key: bytes, failed: Collection[BackendName] = ()) -> B | None:
-        near = self._near
+        near, self._near = self._near, None
         if near is not None and near.takes_new and self._backends.get(near.name) is near:
             return near
         candidates = self._candidates

@@ -199,12 +199,62 @@ compose_request(FastPath *self, const Client *client, PyObject *route, PyObject 
 static int
 has_hint(Span head)
 {
+    head.size -= field_lines(head).size;
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(HINTS_OBJECT); i++) {
         Span hint = span_of(PyTuple_GET_ITEM(HINTS_OBJECT, i));
         if (memmem(head.at, head.size, hint.at, hint.size) != NULL)
             return 1;
     }
     return 0;
+}
+
+/* Returns whether the valid `head` of a request or response has a field for such a session. */
+static int
+has_id_field(Span head)
+{
+    Field field;
+    for (Span lines = field_lines(head); next_field(&lines, &field);)
+        for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(ID_FIELDS_OBJECT); i++)
+            if (equals_in_lower_case(field.name, span_of(PyTuple_GET_ITEM(ID_FIELDS_OBJECT, i))))
+                return 1;
+    return 0;
+}
+
+/* Returns whether the target in `head` has a parameter for such a session. */
+static int
+has_id_parameter(Span head)
+{
+    Span line = {head.at, head.size - field_lines(head).size};
+    for (; line.size; line = without_first(line, 1))
+        for (Py_ssize_t i = 0; (*line.at == '?' || *line.at == '&') && i < PyTuple_GET_SIZE(ID_PARAMETERS_OBJECT); i++)
+            if (begins_with(without_first(line, 1), span_of(PyTuple_GET_ITEM(ID_PARAMETERS_OBJECT, i))))
+                return 1;
+    return 0;
+}
+
+/* Forwards a request without cookies, as the first one of a session that Python begins. */
+static int
+forward_first_visit(FastPath *self, const Client *client, PyObject *lines, Departure *departure)
+{
+    Sessions *sessions = client->sessions;
+    Span head = departure->head;
+    PyObject *visits = find_session(sessions, sessions->first_visits, &departure->request, span_of(client->address));
+    if (visits == NULL || !PyBytes_GET_SIZE(lines) || has_hint(head) || has_id_parameter(head) ||
+        has_id_field(head) || !compose_request(self, client, GET(visits, route, visits), lines, departure))
+        return PyErr_Occurred() ? -1 : 0;
+    PyObject *visit = PyObject_CallMethodOneArg(visits, begin_name, self->now);
+    if (visit == NULL || visit == Py_None || PyBytes_GET_SIZE(PyTuple_GET_ITEM(visit, 1)) > CLIENT_ROOM)
+        return succeeded(visit);
+    PyObject *session = PyTuple_GET_ITEM(visit, 0);
+    int done = follow_session(self, client, session, departure);
+    if (done > 0) {
+        departure->flight->cookie_lines = Py_NewRef(PyTuple_GET_ITEM(visit, 1));
+        sessions->begun++;
+    }
+    else if (done == 0)
+        done = succeeded(PyObject_CallMethod(visits, "put_back", "O", PyTuple_GET_ITEM(session, BACKEND)));
+    Py_DECREF(visit);
+    return done;
 }
 
 /* Forwards a request with cookies that this process knows. */
@@ -245,9 +295,9 @@ static int
 forward_request(FastPath *self, const Client *client, Departure *departure)
 {
     PyObject *lines = PyDict_GetItemWithError(client->sessions->clients, client->address);
-    if (lines == NULL || !departure->request.session.size)
+    if (lines == NULL)
         return PyErr_Occurred() ? -1 : 0;
-    return forward_known(self, client, lines, departure);
+    return (departure->request.session.size ? forward_known : forward_first_visit)(self, client, lines, departure);
 }
 
 /* Sends the backend a piece of the request's body; Python continues unless all is taken. -1 with an
@@ -309,7 +359,8 @@ read_first_piece(FastPath *self, Flight *flight, size_t size, Piece *piece)
         (response->may_begin_login &&
          self->now_s > PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(flight->session, CHECK_LOGINS_FROM))) ||
         (response->names_place && GET(route, maps_places, route) != Py_False) ||
-        may_be_compressed(route, response))
+        may_be_compressed(route, response) ||
+        (cookie_lines.size && has_id_field((Span){self->in, size - response->body_bytes})))
         return 0;
     piece->head = (Span){self->out, end - self->out};
     piece->body = without_first((Span){self->in, size}, size - response->body_bytes);

@@ -67,7 +67,7 @@ module_read_request(PyObject *module, PyObject *args)
     Request request = {.key = out + out_bytes()};
     char *end = read_request(head, size, names, out, &request);
     PyObject *result =
-        end == NULL || !request.session.size
+        end == NULL
             ? Py_NewRef(Py_None)
             : Py_BuildValue("(y#y#y#y#iinO)", out, (Py_ssize_t)(end - out), request.host.at,
                                     (Py_ssize_t)request.host.size, request.session.at,
@@ -123,6 +123,49 @@ module_read_response(PyObject *module, PyObject *args)
     return result;
 }
 
+PyDoc_STRVAR(read_block_doc, "read_block(decoder, block) -> bytes | None\n\n"
+                             "The head of HTTP/1.1 for a header block, by which `decoder` goes on.");
+
+static PyObject *
+module_read_block(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *decoder, *text;
+    if (!PyArg_ParseTuple(args, "O!S", decoder_class, &decoder, &text))
+        return NULL;
+    if (PyBytes_GET_SIZE(text) > FRAME_BYTES_MAX)
+        Py_RETURN_NONE;
+    Block block;
+    char *strings = PyMem_Malloc(2 * PyBytes_GET_SIZE(text)), *head = PyMem_Malloc(READ_BYTES), *end;
+    PyObject *result = NULL;
+    if (strings == NULL || head == NULL)
+        PyErr_NoMemory();
+    else if (!decode_block(decoder, span_of(text), strings, &block) ||
+             (end = translate_request(block.fields, block.count, head, READ_BYTES)) == NULL)
+        result = Py_NewRef(Py_None);
+    else if (commit_block(decoder, &block) == 0)
+        result = PyBytes_FromStringAndSize(head, end - head);
+    PyMem_Free(strings);
+    PyMem_Free(head);
+    return result;
+}
+
+PyDoc_STRVAR(write_block_doc, "write_block(head) -> bytes\n\n"
+                              "The header block for a head that `read_response` has written.");
+
+static PyObject *
+module_write_block(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *head;
+    if (!PyArg_ParseTuple(args, "S", &head))
+        return NULL;
+    char *block = PyMem_Malloc(2 * PyBytes_GET_SIZE(head));
+    if (block == NULL)
+        return PyErr_NoMemory();
+    PyObject *result = PyBytes_FromStringAndSize(block, translate_response(span_of(head), block) - block);
+    PyMem_Free(block);
+    return result;
+}
+
 PyDoc_STRVAR(find_route_doc, "find_route(hosts, host, path) -> Route | None\n\n"
                              "As `RouteTable.find`, of a host in `hosts`.");
 
@@ -161,6 +204,8 @@ static PyMethodDef module_methods[] = {
     {"use_openssl", use_openssl, METH_O, NULL},
     {"admit", module_admit, METH_VARARGS, admit_doc},
     {"find_route", module_find_route, METH_VARARGS, find_route_doc},
+    {"read_block", module_read_block, METH_VARARGS, read_block_doc},
+    {"write_block", module_write_block, METH_VARARGS, write_block_doc},
     {"read_request", module_read_request, METH_VARARGS, read_request_doc},
     {"read_response", module_read_response, METH_VARARGS, read_response_doc},
     {NULL, NULL, 0, NULL},

@@ -48,6 +48,8 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(CLIENT, "proxy.headers") \
     OBJECT(HOST, "proxy.headers") \
     OBJECT(HINTS, "core.affinity.issued_session_ids") \
+    OBJECT(ID_PARAMETERS, "core.affinity.issued_session_ids") \
+    OBJECT(ID_FIELDS, "core.affinity.issued_session_ids") \
     OBJECT(ADMIT, "core.limits") \
     OBJECT(TAKE_BACK, "core.limits") \
     OBJECT(IS_FULL, "upstream.capacity") \
@@ -110,6 +112,7 @@ import_constants(void)
     CLASS(departure, Departure, "proxy.http2_departure") \
     CLASS(session, Http2Session, "core.protocols.http2_session") \
     CLASS(decoder, Decoder, "core.protocols.hpack") \
+    CLASS(visits, FirstVisits, "proxy.known_sessions") \
     CLASS(exchange, Exchange, "proxy.exchange") \
     CLASS(upstream, Upstream, "upstream.connection") \
     CLASS(backend, Backend, "upstream.backend") \
@@ -127,6 +130,7 @@ import_constants(void)
 
 #define DECLARE_CLASS(owner, name, module) static PyObject *owner##_class;
 CLASSES(DECLARE_CLASS)
+static PyObject *begin_name; /* The method of `FirstVisits`. */
 static PyObject *socket_class; /* Of sockets without TLS. */
 
 /* The slots that are read or written here, by the class that has them. */
@@ -151,7 +155,7 @@ static PyObject *socket_class; /* Of sockets without TLS. */
     SLOT(session, _window_bytes_max) SLOT(session, _spare_window_bytes) \
     SLOT(decoder, _table) SLOT(decoder, _table_bytes) SLOT(decoder, _room_bytes) \
     SLOT(decoder, _list_bytes_max) SLOT(decoder, _decoded) \
-    SLOT(exchange, _kept) \
+    SLOT(visits, route) SLOT(exchange, _kept) \
     SLOT(upstream, idle_s_max) SLOT(upstream, reused) SLOT(upstream, connect_s) \
     SLOT(backend, idle) SLOT(backend, connections) SLOT(backend, occupancy) \
     SLOT(backend, takes_pinned) SLOT(backend, whole) SLOT(backend, spreads) SLOT(backend, failures) \
@@ -224,7 +228,8 @@ find_slots(void)
     if (find_slot(owner##_class, #name, &offsets.owner##_##name) < 0) \
         return -1;
     SLOTS(FIND)
-    socket_class = import_attribute("socket", "socket");
+    begin_name = PyUnicode_InternFromString("begin");
+    socket_class = begin_name == NULL ? NULL : import_attribute("socket", "socket");
     return socket_class == NULL ? -1 : 0;
 }
 

@@ -9,6 +9,7 @@ enum { BACKEND, UNTIL, CHECK_LOGINS_FROM, MOVES, DECISION, ROUTE, CONNECTOR, LAT
 typedef struct {
     PyObject_HEAD
     PyObject *known;   /* By the id of the route and the load-balancer cookies. */
+    PyObject *first_visits; /* By the id of the route. */
     PyObject *clients; /* By address: the lines about a client, up to its host; see `write_client`. */
     PyObject *cookies; /* Pairs of bytes: see `CookieName`. */
     PyObject *app_cookies;
@@ -17,7 +18,7 @@ typedef struct {
     PyObject *secure;  /* Whether these clients speak TLS. */
     PyObject *refused; /* See `RepeatedRefusals`. */
     Py_ssize_t head_bytes_max;
-    unsigned long long followed;
+    unsigned long long followed, begun;
     Py_buffer moves;
 } Sessions;
 
@@ -52,13 +53,14 @@ static int
 Sessions_init(Sessions *self, PyObject *args, PyObject *kwargs)
 {
     static char *names[] = {"known",  "clients",        "cookies", "app_cookies", "hosts",
-                            "secure", "head_bytes_max", "moves",   "refused", NULL};
-    PyObject *known, *clients, *cookies, *app_cookies, *hosts, *secure, *moves, *refused;
+                            "secure", "head_bytes_max", "moves",   "refused", "first_visits", NULL};
+    PyObject *known, *clients, *cookies, *app_cookies, *hosts, *secure, *moves, *refused, *first_visits;
     Py_ssize_t head_bytes_max;
-    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "O!O!O!O!OO!nOO!:Sessions", names, &PyDict_Type,
+    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "O!O!O!O!OO!nOO!O!:Sessions", names, &PyDict_Type,
                                      &known, &PyDict_Type, &clients, &PyTuple_Type, &cookies,
                                      &PyTuple_Type, &app_cookies, &hosts, &PyBool_Type, &secure,
-                                     &head_bytes_max, &moves, &PyDict_Type, &refused))
+                                     &head_bytes_max, &moves, &PyDict_Type, &refused, &PyDict_Type,
+                                     &first_visits))
         return -1;
     if (hosts != Py_None && !PyDict_Check(hosts)) {
         PyErr_SetString(PyExc_TypeError, "hosts: a dict or None");
@@ -83,6 +85,7 @@ Sessions_init(Sessions *self, PyObject *args, PyObject *kwargs)
     self->secure = Py_NewRef(secure);
     self->refused = Py_NewRef(refused);
     self->clients = Py_NewRef(clients);
+    self->first_visits = Py_NewRef(first_visits);
     self->known = Py_NewRef(known);
     return 0;
 }
@@ -91,6 +94,7 @@ static int
 Sessions_traverse(Sessions *self, visitproc visit, void *arg)
 {
     Py_VISIT(self->known);
+    Py_VISIT(self->first_visits);
     Py_VISIT(self->clients);
     Py_VISIT(self->refused);
     Py_VISIT(self->hosts);
@@ -101,6 +105,7 @@ static int
 Sessions_clear(Sessions *self)
 {
     Py_CLEAR(self->known);
+    Py_CLEAR(self->first_visits);
     Py_CLEAR(self->clients);
     Py_CLEAR(self->refused);
     Py_CLEAR(self->hosts);
@@ -129,6 +134,8 @@ moves_of(Sessions *sessions)
 
 static PyMemberDef Sessions_members[] = {
     {"known", T_OBJECT, offsetof(Sessions, known), READONLY, "KnownSession by route and cookies."},
+    {"first_visits", T_OBJECT, offsetof(Sessions, first_visits), READONLY, "FirstVisits by route."},
+    {"begun", T_ULONGLONG, offsetof(Sessions, begun), 0, "Sessions that were begun here."},
     {"app_cookies", T_OBJECT, offsetof(Sessions, app_cookies), READONLY, "Names that decide as well."},
     {"clients", T_OBJECT, offsetof(Sessions, clients), READONLY, "Lines about clients."},
     {"followed", T_ULONGLONG, offsetof(Sessions, followed), 0, "Requests sent by a known session."},
