@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 TARGETS = (
-    *("codec", "fast_path", "http", "imports", "members", "names"),
+    *("codec", "fast_http2", "fast_path", "http", "imports", "members", "names"),
     *("pins", "redis", "scripts", "sealing", "turns", "merges"),
 )
 INPUT_BYTES_MAX = 2_048

@@ -13,16 +13,20 @@ from typing import Any
 
 from meshlb.core.protocols.fields import find_head_end, find_response_end
 from meshlb.core.protocols.framing import BodyKind, ChunkedReader
+from meshlb.core.protocols.hpack import encode
+from meshlb.core.protocols.http2 import field_list
 from meshlb.core.protocols.request import RequestParser
 from meshlb.core.protocols.response import ResponseParser, date_line
 from meshlb.proxy.known_sessions import session_of
 
 try:
-    from meshlb.proxy._fast_path import read_request, read_response
+    from meshlb.proxy._fast_path import read_request, read_response, write_block
 except ImportError:  # Nobody has compiled it; then there is nothing to compare.
-    read_request = read_response = lambda *_: None
+    read_request = read_response = write_block = lambda *_: None
 
 AT_S = 1_766_275_200
+
+COOKIE_LINE = b"Set-Cookie: LB=0123-abc; Path=/\r\n"
 
 COOKIES = ((b"LB", b"LB"), (b"__Host-B", b"B"))
 APP_COOKIES = (b"JS", b"c")
@@ -57,6 +61,8 @@ WORDS = (
     *("Forwarded: for=a", "Proxy-Connection: x", "Date: x", "Set-Cookie: a=b", "0\r\n\r\n", "_"),
     *("Upgrade: h2c", "HTTP2-Settings: AAMAAABk", "Connection: Upgrade, HTTP2-Settings"),
     *("2\r\nhi\r\n0\r\n\r\n", "Keep-Alive: timeout=1", "WWW-Authenticate: NTLM", "HTTP/1.1 304 x"),
+    *("Cache-Control: max-age=5", "Cache-Control: a, Private=b", "no-store", "Expires: 0"),
+    *("Last-Modified: x", "Last-Modified:", "Accept-Encoding: gzip, deflate", "Vary:"),
     *("Connection: close", "\t", "Transfer-Encoding: chunked\t", "Content-Length: 0\t"),
 )
 
@@ -121,6 +127,12 @@ def check_response(chunk: bytes, cut: int = 0, *, is_head: bool = False) -> bool
     head = response.line + response.forward + (b"" if response.is_dated else date_line(AT_S))
     assert forward == b"%b\r\n%b" % (head, body)
     assert last[0] == b"%bConnection: close\r\n\r\n%b" % (head, body)
+    first = read_response(pieces, is_head, False, AT_S, COOKIE_LINE)
+    added = COOKIE_LINE + response.guard + head.removeprefix(response.line + response.forward)
+    assert first is not None
+    assert first[0] == b"%b%b%b\r\n%b" % (response.line, response.forward, added, body)
+    fields = [(b":status", b"%d" % status), *field_list(head.removeprefix(response.line))]
+    assert write_block(head + b"\r\n") == encode(fields)
     assert (status, body_bytes) == (response.status, len(body))
     assert (idle_s - 1 if idle_s else math.inf) == response.idle_s
     assert may_begin_login == response.may_begin_login

@@ -30,7 +30,12 @@ TESTS = [
     "tests/properties/test_fast_path.py",
     "tests/fuzz/test_targets.py::test_a_target_finds_nothing_in_its_seeds_and_their_neighbours"
     "[fast_path]",
+    "tests/fuzz/test_targets.py::test_a_target_finds_nothing_in_its_seeds_and_their_neighbours"
+    "[fast_http2]",
     "tests/runtime/proxy/test_fast_path.py",
+    "tests/runtime/proxy/test_fast_http2.py",
+    "tests/runtime/proxy/test_fast_tls.py",
+    "tests/runtime/proxy/test_first_visits_in_c.py",
 ]
 
 
@@ -69,6 +74,7 @@ def test_nothing_is_read_or_written_out_of_bounds(copy: Path) -> None:
             **os.environ,
             "LD_PRELOAD": " ".join(libraries),
             "ASAN_OPTIONS": "detect_leaks=0",  # Python leaves much for the system to free.
+            "PYTHONMALLOC": "malloc",  # Python's own allocator would hide the ends of small blocks.
             "PYTHONPATH": str(copy),
         },
         capture_output=True,

@@ -1,5 +1,6 @@
 """The native reader of usual exchanges beside the parsers in Python; see `tests.fuzz.fast_path`."""
 
+import hpack
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -9,6 +10,7 @@ from meshlb.core.protocols.request import RequestParser
 from meshlb.native import is_compiled
 from meshlb.proxy.route import NOWHERE, Route
 from meshlb.proxy.routes import RouteTable
+from tests.fuzz import fast_http2
 from tests.fuzz.fast_path import (
     CHUNKED_FORM,
     FORM,
@@ -32,7 +34,7 @@ names = st.sampled_from(
         *("Host", "TE", "Expect", "Cookie", "Upgrade", "Forwarded", "Keep-Alive", "Connection"),
         *("Max-Forwards", "Authorization", "Content-Length", "HTTP2-Settings", "Set-Cookie"),
         *("Transfer-Encoding", "Proxy-Connection", "X-Forwarded-For", "Sec-WebSocket-Key", "Date"),
-        *("WWW-Authenticate", "Accept", "Content_Length", "X-A"),
+        *("Cache-Control", "Expires", "WWW-Authenticate", "Accept", "Content_Length", "X-A"),
     ]
 )
 values = st.sampled_from(
@@ -51,7 +53,7 @@ values = st.sampled_from(
             "a b",
         ),
         *("app.test:80", "app.test:999999", "timeout=9", "timeout=1, max=0", "NTLM x", "Basic x"),
-        *("trailers", "h2c"),
+        *("trailers", "h2c", "private", "max-age=1, No-Store"),
     ]
 )
 lines = st.lists(st.builds("{}:{}\r\n".format, names, values), max_size=3).map("".join)
@@ -101,6 +103,35 @@ def test_what_browsers_and_servers_say_is_usual() -> None:
     assert check_request(REQUEST.replace(b"a=b; ", b"").replace(b"; c=d", b""))
     assert check_request(REQUEST.replace(b"Host: ", b"host:").replace(b".test", b".test:8080"))
     assert all(check_response(RESPONSE + body) for body in BODIES)
+
+
+texts = st.binary(max_size=40) | st.text("abc/;= 0129~{", max_size=2_500).map(str.encode)
+fields = st.tuples((names | st.just(":path")).map(str.lower) | names, values | texts)
+requests = st.tuples(
+    st.lists(fields, max_size=6), st.booleans(), st.sampled_from([0, 0, 0, 90, 4_096])
+)
+
+
+@given(st.lists(requests, max_size=12))
+def test_requests_of_http2_are_translated_as_python_would(requests) -> None:
+    encoder, blocks = hpack.Encoder(), []
+    for more, is_packed, table_bytes in requests:
+        if table_bytes:
+            encoder.header_table_size = table_bytes
+        blocks.append(encoder.encode([*fast_http2.BROWSER, *more], huffman=is_packed))
+    fast_http2.check_blocks(blocks)
+
+
+def test_what_browsers_send_by_http2_is_usual_also_when_the_table_overflows() -> None:
+    encoder = hpack.Encoder()
+    pages = [[*fast_http2.BROWSER, ("referer", "x" * 150 * page)] for page in range(1, 40)]
+    assert fast_http2.check_blocks([encoder.encode(page) for page in pages]) == len(pages)
+
+
+def test_every_byte_that_a_value_may_have_is_unpacked() -> None:
+    value = bytes([*range(0x21, 0x7F), *range(0x80, 0x100)])
+    blocks = [hpack.Encoder().encode([*fast_http2.BROWSER, (b"x", value[at:])]) for at in range(64)]
+    assert [fast_http2.check_blocks([block]) for block in blocks] == [1] * len(blocks)
 
 
 hosts = st.sampled_from([b"", b"a.test", b"b.test", b"*.test", b"**.test"])
