@@ -24,7 +24,7 @@ SHOWN_CHARACTERS_MAX: Final = 128
 """How much of a client's text an error repeats."""
 
 _BAD_NAME: Final = ErrorReply(
-    "ERR ClientState names cannot contain spaces, newlines or special characters."
+    "ERR Client names cannot contain spaces, newlines or special characters."
 )
 _BAD_PASSWORD: Final = ErrorReply("WRONGPASS invalid username-password pair or user is disabled.")
 

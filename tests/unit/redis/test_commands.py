@@ -19,6 +19,12 @@ class Rig:
         return await answer(self.client, call_of(self.client, list(request)))
 
 
+async def test_a_name_with_a_space_is_refused_in_the_words_of_redis() -> None:
+    assert await Rig().ask(b"CLIENT", b"SETNAME", b"a b") == (
+        b"-ERR Client names cannot contain spaces, newlines or special characters.\r\n"
+    )
+
+
 @pytest.mark.parametrize("request_", [b"GET x", b"config get save", b"PUBSUB HELP", b"\xff"])
 async def test_what_it_cannot_do_is_refused_with_what_it_can(request_: bytes) -> None:
     answer = await Rig().ask(*request_.split())
