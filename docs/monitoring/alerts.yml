@@ -11,8 +11,9 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no backend for pool {{ $labels.pool }}"
           description: >-
-            Clients of the pool get 503. `meshlb pools` shows each backend's last probe result, and
-            who put it into maintenance; `meshlb ready BACKEND` ends maintenance.
+            HTTP clients of the pool get 503, and TCP clients are disconnected. `meshlb pools` shows
+            each backend's last probe result, and who put it into maintenance; `meshlb ready
+            BACKEND` ends maintenance.
 
       - alert: MeshlbErrors
         expr: |
@@ -67,8 +68,9 @@ groups:
           summary: "Requests to backend {{ $labels.backend }} of pool {{ $labels.pool }} need retries"
           description: >-
             The backend did not accept them, so they were sent again, possibly to another one.
-            Either it refuses connections (the log says `no connection`), or it closes idle
-            connections early. In that case, raise its keep-alive timeout to 60 seconds or more.
+            Either it refuses connections (the log says `cannot connect to a backend`), or it closes
+            idle connections early. In that case, raise its keep-alive timeout to 60 seconds or
+            more.
 
       - alert: MeshlbBackendFull
         expr: sum by (pool, backend) (rate(meshlb_backend_waits_failed_total[5m])) > 0

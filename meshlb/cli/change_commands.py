@@ -320,7 +320,7 @@ def _set_state(
         return
     known = {each["name"]: each for each in client.ask("/v1/pools")["pools"]}.get(pool, {})
     if not any(each["state"] == "up" for each in known.get("backends", ())):
-        show.line(f"no backend of pool {pool} accepts new sessions now: new clients get 503")
+        show.line(f"no backend of pool {pool} accepts new sessions now: new clients are refused")
     if state == "draining" and (ttl_s := known.get("cookie_ttl_s")):
         show.line(
             "its pins do not include clients that have made only one request; those may return"

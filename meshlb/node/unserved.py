@@ -3,16 +3,18 @@
 Owns these sentences. If all is well, there are none.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
 
 from meshlb.admin.view import BackendView, DiscoveryView, FloatingAddressView
-from meshlb.config.schema import PoolSettings
+from meshlb.config.schema import ListenerSettings, PoolSettings
 from meshlb.counters import ListenerCounters
 from meshlb.model import BackendState
 
 BACKENDS_NAMED_MAX = 3
 """The number of backends that are named for each pool; the others are only counted."""
+_EFFECTS = {"http": "get 503", "tcp": "are disconnected", "udp": "get no answer"}
+"""What clients notice if no backend accepts them, by the protocol of their listener."""
 
 
 def why_pool(
@@ -20,8 +22,12 @@ def why_pool(
     settings: PoolSettings,
     backends: tuple[BackendView, ...],
     discovery: DiscoveryView | None,
+    listeners: Iterable[ListenerSettings] = (),
 ) -> str:
-    """Return why requests for the pool fail or are queued; empty if they are not."""
+    """Return why requests for the pool fail or are queued; empty if they are not.
+
+    The protocols of the `listeners` that use the pool decide what its clients notice.
+    """
     up = [backend for backend in backends if backend.state is BackendState.UP]
     if up:
         waiting = sum(backend.waiting + backend.waiting_elsewhere for backend in backends)
@@ -33,16 +39,23 @@ def why_pool(
             f"Pool {name} is full: its backends have {sum(taken):,} requests, all that"
             f" `max_connections` allows, and {waiting:,} more are waiting"
         )
+    effect = _effect_on_clients(name, listeners)
     if not backends:
-        source = "" if discovery is None else f": {discovery.source} resolves to none"
+        source = "" if discovery is None else f": {discovery.source} resolves to no address"
         fault = f" ({discovery.reason})" if discovery is not None and discovery.reason else ""
-        return f"Pool {name} has no backend, so clients get 503{source}{fault}"
+        return f"Pool {name} has no backend, so clients {effect}{source}{fault}"
     states = [_describe(backend) for backend in backends[:BACKENDS_NAMED_MAX]]
     if len(backends) > len(states):
         states.append(f"and {len(backends) - len(states):,} more are not up either")
     is_draining = any(backend.state is BackendState.DRAINING for backend in backends)
     who = "new clients" if is_draining else "clients"
-    return f"No backend of pool {name} is up, so {who} get 503: {', '.join(states)}"
+    return f"No backend of pool {name} is up, so {who} {effect}: {', '.join(states)}"
+
+
+def _effect_on_clients(pool: str, listeners: Iterable[ListenerSettings]) -> str:
+    protocols = {listener.protocol for listener in listeners if pool in listener.pools}
+    effects = [effect for protocol, effect in _EFFECTS.items() if protocol in protocols]
+    return " or ".join(effects) or _EFFECTS["http"]
 
 
 def _describe(backend: BackendView) -> str:
@@ -102,5 +115,5 @@ def why_node(
     for listener, count in unrouted.items():
         yield (
             f"No client is served by listener {listener}: no route matches their requests; "
-            f"{count:,} {'request' if count == 1 else 'requests'} got 404, and there were no others"
+            f"{count:,} {'request' if count == 1 else 'requests'} got 404, none was routed"
         )

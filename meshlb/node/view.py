@@ -285,6 +285,7 @@ class LiveNode:
     def _views_of(self, pools: Iterable[Pool]) -> tuple[PoolView, ...]:
         counts = self.node.store.counts()
         lately, waiting = self.traffic.answers.everywhere(), self._serving.waiting()
+        listeners = self.node.settings.listeners
 
         def view(pool: Pool) -> PoolView:
             reserve = pool.reserve()
@@ -314,7 +315,7 @@ class LiveNode:
                 backends=backends,
                 max_connections=pool.settings.max_connections,
                 discovery=discovery,
-                unserved=why_pool(pool.name, pool.settings, backends, discovery),
+                unserved=why_pool(pool.name, pool.settings, backends, discovery, listeners),
                 cookie_ttl_s=next((r.ttl_s for r in pool.rules if r.by is KeySource.COOKIE), None),
             )
 

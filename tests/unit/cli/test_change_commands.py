@@ -137,7 +137,7 @@ FAULTS = ("listener[0].pool: no such pool", "node.name: a → b; this needs a re
             {"states": {"s1": "down"}},
             "drain s2 --pool app",
             "s2 of pool app: draining\n"
-            "no backend of pool app accepts new sessions now: new clients get 503",
+            "no backend of pool app accepts new sessions now: new clients are refused",
         ),
         ({}, "reload", "reloaded, including certificates; no setting has changed"),
         (

@@ -3,7 +3,7 @@
 import pytest
 
 from meshlb.admin.view import BackendView, DiscoveryView, FloatingAddressView
-from meshlb.config.schema import PoolSettings
+from meshlb.config.schema import ListenerSettings, PoolSettings
 from meshlb.counters import ListenerCounters
 from meshlb.model import BackendState
 from meshlb.node.unserved import full_listeners, why_node, why_pool
@@ -56,10 +56,33 @@ def test_a_pool_serves_nobody_where_no_backend_is_up(states, said) -> None:
     assert bool(said) == bool(found)
 
 
+@pytest.mark.parametrize(
+    ("protocols", "effect"),
+    [
+        (["http"], "get 503"),
+        (["tcp"], "are disconnected"),
+        (["udp"], "get no answer"),
+        (["tcp", "http"], "get 503 or are disconnected"),
+    ],
+)
+def test_what_clients_notice_depends_on_the_listeners_of_the_pool(protocols, effect) -> None:
+    used = [*((protocol, "app") for protocol in protocols), ("udp", "other")]
+    listeners = [
+        ListenerSettings.model_validate(
+            {"name": "web", "bind": "127.0.0.1:80", "protocol": protocol, "pool": pool}
+        )
+        for protocol, pool in used
+    ]
+    found = why_pool("app", PoolSettings(), backends(DOWN), None, listeners)
+    assert found == f"No backend of pool app is up, so clients {effect}: s1 is down (refused)"
+    found = why_pool("app", PoolSettings(), (), None, listeners)
+    assert found == f"Pool app has no backend, so clients {effect}"
+
+
 def test_a_pool_without_backends_names_what_should_lead_to_them() -> None:
     known = DiscoveryView(source="dns:app:80", backends=0, answered_at=None, reason="no name")
     assert why_pool("app", PoolSettings(), (), known) == (
-        "Pool app has no backend, so clients get 503: dns:app:80 resolves to none (no name)"
+        "Pool app has no backend, so clients get 503: dns:app:80 resolves to no address (no name)"
     )
 
 
