@@ -2,7 +2,7 @@
 
 The standard library compiles some five methods for each class when its module is imported. A node
 has hundreds of such classes, needs most of their constructors late or never, and prints or compares
-hardly any: that was a quarter of its start. What is frozen is kept so by the type checker alone,
+few: writing them took a quarter of its start-up time. Only the type checker enforces `frozen`,
 for a dataclass that is frozen at run time takes five times as long to make.
 """
 

@@ -268,6 +268,67 @@ def test_the_page_on_steering_has_every_field_of_every_answer() -> None:
     assert sorted(fields - words) == []
 
 
+# Quotations --------------------------------------------------------------------------------
+
+QUOTING = sorted(
+    page.relative_to(TESTS.parent)
+    for pattern in ("README.md", "docs/**/*.md", "docs/monitoring/*.yml", "docker/*.yaml")
+    for page in TESTS.parent.glob(pattern)
+    if page.name != "coming-from.md"  # It quotes the files of other proxies.
+)
+NOT_A_MESSAGE = re.compile(
+    r"[=/{\[(]"  # settings, paths and code
+    r"|^(meshlb|make|python|pip|ss|systemctl|sysctl|ulimit|chmod|docker|kubectl|redis-cli|nc) "
+    r"|(^| )--?[a-zA-Z]"  # options of commands
+    r"|^[A-Z][\w-]+: "  # header fields
+    r"|^[A-Z\d ]+$"  # Redis commands
+)
+NOT_IN_THE_SOURCE = {
+    # From the system, OpenSSL and Python.
+    "permission denied",
+    "wrong version number",
+    "Not Found",
+    "if self.backlog",
+    # Put together from several values.
+    "expected '*'",
+    "ready yes",
+    "keys install",
+    "www NS lb-1.shop.example.",
+}
+
+
+@cache
+def texts_of_the_source() -> str:
+    """All string literals of meshlb except docstrings, one in each line."""
+    texts = []
+    for module in (TESTS.parent / "meshlb").rglob("*.py"):
+        nodes = list(ast.walk(ast.parse(module.read_text(encoding="utf-8"))))
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        texts += [
+            node.value
+            for node in nodes
+            if isinstance(node, ast.Constant)
+            and isinstance(node.value, str)
+            and node not in docstrings
+        ]
+    return "\n".join(texts)
+
+
+@pytest.mark.parametrize("page", QUOTING, ids=str)
+def test_every_message_that_a_page_quotes_is_in_the_source(page: Path) -> None:
+    text = re.sub(r"```.*?```", "", (TESTS.parent / page).read_text("utf-8"), flags=re.DOTALL)
+    quoted = [each for each in re.findall(r"`([^`\n]+)`", text) if " " in each]
+    # A message is put together at an ellipsis, a number, a colon, and after a Redis error code.
+    parts = {
+        part.strip(" :")
+        for message in quoted
+        if not NOT_A_MESSAGE.search(message)
+        for part in re.split(r"…|: | \d+ |^[A-Z]{3,} (?=[a-z])", message)
+    }
+    lost = {part for part in parts - NOT_IN_THE_SOURCE if part not in texts_of_the_source()}
+    assert sorted(lost) == [], "quote the present text, with … for its variable parts"
+
+
 # Links -------------------------------------------------------------------------------------
 
 PAGES = sorted(

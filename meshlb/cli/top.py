@@ -46,7 +46,7 @@ def top(client: AdminClient, as_json: bool, interval: float) -> None:
             try:
                 live.update(_picture(client))
             except NodeRefusedError as error:
-                live.update(Text(f"{error.format_message()}; trying again", style="bold red"))
+                live.update(Text(f"{error.format_message()}; retrying", style="bold red"))
 
 
 def _picture(client: AdminClient) -> "RenderableType":

@@ -391,7 +391,7 @@ class CatchingUp:
         self._was_here_lately = False
 
     def came_back(self, away_since: float | None, now: float) -> None:
-        """Note when this node was last with the majority before this start; None for never."""
+        """Note when this node was last in the majority before this start; None for never."""
         away_s = math.inf if away_since is None else now - away_since
         self._was_here_lately = away_s <= AWAY_S_MAX
         if away_since is not None and away_s > TOMBSTONE_GRACE_S:

@@ -169,7 +169,7 @@ def _excluded(now: SyncSituation) -> str:
 
 
 def _link(member: Member) -> SyncDecision:
-    return SyncDecision(f"waiting for a stream to {member.name}", waits_for=member)
+    return SyncDecision(f"waiting for a TCP connection to {member.name}", waits_for=member)
 
 
 def _pull(candidates: list[Member]) -> SyncDecision:

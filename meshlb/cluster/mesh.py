@@ -121,7 +121,7 @@ class Mesh:
             reactor: the reactor of the node; the caller runs it for as long as this mesh.
             data_dir: the directory for secrets and overrides; None keeps them in memory only.
             ports: the cluster's UDP and TCP sockets, if bound already; the mesh owns them.
-            last_contact: table time at which `store` was last with the majority; None if unknown.
+            last_contact: table time at which `store` was last in the majority; None if unknown.
             last_count: the number of members at `last_contact`.
             met: since when members, including this node, have been alive, after an upgrade.
             on_override: called with each new override, of this node's operator or another's.
@@ -199,7 +199,7 @@ class Mesh:
 
     @property
     def is_quorate(self) -> bool:
-        """Whether this node is with the majority."""
+        """Whether this node is in the majority."""
         return self.membership.ownership.quorate
 
     @property
@@ -453,7 +453,7 @@ class ClusterMember:
             self.dispatcher.lagged(now - due)
 
     def _note_members(self) -> None:
-        """Save where members are; with the majority, drop the addresses from the last start."""
+        """Save where members are; in the majority, drop the addresses from the last start."""
         self._known.note(self.membership.members()[1:])
         if self._known.addresses and self.membership.ownership.quorate:
             self._known.addresses = ()

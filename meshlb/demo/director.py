@@ -135,7 +135,7 @@ class Director:
         if self._problem:
             return
         self._is_whole = True
-        self._story.add("the mesh is up: every node is ready and sees every other", "good")
+        self._story.add("the cluster is up: every node is ready and sees every other", "good")
         for child in self._stage.children:
             nursery.start_soon(self._keep_running, child)
         nursery.start_soon(watch.run)
@@ -165,7 +165,7 @@ class Director:
         self._story.add(f"{child.name} starts, pid {child.pid}", "quiet")
 
     async def _wait_until_whole(self, watch: MeshWatch) -> str:
-        """Return an empty string once the mesh is up, else the reason, with the end of the logs."""
+        """Return "" once the cluster is up, else the reason, with the end of the logs."""
         with trio.move_on_after(START_S):
             while True:
                 for child in self._stage.children:
@@ -181,7 +181,7 @@ class Director:
             for node in self._stage.nodes
             if not watch.snapshots[node.name].is_ready
         ]
-        return "\n".join([f"the mesh did not come up within {START_S:g} s", *words])
+        return "\n".join([f"the cluster did not come up within {START_S:g} s", *words])
 
     async def _keep_running(self, child: Child) -> None:
         """Start a process again whenever it has ended, for whatever reason."""

@@ -70,7 +70,7 @@ FAULTS_BYTES_MAX: Final = 12_000
 FAULT_CHARACTERS_MAX: Final = 1_000
 """Limits for the reported faults of a file, so that they fit a payload."""
 
-TO_UPGRADE: Final = "it is on the disk, and in force after `meshlb upgrade` there"
+TO_UPGRADE: Final = "the file is saved, and takes effect after `meshlb upgrade` on that node"
 """The message of a node about a file that only an upgrade can apply.
 
 Nodes of all releases send this text to each other and compare it, so it must not change.
@@ -541,7 +541,7 @@ def _shortened(faults: Iterable[str]) -> tuple[str, ...]:
     for fault in (each[:FAULT_CHARACTERS_MAX] for each in faults):
         size = len(fault.encode(errors="replace")) + 8
         if size > room:
-            return (*told, "… and more; `meshlb check` on that node lists every fault")
+            return (*told, "… and more; `meshlb check` on that node lists all errors")
         told.append(fault)
         room -= size
     return tuple(told)

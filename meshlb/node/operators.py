@@ -57,7 +57,7 @@ async def serve_operators(node: Node, ready: "Callable[[LiveNode], None] | None"
 
             break
         except OSError as error:  # No descriptor is free to read a module.
-            log.error("the admin API cannot be loaded; trying again", reason=describe(error))
+            log.error("cannot load the admin API; retrying", reason=describe(error))
             await trio.sleep(LOAD_AGAIN_S)
     freeze_gc()
 

@@ -344,7 +344,7 @@ class Pushing:
                     " nodes apply the file or none does; `meshlb status` shows which",
                 ) from None
             if agreed is None:
-                raise _refused(["a member timed out waiting; push again"])
+                raise _refused(["a member timed out waiting for this push; push again"])
             return agreed
 
     async def _follow(self, agreed: AgreedFile) -> PushView:

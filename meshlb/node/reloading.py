@@ -121,7 +121,7 @@ class Reloader:
                 changed.
         """
         if self._waiting >= WAITING_MAX:
-            raise ConfigError([f"{WAITING_MAX} reloads are waiting already; try again"])
+            raise ConfigError([f"{WAITING_MAX} reloads are already waiting; try again"])
         self._waiting += 1
         try:
             await self._may_begin.wait()

@@ -171,7 +171,7 @@ class Supervision:
         if parcel.facts["stays"]:
             self._watch(line)
         else:
-            self._nursery.start_soon(self._listen, line, "the process before")
+            self._nursery.start_soon(self._listen, line, "the previous process")
 
     def _watch(self, line: socket.socket) -> None:
         assert self._nursery is not None

@@ -150,7 +150,7 @@ class Upgrader:
             UpgradeError: it cannot; nothing has changed.
         """
         if self._starting or self.successor is not None:
-            raise UpgradeError("an upgrade is under way already")
+            raise UpgradeError("an upgrade is already under way")
         if self._is_container:
             error = UpgradeError(
                 "an upgrade would end this container and all its connections, because this is its"
@@ -196,7 +196,7 @@ async def _start(argv: Sequence[str], who: Mapping[str, Any]) -> "Successor":
             successor.admin = hello.facts.get("admin")
             successor.takes_redis_clients = hello.facts.get("redis", False)
         if hello.what == "faults":
-            raise UpgradeError("the new program refuses its configuration", hello.facts)
+            raise UpgradeError("the new program rejects the configuration", hello.facts)
         if hello.what != "hello" or hello.facts["conversation"] != CONVERSATION:
             raise UpgradeError("the new program does not know how to take over from this one")
         if hello.facts["identity"] != who:

@@ -117,7 +117,7 @@ class Parts:
         self._rewritten: dict[bytes, trio.Event] = {}
         """Keys for which new parts are being written, each with an event that is set at the end."""
         self._passing: set[bytes] = set()
-        """Parts that were stored while this node was with a minority, so no majority knows them."""
+        """Parts that were stored while this node was in a minority, so no majority knows them."""
 
     @property
     def may_divide(self) -> bool:
@@ -178,7 +178,7 @@ class Parts:
     def remove(self, owner: bytes, names: Iterable[bytes]) -> None:
         """Remove parts to which the key `owner` no longer refers.
 
-        While this node is with a minority, parts that the majority may still refer to are kept.
+        While this node is in a minority, parts that the majority may still refer to are kept.
         """
         if self._values.is_lasting:
             self._passing.clear()

@@ -102,11 +102,11 @@ def _read_through(directory: Path, contents: str) -> str:
             check=False,
         )
     except (OSError, ValueError) as error:
-        return f"the program that checks it cannot be started: {error}"
+        return f"cannot start the checking process: {error}"
     if done.returncode < 0:
         if -done.returncode not in ENDINGS_BY_DAMAGE:
-            return f"the program that checks it was ended by {_signal_name(-done.returncode)}"
-        reason = f"reading it ends with {_signal_name(-done.returncode)}"
+            return f"the checking process was killed by {_signal_name(-done.returncode)}"
+        reason = f"reading it crashes with {_signal_name(-done.returncode)}"
         raise damaged(directory, reason, contents=contents)
     if done.returncode == walk.DAMAGED and done.stdout.strip():
         raise damaged(directory, _last_line(done.stdout), contents=contents)

@@ -204,7 +204,7 @@ class LmdbPins:
     # Contact -----------------------------------------------------------------------------
 
     def last_contact(self) -> float | None:
-        """Return the table time when this node was last with the majority; None if it never was."""
+        """Return the table time when this node was last in the majority; None if it never was."""
         value = self.environment.read().get(_CONTACT_KEY, db=self._meta)
         return None if value is None else int.from_bytes(value, "little") / MS_PER_S
 
@@ -213,7 +213,7 @@ class LmdbPins:
         return int.from_bytes(self.environment.read().get(_COUNT_KEY, b"", db=self._meta), "little")
 
     def note_contact(self, now: float, *, members: int = 0) -> None:
-        """Save that this node is with the majority of `members`. Never raises; see `degraded`."""
+        """Save that this node is in the majority of `members`. Never raises; see `degraded`."""
         value = round(now * MS_PER_S).to_bytes(8, "little")
         count = members.to_bytes(2, "little")
 

@@ -233,23 +233,23 @@ class Pool:
         return self.settings.model_copy(update={"backends": self._listed})
 
     def set_discovered(
-        self, found: Sequence[BackendSettings], *, anew: Collection[BackendName] = ()
+        self, found: Sequence[BackendSettings], *, returned: Collection[BackendName] = ()
     ) -> list[Backend]:
         """Use the configured backends and these, and no others; return those that are new.
 
         Args:
             found: the discovered backends; a configured one with the same name takes precedence.
-            anew: backends that had gone, and of which no earlier state is kept.
+            returned: backends that had gone and are back; their earlier state is dropped.
         """
         self.found = tuple(found)
-        return self.set_backends(_listed(self.settings, found), anew=anew)
+        return self.set_backends(_listed(self.settings, found), returned=returned)
 
     def set_backends(
-        self, listed: Sequence[BackendSettings], *, anew: Collection[BackendName] = ()
+        self, listed: Sequence[BackendSettings], *, returned: Collection[BackendName] = ()
     ) -> list[Backend]:
         """Use exactly these backends from now on, in one step; see `set_discovered`."""
         before = list(self.backends.values())
-        self._list(listed, anew=anew)
+        self._list(listed, returned=returned)
         if self.router.is_notified:
             for backend in set(before).difference(self.backends.values()):
                 backend.retire()
@@ -265,14 +265,14 @@ class Pool:
         listed: Sequence[BackendSettings],
         before: "Pool | None" = None,
         *,
-        anew: Collection[BackendName] = (),
+        returned: Collection[BackendName] = (),
     ) -> None:
         kept = self.staying(listed)
         if before is not None and self._connects_as(before):
             kept = {**before.staying(listed), **kept}
         backends = {
             settings.name: kept[settings.name]
-            if settings.name in kept and settings.name not in anew
+            if settings.name in kept and settings.name not in returned
             else self._make(self.name, settings)
             for settings in listed
         }

@@ -386,7 +386,7 @@ class Discoverer:
         before = pool.found, [backend.presence for backend in pool.backends.values()]
         gone = {backend.name for backend in pool.backends.values() if backend.is_retired}
         back = gone - discovery.leaving.keys()
-        new = pool.set_discovered([found[name] for name in sorted(found)], anew=back)
+        new = pool.set_discovered([found[name] for name in sorted(found)], returned=back)
         for name in found.keys() - {backend.name for backend in pool.settings.backends}:
             backend = pool.backends[name]
             if name in discovery.leaving:

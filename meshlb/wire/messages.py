@@ -92,7 +92,7 @@ class PushPull:
     members: tuple[MemberUpdate, ...]
     wants_reply: bool
     is_quorate: bool = False
-    """Whether the sender has been with the majority, or has met a member that was. If so, the
+    """Whether the sender has been in the majority, or has met a member that was. If so, the
     cluster has no other members."""
     replaced: tuple[NodeName, ...] = ()
     """Dead members that newcomers have replaced, and that are no longer counted."""

@@ -157,7 +157,7 @@ class VotersState:
     is_whole: bool
     """Whether the sender has everything that was agreed on under earlier lists."""
     has_majority: bool = False
-    """Whether the sender is with the majority of these voters."""
+    """Whether the sender is in the majority of these voters."""
     ancestors: tuple[int, ...] = ()
     """The origins of the lists that this one descends from, the latest first."""
     former: int = 0

@@ -105,7 +105,7 @@ class _Reader:
         try:
             return self.take(size).decode()
         except UnicodeDecodeError as error:
-            raise Malformed("a string that is no UTF-8") from error
+            raise Malformed("a string that is not valid UTF-8") from error
 
     def binary(self, size: int) -> bytes:
         if size > self._binary_bytes_max:

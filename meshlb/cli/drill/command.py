@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     "--seconds",
     default=math.inf,
     type=click.FloatRange(1.0),
-    help="Stop after this many seconds. Default: when the scenario is over, or at Ctrl-C.",
+    help="Stop after this many seconds. Default: when the scenario ends, or at Ctrl-C.",
 )
 @click.option(
     "--hold",

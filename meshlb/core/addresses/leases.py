@@ -9,7 +9,7 @@ the same voter. A voter without a snapshot, or with another list of voters than 
 all leases that it may not know of have ended. This module must not know interfaces, nor how a
 snapshot is left.
 
-For the difference from other leases, see docs/architecture.md, "What one member has for a while".
+For the difference from other leases, see docs/architecture.md, "Leases".
 
 Spec: protocol/spec/addresses.md, A2 to A4.
 """

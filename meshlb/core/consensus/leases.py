@@ -8,7 +8,7 @@ out.
 
 This module owns both sides of a lease: `GrantedLeases` belongs to a voter, `ReadLeases` to the
 member that reads. It must not know what a value means, nor how attempts proceed. For the difference
-from other leases, see docs/architecture.md, "What one member has for a while".
+from other leases, see docs/architecture.md, "Leases".
 
 Spec: protocol/spec/values.md, "Leases".
 """

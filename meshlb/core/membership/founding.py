@@ -78,7 +78,7 @@ class Founding:
             self._met.add(address)
 
     def sought(self, address: Address, now: float, *, is_vacant: bool) -> None:
-        """Record that nobody was met at `address`; `is_vacant`: its machine says nobody listens."""
+        """Record that no node answered at `address`; `is_vacant`: its port is closed."""
         if not is_vacant and _version(address) == _version(self._me):
             self._vacant.pop(address, None)
         elif address in self._unmet:

@@ -40,7 +40,7 @@ CHANGE_S: Final = 0.5
 
 
 class Majority:
-    """The lease that shows whether this node is with the majority of the voters.
+    """The lease that shows whether this node is in the majority of the voters.
 
     Attributes:
         voters: the members that have a vote; empty until the cluster has agreed on them.

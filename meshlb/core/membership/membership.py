@@ -79,7 +79,7 @@ class Membership:
         seeds, has_unresolved: addresses to join by, and whether there is a name that may lead to
             more of them; this node's own address is skipped.
         size: how many members found the cluster; 0 if no operator has set it.
-        size_before: how many members the cluster had when this node was last with the majority,
+        size_before: how many members the cluster had when this node was last in the majority,
             under a release without voters.
     """
 
@@ -133,7 +133,7 @@ class Membership:
 
     @property
     def unmet(self) -> frozenset[Address]:
-        """The join addresses at which nobody was met, while each counts as a missing member."""
+        """The join addresses at which no node answered, while each counts as a missing member."""
         if self._majority.voters:
             return frozenset()
         return self._founding.unmet(self._view.live_count())
@@ -511,7 +511,7 @@ class Membership:
     # Reports to the node.
 
     def _is_quorate(self, now: float, *, was_quorate: bool) -> bool:
-        """Return whether this node is with the majority, which has to be synced at first.
+        """Return whether this node is in the majority, which has to be synced at first.
 
         Pins that a majority has agreed on may be on the disks of members that are not synced yet; a
         witness has none.

@@ -19,7 +19,7 @@ WEBSOCKET: Final = b"websocket"
 
 NOT_BY_HTTP10: Final = "Upgrade in HTTP/1.0; a proxy in front has to speak HTTP/1.1"
 
-_MORE_HTTP: Final = "an upgrade to h2c, HTTP or TLS, in which requests would pass unseen"
+_MORE_HTTP: Final = "an upgrade to h2c, HTTP or TLS would hide further requests from the proxy"
 
 _NO_OPTION: Final = "Upgrade without `Connection: upgrade`"
 

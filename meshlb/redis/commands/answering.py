@@ -113,7 +113,7 @@ def _unknown(client: ClientState, name: str) -> ErrorReply:
     can = (
         "speaks publish and subscribe only"
         if client.keyspace is None
-        else "has strings, hashes, sets, lists, streams, transactions, and publish and subscribe"
+        else "supports strings, hashes, sets, lists, streams, transactions, publish and subscribe"
     )
     return ErrorReply(f"ERR unknown command '{name.replace('|', ' ')}': a meshlb node {can}")
 

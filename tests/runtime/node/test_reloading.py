@@ -203,7 +203,7 @@ async def test_a_reload_waits_for_the_start_and_for_the_one_before_it(tmp_path: 
         await trio.testing.wait_all_tasks_blocked()
         assert scene.reads == 0
         assert scene.reloader.is_waiting
-        with pytest.raises(ConfigError, match="waiting already"):
+        with pytest.raises(ConfigError, match="already waiting"):
             await scene.reloader.reload()
         scene.path.write_text(FILE + SECOND)
         scene.reloader.begin()

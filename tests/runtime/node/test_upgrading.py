@@ -102,7 +102,7 @@ async def refusal(folder: Path, program: str, *changes: tuple[str, str]) -> Upgr
         (hello(conversation=99, version="9", identity={}), "does not know how to take over"),
         (hello(conversation=CONVERSATION, version="9", identity={}), "a different node"),
         (HELLO.format(parcel='Parcel("ready")'), "does not know how to take over"),
-        (HELLO.format(parcel='Parcel("faults", ["a", "b"])'), "refuses its configuration"),
+        (HELLO.format(parcel='Parcel("faults", ["a", "b"])'), "rejects the configuration"),
     ],
 )
 async def test_a_program_that_cannot_take_over_is_ended_and_the_reason_is_told(

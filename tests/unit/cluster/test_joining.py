@@ -98,7 +98,7 @@ def test_a_node_of_another_cluster_at_an_address_to_join_by_does_not_matter() ->
 
 def test_the_table_of_a_member_in_sync_is_waited_for_as_long_as_that_lives() -> None:
     out_of_reach = replace(ALONE, others=(A,), age_s=1e6)
-    assert judge(out_of_reach).reason == "waiting for a stream to a"
+    assert judge(out_of_reach).reason == "waiting for a TCP connection to a"
     assert judge(out_of_reach).waits_for == A
     vouching = replace(out_of_reach, others=(A, COLD_B), linked={"b"}, pulled={"b"})
     assert judge(vouching).waits_for == A
@@ -112,7 +112,7 @@ def test_a_linked_stranger_is_heard_before_anything_is_decided() -> None:
 
 def test_every_live_member_is_linked_first_but_not_for_ever() -> None:
     waiting = replace(ALONE, others=(A, B), linked={"a"}, has_pulled_synced=True)
-    assert judge(waiting).reason == "waiting for a stream to b"
+    assert judge(waiting).reason == "waiting for a TCP connection to b"
     assert judge(replace(waiting, age_s=LINKS_S_MAX)) == IN_SYNC
 
 
