@@ -29,7 +29,7 @@ def console() -> Console:
 
 
 class Column:
-    """A column of a `Table`.
+    """A column of a `TextTable`.
 
     Attributes:
         name: its heading.
@@ -48,7 +48,7 @@ class Column:
         self.is_number, self.wraps, self.is_optional = (mark in match[1] for mark in "#~?")
 
 
-class Table:
+class TextTable:
     """A table without lines, in which every address, name and number stays in one piece.
 
     In a narrow terminal it is drawn without its optional columns, the last of them first, and a

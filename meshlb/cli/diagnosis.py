@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 from meshlb.cli import show
 from meshlb.cli.new_node import is_service
 from meshlb.config import Settings, advice
-from meshlb.config.lifetimes import utc_now
+from meshlb.config.certificate_dates import utc_now
 from meshlb.model import Address
 from meshlb.net.sockets import describe
 

@@ -243,7 +243,7 @@ def join(folder: Path, address: str | None, token: str, *, witness: bool) -> Non
     content, changed = {}, (_with_own_lines(files), "environment")
     for name, (mode, data) in files.content.items():
         if name in changed:
-            text = made_own(data.decode(), _in_brackets(files.own), own, socket.gethostname())
+            text = adapt_own_file(data.decode(), _in_brackets(files.own), own, socket.gethostname())
             data = text.encode()
         content[CONFIG if name == files.config else name] = mode, data
     with new_node(folder, content) as settings:
@@ -329,7 +329,7 @@ def _with_own_lines(files: "InvitationFiles") -> str:
     return named if named in files.content else files.config
 
 
-def made_own(text: str, before: str, own: str, name: str) -> str:
+def adapt_own_file(text: str, before: str, own: str, name: str) -> str:
     """Adapt the file of the member at `before` for the machine `name` with the address `own`.
 
     That member is added to `join`, since those that the file names may be gone by now.

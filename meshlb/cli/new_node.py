@@ -43,7 +43,7 @@ def new_node(folder: Path, files: Mapping[str, tuple[int, bytes]]) -> Iterator["
         NodeRefusedError, CommandUsageError: the node cannot be set up; nothing was written.
     """
     from meshlb.config import load
-    from meshlb.config.drafts import Drafted, NewFile, drafts
+    from meshlb.config.drafts import DraftPath, NewFile, drafts
     from meshlb.errors import ConfigError
 
     config, there = folder / CONFIG, os.path.exists(folder)
@@ -58,7 +58,7 @@ def new_node(folder: Path, files: Mapping[str, tuple[int, bytes]]) -> Iterator["
         owner = (about.st_uid, about.st_gid) if os.geteuid() == 0 else None
         new = {folder / name: NewFile(data, mode, owner) for name, (mode, data) in files.items()}
         with drafts(config, new) as made:
-            settings = load(Drafted(config))
+            settings = load(DraftPath(config))
             if is_service(config):
                 _check_ports(settings)
             yield settings

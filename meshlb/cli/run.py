@@ -46,9 +46,9 @@ def run(config: Path, log_level: str, log_format: str) -> None:
         settings = file.load()
         file.came_into_force()
     except ConfigError as error:
-        from meshlb.node.upgrading import refuse_heritage
+        from meshlb.node.upgrading import report_failed_start
 
-        refuse_heritage(error.faults)  # In an upgrade, the old process keeps running.
+        report_failed_start(error.faults)  # In an upgrade, the old process keeps running.
         report(config, error)
     logs.unblock()
     logs.configure(level=log_level, form=log_format)
@@ -98,7 +98,7 @@ def check(config: Path) -> None:
     The exit code is 2 if there are any. Opens no ports, so it is safe while a node runs.
     """
     from meshlb.config import advice, load
-    from meshlb.config.lifetimes import out_of_date, utc_now
+    from meshlb.config.certificate_dates import out_of_date, utc_now
 
     try:
         settings = load(config)

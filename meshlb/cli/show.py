@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 
 from rich.text import Text
 
-from meshlb.cli.console import Table, show
+from meshlb.cli.console import TextTable, show
 from meshlb.terminal import legible
 
 Fields: TypeAlias = Mapping[str, Any]
@@ -47,7 +47,7 @@ def line(text: str) -> None:
 
 def facts(named: Mapping[str, str | None]) -> None:
     """Print a name and its value on each line, skipping values that are None or empty."""
-    table = Table("", "~", has_header=False)
+    table = TextTable("", "~", has_header=False)
     for name, value in named.items():
         if value:
             table.add_row(Text(name, "dim"), value)
@@ -99,9 +99,9 @@ def members(listed: Sequence[Fields]) -> None:
     show(members_table(listed))
 
 
-def members_table(listed: Sequence[Fields]) -> Table:
+def members_table(listed: Sequence[Fields]) -> TextTable:
     """Return a table with a row for each member."""
-    table = Table(
+    table = TextTable(
         "member",
         "state",
         "#for",
@@ -184,14 +184,14 @@ def pools(listed: Sequence[Fields]) -> None:
     show(*map(pool_table, listed))
 
 
-def pool_table(pool: Fields) -> Table:
+def pool_table(pool: Fields) -> TextTable:
     """Return a table with a row for each backend."""
     found, title = pool.get("discovery"), pool["name"]
     if found is not None:
         title += f", from {found['source']}" + (f" ({found['reason']})" if found["reason"] else "")
     names = ("backend", "state", "~address", "?#weight", "#connections", "#pins")
     lately = ("?#requests", "?#errors", "?#median", "?#95 %")
-    table = Table(*names, *lately, "~", title=title)
+    table = TextTable(*names, *lately, "~", title=title)
     for backend in pool["backends"]:
         endpoints = backend.get("endpoints", ())
         table.add_row(
@@ -274,7 +274,7 @@ def moment(iso: str) -> str:
 
 def pins(listed: Sequence[Fields]) -> None:
     """Print a table with a row for each pin."""
-    table = Table(
+    table = TextTable(
         "key (hashed)",
         "pool",
         "backend",
@@ -301,7 +301,7 @@ def pins(listed: Sequence[Fields]) -> None:
 def keys(listed: Sequence[Fields]) -> None:
     """Print a table with a row for each secret and a column for each member."""
     members = list(dict.fromkeys(name for key in listed for name in key["members"]))
-    table = Table("key", *members)
+    table = TextTable("key", *members)
     for key in listed:
         uses = [state(key["members"].get(name, "unknown")) for name in members]
         table.add_row(Text(key["id"], "bold" if key["sealing"] else ""), *uses)

@@ -30,8 +30,8 @@ from itertools import groupby
 from typing import Final, cast, get_args
 
 from meshlb.cluster.anti_entropy import RepairMessage, RepairSchedule
-from meshlb.cluster.history import HealedPartitions, History
 from meshlb.cluster.interfaces import LocalTable, TableStore
+from meshlb.cluster.pin_history import HealedPartitions, History
 from meshlb.cluster.replication import Replication
 from meshlb.cluster.table_transfer import PullServer
 from meshlb.core.pins.claim_machine import ClaimMachine
@@ -217,7 +217,7 @@ class CommitLoop:
         self._effects += self.claims.leave(self._now())
         self.wake()
 
-    def has_untold(self) -> bool:
+    def has_unacknowledged(self) -> bool:
         """Return whether a peer has yet to acknowledge something that this node has to send."""
         return bool(self._effects) or self.replication.has_unread(self._streams.peers())
 

@@ -21,11 +21,11 @@ import structlog
 import trio
 
 from meshlb.cluster.mesh import Mesh
-from meshlb.cluster.silence import Doubts, Reply, Silence
+from meshlb.cluster.neighbour_probes import NeighbourProbes, ProbeReply, TakeoverWarnings
 from meshlb.config.value_kinds import IpInterface
 from meshlb.core.addresses.holder import KERNEL_S, VALID_S, Acquired, Holder, Holding, Step
 from meshlb.core.addresses.leases import AddressLeases, LeaseRequest, read_snapshot
-from meshlb.core.addresses.network import VOTERS
+from meshlb.core.addresses.network_vote import VOTERS
 from meshlb.core.consensus.value import VotersList
 from meshlb.model import MemberState, NodeName
 from meshlb.net.crash_cleanup import CrashCleanup
@@ -167,8 +167,8 @@ class FloatingAddresses:
             will: the clean-up for this process.
         """
         self._mesh, self._interfaces = mesh, interfaces
-        self._neighbours, self._doubts = neighbours, Doubts()
-        self._silence = Silence(interfaces, neighbours, [str(each.ip) for each in addresses])
+        self._neighbours, self._warnings = neighbours, TakeoverWarnings()
+        self._probes = NeighbourProbes(interfaces, neighbours, [str(each.ip) for each in addresses])
         self._looked_around_at = -LOOK_AROUND_EVERY_S
         self._others, self.lacks = tuple[str, ...](), lacks
         self._voters, self._may_serve = voters, may_serve
@@ -232,7 +232,7 @@ class FloatingAddresses:
         if address not in self._places:
             return f"no interface of this machine has a network with {address}"
         is_had = address in self._holder.holders(self._now())
-        return "" if is_had else self._doubts.reasons.get(address, "")
+        return "" if is_had else self._warnings.reasons.get(address, "")
 
     def kept(self) -> dict[str, tuple[float, str]]:
         """Return since when and why this member holds each address, for its next process."""
@@ -275,7 +275,7 @@ class FloatingAddresses:
         granted = self._lender.granted
         leased = self._lender.answer(question, voters, now)
         if self._lender.granted > granted:
-            self._write_will()
+            self._prepare_cleanup()
         return leased
 
     def receive_answer(self, voter: NodeName, leased: LeaseReply) -> None:
@@ -289,7 +289,7 @@ class FloatingAddresses:
         self._looked_around_at = now
         for index in {*self._places.values()}:
             with contextlib.suppress(OSError, KeyError):  # The interface is being removed.
-                await self._silence.look_around(index, self._other_voter(), now)
+                await self._probes.look_around(index, self._other_voter(), now)
 
     def _is_calm(self) -> bool:
         """Return whether to record now which machines answer."""
@@ -311,22 +311,22 @@ class FloatingAddresses:
     async def _probe(self, addresses: Collection[str], index: int, number: int) -> None:
         """Ask the neighbours on an interface about addresses, as the other voter is silent."""
         try:
-            replies = await self._silence.ask(addresses, index, self._other_voter(), self._now())
+            replies = await self._probes.ask(addresses, index, self._other_voter(), self._now())
         except KeyError:
             return  # The interface is gone.
         for address, reply in replies.items():
             if not self._is_resting:
                 self._follow(address, reply, number)
 
-    def _follow(self, address: str, reply: Reply, number: int) -> None:
+    def _follow(self, address: str, reply: ProbeReply, number: int) -> None:
         """Keep, take or release an address, depending on the neighbours' answers."""
         now, other = self._now(), reply.other
-        self._doubts.note(address, reply, now, is_here=address in self._holder.history)
+        self._warnings.note(address, reply, now, is_here=address in self._holder.history)
         if other is not None:
             if self._holder.opposed(
                 address, number, now, has_it=other.has_it, is_first=other.is_first
             ):
-                self._release((address,), self._doubts.reasons[address])
+                self._release((address,), self._warnings.reasons[address])
                 self._is_free.set()
             else:
                 for renewed in self._holder.insists(address, number, now, has_it=other.has_it):
@@ -390,7 +390,7 @@ class FloatingAddresses:
         finally:
             if not self._is_resting:
                 self.give_up()
-            self._revoke_will()
+            self._revoke_cleanup()
             self._neighbours.close()
             self._interfaces.close()
 
@@ -424,7 +424,7 @@ class FloatingAddresses:
     def rest(self) -> None:
         """Leave the addresses in place for another process on this machine."""
         self._is_resting = True
-        self._revoke_will()
+        self._revoke_cleanup()
 
     def give_up(self) -> None:
         """Release the addresses of this member at once."""
@@ -479,10 +479,10 @@ class FloatingAddresses:
             del self._announcing[address]
             reason = self._why_given_up(address, may_serve=may_serve)
             _log.info("floating address released", address=address, reason=reason)
-        self._doubts.forget_all_but(step.probed)
+        self._warnings.forget_all_but(step.probed)
         self._announce_again(now, self._announcing.keys() - {*step.probed})
         self._question = step.question
-        self._write_will()
+        self._prepare_cleanup()
         self._mesh.best_effort.post(ADDRESSES, step.question)
         self._announce_history()
         if self._mesh.name in voters.names:
@@ -499,7 +499,7 @@ class FloatingAddresses:
             return "this node does not serve clients"
         return self._released.pop(address, "most voters do not answer")
 
-    def _write_will(self) -> None:
+    def _prepare_cleanup(self) -> None:
         """Prepare the clean-up, with a farewell to all members, in case this process is killed."""
         question = self._question
         if question is not None:
@@ -511,7 +511,7 @@ class FloatingAddresses:
                 self._lender.snapshot(self._now()),
             )
 
-    def _revoke_will(self) -> None:
+    def _revoke_cleanup(self) -> None:
         self._question = None
         self._will.revoke()
 
@@ -521,7 +521,7 @@ class FloatingAddresses:
         try:
             there = self._interfaces.addresses() if self.addresses else []
             self._places = interfaces_for([*self.addresses.values()], there)
-            self._silence.set_interfaces({*self._places.values()}, there, now)
+            self._probes.set_interfaces({*self._places.values()}, there, now)
         except OSError as error:
             self._refused(f"cannot read the network interfaces: {error}")
             there, self._places = [], {}

@@ -109,7 +109,7 @@ class MemberChanges:
         for member in members:
             if member.address == address and member.is_live:
                 self._dials[member.name] += 1
-                if self._dials[member.name] == IN_VAIN_MIN:
+                if self._dials[member.name] == FAILED_DIALS_MIN:
                     _log.warning(
                         "a member is alive, but neither side can open a TCP connection to the"
                         " other",
@@ -123,7 +123,7 @@ class MemberChanges:
         self._dials.pop(member, None)
 
 
-class TakenOut:
+class RemovedVoters:
     """Tracks voters that an operator has removed, to notice when one of them votes again.
 
     That happens if its machine was started again, and the service with it.
@@ -149,7 +149,7 @@ class TakenOut:
 
 KEPT_OUT: Final = "to keep it out, run `meshlb leave` and `systemctl disable meshlb` on that node"
 
-IN_VAIN_MIN: Final = 12
+FAILED_DIALS_MIN: Final = 12
 """The number of dials to a live member without a stream after which that is logged; on one site
 these take about 20 seconds."""
 

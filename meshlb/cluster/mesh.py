@@ -39,7 +39,7 @@ from meshlb.cluster.known_members import KnownMembers
 from meshlb.cluster.links import Credentials, Links, LinkStreams, RefusalLog
 from meshlb.cluster.options import ClusterOptions
 from meshlb.cluster.secrets import ClusterKeys
-from meshlb.cluster.seeds import Discovery, JoinAttempts, Seeds
+from meshlb.cluster.seeds import JoinAttempts, SeedResolver, Seeds
 from meshlb.cluster.stick_table import MemberTable, PinService, TableClock
 from meshlb.cluster.values import ReplicatedValues
 from meshlb.core.consensus.events import MembersChanged
@@ -390,7 +390,7 @@ class ClusterMember:
         me = Identity(mesh.name, mesh.boot_id, cluster.advertise or address)
         keyring = self.keys.keyring
         self._commit_loop, self._join = mesh.commit_loop, cluster.join
-        self._discovery = Discovery(
+        self._discovery = SeedResolver(
             (*cluster.join, *self._known.addresses), family=self._bound.family
         )
         seeds = self._discovery.seeds()
@@ -466,7 +466,7 @@ class ClusterMember:
         Unless `for_good`, another process continues as this member, and peers are not told.
         """
         self._commit_loop.leave()
-        await _until(lambda: not self._commit_loop.has_untold())
+        await _until(lambda: not self._commit_loop.has_unacknowledged())
         if for_good:
             self.dispatcher.leave()
             await _until(lambda: not any(link.outbox_bytes for link in self.links.all()))

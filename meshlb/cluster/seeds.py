@@ -1,9 +1,9 @@
 """Where to look for members: the `join` list as addresses, and which of these have been tried.
 
-`Discovery` resolves names for as long as the node runs. All addresses of a name are members, and a
-name that no longer resolves keeps the addresses that it had. Only addresses of the family to which
-this node is bound are used: the other addresses of a member could not be reached, and would be
-taken for missing members.
+`SeedResolver` resolves names for as long as the node runs. All addresses of a name are members, and
+a name that no longer resolves keeps the addresses that it had. Only addresses of the family to
+which this node is bound are used: the other addresses of a member could not be reached, and would
+be taken for missing members.
 
 `JoinAttempts` knows which addresses have not been tried since this node started. A member may be at
 one of them, so the node owns no slots until all have been tried. An address that has not answered
@@ -54,7 +54,7 @@ class Seeds:
         return RESOLVE_AGAIN_S if self.unresolved else RESOLVE_EVERY_S
 
 
-class Discovery:
+class SeedResolver:
     """Resolves the `join` list repeatedly."""
 
     def __init__(self, join: Iterable[Address | DnsSeed], *, family: socket.AddressFamily) -> None:

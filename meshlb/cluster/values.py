@@ -27,7 +27,7 @@ import structlog
 import trio
 
 from meshlb.cluster.interfaces import Streams
-from meshlb.cluster.member_changes import TakenOut
+from meshlb.cluster.member_changes import RemovedVoters
 from meshlb.core.consensus.events import (
     ChangeAsked,
     ChangeDone,
@@ -38,9 +38,9 @@ from meshlb.core.consensus.events import (
     MessagesMissed,
     OwnVote,
     PeerMessages,
+    ProcessPaused,
     RangeAsked,
     Send,
-    StoodStill,
     Stored,
     VotersChanged,
     VotersProven,
@@ -209,7 +209,7 @@ class ReplicatedValues:
         """
         self.machine, self._store, self.room = machine, store, room
         self._streams, self._reactor, self._wall_ms = streams, reactor, wall_ms
-        self._may_divide, self._taken_out = may_divide, TakenOut()
+        self._may_divide, self._removed_voters = may_divide, RemovedVoters()
         self.counters = ValuesCounters()
         self.degraded: str | None = None
         self.on_stored: Callable[[bytes], None] = lambda key: None
@@ -402,7 +402,7 @@ class ReplicatedValues:
 
     def give_up(self, name: NodeName) -> None:
         """Take away the vote of member `name`, which according to an operator will not return."""
-        self._taken_out.give_up(name)
+        self._removed_voters.give_up(name)
         self.machine.give_up(name, trio.current_time())
         self._schedule()
 
@@ -477,7 +477,7 @@ class ReplicatedValues:
         stood_still_s, self.now = now - self.now, now
         if stood_still_s > STOOD_STILL_S:
             self.stood_still_s += stood_still_s
-            self._events.insert(0, StoodStill(stood_still_s))
+            self._events.insert(0, ProcessPaused(stood_still_s))
             self._goes_on_at = now + SIGNS_S
             self._schedule()
         return now
@@ -493,7 +493,7 @@ class ReplicatedValues:
             self._retry_at = now + RETRY_S
             self._commit()
         if self.degraded is not None:
-            self._events = list(self._bearable(self._events))
+            self._events = list(self._events_that_can_wait(self._events))
             self._untaken.clear()
             return
         if self._unheard:
@@ -589,7 +589,7 @@ class ReplicatedValues:
             about = f"{reason}; the command may still take effect later"
             each.end(ValuesError("MISCONF", about))
 
-    def _bearable(self, events: Iterable[Event]) -> Iterable[Event]:
+    def _events_that_can_wait(self, events: Iterable[Event]) -> Iterable[Event]:
         """Yield the events that can wait for the disk: they are small and few."""
         for event in events:
             if isinstance(event, PeerMessages):
@@ -639,7 +639,7 @@ class ReplicatedValues:
     def _tell_voters(self, change: VotersChanged) -> None:
         names = [voter.name for voter in change.voters]
         _log.info("voters changed", number=change.number, voters=names)
-        self._taken_out.voters_changed(names)
+        self._removed_voters.voters_changed(names)
         if change.is_loss_possible:
             _log.error(
                 "a majority of the voters is permanently gone: acknowledged writes may be lost",

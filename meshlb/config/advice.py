@@ -12,7 +12,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
-from meshlb.config.lifetimes import lifetimes
+from meshlb.config.certificate_dates import lifetimes
 from meshlb.config.schema import ClusterSettings, Settings
 from meshlb.core.destinations import ANY
 from meshlb.model import Address, KeySource, PoolName, UnixAddress

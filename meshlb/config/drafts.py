@@ -2,7 +2,7 @@
 
 Owns the state of the disk meanwhile. The new contents are first written next to the files, as
 drafts, so that the disk has room for all of them and everything can be checked: a path that is
-`Drafted` is read with its future content. Then the drafts are renamed to the files. If that is
+`DraftPath` is read with its future content. Then the drafts are renamed to the files. If that is
 interrupted, `recover` completes it. Must not know what the files are for.
 """
 
@@ -47,7 +47,7 @@ class NewFile(NamedTuple):
         return cls(content, about.st_mode & 0o7777, (about.st_uid, about.st_gid))
 
 
-class Drafted(PosixPath):
+class DraftPath(PosixPath):
     """A path that is read as its draft, while there is one.
 
     Paths that are derived from it, such as its parent and the files below, behave in the same way.

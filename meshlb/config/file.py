@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from meshlb.config.drafts import Drafted, NewFile, drafts, recover, write_new
+from meshlb.config.drafts import DraftPath, NewFile, drafts, recover, write_new
 from meshlb.config.loader import load, read_content
 from meshlb.config.schema import Settings
 from meshlb.core.common_file import digest_of
@@ -51,7 +51,7 @@ class ConfigFile:
                 content = read_content(self.path.absolute())
             except ValueError as error:
                 raise ConfigError([str(error)]) from None
-        settings = load(Drafted(self.path) if has_drafts else self.path, content)
+        settings = load(DraftPath(self.path) if has_drafts else self.path, content)
         self._read = digest_of(content)
         return settings
 
@@ -66,7 +66,7 @@ class ConfigFile:
         return b""
 
     @property
-    def why_fixed(self) -> str:
+    def why_unwritable(self) -> str:
         """Why this process may not replace the content, and what to do; empty if it may."""
         try:
             os.close(os.open(self.path, os.O_WRONLY))

@@ -31,7 +31,7 @@ def load(path: Path | str, content: bytes | None = None) -> Settings:
     """Return the settings in the file at `path`; relative paths in it start at its directory.
 
     Args:
-        path: the path of the file; if it is `Drafted`, the drafts of all files are read.
+        path: the path of the file; if it is a `DraftPath`, the drafts of all files are read.
         content: the content to use instead of that of the file.
 
     Raises:

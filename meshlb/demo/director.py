@@ -131,7 +131,7 @@ class Director:
             self._start(child)
         if self._console.is_terminal:
             nursery.start_soon(self._draw, watch)
-        self._problem = await self._wait_until_whole(watch)
+        self._problem = await self._wait_until_up(watch)
         if self._problem:
             return
         self._is_whole = True
@@ -164,7 +164,7 @@ class Director:
         child.start()
         self._story.add(f"{child.name} starts, pid {child.pid}", "quiet")
 
-    async def _wait_until_whole(self, watch: MeshWatch) -> str:
+    async def _wait_until_up(self, watch: MeshWatch) -> str:
         """Return "" once the cluster is up, else the reason, with the end of the logs."""
         with trio.move_on_after(START_S):
             while True:

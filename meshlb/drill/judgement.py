@@ -44,7 +44,7 @@ class BackendChange:
 
 
 @dataclass(slots=True)
-class Outage:
+class ObservedOutage:
     """A period in which a node saw a backend out of service."""
 
     why: str
@@ -56,7 +56,9 @@ class Outages:
     """The periods in which the backends of one pool were out of service."""
 
     def __init__(self) -> None:
-        self._by_backend: dict[str, deque[Outage]] = defaultdict(lambda: deque(maxlen=OUTAGES_MAX))
+        self._by_backend: dict[str, deque[ObservedOutage]] = defaultdict(
+            lambda: deque(maxlen=OUTAGES_MAX)
+        )
         self._known: set[str] = set()
 
     def note(self, backends: Iterable[Mapping[str, Any]], now: float) -> None:
@@ -74,7 +76,7 @@ class Outages:
         if outages and outages[-1].why == why and now - outages[-1].until < NEAR_S:
             outages[-1].until = now
         else:
-            outages.append(Outage(why, now, now))
+            outages.append(ObservedOutage(why, now, now))
 
     def cause(self, backend: str, since: float, until: float) -> str:
         """Return why a session may have left `backend` in that period; empty if it may not."""

@@ -155,10 +155,12 @@ def convert_text(
     except ConfigError as error:
         if faults := list(_faults(error, draft, name, directory)):
             raise UnreadableError("\n".join(faults)) from None
-    return Conversion(written, draft.notes, draft.files, list(_fronted(draft)))
+    return Conversion(
+        written, draft.notes, draft.files, list(_listeners_without_trusted_proxies(draft))
+    )
 
 
-def _fronted(draft: Draft) -> Iterator[str]:
+def _listeners_without_trusted_proxies(draft: Draft) -> Iterator[str]:
     """Yield the HTTP listeners that ignore what a proxy in front says about its clients."""
     for listener in draft.listeners:
         is_told = listener.options.keys() & {"proxy_protocol", "trusted_proxies"}

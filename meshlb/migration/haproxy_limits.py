@@ -25,7 +25,7 @@ _FORWARDED: Final = ("x-forwarded-for", "x-real-ip")
 
 
 @dataclass(frozen=True, slots=True)
-class RateLimit:
+class RateLimitDraft:
     """A limit, with the options that a route or a listener has for it.
 
     `tracking` is the line by which clients are counted, from a section with `acls`.
@@ -51,7 +51,7 @@ class StickTables:
 
     def rates_in(
         self, rules: Iterable[Line], acls: Acls, sections: Sequence[tuple[Sequence[Line], Acls]]
-    ) -> dict[str, RateLimit]:
+    ) -> dict[str, RateLimitDraft]:
         """Return the tests in `rules` that are limits, by their text.
 
         `sections` has the lines and ACLs of the section with these rules, and of others through
@@ -67,7 +67,7 @@ class StickTables:
 
     def _rate(
         self, test: re.Match[str], sections: Sequence[tuple[Sequence[Line], Acls]]
-    ) -> RateLimit | None:
+    ) -> RateLimitDraft | None:
         numbers = [each for each in (test["given"] or "").split(",") if each]
         number = test["number"]
         if test[0].startswith("sc_") and numbers:
@@ -93,7 +93,7 @@ class StickTables:
                 counts = "requests" if test["what"] == "http_req" else "connections"
                 if not (per_s and most > 0) or who is None or (who and counts == "connections"):
                     return None
-                return RateLimit({counts: most, "per": per_s, **who}, line, acls)
+                return RateLimitDraft({counts: most, "per": per_s, **who}, line, acls)
         return None
 
 

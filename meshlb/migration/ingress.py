@@ -29,7 +29,7 @@ from meshlb.migration.ingress_annotations import LOGIN_PLACE, AnnotationDirectiv
 from meshlb.migration.ingress_text import NginxLine, block, line, quoted
 from meshlb.migration.path_prefixes import prefixes
 from meshlb.migration.source import SourceLine, UnreadableError
-from meshlb.migration.yaml_nodes import Node, documents
+from meshlb.migration.yaml_nodes import YamlNode, documents
 from meshlb.records import dataclass
 
 HTTP: Final = 8080
@@ -106,7 +106,7 @@ class Site:
 
 
 @dataclass(frozen=True, slots=True)
-class Upstream:
+class ServiceUpstream:
     """A Service with the settings of an Ingress; `source` is where its backends are discovered."""
 
     title: str
@@ -120,7 +120,7 @@ def read(text: str, start: SourceLine, draft: Draft, *, secrets: PurePath) -> No
     Raises:
         UnreadableError: the text is neither YAML nor JSON, or has no Ingress.
     """
-    found: dict[str, list[Node]] = {}
+    found: dict[str, list[YamlNode]] = {}
     for document in documents(text, start):
         for each in _objects(document):
             found.setdefault(each["kind"].text.lower(), []).append(each)
@@ -132,7 +132,7 @@ def read(text: str, start: SourceLine, draft: Draft, *, secrets: PurePath) -> No
     _Reader(draft, services, secrets).read(found["ingress"])
 
 
-def _objects(document: Node) -> Iterator[Node]:
+def _objects(document: YamlNode) -> Iterator[YamlNode]:
     """Yield the objects in a document: the document itself, or the items of a `List`."""
     if document["kind"].text.lower().endswith("list"):
         yield from document["items"].each()
@@ -142,7 +142,7 @@ def _objects(document: Node) -> Iterator[Node]:
         yield from document.each()
 
 
-def _name(each: Node) -> tuple[str, str]:
+def _name(each: YamlNode) -> tuple[str, str]:
     """Return the namespace and the name of an object."""
     metadata = each["metadata"]
     return metadata["namespace"].text or "default", metadata["name"].text
@@ -150,7 +150,7 @@ def _name(each: Node) -> tuple[str, str]:
 
 class _Reader:
     def __init__(
-        self, draft: Draft, services: dict[tuple[str, str], Node], secrets: PurePath
+        self, draft: Draft, services: dict[tuple[str, str], YamlNode], secrets: PurePath
     ) -> None:
         self.draft = draft
         self.notes = draft.notes
@@ -161,14 +161,14 @@ class _Reader:
         """The default locations, for hosts that have no path `/`."""
         self.passed: dict[str, str] = {}
         """The upstreams of hosts whose backends terminate TLS."""
-        self.upstreams: dict[str, Upstream] = {}
+        self.upstreams: dict[str, ServiceUpstream] = {}
         self.names: dict[tuple[str, ...], str] = {}
         """The names of upstreams, by Service and settings."""
         self.certificates: dict[tuple[str, str], SourceLine] = {}
         self.tls_hosts: set[str] = set()
         self.count = 0
 
-    def read(self, ingresses: Sequence[Node]) -> None:
+    def read(self, ingresses: Sequence[YamlNode]) -> None:
         first = ingresses[0].place
         self.sites[""] = Site(first)
         classes: dict[str, SourceLine] = {}
@@ -200,7 +200,7 @@ class _Reader:
 
     # Rules -----------------------------------------------------------------------------------
 
-    def _read_ingress(self, ingress: Node, cloud: str) -> None:
+    def _read_ingress(self, ingress: YamlNode, cloud: str) -> None:
         annotations, spec = ingress.at("metadata", "annotations"), ingress["spec"]
         asked = ingress_annotations.read(annotations, self.notes, self.secrets)
         namespace, name = _name(ingress)
@@ -260,7 +260,7 @@ class _Reader:
             instead = f"line {known.place.line} already has this path; left out"
             self.notes.add(location.place, f"path {location.path}", instead)
 
-    def _read_tls(self, spec: Node, namespace: str) -> None:
+    def _read_tls(self, spec: YamlNode, namespace: str) -> None:
         """Collect the hosts with TLS, and the Secrets that have certificates.
 
         A host that has TLS in one Ingress has it in all of them.
@@ -276,7 +276,7 @@ class _Reader:
         return bool(self.tls_hosts & {"", host, f"*.{host.partition('.')[2]}"})
 
     def _to_service(
-        self, namespace: str, title: str, asked: AnnotationDirectives, backend: Node, path: str
+        self, namespace: str, title: str, asked: AnnotationDirectives, backend: YamlNode, path: str
     ) -> Location:
         """Return the location for a path that leads to a Service."""
         place = backend.place
@@ -296,7 +296,7 @@ class _Reader:
 
     # Services --------------------------------------------------------------------------------
 
-    def _upstream(self, namespace: str, asked: AnnotationDirectives, backend: Node) -> str:
+    def _upstream(self, namespace: str, asked: AnnotationDirectives, backend: YamlNode) -> str:
         """Return the upstream for a Service with the settings in `asked`; empty if it has none."""
         name, port = _service_of(backend), _port_of(backend)
         key = (namespace, name, port.text, *(each.text for each in asked.upstream))
@@ -305,9 +305,14 @@ class _Reader:
         return self.names[key]
 
     def _new_upstream(
-        self, namespace: str, name: str, port: Node, lines: Sequence[NginxLine], backend: Node
+        self,
+        namespace: str,
+        name: str,
+        port: YamlNode,
+        lines: Sequence[NginxLine],
+        backend: YamlNode,
     ) -> str:
-        service = self.services.get((namespace, name), Node(port.place))
+        service = self.services.get((namespace, name), YamlNode(port.place))
         is_headless = service.at("spec", "clusterIP").text == "None"
         number = parse_number(port.text)
         for each in service.at("spec", "ports").each():
@@ -335,7 +340,7 @@ class _Reader:
         new = unique(name if is_known else f"{name}-{namespace}", self.upstreams)
         server = line(backend.place, "server %s;", f"{host}:{number or 1}")
         whole_block = [*block(line(backend.place, f"upstream {new} {{"), [server, *lines])]
-        self.upstreams[new] = Upstream(title, source, whole_block)
+        self.upstreams[new] = ServiceUpstream(title, source, whole_block)
         return new
 
     # What nginx reads ------------------------------------------------------------------------
@@ -490,7 +495,7 @@ class _Reader:
                 pool.backends.clear()
 
 
-def _words(path: Node, asked: AnnotationDirectives, cloud: str) -> tuple[str, str]:
+def _words(path: YamlNode, asked: AnnotationDirectives, cloud: str) -> tuple[str, str]:
     """Return the arguments of a location: `=`, `~`, `~*` or nothing, and a path or a pattern."""
     text, kind = path["path"].text or "/", path["pathType"].text
     # In clouds a path without a type is exact. For Azure `/` always is the whole site.
@@ -509,11 +514,11 @@ def _words(path: Node, asked: AnnotationDirectives, cloud: str) -> tuple[str, st
     return "", text.rstrip("/")
 
 
-def _service_of(backend: Node) -> str:
+def _service_of(backend: YamlNode) -> str:
     return backend.at("service", "name").text or backend["serviceName"].text
 
 
-def _port_of(backend: Node) -> Node:
+def _port_of(backend: YamlNode) -> YamlNode:
     port = backend.at("service", "port")
     return port["number"] or port["name"] or backend["servicePort"]
 

@@ -18,7 +18,7 @@ from meshlb.migration.ingress_text import NginxLine, line
 from meshlb.migration.nginx_syntax import Files
 from meshlb.migration.notes import Notes
 from meshlb.migration.source import SourceLine, UnreadableError
-from meshlb.migration.yaml_nodes import Node
+from meshlb.migration.yaml_nodes import YamlNode
 from meshlb.records import dataclass
 
 PREFIXES: Final = ("nginx.ingress.kubernetes.io/", "ingress.kubernetes.io/")
@@ -96,7 +96,7 @@ class AnnotationDirectives:
         location: directives for the paths.
     """
 
-    given: dict[str, Node] = field(default_factory=dict)
+    given: dict[str, YamlNode] = field(default_factory=dict)
     limits: list[NginxLine] = field(default_factory=list)
     upstream: list[NginxLine] = field(default_factory=list)
     server: list[NginxLine] = field(default_factory=list)
@@ -126,7 +126,7 @@ class AnnotationDirectives:
         return any(each.text.startswith(("auth_", "deny ")) for each in self.location)
 
 
-def read(annotations: Node, notes: Notes, secrets: PurePath) -> AnnotationDirectives:
+def read(annotations: YamlNode, notes: Notes, secrets: PurePath) -> AnnotationDirectives:
     """Return what `annotations` ask for, and add a note on each that has no counterpart.
 
     `secrets` is the folder where Secrets are mounted.

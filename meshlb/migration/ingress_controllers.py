@@ -12,7 +12,7 @@ from typing import Any, Final
 from meshlb.migration.draft import REFUSED
 from meshlb.migration.ingress_text import NginxLine, line
 from meshlb.migration.notes import Notes
-from meshlb.migration.yaml_nodes import Node
+from meshlb.migration.yaml_nodes import YamlNode
 
 BY_ADDRESS: Final = "refuse these requests with a route that has `refuse`, and `from` or `not_from`"
 _OFF: Final = ("", "false", "off", "0", "none", "disabled", "no", "internet-facing")
@@ -76,7 +76,7 @@ _MORE: Final = re.compile(
 """Annotations that only refine another one, or that refuse nobody."""
 
 
-def cloud_of(class_name: str, annotations: Node) -> str:
+def cloud_of(class_name: str, annotations: YamlNode) -> str:
     """Return the cloud whose load balancer reads an Ingress; empty for other controllers."""
     names = [class_name, *(key for key, _ in annotations.items())]
     if any("nginx" in name for name in names):
@@ -99,14 +99,14 @@ def _is_off(text: str) -> bool:
     return text in _OFF or text.startswith(EVERYBODY)
 
 
-def action_of(annotations: Node, name: str, notes: Notes) -> NginxLine | None:
+def action_of(annotations: YamlNode, name: str, notes: Notes) -> NginxLine | None:
     """Return the directives for an action of AWS' load balancer, which rules name like a Service.
 
     None, with a note, if it has no counterpart.
     """
     action = annotations[f"alb.ingress.kubernetes.io/actions.{name}"]
     try:
-        found = _in_small_letters(json.loads(action.text))
+        found = _with_lower_case_keys(json.loads(action.text))
         if found["type"] == "fixed-response":
             says = found["fixedresponseconfig"]
             words = ("contenttype", "text/plain"), ("statuscode", ""), ("messagebody", "")
@@ -128,14 +128,14 @@ def action_of(annotations: Node, name: str, notes: Notes) -> NginxLine | None:
     return None
 
 
-def _in_small_letters(found: Any) -> Any:
+def _with_lower_case_keys(found: Any) -> Any:
     """Return `found` with keys in lower case, because people write both `Type` and `type`."""
     if isinstance(found, dict):
-        return {key.lower(): _in_small_letters(value) for key, value in found.items()}
+        return {key.lower(): _with_lower_case_keys(value) for key, value in found.items()}
     return found
 
 
-def note(annotations: Node, notes: Notes, *, apart_from: tuple[str, ...] = ()) -> None:
+def note(annotations: YamlNode, notes: Notes, *, apart_from: tuple[str, ...] = ()) -> None:
     """Add notes on annotations of an Ingress or a Service that are for other controllers.
 
     Annotations that begin with one of `apart_from` are read elsewhere.

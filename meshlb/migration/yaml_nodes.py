@@ -15,7 +15,7 @@ MERGES_MAX: Final = 20
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class YamlNode:
     """A value; a missing one is a node without a value."""
 
     place: SourceLine
@@ -30,37 +30,37 @@ class Node:
         """The text of a scalar; empty for anything else."""
         return str(self.value.value) if self and self.value.id == "scalar" else ""
 
-    def __getitem__(self, key: str) -> "Node":
+    def __getitem__(self, key: str) -> "YamlNode":
         """Return the value of a key; if there are two, the last one."""
-        found = Node(self.place)
+        found = YamlNode(self.place)
         for name, value in self.items():
             if name == key:
                 found = value
         return found
 
-    def at(self, *keys: str) -> "Node":
+    def at(self, *keys: str) -> "YamlNode":
         """Return the value at a path of keys."""
         found = self
         for key in keys:
             found = found[key]
         return found
 
-    def items(self, depth: int = 0) -> Iterator[tuple[str, "Node"]]:
+    def items(self, depth: int = 0) -> Iterator[tuple[str, "YamlNode"]]:
         """Yield the keys and values of a mapping; each value has the line of its key."""
         if not self or self.value.id != "mapping" or depth > MERGES_MAX:
             return
         for key, value in self.value.value:
             if key.tag.endswith(":merge"):
-                yield from Node(self.place, value).items(depth + 1)
+                yield from YamlNode(self.place, value).items(depth + 1)
         for key, value in self.value.value:
             if key.id == "scalar" and not key.tag.endswith(":merge"):
-                yield str(key.value), Node(self._line(key), value)
+                yield str(key.value), YamlNode(self._line(key), value)
 
-    def each(self) -> Iterator["Node"]:
+    def each(self) -> Iterator["YamlNode"]:
         """Yield the values of a list."""
         if self and self.value.id == "sequence":
             for value in self.value.value:
-                yield Node(self._line(value), value)
+                yield YamlNode(self._line(value), value)
 
     def lines(self) -> Iterator[tuple[SourceLine, str]]:
         """Yield the lines of a text; only those of an indented block have lines of their own."""
@@ -72,7 +72,7 @@ class Node:
         return SourceLine(self.place.file, node.start_mark.line + 1)
 
 
-def documents(text: str, start: SourceLine) -> Iterator[Node]:
+def documents(text: str, start: SourceLine) -> Iterator[YamlNode]:
     """Yield the documents of a text.
 
     Raises:
@@ -89,7 +89,7 @@ def documents(text: str, start: SourceLine) -> Iterator[Node]:
     loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
     try:
         for node in yaml.compose_all(text, Loader=loader):
-            yield Node(SourceLine(start.file, node.start_mark.line + 1), node)
+            yield YamlNode(SourceLine(start.file, node.start_mark.line + 1), node)
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
         reason = getattr(error, "problem", None) or str(error).partition("\n")[0]

@@ -48,7 +48,7 @@ def alternative_names(names: Iterable[str]) -> x509.SubjectAlternativeName:
 
 def self_signed(names: Sequence[str]) -> CertificatePair:
     """Return a self-signed certificate for `names`, which no client trusts."""
-    return _signed_by_itself(names, None)
+    return _make_self_signed(names, None)
 
 
 def proof(name: str, digest: bytes) -> CertificatePair:
@@ -57,10 +57,10 @@ def proof(name: str, digest: bytes) -> CertificatePair:
     `digest` is that of the key authorization.
     """
     value = bytes([_OCTET_STRING, len(digest)]) + digest
-    return _signed_by_itself([name], x509.UnrecognizedExtension(_ACME_IDENTIFIER, value))
+    return _make_self_signed([name], x509.UnrecognizedExtension(_ACME_IDENTIFIER, value))
 
 
-def _signed_by_itself(names: Sequence[str], proof: x509.ExtensionType | None) -> CertificatePair:
+def _make_self_signed(names: Sequence[str], proof: x509.ExtensionType | None) -> CertificatePair:
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "meshlb")])
     now = datetime.now(UTC)

@@ -106,7 +106,7 @@ class AddressWatch:
         try:
             async with trio.open_nursery() as nursery:
                 while True:
-                    places = self._find_hindrances()
+                    places = self._find_usable_interfaces()
                     self._warn_of_unheld()
                     for address in self._to_ask():
                         if address in places:
@@ -125,7 +125,7 @@ class AddressWatch:
         self._asked_at = {a: now if a in due else before[a] for a in held}
         return due
 
-    def _find_hindrances(self) -> dict[str, int]:
+    def _find_usable_interfaces(self) -> dict[str, int]:
         """Log what keeps addresses off this machine; return the interfaces of the others."""
         addresses = self._floating.addresses
         try:

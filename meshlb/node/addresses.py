@@ -30,7 +30,7 @@ from meshlb.net.neighbours import Neighbours
 from meshlb.net.newcomers import newcomers_waiting
 from meshlb.net.sockets import address_of
 from meshlb.net.tcp_connections import is_ending_at
-from meshlb.node.pubsub import Pubsub
+from meshlb.node.redis_service import RedisService
 from meshlb.node.serving import Serving
 
 LAST_REQUESTS_S: Final = 0.5
@@ -58,7 +58,7 @@ def floating_addresses(
     *,
     voters: Callable[[], VotersList],
     serving: Serving,
-    pubsub: Pubsub,
+    pubsub: RedisService,
     folder: Path,
     patience_s: Callable[[], float],
 ) -> FloatingAddresses:
@@ -81,7 +81,7 @@ def floating_addresses(
     )
 
 
-def client_ports(serving: Serving, pubsub: Pubsub) -> set[int]:
+def client_ports(serving: Serving, pubsub: RedisService) -> set[int]:
     """Return the ports on which this node accepts clients, those of Redis included."""
     places = [*serving.plane.addresses.values(), *map(address_of, pubsub.ports)]
     return {place.port for place in places}
@@ -89,7 +89,7 @@ def client_ports(serving: Serving, pubsub: Pubsub) -> set[int]:
 
 @asynccontextmanager
 async def _without_clients(
-    serving: Serving, pubsub: Pubsub, hosts: Collection[str], patience_s: float
+    serving: Serving, pubsub: RedisService, hosts: Collection[str], patience_s: float
 ) -> AsyncIterator[None]:
     """Keep all clients off `hosts` while the context lasts; new connections there wait."""
     long_s = max(0.0, patience_s - LAST_REQUESTS_S - UNDER_WAY_S - DELIVERY_S)

@@ -46,7 +46,7 @@ from meshlb.core.issuance import (
 from meshlb.errors import AuthorityError, StoreError, ValuesError
 from meshlb.model import NodeName
 from meshlb.records import dataclass
-from meshlb.store.kept_values import KeptValues
+from meshlb.store.encrypted_values import KeptValues
 from meshlb.wire.seal import Keyring
 from meshlb.wire.topics import Topic
 
@@ -165,7 +165,7 @@ def wanted_by(settings: Settings) -> dict[bytes, WantedCertificate]:
     }
 
 
-class Issuing:
+class CertificateIssuer:
     """Obtains and renews all certificates of one node, during one membership.
 
     Attributes:
@@ -244,7 +244,7 @@ class Issuing:
         self._may_deal_at = trio.current_time() + START_S
         tended: dict[bytes, trio.CancelScope] = {}
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._seal_anew)
+            nursery.start_soon(self._reencrypt)
             while True:
                 self._is_rearranged = trio.Event()
                 for ident in [*tended.keys() - self.wanted.keys()]:
@@ -258,7 +258,7 @@ class Issuing:
         """Re-encrypt the local copies with other secrets soon."""
         self._new_keyring = keyring
 
-    async def _seal_anew(self) -> None:
+    async def _reencrypt(self) -> None:
         while True:
             if (keyring := self._new_keyring) is not None:
                 try:
@@ -548,7 +548,7 @@ class Issuing:
                     await self._prove(client, wanted, order)
                 elif order.status == "ready":
                     await _in_thread(partial(client.finalize, order, known.order_key))
-                order = await self._gone_on(client, order, end_at)
+                order = await self._poll_order(client, order, end_at)
             if order.status == "invalid":
                 raise await self._refusal(client, order)
             chain = await _in_thread(partial(client.download, order))
@@ -585,7 +585,9 @@ class Issuing:
 
         return order, await self._note(wanted, begin)
 
-    async def _gone_on(self, client: "AuthorityClient", order: "Order", end_at: float) -> "Order":
+    async def _poll_order(
+        self, client: "AuthorityClient", order: "Order", end_at: float
+    ) -> "Order":
         """Poll an order until its status changes."""
         pause_s, judged_at = POLL_S_MIN, trio.current_time() + PROOF_S_MAX
         while True:

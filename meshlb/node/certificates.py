@@ -17,7 +17,7 @@ from meshlb.wire.seal import Keyring
 
 if TYPE_CHECKING:
     from meshlb.cluster.values import ReplicatedValues
-    from meshlb.node.certificate_orders import Issuing
+    from meshlb.node.certificate_orders import CertificateIssuer
 
 
 class NodeCertificates:
@@ -48,7 +48,7 @@ class NodeCertificates:
         self._directory, self._mesh, self._values = directory, mesh, values
         self._keyring, self._show = keyring, show
         self._is_wanted = trio.Event()
-        self.issuing: Issuing | None = None
+        self.issuing: CertificateIssuer | None = None
 
     def use(self, settings: Settings) -> None:
         """Obtain the certificates that these settings ask for."""
@@ -58,12 +58,12 @@ class NodeCertificates:
             self.issuing = self._new_issuing(settings)
             self._is_wanted.set()
 
-    def _new_issuing(self, settings: Settings) -> "Issuing":
-        from meshlb.node.certificate_orders import CERTIFICATES, FILE, TELL_S, Issuing
-        from meshlb.store.kept_values import KeptValues
+    def _new_issuing(self, settings: Settings) -> "CertificateIssuer":
+        from meshlb.node.certificate_orders import CERTIFICATES, FILE, TELL_S, CertificateIssuer
+        from meshlb.store.encrypted_values import KeptValues
 
         mesh, kept = self._mesh, KeptValues(self._directory / FILE, self._keyring())
-        issuing = Issuing(
+        issuing = CertificateIssuer(
             settings,
             values=kept if self._values is None else self._values,
             kept=kept,

@@ -22,7 +22,7 @@ from trio.to_thread import run_sync as in_thread
 
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.values import OWN_KEYS, ReplicatedValues
-from meshlb.config.drafts import Drafted, Drafts, NewFile
+from meshlb.config.drafts import DraftPath, Drafts, NewFile
 from meshlb.config.file import ConfigFile, why_not_written
 from meshlb.config.loader import load
 from meshlb.core import common_file
@@ -99,7 +99,7 @@ class FileProposal(NamedTuple):
     """True if the file may have to wait for an upgrade."""
 
 
-class FileReply(NamedTuple):
+class ProposalReply(NamedTuple):
     """The latest reply of a node to a proposed file."""
 
     ident: bytes
@@ -120,7 +120,7 @@ class RunningConfig(NamedTuple):
 
 RUNNING: Final = Topic("configuration", RunningConfig)
 PROPOSED: Final = Topic("configuration-proposed", FileProposal)
-TRIED: Final = Topic("configuration-tried", FileReply)
+TRIED: Final = Topic("configuration-tried", ProposalReply)
 
 _TAKEN: Final = PayloadCodec(tuple[int, bytes])
 
@@ -184,14 +184,14 @@ class CommonFile:
         self._reloader, self._kept, self._folder, self._mesh = reloader, kept, folder, mesh
         self._taken = _loaded(kept)
         self._faults: tuple[str, ...] = ()
-        self._answers: dict[bytes, FileReply] = {}
+        self._answers: dict[bytes, ProposalReply] = {}
         self._on_trial: set[bytes] = set()
         self._news, self._tried = trio.Event(), trio.Event()
         self._nursery: trio.Nursery | None = None
         self.agreed = AgreedFile()
         self.others: dict[NodeName, RunningConfig] = {}
         self.heard: set[NodeName] = set()
-        self.on_answer: Callable[[NodeName, FileReply], None] = lambda *answer: None
+        self.on_answer: Callable[[NodeName, ProposalReply], None] = lambda *answer: None
         self.on_running: Callable[[], None] = lambda: None
         mesh.broadcasts.handle(RUNNING, self._receive_running)
         mesh.broadcasts.handle(PROPOSED, self._receive_proposal)
@@ -308,17 +308,17 @@ class CommonFile:
             self.wake()
             self._send_answer(sender, self._answers[proposal.ident])
             return
-        self._answer(sender, FileReply(proposal.ident, FileVote.TRYING))
+        self._answer(sender, ProposalReply(proposal.ident, FileVote.TRYING))
         self._nursery.start_soon(self._try_out, sender, proposal)
 
-    def _answer(self, asker: NodeName, answer: FileReply) -> None:
+    def _answer(self, asker: NodeName, answer: ProposalReply) -> None:
         self._answers.pop(answer.ident, None)
         while len(self._answers) >= ANSWERS_MAX:
             del self._answers[next(iter(self._answers))]
         self._answers[answer.ident] = answer
         self._send_answer(asker, answer)
 
-    def _send_answer(self, asker: NodeName, answer: FileReply) -> None:
+    def _send_answer(self, asker: NodeName, answer: ProposalReply) -> None:
         if asker == self.name:
             self.on_answer(asker, answer)
         else:
@@ -335,18 +335,20 @@ class CommonFile:
             file = agreed.proposed
             if file is None or file.ident != ident:
                 raise ConfigError(["the push was withdrawn"])
-            await in_thread(partial(self._refuse_to_lose, agreed, file, is_forced=is_forced))
+            await in_thread(
+                partial(self._refuse_to_overwrite_edits, agreed, file, is_forced=is_forced)
+            )
             new = await self._brought(agreed, file, is_forced=is_forced)
 
             async def decided() -> AgreedFile | None:
-                self._answer(asker, FileReply(ident, FileVote.GOOD))
+                self._answer(asker, ProposalReply(ident, FileVote.GOOD))
                 return await self._wait_for_decision(file)
 
             await self._put_in_force(file, new, decided, is_for_upgrade=is_for_upgrade)
         except ConfigError as error:
-            self._answer(asker, FileReply(ident, FileVote.REFUSED, _shortened(error.faults)))
+            self._answer(asker, ProposalReply(ident, FileVote.REFUSED, _shortened(error.faults)))
         except (ValuesError, StoreError) as error:
-            self._answer(asker, FileReply(ident, FileVote.REFUSED, (str(error),)))
+            self._answer(asker, ProposalReply(ident, FileVote.REFUSED, (str(error),)))
         finally:
             self._on_trial.discard(ident)
         self.wake()
@@ -406,7 +408,7 @@ class CommonFile:
         except ConfigError:
             return  # Each node reports the faults of its own files.
         async with self._drafted(new):
-            await in_thread(load, Drafted(path) if new else path, file.content)
+            await in_thread(load, DraftPath(path) if new else path, file.content)
 
     async def _brought(
         self, agreed: AgreedFile, file: PushedFile, *, is_forced: bool
@@ -416,10 +418,12 @@ class CommonFile:
             partial(brought, self.file.path, file, number, former=former, is_forced=is_forced)
         )
 
-    def _refuse_to_lose(self, agreed: AgreedFile, file: PushedFile, *, is_forced: bool) -> None:
+    def _refuse_to_overwrite_edits(
+        self, agreed: AgreedFile, file: PushedFile, *, is_forced: bool
+    ) -> None:
         """Raise `ConfigError` if the push would overwrite manual changes without `is_forced`."""
-        if why_fixed := self.file.why_fixed:
-            raise ConfigError([why_fixed])
+        if why_unwritable := self.file.why_unwritable:
+            raise ConfigError([why_unwritable])
         is_known = self._is_known(agreed, self.file.digest_now(), file)
         if agreed.number > 0 and not is_known and not is_forced:
             raise ConfigError(
@@ -481,8 +485,8 @@ class CommonFile:
                 self._faults = ()
                 self._broadcast_running()
                 return True
-            if why_fixed := self.file.why_fixed:
-                raise ConfigError([why_fixed])
+            if why_unwritable := self.file.why_unwritable:
+                raise ConfigError([why_unwritable])
             await self._put_in_force(file, new, decided, is_for_upgrade=True)
         except ConfigError as error:
             faults = _shortened(("this node refuses it", *error.faults))

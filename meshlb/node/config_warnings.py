@@ -14,7 +14,7 @@ import structlog
 import trio
 
 from meshlb.config import Settings, advice
-from meshlb.config.lifetimes import lifetimes, utc_now
+from meshlb.config.certificate_dates import lifetimes, utc_now
 
 log = structlog.get_logger()
 

@@ -13,7 +13,7 @@ from meshlb.records import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Credentials:
+class NodeSecrets:
     """The secrets as they were when the settings in force were read."""
 
     admin_token: str | None = field(default=None, repr=False)

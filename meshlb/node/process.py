@@ -22,8 +22,8 @@ from meshlb.net.fd_passing import Parcel
 from meshlb.net.names import use_own_threads
 from meshlb.net.reactor import Reactor
 from meshlb.node import sd_notify
+from meshlb.node.admin_startup import serve_operators
 from meshlb.node.listening import ListeningSockets, wait_for_addresses
-from meshlb.node.operators import serve_operators
 from meshlb.node.serving import workers_wanted
 from meshlb.node.signals import SuccessorProcess, Supervision
 from meshlb.node.upgrading import (
@@ -114,7 +114,7 @@ async def _run(
             supervision = Supervision(signals)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(reactor.run)
-                nursery.start_soon(sd_notify.keep_telling_life)
+                nursery.start_soon(sd_notify.feed_watchdog)
                 await nursery.start(partial(supervision.run, is_first=inheritance is None))
                 parts = ProcessParts(
                     serve_operators=partial(serve_operators, ready=ready),
@@ -163,7 +163,7 @@ async def _live(settings: Settings, parts: ProcessParts) -> SuccessorProcess | N
             return None
         parcel, line = parts.supervision.lend()
         if await _hand_over(successor, parcel, settings, parts):
-            return await parts.supervision.bequeath(successor.pid, line)
+            return await parts.supervision.finish_handover(successor.pid, line)
         parts.supervision.take_back()
 
 

@@ -30,7 +30,7 @@ from meshlb.core.common_file import AgreedFile, AttachedFile, PushedFile
 from meshlb.core.membership.members import Member
 from meshlb.errors import ConfigError, StoreError, ValuesError
 from meshlb.model import BootId, MemberState, NodeName
-from meshlb.node.common_file import TO_UPGRADE, CommonFile, FileReply, FileVote
+from meshlb.node.common_file import TO_UPGRADE, CommonFile, FileVote, ProposalReply
 from meshlb.text_files import text_of
 from meshlb.wire.versions import Feature
 
@@ -65,7 +65,7 @@ IDENT_BYTES: Final = 16
 log = structlog.get_logger("meshlb.configuration")
 
 
-class Pushing:
+class ConfigPusher:
     """Pushes configurations from one node, during one membership.
 
     Attributes:
@@ -76,7 +76,7 @@ class Pushing:
     def __init__(self, common: CommonFile, mesh: Mesh, programs: Tag) -> None:
         """Push to the other members in `mesh`; `programs` holds the release that each one runs."""
         self.common, self._mesh, self._programs = common, mesh, programs
-        self._answers: dict[tuple[NodeName, BootId], FileReply] = {}
+        self._answers: dict[tuple[NodeName, BootId], ProposalReply] = {}
         self._ident = b""
         self._options = {"is_forced": False, "is_for_upgrade": False}
         self._has_come = trio.Event()
@@ -271,7 +271,7 @@ class Pushing:
     def _wake(self) -> None:
         self._has_come.set()
 
-    def _take_answer(self, sender: NodeName, answer: FileReply) -> None:
+    def _take_answer(self, sender: NodeName, answer: ProposalReply) -> None:
         boot_id = self._live().get(sender)
         if answer.ident != self._ident or boot_id is None:
             return
@@ -419,7 +419,7 @@ def _counts(file: PushedFile, agreed: AgreedFile) -> bool:
     return agreed.file is not None and agreed.file.ident == file.ident
 
 
-def _not_done(answers: Mapping[NodeName, FileReply | None]) -> tuple[NodeName, ...]:
+def _not_done(answers: Mapping[NodeName, ProposalReply | None]) -> tuple[NodeName, ...]:
     """Return the members that are still trying out the file, or have not started to."""
     return tuple(
         sorted(

@@ -35,7 +35,7 @@ forgotten."""
 log = structlog.get_logger()
 
 
-class Use(NamedTuple):
+class LimitUsage(NamedTuple):
     """The current use of one limit."""
 
     limit: str
@@ -58,7 +58,7 @@ class ReachedLimits:
         """Start with no limit reached; `run` checks them."""
         self._node = node
         self._times: dict[tuple[str, str], int] = {}
-        self._reached: dict[tuple[str, str], tuple[float, Use]] = {}
+        self._reached: dict[tuple[str, str], tuple[float, LimitUsage]] = {}
 
     async def run(self) -> None:
         """Check the limits every few seconds until cancelled."""
@@ -66,7 +66,7 @@ class ReachedLimits:
             self.look(trio.current_time(), uses(self._node))
             await trio.sleep(LOOK_EVERY_S)
 
-    def look(self, now: float, found: Iterator[Use]) -> None:
+    def look(self, now: float, found: Iterator[LimitUsage]) -> None:
         """Note which limits are reached, and log changes."""
         for use in found:
             name = use.limit, use.where
@@ -95,23 +95,25 @@ class ReachedLimits:
         )
 
 
-def uses(node: "Node") -> Iterator[Use]:
+def uses(node: "Node") -> Iterator[LimitUsage]:
     """Yield the current use of each limit."""
     yield from _of_names(node)
     yield from _of_clients(node)
 
-    def state(limit: str, most: int, used: int, beyond: str) -> Use:
-        return Use(limit, "", most, used >= most, 0, beyond)
+    def state(limit: str, most: int, used: int, beyond: str) -> LimitUsage:
+        return LimitUsage(limit, "", most, used >= most, 0, beyond)
 
-    def counted(limit: str, most: int, times: int, beyond: str) -> Use:
-        return Use(limit, "", most, False, times, beyond)
+    def counted(limit: str, most: int, times: int, beyond: str) -> LimitUsage:
+        return LimitUsage(limit, "", most, False, times, beyond)
 
     live = sum(member.is_live for member in node.mesh.members())
     yield state("live members", MEMBERS_LIVE_MAX, live, "further nodes are refused")
     if node.serving.workers or node.settings.cluster is not None:
         backends = sum(1 for _ in node.serving.backends())
         beyond = "for the remaining backends `max_connections` is enforced per process"
-        yield Use("backends counted together", "", BACKENDS_MAX, backends > BACKENDS_MAX, 0, beyond)
+        yield LimitUsage(
+            "backends counted together", "", BACKENDS_MAX, backends > BACKENDS_MAX, 0, beyond
+        )
     yield counted(
         "pins that the disk has not taken",
         UNWRITTEN_PINS_MAX,
@@ -134,13 +136,13 @@ def uses(node: "Node") -> Iterator[Use]:
         )
 
 
-def _of_names(node: "Node") -> Iterator[Use]:
+def _of_names(node: "Node") -> Iterator[LimitUsage]:
     """Yield the use of the limits on addresses found by DNS."""
     plane = node.serving.plane
     for name in plane.pools:
         known = plane.discoverer.of(name)
         if known is not None:
-            yield Use(
+            yield LimitUsage(
                 "backends found by a name",
                 f"pool {name}",
                 FOUND_MAX,
@@ -149,7 +151,7 @@ def _of_names(node: "Node") -> Iterator[Use]:
                 f"{known.left_out:,} more get no requests; the same ones on all nodes",
             )
     for (pool, backend), left_out in plane.addresses_left_out.items():
-        yield Use(
+        yield LimitUsage(
             "addresses of a backend's name",
             f"backend {backend} of pool {pool}",
             ENDPOINTS_MAX,
@@ -159,13 +161,13 @@ def _of_names(node: "Node") -> Iterator[Use]:
         )
 
 
-def _of_clients(node: "Node") -> Iterator[Use]:
+def _of_clients(node: "Node") -> Iterator[LimitUsage]:
     """Yield the use of the limits that affect clients and their requests."""
     proxy, processes = node.serving.counters().proxy, node.serving.accepting_processes
     settings = {each.name: each for each in node.settings.listeners}
     for name, each in proxy.listeners.items():
         if name in settings:
-            yield Use(
+            yield LimitUsage(
                 "max_connections",
                 f"listener {name}",
                 settings[name].max_connections,
@@ -175,7 +177,7 @@ def _of_clients(node: "Node") -> Iterator[Use]:
             )
     for name, queue in proxy.queues.items():
         pool, _, backend = name.partition("/")
-        yield Use(
+        yield LimitUsage(
             "requests that wait for a backend",
             f"backend {backend} of pool {pool}",
             WAITING_MAX,
@@ -183,7 +185,7 @@ def _of_clients(node: "Node") -> Iterator[Use]:
             0,
             "further ones get 503 at once",
         )
-    yield Use(
+    yield LimitUsage(
         "bytes in the head of a response",
         "",
         RESPONSE_HEAD_BYTES_MAX,
@@ -191,7 +193,7 @@ def _of_clients(node: "Node") -> Iterator[Use]:
         proxy.response_heads_refused,
         "the client gets 502; the log names the backend",
     )
-    yield Use(
+    yield LimitUsage(
         "lines of access logs that are not written yet",
         "",
         ACCESS_LINES_MAX,
@@ -203,6 +205,6 @@ def _of_clients(node: "Node") -> Iterator[Use]:
         # Most nodes have no Redis clients, and need not import their server.
         from meshlb.redis.server import CLIENTS_MAX
 
-        yield Use(
+        yield LimitUsage(
             "Redis clients", "", CLIENTS_MAX, False, node.pubsub.refused, "further ones are refused"
         )

@@ -15,12 +15,12 @@ import trio
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.options import ClusterOptions
 from meshlb.config import Settings
+from meshlb.config.certificate_dates import utc_now
 from meshlb.config.changes import Difference, differences
-from meshlb.config.lifetimes import utc_now
 from meshlb.errors import ConfigError, ListenError
 from meshlb.model import BackendState
 from meshlb.node.config_warnings import CertificateDates, advise
-from meshlb.node.credentials import Credentials
+from meshlb.node.credentials import NodeSecrets
 from meshlb.node.serving import Serving
 from meshlb.records import dataclass
 from meshlb.upstream.backend import Backend
@@ -84,7 +84,7 @@ class Reloader:
             ListenError: the token or the password cannot be read.
         """
         try:
-            self.credentials = Credentials.read(settings)
+            self.credentials = NodeSecrets.read(settings)
         except ValueError as error:
             raise ListenError(str(error)) from error
         self._load = load
@@ -257,7 +257,7 @@ class Reloader:
 
     def _read(
         self, load: Callable[[], Settings]
-    ) -> tuple[Settings, ClusterOptions | None, Credentials, tuple[Difference, ...]]:
+    ) -> tuple[Settings, ClusterOptions | None, NodeSecrets, tuple[Difference, ...]]:
         """Read the file and compare it with the settings in force.
 
         This runs in a thread, as it takes a while with thousands of backends.
@@ -266,7 +266,7 @@ class Reloader:
         cluster = settings.cluster
         options = None if cluster is None else ClusterOptions.of(cluster)
         try:
-            credentials = Credentials.read(settings)
+            credentials = NodeSecrets.read(settings)
         except ValueError as error:  # The file has changed since `load`.
             raise ConfigError([str(error)]) from None
         return settings, options, credentials, differences(self.settings, settings)

@@ -58,7 +58,7 @@ def has_listener() -> bool:
     return os.environ.get(PLACE, "")[:1] in ("/", "@")
 
 
-async def keep_telling_life() -> None:
+async def feed_watchdog() -> None:
     """Send watchdog messages at half the interval that the supervisor asks for, until cancelled."""
     try:
         every_s = int(os.environ.get(WATCHDOG, "0")) / 1_000_000 / 2

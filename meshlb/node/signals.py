@@ -139,7 +139,9 @@ class Supervision:
         if self._stand_in is not None:
             self._watch(self._stand_in)
 
-    async def bequeath(self, pid: int, line: socket.socket | None) -> SuccessorProcess | None:
+    async def finish_handover(
+        self, pid: int, line: socket.socket | None
+    ) -> SuccessorProcess | None:
         """Finish the handover to the process `pid`.
 
         Returns it if this process has to stand in for it, and None if this process can end.
@@ -156,7 +158,7 @@ class Supervision:
             # After a stop request, systemd no longer accepts another main process.
             return SuccessorProcess(pid, line)
         if not _has_word(line):
-            await _have_main_process(pid, before=os.getpid())  # An earlier release cannot do so.
+            await _ensure_main_process(pid, before=os.getpid())  # An earlier release cannot do so.
         line.close()
         return None
 
@@ -186,11 +188,11 @@ class Supervision:
         """
         assert self._nursery is not None
         if sd_notify.has_listener():
-            line = await _have_main_process(os.getpid(), before=before)
+            line = await _ensure_main_process(os.getpid(), before=before)
             self._nursery.start_soon(self._listen, line, "the main process")
 
 
-async def _have_main_process(node: int, *, before: int) -> socket.socket:
+async def _ensure_main_process(node: int, *, before: int) -> socket.socket:
     """Start a `stand_in` as the main process until `node` can be it; return a line to that."""
     here, there = _line()
     with there:

@@ -16,7 +16,7 @@ import trio
 
 from meshlb.admin.view import TrafficView
 from meshlb.counters import BUCKETS_S, Histogram, WorkerCounters
-from meshlb.node.backend_answers import BackendAnswers
+from meshlb.node.response_statistics import ClusterResponseStatistics
 
 STEP_S: Final = 10.0
 
@@ -31,7 +31,9 @@ class Traffic:
         answers: the response statistics of each backend, at all nodes.
     """
 
-    def __init__(self, counters: Callable[[], WorkerCounters], answers: BackendAnswers) -> None:
+    def __init__(
+        self, counters: Callable[[], WorkerCounters], answers: ClusterResponseStatistics
+    ) -> None:
         """Store the dependencies; `counters` returns totals since the start."""
         self.answers = answers
         self._counters = counters

@@ -44,7 +44,7 @@ from meshlb.model import NodeName
 from meshlb.net.fd_passing import Parcel, ParcelService
 from meshlb.node.container import ends_its_container
 from meshlb.node.listening import ListeningSockets
-from meshlb.node.pubsub import Pubsub
+from meshlb.node.redis_service import RedisService
 from meshlb.node.serving import Serving
 from meshlb.node.signals import Supervision
 from meshlb.store.directory import StoreDirectory
@@ -389,7 +389,7 @@ class NodeHandoff:
     async def take(
         self,
         serving: Serving,
-        pubsub: Pubsub,
+        pubsub: RedisService,
         directory: StoreDirectory,
         supervision: Supervision,
     ) -> None:
@@ -436,7 +436,7 @@ def directory_in(inherited: Parcel | None) -> Path | None:
     return None if place is None else Path(place)
 
 
-def refuse_heritage(faults: Sequence[str]) -> None:
+def report_failed_start(faults: Sequence[str]) -> None:
     """Report why the start fails, if an upgrade has started this process; call it before `run`."""
     if (inheritance := NodeHandoff.expected()) is not None:
         trio.run(inheritance.refuse, faults)

@@ -67,13 +67,13 @@ from meshlb.native import is_compiled
 from meshlb.net.descriptors import allowed
 from meshlb.net.names import ResolvedAddress
 from meshlb.node.address_watch import watch
-from meshlb.node.backend_answers import Answers, BackendAnswers
 from meshlb.node.invitations import VALID_S, files_beside, key_of, seal
 from meshlb.node.keys import KeyCommands
 from meshlb.node.metrics import FAMILIES, members_by_state, numbers
-from meshlb.node.pushing import Pushing
+from meshlb.node.pushing import ConfigPusher
 from meshlb.node.reached_limits import ReachedLimits
 from meshlb.node.readiness import why_not_ready
+from meshlb.node.response_statistics import ClusterResponseStatistics, ResponseStatistics
 from meshlb.node.route_lookup import routes_for
 from meshlb.node.traffic import Traffic, quantile
 from meshlb.node.unserved import full_listeners, why_node, why_pool
@@ -113,7 +113,7 @@ class LiveNode:
         self.node, self._mesh, self._serving = node, node.mesh, node.serving
         self.keys = KeyCommands(node.mesh, cookies_last_s=lambda: node.serving.cookies_last_s)
         self.traffic = Traffic(
-            node.serving.counters, BackendAnswers(node.mesh, node.serving.counters)
+            node.serving.counters, ClusterResponseStatistics(node.mesh, node.serving.counters)
         )
         self.limits = ReachedLimits(node)
         self._address_watch = watch(node.addresses, node.mesh, node.serving)
@@ -594,7 +594,7 @@ class LiveNode:
         return found
 
 
-def _pushed(pushing: Pushing) -> dict[str, Any]:
+def _pushed(pushing: ConfigPusher) -> dict[str, Any]:
     """Return the fields about the configuration that all nodes have in common."""
     agreed = pushing.common.agreed
     if agreed.file is None:
@@ -652,7 +652,7 @@ def _reason(pool: Pool, backend: Backend) -> str:
     return backend.reason
 
 
-def _answers(lately: Answers | None) -> dict[str, Any]:
+def _answers(lately: ResponseStatistics | None) -> dict[str, Any]:
     """Return the fields with the response statistics of a backend."""
     if lately is None:
         return {}

@@ -42,11 +42,11 @@ from meshlb.node import sd_notify
 from meshlb.node.addresses import client_ports, floating_addresses
 from meshlb.node.certificates import NodeCertificates
 from meshlb.node.config_warnings import advise, watch_dates
-from meshlb.node.limits import ClusterLimits
+from meshlb.node.delegated_names import DelegatedNames
 from meshlb.node.listening import ListeningSockets
-from meshlb.node.names import DelegatedNames
-from meshlb.node.pubsub import Pubsub
+from meshlb.node.rate_limits import ClusterLimits
 from meshlb.node.readiness import why_closed
+from meshlb.node.redis_service import RedisService
 from meshlb.node.reloading import Reloader
 from meshlb.node.serving import Serving, workers_wanted
 from meshlb.node.signals import Supervision
@@ -74,7 +74,7 @@ from meshlb.workers.supervisor import Supervisor
 from meshlb.workers.worker_process import Standby
 
 if TYPE_CHECKING:
-    from meshlb.node.pushing import Pushing
+    from meshlb.node.pushing import ConfigPusher
     from meshlb.node.values import NodeValues
     from meshlb.redis.client_handover import ParkedClient
 
@@ -250,13 +250,13 @@ class Node:
         certificates.use(self.settings)
         return certificates
 
-    def _new_pushing(self, values: "NodeValues | None") -> "Pushing | None":
+    def _new_pushing(self, values: "NodeValues | None") -> "ConfigPusher | None":
         """Return the node's part in the common configuration file; None if it has none."""
         cluster = self.settings.cluster
         if cluster is None or cluster.witness or values is None:
             return None
         from meshlb.node.common_file import CommonFile, taken_file
-        from meshlb.node.pushing import Pushing
+        from meshlb.node.pushing import ConfigPusher
 
         folder = self.parts.directory.path
         common = CommonFile(
@@ -267,7 +267,7 @@ class Node:
             kept=taken_file(folder, cluster_label(cluster.name)),
             folder=folder,
         )
-        return Pushing(common, self.mesh, self.programs)
+        return ConfigPusher(common, self.mesh, self.programs)
 
     def _follow_settings(self, settings: Settings) -> None:
         """Apply the settings that a reload has brought to the other parts."""
@@ -276,10 +276,12 @@ class Node:
         if self.pushing is not None:
             self.pushing.common.file_changed()
 
-    def _new_pubsub(self) -> Pubsub:
+    def _new_pubsub(self) -> RedisService:
         shared = None if self.values is None else self.values.shared
         port = self.parts.listening.pubsub
-        return Pubsub(self.settings.redis_clients, self.mesh, port, shared, self.parts.reactor)
+        return RedisService(
+            self.settings.redis_clients, self.mesh, port, shared, self.parts.reactor
+        )
 
     def _new_addresses(self) -> FloatingAddresses:
         addresses = floating_addresses(

@@ -41,7 +41,7 @@ from meshlb.tunnel.registry import Tunnels
 from meshlb.tunnel.tunnel import Tunnel
 from meshlb.tunnel.websocket_closing import close_websockets
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.host_names import Resolver
+from meshlb.upstream.host_names import BackendResolver
 from meshlb.upstream.pool import Pool
 from meshlb.upstream.service_discovery import Discoverer
 
@@ -154,7 +154,7 @@ class DataPlane:
         if role.is_first:
             try_out(settings.listeners)
         self._prober = role.probing(self.pools.values())
-        self._resolver = Resolver(self._follow_names)
+        self._resolver = BackendResolver(self._follow_names)
         self._idle_reaper = IdleReaper(reactor, self._backends)
         self._frontends, self._retired = list[AnyFrontend](), list[AnyFrontend]()
         self._latecomers: list[Latecomers] = []
@@ -174,7 +174,7 @@ class DataPlane:
 
     @property
     def addresses_left_out(self) -> dict[tuple[PoolName, BackendName], int]:
-        """The number of unused addresses of each backend's name; see `Resolver.left_out`."""
+        """The number of unused addresses of each backend's name; see `BackendResolver.left_out`."""
         return self._resolver.left_out()
 
     @property

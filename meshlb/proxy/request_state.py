@@ -21,7 +21,7 @@ from meshlb.proxy.context import ListenerContext
 from meshlb.proxy.headers import NO_VARIABLES, RequestVariables, new_request_id
 from meshlb.proxy.known_sessions import KnownSession
 from meshlb.proxy.logins import LoginDecision, LoginRequest, Proof
-from meshlb.proxy.repetition import Repetition
+from meshlb.proxy.retries import Retries
 from meshlb.proxy.route import NOWHERE, Route, host_of
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connection import BegunResponse, ResponseReceiver, Upstream
@@ -99,7 +99,7 @@ class RequestState:
         self._secure = secure
         self.answered_at = context.reactor.now
         self.phase = IDLE
-        self.repetition = Repetition()
+        self.repetition = Retries()
         self.sent_bytes = self.status = 0
         self.reset(None, context.reactor.now)
 

@@ -28,7 +28,7 @@ from meshlb.proxy.cookie_paths import cookies_below, with_own_cookies
 from meshlb.proxy.headers import HeaderEdits, RequestVariables
 from meshlb.proxy.logins import RouteLogin
 from meshlb.proxy.multistatus import METHODS, Hrefs, PlacedAnswer
-from meshlb.proxy.prefixes import SiteMap, destined, stated_prefix
+from meshlb.proxy.url_mapping import SiteMap, destined, stated_prefix
 from meshlb.records import dataclass
 from meshlb.upstream.pool import Pool
 

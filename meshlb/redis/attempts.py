@@ -38,7 +38,7 @@ from meshlb.redis.elements import (
     PartList,
     Rewriting,
 )
-from meshlb.redis.list_items import ItemParts, Items, Moving
+from meshlb.redis.list_items import ItemMove, ItemParts, Items
 from meshlb.redis.parts import Parts, new_name
 from meshlb.redis.scores import Ranking
 from meshlb.redis.stream import Chunking, Chunks, EntryStream
@@ -112,7 +112,7 @@ class Attempt:
         """Contents of the parts that this change needs, kept even if the cache drops them."""
         self._made: _Made | None = None
         self._prepared: _Made | None = None
-        self._rewriting: Rewriting | Moving | Chunking | None = None
+        self._rewriting: Rewriting | ItemMove | Chunking | None = None
         """New parts that are stored. They can be used even if others change elements meanwhile."""
         self._stored: set[bytes] = set()
         """Names of the parts that were stored for this change."""
@@ -176,7 +176,7 @@ class Attempt:
         match content, self._rewriting:
             case (Elements(), Rewriting() as new):
                 yield from patiently(partial(content.rewrite, new))
-            case (Items(), Moving() as moving):
+            case (Items(), ItemMove() as moving):
                 content.rewrite(moving)
             case (EntryStream(), Chunking() as chunks):
                 content.rewrite(chunks)
@@ -278,7 +278,7 @@ class Attempt:
         assert self._contents is not None
         if not await self._parts.begin_rewriting(self.key, stack):
             return False
-        new: Rewriting | Moving | Chunking
+        new: Rewriting | ItemMove | Chunking
         while True:
             try:
                 new = await in_turns(elements.rewriting(new_name))

@@ -48,7 +48,7 @@ from meshlb.redis.client_liveness import ClientLiveness, StallDetector
 from meshlb.redis.commands.answering import answer, call_of, plan_of
 from meshlb.redis.commands.blocking import NoReplyError
 from meshlb.redis.commands.running import Call, may_run_now, run_now
-from meshlb.redis.draining import ClientExit, Departure
+from meshlb.redis.draining import ClientDeparture, ClientExit
 from meshlb.redis.keyspace import Keyspace, failure, reply_of
 from meshlb.redis.locks import LOCKING, Locks
 from meshlb.redis.pipeline import PendingReply, Pipeline, Work
@@ -163,7 +163,7 @@ class Connection:
             is_there=self._asker.can_hear,
         )
         self.has_said_all = False
-        self._departure: Departure | None = None
+        self._departure: ClientDeparture | None = None
         """Set once the client has to go."""
         self._asked: Request = []
         """The last request that needed a task."""
@@ -274,11 +274,11 @@ class Connection:
         transaction = self._client.transaction
         return transaction.is_open or bool(transaction.watched) or self._locks.are_held
 
-    def ask_to_go(self, way: ClientExit) -> Departure:
+    def ask_to_go(self, way: ClientExit) -> ClientDeparture:
         """Start to disconnect the client, and end the wait of its blocking command."""
         if self._departure is None:
             moves = way is ClientExit.ALONG and self._client.is_authenticated
-            self._departure = Departure(self._asker.silent_s(), moves=moves)
+            self._departure = ClientDeparture(self._asker.silent_s(), moves=moves)
             self._client.has_to_go = True
             self._waiting.cancel()
             if self._has_heard_all:
@@ -306,7 +306,7 @@ class Connection:
         return self._reader.is_between and not stays
 
     @property
-    def _may_ask_anew(self) -> bool:
+    def _may_repeat_request(self) -> bool:
         """Whether the next process can repeat the last request as if it had arrived there."""
         is_last = self._next is None and self._reader.is_between and not self._outbox_bytes
         # `$` stands for the end of a stream now; later it would skip entries.
@@ -321,7 +321,7 @@ class Connection:
         self.parked = ParkedClient(sock, state_of(self._client, waits_for))
         self._scope.cancel()
 
-    def _note_reply(self, departure: Departure) -> None:
+    def _note_reply(self, departure: ClientDeparture) -> None:
         """Note that the client was sent a reply, and disconnect it if this is a good moment."""
         departure.answered()
         if self._has_heard_all:
@@ -358,7 +358,7 @@ class Connection:
                     if not self._pipeline:
                         await self._answer_all()
                 except NoReplyError:
-                    if self._may_ask_anew:
+                    if self._may_repeat_request:
                         self._park(self._asked)
                     return
                 except RequestError as error:

@@ -51,7 +51,7 @@ class ClientExit(Enum):
     """Another process of this node can take over the connection."""
 
 
-class Departure:
+class ClientDeparture:
     """The state of one client since this node decided to disconnect it.
 
     Attributes:

@@ -35,7 +35,7 @@ class ItemParts(NamedTuple):
     """The number of items in each part."""
 
 
-class Moving(NamedTuple):
+class ItemMove(NamedTuple):
     """New parts for items that are still in the value of a list."""
 
     before: ItemParts
@@ -173,7 +173,7 @@ class Items:
 
     # Parts -------------------------------------------------------------------------------
 
-    def rewriting(self, new_name: Callable[[], bytes]) -> Generator[None, None, Moving]:
+    def rewriting(self, new_name: Callable[[], bytes]) -> Generator[None, None, ItemMove]:
         """Return new parts for all items except those at the ends. Yields after each part."""
         left = self.left[_count_within(END_BYTES_MAX, self.left) :]
         kept = _count_within(END_BYTES_MAX, reversed(self.right))
@@ -184,9 +184,9 @@ class Items:
             [*before, *self.parts.names, *behind],
             [*map(len, before.values()), *self.parts.counts, *map(len, behind.values())],
         )
-        return Moving(self.parts, after, {**before, **behind}, left, right)
+        return ItemMove(self.parts, after, {**before, **behind}, left, right)
 
-    def rewrite(self, new: Moving) -> None:
+    def rewrite(self, new: ItemMove) -> None:
         """Use the new parts, which are stored, unless the list has changed in the meantime."""
         left, right = len(self.left) - len(new.left), len(new.right)
         are_there = self.left[max(0, left) :] == new.left and self.right[:right] == new.right

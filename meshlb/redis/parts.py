@@ -18,7 +18,7 @@ from meshlb.core.consensus.value import SharedValues, Value
 from meshlb.errors import MeshlbError
 from meshlb.redis.document import Document, decode, decode_part, encode, encode_part
 from meshlb.redis.elements import Content, Elements, Rewriting
-from meshlb.redis.list_items import Items, Moving
+from meshlb.redis.list_items import ItemMove, Items
 from meshlb.redis.scores import Ranking
 from meshlb.redis.stream import CHUNK_S, Chunking, ChunkName, Entry, EntryStream
 from meshlb.redis.turns import for_each
@@ -143,7 +143,7 @@ class Parts:
         await for_each(missing, fetch_one, at_a_time=AT_A_TIME)
         return found
 
-    async def store(self, owner: bytes, rewriting: Rewriting | Moving | Chunking) -> None:
+    async def store(self, owner: bytes, rewriting: Rewriting | ItemMove | Chunking) -> None:
         """Store new parts of the key `owner`, which will refer to them afterwards."""
 
         async def store_one(name: bytes) -> None:

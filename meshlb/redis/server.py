@@ -67,7 +67,7 @@ GONE_S: Final = 60
 log = structlog.get_logger("meshlb.redis")
 
 
-class PubsubServer:
+class RedisServer:
     """The Redis server of a node that has a `[pubsub]` table.
 
     Attributes:

@@ -5,14 +5,15 @@ Every record is stored as it is given; `meshlb.core.pins` decides which of two p
 
 A read sees every `put` at once. `commit` makes them survive the end of the process (see
 `environment`), and is called once for each batch of events, before any message about them is sent.
-Two things are in memory: `RecentCache` has the records that were used lately, and `Unwritten` those
-that are not committed yet.
+Two things are in memory: `RecentCache` has the records that were used lately, and `UnwrittenPins`
+those that are not committed yet.
 
 On a full disk the node continues from memory: reads and writes still work, `degraded` has the
 reason, the log reports it, and `commit` tries again from time to time.
 
-A copy of a peer's table is written next to the table in use (`Incoming`), and then replaces it. The
-replaced table is kept, also over a restart, until `drop_replaced` says that all of it was merged.
+A copy of a peer's table is written next to the table in use (`IncomingTable`), and then replaces
+it. The replaced table is kept, also over a restart, until `drop_replaced` says that all of it was
+merged.
 
 For one thread only, except `environment.sync`.
 """
@@ -57,7 +58,7 @@ ABSENT_KEYS_MAX: Final = 16_384
 """The cached keys without a record. With one more, all of them are forgotten."""
 
 
-class Unwritten:
+class UnwrittenPins:
     """Pins that are only in memory until the next commit: usually few, many while a disk is full.
 
     They are ordered by age, to forget the oldest, and by key, to be read together with the pins on
@@ -162,13 +163,13 @@ class LmdbPins:
         self.on_provisional: Callable[[SessionKey], None] = lambda key: None
         self.buckets = Buckets()
         self.environment = Environment(data_dir, owner=owner, map_bytes=map_bytes)
-        self._unwritten = Unwritten()
+        self._unwritten = UnwrittenPins()
         self._recent: RecentCache[SessionKey, Pin] = RecentCache(HOT_PINS_MAX)
         self._absent: set[SessionKey] = set()
         """Keys that are known to have no record, because a new key is looked up a dozen times."""
         self.names = NameNumbers()
         self._before: tables.TableSet | None = None
-        self._incoming: Incoming | None = None
+        self._incoming: IncomingTable | None = None
         self._drops_replaced = False
         self._retry_at = 0.0
         self._swept: SessionKey | None = None
@@ -423,7 +424,7 @@ class LmdbPins:
         page, upto = self._page(after, RUN_PINS_MAX)
         return cut(page, is_end=upto is None)
 
-    def incoming(self) -> "Incoming":
+    def incoming(self) -> "IncomingTable":
         """Begin a copy of a peer's table, next to the one in use.
 
         Raises:
@@ -431,7 +432,7 @@ class LmdbPins:
         """
         assert self._before is None
         self._incoming = None
-        self._incoming = Incoming(self)
+        self._incoming = IncomingTable(self)
         return self._incoming
 
     def _adopt(self, copy: tables.TableSet, sums: Sequence[int]) -> None:
@@ -538,7 +539,7 @@ def _last(page: list[Stored], limit: int) -> SessionKey | None:
     return SessionKey(page[-1][0]) if len(page) == limit else None
 
 
-class Incoming:
+class IncomingTable:
     """A copy of a peer's table: `add` its runs, then `activate` or `abandon` it."""
 
     def __init__(self, store: LmdbPins) -> None:

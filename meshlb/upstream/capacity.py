@@ -55,7 +55,7 @@ CONTEND_S: Final = 0.02
 """The average interval of these checks if several processes of a node share the backend."""
 
 
-class Occupied(Protocol):
+class LimitedBackend(Protocol):
     """The backend whose connections are limited."""
 
     name: BackendName
@@ -123,7 +123,7 @@ class Capacity:
         "waiting",
     )
 
-    def __init__(self, backend: Occupied, side: Callable[[], LimitSharing]) -> None:
+    def __init__(self, backend: LimitedBackend, side: Callable[[], LimitSharing]) -> None:
         """Begin without a limit; `side` returns how many processes share it."""
         self._backend = backend
         self._side = side

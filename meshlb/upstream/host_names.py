@@ -72,7 +72,7 @@ class _Watch:
     """How many addresses the latest answer has beyond `ENDPOINTS_MAX`."""
 
 
-class Resolver:
+class BackendResolver:
     """Looks up the host names of the backends that `follow` gives it, with one task for each."""
 
     def __init__(self, on_change: Callable[[], None]) -> None:

@@ -41,7 +41,7 @@ def cut(message: ValuesMessage) -> tuple[ValuesMessage, ...]:
     )
 
 
-class Joiner:
+class MessageAssembler:
     """The parts of a message that have arrived on one stream."""
 
     def __init__(self) -> None:

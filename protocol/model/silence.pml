@@ -1,7 +1,7 @@
 /*
  * Two machines share an address. One of them has it, and the clients; then something is cut.
  *
- * What a member of meshlb does by the silence of its neighbours (core/addresses/network.py), as a
+ * What a member of meshlb does by the silence of its neighbours (core/addresses/network_vote.py), as a
  * model for Spin. Time goes in rounds: something happens, and each machine asks once. See README.md
  * for what is run, and spec/addresses.md for the rules (A11, …) that the steps are marked with.
  *

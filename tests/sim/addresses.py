@@ -24,7 +24,7 @@ from typing import Any
 from meshlb.core.addresses.holder import KERNEL_S, USE_S, VALID_S, Holder
 from meshlb.core.addresses.leases import AddressLeases, read_snapshot
 from meshlb.core.addresses.neighbourhood import Answer, Neighbourhood
-from meshlb.core.addresses.network import SILENCE_S, VOTERS
+from meshlb.core.addresses.network_vote import SILENCE_S, VOTERS
 from meshlb.core.consensus.value import NO_VOTERS, VotersList
 from tests.sim.world import World
 

@@ -8,7 +8,7 @@ import pytest
 from meshlb.core.addresses import holder, leases
 from meshlb.core.addresses.leases import LEASE_S
 from meshlb.core.addresses.neighbourhood import Neighbourhood
-from meshlb.core.addresses.network import Network
+from meshlb.core.addresses.network_vote import NetworkVote
 from tests.sim.addresses import HEALED_S, Lan, Reach
 
 SEEDS = 24
@@ -159,14 +159,14 @@ class GatewaylessNeighbourhood(Neighbourhood):
         return super().why_unproven(answers, **known | {"gateways": ()})
 
 
-class MeekNetwork(Network):
+class MeekNetwork(NetworkVote):
     """Lets go at once of what another machine has taken, though it has the clients."""
 
     def has_clients(self, address: str) -> bool:
         return False
 
 
-class ObstinateNetwork(Network):
+class ObstinateNetwork(NetworkVote):
     """Believes that it has the clients, though nobody has answered."""
 
     def has_clients(self, address: str) -> bool:

@@ -39,7 +39,7 @@ HEAD_BYTES_MAX: Final = 65_536
 
 
 @dataclass(frozen=True, slots=True)
-class Trial:
+class DrilledConfig:
     """The part of a configuration that the drill tests."""
 
     pool: str
@@ -51,7 +51,7 @@ class Trial:
     """Notes on how the test differs from the configuration."""
 
 
-def read(path: Path, pool: str | None) -> Trial:
+def read(path: Path, pool: str | None) -> DrilledConfig:
     """Return the part of a configuration file to test.
 
     Raises:
@@ -76,7 +76,7 @@ def read(path: Path, pool: str | None) -> Trial:
         )
     else:
         sticky = {"by": rule.by.value, **({"name": rule.name} if rule.name else {})}
-    return Trial(name, addresses, backends or ["s1", "s2"], sticky, remarks)
+    return DrilledConfig(name, addresses, backends or ["s1", "s2"], sticky, remarks)
 
 
 _KNOWN: Final = (KeySource.COOKIE, KeySource.APP_COOKIE, KeySource.HEADER)
@@ -95,7 +95,7 @@ def _pool(settings: Settings, name: str | None) -> tuple[str, PoolSettings]:
 
 
 def conduct(
-    trial: Trial, *, sessions: int, rate: float, hold_s: float, timeout_s: float
+    trial: DrilledConfig, *, sessions: int, rate: float, hold_s: float, timeout_s: float
 ) -> tuple[Report | None, str]:
     """Run the drill; returns what `meshlb.cli.drill.drill.conduct` does.
 
@@ -118,7 +118,7 @@ def conduct(
 
 
 async def _run(
-    trial: Trial, folder: Path, plan: "partial[DrillOptions]"
+    trial: DrilledConfig, folder: Path, plan: "partial[DrillOptions]"
 ) -> tuple[Report | None, str]:
     machines = DrillMachines(folder, trial.addresses)
     async with trio.open_nursery() as nursery:
@@ -135,7 +135,7 @@ async def _run(
 
 
 async def _drill(
-    trial: Trial, machines: DrillMachines, plan: "partial[DrillOptions]"
+    trial: DrilledConfig, machines: DrillMachines, plan: "partial[DrillOptions]"
 ) -> tuple[Report | None, str]:
     holders = await machines.holders(machines.machines)
     lost = next(m for m in machines.machines if m.node.name == holders[machines.addresses[0]])
@@ -175,7 +175,7 @@ async def _drill(
 # The backends ------------------------------------------------------------------------------
 
 
-async def _pool_with_stand_ins(nursery: trio.Nursery, trial: Trial, host: str) -> str:
+async def _pool_with_stand_ins(nursery: trio.Nursery, trial: DrilledConfig, host: str) -> str:
     """Start a stand-in for each backend; return the pool's table as TOML."""
     rule = ", ".join(f"{option} = {json.dumps(value)}" for option, value in trial.sticky.items())
     lines = [f"[pool.{trial.pool}]", f"sticky = [{{ {rule} }}]"]

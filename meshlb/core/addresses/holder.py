@@ -18,7 +18,7 @@ from dataclasses import field
 from typing import Final, NamedTuple
 
 from meshlb.core.addresses.leases import LEASE_S, LeaseRequest
-from meshlb.core.addresses.network import NETWORK, VOTERS, Network
+from meshlb.core.addresses.network_vote import NETWORK, VOTERS, NetworkVote
 from meshlb.core.addresses.spread import surplus, takers
 from meshlb.core.consensus.value import VotersList
 from meshlb.model import NodeName
@@ -152,7 +152,7 @@ class Holder:
         self._asked: dict[int, _Asked] = {}
         self._leased_at = dict.fromkeys(present, now - (LEASE_S - KERNEL_S))
         """When this member requested the lease of each address that a majority granted last."""
-        self._network = Network(self._leased_at, now)
+        self._network = NetworkVote(self._leased_at, now)
         self.history = dict.fromkeys(
             self._leased_at, Acquired(now, "the previous process of this node held it")
         )

@@ -28,9 +28,9 @@ from meshlb.core.consensus.events import (
     PeerConnected,
     PeerLost,
     PeerMessages,
+    ProcessPaused,
     RangeAsked,
     Send,
-    StoodStill,
     Stored,
     StraysOffered,
     VotersProven,
@@ -43,7 +43,7 @@ from meshlb.core.consensus.upkeep import Upkeep
 from meshlb.core.consensus.value import Ballot, Change, RecordStore, StateStore, Value, VotersList
 from meshlb.model import NodeName
 from meshlb.wire.limits import MESSAGES_PER_FRAME_MAX
-from meshlb.wire.parts import Joiner, cut, is_large
+from meshlb.wire.parts import MessageAssembler, cut, is_large
 from meshlb.wire.values import (
     Accept,
     Agreed,
@@ -107,7 +107,7 @@ class Agreement:
         self._is_hurried = True
         """Whether somebody is waiting for the missing records, as at the start of the node."""
         self._upkeep = Upkeep(member, records, self._acceptor, self._clock, self._start)
-        self._joiners: dict[NodeName, Joiner] = {}
+        self._joiners: dict[NodeName, MessageAssembler] = {}
         self._agreed = defaultdict[tuple[NodeName, bool], list[RequestNumber]](list)
         """Requests that this member agrees to, answered together at the end of the step.
 
@@ -217,12 +217,17 @@ class Agreement:
 
     def _peers_changed(
         self,
-        event: PeerConnected | PeerLost | MessagesMissed | MembersChanged | WallClock | StoodStill,
+        event: PeerConnected
+        | PeerLost
+        | MessagesMissed
+        | MembersChanged
+        | WallClock
+        | ProcessPaused,
         now: float,
     ) -> None:
         """Handle an event that concerns peers, membership or time."""
         if isinstance(event, PeerConnected):
-            self._joiners[event.peer] = Joiner()
+            self._joiners[event.peer] = MessageAssembler()
             self._leases.connected(event.peer)
             self._acceptor.lender.connected(now)
             self._copying.lost(event.peer)
@@ -240,7 +245,7 @@ class Agreement:
             self._proposer.ask_again(event.peer)
         elif isinstance(event, WallClock):
             self._clock.ahead_ms = event.wall_ms - event.at * 1000
-        elif isinstance(event, StoodStill):
+        elif isinstance(event, ProcessPaused):
             self._electorate.stood_still(now)
             self._proposer.postpone(event.for_s, now)
         else:

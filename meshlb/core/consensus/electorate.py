@@ -41,7 +41,7 @@ from meshlb.core.consensus.state import (
     NOTHING,
     LocalMember,
     Quorum,
-    Stray,
+    StrayState,
 )
 from meshlb.core.consensus.value import Change, Value
 from meshlb.model import NodeName
@@ -242,7 +242,7 @@ class Electorate:
             has_majority=self._members.has_majority,
             ancestors=now.ancestors,
             former=now.former,
-            successor=now.store if now.stray is Stray.RENAMED else 0,
+            successor=now.store if now.stray is StrayState.RENAMED else 0,
         )
 
     def announce(self) -> None:
@@ -270,8 +270,8 @@ class Electorate:
         is_related = self._is_related(said)
         is_later = (said.number, said.origin) > (now.number, now.origin)
         if is_later and (is_related or (said.has_majority and self._would_join_any)):
-            if now.origin != said.origin and (self._is_voter() or now.stray is Stray.RENAMED):
-                now.stray = Stray.FOREIGN
+            if now.origin != said.origin and (self._is_voter() or now.stray is StrayState.RENAMED):
+                now.stray = StrayState.FOREIGN
             self._adopt(said.number, said.origin, said.ancestors, said.voters)
             return True
         if is_related and (said.number, said.origin) < (now.number, now.origin):
@@ -334,19 +334,19 @@ class Electorate:
         now.number, now.origin, now.ancestors, now.voters = number, origin, ancestors, voters
         now.is_whole, now.following, now.founding = False, NOTHING, NOTHING
         if self._is_voter():
-            now.stray, now.former = Stray.NOT, 0
-        elif now.stray is Stray.NOT:
-            now.stray = Stray.STALE
+            now.stray, now.former = StrayState.NOT, 0
+        elif now.stray is StrayState.NOT:
+            now.stray = StrayState.STALE
         self._count()
         self._wanted = None
-        is_left_out = now.stray is Stray.FOREIGN
+        is_left_out = now.stray is StrayState.FOREIGN
         self._member.effects.append(VotersChanged(number, voters, is_loss_possible, is_left_out))
         self.announce()
         self.report_proven()
 
     def cleared(self) -> None:
         """Let this member vote again, now that it has no stray records any more."""
-        self._member.state.stray = Stray.NOT
+        self._member.state.stray = StrayState.NOT
         self._count()
         self.announce()
         self.report_proven()

@@ -128,7 +128,7 @@ class WallClock:
 
 
 @dataclass(frozen=True, slots=True)
-class StoodStill:
+class ProcessPaused:
     """A pause of `for_s` in which the process of this member did not run.
 
     Report it before anything that arrived during the pause, because whatever clients are waiting
@@ -159,7 +159,7 @@ Event = (
     | MessagesMissed
     | MembersChanged
     | WallClock
-    | StoodStill
+    | ProcessPaused
 )
 
 # Effects -----------------------------------------------------------------------------------

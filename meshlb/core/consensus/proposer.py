@@ -265,13 +265,13 @@ class Proposer:
                 self._look(attempt, now)
         elif self._owned.get(attempt.key) == known.accepted and self._is_recent(attempt, known):
             self._accept(attempt, next_of(known.accepted), now)
-        elif self._decides_by_itself(attempt, now):
+        elif self._is_sole_voter(attempt, now):
             self._ballots.observe(known.promised)
             self._accept(attempt, self._ballots.new(attempt.quorum.number), now)
         else:
             self._prepare(attempt, now)
 
-    def _decides_by_itself(self, attempt: _Attempt, now: float) -> bool:
+    def _is_sole_voter(self, attempt: _Attempt, now: float) -> bool:
         """Return whether this member is the only voter, and so needs no promise and no flush."""
         return (
             attempt.quorum.names == (self._name,)

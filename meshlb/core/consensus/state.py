@@ -38,7 +38,7 @@ NOTHING: Final = Record(ZERO, ZERO, None)
 """The record of a key that an acceptor knows nothing of."""
 
 
-class Stray(enum.IntEnum):
+class StrayState(enum.IntEnum):
     """The standing of a member's records; stray ones are offered to the voters, then removed."""
 
     NOT = 0
@@ -66,7 +66,7 @@ class VoteState:
     voters: tuple[Voter, ...] = ()
     is_whole: bool = False
     """Whether this member has compared its records with a majority since it adopted `voters`."""
-    stray: Stray = Stray.NOT
+    stray: StrayState = StrayState.NOT
     """Whether this member has records that no list of voters including it has agreed on."""
     reserved: int = 0
     """See `Ballots`."""
@@ -86,7 +86,7 @@ class VoteState:
 
         Earlier releases skip the first one, and do not know `RENAMED`.
         """
-        is_renamed = self.stray is Stray.RENAMED
+        is_renamed = self.stray is StrayState.RENAMED
         return (
             (FORMAT, self.ancestors, self.former, is_renamed),
             self.store,
@@ -94,7 +94,7 @@ class VoteState:
             self.origin,
             self.voters,
             self.is_whole,
-            Stray.STALE if is_renamed else self.stray,
+            StrayState.STALE if is_renamed else self.stray,
             self.reserved,
             self.floor,
             self.following,
@@ -148,10 +148,10 @@ class LocalMember:
         """Find out which voter this store belongs to, if the member was renamed."""
         now, name = self.state, self.name
         names = {voter.store: voter.name for voter in now.voters}
-        if now.stray is Stray.RENAMED and names.get(now.former) == name:
-            now.store, now.former, now.stray = now.former, 0, Stray.NOT
+        if now.stray is StrayState.RENAMED and names.get(now.former) == name:
+            now.store, now.former, now.stray = now.former, 0, StrayState.NOT
         elif names.get(now.store, name) != name:
-            now.store, now.former, now.stray = new_store, now.store, Stray.RENAMED
+            now.store, now.former, now.stray = new_store, now.store, StrayState.RENAMED
 
     @property
     def may_ask(self) -> bool:
@@ -194,7 +194,7 @@ def _unpack(packed: bytes) -> VoteState:
         origin,
         tuple(Voter(NodeName(name), store) for name, store in voters),
         is_whole,
-        Stray.RENAMED if is_renamed else Stray(stray),
+        StrayState.RENAMED if is_renamed else StrayState(stray),
         reserved,
         Ballot(*floor),
         _record(following),

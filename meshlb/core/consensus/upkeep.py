@@ -20,7 +20,7 @@ from meshlb.core.consensus.acceptor import Acceptor
 from meshlb.core.consensus.ballots import ZERO, base_of
 from meshlb.core.consensus.changes import EXPIRED_KEPT_MS
 from meshlb.core.consensus.proposer import Completed, WallClockEstimate
-from meshlb.core.consensus.state import NOTHING, LocalMember, Stray
+from meshlb.core.consensus.state import NOTHING, LocalMember, StrayState
 from meshlb.core.consensus.value import Ballot, Change, Record, RecordStore, Value
 from meshlb.model import NodeName
 from meshlb.wire.limits import KEY_BALLOTS_PER_MESSAGE_MAX
@@ -100,12 +100,14 @@ class Upkeep:
         self._due_at = now + STEP_S
         state, voters = self._member.state, self._member.quorum.names
         if not is_alone and self._notes.stale and voters and self._name not in voters:
-            state.stray = state.stray or Stray.STALE
+            state.stray = state.stray or StrayState.STALE
         if state.stray and may_clear:
-            if state.stray is Stray.RENAMED:
-                state.stray = Stray.STALE
+            if state.stray is StrayState.RENAMED:
+                state.stray = StrayState.STALE
             return self._clear(now)
-        if state.stray in (Stray.STALE, Stray.FOREIGN) and not self._records.scan(None, 1):
+        if state.stray in (StrayState.STALE, StrayState.FOREIGN) and not self._records.scan(
+            None, 1
+        ):
             return True
         if self._is_walking or (not self._notes.is_complete and now >= self._walk_at):
             self._walk(now)
@@ -163,7 +165,7 @@ class Upkeep:
         if self._offered:
             return False
         found = self._records.scan(None, KEYS_PER_STEP)
-        is_foreign = self._member.state.stray is Stray.FOREIGN
+        is_foreign = self._member.state.stray is StrayState.FOREIGN
         for key, record in found:
             if record.value is not None if is_foreign else record.accepted.stamp:
                 base = ZERO if is_foreign else base_of(record.accepted)

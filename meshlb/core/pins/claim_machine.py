@@ -32,7 +32,7 @@ from meshlb.core.pins.events import (
 from meshlb.core.pins.pin import is_claimable, same_pin
 from meshlb.core.pins.primary import Primary
 from meshlb.core.pins.replica import Fallback, PinStore, Replica
-from meshlb.core.pins.slots import Life, LocalNode, SlotMap
+from meshlb.core.pins.slots import LocalNode, PeerRun, SlotMap
 from meshlb.core.pins.unconfirmed import UnconfirmedPins
 from meshlb.model import NodeName, SessionKey
 from meshlb.wire.messages import (
@@ -255,7 +255,7 @@ class ClaimMachine:
         if isinstance(event, PeerConnected):
             if event.has_diverged:
                 self._diverged.add(peer)
-            self._node.lives[peer] = Life(peer, event.boot_id)
+            self._node.lives[peer] = PeerRun(peer, event.boot_id)
             self._node.barrier.void(peer)
         else:
             self._node.lives.pop(peer, None)

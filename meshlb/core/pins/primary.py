@@ -54,7 +54,7 @@ from meshlb.core.pins.pin import (
     with_lifetime,
 )
 from meshlb.core.pins.replica import Fallback, Replica
-from meshlb.core.pins.slots import RETRY_S, Life, LocalNode
+from meshlb.core.pins.slots import RETRY_S, LocalNode, PeerRun
 from meshlb.core.pins.unconfirmed import UnconfirmedPins
 from meshlb.core.timers import KeyTimers
 from meshlb.model import NodeName, SessionKey
@@ -275,7 +275,7 @@ class Primary:
                 pending.silent_at = pending.deadline
             self._pending.timers.set(key, min(now + RETRY_S, pending.deadline))
 
-    def _adopt(self, key: SessionKey, record: PinRecord, backup: Life, now: float) -> None:
+    def _adopt(self, key: SessionKey, record: PinRecord, backup: PeerRun, now: float) -> None:
         """Merge the other pin with which the backup has answered, or seek agreement on it."""
         if record.key != key or not is_acceptable(record):
             return
@@ -510,8 +510,8 @@ class HolderQueries:
     def __init__(self, node: LocalNode, unconfirmed: UnconfirmedPins) -> None:
         self._node = node
         self._unconfirmed = unconfirmed
-        self._questions: dict[int, tuple[SessionKey, Life]] = {}
-        self._asked_at: dict[tuple[SessionKey, Life], tuple[int, float]] = {}
+        self._questions: dict[int, tuple[SessionKey, PeerRun]] = {}
+        self._asked_at: dict[tuple[SessionKey, PeerRun], tuple[int, float]] = {}
 
     def __len__(self) -> int:
         return len(self._questions)
@@ -536,7 +536,7 @@ class HolderQueries:
             claim = claim_from_proposal(proposal, request=request, is_hedged=True)
             self._node.send(life.name, claim)
 
-    def _is_gone(self, life: Life) -> bool:
+    def _is_gone(self, life: PeerRun) -> bool:
         """Return whether `life`, which has no stream, can announce none of its pins any more."""
         node = self._node
         is_owner = life.name in node.slots.owners

@@ -153,7 +153,7 @@ RETRY_S = 0.02
 moment to converge."""
 
 
-class Life(NamedTuple):
+class PeerRun(NamedTuple):
     """One run of a peer's process; a peer that restarts forgets the pins that it held."""
 
     name: NodeName
@@ -192,7 +192,7 @@ class LocalNode:
     slots: SlotMap = field(default_factory=lambda: SlotMap(()))
     view_id: int = 0
     quorate: bool = False
-    lives: dict[NodeName, Life] = field(default_factory=dict)
+    lives: dict[NodeName, PeerRun] = field(default_factory=dict)
     """The peers to which this node has a stream."""
     heard_at: dict[NodeName, float] = field(default_factory=dict)
     """When each of these peers last sent a message about pins."""

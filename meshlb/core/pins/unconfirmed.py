@@ -20,7 +20,7 @@ from dataclasses import field, replace
 
 from meshlb.core.pins.pin import Pin
 from meshlb.core.pins.replica import Replica
-from meshlb.core.pins.slots import Life
+from meshlb.core.pins.slots import PeerRun
 from meshlb.model import SessionKey
 from meshlb.records import dataclass
 from meshlb.wire.messages import Verdict
@@ -40,11 +40,11 @@ first is assumed to hold the pin."""
 class _Proposed:
     pin: Pin
     until: float
-    unanswered: dict[int, Life] = field(default_factory=dict)
+    unanswered: dict[int, PeerRun] = field(default_factory=dict)
     """The backups that were asked and have not answered, by request number."""
-    holders: frozenset[Life] = frozenset()
+    holders: frozenset[PeerRun] = frozenset()
     """Backups that hold the pin."""
-    named_by: Life | None = None
+    named_by: PeerRun | None = None
     """The backup that answered with this pin. When it was primary itself, another member may have
     agreed to hold the pin."""
 
@@ -62,7 +62,9 @@ class UnconfirmedPins:
     def __len__(self) -> int:
         return len(self._pins)
 
-    def proposed(self, key: SessionKey, pin: Pin, request: int, backup: Life, now: float) -> None:
+    def proposed(
+        self, key: SessionKey, pin: Pin, request: int, backup: PeerRun, now: float
+    ) -> None:
         """Record that `request` asks `backup` to hold `pin`."""
         proposed = self._remember(key, pin, now)
         if len(proposed.unanswered) >= UNANSWERED_MAX:
@@ -72,7 +74,7 @@ class UnconfirmedPins:
         proposed.unanswered[request] = backup
         self._keys[request] = key
 
-    def adopt(self, key: SessionKey, pin: Pin, backup: Life, now: float) -> None:
+    def adopt(self, key: SessionKey, pin: Pin, backup: PeerRun, now: float) -> None:
         """Take over `pin`, with which `backup` has answered and which an earlier backup may hold.
 
         If this node has an unconfirmed pin of its own, that pin stays, but its stamp is set to just
@@ -120,7 +122,7 @@ class UnconfirmedPins:
             proposed.holders |= {backup}
         self._settle(key, proposed, [request])
 
-    def possible_holders(self, key: SessionKey) -> frozenset[Life]:
+    def possible_holders(self, key: SessionKey) -> frozenset[PeerRun]:
         """Return the members that may hold the pin or have named it.
 
         The pin is remembered because of them.
@@ -131,7 +133,7 @@ class UnconfirmedPins:
         named_by = () if proposed.named_by is None else (proposed.named_by,)
         return proposed.holders.union(proposed.unanswered.values(), named_by)
 
-    def released(self, key: SessionKey, backup: Life, *, upto: int) -> None:
+    def released(self, key: SessionKey, backup: PeerRun, *, upto: int) -> None:
         """Record that `backup` holds no pin of any request up to the number `upto`."""
         proposed = self._pins.get(key)
         if proposed is None:
@@ -140,7 +142,7 @@ class UnconfirmedPins:
         proposed.holders -= {backup}
         self._settle(key, proposed, over)
 
-    def give_up(self, key: SessionKey, backup: Life) -> None:
+    def give_up(self, key: SessionKey, backup: PeerRun) -> None:
         """Record that `backup` is gone: it holds no pin, and the pin that it named is void."""
         proposed = self._pins.get(key)
         if proposed is not None:

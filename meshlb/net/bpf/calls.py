@@ -131,7 +131,7 @@ def attach_program(map_fd: int, program_fd: int) -> None:
         raise _failure("attach a BPF program")
 
 
-class Elements:
+class MapElements:
     """The elements of one map, with keys of 4 or 8 bytes, and values of 4 bytes.
 
     The arguments of the call are allocated once, as each tunnel takes four updates.

@@ -42,7 +42,7 @@ from meshlb.net.bpf.assembly import (
     WORD,
     Assembly,
 )
-from meshlb.net.bpf.calls import BpfError, Elements
+from meshlb.net.bpf.calls import BpfError, MapElements
 from meshlb.net.bpf.ring import RECORD_BYTES, Ring
 
 REDIRECTED, PASSED, FORWARDED, LIMIT, LOW, NOTICED = range(6)
@@ -155,8 +155,8 @@ class RelayProgram:
             self._close_fds()
             raise BpfError(f"cannot map the state of the relay: {error.strerror}") from error
         self.rows = memoryview(self._memory).cast("Q")
-        self._slots = Elements(slots_fd, key_bytes=8)
-        self._sockets = Elements(sockets_fd, key_bytes=4)
+        self._slots = MapElements(slots_fd, key_bytes=8)
+        self._sockets = MapElements(sockets_fd, key_bytes=4)
 
     def insert(self, slot: int, sock: socket.socket) -> None:
         """Put a socket into a slot and clear its row: for now, what it receives goes to user space.

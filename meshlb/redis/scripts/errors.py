@@ -10,5 +10,5 @@ class ScriptError(MeshlbError):
     """A script has asked for something impossible; the text is the reply."""
 
 
-class EndingError(ScriptError):
+class ScriptAbortedError(ScriptError):
     """A limit is reached, or the script need not continue; the script cannot catch this error."""

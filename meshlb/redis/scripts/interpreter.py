@@ -14,7 +14,7 @@ from typing import Any, Final, TypeAlias
 from lupa import lua51
 
 from meshlb.redis.scripts import bits
-from meshlb.redis.scripts.errors import EndingError, ScriptError
+from meshlb.redis.scripts.errors import ScriptAbortedError, ScriptError
 from meshlb.redis.scripts.formats import DEPTH_MAX, Formats
 
 STEPS_MAX: Final = 5_000_000
@@ -46,7 +46,7 @@ It is None, an integer, bytes, a list of answers, a text for a status such as OK
 """
 
 RedisCall: TypeAlias = Callable[[list[bytes]], Answer]
-"""Executes a command; raises `EndingError` if the script has to end."""
+"""Executes a command; raises `ScriptAbortedError` if the script has to end."""
 
 
 def _no_attributes(of: object, name: object, is_setting: bool) -> Any:
@@ -71,7 +71,7 @@ class Interpreter:
         )
         self._call: RedisCall = lambda words: None
         self._calls = 0
-        self._ending: EndingError | None = None
+        self._ending: ScriptAbortedError | None = None
         sandbox = resources.files(__package__).joinpath("sandbox.lua").read_bytes()
         formats = Formats(self._lua)
         tools: tuple[Callable[..., Any], ...] = (
@@ -174,7 +174,7 @@ class Interpreter:
             except Exception as error:  # The exception itself must not reach the script.
                 if isinstance(error, MemoryError):
                     error = _out_of_memory()
-                if isinstance(error, EndingError):
+                if isinstance(error, ScriptAbortedError):
                     self._ending = self._ending or error
                 answer: dict[bytes, bytes | bool] = {b"err": str(error).encode(errors="replace")}
                 if self._ending is not None:
@@ -186,7 +186,7 @@ class Interpreter:
     def _called(self, *words: Any) -> Any:
         self._calls += 1
         if self._calls > CALLS_MAX:
-            raise EndingError("ERR the script calls too many commands")
+            raise ScriptAbortedError("ERR the script calls too many commands")
         request = [_argument(each) for each in words]
         if sum(map(len, request)) > CALL_BYTES_MAX:
             raise ScriptError(
@@ -208,8 +208,8 @@ class Interpreter:
         return answer
 
 
-def _out_of_memory() -> EndingError:
-    return EndingError("ERR the script needs too much memory")
+def _out_of_memory() -> ScriptAbortedError:
+    return ScriptAbortedError("ERR the script needs too much memory")
 
 
 def _sha1(text: Any) -> bytes:

@@ -23,7 +23,7 @@ from typing import Any, Final
 
 import msgpack
 
-from meshlb.redis.scripts.errors import EndingError, ScriptError
+from meshlb.redis.scripts.errors import ScriptAbortedError, ScriptError
 from meshlb.redis.scripts.interpreter import Answer, Interpreter
 
 LUA_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -113,7 +113,7 @@ class _Runner:
             self._line.send(None)
             text = self._line.receive()
             if text is None:
-                raise EndingError
+                raise ScriptAbortedError
             self._lua.load(name, text)
         if not job:
             return None
@@ -124,7 +124,7 @@ class _Runner:
         self._line.send(request)
         answer = self._line.receive()
         if answer is None:
-            raise EndingError
+            raise ScriptAbortedError
         return answer[0]
 
 

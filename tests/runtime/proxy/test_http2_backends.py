@@ -10,7 +10,7 @@ from h2.errors import ErrorCodes
 from h2.settings import SettingCodes
 from hyperframe.frame import DataFrame
 
-from meshlb.proxy.repetition import REFUSALS_MAX, REPEATED_BYTES_MAX
+from meshlb.proxy.retries import REFUSALS_MAX, REPEATED_BYTES_MAX
 from meshlb.upstream.http2 import STREAMS_MAX
 from tests.runtime.proxy.http2_end import Http2End, accepted, before_http2, client_of
 from tests.runtime.proxy.messages import get, head, post, post_chunked

@@ -11,7 +11,7 @@ from meshlb.net.reactor import Reactor
 from meshlb.net.sockets import address_of, bind_tcp
 from meshlb.redis import resp as replies
 from meshlb.redis.pubsub.hub import PUBLICATIONS, SUBSCRIPTIONS, Hub
-from meshlb.redis.server import PubsubServer
+from meshlb.redis.server import RedisServer
 from tests.runtime.cluster.kit import PATIENCE_S, Node
 
 FREE = Address("127.0.0.1", 0)
@@ -75,7 +75,7 @@ async def serving(
     alone = Hub(lambda topic, *payloads, to=None: None)
     reactor = Reactor()
     with bind_tcp(FREE) as sock, closing(reactor):
-        server = PubsubServer(hub or alone, values, reactor=reactor, password=password)
+        server = RedisServer(hub or alone, values, reactor=reactor, password=password)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(reactor.run)
             async with trio.open_nursery() as clients:

@@ -12,7 +12,7 @@ from meshlb.net.reactor import Reactor
 from meshlb.net.sockets import address_of, bind_tcp
 from meshlb.redis.client_handover import ParkedClient
 from meshlb.redis.pubsub.hub import Hub
-from meshlb.redis.server import PubsubServer
+from meshlb.redis.server import RedisServer
 from tests.fakes.values import ValuesInMemory
 from tests.runtime.cluster.kit import PATIENCE_S, until
 from tests.runtime.redis.kit import FREE, connected, request
@@ -29,7 +29,7 @@ async def leaving(*, for_good: bool) -> AsyncIterator[tuple[Address, Leave]]:
     reactor = Reactor()
     hub = Hub(lambda topic, *payloads, to=None: None)
     with bind_tcp(FREE) as sock, closing(reactor):
-        server = PubsubServer(hub, ValuesInMemory(), reactor=reactor, password=None)
+        server = RedisServer(hub, ValuesInMemory(), reactor=reactor, password=None)
         leave = partial(server.close, sock) if for_good else partial(server.rest, moves=False)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(reactor.run)
@@ -156,7 +156,7 @@ async def test_another_process_goes_on_with_clients_that_notice_nothing(
     values, reactor = ValuesInMemory(), Reactor()
     hub = Hub(lambda topic, *payloads, to=None: None)
     with bind_tcp(FREE) as sock, closing(reactor):
-        old, new = (PubsubServer(hub, values, reactor=reactor, password=None) for _ in range(2))
+        old, new = (RedisServer(hub, values, reactor=reactor, password=None) for _ in range(2))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(reactor.run)
             await nursery.start(old.run, sock)

@@ -62,7 +62,7 @@ async def test_a_subscriber_that_does_not_read_is_cut_off_and_delays_nobody(
 async def test_another_password_holds_for_those_who_are_connected_too() -> None:
     reactor = Reactor()
     with bind_tcp(FREE) as sock, closing(reactor):
-        server_ = server.PubsubServer(alone(), ValuesInMemory(), reactor=reactor, password="old")
+        server_ = server.RedisServer(alone(), ValuesInMemory(), reactor=reactor, password="old")
         address = address_of(sock)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(reactor.run)

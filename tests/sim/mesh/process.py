@@ -355,7 +355,7 @@ class Process:
         limit = self.world.now + FLUSH_S_MAX
 
         def leave_once_told() -> None:
-            if self.commit_loop.has_untold() and self.world.now < limit:
+            if self.commit_loop.has_unacknowledged() and self.world.now < limit:
                 self.world.after(LEAVE_POLL_S, self.act, leave_once_told)
                 return
             self.dispatcher.leave()

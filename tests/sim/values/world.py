@@ -22,8 +22,8 @@ from meshlb.core.consensus.events import (
     PeerConnected,
     PeerLost,
     PeerMessages,
+    ProcessPaused,
     Send,
-    StoodStill,
     VotersProven,
     WallClock,
 )
@@ -194,7 +194,7 @@ class Host:
         self.is_paused = False
         backlog, self.backlog = self.backlog, []
         if self.machine is not None:
-            events: list[Event] = [StoodStill(self.world.now - self.paused_at)]
+            events: list[Event] = [ProcessPaused(self.world.now - self.paused_at)]
             events += [event for event in backlog if event is not None]
             self._carry(self.machine.receive_all(events, self.world.now))
             self.take(None)

@@ -4,11 +4,11 @@ import pytest
 from rich.console import Console
 from rich.text import Text
 
-from meshlb.cli.console import Table, show
+from meshlb.cli.console import TextTable, show
 
 
 def test_every_text_is_taken_literally(capsys: pytest.CaptureFixture[str]) -> None:
-    table = Table("backend", "#pins", title="[red]app[/red]")
+    table = TextTable("backend", "#pins", title="[red]app[/red]")
     table.add_row("[bold]s1[/bold] :smile:", "1,234")
     show(table, Text("[x]"), "[red]y[/red]")
     drawn = capsys.readouterr().out
@@ -21,15 +21,15 @@ def test_every_text_is_taken_literally(capsys: pytest.CaptureFixture[str]) -> No
     ]
 
 
-def drawn(table: Table, *, width: int) -> list[str]:
+def drawn(table: TextTable, *, width: int) -> list[str]:
     console = Console(width=width, file=StringIO())
     console.print(table)
     assert isinstance(console.file, StringIO)
     return [line.rstrip() for line in console.file.getvalue().splitlines()]
 
 
-def backends() -> Table:
-    table = Table("backend", "address", "?#weight", "?#requests", "~")
+def backends() -> TextTable:
+    table = TextTable("backend", "address", "?#weight", "?#requests", "~")
     table.add_row("s1", "10.0.1.1:9001", "1", "1,234", "")
     table.add_row("s2", "10.0.1.2:9001", "1", "987", "10.0.1.2:9001: connection refused")
     return table

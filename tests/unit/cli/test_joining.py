@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.cli.exit_codes import NodeRefusedError
-from meshlb.cli.joining import OWN, _with_own_lines, _witness_files, made_own
+from meshlb.cli.joining import OWN, _with_own_lines, _witness_files, adapt_own_file
 from meshlb.config import load
 from meshlb.node.invitations import InvitationFiles
 
@@ -91,7 +91,7 @@ bind = "10.0.0.101:80"
 name = "s1"
 address = "10.0.0.1:9001"
 """
-    own = made_own(text, "10.0.0.1", "10.0.0.3", "lb-3")
+    own = adapt_own_file(text, "10.0.0.1", "10.0.0.3", "lb-3")
     assert own == text.replace('"lb-1"', '"lb-3"').replace(
         'bind = "10.0.0.1:', 'bind = "10.0.0.3:'
     ).replace('"10.0.0.2:7946"]', '"10.0.0.2:7946", "10.0.0.3:7946"]')
@@ -99,8 +99,8 @@ address = "10.0.0.1:9001"
 
 def test_a_further_node_joins_by_the_member_that_has_let_it_in():
     """The only one that the common file names may have been replaced since."""
-    second = made_own(OWN.format(address="10.0.0.1"), "10.0.0.1", "10.0.0.2", "lb-2")
-    third = made_own(second, "10.0.0.2", "[fd00::3]", "lb-3")
+    second = adapt_own_file(OWN.format(address="10.0.0.1"), "10.0.0.1", "10.0.0.2", "lb-2")
+    third = adapt_own_file(second, "10.0.0.2", "[fd00::3]", "lb-3")
     cluster = tomllib.loads(third)["cluster"]
     assert cluster["bind"] == "[fd00::3]:7946"
     assert cluster["join"] == ["10.0.0.1:7946", "10.0.0.2:7946", "[fd00::3]:7946"]

@@ -10,7 +10,7 @@ from meshlb.cluster.anti_entropy import (
     HASTE_EVERY_S,
     HASTE_S_MAX,
 )
-from meshlb.cluster.history import HEALING_S, PinMove
+from meshlb.cluster.pin_history import HEALING_S, PinMove
 from meshlb.cluster.replication import PULL_STALL_S
 from meshlb.core.pins.log import ORIGIN_LAG_S
 from meshlb.core.pins.pin import MS_PER_S, tombstone

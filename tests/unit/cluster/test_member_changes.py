@@ -3,7 +3,7 @@ from typing import Any
 from structlog.testing import capture_logs
 
 from meshlb.cluster.joining import SyncedPeers
-from meshlb.cluster.member_changes import IN_VAIN_MIN, KEPT_OUT, MemberChanges, TakenOut
+from meshlb.cluster.member_changes import FAILED_DIALS_MIN, KEPT_OUT, MemberChanges, RemovedVoters
 from meshlb.core.membership.members import Member
 from meshlb.core.pins.events import SuspectsChanged
 from meshlb.model import BootId, NodeName
@@ -69,7 +69,7 @@ def test_that_no_stream_comes_about_is_said_once_until_one_does() -> None:
     node = Surroundings()
     for _ in range(2):
         with capture_logs() as lines:
-            for _ in range(2 * IN_VAIN_MIN):
+            for _ in range(2 * FAILED_DIALS_MIN):
                 for address in (address_of("b"), address_of("c")):
                     node.attendance.dialled(address, [member("b"), member("c", DEAD)])
         assert [(line["log_level"], line["member"]) for line in lines] == [("warning", B)]
@@ -117,7 +117,7 @@ def test_what_has_merely_been_updated_is_no_news_for_people() -> None:
 
 
 def test_the_log_tells_of_a_member_that_was_taken_out_and_votes_again() -> None:
-    taken_out = TakenOut()
+    taken_out = RemovedVoters()
     with capture_logs() as log:
         taken_out.give_up(C)
         taken_out.voters_changed([A, B, C])  # Another change came first.

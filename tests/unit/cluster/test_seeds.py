@@ -10,7 +10,7 @@ from meshlb.cluster.seeds import (
     RESOLVE_EVERY_S,
     RESOLVE_S,
     SEEDS_MAX,
-    Discovery,
+    SeedResolver,
     Seeds,
 )
 from meshlb.config.value_kinds import DnsSeed
@@ -47,8 +47,10 @@ class Resolver(trio.abc.HostnameResolver):
         raise AssertionError("nobody asks for names")
 
 
-def discovery(*join: Address | DnsSeed, family: socket.AddressFamily = socket.AF_INET) -> Discovery:
-    return Discovery(join, family=family)
+def discovery(
+    *join: Address | DnsSeed, family: socket.AddressFamily = socket.AF_INET
+) -> SeedResolver:
+    return SeedResolver(join, family=family)
 
 
 async def test_all_addresses_of_a_name_are_seeds_each_once() -> None:

@@ -7,8 +7,8 @@ from click.testing import CliRunner
 
 from meshlb.cli.run import check
 from meshlb.config import load, parse
+from meshlb.config.certificate_dates import out_of_date, utc_now
 from meshlb.config.certificates import PEM_BYTES_MAX
-from meshlb.config.lifetimes import out_of_date, utc_now
 from meshlb.errors import ConfigError
 from tests.fakes.certificates import BOTH_ROLES, DAY, Authority, Files
 from tests.unit.config.test_loader import SECRET

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.config.drafts import Drafted, NewFile, drafts, recover
+from meshlb.config.drafts import DraftPath, NewFile, drafts, recover
 
 
 def new(**files: str) -> dict[str, NewFile]:
@@ -21,13 +21,13 @@ def content(folder: Path) -> dict[str, str]:
 def test_drafts_are_read_by_those_who_ask_for_them_alone(tmp_path: Path):
     (tmp_path / "key").write_text("old")
     with drafts(tmp_path / "conf", {tmp_path / n: f for n, f in new(key="1", pem="2").items()}):
-        assert (Drafted(tmp_path) / "key").read_text() == "1"
-        assert (Drafted(tmp_path) / "pem").exists()
+        assert (DraftPath(tmp_path) / "key").read_text() == "1"
+        assert (DraftPath(tmp_path) / "pem").exists()
         assert (tmp_path / "key").read_text() == "old"
         assert not (tmp_path / "pem").exists()
     assert content(tmp_path) == {"key": "old"}
-    assert Drafted(tmp_path) / "key" == tmp_path / "key"
-    assert (Drafted(tmp_path) / "key").read_text() == "old"
+    assert DraftPath(tmp_path) / "key" == tmp_path / "key"
+    assert (DraftPath(tmp_path) / "key").read_text() == "old"
 
 
 def test_all_take_their_places_with_their_modes_and_a_link_stays_one(tmp_path: Path):
@@ -84,7 +84,7 @@ def test_a_process_that_is_killed_in_the_middle_leaves_all_or_none(tmp_path: Pat
     shown = {name: text for name, text in content(tmp_path).items() if len(name) == 1}
     assert shown == (dict.fromkeys("abc", "new") if renames else dict.fromkeys("ab", "old"))
     # What the killed one has left is no draft of another process, and goes with the next ones.
-    assert (Drafted(tmp_path) / "a").read_text() == shown["a"]
+    assert (DraftPath(tmp_path) / "a").read_text() == shown["a"]
     with drafts(tmp_path / "conf", {tmp_path / n: NewFile(b"newer", 0o600) for n in "abc"}) as made:
         made.commit()
     left = {name: text for name, text in content(tmp_path).items() if os.path.splitext(name)[1]}

@@ -64,8 +64,8 @@ def test_where_the_folder_is_not_the_nodes_the_file_is_written_over(file: Config
             os.setgroups([])
             os.setgid(7946)
             os.setuid(7946)
-            assert "`chgrp 7946 " in other.why_fixed
-            assert file.why_fixed == ""
+            assert "`chgrp 7946 " in other.why_unwritable
+            assert file.why_unwritable == ""
             file.replace(b"new")
             os._exit(0)
         except BaseException:
@@ -85,7 +85,7 @@ def test_a_copy_never_takes_the_place_of_another_one(file: ConfigFile, tmp_path:
 
 def test_a_file_that_cannot_be_read_is_a_fault(tmp_path: Path) -> None:
     file = ConfigFile(tmp_path / "none.toml")
-    assert "No such file" in file.why_fixed
+    assert "No such file" in file.why_unwritable
     assert file.digest_now() == b""
     with pytest.raises(ConfigError, match="No such file"):
         file.load()

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from meshlb.cli.run import check
 from meshlb.config import parse
 from meshlb.config.advice import ageing_certificates
-from meshlb.config.lifetimes import utc_now
+from meshlb.config.certificate_dates import utc_now
 from meshlb.config.schema.tls import TlsSettings
 from meshlb.errors import ConfigError
 from tests.fakes.certificates import DAY, Authority

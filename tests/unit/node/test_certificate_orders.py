@@ -22,8 +22,8 @@ from meshlb.errors import AuthorityError
 from meshlb.model import NodeName
 from meshlb.net.acme_client import DomainChallenge, Order, RenewalWindow
 from meshlb.net.made_certificates import self_signed
-from meshlb.node.certificate_orders import ExpectedChallenge, Issuing, wanted_by
-from meshlb.store.kept_values import KeptValues
+from meshlb.node.certificate_orders import CertificateIssuer, ExpectedChallenge, wanted_by
+from meshlb.store.encrypted_values import KeptValues
 from meshlb.wire.seal import Keyring
 from tests.fakes.values import ValuesInMemory
 
@@ -143,7 +143,7 @@ class Member:
         self.shown = IssuedCertificates()
         self._others = others
         kept = KeptValues(folder / name, Keyring((b"s" * 32,)), clock_ms=values.clock_ms)
-        self.issuing = Issuing(
+        self.issuing = CertificateIssuer(
             settings(name, names=names),
             values=values,
             kept=kept,

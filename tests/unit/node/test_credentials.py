@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.config.loader import parse
-from meshlb.node.credentials import Credentials
+from meshlb.node.credentials import NodeSecrets
 
 NONE = """
 [[listener]]
@@ -28,10 +28,10 @@ def test_each_secret_is_read_from_its_file_and_shown_nowhere(tmp_path: Path) -> 
     (tmp_path / "token").write_text("s3cret\n")
     (tmp_path / "password").write_text("hush\n")
     settings = parse(SOME, directory=tmp_path)
-    read = Credentials.read(settings)
+    read = NodeSecrets.read(settings)
     assert (read.admin_token, read.redis_password) == ("s3cret", "hush")
     assert "hush" not in repr(read)
     (tmp_path / "token").unlink()
     with pytest.raises(ValueError, match="No such file"):
-        Credentials.read(settings)
-    assert Credentials.read(parse(NONE, directory=tmp_path)) == Credentials()
+        NodeSecrets.read(settings)
+    assert NodeSecrets.read(parse(NONE, directory=tmp_path)) == NodeSecrets()

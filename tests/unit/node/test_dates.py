@@ -7,7 +7,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from meshlb.config import parse
-from meshlb.config.lifetimes import utc_now
+from meshlb.config.certificate_dates import utc_now
 from meshlb.node.config_warnings import CHECK_EVERY_S, CertificateDates
 from tests.fakes.certificates import DAY, Authority
 from tests.unit.config.test_certificates import text

@@ -22,7 +22,7 @@ from meshlb.errors import ConfigError
 from meshlb.model import MemberState, NodeName
 from meshlb.node import common_file, pushing
 from meshlb.node.common_file import CommonFile, FileProposal, RunningConfig, taken_file
-from meshlb.node.pushing import Pushing
+from meshlb.node.pushing import ConfigPusher
 from meshlb.wire.seal import cluster_label
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import NO_FEATURES, OURS, Versions
@@ -59,7 +59,7 @@ class Member:
             folder=folder,
         )
         programs = SimpleNamespace(of={NodeName("lb-3"): "0.1.0"}.get)
-        self.pushing = Pushing(self.common, self, programs)  # type: ignore[arg-type]  # likewise
+        self.pushing = ConfigPusher(self.common, self, programs)  # type: ignore[arg-type]  # likewise
 
     # What the rest of a node does for it
 

@@ -1,12 +1,16 @@
 from structlog.testing import capture_logs
 
-from meshlb.node.reached_limits import LOOK_EVERY_S, SHOWN_S, ReachedLimits, Use
+from meshlb.node.reached_limits import LOOK_EVERY_S, SHOWN_S, LimitUsage, ReachedLimits
 
 
-def found(*, backends: bool = False, heads: int = 0) -> list[Use]:
+def found(*, backends: bool = False, heads: int = 0) -> list[LimitUsage]:
     return [
-        Use("backends found by a name", "pool app", 1_024, backends, 0, "7 more get no requests"),
-        Use("bytes in the head of a response", "", 262_144, False, heads, "the client gets 502"),
+        LimitUsage(
+            "backends found by a name", "pool app", 1_024, backends, 0, "7 more get no requests"
+        ),
+        LimitUsage(
+            "bytes in the head of a response", "", 262_144, False, heads, "the client gets 502"
+        ),
     ]
 
 
@@ -15,7 +19,9 @@ class Scene:
         self.limits = ReachedLimits(None)  # type: ignore[arg-type]  # The test says what is used.
         self.now = 100.0
 
-    def look(self, uses: list[Use], *, after_s: float = LOOK_EVERY_S) -> tuple[list[str], set[str]]:
+    def look(
+        self, uses: list[LimitUsage], *, after_s: float = LOOK_EVERY_S
+    ) -> tuple[list[str], set[str]]:
         """What the log says, and which limits are shown then."""
         self.now += after_s
         with capture_logs() as logged:

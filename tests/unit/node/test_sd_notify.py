@@ -12,7 +12,7 @@ import trio
 from meshlb.node.sd_notify import (
     PLACE,
     WATCHDOG,
-    keep_telling_life,
+    feed_watchdog,
     tell_ready,
     tell_reloading,
     tell_stopping,
@@ -86,10 +86,10 @@ async def test_a_watchdog_hears_of_a_node_twice_in_its_time(
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
         heard.bind(str(tmp_path / "n"))
         monkeypatch.setenv(PLACE, str(tmp_path / "n"))
-        await keep_telling_life()  # Nobody asks for it.
+        await feed_watchdog()  # Nobody asks for it.
         monkeypatch.setenv(WATCHDOG, "30000000")
         with trio.move_on_after(44):
-            await keep_telling_life()
+            await feed_watchdog()
         heard.setblocking(False)
         assert [heard.recv(100) for _ in range(3)] == [b"WATCHDOG=1"] * 3
         with pytest.raises(BlockingIOError):

@@ -13,14 +13,14 @@ from meshlb.counters import (
     WorkerCounters,
 )
 from meshlb.node import traffic
-from meshlb.node.backend_answers import BackendAnswers
+from meshlb.node.response_statistics import ClusterResponseStatistics
 from meshlb.node.traffic import Traffic, quantile
 from tests.fakes.mesh import FakeMesh
 
 
-def silent(counters: Callable[[], WorkerCounters]) -> BackendAnswers:
+def silent(counters: Callable[[], WorkerCounters]) -> ClusterResponseStatistics:
     """Tells nobody."""
-    return BackendAnswers(FakeMesh("a"), counters)  # type: ignore[arg-type]  # alike
+    return ClusterResponseStatistics(FakeMesh("a"), counters)  # type: ignore[arg-type]  # alike
 
 
 class Scene:

@@ -3,7 +3,7 @@
 import pytest
 
 from meshlb.proxy.multistatus import HELD_BYTES_MAX, Hrefs
-from meshlb.proxy.prefixes import SiteMap
+from meshlb.proxy.url_mapping import SiteMap
 
 XML = b'<?xml version="1.0"?><D:multistatus xmlns:D="DAV:"><D:response><D:href>%b</D:href>%b'
 MORE = b'<prop><getetag>"a"</getetag></prop></D:response><response>\n<href a="b">\n%b</href>'

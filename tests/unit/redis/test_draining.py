@@ -3,13 +3,13 @@
 import trio
 from trio.testing import MockClock
 
-from meshlb.redis.draining import FOLLOW_UPS_MAX, FOLLOWED_UP_S, NEXT_S, QUIET_S, Departure
+from meshlb.redis.draining import FOLLOW_UPS_MAX, FOLLOWED_UP_S, NEXT_S, QUIET_S, ClientDeparture
 
 
 async def test_a_client_goes_a_moment_after_a_reply_and_not_when_it_may_ask_again(
     mock_clock: MockClock,
 ) -> None:
-    client = Departure(silent_s=0.0)
+    client = ClientDeparture(silent_s=0.0)
     mock_clock.jump(FOLLOWED_UP_S)
     assert not client.is_at_pause, "it has got no reply yet"
     client.answered()
@@ -23,7 +23,7 @@ async def test_a_client_goes_a_moment_after_a_reply_and_not_when_it_may_ask_agai
 
 
 async def test_who_never_pauses_goes_right_behind_a_reply(mock_clock: MockClock) -> None:
-    busy, calm = Departure(silent_s=0.0), Departure(silent_s=0.0)
+    busy, calm = ClientDeparture(silent_s=0.0), ClientDeparture(silent_s=0.0)
     for _ in range(FOLLOW_UPS_MAX + 1):
         for client in (busy, calm):
             client.answered()

@@ -11,7 +11,7 @@ from trio.testing import MockClock
 from meshlb.config.schema import BackendSettings
 from meshlb.upstream import host_names as resolving
 from meshlb.upstream.backend import Backend, Endpoint
-from meshlb.upstream.host_names import Resolver
+from meshlb.upstream.host_names import BackendResolver
 
 AWAY = socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
 GONE = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
@@ -52,7 +52,7 @@ class Scene:
         place = {"name": "s1", "address": "app.example:80"}
         self.backend = Backend(BackendSettings.model_validate(place))
         self.changes = 0
-        self.resolver = Resolver(self.changed)
+        self.resolver = BackendResolver(self.changed)
         self.pools: Any = [SimpleNamespace(name="app", backends={"s1": self.backend})]
 
     def changed(self) -> None:

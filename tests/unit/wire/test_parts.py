@@ -1,6 +1,6 @@
 from meshlb.wire.codec import encode_message
 from meshlb.wire.limits import MESSAGE_BYTES_MAX, VALUE_PART_BYTES_MAX
-from meshlb.wire.parts import WHOLE_BYTES_MAX, Joiner, cut
+from meshlb.wire.parts import WHOLE_BYTES_MAX, MessageAssembler, cut
 from meshlb.wire.values import Accept, Ballot, Value, ValueKey, ValuesPart
 
 BALLOT = Ballot(2**63 - 1, 2**63 - 1, 2**63 - 1)
@@ -18,7 +18,7 @@ def test_what_fits_a_frame_stays_whole() -> None:
 
 
 def test_the_largest_value_comes_back_from_its_parts() -> None:
-    message, joiner = an_accept(1024 * 1024), Joiner()
+    message, joiner = an_accept(1024 * 1024), MessageAssembler()
     parts = cut(message)
     assert len(parts) > 1
     assert all(len(encode_message(part)) <= MESSAGE_BYTES_MAX for part in parts)
@@ -27,7 +27,7 @@ def test_the_largest_value_comes_back_from_its_parts() -> None:
 
 
 def test_parts_without_end_are_not_kept() -> None:
-    joiner = Joiner()
+    joiner = MessageAssembler()
     part = ValuesPart(bytes(VALUE_PART_BYTES_MAX), is_last=False)
     for _ in range(3 * WHOLE_BYTES_MAX // VALUE_PART_BYTES_MAX):
         assert joiner.add(part) is None
@@ -35,7 +35,7 @@ def test_parts_without_end_are_not_kept() -> None:
 
 
 def test_parts_that_are_no_message_are_dropped_and_the_next_message_is_read() -> None:
-    joiner, message = Joiner(), an_accept(VALUE_PART_BYTES_MAX + 1)
+    joiner, message = MessageAssembler(), an_accept(VALUE_PART_BYTES_MAX + 1)
     assert joiner.add(ValuesPart(b"\xc1", is_last=True)) is None
     parts = [part for part in cut(message) if isinstance(part, ValuesPart)]
     assert [joiner.add(part) for part in parts][-1] == message

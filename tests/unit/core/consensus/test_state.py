@@ -3,7 +3,7 @@ import random
 import msgpack
 
 from meshlb.core.consensus.ballots import ZERO
-from meshlb.core.consensus.state import LocalMember, Stray
+from meshlb.core.consensus.state import LocalMember, StrayState
 from meshlb.core.consensus.value import Ballot, Record, Value
 from meshlb.model import NodeName
 from meshlb.wire.values import Voter
@@ -17,7 +17,7 @@ def test_everything_outlasts_the_process_and_a_new_disk_is_another_store() -> No
     kept = LocalMember(disk, random.Random(1), A)
     now = kept.state
     now.number, now.origin, now.voters = 3, 9, (Voter(NodeName("a"), 5),)
-    now.is_whole, now.stray, now.reserved = True, Stray.FOREIGN, 77
+    now.is_whole, now.stray, now.reserved = True, StrayState.FOREIGN, 77
     now.floor = Ballot(4, 5, 6)
     now.following = Record(Ballot(2, 1), Ballot(1, 1), Value(b"list", 4), (Ballot(1, 2),))
     now.founding = Record(ZERO, Ballot(1, 1), None)
@@ -45,7 +45,7 @@ def test_a_disk_under_another_name_is_another_store_until_the_name_is_set_back()
     assert LocalMember(disk, random.Random(2), A).state == kept.state
     renamed = LocalMember(disk, random.Random(2), NodeName("d"))
     assert renamed.state.store not in (kept.state.store, 2)
-    assert (renamed.state.stray, renamed.state.former) == (Stray.RENAMED, kept.state.store)
+    assert (renamed.state.stray, renamed.state.former) == (StrayState.RENAMED, kept.state.store)
     renamed.save()
     disk.commit()
     assert LocalMember(disk, random.Random(3), NodeName("d")).state == renamed.state

@@ -4,14 +4,14 @@ from meshlb.core.pins import primary as primary_module
 from meshlb.core.pins.events import Send
 from meshlb.core.pins.primary import QUESTION_S, HolderQueries
 from meshlb.core.pins.replica import Replica
-from meshlb.core.pins.slots import Life, LocalNode, SlotMap
+from meshlb.core.pins.slots import LocalNode, PeerRun, SlotMap
 from meshlb.core.pins.unconfirmed import UnconfirmedPins
 from meshlb.model import BootId, NodeName
 from meshlb.wire.messages import Claim, ClaimAnswer, Verdict
 from tests.fakes.pins import NOW, DictStore, a_key, a_pin
 
 PIN = a_pin("s1", epoch=1, expires_at=NOW + 9_000)
-B, C = Life(NodeName("b"), BootId(1)), Life(NodeName("c"), BootId(1))
+B, C = PeerRun(NodeName("b"), BootId(1)), PeerRun(NodeName("c"), BootId(1))
 
 
 class Rig:
@@ -68,7 +68,7 @@ def test_a_question_is_put_again_after_a_while_and_not_at_once(rig: Rig) -> None
 
 
 def test_who_has_no_stream_or_has_restarted_is_not_asked(rig: Rig) -> None:
-    rig.node.lives = {B.name: Life(B.name, BootId(2))}
+    rig.node.lives = {B.name: PeerRun(B.name, BootId(2))}
     assert rig.ask() == {}
 
 
@@ -85,7 +85,7 @@ def test_who_has_no_stream_or_has_restarted_is_not_asked(rig: Rig) -> None:
 def test_who_is_gone_or_back_with_all_it_knows_holds_nothing(
     rig: Rig, owners: list[str], has_markers: bool, is_forgotten: bool
 ) -> None:
-    rig.node.lives = {B.name: Life(B.name, BootId(2))}
+    rig.node.lives = {B.name: PeerRun(B.name, BootId(2))}
     rig.node.slots = SlotMap(NodeName(owner) for owner in owners)
     others = rig.node.slots.owners - {NodeName("me")}
     rig.node.barrier.enter(1, others)

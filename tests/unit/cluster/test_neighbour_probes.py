@@ -5,7 +5,7 @@ from ipaddress import IPv4Address, ip_interface
 import pytest
 import trio
 
-from meshlb.cluster.silence import Silence
+from meshlb.cluster.neighbour_probes import NeighbourProbes
 from meshlb.net.interfaces import BridgePort, InterfaceAddress
 from meshlb.net.neighbours import NeighbourMachine
 
@@ -23,7 +23,7 @@ class Rig:
         self.answering_now = {*MACHINES}
         self.asked: list[str] = []
         self.other: NeighbourMachine | None = None
-        self.silence = Silence(self, self, [FLOATING])
+        self.silence = NeighbourProbes(self, self, [FLOATING])
         own = [InterfaceAddress(BRIDGE, ip_interface(f"{each}/24")) for each in self.there]
         self.silence.set_interfaces([BRIDGE], own, 0.0)
 

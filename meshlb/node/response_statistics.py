@@ -29,7 +29,7 @@ class AnswersReport(NamedTuple):
     is_first: bool
     """True if this report replaces everything that the member reported before."""
     rows: tuple[tuple[Any, ...], ...]
-    """Rows of pool, backend, and the numbers of `Answers`."""
+    """Rows of pool, backend, and the numbers of `ResponseStatistics`."""
 
 
 ANSWERS: Final = Topic("answers", AnswersReport)
@@ -46,7 +46,7 @@ _ROWS_PER_PAYLOAD: Final = PAYLOAD_BYTES_MAX // (2 * (NAME_BYTES_MAX + 2) + 9 * 
 
 
 @dataclass(frozen=True, slots=True)
-class Answers:
+class ResponseStatistics:
     """The response statistics of one backend."""
 
     requests: int = 0
@@ -55,7 +55,7 @@ class Answers:
     times: Sequence[int] = (0,) * len(BUCKETS_S)
     """The histogram of times to the first byte; see `Histogram.counts`."""
 
-    def since(self, before: "Answers | None") -> "Answers":
+    def since(self, before: "ResponseStatistics | None") -> "ResponseStatistics":
         """Return the counts added after `before`.
 
         If a worker has ended and taken its counts along, return all that is left.
@@ -63,19 +63,21 @@ class Answers:
         if before is None or before.requests > self.requests:
             return self
         times = tuple(map(sub, self.times, before.times))
-        return Answers(self.requests - before.requests, self.errors - before.errors, times)
+        return ResponseStatistics(
+            self.requests - before.requests, self.errors - before.errors, times
+        )
 
-    def plus(self, other: "Answers") -> "Answers":
+    def plus(self, other: "ResponseStatistics") -> "ResponseStatistics":
         """Return the sum of both."""
         times = tuple(map(add, self.times, other.times))
-        return Answers(self.requests + other.requests, self.errors + other.errors, times)
+        return ResponseStatistics(self.requests + other.requests, self.errors + other.errors, times)
 
 
-ByBackend = dict[tuple[str, str], Answers]
+ByBackend = dict[tuple[str, str], ResponseStatistics]
 """Response statistics by pool and backend."""
 
 
-class BackendAnswers:
+class ClusterResponseStatistics:
     """Collects the response statistics of backends at this node and at the other members."""
 
     def __init__(self, mesh: Mesh, counters: Callable[[], WorkerCounters]) -> None:
@@ -137,10 +139,10 @@ def _by_backend(counters: WorkerCounters) -> ByBackend:
         for name, counted in listener.requests.items():
             pool, _, backend = name.partition("/")
             if backend:
-                said = Answers(
+                said = ResponseStatistics(
                     sum(counted.answered), counted.answered[5], tuple(counted.first_byte.counts)
                 )
-                found[pool, backend] = said.plus(found.get((pool, backend), Answers()))
+                found[pool, backend] = said.plus(found.get((pool, backend), ResponseStatistics()))
     return found
 
 
@@ -151,5 +153,5 @@ def _read(rows: Iterable[Sequence[Any]]) -> ByBackend:
         if not is_sound or not all(0 <= number <= _NUMBER_MAX for number in numbers):
             raise ValueError("the report of backend responses is malformed")
         requests, errors, *times = numbers
-        found[pool, name] = Answers(requests, errors, tuple(times))
+        found[pool, name] = ResponseStatistics(requests, errors, tuple(times))
     return found

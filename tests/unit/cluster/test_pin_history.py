@@ -1,6 +1,6 @@
 from dataclasses import replace
 
-from meshlb.cluster.history import KEYS_MAX, NOTES_PER_KEY_MAX, History
+from meshlb.cluster.pin_history import KEYS_MAX, NOTES_PER_KEY_MAX, History
 from meshlb.core.pins.pin import Pin
 from meshlb.model import BackendName, KeySource, NodeName, PoolName, SessionKey
 from meshlb.wire.messages import Rank

@@ -4,11 +4,11 @@ import socket
 
 import trio
 
-from meshlb.node.pubsub import Pubsub
+from meshlb.node.redis_service import RedisService
 
 
 async def test_it_has_no_clients_and_nothing_to_show() -> None:
-    pubsub = Pubsub(None, None, None, None, None)  # type: ignore[arg-type]  # it needs none of them
+    pubsub = RedisService(None, None, None, None, None)  # type: ignore[arg-type]  # it needs none of them
     pubsub.open()
     with trio.fail_after(60):
         await pubsub.run()

@@ -12,7 +12,7 @@ REPEATED_BYTES_MAX: Final = 64 << 10
 """The largest body that is kept for another attempt, until the response begins."""
 
 
-class Repetition:
+class Retries:
     """The attempts for the current request of one client.
 
     Attributes:

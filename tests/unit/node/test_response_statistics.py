@@ -6,8 +6,8 @@ import msgpack
 import pytest
 
 from meshlb.counters import BUCKETS_S, ListenerCounters, RequestCounters, WorkerCounters
-from meshlb.node import backend_answers
-from meshlb.node.backend_answers import ANSWERS, LATELY_S, BackendAnswers
+from meshlb.node import response_statistics
+from meshlb.node.response_statistics import ANSWERS, LATELY_S, ClusterResponseStatistics
 from meshlb.node.traffic import quantile
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 from meshlb.wire.messages import Payload
@@ -26,7 +26,7 @@ class Scene:
         self.requests = listener.requests
         self.requests["app/"] = RequestCounters()  # What the node has answered by itself.
         self.mesh = FakeMesh("here", *live)
-        self.answers = BackendAnswers(
+        self.answers = ClusterResponseStatistics(
             self.mesh,  # type: ignore[arg-type]  # alike
             lambda: self.counters,
         )
@@ -132,7 +132,7 @@ def test_what_is_no_list_of_answers_changes_nothing(said: tuple[Any, ...]) -> No
 def test_a_member_may_speak_of_so_many_backends_and_no_more(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(backend_answers, "BACKENDS_MAX", 2)
+    monkeypatch.setattr(response_statistics, "BACKENDS_MAX", 2)
     scene = Scene("there")
     for number in range(4):
         scene.hear("there", False, [["app", f"s{number}", 1, 0, *TIMES, 1]])

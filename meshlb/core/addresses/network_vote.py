@@ -69,7 +69,7 @@ A voter that does so for this long does not hear this member.
 """
 
 
-class Network:
+class NetworkVote:
     """The neighbours' answers about the addresses that one member has or seeks."""
 
     def __init__(self, held: Iterable[str], now: float) -> None:

@@ -11,7 +11,7 @@ from meshlb.cluster.client_addresses import MemberAddresses
 from meshlb.config import parse
 from meshlb.core.addresses.dns_answers import NodeStanding
 from meshlb.model import MemberState, NodeName
-from meshlb.node.names import DelegatedNames
+from meshlb.node.delegated_names import DelegatedNames
 from tests.unit.config.test_dns import DNS
 from tests.unit.config.test_loader import CONTRACT
 

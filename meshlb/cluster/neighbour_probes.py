@@ -16,7 +16,7 @@ import structlog
 import trio
 
 from meshlb.core.addresses.neighbourhood import Answer, Neighbourhood
-from meshlb.core.addresses.network import SILENCE_S
+from meshlb.core.addresses.network_vote import SILENCE_S
 from meshlb.net.interfaces import InterfaceAddress, Interfaces
 from meshlb.net.neighbours import NeighbourMachine, Neighbours
 from meshlb.net.sockets import describe
@@ -36,7 +36,7 @@ that starts hears the others sooner."""
 _log = structlog.get_logger("meshlb.addresses")
 
 
-class Reply(NamedTuple):
+class ProbeReply(NamedTuple):
     """The outcome of asking about a floating address."""
 
     other: NeighbourMachine | None = None
@@ -57,7 +57,7 @@ class _Interface:
         self.found_at = -CANDIDATES_S
 
 
-class Silence:
+class NeighbourProbes:
     """The neighbours on the interfaces of this member."""
 
     def __init__(
@@ -109,20 +109,20 @@ class Silence:
 
     async def ask(
         self, addresses: Collection[str], index: int, others: Collection[str], now: float
-    ) -> dict[str, Reply]:
+    ) -> dict[str, ProbeReply]:
         """Ask the neighbours on an interface who has each of these floating addresses.
 
         `others` are addresses of the other voter's machine, floating ones included.
         """
-        interface, replies = self._at[index], dict[str, Reply]()
+        interface, replies = self._at[index], dict[str, ProbeReply]()
         why_unproven = ""
 
         async def ask_one(address: str) -> None:
             try:
                 other = await self._neighbours.other_with(ip_address(address), index, SILENCE_S)
-                replies[address] = Reply(other)
+                replies[address] = ProbeReply(other)
             except OSError as error:
-                replies[address] = Reply(error=describe(error))
+                replies[address] = ProbeReply(error=describe(error))
 
         async with trio.open_nursery() as nursery:
             for address in addresses:
@@ -160,7 +160,7 @@ class Silence:
         return Answer(hardware_address) if port is None else Answer(hardware_address, *port)
 
 
-class Doubts:
+class TakeoverWarnings:
     """Explains to operators why this member does not take addresses.
 
     Attributes:
@@ -171,7 +171,7 @@ class Doubts:
         self.reasons: dict[str, str] = {}
         self._unproven_since: dict[str, float] = {}
 
-    def note(self, address: str, reply: Reply, now: float, *, is_here: bool) -> None:
+    def note(self, address: str, reply: ProbeReply, now: float, *, is_here: bool) -> None:
         """Store the reason, and log it once if no answer could have arrived for a while.
 
         `is_here` says whether this member has the address.

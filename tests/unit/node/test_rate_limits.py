@@ -12,7 +12,7 @@ from meshlb.cluster.mesh import NO_PORT
 from meshlb.core.limits import Limits
 from meshlb.core.membership.members import Member
 from meshlb.model import BootId, MemberState, NodeName
-from meshlb.node.limits import ADMITTED, AWAY_S, ClusterLimits
+from meshlb.node.rate_limits import ADMITTED, AWAY_S, ClusterLimits
 from meshlb.wire.messages import Payload
 from meshlb.wire.versions import OURS, WITNESS
 

@@ -4,7 +4,7 @@ import pytest
 
 from meshlb.core.addresses.holder import ASK_S, GATHER_S, HEARD_S, SEEK_S, VALID_S, Holder
 from meshlb.core.addresses.leases import LEASE_S, LeaseRequest
-from meshlb.core.addresses.network import (
+from meshlb.core.addresses.network_vote import (
     CUT_OFF_AFTER,
     INSIST_S,
     OUTLAST_S,

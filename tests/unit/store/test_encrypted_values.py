@@ -4,7 +4,7 @@ import pytest
 
 from meshlb.core.consensus.value import Value
 from meshlb.errors import SealError
-from meshlb.store.kept_values import KeptValues, open_sealed, seal
+from meshlb.store.encrypted_values import KeptValues, open_sealed, seal
 from meshlb.wire.seal import Keyring
 
 OLD, NEW = b"o" * 32, b"n" * 32

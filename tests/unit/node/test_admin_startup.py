@@ -7,7 +7,7 @@ import pytest
 import trio
 import trio.testing
 
-from meshlb.node.operators import serve_operators
+from meshlb.node.admin_startup import serve_operators
 
 
 class GoesOnError(Exception):

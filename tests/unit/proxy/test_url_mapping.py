@@ -2,8 +2,8 @@
 
 import pytest
 
-from meshlb.proxy.prefixes import SiteMap, destined, stated_prefix
 from meshlb.proxy.route import Route
+from meshlb.proxy.url_mapping import SiteMap, destined, stated_prefix
 
 
 def placed(line: bytes, *, outer: bytes = b"") -> bytes:

@@ -21,10 +21,10 @@ from meshlb.net.sockets import address_of
 
 if TYPE_CHECKING:
     from meshlb.redis.client_handover import ParkedClient
-    from meshlb.redis.server import PubsubServer
+    from meshlb.redis.server import RedisServer
 
 
-class Pubsub:
+class RedisService:
     """Publish and subscribe at this node, during one membership.
 
     Attributes:
@@ -32,7 +32,7 @@ class Pubsub:
         counters: the numbers of messages, by what happened to them.
     """
 
-    _server: "PubsubServer | None" = None
+    _server: "RedisServer | None" = None
 
     def __init__(
         self,
@@ -53,14 +53,14 @@ class Pubsub:
             return
         # This imports some forty modules, and most nodes need none of them.
         from meshlb.redis.pubsub.hub import PUBLICATIONS, SUBSCRIPTIONS, Hub
-        from meshlb.redis.server import PubsubServer
+        from meshlb.redis.server import RedisServer
 
         self.ports, self._address = (port,), str(address_of(port))
         self._may_begin = trio.Event()
         self._hub = hub = Hub(mesh.best_effort.post)
         self.counters = hub.counters
         password = _password(settings)
-        self._server = PubsubServer(hub, values, reactor=reactor, password=password)
+        self._server = RedisServer(hub, values, reactor=reactor, password=password)
         mesh.broadcasts.handle(PUBLICATIONS, hub.hear_publication)
         mesh.broadcasts.handle(SUBSCRIPTIONS, hub.hear_subscriptions)
         mesh.best_effort.watch(opened=hub.opened, closed=hub.closed)
@@ -77,7 +77,7 @@ class Pubsub:
             self._may_begin.set()
 
     def use_password(self, password: str | None) -> None:
-        """Require this password from clients from now on; see `PubsubServer`."""
+        """Require this password from clients from now on; see `RedisServer`."""
         if self._server is not None:
             self._server.use_password(password)
 
