@@ -79,6 +79,12 @@ class DirectPoll:
         return (self.trio_fd, select.POLLIN) not in ready
 
 
+def clock_offset_s() -> float | None:
+    """Return by how much trio's clock is ahead of the kernel's monotonic one; None for a test's."""
+    offset: float | None = getattr(trio.lowlevel.current_clock(), "offset", None)
+    return offset
+
+
 class _Inside(NamedTuple):
     """The parts of trio that tell when it has work: its epoll descriptor and its next deadline.
 

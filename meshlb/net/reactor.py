@@ -34,7 +34,7 @@ import trio
 from meshlb.net.deadlines import Abortable as Abortable
 from meshlb.net.deadlines import Deadlines, Expiring
 from meshlb.net.deadlines import end_failed as end_failed
-from meshlb.net.direct_poll import DirectPoll
+from meshlb.net.direct_poll import DirectPoll, clock_offset_s
 from meshlb.net.pipe import Pipe
 
 READ: Final = select.EPOLLIN
@@ -146,6 +146,7 @@ class Reactor:
         self._fast_path = make(
             reactor=self,
             clock=trio.current_time,
+            clock_offset_s=clock_offset_s(),
             epoll=self._epoll.fileno(),
             ration=self._ration_fd,
             handlers=self._handlers,

@@ -1,6 +1,7 @@
 """Connects a WebSocket in an HTTP/2 stream (RFC 8441) to an ordinary tunnel.
 
-A tunnel needs a socket of its own, so a loopback connection links it to the stream.
+A tunnel needs a socket of its own, so a loopback connection links it to the stream. The fast path
+copies ordinary messages between the two.
 """
 
 from typing import Protocol

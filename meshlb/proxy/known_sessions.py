@@ -35,6 +35,12 @@ Beyond that, a random one is dropped for each new one, and is looked up again wi
 SESSION_BYTES_MAX: Final = 2_048
 """The most bytes that the key of a remembered session may have; most of them are cookies."""
 
+PREPARED_MAX: Final = 32
+"""The most first visits of a route that are prepared at once; more would not make them cheaper."""
+
+PREPARED_S: Final = 0.01
+"""How long a prepared first visit may be used, and so how late a change of weights may apply."""
+
 
 class KnownSession(NamedTuple):
     """The decision for the load-balancer cookies of a client on one route.
@@ -66,43 +72,69 @@ class KnownSession(NamedTuple):
 
 
 class FirstVisits:
-    """Begins sessions for the fast path, for requests on one route that have no cookie.
+    """Prepares sessions for the fast path, for requests on one route that have no cookie.
 
-    Such a session leaves no pin until its cookie comes back (decision 52).
+    Such a session leaves no pin until its cookie comes back (decision 52), so one that is not used
+    costs only its backend's turn, which is put back. While visits come in quick succession, several
+    are prepared at once: that takes a third of the time for each.
 
     Attributes:
-        route: the route, which the fast path reads.
+        prepared: sessions for one request each, with the lines that set their cookies. The fast
+            path takes them from the end.
+        until: when the prepared sessions become too old, on the reactor's clock.
     """
 
-    __slots__ = ("_ahead_s", "_around_cookie", "_check_logins_from", "_rest", "_router", "route")
+    __slots__ = (
+        "_count",
+        "_count_max",
+        "_pool",
+        "_secure",
+        "_table_ahead_s",
+        "prepared",
+        "route",
+        "until",
+    )
 
     def __init__(self, route: Route, pool: Pool, *, secure: bool, table_ahead_s: float) -> None:
         """Begin sessions at `pool`, whose rules are all about cookies."""
         self.route = route
-        self._router = pool.router
-        self._ahead_s = table_ahead_s
-        self._around_cookie = pool.router.around_first_cookie[secure]
-        self._check_logins_from = -math.inf if pool.router.learns else math.inf
-        self._rest = route, pool.connector, pool.router.moves, None, b""
+        self.prepared: list[tuple[KnownSession, bytes]] = []
+        self.until = -math.inf
+        self._pool = pool
+        self._secure = secure
+        self._table_ahead_s = table_ahead_s
+        self._count = 1
+        follows_load = pool.router.may_wait or pool.settings.balance == "least-connections"
+        self._count_max = 1 if follows_load else PREPARED_MAX
 
-    def begin(self, now: float) -> tuple[KnownSession, bytes] | None:
-        """Return a session for one request, and the lines that set its cookie.
+    def prepare(self, now: float) -> None:
+        """Replace the prepared sessions; none are left if a request needs an ordinary decision."""
+        were_used = not self.prepared and now < self.until
+        self._count = min(2 * self._count, self._count_max) if were_used else 1
+        self.put_back()
+        self.until = now + PREPARED_S
+        router, table_now = self._pool.router, now + self._table_ahead_s
+        around_cookie = router.around_first_cookie[self._secure]
+        check_logins_from = -math.inf if router.learns else math.inf
+        rest = self.route, self._pool.connector, router.moves, None, b""
+        for _ in range(self._count):
+            decision = router.begin_unrecorded(table_now)
+            if decision is None or decision.cookie is None:
+                break
+            fields = (decision.backend, now, check_logins_from, 0, decision, *rest)
+            # This takes a third of the time of `KnownSession(*fields)`.
+            session = tuple.__new__(KnownSession, fields)
+            self.prepared.append((session, decision.cookie.join(around_cookie)))
+        self.prepared.reverse()
 
-        None means that the request needs an ordinary decision.
+    def put_back(self) -> None:
+        """Drop the prepared sessions, and give their backends the next turns.
+
+        Otherwise a backend that the fast path cannot reach might lose each of its turns.
         """
-        decision = self._router.begin_unrecorded(now + self._ahead_s)
-        if decision is None or decision.cookie is None:
-            return None
-        fields = (decision.backend, now, self._check_logins_from, 0, decision, *self._rest)
-        # This takes a third of the time of `KnownSession(*fields)`.
-        return tuple.__new__(KnownSession, fields), decision.cookie.join(self._around_cookie)
-
-    def put_back(self, backend: Backend) -> None:
-        """Give the next session to `backend`, because the fast path could not reach it.
-
-        Otherwise it would lose its turn, and with two backends perhaps each of its turns.
-        """
-        self._router.prefer(backend)
+        for session, _ in self.prepared:
+            self._pool.router.put_back(session.backend)
+        self.prepared.clear()
 
 
 class Remembered(dict[bytes, T]):
@@ -313,7 +345,7 @@ def remember_first_visit(
 ) -> None:
     """Let the fast path begin the sessions of further requests like this one, if it can.
 
-    For the arguments, see `remember`. A trusted proxy has no `lines`, and its word decides whether
+    For the arguments, see `remember`. A trusted proxy has no `lines`, and it says whether
     the cookie is `Secure`.
     """
     key, pool = route.session(b"", client, request.method), route.pool
@@ -323,6 +355,8 @@ def remember_first_visit(
     if (
         key not in sessions.first_visits
         and _may_skip_decisions(route, pool)
+        and pool.settings.tls is None
+        and pool.settings.protocol != "h2"
         and all(rule.by in (KeySource.COOKIE, KeySource.APP_COOKIE) for rule in pool.rules)
     ):
         visits = FirstVisits(route, pool, secure=secure, table_ahead_s=table_ahead_s)

@@ -183,6 +183,7 @@ class Router(Generic[B]):
         self._meets_tls = meets_tls
         self._find_unknown = find_unknown
         self._near: B | None = None
+        self._unused_turns: list[B] = []
         self.is_notified = self.may_wait = False
         self._candidates: list[B] | None = None
         self._has_far = False
@@ -255,15 +256,15 @@ class Router(Generic[B]):
         chosen = self._choose(b"") if self._cookie_suffices else None
         return None if chosen is None else self._unrecorded(rule, chosen, now)
 
-    def prefer(self, backend: B) -> None:
-        """Make the next free choice `backend`, for example because it was chosen and not used."""
-        self._near = backend
+    def put_back(self, backend: B) -> None:
+        """Return the turn of `backend`, which `begin_unrecorded` has chosen and nobody has used."""
+        self._unused_turns.append(backend)
 
     def route_near(
         self, backend: B, request: RequestHead, client: bytes, now: float
     ) -> Decision[B]:
         """Decide like `route`, but use `backend`, which knows the client, if the choice is free."""
-        self.prefer(backend)
+        self._near = backend
         try:
             return self.route(request, client, now)
         finally:
@@ -744,7 +745,7 @@ class Router(Generic[B]):
         )
 
     def _choose(self, key: bytes, failed: Collection[BackendName] = ()) -> B | None:
-        near, self._near = self._near, None
+        near = self._near
         if near is not None and near.takes_new and self._backends.get(near.name) is near:
             return near
         candidates = self._candidates
@@ -754,6 +755,9 @@ class Router(Generic[B]):
             candidates = [b for b in candidates if not b.is_full] or candidates
             if self._has_far:
                 candidates = [b for b in candidates if not b.precedence[1]] or candidates
+        while self._unused_turns and not (key or failed):
+            if (backend := self._unused_turns.pop()) in candidates:
+                return backend
         return self._policy.choose(candidates, key) if candidates else None
 
     def _find_candidates(self, failed: Collection[BackendName]) -> list[B]:

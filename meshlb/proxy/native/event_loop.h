@@ -4,17 +4,18 @@ static int
 FastPath_init(FastPath *self, PyObject *args, PyObject *kwargs)
 {
     static char *names[] = {"reactor",  "clock",   "epoll",    "ration",
-                            "handlers", "changed", "rationed", NULL};
-    PyObject *reactor, *clock, *handlers, *changed, *rationed;
+                            "handlers", "changed", "rationed", "clock_offset_s", NULL};
+    PyObject *reactor, *clock, *handlers, *changed, *rationed, *offset;
     int epoll_fd, ration_fd;
-    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "$OOiiO!O!O:FastPath", names, &reactor, &clock,
+    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "$OOiiO!O!OO:FastPath", names, &reactor, &clock,
                                      &epoll_fd, &ration_fd, &PyDict_Type, &handlers, &PyDict_Type,
-                                     &changed, &rationed))
+                                     &changed, &rationed, &offset))
         return -1;
     if (self->handlers != NULL) {
         PyErr_SetString(PyExc_RuntimeError, "made already");
         return -1;
     }
+    self->clock_offset_s = offset == Py_None ? Py_NAN : PyFloat_AsDouble(offset);
     self->epoll_fd = epoll_fd;
     self->ration_fd = ration_fd;
     PyObject *batch = PyObject_GetAttrString(reactor, "batch");
@@ -141,6 +142,8 @@ take_event(FastPath *self, int fd, uint32_t mask, PyObject *handler)
         return 0;
     if (kind == connection_class)
         return receive_request(self, fd, owner);
+    if (kind == pipe_class)
+        return read_pipe(self, fd, owner);
     return kind == tunnel_end_class ? relay_read(self, owner) : 0;
 }
 
@@ -150,7 +153,7 @@ send_all_frames(FastPath *self)
 {
     for (Py_ssize_t count; (count = PyList_GET_SIZE(self->writers)) > 0;) {
         PyObject *connection = Py_NewRef(PyList_GET_ITEM(self->writers, count - 1));
-        int failed = PyList_SetSlice(self->writers, count - 1, count, NULL) < 0 || send_frames(self, connection) < 0;
+        int failed = drop_last(self->writers) < 0 || send_frames(self, connection) < 0;
         if (failed)
             Py_XSETREF(self->failed, PyTuple_Pack(2, GET(stream, fd, connection), connection));
         Py_DECREF(connection);
@@ -216,18 +219,31 @@ handle_event(FastPath *self, struct epoll_event *event)
     return result;
 }
 
-/* Begins the next batch with what is ready now. -1 with an exception. */
+/* Returns trio's time, without a call of Python unless a test has replaced its clock. */
+static PyObject *
+read_clock(FastPath *self)
+{
+    struct timespec now;
+    if (isnan(self->clock_offset_s) || clock_gettime(CLOCK_MONOTONIC, &now) < 0)
+        return PyObject_CallNoArgs(self->clock);
+    return PyFloat_FromDouble(self->clock_offset_s + (now.tv_sec * 1e9 + now.tv_nsec) / 1e9);
+}
+
+/* Begins the next batch with what is ready within `timeout_ms`; -1 with an exception. */
 static int
-poll_ready(FastPath *self)
+poll_ready(FastPath *self, int timeout_ms)
 {
     if (PyDict_GET_SIZE(self->changed))
         PyDict_Clear(self->changed);
-    int ready = epoll_wait(self->epoll_fd, self->events, BATCH_EVENTS_MAX, 0);
+    PyThreadState *thread = timeout_ms ? PyEval_SaveThread() : NULL;
+    int ready = epoll_wait(self->epoll_fd, self->events, BATCH_EVENTS_MAX, timeout_ms);
+    if (thread != NULL)
+        PyEval_RestoreThread(thread);
     if (ready < 0 && errno != EINTR) {
         PyErr_SetFromErrno(PyExc_OSError);
         return -1;
     }
-    PyObject *now = PyObject_CallNoArgs(self->clock);
+    PyObject *now = read_clock(self);
     if (now == NULL)
         return -1;
     Py_SETREF(self->now, now);
@@ -268,22 +284,25 @@ FastPath_serve(FastPath *self, PyObject *const *args, Py_ssize_t count)
     int trio_fd = (int)PyLong_AsLong(args[1]);
     if (PyErr_Occurred())
         return NULL;
-    if (self->next == self->ready && poll_ready(self) < 0)
+    if (self->next == self->ready && poll_ready(self, 0) < 0)
         return NULL;
-    for (;;) {
+    for (int timeout_ms = 0;;) {
         while (self->next < self->ready)
             if (handle_event(self, &self->events[self->next++]) < 0)
                 return NULL;
         if (send_all_frames(self) < 0)
             return NULL;
-        if (self->is_synced || !self->ready || trio_fd < 0)
+        if (self->is_synced || !(self->ready || timeout_ms) || trio_fd < 0)
             break;
-        if (self->ready < BUSY_EVENTS_MIN || self->now_s >= look_at) {
+        /* Between two looks at trio, one system call both waits for the next events and fetches them. */
+        int looks = !self->ready || self->now_s >= look_at || self->now_s + YIELD_S_MAX >= until;
+        if (looks) {
             if (!wait_for_more(self, until, trio_fd))
                 break;
             look_at = self->now_s + YIELD_S_MAX;
         }
-        if (poll_ready(self) < 0)
+        timeout_ms = looks ? 0 : (int)(YIELD_S_MAX * 1000);
+        if (poll_ready(self, timeout_ms) < 0)
             return NULL;
     }
     if (sync_reactor(self) < 0)

@@ -103,13 +103,13 @@ typedef struct {
     Span head;      /* As the client has sent it, or its translation. */
     Span unsent;    /* What the backend is to get, and in the end what it has not taken. */
     Flight *flight; /* Set once the backend has taken some of it. */
-} Departure;
+} Outgoing;
 
 /* Sends a request to the backend of `session`, by `upstream` or, if that is NULL, by a new connection. */
 static int
-send_request(FastPath *self, const Client *client, PyObject *session, PyObject *upstream, Departure *departure)
+send_request(FastPath *self, const Client *client, PyObject *session, PyObject *upstream, Outgoing *outgoing)
 {
-    const Request *request = &departure->request;
+    const Request *request = &outgoing->request;
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
     int is_new = upstream == NULL;
     if (!is_new)
@@ -119,15 +119,15 @@ send_request(FastPath *self, const Client *client, PyObject *session, PyObject *
     PyObject *idle = GET(backend, idle, backend);
     int upstream_fd = (int)INTEGER(stream, fd, upstream);
     ssize_t sent = 0;
-    if (reserve_flight(self, client->fd, upstream_fd, departure->head.size))
-        sent = send(upstream_fd, departure->unsent.at, departure->unsent.size, MSG_NOSIGNAL);
+    if (reserve_flight(self, client->fd, upstream_fd, outgoing->head.size))
+        sent = send(upstream_fd, outgoing->unsent.at, outgoing->unsent.size, MSG_NOSIGNAL);
     if (sent <= 0) { /* Python finds out itself what is wrong with the connection. */
         int failed = is_new && (count_use(backend, -1) < 0 || PyList_Append(idle, upstream) < 0);
         Py_DECREF(upstream);
         return failed ? -1 : 0;
     }
-    departure->unsent = without_first(departure->unsent, sent);
-    Flight *flight = departure->flight = begin_flight(self, client->fd, upstream_fd, departure->head);
+    outgoing->unsent = without_first(outgoing->unsent, sent);
+    Flight *flight = outgoing->flight = begin_flight(self, client->fd, upstream_fd, outgoing->head);
     flight->body_bytes = request->body.size;
     flight->rest = request->rest;
     flight->is_last = request->is_last;
@@ -140,19 +140,18 @@ send_request(FastPath *self, const Client *client, PyObject *session, PyObject *
         SET(upstream, connect_s, upstream, self->nothing);
         return 1;
     }
-    Py_ssize_t count = PyList_GET_SIZE(idle);
-    return PyList_SetSlice(idle, count - 1, count, NULL) < 0 || count_use(backend, 1) < 0 ? -1 : 1;
+    return drop_last(idle) < 0 || count_use(backend, 1) < 0 ? -1 : 1;
 }
 
 /* Sends a request to the backend of `session` if that can take it, and if its limit admits it. */
 static int
-follow_session(FastPath *self, const Client *client, PyObject *session, Departure *departure)
+follow_session(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
 {
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND), *whole = GET(backend, whole, backend);
     if (GET(backend, takes_pinned, backend) != Py_True || GET(backend, spreads, whole) != Py_False ||
         !has_room(self, whole))
         return PyErr_Occurred() ? -1 : 0;
-    PyObject *upstream = find_idle(self, backend, departure->request.is_repeatable);
+    PyObject *upstream = find_idle(self, backend, outgoing->request.is_repeatable);
     if (upstream == NULL && PyList_GET_SIZE(GET(backend, idle, backend)))
         return 0;
     PyObject *limit = PyTuple_GET_ITEM(session, SESSION_LIMIT);
@@ -161,7 +160,7 @@ follow_session(FastPath *self, const Client *client, PyObject *session, Departur
         done = call_limit(session, ADMIT_OBJECT, self->now);
     if (done <= 0)
         return done;
-    done = send_request(self, client, session, upstream, departure);
+    done = send_request(self, client, session, upstream, outgoing);
     return done == 0 && call_limit(session, TAKE_BACK_OBJECT, NULL) < 0 ? -1 : done;
 }
 
@@ -177,11 +176,11 @@ may_be_too_large(PyObject *route, const Request *request)
 /* Completes what the backend gets, which `read_request` has begun in `out`; 0: for Python, or an
  * exception. `lines` describe the client: see `write_client`. */
 static int
-compose_request(FastPath *self, const Client *client, PyObject *route, PyObject *lines, Departure *departure)
+compose_request(FastPath *self, const Client *client, PyObject *route, PyObject *lines, Outgoing *outgoing)
 {
-    const Request *request = &departure->request;
+    const Request *request = &outgoing->request;
     Span address = span_of(client->address);
-    char *end = write_client(self->out + departure->unsent.size, lines, request, address);
+    char *end = write_client(self->out + outgoing->unsent.size, lines, request, address);
     if (end == NULL || may_be_too_large(route, request))
         return 0;
     if (GET(route, rewrites, route) == Py_True) {
@@ -191,7 +190,7 @@ compose_request(FastPath *self, const Client *client, PyObject *route, PyObject 
             return 0;
     }
     end = append(APPEND(end, "\r\n"), request->body.at, request->body.size);
-    departure->unsent.size = end - self->out;
+    outgoing->unsent.size = end - self->out;
     return 1;
 }
 
@@ -232,72 +231,81 @@ has_id_parameter(Span head)
     return 0;
 }
 
-/* Forwards a request without cookies, as the first one of a session that Python begins. */
+/* Returns the next of the prepared `visits`; NULL if there is none that may be used. */
+static PyObject *
+next_visit(FastPath *self, PyObject *visits)
+{
+    PyObject *prepared = GET(visits, prepared, visits);
+    if (!PyList_GET_SIZE(prepared) || self->now_s >= NUMBER(visits, until, visits))
+        return NULL;
+    PyObject *visit = PyList_GET_ITEM(prepared, PyList_GET_SIZE(prepared) - 1);
+    PyObject *backend = PyTuple_GET_ITEM(PyTuple_GET_ITEM(visit, 0), BACKEND);
+    int is_usable = GET(backend, takes_new, backend) == Py_True;
+    return is_usable && PyBytes_GET_SIZE(PyTuple_GET_ITEM(visit, 1)) <= CLIENT_ROOM ? visit : NULL;
+}
+
+/* Forwards a request without cookies, as the first one of a session that Python has prepared. */
 static int
-forward_first_visit(FastPath *self, const Client *client, PyObject *lines, Departure *departure)
+forward_first_visit(FastPath *self, const Client *client, PyObject *lines, Outgoing *outgoing)
 {
     Sessions *sessions = client->sessions;
-    Span head = departure->head;
-    PyObject *visits = find_session(sessions, sessions->first_visits, &departure->request, span_of(client->address));
+    Span head = outgoing->head;
+    PyObject *visits = find_session(sessions, sessions->first_visits, &outgoing->request, span_of(client->address));
     if (visits == NULL || !PyBytes_GET_SIZE(lines) || has_hint(head) || has_id_parameter(head) ||
-        has_id_field(head) || !compose_request(self, client, GET(visits, route, visits), lines, departure))
+        has_id_field(head) || !compose_request(self, client, GET(visits, route, visits), lines, outgoing))
         return PyErr_Occurred() ? -1 : 0;
-    PyObject *visit = PyObject_CallMethodOneArg(visits, begin_name, self->now);
-    if (visit == NULL || visit == Py_None || PyBytes_GET_SIZE(PyTuple_GET_ITEM(visit, 1)) > CLIENT_ROOM)
-        return succeeded(visit);
-    PyObject *session = PyTuple_GET_ITEM(visit, 0);
-    int done = follow_session(self, client, session, departure);
-    if (done > 0) {
-        departure->flight->cookie_lines = Py_NewRef(PyTuple_GET_ITEM(visit, 1));
-        sessions->begun++;
-    }
-    else if (done == 0)
-        done = succeeded(PyObject_CallMethod(visits, "put_back", "O", PyTuple_GET_ITEM(session, BACKEND)));
-    Py_DECREF(visit);
-    return done;
+    if (next_visit(self, visits) == NULL && succeeded(PyObject_CallMethod(visits, "prepare", "O", self->now)) < 0)
+        return -1;
+    PyObject *visit = next_visit(self, visits);
+    int done = visit == NULL ? 0 : follow_session(self, client, PyTuple_GET_ITEM(visit, 0), outgoing);
+    if (done <= 0)
+        return done < 0 ? -1 : succeeded(PyObject_CallMethod(visits, "put_back", NULL));
+    outgoing->flight->cookie_lines = Py_NewRef(PyTuple_GET_ITEM(visit, 1));
+    sessions->begun++;
+    return drop_last(GET(visits, prepared, visits)) < 0 ? -1 : 1;
 }
 
 /* Forwards a request with cookies that this process knows. */
 static int
-forward_known(FastPath *self, const Client *client, PyObject *lines, Departure *departure)
+forward_known(FastPath *self, const Client *client, PyObject *lines, Outgoing *outgoing)
 {
     Sessions *sessions = client->sessions;
-    PyObject *session = find_session(sessions, sessions->known, &departure->request, span_of(client->address));
+    PyObject *session = find_session(sessions, sessions->known, &outgoing->request, span_of(client->address));
     if (session == NULL || PyLong_AsUnsignedLongLong(PyTuple_GET_ITEM(session, MOVES)) != moves_of(sessions) ||
         self->now_s >= PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(session, UNTIL)) ||
         (PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(session, CHECK_LOGINS_FROM)) == -Py_HUGE_VAL &&
-         has_hint(departure->head)) ||
-        !compose_request(self, client, PyTuple_GET_ITEM(session, ROUTE), lines, departure))
+         has_hint(outgoing->head)) ||
+        !compose_request(self, client, PyTuple_GET_ITEM(session, ROUTE), lines, outgoing))
         return PyErr_Occurred() ? -1 : 0;
     Py_INCREF(session);
-    int done = follow_session(self, client, session, departure);
+    int done = follow_session(self, client, session, outgoing);
     Py_DECREF(session);
     sessions->followed += done > 0;
     return done;
 }
 
-/* Reads `message`, a head with the start of its body, into `departure`; 0: for Python. */
+/* Reads `message`, a head with the start of its body, into `outgoing`; 0: for Python. */
 static int
-read_departure(FastPath *self, const Client *client, Span message, Departure *departure)
+read_outgoing(FastPath *self, const Client *client, Span message, Outgoing *outgoing)
 {
-    Request *request = &departure->request;
+    Request *request = &outgoing->request;
     request->key = self->key;
     char *end = read_request(message.at, message.size, client->sessions->names, self->out, request);
     if (end == NULL)
         return 0;
-    departure->head = (Span){message.at, message.size - request->body.size};
-    departure->unsent = (Span){self->out, end - self->out};
-    return departure->head.size <= (size_t)client->sessions->head_bytes_max;
+    outgoing->head = (Span){message.at, message.size - request->body.size};
+    outgoing->unsent = (Span){self->out, end - self->out};
+    return outgoing->head.size <= (size_t)client->sessions->head_bytes_max;
 }
 
-/* Forwards the request that `read_departure` has read. */
+/* Forwards the request that `read_outgoing` has read. */
 static int
-forward_request(FastPath *self, const Client *client, Departure *departure)
+forward_request(FastPath *self, const Client *client, Outgoing *outgoing)
 {
     PyObject *lines = PyDict_GetItemWithError(client->sessions->clients, client->address);
     if (lines == NULL)
         return PyErr_Occurred() ? -1 : 0;
-    return (departure->request.session.size ? forward_known : forward_first_visit)(self, client, lines, departure);
+    return (outgoing->request.session.size ? forward_known : forward_first_visit)(self, client, lines, outgoing);
 }
 
 /* Sends the backend a piece of the request's body; Python continues unless all is taken. -1 with an

@@ -31,8 +31,11 @@
 #include "flights.h"
 #include "sockets.h"
 #include "exchange.h"
-#include "http1.h"
-#include "http2.h"
+#include "http1_exchange.h"
+#include "http2_session.h"
+#include "http2_exchange.h"
+#include "http2_tunnel.h"
+#include "http2_connection.h"
 #include "tunnel.h"
 #include "event_loop.h"
 

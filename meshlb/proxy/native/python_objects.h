@@ -8,7 +8,6 @@
 #define LIMITS(LIMIT) \
     LIMIT(long, READ_BYTES, "net.stream") \
     LIMIT(long, BATCH_EVENTS_MAX, "net.reactor") \
-    LIMIT(long, BUSY_EVENTS_MIN, "net.reactor") \
     LIMIT(long, ENDS_MAX, "net.reactor") \
     LIMIT(double, YIELD_S_MAX, "net.reactor") \
     LIMIT(double, DIRECT_POLL_S, "net.direct_poll") \
@@ -109,6 +108,8 @@ import_constants(void)
     CLASS(tunnel_end, TunnelEnd, "tunnel.tunnel") \
     CLASS(connection, Http1Connection, "proxy.http1") \
     CLASS(http2, Http2Connection, "proxy.http2") \
+    CLASS(request_stream, Http2Stream, "proxy.http2_stream") \
+    CLASS(pipe, StreamPipe, "proxy.http2_tunnel") \
     CLASS(departure, Departure, "proxy.http2_departure") \
     CLASS(session, Http2Session, "core.protocols.http2_session") \
     CLASS(decoder, Decoder, "core.protocols.hpack") \
@@ -130,7 +131,6 @@ import_constants(void)
 
 #define DECLARE_CLASS(owner, name, module) static PyObject *owner##_class;
 CLASSES(DECLARE_CLASS)
-static PyObject *begin_name; /* The method of `FirstVisits`. */
 static PyObject *socket_class; /* Of sockets without TLS. */
 
 /* The slots that are read or written here, by the class that has them. */
@@ -144,7 +144,11 @@ static PyObject *socket_class; /* Of sockets without TLS. */
     SLOT(connection, client) SLOT(connection, secure) \
     SLOT(http2, session) SLOT(http2, context) SLOT(http2, client) SLOT(http2, secure) \
     SLOT(http2, _departure) SLOT(http2, _head_due_at) SLOT(http2, _writers) \
-    SLOT(departure, has_begun) \
+    SLOT(request_stream, stream_id) SLOT(request_stream, send_window) SLOT(request_stream, closed) \
+    SLOT(request_stream, receive_window) SLOT(request_stream, window_bytes) SLOT(request_stream, _pipe) \
+    SLOT(request_stream, unacknowledged_bytes) SLOT(request_stream, has_received_end) \
+    SLOT(request_stream, is_writing) SLOT(request_stream, progress_at) SLOT(request_stream, _connection) \
+    SLOT(pipe, _stream) SLOT(departure, has_begun) \
     SLOT(session, _out) SLOT(session, _begun) SLOT(session, _awaits) SLOT(session, _block_of) \
     SLOT(session, _decoder) SLOT(session, _latest) SLOT(session, streams) \
     SLOT(session, lent_streams) SLOT(session, _streams_max) SLOT(session, has_settings) \
@@ -155,10 +159,10 @@ static PyObject *socket_class; /* Of sockets without TLS. */
     SLOT(session, _window_bytes_max) SLOT(session, _spare_window_bytes) \
     SLOT(decoder, _table) SLOT(decoder, _table_bytes) SLOT(decoder, _room_bytes) \
     SLOT(decoder, _list_bytes_max) SLOT(decoder, _decoded) \
-    SLOT(visits, route) SLOT(exchange, _kept) \
+    SLOT(visits, route) SLOT(visits, prepared) SLOT(visits, until) SLOT(exchange, _kept) \
     SLOT(upstream, idle_s_max) SLOT(upstream, reused) SLOT(upstream, connect_s) \
     SLOT(backend, idle) SLOT(backend, connections) SLOT(backend, occupancy) \
-    SLOT(backend, takes_pinned) SLOT(backend, whole) SLOT(backend, spreads) SLOT(backend, failures) \
+    SLOT(backend, takes_new) SLOT(backend, takes_pinned) SLOT(backend, whole) SLOT(backend, spreads) SLOT(backend, failures) \
     SLOT(backend, capacity) SLOT(capacity, waiting) SLOT(capacity, roaming) \
     SLOT(capacity, part) SLOT(capacity, part_until) \
     SLOT(paths, _exact) SLOT(paths, _prefixes) SLOT(paths, _depth) SLOT(paths, _beginnings) \
@@ -228,8 +232,7 @@ find_slots(void)
     if (find_slot(owner##_class, #name, &offsets.owner##_##name) < 0) \
         return -1;
     SLOTS(FIND)
-    begin_name = PyUnicode_InternFromString("begin");
-    socket_class = begin_name == NULL ? NULL : import_attribute("socket", "socket");
+    socket_class = import_attribute("socket", "socket");
     return socket_class == NULL ? -1 : 0;
 }
 
@@ -280,6 +283,13 @@ succeeded(PyObject *result)
 {
     Py_XDECREF(result);
     return result == NULL ? -1 : 0;
+}
+
+/* Removes the last item of `list`; -1 with an exception. */
+static inline int
+drop_last(PyObject *list)
+{
+    return PyList_SetSlice(list, PyList_GET_SIZE(list) - 1, PyList_GET_SIZE(list), NULL);
 }
 
 static PyObject *

@@ -46,18 +46,18 @@ receive_request(FastPath *self, int fd, PyObject *connection)
     ssize_t size = receive_from(connection, self->in);
     if (is_early(size))
         return 1;
-    Departure departure;
-    if (size <= 0 || !read_departure(self, &client, (Span){self->in, size}, &departure))
+    Outgoing outgoing;
+    if (size <= 0 || !read_outgoing(self, &client, (Span){self->in, size}, &outgoing))
         return pass_read_to_python(self, connection, size);
-    int done = refuse_again(self, &client, &departure.request);
+    int done = refuse_again(self, &client, &outgoing.request);
     if (done)
         return done;
-    done = forward_request(self, &client, &departure);
+    done = forward_request(self, &client, &outgoing);
     if (done <= 0)
         return done < 0 ? -1 : pass_read_to_python(self, connection, size);
     SET(connection, phase, connection, FAST_OBJECT);
     SET(stream, progress_at, connection, self->now);
-    return departure.unsent.size && resume_python_with(self, departure.flight, departure.unsent) < 0 ? -1 : 1;
+    return outgoing.unsent.size && resume_python_with(self, outgoing.flight, outgoing.unsent) < 0 ? -1 : 1;
 }
 
 /* Reads on in the body of a flight's request. */

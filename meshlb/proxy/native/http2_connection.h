@@ -1,0 +1,148 @@
+/* Reads the frames of a client, and takes the ordinary ones; see `http2.py`.
+ *
+ * Any other frame goes to Python, after the flights that it concerns. For the results of functions, see
+ * `exchange.h`.
+ */
+
+static Flight *
+find_stream(FastPath *self, int fd, uint32_t stream_id)
+{
+    Flight *flight = flight_at(self, fd);
+    while (flight != NULL && flight->stream.id != stream_id)
+        flight = flight->next;
+    return flight;
+}
+
+/* Fills `client`; 0 if Python has to read all frames of `connection`. */
+static int
+find_http2_client(Client *client, int fd, PyObject *connection)
+{
+    PyObject *session = GET(http2, session, connection);
+    return GET(stream, closed, connection) == Py_False &&
+           find_client(client, fd, connection, GET(http2, context, connection), GET(http2, client, connection),
+                       GET(http2, secure, connection)) &&
+           GET(departure, has_begun, GET(http2, _departure, connection)) == Py_False &&
+           GET(session, has_sent_goaway, session) == Py_False &&
+           GET(session, has_received_goaway, session) == Py_False && !INTEGER(session, _block_of, session);
+}
+
+/* Takes `frame`, which `*frames` begins with, off `*frames`; perhaps with some frames behind it. */
+static int
+take_frame(FastPath *self, const Client *client, const Frame *frame, Flight *flight, Span *frames)
+{
+    if (frame->kind == DATA)
+        return flight != NULL ? take_data(self, flight, frames) : take_message(self, client, frame, frames);
+    Span behind = without_first(*frames, frame->whole.size);
+    int done = frame->kind == HEADERS ? take_headers(self, client, frame, &behind)
+                                      : take_window_update(client->connection, flight, frame);
+    if (done > 0)
+        *frames = behind;
+    return done;
+}
+
+/* Returns whether a client cancels a request in `frames`. Python then begins none that has just arrived. */
+static int
+has_reset(Span frames)
+{
+    Frame frame;
+    while (next_frame(&frames, &frame))
+        if (frame.kind == RST_STREAM)
+            return 1;
+    return 0;
+}
+
+/* Passes the bytes from `*begin` to `end` to Python, and moves `*begin` there; -1 with an exception. */
+static int
+pass_frames(FastPath *self, PyObject *connection, const char **begin, const char *end)
+{
+    Span frames = {*begin, end - *begin};
+    *begin = end;
+    if (!frames.size || GET(stream, closed, connection) != Py_False)
+        return 0;
+    return call_with_bytes(self, connection, "receive_frames", frames);
+}
+
+/* Passes everything from `begin` to `end` to Python, after all flights; -1 with an exception. */
+static int
+pass_everything(FastPath *self, int fd, PyObject *connection, const char *begin, const char *end)
+{
+    return resume_python_with_all(self, fd) < 0 ? -1 : pass_frames(self, connection, &begin, end);
+}
+
+/* Deals with the bytes from `begin` on, which end with `rest`, an incomplete frame. -1 with an exception. */
+static int
+pass_rest(FastPath *self, int fd, PyObject *connection, const char *begin, Span rest)
+{
+    Frame frame;
+    if (!read_frame_head(rest, &frame) || frame.kind != DATA || find_stream(self, fd, frame.stream_id) == NULL)
+        return pass_frames(self, connection, &begin, rest.at + rest.size);
+    /* Python would not know the stream, and would give the frame no more time than a head. */
+    if (pass_frames(self, connection, &begin, rest.at) < 0)
+        return -1;
+    PyObject *begun = PyBytes_FromStringAndSize(rest.at, rest.size);
+    if (begun != NULL)
+        SET(session, _begun, GET(http2, session, connection), begun);
+    return succeeded(begun);
+}
+
+/* Handles `bytes` of a client, from the start of a frame or of the preface; -1 with an exception. */
+static int
+take_frames(FastPath *self, Client *client, Span bytes)
+{
+    int fd = client->fd;
+    PyObject *connection = client->connection, *session = GET(http2, session, connection);
+    const char *for_python = bytes.at, *end = bytes.at + bytes.size; /* Python has yet to get these. */
+    Span frames = without_first(bytes, Py_MIN(bytes.size, span_of(GET(session, _awaits, session)).size));
+    if (has_reset(frames))
+        return pass_everything(self, fd, connection, for_python, end);
+    Frame frame;
+    for (Span behind = frames; next_frame(&behind, &frame); behind = frames) {
+        int is_of_stream = frame.kind == DATA || frame.kind == HEADERS || frame.kind == WINDOW_UPDATE;
+        int is_new = frame.kind == HEADERS && frame.stream_id > INTEGER(session, _latest, session);
+        int has_flight = is_of_stream && !is_new && find_stream(self, fd, frame.stream_id) != NULL;
+        int is_ours = is_new || has_flight || (frame.kind == WINDOW_UPDATE && !frame.stream_id) ||
+                      (frame.kind == DATA && find_websocket(session, frame.stream_id) != NULL);
+        if (is_ours && for_python < frames.at) {
+            if (pass_frames(self, connection, &for_python, frames.at) < 0)
+                return -1;
+            if (!find_http2_client(client, fd, connection))
+                return pass_everything(self, fd, connection, for_python, end);
+        }
+        Flight *flight = has_flight ? find_stream(self, fd, frame.stream_id) : NULL;
+        int done = 0;
+        if (is_ours && (flight != NULL) == has_flight && GET(session, has_settings, session) == Py_True)
+            done = take_frame(self, client, &frame, flight, &frames);
+        if (done < 0)
+            return -1;
+        if (done) {
+            for_python = frames.at;
+            SET(http2, _head_due_at, connection, self->forever);
+            if (!find_http2_client(client, fd, connection))
+                return pass_everything(self, fd, connection, for_python, end);
+            continue;
+        }
+        if ((flight != NULL && resume_python(self, flight) < 0) ||
+            (frame.kind == SETTINGS && !(frame.flags & ACK) && resume_python_with_all(self, fd) < 0))
+            return -1;
+        frames = behind;
+    }
+    return pass_rest(self, fd, connection, for_python, frames);
+}
+
+/* Reads from a client. */
+static int
+receive_frames(FastPath *self, int fd, PyObject *connection)
+{
+    Client client;
+    if (!find_http2_client(&client, fd, connection))
+        return 0;
+    ssize_t size = receive_from(connection, self->in);
+    if (size <= 0)
+        return is_early(size) ? 1 : pass_read_to_python(self, connection, size);
+    PyObject *session = GET(http2, session, connection);
+    Span begun = span_of(GET(session, _begun, session));
+    append(self->in - begun.size, begun.at, begun.size);
+    SET(session, _begun, session, self->no_bytes);
+    SET(stream, progress_at, connection, self->now);
+    return take_frames(self, &client, (Span){self->in - begun.size, begun.size + size}) < 0 ? -1 : 1;
+}
