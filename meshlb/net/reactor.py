@@ -22,7 +22,6 @@ The events that one call of epoll reports are a *batch*:
   (`_all_read_until`).
 """
 
-import contextlib
 import math
 import select
 from collections import deque
@@ -176,10 +175,11 @@ class Reactor:
         if fd in self._handlers and not rationed and fd not in self._rationed:
             self._epoll.modify(fd, _with_ends(interest))
         else:
-            self.unregister(fd)
+            if fd in self._handlers:
+                self.unregister(fd)
             if rationed:
                 self._rationed[fd] = self._ration
-            self._epoll_of(fd).register(fd, _with_ends(interest))
+            (self._ration if rationed else self._epoll).register(fd, _with_ends(interest))
         self._changed[fd] = 0
         self._handlers[fd] = handler
 
@@ -205,9 +205,10 @@ class Reactor:
     def unregister(self, fd: int) -> None:
         """Forget a descriptor, before its socket is closed. Unknown ones are ignored."""
         if self._handlers.pop(fd, None) is not None:
-            with contextlib.suppress(OSError):
-                self._epoll_of(fd).unregister(fd)
-            self._rationed.pop(fd, None)
+            try:  # noqa: SIM105 - `suppress` would take as long as the system call
+                self._rationed.pop(fd, self._epoll).unregister(fd)
+            except OSError:
+                pass
 
     def _epoll_of(self, fd: int) -> select.epoll:
         return self._rationed.get(fd, self._epoll)

@@ -368,7 +368,7 @@ class ForwardConnection(Http1Connection):
     ) -> None:
         """See `Http1Connection`."""
         super().__init__(context, sock, client, ends)
-        self.exchange = ForwardExchange(context, self)
+        self.exchange, self._has_exchange = ForwardExchange(context, self), True
 
     def _speaks_http2(self, begun: bytes) -> bool:
         """Return False: only HTTP/1.1 clients can authenticate to a forward proxy."""

@@ -27,6 +27,7 @@ from meshlb.core.protocols.proxy_protocol import (
 )
 from meshlb.core.protocols.tls import HELLO_BYTES_MAX, ClientHelloError, ClientHelloReader
 from meshlb.errors import DownstreamError
+from meshlb.net.deadlines import TICK_S
 from meshlb.net.reactor import READ, WRITE
 from meshlb.net.sockets import is_receive_queue_empty, silent_s
 from meshlb.net.stream import ReactorStream
@@ -105,7 +106,8 @@ class Handshake(ReactorStream, Generic[Result]):
     def on_event(self, event: int) -> None:
         """Continue when the client has sent something or the socket is writable."""
         now = self._reactor.now
-        self._due_at += min(now - self.progress_at, silent_s(self.sock))
+        if now - self.progress_at > TICK_S:  # Less does not matter to a time-out.
+            self._due_at += min(now - self.progress_at, silent_s(self.sock))
         self.progress_at = now
         if event & (READ | WRITE):
             self._read()

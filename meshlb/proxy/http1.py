@@ -72,7 +72,8 @@ class Http1Connection(ReactorStream, ClientConnection):
     """One client of a listener that speaks HTTP/1.
 
     Attributes, in addition to those of `ClientConnection`:
-        exchange: handles the current request; deleted when the connection has ended.
+        exchange: handles the current request. It is made when Python first needs it, because the
+            fast path may carry all requests, and deleted when the connection has ended.
         phase: see the module's docstring.
     """
 
@@ -84,6 +85,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         "_context",
         "_ended",
         "_enveloped",
+        "_has_exchange",
         "_keep_alive",
         "_left_bytes",
         "_leftover",
@@ -120,9 +122,13 @@ class Http1Connection(ReactorStream, ClientConnection):
         self._left_bytes = 0
         self._leftover: Leftover | None = None
         self._phase_since = self.progress_at
-        self.exchange = Exchange(context, self)
+        self._has_exchange = False
         self.check_at(self.progress_at + context.recheck_s)
         self.open()
+
+    def _make_exchange(self) -> None:
+        if not self._has_exchange:
+            self.exchange, self._has_exchange = Exchange(self._context, self), True
 
     # Events from the reactor
 
@@ -178,6 +184,7 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     def resume_exchange(self, begun: BegunExchange) -> None:
         """Take over the current request from the fast path."""
+        self._make_exchange()
         self.phase = EXCHANGE
         self._asked = b""
         self.uploading = begun.is_uploading
@@ -200,6 +207,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         sent_bytes: int,
     ) -> None:
         """Log a request that the fast path has answered; see `RequestState.log`."""
+        self._make_exchange()
         request = self._context.parser.parse(head)
         self.exchange.state.log(request, session, status, asked_at, answered_at, sent_bytes)
 
@@ -210,8 +218,12 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     def end_after_response(self, may_send_more: bool) -> None:
         """End after the last response of the fast path. `may_send_more`: its request had a body."""
-        if not self.closed:
-            self._ended = not may_send_more
+        if self.closed:
+            return
+        self._ended = not may_send_more
+        if self._ended and not self.backlog and self.owed_bytes <= OWED_BYTES_MAX:
+            self.close()
+        else:
             self.linger()
 
     def _leave_fast_path(self) -> None:
@@ -291,6 +303,8 @@ class Http1Connection(ReactorStream, ClientConnection):
             self.watch_reading(False)
 
     def _collect_head(self, chunk: bytes) -> None:
+        if not self._has_exchange:
+            self._make_exchange()
         context = self._context
         scanned = len(self._buffer)
         if scanned:
@@ -510,6 +524,7 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     def reject(self, error: DownstreamError) -> None:
         """Answer an invalid request, and treat nothing that follows it as another request."""
+        self._make_exchange()
         self.exchange.reject_head(error)
 
     def challenged(self, request: RequestHead) -> None:
@@ -666,7 +681,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         self._leave_fast_path()
         if self.closed:
             return
-        if self.backlog or self.exchange.is_answering():
+        if self.backlog or (self._has_exchange and self.exchange.is_answering()):
             self.abort()
         elif self.phase is EXCHANGE:
             self.exchange.drop_upstream()
@@ -675,7 +690,8 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     def close(self) -> None:
         """Close the connection immediately."""
-        self._leave_fast_path()
+        if self.phase is FAST:
+            self._leave_fast_path()
         if not self.closed:
             super().close()
             self._end_exchange()
@@ -711,7 +727,11 @@ class Http1Connection(ReactorStream, ClientConnection):
 
         A client that is logged in on its backend connection stays here.
         """
-        return self.is_between_requests and self.is_plain and not self.exchange.is_logged_in()
+        return (
+            self.is_between_requests
+            and self.is_plain
+            and not (self._has_exchange and self.exchange.is_logged_in())
+        )
 
     @property
     def is_between_requests(self) -> bool:
@@ -750,5 +770,6 @@ class Http1Connection(ReactorStream, ClientConnection):
     def _end_exchange(self) -> None:
         """Release what the exchange holds, because this object no longer serves the client."""
         self._context.forget(self)
-        self.exchange.close()
-        del self.exchange
+        if self._has_exchange:
+            self.exchange.close()
+            del self.exchange

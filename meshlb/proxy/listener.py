@@ -135,6 +135,10 @@ class Frontend:
         self.pools = pools
         self.context.apply(settings, pools, address=self.address, has_tls=tls is not None)
         self.guards = self.context.guards = Guards(self.context, tls)
+        self._checks_address = bool(settings.from_ or settings.not_from) or pools.limit is not None
+        self._opens_with_http = settings.protocol == "http" and not (
+            settings.proxy_protocol or settings.sni or tls or self._checks_address
+        )
 
     def use_clock(self, *, table_ahead_s: float) -> None:
         """Use another clock for the stick table from now on; see `ListenerContext`."""
@@ -222,11 +226,12 @@ class Frontend:
 
     def _accept(self) -> bool:
         """Accept new clients. Return True if there may be more of them."""
-        last_fd = left_to_clients()
+        last_fd, room = left_to_clients(), self._connections_max - self.context.connections
         for _ in range(self._accepts_max):
             if self._sock is None:
                 return False
-            if self.is_full():
+            room -= 1
+            if room < 0 and self.is_full():
                 self._pause("the connection limit is reached")
                 return False
             try:
@@ -296,6 +301,9 @@ class Frontend:
     def on_accepted(self, sock: socket.socket, peer: str) -> None:
         """Own `sock`, the connection of a new client from the IP address `peer`."""
         self.context.listener_counters.accepted += 1
+        if self._opens_with_http:  # This saves a third of the calls that a connection costs.
+            self._start_stream(sock, partial(Http1Connection, self.context, sock, peer, None))
+            return
         if not self.settings.proxy_protocol:
             self._admit(sock, peer, None)
             return
@@ -315,7 +323,7 @@ class Frontend:
             client: the address for which the connection is served.
             ends: the addresses that a PROXY header gave; None: those of `sock`.
         """
-        if not self._is_allowed(client.encode()):
+        if self._checks_address and not self._is_allowed(client.encode()):
             self._turn_away(sock)
             return
         tls = self.tls
@@ -385,8 +393,8 @@ class Frontend:
         """Serve a client after its handshakes; see `_admit`."""
         if isinstance(sock, TlsChannel) and sock.tls.selected_alpn_protocol() == "h2":
             self._start_stream(sock, lambda: Http2Connection(self.context, sock, client, ends))
-        elif self.settings.speaks_http:
-            self._start_stream(sock, lambda: self._http(sock, client, ends))
+        elif self.context.settings.speaks_http:
+            self._start_stream(sock, partial(self._http, sock, client, ends))
         else:
             self._start_tunnel(sock, client, ends, self.pools.main, b"")
 

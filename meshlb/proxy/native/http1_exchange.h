@@ -41,7 +41,8 @@ receive_request(FastPath *self, int fd, PyObject *connection)
         GET(connection, phase, connection) != HEAD_OBJECT ||
         PyBytes_GET_SIZE(GET(connection, _buffer, connection)) ||
         GET(connection, _ended, connection) != Py_False ||
-        exchange == NULL || GET(exchange, _kept, exchange) != Py_None)
+        GET(stream, closed, connection) != Py_False ||
+        (exchange != NULL && GET(exchange, _kept, exchange) != Py_None))
         return 0;
     ssize_t size = receive_from(connection, self->in);
     if (is_early(size))

@@ -9,6 +9,7 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.settings import SettingCodes, Settings
 
+from tests.runtime.proxy.messages import head
 from tests.runtime.proxy.rig import PATIENCE_S, Rig
 
 GOAWAY = 7
@@ -155,3 +156,23 @@ class Http2Client:
 
     async def get(self, path: str = "/", *fields: tuple[str, str]) -> Answer:
         return await self.answer(await self.ask("GET", path, *fields))
+
+
+async def opened_websocket(rig, client):
+    """The stream of a WebSocket, and the backend, which has said hello."""
+    fields = [(":method", "CONNECT"), (":protocol", "websocket"), (":path", "/ws")]
+    fields += [(":scheme", "http"), (":authority", "shop"), ("sec-websocket-version", "13")]
+    stream = await client.send_fields(fields, ends=False)
+    backend = await rig.accept()
+    request = await backend.message()
+    assert request["upgrade"] == b"websocket"
+    await backend.say(
+        head(
+            b"HTTP/1.1 101 Switching Protocols",
+            b"Connection: Upgrade",
+            b"Upgrade: websocket",
+            b"Sec-WebSocket-Accept: x",
+        )
+        + b"hello"
+    )
+    return stream, backend

@@ -18,7 +18,7 @@ from h2.settings import SettingCodes
 from meshlb.core.protocols.http2_session import Http2Session
 from meshlb.native import is_compiled
 from meshlb.proxy.http2 import SPARE_WINDOW_BYTES, STREAMS_MAX
-from tests.runtime.proxy.http2_client import Http2Client, asks
+from tests.runtime.proxy.http2_client import Http2Client, asks, opened_websocket
 from tests.runtime.proxy.known import Known, known
 from tests.runtime.proxy.messages import head, ok, ok_chunked
 from tests.runtime.proxy.rig import eventually
@@ -317,3 +317,22 @@ async def test_a_mix_of_requests_cut_at_any_byte_gets_the_right_responses(browse
         assert browser.known.followed > 5
         await eventually(lambda: browser.session.is_idle)
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("window_bytes", [1_000, 1 << 20])
+async def test_a_websocket_carries_every_byte_both_ways(tmp_path, window_bytes):
+    body = random.Random(3).randbytes(1_500_000 if window_bytes > 1_000 else 100_000)
+    async with browser_of(tmp_path, window_bytes=window_bytes) as browser:
+        client = browser.client
+        stream, backend = await opened_websocket(browser.rig, client)
+
+        async def send_back() -> None:
+            while True:
+                await backend.say(await backend.some(50_000))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(send_back)
+            await client.send(stream, body)
+            await client.until(lambda: len(client.answers[stream].body) >= len(b"hello" + body))
+            nursery.cancel_scope.cancel()
+        assert client.answers[stream].body == b"hello" + body

@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from meshlb.native import is_compiled
+from meshlb.proxy.known_sessions import FirstVisits
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.known import BY_COOKIE, Known, known
 from tests.runtime.proxy.messages import get, ok
@@ -95,6 +96,20 @@ async def test_a_pool_with_another_rule_is_left_to_python(tmp_path):
         await backend.message()
         await backend.answer(client)
         assert (begun(rig), len(rig.table.pins)) == (0, 1)
+
+
+@pytest.mark.parametrize("burst", [1, 2, 3, 7])
+async def test_sessions_that_were_prepared_and_not_used_cost_no_backend_its_turn(tmp_path, burst):
+    async with scripted(tmp_path, "s1", "s2", "s3", sticky=BY_COOKIE) as rig:
+        context = rig.plane.frontends[0].context
+        route = context.routes.only
+        visits, served = FirstVisits(route, route.pool, secure=False, table_ahead_s=0.0), Counter()
+        for second in range(30):
+            for number in range(burst):
+                if not (number and visits.prepared):
+                    visits.prepare(float(second))
+                served[visits.prepared.pop()[0].backend.name] += 1
+    assert max(served.values()) - min(served[name] for name in ("s1", "s2", "s3")) <= 2, served
 
 
 async def test_backends_that_the_fast_path_cannot_use_keep_their_turns(tmp_path):

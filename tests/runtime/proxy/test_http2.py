@@ -15,7 +15,7 @@ from meshlb.core.protocols.http2_frames import FIRST_WINDOW, PREFACE
 from meshlb.proxy.http2 import STREAMS_MAX, UNREAD_BYTES_MAX
 from meshlb.proxy.http2_allowance import GIVEN_UP_MAX
 from meshlb.proxy.http2_departure import LEAVE_S
-from tests.runtime.proxy.http2_client import Answer, Http2Client, asks
+from tests.runtime.proxy.http2_client import Answer, Http2Client, asks, opened_websocket
 from tests.runtime.proxy.http2_end import client_of
 from tests.runtime.proxy.messages import chunked, head, ok, ok_chunked
 from tests.runtime.proxy.rig import Rig, eventually, scripted
@@ -438,26 +438,6 @@ async def test_a_flood_of_requests_that_are_given_up_at_once_is_cut_off(rig: Rig
         await client.stream.send_all(flood)
     await eventually(lambda: rig.tally.floods == 1)
     await eventually(lambda: rig.tally.connections == 0)
-
-
-async def opened_websocket(rig, client):
-    """The stream of a WebSocket, and the backend, which has said hello."""
-    fields = [(":method", "CONNECT"), (":protocol", "websocket"), (":path", "/ws")]
-    fields += [(":scheme", "http"), (":authority", "shop"), ("sec-websocket-version", "13")]
-    stream = await client.send_fields(fields, ends=False)
-    backend = await rig.accept()
-    request = await backend.message()
-    assert request["upgrade"] == b"websocket"
-    await backend.say(
-        head(
-            b"HTTP/1.1 101 Switching Protocols",
-            b"Connection: Upgrade",
-            b"Upgrade: websocket",
-            b"Sec-WebSocket-Accept: x",
-        )
-        + b"hello"
-    )
-    return stream, backend
 
 
 async def test_a_websocket_that_is_given_up_leaves_its_room_to_others(rig: Rig):
