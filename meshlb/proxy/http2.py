@@ -302,7 +302,7 @@ class Http2Connection(ReactorStream):
             try:
                 self._write()
             except Exception:
-                log.exception("a client's HTTP/2 connection failed")
+                log.exception("internal error in a client's HTTP/2 connection")
                 self.abort()
 
     def write_of(self, stream: Http2Stream) -> None:

@@ -136,7 +136,7 @@ async def test_a_certificate_that_names_another_node_is_refused(authority: Autho
     )
     async with running(a, b) as lines:
         await until(lambda: bool(told(lines, "error") and told(lines, "warning")))
-        assert told(lines, "warning")[0] == ("certificate", "the certificate of b names c")
+        assert told(lines, "warning")[0] == ("certificate", "the certificate of b was issued for c")
         assert told(lines, "error")[0][0] == "certificate"
         assert a.sees_alive("a")
 
