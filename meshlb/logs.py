@@ -112,7 +112,9 @@ class StderrOutlet(io.TextIOBase):
             elif self._pass_on(lines) and self._lines.qsize() < LINES_MAX // 2:
                 count, self._told = self.dropped - self._told, self.dropped
                 if count:
-                    log.warning("log lines dropped", lines=count)
+                    log.warning(
+                        "dropped lines of this log: its output did not accept them", lines=count
+                    )
 
     def _pass_on(self, lines: bytes) -> bool:
         """Write, however long it takes; return whether that succeeded."""

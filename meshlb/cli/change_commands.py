@@ -165,7 +165,7 @@ def _confirm_forgetting(names: list[str], gone: list[str]) -> None:
         raise NodeRefusedError(f"{risk}. Nothing was forgotten; use --yes to confirm")
     echo(f"{risk}.", err=True)
     if not click.confirm(f"Forget {', '.join(names)}?", err=True):
-        raise NodeRefusedError("nothing was forgotten")
+        raise NodeRefusedError("cancelled at the prompt: no member was forgotten")
 
 
 @click.command()

@@ -197,7 +197,10 @@ class Broadcasts:
             handler(peer, message.payload)
         except MALFORMED as error:
             _log.warning(
-                "ignored a malformed broadcast", sender=peer, topic=message.topic, reason=str(error)
+                "ignored a malformed broadcast from a member",
+                sender=peer,
+                topic=message.topic,
+                reason=str(error),
             )
 
 

@@ -363,7 +363,7 @@ class FloatingAddresses:
             self.taken += 1
             self._announcing[address] = self._now(), 0
             reason = self._holder.history[address].why
-            _log.info("floating address acquired", address=address, reason=reason)
+            _log.info("this node acquired a floating address", address=address, reason=reason)
             self._announce_again(self._now(), (address,))
             self.on_taken(address)
 
@@ -478,7 +478,7 @@ class FloatingAddresses:
         for address in self._announcing.keys() - self._holder.history.keys():
             del self._announcing[address]
             reason = self._why_given_up(address, may_serve=may_serve)
-            _log.info("floating address released", address=address, reason=reason)
+            _log.info("this node released a floating address", address=address, reason=reason)
         self._warnings.forget_all_but(step.probed)
         self._announce_again(now, self._announcing.keys() - {*step.probed})
         self._question = step.question

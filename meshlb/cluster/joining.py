@@ -269,7 +269,10 @@ class TableSync:
             self.reason = self._stalled(verdict) or verdict.reason
             if not verdict.reason:
                 self._is_in_sync = True
-                _log.info("node in sync with the cluster", after_s=round(now - self._started_at, 3))
+                _log.info(
+                    "this node is in sync with the cluster",
+                    after_s=round(now - self._started_at, 3),
+                )
                 self._on_synced(now)
             pull_from = verdict.pull_from
         else:

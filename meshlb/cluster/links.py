@@ -597,7 +597,7 @@ class RefusalLog:
             return
         self._logged_at[reason] = now
         _log.warning(
-            "refused a node; logged at most once a minute",
+            "refused a connection from another node; logged at most once a minute",
             source=str(source),
             claimed_name=claimed_name,
             reason=reason.value,

@@ -210,7 +210,7 @@ class LostClients:
                     is_told = True
                     self.told += count
                     _log.info(
-                        "prompted the clients of a failed node to reconnect",
+                        "prompted the clients of a failed node's floating address to reconnect",
                         address=address,
                         clients=count,
                     )

@@ -142,7 +142,11 @@ class RemovedVoters:
         """Log if one of the new voters was removed before."""
         voters = {*names}
         for name in sorted(self._out & voters):
-            _log.warning("a member that was removed is a voter again", member=name, check=KEPT_OUT)
+            _log.warning(
+                "a member that an operator had removed is back, and is a voter again",
+                member=name,
+                check=KEPT_OUT,
+            )
         self._out = (self._out | self._given_up) - voters
         self._given_up &= voters
 

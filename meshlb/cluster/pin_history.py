@@ -242,7 +242,7 @@ class HealedPartitions:
         partition.end()
         self.moved += partition.moved
         _log.info(
-            "partition healed",
+            "network partition healed; lists some session keys whose pins moved",
             members=sorted(partition.members),
             pins_moved=partition.moved,
             keys=[move.key.hex() for move in partition.moves[:8]],

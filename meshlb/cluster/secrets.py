@@ -70,7 +70,10 @@ class ClusterKeys:
         if (kept := file.load()) is not None:
             self._book = self._book.merge(kept)
         for key_id in self._book.stale():
-            _log.warning("a configured secret was removed from the cluster", key=key_id.hex())
+            _log.warning(
+                "the configuration still lists a secret that an operator removed from the keyring",
+                key=key_id.hex(),
+            )
         keyring = self._book.keyring()
         if keyring is None:
             raise StoreError(_NONE_LEFT)
@@ -131,7 +134,8 @@ class ClusterKeys:
             )
         if (before.held, before.sealing) != (self.state.held, self.state.sealing):
             _log.info(
-                "keyring changed",
+                "cluster keyring changed; lists the ids of the secret that encrypts and of all"
+                " held",
                 reason=reason,
                 sealing=self.state.sealing.hex(),
                 held=[key_id.hex() for key_id in self.state.held],
@@ -149,7 +153,10 @@ class ClusterKeys:
         """Use other configured secrets; operators' commands take precedence over them."""
         book = replace(self._book, configured=secrets)
         for key_id in book.stale():
-            _log.warning("a configured secret was removed from the cluster", key=key_id.hex())
+            _log.warning(
+                "the configuration still lists a secret that an operator removed from the keyring",
+                key=key_id.hex(),
+            )
         self._adopt(book, "configured")
 
     def refusal_of(self, secrets: tuple[bytes, ...]) -> str | None:

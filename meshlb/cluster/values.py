@@ -553,7 +553,7 @@ class ReplicatedValues:
         assert self._committing_since is not None
         took_s, self._committing_since = trio.current_time() - self._committing_since, None
         if took_s > SLOW_S:
-            _log.warning("writing values to disk is slow", took_s=round(took_s, 1))
+            _log.warning("writing key-value data to disk is slow", took_s=round(took_s, 1))
         try:
             is_written = self._store.end_commit(outcome)
         except StoreError as error:
@@ -574,7 +574,7 @@ class ReplicatedValues:
 
     def _tell_next(self) -> None:
         if self.degraded is not None:
-            _log.info("writing values to disk again")
+            _log.info("writing key-value data to disk works again")
             self.degraded = None
         told, self._told_next = self._told_next, []
         self._emit(told)
@@ -582,7 +582,7 @@ class ReplicatedValues:
     def _refuse(self, reason: str) -> None:
         """Fail all waiting commands, as the disk accepts no writes."""
         if self.degraded is None:
-            _log.error("cannot write values to disk: refusing commands", reason=reason)
+            _log.error("cannot write key-value data to disk: refusing commands", reason=reason)
         self.degraded, self._retry_at = reason, trio.current_time() + RETRY_S
         waiting, self._waiting = self._waiting, {}
         for each in waiting.values():
@@ -623,7 +623,8 @@ class ReplicatedValues:
                 self._tell_voters(effect)
             else:
                 _log.warning(
-                    "offered the cluster the values that this node stored apart from the voters",
+                    "offered the cluster the key-value data that this node stored while separated"
+                    " from it; counts the keys taken and those it had already",
                     taken=effect.taken,
                     known_already=effect.refused,
                 )
@@ -638,17 +639,22 @@ class ReplicatedValues:
 
     def _tell_voters(self, change: VotersChanged) -> None:
         names = [voter.name for voter in change.voters]
-        _log.info("voters changed", number=change.number, voters=names)
+        _log.info(
+            "voters changed; the new list has this serial number",
+            number=change.number,
+            voters=names,
+        )
         self._removed_voters.voters_changed(names)
         if change.is_loss_possible:
             _log.error(
-                "a majority of the voters is permanently gone: acknowledged writes may be lost",
+                "most former voters are gone for good, and these are the new ones: acknowledged"
+                " writes may be lost",
                 voters=names,
             )
         if change.is_left_out:
             _log.warning(
-                "the cluster has replaced the set of voters that this node belonged to; this node"
-                " offers its values, and the cluster keeps only keys that it does not have",
+                "the cluster has new voters that replace this node's set; this node offers its"
+                " key-value data, and the cluster takes only keys that it lacks",
                 voters=names,
             )
 

@@ -245,7 +245,9 @@ class AuthorityClient:
             self._ask(account, _Json(contact=contact))
         except messages.Error as problem:
             _log.warning(
-                "the certificate authority rejected the contact address", reason=str(problem.detail)
+                "the certificate authority rejected the new contact address; orders work without"
+                " it",
+                reason=str(problem.detail),
             )
 
     # Orders ------------------------------------------------------------------------------

@@ -160,7 +160,9 @@ class AddressWatch:
                 self._warned_of.add(address)
                 reason = self._why_not(address)
                 log.warning(
-                    "a floating address is not held by any node", address=address, not_here=reason
+                    "no node holds a floating address; `not_here` says why this node does not",
+                    address=address,
+                    not_here=reason,
                 )
 
     async def _ask(self, address: IPv4Address | IPv6Address, index: int) -> str | None:
@@ -181,7 +183,8 @@ class AddressWatch:
             return  # The address has moved meanwhile, and its new holder answers.
         if other is not None and other != before:
             log.error(
-                "address conflict: another machine also has a floating address of this node",
+                "address conflict: another machine, at this MAC address, answers for a floating"
+                " address of this node",
                 address=address,
                 at=other,
             )

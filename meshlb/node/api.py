@@ -467,5 +467,7 @@ async def _on_http_error(request: Request, error: Exception) -> Response:
 
 
 async def _on_our_error(request: Request, error: Exception) -> Response:
-    log.error("admin request failed", path=request.url.path, exc_info=error)
+    log.error(
+        "internal error while handling an admin API request", path=request.url.path, exc_info=error
+    )
     return error_response(500, "internal", "internal error; see the node's log")

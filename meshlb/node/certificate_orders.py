@@ -411,7 +411,9 @@ class CertificateIssuer:
         self._arrange()
         if now.chain and now.chain != before.chain:
             _log.info(
-                "now serving a new certificate", names=now.names.split(), ends=_day(now.ends_ms)
+                "now serving a new certificate, whose validity ends on this date",
+                names=now.names.split(),
+                ends=_day(now.ends_ms),
             )
 
     async def _tend(self, ident: bytes, scope: trio.CancelScope) -> None:
@@ -459,7 +461,7 @@ class CertificateIssuer:
             return 0.0 if is_dealt_with else AGAIN_S
         except (ValuesError, StoreError) as error:
             _log.info(
-                "cannot read or update the cluster's certificates; retrying", reason=str(error)
+                "cannot read or update the cluster's ACME certificates; retrying", reason=str(error)
             )
             return AGAIN_S
 
@@ -576,7 +578,8 @@ class CertificateIssuer:
 
         key, names = new_key(), issuance.shares(wanted.hosts, known)[0]
         order = await _in_thread(partial(client.order, names, predecessor=known.chain))
-        _log.info("certificate ordered", names=names, by=wanted.acme.directory)
+        event = "certificate order placed; awaiting issuance by this authority"
+        _log.info(event, names=names, by=wanted.acme.directory)
 
         def begin(now: Issuance, _: int) -> Issuance:
             digests = {names[0]: b""}  # No challenge is known yet.
@@ -648,7 +651,11 @@ class CertificateIssuer:
         known = await self._note(
             wanted, lambda now, at: issuance.issued(now, pair, names, at, draw=draw, **times)
         )
-        _log.info("certificate issued", names=names, renewed=_day(known.renew_ms))
+        _log.info(
+            "certificate issued; it will be renewed on this date",
+            names=names,
+            renewed=_day(known.renew_ms),
+        )
 
     async def _note(
         self, wanted: WantedCertificate, step: Callable[[Issuance, int], Issuance]
@@ -672,7 +679,10 @@ class CertificateIssuer:
             finally:
                 client.close()
         except AuthorityError as error:
-            _log.info("cannot get a renewal time from the certificate authority", reason=str(error))
+            _log.info(
+                "cannot get a suggested renewal time (ARI) from the certificate authority",
+                reason=str(error),
+            )
         else:
             ask_after_s = renewal.ask_after_s
             renew_ms = None if renewal.at is None else round(renewal.at * SECOND_MS)
@@ -737,7 +747,7 @@ def _unpacked(value: Value) -> Issuance:
     try:
         return issuance.unpack(value.data)
     except (ValueError, TypeError, msgpack.UnpackException):
-        _log.error("the stored state of a certificate is unreadable; starting over")
+        _log.error("the stored state of an ACME certificate is unreadable; starting over")
         return Issuance()
 
 

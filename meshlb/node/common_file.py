@@ -533,7 +533,11 @@ class CommonFile:
                     copy=str(copy),
                 )
             self.file.replace(file.content)
-            _log.info("pushed configuration written to disk", number=agreed.number, by=file.by)
+            _log.info(
+                "wrote to disk the configuration with this serial number, pushed by this user",
+                number=agreed.number,
+                by=file.by,
+            )
         self._taken = agreed.number, file.digest
         self._kept.save(self._taken)
 

@@ -75,4 +75,4 @@ async def watch_dates(in_use: Callable[[], CertificateDates]) -> None:
 def advise(settings: Settings) -> None:
     """Log each odd setting; called when a node starts and at each reload."""
     for warning in advice.warnings(settings):
-        log.warning("suspicious configuration", warning=warning)
+        log.warning("a setting is valid, but probably a mistake", warning=warning)

@@ -155,7 +155,11 @@ class ConfigPusher:
             raise
         agreed = await self._decide(file)
         self._ask_all()
-        log.info("push accepted by the cluster", number=agreed.number, by=by)
+        log.info(
+            "the cluster accepted a configuration pushed by this user, under this serial number",
+            number=agreed.number,
+            by=by,
+        )
         return await self._follow(agreed)
 
     async def _with_kept(self, text: str, beside: Mapping[str, bytes]) -> dict[str, AttachedFile]:

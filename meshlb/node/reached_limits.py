@@ -75,7 +75,8 @@ class ReachedLimits:
             if use.is_reached or grows:
                 if name not in self._reached:
                     log.warning(
-                        "limit reached",
+                        "limit reached; `most` is its value, `beyond` says what happens to the"
+                        " excess",
                         limit=use.limit,
                         where=use.where,
                         most=use.most,

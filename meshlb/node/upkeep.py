@@ -69,7 +69,7 @@ async def keep_store(store: LmdbPins, mesh: Mesh) -> None:
                 pass  # No thread can be started right now.
             else:
                 if not is_flushed:
-                    log.info("flushing pins to disk again")
+                    log.info("flushing pins to disk works again")
                 is_flushed = True
             synced_at = trio.current_time()
 

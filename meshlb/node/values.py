@@ -109,7 +109,7 @@ class NodeValues:
         except StoreError as error:
             if self._is_sealed:
                 log.error(
-                    "cannot re-encrypt stored values: they still need the earlier secrets",
+                    "cannot re-encrypt stored key-value data: it still needs the earlier secrets",
                     reason=str(error),
                 )
             self._is_sealed = False
@@ -135,7 +135,7 @@ class NodeValues:
                 await trio.to_thread.run_sync(self._store.environment.sync)
             except StoreError as error:
                 if is_flushed:
-                    log.error("cannot flush values to disk", reason=str(error))
+                    log.error("cannot flush key-value data to disk", reason=str(error))
                 is_flushed = False
             except RuntimeError:
                 pass  # No thread can be started right now.
@@ -174,7 +174,10 @@ class NodeValues:
         try:
             self._store.open_journal()
         except StoreError as error:
-            log.warning("cannot open the journal: writing values will be slower", reason=str(error))
+            log.warning(
+                "cannot open the write journal: writing key-value data will be slower",
+                reason=str(error),
+            )
 
     def close(self) -> None:
         """Stop taking part, and close the store; closing twice does no harm."""

@@ -552,10 +552,13 @@ class LiveNode:
         stays a member, and still serves clients that connect to it.
         """
         if drained:
-            log.info("node drained")
+            log.info(
+                "this node is draining by an operator's command: it releases its floating"
+                " addresses, but keeps running"
+            )
             await self.node.addresses.stay_away()
         elif self.node.addresses.is_away:
-            log.info("node ready again")
+            log.info("this node is no longer draining, by an operator's command")
             self.node.addresses.come_back()
 
     def _sync(self) -> dict[str, SyncView]:

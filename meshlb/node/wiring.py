@@ -482,7 +482,10 @@ class Node:
                 if not self.reloader.is_waiting:
                     nursery.start_soon(self._reload)
             elif self._leaving.is_set():
-                log.warning("node stopping immediately")
+                log.warning(
+                    "second stop request: this node is stopping at once, without finishing its"
+                    " drain"
+                )
                 self.parts.nursery.cancel_scope.cancel()
             else:
                 self.leave()
@@ -545,9 +548,16 @@ class Node:
         ends_at = trio.current_time() + total_s
         farewell_s = min(LEAVE_S_MAX, total_s * LEAVE_FRACTION_MAX)
         sd_notify.tell_stopping()
-        log.info("node leaving", node=self.settings.node.name, within_s=total_s)
+        log.info(
+            "this node is shutting down: it drains its clients and leaves the cluster",
+            node=self.settings.node.name,
+            within_s=total_s,
+        )
         if cost := cost_of_leaving(self.mesh.membership):
-            log.warning("the cluster loses its majority without this node", reason=cost)
+            log.warning(
+                "this node is shutting down, which leaves the cluster without a majority",
+                reason=cost,
+            )
         self.names.leave()
         with trio.move_on_after(total_s * INHERIT_FRACTION_MAX):
             await self._has_all.wait()
@@ -560,7 +570,7 @@ class Node:
         await self.pubsub.close(timeout_s=max(0.0, ends_at - trio.current_time()))
         with trio.move_on_after(farewell_s):
             await self.mesh.leave()
-        log.info("node left", node=self.settings.node.name)
+        log.info("this node has shut down and left the cluster", node=self.settings.node.name)
 
     def _update_secrets(self) -> None:
         """Apply changed secrets of the cluster at once to cookies, session keys and stored data."""
@@ -597,13 +607,13 @@ class Node:
         backend = self.serving.backend(override.pool, override.backend)
         if backend is None:
             log.info(
-                "ignored an override for a backend that this node does not have",
+                "ignored a state that an operator set for a backend that this node does not have",
                 pool=override.pool,
                 backend=override.backend,
             )
             return
         log.info(
-            "backend state set by an operator",
+            "applied a backend state that an operator set via node `by` at time `at`",
             pool=override.pool,
             backend=override.backend,
             state=override.state,

@@ -74,7 +74,7 @@ class AccessLog:
             self._is_failing = True
         else:
             if self._is_failing:
-                log.info("writing an access log again", path=str(self._path))
+                log.info("writing an access log works again", path=str(self._path))
             self._is_failing = False
 
     def _append(self, batch: bytes) -> None:

@@ -54,7 +54,7 @@ class FailureLog:
 
         `backend` is empty if no backend was available.
         """
-        what = "request failed; logged at most once a minute"
+        what = "request failed: no complete response from a backend; logged at most once a minute"
         self._tell(log.warning, what, reason, now, backend=backend or None, status=status)
 
     def about_connection(self, reason: str, *, now: float) -> None:

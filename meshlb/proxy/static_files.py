@@ -373,7 +373,7 @@ class FileServer:
                 await _send_file(sock, reply)
         except (OSError, RuntimeError) as error:  # RuntimeError: no thread can start.
             if not isinstance(error, (BrokenPipeError, ConnectionResetError)):
-                log.warning("cannot send a static file", reason=str(error))
+                log.warning("cannot send a static file to a client", reason=str(error))
         finally:
             if reply is not None:
                 reply.close()

@@ -430,7 +430,7 @@ class Commits(ValueLayer[SharedValues]):
         except ValuesError:
             pass  # The verdict stays, for nodes that find one of the claims.
         except Exception:
-            log.exception("internal error while cleaning up after a multi-key commit")
+            log.exception("internal error while cleaning up after a Redis write to several keys")
         finally:
             self._releasing.remove(end)
             end.set()

@@ -230,7 +230,9 @@ class RedisServer:
     def stop(self) -> None:
         """Disconnect all clients, whatever they are doing."""
         if left := sum(not each.has_said_all for each in self._connections):
-            log.warning("disconnected Redis clients in the middle of commands", clients=left)
+            log.warning(
+                "stopping: disconnected Redis clients in the middle of commands", clients=left
+            )
         self._scope.cancel()
 
     async def _serve(self, sock: socket.socket, state: dict[str, Any] | None = None) -> None:

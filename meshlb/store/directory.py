@@ -121,6 +121,8 @@ def opened(
         finally:
             os.close(lock)
         _log.error(
-            f"store unusable: starting without its {contents}", reason=str(error), kept=str(kept)
+            f"store unusable: starting without its {contents}; its files are kept at this path",
+            reason=str(error),
+            kept=str(kept),
         )
         return open_store()

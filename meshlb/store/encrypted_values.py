@@ -84,7 +84,7 @@ class KeptValues:
                 self._values = {key: Value(*value) for key, value in kept}
         except (StoreError, SealError, ValueError, TypeError) as error:
             _log.error(
-                "unusable file ignored: starting without its values",
+                "cannot use the file of ACME certificates: starting without its contents",
                 path=str(path),
                 reason=str(error),
             )

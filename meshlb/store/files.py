@@ -128,7 +128,11 @@ class ClusterFile(Generic[T]):
         if framed is not None and framed.startswith(self._magic):
             label = framed[len(self._magic) : start]
             if len(label) == CLUSTER_LABEL_BYTES and label != self._label:
-                _log.warning("set aside a file of another cluster", kept=str(self._of(label)))
+                _log.warning(
+                    "a state file in data_dir belongs to another cluster; it is unused, and kept"
+                    " at this path",
+                    kept=str(self._of(label)),
+                )
                 _move(self._path, self._of(label))
                 framed = None
         if framed is None:

@@ -73,7 +73,9 @@ def check_pages(directory: Path, *, contents: str = PINS) -> bool:
     if read_private(directory / CLEAN) != _fingerprint(directory):
         hindrance = _read_through(directory, contents)
     if hindrance:
-        _log.warning("could not check the store: using it as it is", reason=hindrance)
+        _log.warning(
+            "could not check a store in data_dir for damage: using it unchecked", reason=hindrance
+        )
     try:
         (directory / CLEAN).unlink(missing_ok=True)
     except OSError as error:
@@ -130,7 +132,8 @@ def mark_clean(directory: Path) -> None:
         write_private(directory / CLEAN, _fingerprint(directory))
     except (OSError, StoreError) as error:
         _log.info(
-            "cannot mark the store as closed: the next start will check all of it",
+            "cannot mark a store in data_dir as cleanly closed: the next start will check all of"
+            " it",
             reason=str(error),
         )
 

@@ -46,7 +46,7 @@ def prepare(directory: Path) -> None:
         _link(link, _make(link, _prefix(directory)))
     except (OSError, AttributeError) as error:
         _log.info(
-            "cannot keep the store's table of readers in memory: using the disk", reason=str(error)
+            "cannot keep a store's LMDB lock file in memory: using the disk", reason=str(error)
         )
         with contextlib.suppress(OSError, AttributeError):
             if link.is_symlink():

@@ -259,7 +259,7 @@ class LmdbPins:
         try:
             return unpack(value, self.names)
         except (struct.error, IndexError):
-            _log.error("ignored a damaged pin", value=value.hex())
+            _log.error("ignored a damaged pin in the stick table on disk", value=value.hex())
             return None
 
     def scan(self, after: SessionKey | None, limit: int) -> list[tuple[SessionKey, Pin]]:
@@ -406,7 +406,10 @@ class LmdbPins:
     def _recover(self) -> None:
         if self.degraded is not None and not self._unwritten:
             log_event = _log.warning if self.forgotten else _log.info
-            log_event("writing the stick table to disk again", forgotten=self.forgotten)
+            log_event(
+                "writing the stick table to disk works again; `forgotten` counts the pins lost",
+                forgotten=self.forgotten,
+            )
             self.degraded = None
 
     def _bound_memory(self) -> None:

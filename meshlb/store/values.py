@@ -149,7 +149,9 @@ def _remove_old(given_up: Path) -> None:
         for folder in given_up.iterdir():
             if time.time() - folder.stat().st_mtime > GIVEN_UP_KEPT_S:
                 _log.info(
-                    "removed old values that the cluster had not accepted", folder=str(folder)
+                    "deleting an expired backup of this node's key-value data that the cluster"
+                    " had replaced",
+                    folder=str(folder),
                 )
                 shutil.rmtree(folder)
 
@@ -402,8 +404,8 @@ class LmdbValues:
             except StoreError:
                 return False
             _log.warning(
-                "the cluster has other values for some keys: those of this node are kept for "
-                f"{GIVEN_UP_KEPT_S / 86_400:.0f} days",
+                "the cluster's key-value data replaces this node's for some keys; this folder"
+                f" keeps the replaced values for {GIVEN_UP_KEPT_S / 86_400:.0f} days",
                 folder=str(folder.parent),
             )
         self._aside.put(key, Record(next_of(_FIRST), _FIRST, record.value, ()))
@@ -622,7 +624,10 @@ class LmdbValues:
         try:
             self.commit()
         except StoreError as error:
-            _log.error("the most recent writes could not be saved", reason=str(error))
+            _log.error(
+                "could not save the latest key-value writes to disk while closing the store",
+                reason=str(error),
+            )
         if self._journal is not None:
             self._journal.close()
         self.environment.close()

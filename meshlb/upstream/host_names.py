@@ -191,7 +191,8 @@ class BackendResolver:
         if reason != watch.fault:
             watch.fault = reason
             log.warning(
-                "the name of a backend does not resolve",
+                "the name of a backend does not resolve; it stays at its last known addresses, if"
+                " any",
                 pool=watch.pool,
                 backend=backend.name,
                 name=backend.address.host,

@@ -398,7 +398,7 @@ class Discoverer:
         after = pool.found, [backend.presence for backend in pool.backends.values()]
         if new or after != before:
             log.info(
-                "the backends of a pool have changed",
+                "discovery changed the backends of a pool",
                 pool=pool.name,
                 new=[backend.name for backend in new],
                 leaving=list(discovery.leaving),
@@ -446,7 +446,9 @@ class Discoverer:
             for backend in new:
                 backend.set_presence(DnsPresence.LEAVING)
             log.info(
-                "added a backend that another node has discovered", pool=pool_name, backend=name
+                "added a backend from another node's configuration, for existing sessions only",
+                pool=pool_name,
+                backend=name,
             )
             self._on_change()
             self.on_found(pool, new)

@@ -244,7 +244,10 @@ class Supervisor:
             for slot in self.slots:
                 await slot.vacant.wait()
             return
-        log.warning("workers did not exit in time", workers=[p.number for p in self.slots if p.pid])
+        log.warning(
+            "workers did not finish draining in time; killing them",
+            workers=[p.number for p in self.slots if p.pid],
+        )
         for slot in self.slots:
             slot.kill()
 

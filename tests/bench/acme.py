@@ -90,7 +90,7 @@ def _ordering(mesh: Mesh, name: str) -> list[Node]:
     return [
         node
         for node in mesh.nodes
-        if any("certificate ordered" in s and name in s for s in node.output().splitlines())
+        if any("certificate order placed" in s and name in s for s in node.output().splitlines())
     ]
 
 

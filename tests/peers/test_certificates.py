@@ -110,7 +110,7 @@ def test_an_order_outlives_the_node_that_has_begun_it(
     mesh = start_mesh(tables=tables(pebble, 'challenge = "http-01"'))
 
     def ordering() -> list[Node]:
-        return [node for node in mesh.nodes if "certificate ordered" in node.output()]
+        return [node for node in mesh.nodes if "certificate order placed" in node.output()]
 
     wait_until(lambda: bool(ordering()), "a node orders")
     dead = ordering()[0]

@@ -9,7 +9,7 @@ from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.mesh import Mesh, Plan, new_secret
 
-EVENT = "backend state set by an operator"
+EVENT = "applied a backend state that an operator set via node `by` at time `at`"
 
 
 def test_an_override_is_logged_with_its_time(start_backends: StartBackends, tmp_path: Path) -> None:

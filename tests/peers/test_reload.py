@@ -107,7 +107,7 @@ def test_signals_during_start_and_during_drain_are_right(
         answer = asyncio.create_task(fetch(node.door, "/slow?ms=3000"))
         await at_backend(node)
         node.signal(signal.SIGTERM)
-        await eventually(lambda: "node leaving" in node.output(), "the node leaves")
+        await eventually(lambda: "is shutting down:" in node.output(), "the node leaves")
         node.signal(signal.SIGHUP)
         assert (await answer).status == 200
 

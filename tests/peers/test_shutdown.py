@@ -79,7 +79,7 @@ def test_a_second_sigterm_ends_the_node_at_once(start_node: StartNode) -> None:
             await at_backend(node)
             node.signal(signal.SIGTERM)
             await asyncio.to_thread(
-                wait_until, lambda: "node leaving" in node.output(), "it leaves"
+                wait_until, lambda: "is shutting down:" in node.output(), "it leaves"
             )
             status = await asyncio.to_thread(node.terminate, timeout_s=MACHINE_SLACK_S)
             answer.cancel()

@@ -151,7 +151,7 @@ def test_a_log_that_nobody_reads_keeps_nobody_waiting_and_says_later_what_was_lo
     assert int(dropped) > 0
 
     with open(reading, "rb", closefd=False) as log:
-        told = next(line for line in log if b"log lines dropped" in line)
+        told = next(line for line in log if b"dropped lines of this log" in line)
         assert json.loads(told)["lines"] == int(dropped)
         child.communicate(b"\n")
         rest = log.read().decode().splitlines()

@@ -124,7 +124,7 @@ class DrillNodes:
         Raises:
             NodeRefusedError: no node answers; the reason is that of the last node.
         """
-        refusal = NodeRefusedError("no node to ask")
+        refusal = NodeRefusedError("the drill has no node's admin address; give one with --admin")
         for node in self._nodes:
             try:
                 await self.backends(node)

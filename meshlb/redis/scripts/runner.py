@@ -294,7 +294,11 @@ class _Processes:
         ended_by = process.end()
         is_late = ended_by in (-signal.SIGPROF, -signal.SIGALRM)
         reason = "takes too long" if is_late else "needs too much memory, or crashed Lua"
-        log.warning("the process of a Lua script died", script=script.name.decode(), reason=reason)
+        log.warning(
+            "the process of a Redis client's Lua script died; the client gets an error",
+            script=script.name.decode(),
+            reason=reason,
+        )
         return UncaughtError(f"the script {reason}")
 
     def _give_back(self, process: _Process, *, is_done: bool) -> None:

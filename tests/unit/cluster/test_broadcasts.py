@@ -165,7 +165,7 @@ def test_what_is_malformed_is_logged_and_acknowledged() -> None:
     with capture_logs() as lines:
         rig.broadcasts.receive(B, BOOT, Broadcast(1, NEWS.name, Payload(b"\xc1")))
     assert [(line["event"], line["sender"], line["topic"]) for line in lines] == [
-        ("ignored a malformed broadcast", B, NEWS.name)
+        ("ignored a malformed broadcast from a member", B, NEWS.name)
     ]
     assert rig.sent == [(B, BroadcastAck(1))]
 

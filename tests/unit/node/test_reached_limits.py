@@ -2,6 +2,8 @@ from structlog.testing import capture_logs
 
 from meshlb.node.reached_limits import LOOK_EVERY_S, SHOWN_S, LimitUsage, ReachedLimits
 
+REACHED = "limit reached; `most` is its value, `beyond` says what happens to the excess"
+
 
 def found(*, backends: bool = False, heads: int = 0) -> list[LimitUsage]:
     return [
@@ -32,14 +34,14 @@ class Scene:
 def test_a_limit_is_logged_once_and_shown_for_as_long_as_it_is_reached() -> None:
     scene = Scene()
     assert scene.look(found()) == ([], set())
-    assert scene.look(found(backends=True)) == (["limit reached"], {"pool app"})
+    assert scene.look(found(backends=True)) == ([REACHED], {"pool app"})
     assert scene.look(found(backends=True)) == ([], {"pool app"})
     assert scene.look(found()) == (["limit no longer reached"], set())
 
 
 def test_what_was_too_much_for_a_moment_is_shown_for_a_while() -> None:
     scene = Scene()
-    assert scene.look(found(heads=3)) == (["limit reached"], {""})
+    assert scene.look(found(heads=3)) == ([REACHED], {""})
     assert scene.look(found(heads=3), after_s=SHOWN_S - 1) == ([], {""})
     assert scene.look(found(heads=4)) == ([], {""})
     assert scene.look(found(heads=4), after_s=SHOWN_S + 1) == (["limit no longer reached"], set())

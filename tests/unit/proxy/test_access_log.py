@@ -56,7 +56,7 @@ def test_lines_that_cannot_be_written_are_counted_and_told_of_once(scene):
     assert scene.counters.access_lines_lost == 3
     assert [entry["event"] for entry in said] == [
         "cannot write an access log; dropping its lines",
-        "writing an access log again",
+        "writing an access log works again",
     ]
     assert scene.numbers() == [4, 5]
 
