@@ -79,9 +79,11 @@ pass_rest(FastPath *self, int fd, PyObject *connection, const char *begin, Span 
     /* Python would not know the stream, and would give the frame no more time than a head. */
     if (pass_frames(self, connection, &begin, rest.at) < 0)
         return -1;
-    PyObject *begun = PyBytes_FromStringAndSize(rest.at, rest.size);
+    PyObject *session = GET(http2, session, connection), *begun = PyBytes_FromStringAndSize(rest.at, rest.size);
     if (begun != NULL)
-        SET(session, _begun, GET(http2, session, connection), begun);
+        SET(session, _begun, session, begun);
+    if (!INTEGER(session, _block_of, session))
+        SET(http2, _head_due_at, connection, self->forever);
     return succeeded(begun);
 }
 
@@ -134,13 +136,13 @@ static int
 receive_frames(FastPath *self, int fd, PyObject *connection)
 {
     Client client;
-    if (!find_http2_client(&client, fd, connection))
+    PyObject *session = GET(http2, session, connection);
+    Span begun = span_of(GET(session, _begun, session));
+    if (!find_http2_client(&client, fd, connection) || begun.size > (size_t)(self->in - self->buffers))
         return 0;
     ssize_t size = receive_from(connection, self->in);
     if (size <= 0)
         return is_early(size) ? 1 : pass_read_to_python(self, connection, size);
-    PyObject *session = GET(http2, session, connection);
-    Span begun = span_of(GET(session, _begun, session));
     append(self->in - begun.size, begun.at, begun.size);
     SET(session, _begun, session, self->no_bytes);
     SET(stream, progress_at, connection, self->now);
