@@ -366,7 +366,7 @@ class CertificateIssuer:
             receipt = await self._tell(ExpectedChallenge(ident, thumbprint, some))
             if receipt.waiting_for:
                 _log.warning(
-                    "some members are not ready to answer the ACME challenge yet",
+                    "some members have not confirmed the ACME challenge; ordering anyway",
                     members=receipt.waiting_for,
                 )
 
