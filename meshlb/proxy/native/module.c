@@ -20,17 +20,22 @@
 #include <sys/epoll.h>
 #include <sys/socket.h>
 
+/* Bytes, and the objects of Python. */
 #include "http1_syntax.h"
 #include "python_objects.h"
 #include "hpack_syntax.h"
 #include "http2_syntax.h"
 #include "tls.h"
+#include "sockets.h"
+
+/* What Python has decided about a request, and its exchange with the backend. */
 #include "sessions.h"
 #include "rewriting.h"
 #include "rate_limits.h"
 #include "flights.h"
-#include "sockets.h"
 #include "exchange.h"
+
+/* The clients, and the loop that serves them. */
 #include "http1_exchange.h"
 #include "http2_session.h"
 #include "http2_exchange.h"
@@ -39,7 +44,7 @@
 #include "tunnel.h"
 #include "event_loop.h"
 
-/* What tests compare with the parsers in Python ---------------------------------------------- */
+/* Functions by which tests compare this code with Python ------------------------------------- */
 
 PyDoc_STRVAR(read_request_doc,
              "read_request(chunk, cookies, app_cookies) -> "
