@@ -3,8 +3,8 @@
 static int
 FastPath_init(FastPath *self, PyObject *args, PyObject *kwargs)
 {
-    static char *names[] = {"reactor",  "clock",   "epoll",    "ration",
-                            "handlers", "changed", "rationed", "clock_offset_s", NULL};
+    static char *names[] = {"reactor", "clock",    "epoll",          "ration", "handlers",
+                            "changed", "rationed", "clock_offset_s", NULL};
     PyObject *reactor, *clock, *handlers, *changed, *rationed, *offset;
     int epoll_fd, ration_fd;
     if (!PyArg_ParseTupleAndKeywords(args, kwargs, "$OOiiO!O!OO:FastPath", names, &reactor, &clock,
@@ -12,7 +12,7 @@ FastPath_init(FastPath *self, PyObject *args, PyObject *kwargs)
                                      &changed, &rationed, &offset))
         return -1;
     if (self->handlers != NULL) {
-        PyErr_SetString(PyExc_RuntimeError, "made already");
+        PyErr_SetString(PyExc_RuntimeError, "already initialised");
         return -1;
     }
     self->clock_offset_s = offset == Py_None ? Py_NAN : PyFloat_AsDouble(offset);
@@ -108,7 +108,8 @@ receive_response(FastPath *self, Flight *flight)
     PyObject *upstream = flight->upstream; /* The handler of the event keeps it alive. */
     if (size < 0) {
         PyObject *error = PyObject_CallFunction(PyExc_OSError, "is", errno, strerror(errno));
-        int failed = error == NULL || resume_python(self, flight) < 0 || call(self, upstream, "broke_off", error) < 0;
+        int failed = error == NULL || resume_python(self, flight) < 0 ||
+                     call(self, upstream, "broke_off", error) < 0;
         Py_XDECREF(error);
         return failed ? -1 : 1;
     }
@@ -163,7 +164,7 @@ send_all_frames(FastPath *self)
     return 0;
 }
 
-/* The event mask less what the descriptor is watched for no longer; see `net.reactor`. */
+/* Returns the event mask without the events that are no longer watched; see `net.reactor`. */
 static uint32_t
 still_watched(FastPath *self, PyObject *fd, uint32_t mask)
 {
@@ -182,7 +183,7 @@ handle_event(FastPath *self, struct epoll_event *event)
         if (self->ends == ENDS_MAX)
             return 0;
         self->ends++;
-        if (ready & EPOLLIN) /* Who reads finds the end behind what has come before it. */
+        if (ready & EPOLLIN) /* The handler finds the end after the data before it. */
             ready &= ~(uint32_t)EPOLLRDHUP;
     }
     PyObject *fd = PyLong_FromLong(number);
@@ -255,14 +256,15 @@ poll_ready(FastPath *self, int timeout_ms)
     return 0;
 }
 
-/* Waits for the next event; 1 if there is one, and nobody else has something to do. */
+/* Waits for the next event; 1 if there is one, and no other task has work. */
 static int
 wait_for_more(FastPath *self, double until, int trio_fd)
 {
     double left_s = until - self->now_s;
     if (left_s <= 0)
         return 0;
-    int timeout_ms = left_s < DIRECT_POLL_S ? (int)(left_s * 1000) + 1 : (int)(DIRECT_POLL_S * 1000);
+    int timeout_ms =
+        left_s < DIRECT_POLL_S ? (int)(left_s * 1000) + 1 : (int)(DIRECT_POLL_S * 1000);
     struct pollfd both[] = {{self->epoll_fd, POLLIN, 0}, {trio_fd, POLLIN, 0}};
     int found;
     Py_BEGIN_ALLOW_THREADS
@@ -294,7 +296,8 @@ FastPath_serve(FastPath *self, PyObject *const *args, Py_ssize_t count)
             return NULL;
         if (self->is_synced || !(self->ready || timeout_ms) || trio_fd < 0)
             break;
-        /* Between two looks at trio, one system call both waits for the next events and fetches them. */
+        /* Between two looks at trio, one system call both waits for the next events and fetches
+         * them. */
         int looks = !self->ready || self->now_s >= look_at || self->now_s + YIELD_S_MAX >= until;
         if (looks) {
             if (!wait_for_more(self, until, trio_fd))
@@ -310,8 +313,9 @@ FastPath_serve(FastPath *self, PyObject *const *args, Py_ssize_t count)
     return PyLong_FromLong(self->ready);
 }
 
-PyDoc_STRVAR(leave_doc, "leave(fd) -> None\n\n"
-                         "Have Python go on with what is under way here for the client behind `fd`.");
+PyDoc_STRVAR(leave_doc,
+             "leave(fd) -> None\n\n"
+             "Have Python go on with what is under way here for the client behind `fd`.");
 
 static PyObject *
 FastPath_leave(FastPath *self, PyObject *number)
@@ -331,14 +335,14 @@ static PyMethodDef FastPath_methods[] = {
 };
 
 static PyMemberDef FastPath_members[] = {
-    {"ends", T_INT, offsetof(FastPath, ends), READONLY, "Connections that have ended in the last batch."},
+    {"ends", T_INT, offsetof(FastPath, ends), READONLY,
+     "Connections that have ended in the last batch."},
     {"failed", T_OBJECT, offsetof(FastPath, failed), READONLY, "Descriptor and handler."},
     {NULL, 0, 0, 0, NULL},
 };
 
 static PyTypeObject FastPath_Type = {
-    PyVarObject_HEAD_INIT(NULL, 0)
-    .tp_name = "meshlb.proxy._fast_path.FastPath",
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "meshlb.proxy._fast_path.FastPath",
     .tp_basicsize = sizeof(FastPath),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
     .tp_new = PyType_GenericNew,

@@ -1,7 +1,7 @@
 /* The part of an exchange that is the same for HTTP/1.1 and HTTP/2: everything about the backend.
  *
- * Functions that may leave their work to Python return 1 if they have done it, 0 if nothing has been
- * forwarded and Python has to, and -1 with an exception.
+ * Functions that may leave their work to Python return 1 if they have done it, 0 if nothing has
+ * been forwarded and Python has to, and -1 with an exception.
  */
 
 /* The client that has sent a request. */
@@ -16,9 +16,11 @@ static int
 find_client(Client *client, int fd, PyObject *connection, PyObject *context, PyObject *address,
             PyObject *secure)
 {
-    *client = (Client){fd, connection, context, address, (Sessions *)GET(context, sessions, context)};
+    *client =
+        (Client){fd, connection, context, address, (Sessions *)GET(context, sessions, context)};
     return Py_IS_TYPE(client->sessions, &Sessions_Type) && secure == client->sessions->secure &&
-           GET(context, draining, context) == Py_False && GET(context, parking, context) == Py_False &&
+           GET(context, draining, context) == Py_False &&
+           GET(context, parking, context) == Py_False &&
            GET(stream, backlog, connection) == Py_None && is_usable(connection);
 }
 
@@ -34,7 +36,8 @@ count_use(PyObject *backend, int by)
     return ADD_INTEGER(backend, connections, whole, by);
 }
 
-/* Returns whether requests wait for room at `whole`, a backend. Python wakes them when another leaves. */
+/* Returns whether requests wait for room at `whole`, a backend. Python wakes them when another
+ * leaves. */
 static int
 is_awaited(PyObject *whole)
 {
@@ -77,21 +80,23 @@ find_idle(FastPath *self, PyObject *backend, int is_repeatable)
         GET(stream, backlog, upstream) != Py_None || !is_plain(upstream))
         return NULL;
     char byte;
-    if (!is_repeatable && ((idle_s >= UNSTATED_IDLE_S && idle_s_max == Py_HUGE_VAL) ||
-                           recv((int)INTEGER(stream, fd, upstream), &byte, 1, MSG_PEEK) >= 0 || errno != EAGAIN))
+    if (!is_repeatable &&
+        ((idle_s >= UNSTATED_IDLE_S && idle_s_max == Py_HUGE_VAL) ||
+         recv((int)INTEGER(stream, fd, upstream), &byte, 1, MSG_PEEK) >= 0 || errno != EAGAIN))
         return NULL;
     return upstream;
 }
 
-/* Returns a new reference to a connection to the backend of `session` that is being opened; NULL: for
- * Python, or an exception. */
+/* Returns a new reference to a connection to the backend of `session` that is being opened; NULL:
+ * for Python, or an exception. */
 static PyObject *
 open_upstream(FastPath *self, PyObject *session, int is_in_pieces)
 {
     if (sync_reactor(self) < 0)
         return NULL;
-    PyObject *upstream = PyObject_CallMethod(PyTuple_GET_ITEM(session, CONNECTOR), "open", "OO",
-                                             PyTuple_GET_ITEM(session, BACKEND), boolean(is_in_pieces));
+    PyObject *upstream =
+        PyObject_CallMethod(PyTuple_GET_ITEM(session, CONNECTOR), "open", "OO",
+                            PyTuple_GET_ITEM(session, BACKEND), boolean(is_in_pieces));
     if (upstream == Py_None)
         Py_CLEAR(upstream);
     return upstream;
@@ -105,9 +110,11 @@ typedef struct {
     Flight *flight; /* Set once the backend has taken some of it. */
 } Outgoing;
 
-/* Sends a request to the backend of `session`, by `upstream` or, if that is NULL, by a new connection. */
+/* Sends a request to the backend of `session`, by `upstream` or, if that is NULL, by a new
+ * connection. */
 static int
-send_request(FastPath *self, const Client *client, PyObject *session, PyObject *upstream, Outgoing *outgoing)
+send_request(FastPath *self, const Client *client, PyObject *session, PyObject *upstream,
+             Outgoing *outgoing)
 {
     const Request *request = &outgoing->request;
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
@@ -148,8 +155,8 @@ static int
 follow_session(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
 {
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND), *whole = GET(backend, whole, backend);
-    if (GET(backend, takes_pinned, backend) != Py_True || GET(backend, spreads, whole) != Py_False ||
-        !has_room(self, whole))
+    if (GET(backend, takes_pinned, backend) != Py_True ||
+        GET(backend, spreads, whole) != Py_False || !has_room(self, whole))
         return PyErr_Occurred() ? -1 : 0;
     PyObject *upstream = find_idle(self, backend, outgoing->request.is_repeatable);
     if (upstream == NULL && PyList_GET_SIZE(GET(backend, idle, backend)))
@@ -176,7 +183,8 @@ may_be_too_large(PyObject *route, const Request *request)
 /* Completes what the backend gets, which `read_request` has begun in `out`; 0: for Python, or an
  * exception. `lines` describe the client: see `write_client`. */
 static int
-compose_request(FastPath *self, const Client *client, PyObject *route, PyObject *lines, Outgoing *outgoing)
+compose_request(FastPath *self, const Client *client, PyObject *route, PyObject *lines,
+                Outgoing *outgoing)
 {
     const Request *request = &outgoing->request;
     Span address = span_of(client->address);
@@ -225,8 +233,11 @@ has_id_parameter(Span head)
 {
     Span line = {head.at, head.size - field_lines(head).size};
     for (; line.size; line = without_first(line, 1))
-        for (Py_ssize_t i = 0; (*line.at == '?' || *line.at == '&') && i < PyTuple_GET_SIZE(ID_PARAMETERS_OBJECT); i++)
-            if (begins_with(without_first(line, 1), span_of(PyTuple_GET_ITEM(ID_PARAMETERS_OBJECT, i))))
+        for (Py_ssize_t i = 0;
+             (*line.at == '?' || *line.at == '&') && i < PyTuple_GET_SIZE(ID_PARAMETERS_OBJECT);
+             i++)
+            if (begins_with(without_first(line, 1),
+                            span_of(PyTuple_GET_ITEM(ID_PARAMETERS_OBJECT, i))))
                 return 1;
     return 0;
 }
@@ -250,14 +261,18 @@ forward_first_visit(FastPath *self, const Client *client, PyObject *lines, Outgo
 {
     Sessions *sessions = client->sessions;
     Span head = outgoing->head;
-    PyObject *visits = find_session(sessions, sessions->first_visits, &outgoing->request, span_of(client->address));
+    PyObject *visits = find_session(sessions, sessions->first_visits, &outgoing->request,
+                                    span_of(client->address));
     if (visits == NULL || !PyBytes_GET_SIZE(lines) || has_hint(head) || has_id_parameter(head) ||
-        has_id_field(head) || !compose_request(self, client, GET(visits, route, visits), lines, outgoing))
+        has_id_field(head) ||
+        !compose_request(self, client, GET(visits, route, visits), lines, outgoing))
         return PyErr_Occurred() ? -1 : 0;
-    if (next_visit(self, visits) == NULL && succeeded(PyObject_CallMethod(visits, "prepare", "O", self->now)) < 0)
+    if (next_visit(self, visits) == NULL &&
+        succeeded(PyObject_CallMethod(visits, "prepare", "O", self->now)) < 0)
         return -1;
     PyObject *visit = next_visit(self, visits);
-    int done = visit == NULL ? 0 : follow_session(self, client, PyTuple_GET_ITEM(visit, 0), outgoing);
+    int done =
+        visit == NULL ? 0 : follow_session(self, client, PyTuple_GET_ITEM(visit, 0), outgoing);
     if (done <= 0)
         return done < 0 ? -1 : succeeded(PyObject_CallMethod(visits, "put_back", NULL));
     outgoing->flight->cookie_lines = Py_NewRef(PyTuple_GET_ITEM(visit, 1));
@@ -270,8 +285,10 @@ static int
 forward_known(FastPath *self, const Client *client, PyObject *lines, Outgoing *outgoing)
 {
     Sessions *sessions = client->sessions;
-    PyObject *session = find_session(sessions, sessions->known, &outgoing->request, span_of(client->address));
-    if (session == NULL || PyLong_AsUnsignedLongLong(PyTuple_GET_ITEM(session, MOVES)) != moves_of(sessions) ||
+    PyObject *session =
+        find_session(sessions, sessions->known, &outgoing->request, span_of(client->address));
+    if (session == NULL ||
+        PyLong_AsUnsignedLongLong(PyTuple_GET_ITEM(session, MOVES)) != moves_of(sessions) ||
         self->now_s >= PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(session, UNTIL)) ||
         (PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(session, CHECK_LOGINS_FROM)) == -Py_HUGE_VAL &&
          has_hint(outgoing->head)) ||
@@ -305,7 +322,8 @@ forward_request(FastPath *self, const Client *client, Outgoing *outgoing)
     PyObject *lines = PyDict_GetItemWithError(client->sessions->clients, client->address);
     if (lines == NULL)
         return PyErr_Occurred() ? -1 : 0;
-    return (outgoing->request.session.size ? forward_known : forward_first_visit)(self, client, lines, outgoing);
+    return (outgoing->request.session.size ? forward_known : forward_first_visit)(self, client,
+                                                                                  lines, outgoing);
 }
 
 /* Sends the backend a piece of the request's body; Python continues unless all is taken. -1 with an
@@ -328,15 +346,16 @@ typedef struct {
     PyObject *counts;  /* The `Latest` of the backend. */
 } Piece;
 
-/* Returns whether an exchange may come to its end here. Python judges a backend's health, so it sees each
- * failure and the first response after one. It also wakes the requests that wait. */
+/* Returns whether an exchange may come to its end here. Python judges a backend's health, so it
+ * sees each failure and the first response after one. It also wakes the requests that wait. */
 static int
 may_end(PyObject *context, PyObject *backend, PyObject *counts)
 {
     return counts != NULL && PyList_GET_SIZE(GET(latest, ended, counts)) < ENDED_MAX &&
-           GET(context, draining, context) == Py_False && GET(context, parking, context) == Py_False &&
-           GET(backend, takes_pinned, backend) == Py_True && INTEGER(backend, failures, backend) == 0 &&
-           !is_awaited(GET(backend, whole, backend)) &&
+           GET(context, draining, context) == Py_False &&
+           GET(context, parking, context) == Py_False &&
+           GET(backend, takes_pinned, backend) == Py_True &&
+           INTEGER(backend, failures, backend) == 0 && !is_awaited(GET(backend, whole, backend)) &&
            PyList_GET_SIZE(GET(backend, idle, backend)) < IDLE_CONNECTIONS_MAX;
 }
 
@@ -360,7 +379,8 @@ read_first_piece(FastPath *self, Flight *flight, size_t size, Piece *piece)
     Edits edits;
     if (!read_edits(GET(route, response_edits, route), &edits))
         return 0;
-    Span cookie_lines = flight->cookie_lines == NULL ? (Span){"", 0} : span_of(flight->cookie_lines);
+    Span cookie_lines =
+        flight->cookie_lines == NULL ? (Span){"", 0} : span_of(flight->cookie_lines);
     ResponseTerms terms = {!flight->is_head, flight->is_last, time(NULL), &edits, cookie_lines};
     char *end = read_response(self->in, size, &terms, self->out, response);
     if (end == NULL || response->status >= FAILURE_STATUS_MIN ||
@@ -384,7 +404,8 @@ read_piece(FastPath *self, Flight *flight, size_t size, Piece *piece)
 {
     PyObject *backend = PyTuple_GET_ITEM(flight->session, BACKEND);
     PyObject *requests = GET(context, requests, flight->context);
-    piece->counts = PyDict_GetItemWithError(GET(requests, latest, requests), GET(backend, whole, backend));
+    piece->counts =
+        PyDict_GetItemWithError(GET(requests, latest, requests), GET(backend, whole, backend));
     if (!size || !may_end(flight->context, backend, piece->counts))
         return 0;
     piece->head = (Span){"", 0};
@@ -417,21 +438,24 @@ count_exchange(FastPath *self, const Flight *flight, PyObject *counts)
     if (response->status == QUICK_STATUS && took_s <= QUICK_S && !flight->body_bytes &&
         flight->answered_at == self->now_s)
         return ADD_INTEGER(latest, quick, counts, 1) < 0 ||
-                       SET_NUMBER(latest, quick_s, counts, NUMBER(latest, quick_s, counts) + took_s) < 0
+                       SET_NUMBER(latest, quick_s, counts,
+                                  NUMBER(latest, quick_s, counts) + took_s) < 0
                    ? -1
                    : ADD_INTEGER(latest, quick_bytes, counts, response->body_bytes);
     PyObject *all = GET(latest, ended, counts);
-    PyObject *ended = Py_BuildValue("(iddOnn)", response->status, flight->asked_at, flight->answered_at,
-                                    self->now, (Py_ssize_t)flight->body_bytes, (Py_ssize_t)response->body_bytes);
+    PyObject *ended =
+        Py_BuildValue("(iddOnn)", response->status, flight->asked_at, flight->answered_at,
+                      self->now, (Py_ssize_t)flight->body_bytes, (Py_ssize_t)response->body_bytes);
     int result = ended == NULL ? -1 : PyList_Append(all, ended);
     Py_XDECREF(ended);
     if (result < 0 || PyList_GET_SIZE(all) < ENDED_MAX)
         return result;
-    return succeeded(PyObject_CallMethod(GET(context, requests, flight->context), "take", "O", counts));
+    return succeeded(
+        PyObject_CallMethod(GET(context, requests, flight->context), "take", "O", counts));
 }
 
-/* Ends a flight whose response is complete: counts and logs it, and releases its backend's connection.
- * -1 with an exception. */
+/* Ends a flight whose response is complete: counts and logs it, and releases its backend's
+ * connection. -1 with an exception. */
 static int
 end_exchange(FastPath *self, Flight *flight, PyObject *counts)
 {
@@ -445,14 +469,15 @@ end_exchange(FastPath *self, Flight *flight, PyObject *counts)
     SET(upstream, reused, upstream, Py_True);
     SET(stream, progress_at, connection, self->now);
     if (!failed && GET(context, access_log, flight->context) != Py_None) {
-        line = Py_BuildValue("(y#Oiddn)", flight->head, (Py_ssize_t)flight->head_bytes, flight->session,
-                             response->status, flight->asked_at, flight->answered_at,
-                             (Py_ssize_t)response->body_bytes);
+        line = Py_BuildValue("(y#Oiddn)", flight->head, (Py_ssize_t)flight->head_bytes,
+                             flight->session, response->status, flight->asked_at,
+                             flight->answered_at, (Py_ssize_t)response->body_bytes);
         failed = line == NULL;
     }
     end_flight(self, flight);
     failed = failed ||
-             (closes ? call(self, upstream, "close", NULL) : PyList_Append(GET(backend, idle, backend), upstream)) < 0 ||
+             (closes ? call(self, upstream, "close", NULL)
+                     : PyList_Append(GET(backend, idle, backend), upstream)) < 0 ||
              (is_new && !closes && call(self, upstream, "prepare", NULL) < 0) ||
              (line != NULL && call(self, connection, "log", line) < 0);
     Py_XDECREF(line);

@@ -1,7 +1,7 @@
 /* The state of the fast path in one reactor, and its flights: the exchanges that it carries.
  *
- * Python has no object for a flight. Before it looks at a connection's requests, it takes them over:
- * see `resume_python`.
+ * Python has no object for a flight. Before it looks at a connection's requests, it takes them
+ * over: see `resume_python`.
  */
 
 /* The stream of an HTTP/2 request; see `http2_session.StreamState`. */
@@ -39,7 +39,8 @@ typedef struct {
     unsigned long batch;
     int is_synced; /* The reactor knows the batch and its time: a handler has been called. */
     int ready, next, ends;
-    Flight **flights; /* By descriptor: the flight of a backend's, and the latest one of a client's. */
+    Flight *
+        *flights; /* By descriptor: the flight of a backend's, and the latest one of a client's. */
     size_t room;
     Flight *unused;
     struct epoll_event *events;
@@ -56,7 +57,8 @@ static int
 make_buffers(FastPath *self)
 {
     size_t frame_bytes = FRAME_HEAD_BYTES + FRAME_BYTES_MAX;
-    size_t sizes[] = {frame_bytes, READ_BYTES, out_bytes(), READ_BYTES, 2 * frame_bytes, key_bytes()};
+    size_t sizes[] = {frame_bytes, READ_BYTES,      out_bytes(),
+                      READ_BYTES,  2 * frame_bytes, key_bytes()};
     char **starts[] = {&self->in, &self->out, &self->translated, &self->strings, &self->key};
     size_t total = 0;
     for (size_t i = 0; i < Py_ARRAY_LENGTH(sizes); i++)
@@ -93,8 +95,8 @@ make_room(FastPath *self, int fd)
     return 0;
 }
 
-/* Makes sure that `begin_flight` cannot fail for these descriptors and a head of `head_bytes`; 0: there is
- * no memory. */
+/* Makes sure that `begin_flight` cannot fail for these descriptors and a head of `head_bytes`; 0:
+ * there is no memory. */
 static int
 reserve_flight(FastPath *self, int client_fd, int upstream_fd, size_t head_bytes)
 {
@@ -117,9 +119,14 @@ begin_flight(FastPath *self, int client_fd, int upstream_fd, Span head)
 {
     Flight *flight = self->unused, *earlier = self->flights[client_fd];
     self->unused = flight->next;
-    *flight = (Flight){.asked_at = self->now_s, .batch = self->batch, .client_fd = client_fd,
-                       .upstream_fd = upstream_fd, .head = flight->head, .head_bytes = head.size,
-                       .room_bytes = flight->room_bytes, .next = earlier};
+    *flight = (Flight){.asked_at = self->now_s,
+                       .batch = self->batch,
+                       .client_fd = client_fd,
+                       .upstream_fd = upstream_fd,
+                       .head = flight->head,
+                       .head_bytes = head.size,
+                       .room_bytes = flight->room_bytes,
+                       .next = earlier};
     memcpy(flight->head, head.at, head.size);
     if (earlier != NULL)
         earlier->previous = flight;
@@ -130,7 +137,8 @@ static void
 end_flight(FastPath *self, Flight *flight)
 {
     self->flights[flight->upstream_fd] = NULL;
-    *(flight->previous == NULL ? &self->flights[flight->client_fd] : &flight->previous->next) = flight->next;
+    *(flight->previous == NULL ? &self->flights[flight->client_fd] : &flight->previous->next) =
+        flight->next;
     if (flight->next != NULL)
         flight->next->previous = flight->previous;
     Py_CLEAR(flight->connection);
@@ -142,7 +150,8 @@ end_flight(FastPath *self, Flight *flight)
     self->unused = flight;
 }
 
-/* Tells the reactor of the batch, before any code of Python runs that may use it; -1 with an exception. */
+/* Tells the reactor of the batch, before any code of Python runs that may use it; -1 with an
+ * exception. */
 static int
 sync_reactor(FastPath *self)
 {
@@ -156,7 +165,8 @@ sync_reactor(FastPath *self)
     return failed ? -1 : 0;
 }
 
-/* Calls a method that may use the reactor; -1 with an exception. A tuple stands for several arguments. */
+/* Calls a method that may use the reactor; -1 with an exception. A tuple stands for several
+ * arguments. */
 static int
 call(FastPath *self, PyObject *object, const char *method, PyObject *argument)
 {
@@ -196,22 +206,23 @@ describe_flight(const Flight *flight, Span unsent)
     const Response *response = &flight->response;
     PyObject *begun = Py_NewRef(Py_None);
     if (flight->is_answering)
-        Py_SETREF(begun, PyObject_CallFunction(BegunResponse_OBJECT, "idnOndO", response->status,
-                                               flight->answered_at, (Py_ssize_t)response->body_bytes,
-                                               boolean(response->rest.is_chunked),
-                                               (Py_ssize_t)response->rest.left_bytes, idle_s_max(response),
-                                               boolean(!response->closes)));
+        Py_SETREF(begun, PyObject_CallFunction(
+                             BegunResponse_OBJECT, "idnOndO", response->status, flight->answered_at,
+                             (Py_ssize_t)response->body_bytes, boolean(response->rest.is_chunked),
+                             (Py_ssize_t)response->rest.left_bytes, idle_s_max(response),
+                             boolean(!response->closes)));
     return begun == NULL
                ? NULL
-               : PyObject_CallFunction(BegunExchange_OBJECT, "y#nOOny#OOdkN", flight->head,
-                                       (Py_ssize_t)flight->head_bytes, (Py_ssize_t)flight->body_bytes,
-                                       boolean(!flight->rest.is_over), boolean(flight->rest.is_chunked),
-                                       (Py_ssize_t)flight->rest.left_bytes, unsent.at, (Py_ssize_t)unsent.size,
-                                       flight->upstream, flight->session, flight->asked_at, flight->batch, begun);
+               : PyObject_CallFunction(
+                     BegunExchange_OBJECT, "y#nOOny#OOdkN", flight->head,
+                     (Py_ssize_t)flight->head_bytes, (Py_ssize_t)flight->body_bytes,
+                     boolean(!flight->rest.is_over), boolean(flight->rest.is_chunked),
+                     (Py_ssize_t)flight->rest.left_bytes, unsent.at, (Py_ssize_t)unsent.size,
+                     flight->upstream, flight->session, flight->asked_at, flight->batch, begun);
 }
 
-/* Ends `flight` and lets Python continue with it; -1 with an exception. `unsent` is for the backend, or
- * for the client once the response has begun. */
+/* Ends `flight` and lets Python continue with it; -1 with an exception. `unsent` is for the
+ * backend, or for the client once the response has begun. */
 static int
 resume_python_with(FastPath *self, Flight *flight, Span unsent)
 {
@@ -219,7 +230,8 @@ resume_python_with(FastPath *self, Flight *flight, Span unsent)
     PyObject *connection = Py_NewRef(flight->connection), *begun = describe_flight(flight, unsent);
     if (begun != NULL && stream->id)
         begun = Py_BuildValue("(Nkllll)", begun, (unsigned long)stream->id, stream->send_window,
-                              stream->receive_window, stream->window_bytes, stream->unacknowledged_bytes);
+                              stream->receive_window, stream->window_bytes,
+                              stream->unacknowledged_bytes);
     else if (begun != NULL)
         begun = Py_BuildValue("(N)", begun);
     end_flight(self, flight);

@@ -1,8 +1,8 @@
 /* HPACK (RFC 7541): decodes the header block of a request, and encodes that of a response.
  *
- * The dynamic table stays in Python's `hpack.Decoder`. A block is decoded without changing it, and
- * `commit_block` changes it afterwards. So until then Python can still decode the same block, and it
- * alone says what is wrong with a malformed one.
+ * The dynamic table stays in Python's `hpack.Decoder`. A block is decoded without changing it,
+ * and `commit_block` changes it afterwards. So until then Python can still decode the same block,
+ * and it alone says what is wrong with a malformed one.
  */
 
 /* Fields of one block, of which browsers use one for each cookie; more are for Python. */
@@ -15,9 +15,12 @@
 
 static Field static_table[STATIC_FIELDS];
 
-/* The Huffman code is canonical: the codes of one length are consecutive, in the order of their symbols. */
+/* The Huffman code is canonical: the codes of one length are consecutive, in the order of their
+ * symbols. */
 static struct {
-    struct { uint8_t symbol, bits; } short_codes[1 << HUFFMAN_SHORT_BITS]; /* 0 bits: a longer one. */
+    struct {
+        uint8_t symbol, bits;
+    } short_codes[1 << HUFFMAN_SHORT_BITS]; /* 0 bits: a longer one. */
     uint32_t first_code[HUFFMAN_BITS_MAX + 1], count[HUFFMAN_BITS_MAX + 1];
     uint16_t first_place[HUFFMAN_BITS_MAX + 1], symbols[HUFFMAN_SYMBOLS];
 } huffman;
@@ -42,7 +45,8 @@ fill_hpack_tables(void)
         for (int symbol = 0; symbol < HUFFMAN_SYMBOLS; symbol++) {
             if (lengths[symbol] != bits)
                 continue;
-            for (int rest = 0; bits <= HUFFMAN_SHORT_BITS && rest < 1 << (HUFFMAN_SHORT_BITS - bits); rest++) {
+            for (int rest = 0;
+                 bits <= HUFFMAN_SHORT_BITS && rest < 1 << (HUFFMAN_SHORT_BITS - bits); rest++) {
                 huffman.short_codes[code << (HUFFMAN_SHORT_BITS - bits) | rest].symbol = symbol;
                 huffman.short_codes[code << (HUFFMAN_SHORT_BITS - bits) | rest].bits = bits;
             }
@@ -70,7 +74,8 @@ unpack_huffman(Span packed, char *to)
         if (!bits) {
             uint32_t number;
             bits = HUFFMAN_SHORT_BITS + 1;
-            while ((number = (window >> (64 - bits)) - huffman.first_code[bits]) >= huffman.count[bits])
+            while ((number = (window >> (64 - bits)) - huffman.first_code[bits]) >=
+                   huffman.count[bits])
                 bits++; /* The code is complete, so any 30 bits begin with one. */
             symbol = huffman.symbols[huffman.first_place[bits] + number];
         }
@@ -143,7 +148,8 @@ static inline Field
 table_entry(const Block *block, size_t place)
 {
     size_t old_count = PyList_GET_SIZE(block->table);
-    return place < old_count ? field_of(PyList_GET_ITEM(block->table, place)) : block->added[place - old_count];
+    return place < old_count ? field_of(PyList_GET_ITEM(block->table, place))
+                             : block->added[place - old_count];
 }
 
 /* Finds the field that has `index` in one of the two tables; 0: for Python. */
@@ -162,7 +168,8 @@ static void
 add_entry(Block *block, Field field)
 {
     size_t count = PyList_GET_SIZE(block->table) + block->added_count;
-    while (block->table_bytes > block->room_bytes - entry_bytes(field) && block->evicted_count < count)
+    while (block->table_bytes > block->room_bytes - entry_bytes(field) &&
+           block->evicted_count < count)
         block->table_bytes -= entry_bytes(table_entry(block, block->evicted_count++));
     if (entry_bytes(field) <= block->room_bytes) {
         block->added[block->added_count++] = field;
@@ -171,7 +178,8 @@ add_entry(Block *block, Field field)
     block->changes_table = 1;
 }
 
-/* Decodes `text` as `decoder` would; 0: for Python. `strings` has room for twice the size of `text`. */
+/* Decodes `text` as `decoder` would; 0: for Python. `strings` has room for twice the size of
+ * `text`. */
 static int
 decode_block(PyObject *decoder, Span text, char *strings, Block *block)
 {
@@ -218,7 +226,8 @@ commit_block(PyObject *decoder, const Block *block)
         SET_INTEGER(decoder, _table_bytes, decoder, block->table_bytes) < 0)
         return -1;
     PyObject *remembered = GET(decoder, _decoded, decoder);
-    return PyDict_GET_SIZE(remembered) ? succeeded(PyObject_CallMethod(remembered, "forget", NULL)) : 0;
+    return PyDict_GET_SIZE(remembered) ? succeeded(PyObject_CallMethod(remembered, "forget", NULL))
+                                       : 0;
 }
 
 static inline char *

@@ -1,14 +1,15 @@
 /* The client's side of an exchange of HTTP/1.1; see `http1.py`.
  *
- * While a connection has a flight, its phase is FAST. For the results of functions, see `exchange.h`.
+ * While a connection has a flight, its phase is FAST. For the results of functions, see
+ * `exchange.h`.
  */
 
 /* Answers `request` as Python has answered the last one of this client, which is beyond a limit. */
 static int
 refuse_again(FastPath *self, const Client *client, const Request *request)
 {
-    if (!PyDict_GET_SIZE(client->sessions->refused) || !request->rest.is_over || request->body.size ||
-        request->is_last)
+    if (!PyDict_GET_SIZE(client->sessions->refused) || !request->rest.is_over ||
+        request->body.size || request->is_last)
         return 0;
     PyObject *refused = find_refused(client->sessions, request, span_of(client->address));
     if (refused == NULL || self->now_s >= NUMBER(refused, until, refused))
@@ -18,7 +19,8 @@ refuse_again(FastPath *self, const Client *client, const Request *request)
     SET(stream, progress_at, client->connection, self->now);
     SET(connection, _phase_since, client->connection, self->now);
     Span unsent = send_some(client->connection, span_of(GET(refused, answer, refused)));
-    return unsent.size && call_with_bytes(self, client->connection, "send_rest", unsent) < 0 ? -1 : 1;
+    return unsent.size && call_with_bytes(self, client->connection, "send_rest", unsent) < 0 ? -1
+                                                                                             : 1;
 }
 
 /* Passes the result of a read, `size` bytes in `in`, to the Python object of a client. */
@@ -58,7 +60,9 @@ receive_request(FastPath *self, int fd, PyObject *connection)
         return done < 0 ? -1 : pass_read_to_python(self, connection, size);
     SET(connection, phase, connection, FAST_OBJECT);
     SET(stream, progress_at, connection, self->now);
-    return outgoing.unsent.size && resume_python_with(self, outgoing.flight, outgoing.unsent) < 0 ? -1 : 1;
+    return outgoing.unsent.size && resume_python_with(self, outgoing.flight, outgoing.unsent) < 0
+               ? -1
+               : 1;
 }
 
 /* Reads on in the body of a flight's request. */
@@ -92,9 +96,10 @@ deliver_by_http1(FastPath *self, Flight *flight, const Piece *piece)
     int is_last = flight->is_last, may_send_more = flight->body_bytes > 0;
     SET(connection, _phase_since, connection, self->now);
     SET(connection, phase, connection, HEAD_OBJECT);
-    int failed = end_exchange(self, flight, piece->counts) < 0 ||
-                 (unsent.size && call_with_bytes(self, connection, "send_rest", unsent) < 0) ||
-                 (is_last && call(self, connection, "end_after_response", boolean(may_send_more)) < 0);
+    int failed =
+        end_exchange(self, flight, piece->counts) < 0 ||
+        (unsent.size && call_with_bytes(self, connection, "send_rest", unsent) < 0) ||
+        (is_last && call(self, connection, "end_after_response", boolean(may_send_more)) < 0);
     Py_DECREF(connection);
     return failed ? -1 : 1;
 }

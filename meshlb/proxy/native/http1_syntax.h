@@ -1,7 +1,7 @@
-/* The usual request and response of HTTP/1.1: what they say, and what is forwarded of them.
+/* Reads ordinary requests and responses of HTTP/1.1, and writes what is forwarded of them.
  *
- * This file knows bytes alone, and nothing of Python. It reads a part of the grammar
- * of `core.protocols`, and writes what that would write; everything else it leaves "for Python".
+ * This file knows bytes alone, and nothing of Python. It reads a part of the grammar of
+ * `core.protocols`, and writes what that would write; everything else it leaves "for Python".
  */
 
 #include <stdint.h>
@@ -9,23 +9,24 @@
 #include <string.h>
 #include <time.h>
 
-/* Limits that Python states; `python_objects.h` asks it for them. */
+/* Limits that Python defines; `python_objects.h` fetches them. */
 static struct {
     long fields_max;
     long session_bytes_max;
 } heads;
 
-/* Digits of a length; longer ones are for Python. */
+/* The most digits of a length; longer ones are for Python. */
 #define LENGTH_DIGITS 15
-/* Cookies of one request that decide: pools of a host have one each, some of them two. */
+/* The most cookies of a request that identify sessions: each pool of a host has one or two. */
 #define COOKIES_MAX 16
 /* What `proxy.routes.Route.session` puts in front of cookies: an id, a method and an address. */
 #define ROUTE_KEY_BYTES_MAX 96
-/* Fields that a route may remove from a head. */
+/* The most fields that a route may remove from a head. */
 #define REMOVED_MAX 32
-/* Cookie fields of one request; HTTP/1.1 has one, but some proxies and libraries write several. */
+/* The most Cookie fields of a request; HTTP/1.1 has one, but some proxies and libraries write
+ * several. */
 #define COOKIE_FIELDS_MAX 8
-/* Fields of a request in which proxies tell of its client; clouds and CDNs send half a dozen. */
+/* The most X-Forwarded-* fields of a request; clouds and CDNs send half a dozen. */
 #define FORWARDED_MAX 12
 
 enum { TOKEN = 1, VALUE = 2, TARGET = 4, HOST = 8, DIGIT = 16, HEX = 32, SIGN = 64, LOWER = 128 };
@@ -78,7 +79,8 @@ equals(Span one, Span other)
     return one.size == other.size && !memcmp(one.at, other.at, one.size);
 }
 
-/* Returns the first byte from `p` on that is not of the kind VALUE. It looks at eight bytes at a time. */
+/* Returns the first byte from `p` on that is not of the kind VALUE. It looks at eight bytes at a
+ * time. */
 static inline const char *
 skip_value(const char *p, const char *end)
 {
@@ -110,7 +112,7 @@ without_blanks(Span text)
     return text;
 }
 
-/* Whether `name` is `lower`, in whatever case; `lower` has letters and hyphens only. */
+/* Returns whether `name` is `lower`, in whatever case; `lower` has letters and hyphens only. */
 static inline int
 is_named(Span name, const char *lower, size_t size)
 {
@@ -175,8 +177,10 @@ next_field(Span *lines, Field *field)
 {
     if (lines->size <= 2)
         return 0;
-    const char *end = memchr(lines->at, '\r', lines->size), *colon = memchr(lines->at, ':', lines->size);
-    *field = (Field){{lines->at, colon - lines->at}, without_blanks((Span){colon + 1, end - colon - 1})};
+    const char *end = memchr(lines->at, '\r', lines->size),
+               *colon = memchr(lines->at, ':', lines->size);
+    *field =
+        (Field){{lines->at, colon - lines->at}, without_blanks((Span){colon + 1, end - colon - 1})};
     *lines = without_first(*lines, end + 2 - lines->at);
     return 1;
 }
@@ -223,7 +227,7 @@ read_options(Span value, int *options)
     return 0;
 }
 
-/* Whether a login of this kind belongs to its connection. */
+/* Returns whether a login of this kind belongs to its connection. */
 static int
 logs_in(Span scheme)
 {
@@ -234,7 +238,7 @@ logs_in(Span scheme)
 /* What is still to come of a body. */
 typedef struct {
     int is_chunked, is_over;
-    size_t left_bytes; /* Of all; of the present chunk, with its CRLF: 0 before the next one. */
+    size_t left_bytes; /* Of the body, or of the current chunk with its CRLF; 0 between chunks. */
 } Rest;
 
 /* Reads on in a chunked body. 1: it has ended; 0: more is to come; -1: for Python, as there are
@@ -276,8 +280,8 @@ read_chunks(size_t *left_bytes, const char *p, const char *end, char **content)
     }
 }
 
-/* Reads on in a body; 0: for Python, and then `rest` is as it was. The content of chunks is
- * written to `*content`, which moves on, unless that is NULL. */
+/* Reads on in a body; 0: for Python, and then `rest` is as it was. The content of chunks is written
+ * to `*content`, which moves on, unless that is NULL. */
 static int
 read_body(Rest *rest, const char *p, const char *end, char **content)
 {
@@ -309,7 +313,7 @@ lower_case(char c)
     return c >= 'A' && c <= 'Z' ? c | 0x20 : c;
 }
 
-/* `disguised`: also what is one of the names once each sign is a hyphen. */
+/* Returns whether `edits` remove a field. With `disguised`, any punctuation matches a hyphen. */
 static int
 is_removed(const Edits *edits, Span name, int disguised)
 {
@@ -340,19 +344,19 @@ typedef struct {
 } CookieNames;
 
 typedef struct {
-    Span method;       /* With the space behind it. */
-    Span path;         /* The target without its query. */
+    Span method; /* With the space behind it. */
+    Span path;   /* The target without its query. */
     Span host;
-    Span session;      /* As `known_sessions.session_of`. */
-    Span body;         /* As much of it as has come. */
-    Rest rest;         /* Of the body. */
+    Span session; /* Does as `known_sessions.session_of`. */
+    Span body;    /* As much of it as has come. */
+    Rest rest;    /* What is to come of the body. */
     int is_repeatable;
-    int is_last;       /* On its connection. */
-    int is_head;       /* Its response has no body. */
-    Field forwarded[FORWARDED_MAX]; /* X-Forwarded-*, of which it depends on the client what becomes. */
+    int is_last;                    /* It is the last request on its connection. */
+    int is_head;                    /* Its response has no body. */
+    Field forwarded[FORWARDED_MAX]; /* X-Forwarded-*, which only a trusted proxy may send. */
     int forwarded_count;
-    int has_forwarded; /* Likewise, of Forwarded. */
-    char *key; /* Room for what a route puts there, and for `session` behind it. */
+    int has_forwarded; /* It has a Forwarded field. */
+    char *key;         /* Room for what a route puts there, and for `session` behind it. */
 } Request;
 
 static inline size_t
@@ -367,14 +371,15 @@ begins_with(Span text, Span with)
     return text.size >= with.size && !memcmp(text.at, with.at, with.size);
 }
 
-/* Whether a cookie is called `name+POOL`, because another pool has the cookie called `name`. */
+/* Returns whether a cookie is called `name+POOL`, because another pool has the cookie called
+ * `name`. */
 static inline int
 has_pool_suffix(Span key, Span name)
 {
     return key.size > name.size && key.at[name.size] == '+' && begins_with(key, name);
 }
 
-/* The place of a cookie among those that decide, in the order of `session_of`; -1: it does not. */
+/* Returns the place of a cookie in the order of `session_of`; -1 if it identifies no session. */
 static int
 place_of(Span key, CookieNames names)
 {
@@ -391,13 +396,17 @@ place_of(Span key, CookieNames names)
     return -1;
 }
 
-/* Cookies that decide, in the order of `session_of`. */
+/* The cookies that identify sessions, in the order of `session_of`. */
 typedef struct {
-    struct { Span name, value; int place; } at[COOKIES_MAX]; /* `name` of an application's. */
+    struct {
+        Span name, value;
+        int place;
+    } at[COOKIES_MAX]; /* `name` of an application's. */
     int count;
 } Taken;
 
-/* Writes a Cookie field less the load-balancer cookies, and notes those that decide; NULL: for Python. */
+/* Writes a Cookie field without the load-balancer cookies, and notes those that identify sessions;
+ * NULL: for Python. */
 static char *
 write_cookie(Span field, CookieNames names, char *out, Taken *taken)
 {
@@ -468,14 +477,14 @@ write_cookies(const Span *fields, int count, CookieNames names, char *out, Reque
     return out;
 }
 
-/* The method at `p`, with the blank behind it; 0: for Python. */
+/* Returns the length of the method at `p`, with the blank behind it; 0: for Python. */
 static size_t
 read_method(const char *p, int *is_idempotent)
 {
     static const struct {
         const char *name;
         int is_idempotent;
-    } usual[] = {{"GET ", 1},   {"POST ", 0}, {"PUT ", 1},    {"PATCH ", 0},
+    } usual[] = {{"GET ", 1},    {"POST ", 0}, {"PUT ", 1},    {"PATCH ", 0},
                  {"DELETE ", 1}, {"HEAD ", 1}, {"OPTIONS ", 1}};
     for (size_t i = 0; i < sizeof(usual) / sizeof(*usual); i++) {
         size_t size = strlen(usual[i].name);
@@ -503,7 +512,7 @@ read_length(Span value)
     return length;
 }
 
-/* Notes a field in which a proxy may tell of the client; 0: for Python. */
+/* Notes a field in which a proxy may describe the client; 0: for Python. */
 static int
 note_forwarded(Request *request, Span name, Span value)
 {
@@ -511,14 +520,14 @@ note_forwarded(Request *request, Span name, Span value)
         if (request->forwarded[i].name.size == name.size)
             for (size_t at = 0; (request->forwarded[i].name.at[at] | 0x20) == (name.at[at] | 0x20);)
                 if (++at == name.size)
-                    return 0; /* Twice the same. */
+                    return 0; /* The field occurs twice. */
     if (request->forwarded_count == FORWARDED_MAX)
         return 0;
     request->forwarded[request->forwarded_count++] = (Field){name, without_blanks(value)};
     return 1;
 }
 
-/* Writes for `proxy`, whose word counts, what `Forwarding.lines` does; NULL: for Python. */
+/* Does as `Forwarding.lines` for a trusted `proxy`; NULL: for Python. */
 static char *
 write_forwarded(char *to, const Request *request, Span proxy)
 {
@@ -541,7 +550,7 @@ write_forwarded(char *to, const Request *request, Span proxy)
         const Field *field = &request->forwarded[i];
         if (NAMED(field->name, "x-forwarded-for"))
             continue;
-        int is_inside = 0; /* A word. */
+        int is_inside = 0; /* The last byte was a letter. */
         for (size_t at = 0; at < field->name.size; at++) {
             char lower = lower_case(field->name.at[at]);
             int is_letter = lower >= 'a' && lower <= 'z';
@@ -559,8 +568,8 @@ write_forwarded(char *to, const Request *request, Span proxy)
     return APPEND(to, "\r\n");
 }
 
-/* Whether an application may take the field for another one that Python looks at; see `hyphenated` of
- * `core.protocols.fields`. */
+/* Returns whether an application may take the field for another one that Python looks at; see
+ * `hyphenated` of `core.protocols.fields`. */
 static int
 is_disguised(Span name)
 {
@@ -575,7 +584,7 @@ is_disguised(Span name)
     return 0;
 }
 
-/* As `PROXY_FIELDS` of `core.protocols.fields`. */
+/* Returns whether `name` matches `PROXY_FIELDS` of `core.protocols.fields`. */
 static int
 is_between_proxies(Span name)
 {
@@ -585,8 +594,8 @@ is_between_proxies(Span name)
             is_named(name, "proxy-authentication-info", 25));
 }
 
-/* Reads `chunk`, a request with nothing behind it, whose body may go on. Writes its head to `out` as
- * `RequestHead.line` and `forward` have it; returns the end of that, or NULL: for Python. */
+/* Reads `chunk`, a request with nothing behind it, whose body may go on. Writes its head to `out`
+ * as `RequestHead.line` and `forward` have it; returns the end of that, or NULL: for Python. */
 static char *
 read_request(const char *chunk, size_t size, CookieNames names, char *out, Request *request)
 {
@@ -735,11 +744,11 @@ typedef struct {
     int status;
     int idle_s; /* What Keep-Alive states; 0: nothing. */
     int may_begin_login;
-    int names_place; /* See `prefixes`. */
-    int is_coded;    /* As Content-Encoding says. */
-    Span kind;       /* Content-Type. */
-    int closes; /* The backend, its connection. */
-    size_t body_bytes; /* That have come. */
+    int names_place;   /* See `prefixes`. */
+    int is_coded;      /* As Content-Encoding says. */
+    Span kind;         /* Content-Type. */
+    int closes;        /* The backend closes its connection. */
+    size_t body_bytes; /* How many have arrived. */
     Rest rest;
 } Response;
 
@@ -771,7 +780,8 @@ read_idle(Span value)
 static char *
 write_date(char *to, time_t at_s)
 {
-    static const char days[] = "SunMonTueWedThuFriSat", months[] = "JanFebMarAprMayJunJulAugSepOctNovDec";
+    static const char days[] = "SunMonTueWedThuFriSat",
+                      months[] = "JanFebMarAprMayJunJulAugSepOctNovDec";
     static char line[64];
     static time_t written = -1;
     static size_t size;
@@ -786,7 +796,7 @@ write_date(char *to, time_t at_s)
     return append(to, line, size);
 }
 
-/* Whether a field of a response is the proxy's own affair: the client does not get it. */
+/* Returns whether a field of a response is meant for the proxy, and not for the client. */
 static int
 is_for_proxy(Span name)
 {
@@ -794,7 +804,7 @@ is_for_proxy(Span name)
            is_between_proxies(name);
 }
 
-/* Whether a challenge may ask for a login of the connection. */
+/* Returns whether a challenge may ask for a login of the connection. */
 static int
 may_log_in(Span value)
 {
@@ -804,8 +814,8 @@ may_log_in(Span value)
     return 0;
 }
 
-/* Writes the status line at `*at`, which goes on as that of HTTP/1.1, and moves `*at` behind it; NULL:
- * for Python. */
+/* Writes the status line at `*at`, as that of HTTP/1.1, and moves `*at` behind it; NULL: for
+ * Python. */
 static char *
 write_status(const char **at, const char *end, char *out, int *status)
 {
@@ -816,7 +826,7 @@ write_status(const char **at, const char *end, char *out, int *status)
         if (!is_kind(p[i], DIGIT))
             return NULL;
     *status = (p[9] - '0') * 100 + (p[10] - '0') * 10 + (p[11] - '0');
-    if (*status < 200 || *status == 426) /* Upgrade Required says what is. */
+    if (*status < 200 || *status == 426) /* Its Upgrade field has to be forwarded. */
         return NULL;
     out = APPEND(out, "HTTP/1.1");
     out = append(out, p + 8, 4);
@@ -833,8 +843,8 @@ write_status(const char **at, const char *end, char *out, int *status)
     return append(out, reason, *at - reason);
 }
 
-/* Writes `cookie_lines` behind the field `lines` of a response, with the line that keeps caches from
- * giving the cookie to others where one is needed; see `ResponseHead.guard`. */
+/* Writes `cookie_lines` behind the field `lines` of a response, with the line that keeps caches
+ * from giving the cookie to others where one is needed; see `ResponseHead.guard`. */
 static char *
 write_cookie_lines(char *to, Span lines, Span cookie_lines)
 {
@@ -853,22 +863,24 @@ write_cookie_lines(char *to, Span lines, Span cookie_lines)
         }
     }
     to = append(to, cookie_lines.at, cookie_lines.size);
-    return may_be_stored && !is_private ? APPEND(to, "Cache-Control: no-cache=\"Set-Cookie\"\r\n") : to;
+    return may_be_stored && !is_private ? APPEND(to, "Cache-Control: no-cache=\"Set-Cookie\"\r\n")
+                                        : to;
 }
 
 /* What the head of a response depends on, apart from the backend. */
 typedef struct {
-    int has_body;      /* The request was not HEAD. */
-    int is_last;       /* The connection ends after it. */
-    time_t at_s;       /* The time for a response without Date. */
+    int has_body; /* The request was not HEAD. */
+    int is_last;  /* The connection ends after it. */
+    time_t at_s;  /* The time for a response without Date. */
     const Edits *edits;
     Span cookie_lines; /* They set the load-balancer cookie. */
 } ResponseTerms;
 
-/* Reads `chunk`, a whole head of a response and what has come of its body. Writes the head that the client
- * gets to `out`; returns its end, or NULL: for Python. */
+/* Reads `chunk`, a whole head of a response and what has come of its body. Writes the head that the
+ * client gets to `out`; returns its end, or NULL: for Python. */
 static char *
-read_response(const char *chunk, size_t size, const ResponseTerms *terms, char *out, Response *response)
+read_response(const char *chunk, size_t size, const ResponseTerms *terms, char *out,
+              Response *response)
 {
     const char *p = chunk, *end = chunk + size;
     int status, lines = 0, found, is_dated = 0, is_chunked = 0, options = 0;
@@ -882,8 +894,7 @@ read_response(const char *chunk, size_t size, const ResponseTerms *terms, char *
     response->status = status;
     response->idle_s = response->names_place = response->is_coded = 0;
     response->kind = (Span){"", 0};
-    response->may_begin_login =
-        (status >= 301 && status <= 303) || status == 307 || status == 308;
+    response->may_begin_login = (status >= 301 && status <= 303) || status == 307 || status == 308;
     long long length = -1;
     Span name, value;
     for (const char *line = p; (found = read_line(&p, end, &name, &value)) == 1; line = p) {

@@ -1,7 +1,7 @@
 /* Reads the frames of a client, and takes the ordinary ones; see `http2.py`.
  *
- * Any other frame goes to Python, after the flights that it concerns. For the results of functions, see
- * `exchange.h`.
+ * Any other frame goes to Python, after the flights that it concerns. For the results of
+ * functions, see `exchange.h`.
  */
 
 static Flight *
@@ -19,11 +19,12 @@ find_http2_client(Client *client, int fd, PyObject *connection)
 {
     PyObject *session = GET(http2, session, connection);
     return GET(stream, closed, connection) == Py_False &&
-           find_client(client, fd, connection, GET(http2, context, connection), GET(http2, client, connection),
-                       GET(http2, secure, connection)) &&
+           find_client(client, fd, connection, GET(http2, context, connection),
+                       GET(http2, client, connection), GET(http2, secure, connection)) &&
            GET(departure, has_begun, GET(http2, _departure, connection)) == Py_False &&
            GET(session, has_sent_goaway, session) == Py_False &&
-           GET(session, has_received_goaway, session) == Py_False && !INTEGER(session, _block_of, session);
+           GET(session, has_received_goaway, session) == Py_False &&
+           !INTEGER(session, _block_of, session);
 }
 
 /* Takes `frame`, which `*frames` begins with, off `*frames`; perhaps with some frames behind it. */
@@ -31,7 +32,8 @@ static int
 take_frame(FastPath *self, const Client *client, const Frame *frame, Flight *flight, Span *frames)
 {
     if (frame->kind == DATA)
-        return flight != NULL ? take_data(self, flight, frames) : take_message(self, client, frame, frames);
+        return flight != NULL ? take_data(self, flight, frames)
+                              : take_message(self, client, frame, frames);
     Span behind = without_first(*frames, frame->whole.size);
     int done = frame->kind == HEADERS ? take_headers(self, client, frame, &behind)
                                       : take_window_update(client->connection, flight, frame);
@@ -40,7 +42,8 @@ take_frame(FastPath *self, const Client *client, const Frame *frame, Flight *fli
     return done;
 }
 
-/* Returns whether a client cancels a request in `frames`. Python then begins none that has just arrived. */
+/* Returns whether a client cancels a request in `frames`. Python then begins none that has just
+ * arrived. */
 static int
 has_reset(Span frames)
 {
@@ -51,7 +54,8 @@ has_reset(Span frames)
     return 0;
 }
 
-/* Passes the bytes from `*begin` to `end` to Python, and moves `*begin` there; -1 with an exception. */
+/* Passes the bytes from `*begin` to `end` to Python, and moves `*begin` there; -1 with an
+ * exception. */
 static int
 pass_frames(FastPath *self, PyObject *connection, const char **begin, const char *end)
 {
@@ -69,17 +73,20 @@ pass_everything(FastPath *self, int fd, PyObject *connection, const char *begin,
     return resume_python_with_all(self, fd) < 0 ? -1 : pass_frames(self, connection, &begin, end);
 }
 
-/* Deals with the bytes from `begin` on, which end with `rest`, an incomplete frame. -1 with an exception. */
+/* Deals with the bytes from `begin` on, which end with `rest`, an incomplete frame. -1 with an
+ * exception. */
 static int
 pass_rest(FastPath *self, int fd, PyObject *connection, const char *begin, Span rest)
 {
     Frame frame;
-    if (!read_frame_head(rest, &frame) || frame.kind != DATA || find_stream(self, fd, frame.stream_id) == NULL)
+    if (!read_frame_head(rest, &frame) || frame.kind != DATA ||
+        find_stream(self, fd, frame.stream_id) == NULL)
         return pass_frames(self, connection, &begin, rest.at + rest.size);
     /* Python would not know the stream, and would give the frame no more time than a head. */
     if (pass_frames(self, connection, &begin, rest.at) < 0)
         return -1;
-    PyObject *session = GET(http2, session, connection), *begun = PyBytes_FromStringAndSize(rest.at, rest.size);
+    PyObject *session = GET(http2, session, connection),
+             *begun = PyBytes_FromStringAndSize(rest.at, rest.size);
     if (begun != NULL)
         SET(session, _begun, session, begun);
     if (!INTEGER(session, _block_of, session))
@@ -87,19 +94,23 @@ pass_rest(FastPath *self, int fd, PyObject *connection, const char *begin, Span 
     return succeeded(begun);
 }
 
-/* Handles `bytes` of a client, from the start of a frame or of the preface; -1 with an exception. */
+/* Handles `bytes` of a client, from the start of a frame or of the preface; -1 with an
+ * exception. */
 static int
 take_frames(FastPath *self, Client *client, Span bytes)
 {
     int fd = client->fd;
     PyObject *connection = client->connection, *session = GET(http2, session, connection);
-    const char *for_python = bytes.at, *end = bytes.at + bytes.size; /* Python has yet to get these. */
-    Span frames = without_first(bytes, Py_MIN(bytes.size, span_of(GET(session, _awaits, session)).size));
+    const char *for_python = bytes.at,
+               *end = bytes.at + bytes.size; /* Python has yet to get these. */
+    Span frames =
+        without_first(bytes, Py_MIN(bytes.size, span_of(GET(session, _awaits, session)).size));
     if (has_reset(frames))
         return pass_everything(self, fd, connection, for_python, end);
     Frame frame;
     for (Span behind = frames; next_frame(&behind, &frame); behind = frames) {
-        int is_of_stream = frame.kind == DATA || frame.kind == HEADERS || frame.kind == WINDOW_UPDATE;
+        int is_of_stream =
+            frame.kind == DATA || frame.kind == HEADERS || frame.kind == WINDOW_UPDATE;
         int is_new = frame.kind == HEADERS && frame.stream_id > INTEGER(session, _latest, session);
         int has_flight = is_of_stream && !is_new && find_stream(self, fd, frame.stream_id) != NULL;
         int is_ours = is_new || has_flight || (frame.kind == WINDOW_UPDATE && !frame.stream_id) ||
@@ -112,7 +123,8 @@ take_frames(FastPath *self, Client *client, Span bytes)
         }
         Flight *flight = has_flight ? find_stream(self, fd, frame.stream_id) : NULL;
         int done = 0;
-        if (is_ours && (flight != NULL) == has_flight && GET(session, has_settings, session) == Py_True)
+        if (is_ours && (flight != NULL) == has_flight &&
+            GET(session, has_settings, session) == Py_True)
             done = take_frame(self, client, &frame, flight, &frames);
         if (done < 0)
             return -1;
@@ -124,7 +136,8 @@ take_frames(FastPath *self, Client *client, Span bytes)
             continue;
         }
         if ((flight != NULL && resume_python(self, flight) < 0) ||
-            (frame.kind == SETTINGS && !(frame.flags & ACK) && resume_python_with_all(self, fd) < 0))
+            (frame.kind == SETTINGS && !(frame.flags & ACK) &&
+             resume_python_with_all(self, fd) < 0))
             return -1;
         frames = behind;
     }
@@ -138,7 +151,8 @@ receive_frames(FastPath *self, int fd, PyObject *connection)
     Client client;
     PyObject *session = GET(http2, session, connection);
     Span begun = span_of(GET(session, _begun, session));
-    if (!find_http2_client(&client, fd, connection) || begun.size > (size_t)(self->in - self->buffers))
+    if (!find_http2_client(&client, fd, connection) ||
+        begun.size > (size_t)(self->in - self->buffers))
         return 0;
     ssize_t size = receive_from(connection, self->in);
     if (size <= 0)
@@ -146,5 +160,6 @@ receive_frames(FastPath *self, int fd, PyObject *connection)
     append(self->in - begun.size, begun.at, begun.size);
     SET(session, _begun, session, self->no_bytes);
     SET(stream, progress_at, connection, self->now);
-    return take_frames(self, &client, (Span){self->in - begun.size, begun.size + size}) < 0 ? -1 : 1;
+    return take_frames(self, &client, (Span){self->in - begun.size, begun.size + size}) < 0 ? -1
+                                                                                            : 1;
 }

@@ -1,11 +1,13 @@
 /* The client's side of an exchange of HTTP/2; see `http2_stream.py`.
  *
- * A flight is a stream that the session only counts. For the results of functions, see `exchange.h`.
+ * A flight is a stream that the session only counts. For the results of functions, see
+ * `exchange.h`.
  */
 
 /* The request --------------------------------------------------------------------------------- */
 
-/* Accounts for `size` bytes of a flight's request, which go to its backend; -1 with an exception. */
+/* Accounts for `size` bytes of a flight's request, which go to its backend; -1 with an
+ * exception. */
 static int
 account_upload(FastPath *self, Flight *flight, long size)
 {
@@ -24,19 +26,24 @@ read_stream(FastPath *self, const Client *client, const Frame *frame, Span *behi
     PyObject *session = GET(http2, session, client->connection);
     Span text;
     char *end;
-    if (!find_block(frame, &text) || !decode_block(GET(session, _decoder, session), text, self->strings, block) ||
-        (end = translate_request(block->fields, block->count, self->translated, READ_BYTES)) == NULL)
+    if (!find_block(frame, &text) ||
+        !decode_block(GET(session, _decoder, session), text, self->strings, block) ||
+        (end = translate_request(block->fields, block->count, self->translated, READ_BYTES)) ==
+            NULL)
         return 0;
     Span message = {self->translated, end - self->translated};
     Upload upload = {{end, 0}, frame->flags & END_STREAM};
     if (!upload.is_last) {
-        long window = Py_MIN(INTEGER(session, _window_bytes, session), INTEGER(session, _receive_window, session));
-        upload = gather_upload(behind, frame->stream_id, end, Py_MIN(window, READ_BYTES - (long)message.size));
+        long window = Py_MIN(INTEGER(session, _window_bytes, session),
+                             INTEGER(session, _receive_window, session));
+        upload = gather_upload(behind, frame->stream_id, end,
+                               Py_MIN(window, READ_BYTES - (long)message.size));
     }
     message.size += upload.content.size;
     if (!read_outgoing(self, client, message, outgoing))
         return 0;
-    /* The stream, and not the length, says where the body ends. A body without a length is for Python. */
+    /* The stream, and not the length, says where the body ends. A body without a length is for
+     * Python. */
     Request *request = &outgoing->request;
     if ((upload.is_last && !request->rest.is_over) ||
         (!(frame->flags & END_STREAM) && !request->body.size && !request->rest.left_bytes))
@@ -65,8 +72,8 @@ take_headers(FastPath *self, const Client *client, const Frame *frame, Span *beh
     *behind = rest;
     Flight *flight = outgoing.flight;
     long window_bytes = INTEGER(session, _window_bytes, session);
-    flight->stream = (Stream){frame->stream_id, INTEGER(session, _first_send_window, session), window_bytes,
-                              window_bytes, 0};
+    flight->stream = (Stream){frame->stream_id, INTEGER(session, _first_send_window, session),
+                              window_bytes, window_bytes, 0};
     int failed = ADD_INTEGER(session, lent_streams, session, 1) < 0 ||
                  SET_INTEGER(session, _latest, session, frame->stream_id) < 0 ||
                  commit_block(GET(session, _decoder, session), &block) < 0 ||
@@ -82,15 +89,19 @@ take_data(FastPath *self, Flight *flight, Span *frames)
     PyObject *session = GET(http2, session, flight->connection);
     long window = Py_MIN(flight->stream.receive_window, INTEGER(session, _receive_window, session));
     Span rest = *frames;
-    Upload upload = gather_upload(&rest, flight->stream.id, self->translated,
-                                  Py_MIN(Py_MIN(window, READ_BYTES), (long long)flight->rest.left_bytes));
+    Upload upload =
+        gather_upload(&rest, flight->stream.id, self->translated,
+                      Py_MIN(Py_MIN(window, READ_BYTES), (long long)flight->rest.left_bytes));
     if (flight->rest.is_over || rest.size == frames->size ||
         (upload.is_last && upload.content.size < flight->rest.left_bytes))
         return 0;
     *frames = rest;
     flight->rest.left_bytes -= upload.content.size;
     flight->rest.is_over = upload.is_last;
-    return account_upload(self, flight, upload.content.size) < 0 || forward_body(self, flight, upload.content) < 0 ? -1 : 1;
+    return account_upload(self, flight, upload.content.size) < 0 ||
+                   forward_body(self, flight, upload.content) < 0
+               ? -1
+               : 1;
 }
 
 /* The response -------------------------------------------------------------------------------- */
@@ -100,9 +111,10 @@ static int
 end_stream(PyObject *session, const Flight *flight)
 {
     long widened = flight->stream.window_bytes - INTEGER(session, _window_bytes, session);
-    int failed = ADD_INTEGER(session, lent_streams, session, -1) < 0 ||
-                 (INTEGER(session, resets, session) && ADD_INTEGER(session, resets, session, -1) < 0) ||
-                 (widened && ADD_INTEGER(session, _spare_window_bytes, session, widened) < 0);
+    int failed =
+        ADD_INTEGER(session, lent_streams, session, -1) < 0 ||
+        (INTEGER(session, resets, session) && ADD_INTEGER(session, resets, session, -1) < 0) ||
+        (widened && ADD_INTEGER(session, _spare_window_bytes, session, widened) < 0);
     return failed ? -1 : 0;
 }
 
@@ -119,7 +131,8 @@ deliver_by_http2(FastPath *self, Flight *flight, const Piece *piece)
         content = (Span){self->translated, end - self->translated};
     }
     long window = INTEGER(session, _send_window, session);
-    if (GET(stream, backlog, connection) != Py_None || piece->head.size > (size_t)FRAME_BYTES_MAX / 2 ||
+    if (GET(stream, backlog, connection) != Py_None ||
+        piece->head.size > (size_t)FRAME_BYTES_MAX / 2 ||
         (content.size && (long)content.size > Py_MIN(window, flight->stream.send_window)))
         return 0;
     if (piece->head.size) {
@@ -134,9 +147,12 @@ deliver_by_http2(FastPath *self, Flight *flight, const Piece *piece)
     SET(stream, progress_at, connection, self->now);
     Py_INCREF(connection);
     int failed = SET_INTEGER(session, _send_window, session, window - content.size) < 0 ||
-                 add_response_frames(self, connection, flight->stream.id, block, content, piece->rest.is_over) < 0 ||
-                 (piece->rest.is_over && (end_stream(session, flight) < 0 || end_exchange(self, flight, piece->counts) < 0)) ||
-                 (PyByteArray_GET_SIZE(GET(session, _out, session)) >= READ_BYTES && send_frames(self, connection) < 0);
+                 add_response_frames(self, connection, flight->stream.id, block, content,
+                                     piece->rest.is_over) < 0 ||
+                 (piece->rest.is_over && (end_stream(session, flight) < 0 ||
+                                          end_exchange(self, flight, piece->counts) < 0)) ||
+                 (PyByteArray_GET_SIZE(GET(session, _out, session)) >= READ_BYTES &&
+                  send_frames(self, connection) < 0);
     Py_DECREF(connection);
     return failed ? -1 : 1;
 }

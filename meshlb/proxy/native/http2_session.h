@@ -3,14 +3,17 @@
  * This does the ordinary cases of `core/protocols/http2_session.py`, on the slots of its object.
  */
 
-/* Returns room for `size` more bytes of frames, which are sent after this batch; NULL with an exception. */
+/* Returns room for `size` more bytes of frames, which are sent after this batch; NULL with an
+ * exception. */
 static char *
 add_frames(FastPath *self, PyObject *connection, size_t size)
 {
     PyObject *frames = GET(session, _out, GET(http2, session, connection));
     Py_ssize_t before = PyByteArray_GET_SIZE(frames);
-    /* If there are frames already, the code that has added them has arranged for them to be sent. */
-    if ((!before && PyList_Append(self->writers, connection) < 0) || PyByteArray_Resize(frames, before + size) < 0)
+    /* If there are frames already, the code that has added them has arranged for them to be sent.
+     */
+    if ((!before && PyList_Append(self->writers, connection) < 0) ||
+        PyByteArray_Resize(frames, before + size) < 0)
         return NULL;
     return PyByteArray_AS_STRING(frames) + before;
 }
@@ -32,9 +35,11 @@ send_frames(FastPath *self, PyObject *connection)
     return failed ? -1 : 0;
 }
 
-/* Adds the frames for a header `block`, which may be empty, and for `content`; -1 with an exception. */
+/* Adds the frames for a header `block`, which may be empty, and for `content`; -1 with an
+ * exception. */
 static int
-add_response_frames(FastPath *self, PyObject *connection, uint32_t id, Span block, Span content, int is_last)
+add_response_frames(FastPath *self, PyObject *connection, uint32_t id, Span block, Span content,
+                    int is_last)
 {
     size_t data_frames = (content.size + FRAME_BYTES_MAX - 1) / FRAME_BYTES_MAX;
     if (!data_frames && !block.size)
@@ -44,7 +49,8 @@ add_response_frames(FastPath *self, PyObject *connection, uint32_t id, Span bloc
     if (to == NULL)
         return -1;
     if (block.size)
-        to = write_frame(to, HEADERS, END_HEADERS | (is_last && !data_frames ? END_STREAM : 0), id, block);
+        to = write_frame(to, HEADERS, END_HEADERS | (is_last && !data_frames ? END_STREAM : 0), id,
+                         block);
     while (data_frames--) {
         Span part = {content.at, Py_MIN(content.size, (size_t)FRAME_BYTES_MAX)};
         to = write_frame(to, DATA, is_last && !data_frames ? END_STREAM : 0, id, part);
@@ -56,7 +62,8 @@ add_response_frames(FastPath *self, PyObject *connection, uint32_t id, Span bloc
 static int
 grow_window(FastPath *self, PyObject *connection, uint32_t stream_id, long by)
 {
-    char number[sizeof(uint32_t)], *to = add_frames(self, connection, FRAME_HEAD_BYTES + sizeof(number));
+    char number[sizeof(uint32_t)],
+        *to = add_frames(self, connection, FRAME_HEAD_BYTES + sizeof(number));
     write_number(number, by);
     if (to == NULL)
         return -1;
@@ -79,8 +86,9 @@ acknowledge(FastPath *self, PyObject *connection, Stream *stream, long size, int
     PyObject *session = GET(http2, session, connection);
     stream->unacknowledged_bytes += size;
     if (stream->unacknowledged_bytes >= stream->window_bytes / 2 && !has_ended) {
-        long wider = Py_MIN(INTEGER(session, _window_bytes_max, session) - stream->window_bytes,
-                            Py_MIN(INTEGER(session, _spare_window_bytes, session), stream->unacknowledged_bytes));
+        long wider = Py_MIN(
+            INTEGER(session, _window_bytes_max, session) - stream->window_bytes,
+            Py_MIN(INTEGER(session, _spare_window_bytes, session), stream->unacknowledged_bytes));
         if (ADD_INTEGER(session, _spare_window_bytes, session, -wider) < 0 ||
             grow_window(self, connection, stream->id, stream->unacknowledged_bytes + wider) < 0)
             return -1;
@@ -103,8 +111,8 @@ typedef struct {
     int is_last;
 } Upload;
 
-/* Takes the DATA frames of a stream that `*frames` begins with, at most `most_bytes` of content, and writes
- * that to `to`. */
+/* Takes the DATA frames of a stream that `*frames` begins with, at most `most_bytes` of content,
+ * and writes that to `to`. */
 static Upload
 gather_upload(Span *frames, uint32_t stream_id, char *to, long most_bytes)
 {
@@ -128,7 +136,8 @@ take_window_update(PyObject *connection, Flight *flight, const Frame *frame)
 {
     PyObject *session = GET(http2, session, connection);
     long by = frame->payload.size == sizeof(uint32_t) ? read_number(frame->payload.at) : 0;
-    long long window = (long long)by + (flight == NULL ? INTEGER(session, _send_window, session) : flight->stream.send_window);
+    long long window = (long long)by + (flight == NULL ? INTEGER(session, _send_window, session)
+                                                       : flight->stream.send_window);
     if (!by || window > WINDOW_MAX)
         return 0;
     if (flight == NULL) {
@@ -137,7 +146,8 @@ take_window_update(PyObject *connection, Flight *flight, const Frame *frame)
             return 0;
         return SET_INTEGER(session, _send_window, session, window) < 0 ? -1 : 1;
     }
-    /* Firefox widens the window of each request at once. Python judges a client that does it too often. */
+    /* Firefox widens the window of each request at once. Python judges a client that does it too
+     * often. */
     if (window > INTEGER(session, _first_send_window, session)) {
         if (INTEGER(session, useless_frames, session) >= USELESS_FRAMES_MAX)
             return 0;

@@ -1,7 +1,8 @@
 /* The frames of HTTP/2, and the translation of its heads to and from HTTP/1.1.
  *
- * A request becomes the head that `core.protocols.http2.request_head` would write, and is then read like
- * any other. A response is first written for a client of HTTP/1.1, and translated from there.
+ * A request becomes the head that `core.protocols.http2.request_head` would write, and is then
+ * read like any other. A response is first written for a client of HTTP/1.1, and translated from
+ * there.
  */
 
 #define PRIORITY_BYTES 5
@@ -29,7 +30,8 @@ write_number(char *to, uint32_t number)
     return to;
 }
 
-/* Reads the head of the frame that `text` begins with; 0 if that is incomplete, or the frame too long. */
+/* Reads the head of the frame that `text` begins with; 0 if that is incomplete, or the frame too
+ * long. */
 static inline int
 read_frame_head(Span text, Frame *frame)
 {
@@ -37,7 +39,10 @@ read_frame_head(Span text, Frame *frame)
     if (text.size < (size_t)FRAME_HEAD_BYTES)
         return 0;
     size_t size = p[0] << 16 | p[1] << 8 | p[2];
-    *frame = (Frame){p[3], p[4], read_number(text.at + 5), {text.at + FRAME_HEAD_BYTES, size},
+    *frame = (Frame){p[3],
+                     p[4],
+                     read_number(text.at + 5),
+                     {text.at + FRAME_HEAD_BYTES, size},
                      {text.at, FRAME_HEAD_BYTES + size}};
     return size <= (size_t)FRAME_BYTES_MAX;
 }
@@ -79,8 +84,9 @@ find_block(const Frame *frame, Span *block)
 static inline int
 is_of_connection(Span name)
 {
-    return NAMED(name, "connection") || is_named(name, "http2-settings", 14) || NAMED(name, "keep-alive") ||
-           NAMED(name, "proxy-connection") || NAMED(name, "transfer-encoding") || NAMED(name, "upgrade");
+    return NAMED(name, "connection") || is_named(name, "http2-settings", 14) ||
+           NAMED(name, "keep-alive") || NAMED(name, "proxy-connection") ||
+           NAMED(name, "transfer-encoding") || NAMED(name, "upgrade");
 }
 
 #define IS(span, text) equals(span, (Span){text, sizeof(text) - 1})
@@ -127,8 +133,8 @@ translate_target(const Field *fields, char *to)
     return APPEND(append(to, authority.at, authority.size), "\r\n");
 }
 
-/* Writes the head of HTTP/1.1 for the fields of a request, at most `room_bytes`; returns its end, or
- * NULL: for Python. */
+/* Writes the head of HTTP/1.1 for the fields of a request, at most `room_bytes`; returns its end,
+ * or NULL: for Python. */
 static char *
 translate_request(const Field *fields, size_t count, char *to, size_t room_bytes)
 {
@@ -159,8 +165,8 @@ translate_request(const Field *fields, size_t count, char *to, size_t room_bytes
     return APPEND(to, "\r\n");
 }
 
-/* Writes the header block for `head`, which `read_response` has written; returns its end. The block takes
- * less than twice the size of `head`. */
+/* Writes the header block for `head`, which `read_response` has written; returns its end. The block
+ * takes less than twice the size of `head`. */
 static char *
 translate_response(Span head, char *to)
 {

@@ -16,7 +16,8 @@ find_websocket(PyObject *session, uint32_t stream_id)
                : NULL;
 }
 
-/* Sends the content of a DATA `frame` into the pipe of its WebSocket, and takes it off `*frames`. */
+/* Sends the content of a DATA `frame` into the pipe of its WebSocket, and takes it off
+ * `*frames`. */
 static int
 take_message(FastPath *self, const Client *client, const Frame *frame, Span *frames)
 {
@@ -29,9 +30,10 @@ take_message(FastPath *self, const Client *client, const Frame *frame, Span *fra
                      INTEGER(request_stream, window_bytes, object),
                      INTEGER(request_stream, unacknowledged_bytes, object)};
     long size = frame->payload.size;
-    if (frame->flags || !size || size > Py_MIN(stream.receive_window, INTEGER(session, _receive_window, session)) ||
-        GET(request_stream, has_received_end, object) != Py_False || GET(stream, closed, pipe) != Py_False ||
-        GET(stream, backlog, pipe) != Py_None)
+    if (frame->flags || !size ||
+        size > Py_MIN(stream.receive_window, INTEGER(session, _receive_window, session)) ||
+        GET(request_stream, has_received_end, object) != Py_False ||
+        GET(stream, closed, pipe) != Py_False || GET(stream, backlog, pipe) != Py_None)
         return 0;
     *frames = without_first(*frames, frame->whole.size);
     Span unsent = send_some(pipe, frame->payload);
@@ -57,10 +59,13 @@ read_pipe(FastPath *self, int fd, PyObject *pipe)
     PyObject *stream = GET(pipe, _stream, pipe);
     if ((PyObject *)Py_TYPE(stream) != request_stream_class)
         return 0;
-    PyObject *connection = GET(request_stream, _connection, stream), *session = GET(http2, session, connection);
-    long room = Py_MIN(INTEGER(request_stream, send_window, stream), INTEGER(session, _send_window, session));
+    PyObject *connection = GET(request_stream, _connection, stream),
+             *session = GET(http2, session, connection);
+    long room = Py_MIN(INTEGER(request_stream, send_window, stream),
+                       INTEGER(session, _send_window, session));
     if (room <= 0 || GET(request_stream, closed, stream) != Py_False ||
-        GET(request_stream, is_writing, stream) != Py_False || GET(stream, backlog, connection) != Py_None ||
+        GET(request_stream, is_writing, stream) != Py_False ||
+        GET(stream, backlog, connection) != Py_None ||
         PyByteArray_GET_SIZE(GET(session, _out, session)) >= READ_BYTES || !is_usable(connection))
         return 0;
     ssize_t size = recv(fd, self->in, Py_MIN(room, READ_BYTES), 0);
@@ -70,7 +75,7 @@ read_pipe(FastPath *self, int fd, PyObject *pipe)
     SET(stream, progress_at, connection, self->now);
     int failed = ADD_INTEGER(request_stream, send_window, stream, -size) < 0 ||
                  ADD_INTEGER(session, _send_window, session, -size) < 0 ||
-                 add_response_frames(self, connection, INTEGER(request_stream, stream_id, stream), (Span){"", 0},
-                                     (Span){self->in, size}, 0) < 0;
+                 add_response_frames(self, connection, INTEGER(request_stream, stream_id, stream),
+                                     (Span){"", 0}, (Span){self->in, size}, 0) < 0;
     return failed ? -1 : 1;
 }

@@ -1,11 +1,11 @@
 /* The fast path: ordinary exchanges, from socket to socket without Python code.
  *
- * `fast_path.py` says which exchanges are ordinary. One rule keeps this code and Python in agreement:
- * this code never refuses or repairs anything, though it may repeat a refusal. Whatever it does not
- * recognise in full goes to Python as it came, before a byte of it has been forwarded.
+ * `fast_path.py` says which exchanges are ordinary. One rule keeps this code and Python in
+ * agreement: this code never refuses or repairs anything, though it may repeat a refusal. Whatever
+ * it does not recognise in full goes to Python as it came, before a byte of it has been forwarded.
  *
- * The state of connections stays in the slots of their Python objects, which are read and written in
- * place. The files below are compiled as one; each uses only those above it.
+ * The state of connections stays in the slots of their Python objects, which are read and written
+ * in place. The files below are compiled as one; each uses only those above it.
  */
 
 #define PY_SSIZE_T_CLEAN
@@ -75,9 +75,8 @@ module_read_request(PyObject *module, PyObject *args)
     Request request = {.key = out + out_bytes()};
     char *end = read_request(head, size, names, out, &request);
     PyObject *result =
-        end == NULL
-            ? Py_NewRef(Py_None)
-            : Py_BuildValue("(y#y#y#y#iinO)", out, (Py_ssize_t)(end - out), request.host.at,
+        end == NULL ? Py_NewRef(Py_None)
+                    : Py_BuildValue("(y#y#y#y#iinO)", out, (Py_ssize_t)(end - out), request.host.at,
                                     (Py_ssize_t)request.host.size, request.session.at,
                                     (Py_ssize_t)request.session.size, request.body.at,
                                     (Py_ssize_t)request.body.size, request.rest.is_over,
@@ -90,7 +89,8 @@ module_read_request(PyObject *module, PyObject *args)
 
 PyDoc_STRVAR(read_response_doc,
              "read_response(pieces, is_head, is_last, at_s) -> "
-             "(forward, status, idle_s, may_begin_login, body_bytes, is_over, is_chunked, left_bytes, closes)"
+             "(forward, status, idle_s, may_begin_login, body_bytes, is_over, is_chunked, "
+             "left_bytes, closes)"
              " | None\n\n"
              "What goes to the client for a usual response, of which `pieces` have come.");
 
@@ -102,8 +102,8 @@ module_read_response(PyObject *module, PyObject *args)
     const char *chunk, *more, *cookie_lines = "";
     int is_head, is_last;
     long long at_s;
-    if (!PyArg_ParseTuple(args, "(y#y#)ppL|y#", &chunk, &size, &more, &more_bytes, &is_head, &is_last, &at_s,
-                          &cookie_lines, &cookie_bytes))
+    if (!PyArg_ParseTuple(args, "(y#y#)ppL|y#", &chunk, &size, &more, &more_bytes, &is_head,
+                          &is_last, &at_s, &cookie_lines, &cookie_bytes))
         return NULL;
     if (size > READ_BYTES || more_bytes > READ_BYTES || cookie_bytes > CLIENT_ROOM)
         Py_RETURN_NONE;
@@ -117,7 +117,9 @@ module_read_response(PyObject *module, PyObject *args)
     if (end != NULL)
         end = append(end, chunk + size - response.body_bytes, response.body_bytes);
     if (end != NULL && more_bytes) {
-        end = read_body(&response.rest, more, more + more_bytes, NULL) ? append(end, more, more_bytes) : NULL;
+        end = read_body(&response.rest, more, more + more_bytes, NULL)
+                  ? append(end, more, more_bytes)
+                  : NULL;
         response.body_bytes += more_bytes;
     }
     PyObject *result =
@@ -131,8 +133,9 @@ module_read_response(PyObject *module, PyObject *args)
     return result;
 }
 
-PyDoc_STRVAR(read_block_doc, "read_block(decoder, block) -> bytes | None\n\n"
-                             "The head of HTTP/1.1 for a header block, by which `decoder` goes on.");
+PyDoc_STRVAR(read_block_doc,
+             "read_block(decoder, block) -> bytes | None\n\n"
+             "The head of HTTP/1.1 for a header block, by which `decoder` goes on.");
 
 static PyObject *
 module_read_block(PyObject *Py_UNUSED(module), PyObject *args)
@@ -143,7 +146,8 @@ module_read_block(PyObject *Py_UNUSED(module), PyObject *args)
     if (PyBytes_GET_SIZE(text) > FRAME_BYTES_MAX)
         Py_RETURN_NONE;
     Block block;
-    char *strings = PyMem_Malloc(2 * PyBytes_GET_SIZE(text)), *head = PyMem_Malloc(READ_BYTES), *end;
+    char *strings = PyMem_Malloc(2 * PyBytes_GET_SIZE(text)), *head = PyMem_Malloc(READ_BYTES),
+         *end;
     PyObject *result = NULL;
     if (strings == NULL || head == NULL)
         PyErr_NoMemory();
@@ -169,7 +173,8 @@ module_write_block(PyObject *Py_UNUSED(module), PyObject *args)
     char *block = PyMem_Malloc(2 * PyBytes_GET_SIZE(head));
     if (block == NULL)
         return PyErr_NoMemory();
-    PyObject *result = PyBytes_FromStringAndSize(block, translate_response(span_of(head), block) - block);
+    PyObject *result =
+        PyBytes_FromStringAndSize(block, translate_response(span_of(head), block) - block);
     PyMem_Free(block);
     return result;
 }
@@ -184,7 +189,8 @@ module_find_route(PyObject *module, PyObject *args)
     PyObject *hosts;
     const char *host, *path;
     Py_ssize_t host_bytes, path_bytes;
-    if (!PyArg_ParseTuple(args, "O!y#y#", &PyDict_Type, &hosts, &host, &host_bytes, &path, &path_bytes))
+    if (!PyArg_ParseTuple(args, "O!y#y#", &PyDict_Type, &hosts, &host, &host_bytes, &path,
+                          &path_bytes))
         return NULL;
     if (!path_bytes || path[0] != '/') {
         PyErr_SetString(PyExc_ValueError, "the path has no slash");
@@ -195,7 +201,7 @@ module_find_route(PyObject *module, PyObject *args)
 }
 
 PyDoc_STRVAR(admit_doc, "admit(limit, key, now) -> bool\n\n"
-                         "As `Limit.admit`; False: that has to be asked.");
+                        "As `Limit.admit`; False: that has to be asked.");
 
 static PyObject *
 module_admit(PyObject *module, PyObject *args)
@@ -236,7 +242,8 @@ PyInit__fast_path(void)
     fill_hpack_tables();
     PyObject *made = PyModule_Create(&module);
     if (made == NULL || PyModule_AddType(made, &Sessions_Type) < 0 ||
-        PyModule_AddType(made, &FastPath_Type) < 0 || PyModule_AddType(made, &TlsRecords_Type) < 0) {
+        PyModule_AddType(made, &FastPath_Type) < 0 ||
+        PyModule_AddType(made, &TlsRecords_Type) < 0) {
         Py_XDECREF(made);
         return NULL;
     }

@@ -1,10 +1,10 @@
 /* The constants, classes and slots of meshlb's Python code that the fast path uses.
  *
- * Python alone defines them. They are looked up by name when the module is imported, so the import
- * fails if one of them has been renamed there and not here.
+ * Python alone defines them. They are looked up by name when the module is imported, so the
+ * import fails if one of them has been renamed there and not here.
  */
 
-/* Numbers that hold here as in Python, which alone states them: type, name, module. */
+/* The numbers that Python defines: type, name, module. */
 #define LIMITS(LIMIT) \
     LIMIT(long, READ_BYTES, "net.stream") \
     LIMIT(long, BATCH_EVENTS_MAX, "net.reactor") \
@@ -42,7 +42,7 @@
 #define DECLARE_LIMIT(type, name, module) static type name;
 LIMITS(DECLARE_LIMIT)
 
-/* Texts and other objects, likewise: name, module. */
+/* The other objects that Python defines: name, module. */
 #define OBJECTS(OBJECT) \
     OBJECT(CLIENT, "proxy.headers") \
     OBJECT(HOST, "proxy.headers") \
@@ -82,7 +82,7 @@ import_number(const char *module, const char *name, double *number)
     return PyErr_Occurred() ? -1 : 0;
 }
 
-/* Asks Python for all of them; -1 with an exception. */
+/* Fetches all of them; -1 with an exception. */
 static int
 import_constants(void)
 {
@@ -101,7 +101,7 @@ import_constants(void)
     return 0;
 }
 
-/* The classes whose objects are looked into here: as `SLOTS` calls them, name, module. */
+/* The classes whose objects are used here: their name in `SLOTS`, name, module. */
 #define CLASSES(CLASS) \
     CLASS(stream, ReactorStream, "net.stream") \
     CLASS(channel, TlsChannel, "net.tls_channel") \
@@ -131,7 +131,7 @@ import_constants(void)
 
 #define DECLARE_CLASS(owner, name, module) static PyObject *owner##_class;
 CLASSES(DECLARE_CLASS)
-static PyObject *socket_class; /* Of sockets without TLS. */
+static PyObject *socket_class; /* The class of sockets without TLS. */
 
 /* The slots that are read or written here, by the class that has them. */
 #define SLOTS(SLOT) \
@@ -162,7 +162,8 @@ static PyObject *socket_class; /* Of sockets without TLS. */
     SLOT(visits, route) SLOT(visits, prepared) SLOT(visits, until) SLOT(exchange, _kept) \
     SLOT(upstream, idle_s_max) SLOT(upstream, reused) SLOT(upstream, connect_s) \
     SLOT(backend, idle) SLOT(backend, connections) SLOT(backend, occupancy) \
-    SLOT(backend, takes_new) SLOT(backend, takes_pinned) SLOT(backend, whole) SLOT(backend, spreads) SLOT(backend, failures) \
+    SLOT(backend, takes_new) SLOT(backend, takes_pinned) SLOT(backend, whole) \
+    SLOT(backend, spreads) SLOT(backend, failures) \
     SLOT(backend, capacity) SLOT(capacity, waiting) SLOT(capacity, roaming) \
     SLOT(capacity, part) SLOT(capacity, part_until) \
     SLOT(paths, _exact) SLOT(paths, _prefixes) SLOT(paths, _depth) SLOT(paths, _beginnings) \
@@ -220,7 +221,7 @@ find_slot(PyObject *type, const char *name, Py_ssize_t *offset)
     return 0;
 }
 
-/* Asks Python for the classes, and where their objects have the slots; -1 with an exception. */
+/* Fetches the classes, and the offsets of their slots; -1 with an exception. */
 static int
 find_slots(void)
 {
@@ -269,7 +270,8 @@ set_integer(PyObject *object, Py_ssize_t offset, long long value)
 
 #define INTEGER(owner, name, object) PyLong_AsLongLong(GET(owner, name, object))
 #define SET_INTEGER(owner, name, object, value) set_integer(object, offsets.owner##_##name, value)
-#define ADD_INTEGER(owner, name, object, by) SET_INTEGER(owner, name, object, INTEGER(owner, name, object) + (by))
+#define ADD_INTEGER(owner, name, object, by) \
+    SET_INTEGER(owner, name, object, INTEGER(owner, name, object) + (by))
 
 static inline Span
 span_of(PyObject *bytes)

@@ -1,7 +1,8 @@
 /* The request limits of routes; see `core/limits.py`. */
 
-/* As `Limit.admit`, of a client that is counted already and is let in, and of whom the others need not
- * hear anew. 1: done; 0: nothing has changed, and Python has to say; -1 with an exception. */
+/* Does as `Limit.admit`, for a client that is counted already, is admitted, and need not be
+ * reported to other nodes. 1: done; 0: nothing has changed, and Python has to decide; -1 with an
+ * exception. */
 static int
 admit(PyObject *limit, PyObject *key, PyObject *now)
 {
@@ -11,7 +12,8 @@ admit(PyObject *limit, PyObject *key, PyObject *now)
     double level = NUMBER(bucket, level, bucket), credit = NUMBER(bucket, credit, bucket);
     double heat = NUMBER(bucket, heat, bucket), untold = NUMBER(bucket, untold, bucket);
     double warm = NUMBER(limit, _warm, limit);
-    double leaks = (PyFloat_AsDouble(now) - NUMBER(bucket, at, bucket)) * NUMBER(limit, _rate_per_s, limit);
+    double leaks =
+        (PyFloat_AsDouble(now) - NUMBER(bucket, at, bucket)) * NUMBER(limit, _rate_per_s, limit);
     int is_news = GET(bucket, is_news, bucket) == Py_True, is_later = leaks > 0;
     if (is_later) {
         level -= leaks;
@@ -24,12 +26,14 @@ admit(PyObject *limit, PyObject *key, PyObject *now)
             untold = Py_MAX(untold - leaks, 0);
     }
     heat = Py_MIN(heat + 1, NUMBER(limit, _heat_max, limit));
-    if (level > NUMBER(limit, _brim, limit) || (warm && heat > warm && !is_news) || PyErr_Occurred())
+    if (level > NUMBER(limit, _brim, limit) || (warm && heat > warm && !is_news) ||
+        PyErr_Occurred())
         return PyErr_Occurred() ? -1 : 0;
     if (is_later)
         SET(bucket, at, bucket, now);
     if (SET_NUMBER(bucket, level, bucket, level + 1) < 0 ||
-        (credit != NUMBER(bucket, credit, bucket) && SET_NUMBER(bucket, credit, bucket, credit) < 0))
+        (credit != NUMBER(bucket, credit, bucket) &&
+         SET_NUMBER(bucket, credit, bucket, credit) < 0))
         return -1;
     if (warm && (SET_NUMBER(bucket, heat, bucket, heat) < 0 ||
                  SET_NUMBER(bucket, untold, bucket, untold + 1) < 0))
@@ -37,15 +41,17 @@ admit(PyObject *limit, PyObject *key, PyObject *now)
     return 1;
 }
 
-/* Calls a method of the limit of `session`, which is a `core.limits.Limit`, with the key of the client, and
- * `now` unless that is NULL. 1 unless it says False; -1 with an exception. */
+/* Calls a method of the limit of `session`, which is a `core.limits.Limit`, with the key of the
+ * client, and `now` unless that is NULL. Returns 1 unless that returns False; -1 with an
+ * exception. */
 static int
 call_limit(PyObject *session, PyObject *method, PyObject *now)
 {
     PyObject *limit = PyTuple_GET_ITEM(session, SESSION_LIMIT);
     if (limit == Py_None)
         return 1;
-    PyObject *said = PyObject_CallMethodObjArgs(limit, method, PyTuple_GET_ITEM(session, LIMIT_KEY), now, NULL);
+    PyObject *said =
+        PyObject_CallMethodObjArgs(limit, method, PyTuple_GET_ITEM(session, LIMIT_KEY), now, NULL);
     Py_XDECREF(said);
     return said == NULL ? -1 : said != Py_False;
 }

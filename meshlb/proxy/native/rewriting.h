@@ -12,15 +12,16 @@
 /* Room for a host name; a longer one is for Python. */
 #define HOST_ROOM 256
 
-/* What a head may grow by: a blank behind each `;` of a Cookie, and the lines about its client. */
+/* Returns the room for a head that has grown by a blank behind each `;` of a Cookie, and the lines
+ * about its client. */
 static size_t
 out_bytes(void)
 {
     return 2 * READ_BYTES + CLIENT_ROOM + ADDED_ROOM;
 }
 
-/* What `given`, a HeaderEdits or None, changes in all messages alike; 0: for Python, as it has no room
- * here. */
+/* Reads the changes that `given`, a HeaderEdits or None, makes to all messages; 0: they are too
+ * large. */
 static int
 read_edits(PyObject *given, Edits *edits)
 {
@@ -33,13 +34,14 @@ read_edits(PyObject *given, Edits *edits)
         return 0;
     for (Py_ssize_t i = 0; i < PyList_GET_SIZE(names); i++) {
         PyObject *name = PyList_GET_ITEM(names, i);
-        edits->removed[edits->removed_count++] = (Span){PyBytes_AS_STRING(name), PyBytes_GET_SIZE(name)};
+        edits->removed[edits->removed_count++] =
+            (Span){PyBytes_AS_STRING(name), PyBytes_GET_SIZE(name)};
     }
     edits->added = (Span){PyBytes_AS_STRING(added), PyBytes_GET_SIZE(added)};
     return 1;
 }
 
-/* Whether `given`, likewise, adds other lines to each message. */
+/* Returns whether `given` adds lines that differ from message to message. */
 static int
 varies(PyObject *given)
 {
@@ -90,7 +92,7 @@ write_varying(char *to, PyObject *given, Span client, Span authority)
     return to;
 }
 
-/* Whether two cookies of `value` may have one name. */
+/* Returns whether two cookies of `value` may have one name. */
 static int
 has_twins(Span value)
 {
@@ -112,8 +114,8 @@ has_twins(Span value)
     return 0;
 }
 
-/* Changes the head at `out`, less its last line, as `Route.head` does; its end, or NULL: for Python, or
- * an exception. */
+/* Changes the head at `out`, without its last line, as `Route.head` does; returns its end, or NULL:
+ * for Python, or an exception. */
 static char *
 rewrite_request(PyObject *route, const Request *request, Span client, char *out, char *end)
 {
@@ -129,7 +131,8 @@ rewrite_request(PyObject *route, const Request *request, Span client, char *out,
         if (path.size < strip_bytes || needs_care(path))
             return NULL;
         int has_slash = path.size > strip_bytes && path.at[strip_bytes] == '/';
-        char *to = (char *)memchr(out, '/', end - out) + !has_slash, *from = to + strip_bytes - !has_slash;
+        char *to = (char *)memchr(out, '/', end - out) + !has_slash,
+             *from = to + strip_bytes - !has_slash;
         memmove(to, from, end - from);
         end -= from - to;
         PyObject *told = GET(route, prefix_line, route);
@@ -139,7 +142,8 @@ rewrite_request(PyObject *route, const Request *request, Span client, char *out,
     int has_own_cookies = GET(route, maps_cookies, route) == Py_True;
     while (line < end) {
         size_t size = (char *)memchr(line, '\n', end - line) + 1 - line;
-        if (has_own_cookies && !strncasecmp(line, "cookie:", 7) && has_twins((Span){line + 7, size - 9}))
+        if (has_own_cookies && !strncasecmp(line, "cookie:", 7) &&
+            has_twins((Span){line + 7, size - 9}))
             return NULL;
         if (!is_removed(&edits, (Span){line, (char *)memchr(line, ':', size) - line}, 1)) {
             memmove(to, line, size);
@@ -151,8 +155,8 @@ rewrite_request(PyObject *route, const Request *request, Span client, char *out,
     return varies(given) ? write_varying(to, given, client, request->host) : to;
 }
 
-/* Writes the lines about a client: `lines`, up to the host; none for a proxy, whose word counts. NULL:
- * for Python. */
+/* Writes the lines about a client: `lines`, up to the host; for a trusted proxy these are empty.
+ * NULL: for Python. */
 static char *
 write_client(char *end, PyObject *lines, const Request *request, Span client)
 {

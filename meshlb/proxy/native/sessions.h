@@ -4,26 +4,38 @@
  */
 
 /* The fields of `known_sessions.KnownSession`. */
-enum { BACKEND, UNTIL, CHECK_LOGINS_FROM, MOVES, DECISION, ROUTE, CONNECTOR, LATEST_MOVES, SESSION_LIMIT, LIMIT_KEY };
+enum {
+    BACKEND,
+    UNTIL,
+    CHECK_LOGINS_FROM,
+    MOVES,
+    DECISION,
+    ROUTE,
+    CONNECTOR,
+    LATEST_MOVES,
+    SESSION_LIMIT,
+    LIMIT_KEY
+};
 
 typedef struct {
     PyObject_HEAD
-    PyObject *known;   /* By the id of the route and the load-balancer cookies. */
+    PyObject *known;        /* By the id of the route and the load-balancer cookies. */
     PyObject *first_visits; /* By the id of the route. */
-    PyObject *clients; /* By address: the lines about a client, up to its host; see `write_client`. */
+    PyObject
+        *clients; /* By address: the lines about a client, up to its host; see `write_client`. */
     PyObject *cookies; /* Pairs of bytes: see `CookieName`. */
     PyObject *app_cookies;
-    CookieNames names; /* The same. */
+    CookieNames names; /* The names of both. */
     PyObject *hosts;   /* See `RouteTable`; None: there is one route. */
-    PyObject *secure;  /* Whether these clients speak TLS. */
+    PyObject *secure;  /* Returns whether these clients speak TLS. */
     PyObject *refused; /* See `RepeatedRefusals`. */
     Py_ssize_t head_bytes_max;
     unsigned long long followed, begun;
     Py_buffer moves;
 } Sessions;
 
-/* The names in `cookies`, pairs of bytes, and in `app_cookies`; both have to outlive them. -1 with an
- * exception. */
+/* Reads the names in `cookies`, pairs of bytes, and in `app_cookies`; both have to outlive `names`.
+ * -1 with an exception. */
 static int
 read_names(PyObject *cookies, PyObject *app_cookies, CookieNames *names)
 {
@@ -36,8 +48,8 @@ read_names(PyObject *cookies, PyObject *app_cookies, CookieNames *names)
     for (Py_ssize_t i = 0; i < count + app_count; i++) {
         const char *whole, *plain = "";
         Py_ssize_t whole_bytes, plain_bytes = 0;
-        if (i < count ? !PyArg_ParseTuple(PyTuple_GET_ITEM(cookies, i), "y#y#", &whole, &whole_bytes,
-                                          &plain, &plain_bytes)
+        if (i < count ? !PyArg_ParseTuple(PyTuple_GET_ITEM(cookies, i), "y#y#", &whole,
+                                          &whole_bytes, &plain, &plain_bytes)
                       : PyBytes_AsStringAndSize(PyTuple_GET_ITEM(app_cookies, i - count),
                                                 (char **)&whole, &whole_bytes) < 0) {
             PyMem_Free(at);
@@ -53,21 +65,22 @@ static int
 Sessions_init(Sessions *self, PyObject *args, PyObject *kwargs)
 {
     static char *names[] = {"known",  "clients",        "cookies", "app_cookies", "hosts",
-                            "secure", "head_bytes_max", "moves",   "refused", "first_visits", NULL};
-    PyObject *known, *clients, *cookies, *app_cookies, *hosts, *secure, *moves, *refused, *first_visits;
+                            "secure", "head_bytes_max", "moves",   "refused",     "first_visits",
+                            NULL};
+    PyObject *known, *clients, *cookies, *app_cookies, *hosts, *secure, *moves, *refused,
+        *first_visits;
     Py_ssize_t head_bytes_max;
-    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "O!O!O!O!OO!nOO!O!:Sessions", names, &PyDict_Type,
-                                     &known, &PyDict_Type, &clients, &PyTuple_Type, &cookies,
-                                     &PyTuple_Type, &app_cookies, &hosts, &PyBool_Type, &secure,
-                                     &head_bytes_max, &moves, &PyDict_Type, &refused, &PyDict_Type,
-                                     &first_visits))
+    if (!PyArg_ParseTupleAndKeywords(
+            args, kwargs, "O!O!O!O!OO!nOO!O!:Sessions", names, &PyDict_Type, &known, &PyDict_Type,
+            &clients, &PyTuple_Type, &cookies, &PyTuple_Type, &app_cookies, &hosts, &PyBool_Type,
+            &secure, &head_bytes_max, &moves, &PyDict_Type, &refused, &PyDict_Type, &first_visits))
         return -1;
     if (hosts != Py_None && !PyDict_Check(hosts)) {
         PyErr_SetString(PyExc_TypeError, "hosts: a dict or None");
         return -1;
     }
     if (self->known != NULL) {
-        PyErr_SetString(PyExc_RuntimeError, "made already");
+        PyErr_SetString(PyExc_RuntimeError, "already initialised");
         return -1;
     }
     if (PyObject_GetBuffer(moves, &self->moves, PyBUF_SIMPLE) < 0)
@@ -136,15 +149,15 @@ static PyMemberDef Sessions_members[] = {
     {"known", T_OBJECT, offsetof(Sessions, known), READONLY, "KnownSession by route and cookies."},
     {"first_visits", T_OBJECT, offsetof(Sessions, first_visits), READONLY, "FirstVisits by route."},
     {"begun", T_ULONGLONG, offsetof(Sessions, begun), 0, "Sessions that were begun here."},
-    {"app_cookies", T_OBJECT, offsetof(Sessions, app_cookies), READONLY, "Names that decide as well."},
+    {"app_cookies", T_OBJECT, offsetof(Sessions, app_cookies), READONLY,
+     "Names that decide as well."},
     {"clients", T_OBJECT, offsetof(Sessions, clients), READONLY, "Lines about clients."},
     {"followed", T_ULONGLONG, offsetof(Sessions, followed), 0, "Requests sent by a known session."},
     {NULL, 0, 0, 0, NULL},
 };
 
 static PyTypeObject Sessions_Type = {
-    PyVarObject_HEAD_INIT(NULL, 0)
-    .tp_name = "meshlb.proxy._fast_path.Sessions",
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "meshlb.proxy._fast_path.Sessions",
     .tp_basicsize = sizeof(Sessions),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
     .tp_new = PyType_GenericNew,
@@ -155,7 +168,7 @@ static PyTypeObject Sessions_Type = {
     .tp_members = Sessions_members,
 };
 
-/* As `path_patterns.matches`. */
+/* Does as `path_patterns.matches`. */
 static int
 matches_pattern(PyObject *pieces, Span path)
 {
@@ -179,10 +192,10 @@ matches_pattern(PyObject *pieces, Span path)
     return 0;
 }
 
-/* `Kind` in `routes`. */
+/* The kinds of paths, as `routes.py` numbers them. */
 enum { PATTERN, EXACT, BEGINNING, PREFIX };
 
-/* As `_is_path_for`, of an entry in `_patterns`. */
+/* Does as `_is_path_for`, of an entry in `_patterns`. */
 static int
 is_path_for(PyObject *entry, Span path)
 {
@@ -196,8 +209,8 @@ is_path_for(PyObject *entry, Span path)
     return kind == BEGINNING || size == path.size || (kind == PREFIX && path.at[size] == '/');
 }
 
-/* As `Paths.matching`: the exact path, else the first pattern, else the longest prefix, of whole
- * segments or not. */
+/* Does as `Paths.matching`: the exact path, else the first pattern, else the longest prefix, of
+ * whole segments or not. */
 static PyObject *
 find_path(PyObject *paths, Span path)
 {
@@ -229,14 +242,15 @@ find_path(PyObject *paths, Span path)
     return route;
 }
 
-/* Whether `plain_path` would change it. */
+/* Returns whether `plain_path` would change it. */
 static inline int
 needs_care(Span path)
 {
     return memchr(path.at, '%', path.size) != NULL || memmem(path.at, path.size, "/.", 2) != NULL;
 }
 
-/* Whether `served_path` may differ, by which a backend could find what a route closes. */
+/* Returns whether `served_path` may differ, so that a backend could serve a path that a route
+ * forbids. */
 static inline int
 is_ambiguous(Span path)
 {
@@ -244,7 +258,7 @@ is_ambiguous(Span path)
            memchr(path.at, '\\', path.size) != NULL;
 }
 
-/* As `RouteTable.find`; NULL: for Python, or an exception. */
+/* Does as `RouteTable.find`; NULL: for Python, or an exception. */
 static PyObject *
 find_route(PyObject *hosts, Span host, Span path)
 {
@@ -252,13 +266,14 @@ find_route(PyObject *hosts, Span host, Span path)
         return NULL;
     PyObject *places = look_up(hosts, host.at, host.size), *route = NULL;
     if (places != NULL)
-        for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(places) && route == NULL && !PyErr_Occurred(); i++)
+        for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(places) && route == NULL && !PyErr_Occurred();
+             i++)
             route = find_path(PyTuple_GET_ITEM(places, i), path);
     return route;
 }
 
-/* Writes what `Route.session` puts in front of cookies, so that it ends where those of `request` begin;
- * its beginning, or NULL: there is no room. */
+/* Writes what `Route.session` puts in front of cookies, so that it ends where those of `request`
+ * begin; its beginning, or NULL: there is no room. */
 static char *
 write_route(const Request *request, Span id, Span client)
 {
@@ -274,8 +289,8 @@ write_route(const Request *request, Span id, Span client)
     return key;
 }
 
-/* What the client was told last, by the method and the route of `request`, if it was refused; NULL: it was
- * not, or an exception. */
+/* Returns the client's latest refusal for the method and the route of `request`; NULL: there is
+ * none, or an exception. */
 static PyObject *
 find_refused(Sessions *sessions, const Request *request, Span client)
 {
@@ -287,7 +302,8 @@ find_refused(Sessions *sessions, const Request *request, Span client)
         if (route != Py_None && GET(route, by_request, route) == Py_True)
             return NULL;
         PyObject *id = route == Py_None ? NULL : GET(route, id, route);
-        Span text = id == NULL ? (Span){"", 0} : (Span){PyBytes_AS_STRING(id), PyBytes_GET_SIZE(id)};
+        Span text =
+            id == NULL ? (Span){"", 0} : (Span){PyBytes_AS_STRING(id), PyBytes_GET_SIZE(id)};
         char *key = write_route(request, text, client);
         if (key == NULL)
             return NULL;
@@ -300,7 +316,8 @@ find_refused(Sessions *sessions, const Request *request, Span client)
     return refused;
 }
 
-/* Returns what `by_key` has for the cookies of `request` on its route; NULL: for Python, or an exception. */
+/* Returns what `by_key` has for the cookies of `request` on its route; NULL: for Python, or an
+ * exception. */
 static PyObject *
 find_session(Sessions *sessions, PyObject *by_key, const Request *request, Span client)
 {
@@ -311,7 +328,7 @@ find_session(Sessions *sessions, PyObject *by_key, const Request *request, Span 
     while (route != NULL && route != Py_None && session == NULL && !PyErr_Occurred()) {
         if (GET(route, by_request, route) == Py_True)
             return NULL;
-        /* As `Route.session`. */
+        /* Does as `Route.session`. */
         PyObject *id = GET(route, id, route);
         Span text = {PyBytes_AS_STRING(id), PyBytes_GET_SIZE(id)};
         int is_alone = GET(route, by_client, route) == Py_False;
@@ -323,7 +340,7 @@ find_session(Sessions *sessions, PyObject *by_key, const Request *request, Span 
         else if ((key = write_route(request, text, client)) == NULL)
             return NULL;
         session = look_up(by_key, key, cookies.at + cookies.size - key);
-        /* Whether a redirection leads back depends on more than the client. */
+        /* Returns whether a redirection leads back depends on more than the client. */
         if (is_alone || PyBytes_GET_SIZE(GET(route, redirect, route)))
             break;
         route = GET(route, behind, route);

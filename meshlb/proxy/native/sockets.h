@@ -11,7 +11,8 @@ static inline TlsRecords *
 records_of(PyObject *stream)
 {
     PyObject *sock = GET(stream, _sock, stream);
-    PyObject *records = (PyObject *)Py_TYPE(sock) == channel_class ? GET(channel, records, sock) : Py_None;
+    PyObject *records =
+        (PyObject *)Py_TYPE(sock) == channel_class ? GET(channel, records, sock) : Py_None;
     return Py_IS_TYPE(records, &TlsRecords_Type) ? (TlsRecords *)records : NULL;
 }
 
@@ -36,11 +37,13 @@ static inline ssize_t
 send_to(PyObject *stream, Span chunk)
 {
     TlsRecords *records = records_of(stream);
-    return records != NULL ? send_encrypted(records, chunk.at, chunk.size)
-                           : send((int)INTEGER(stream, fd, stream), chunk.at, chunk.size, MSG_NOSIGNAL);
+    return records != NULL
+               ? send_encrypted(records, chunk.at, chunk.size)
+               : send((int)INTEGER(stream, fd, stream), chunk.at, chunk.size, MSG_NOSIGNAL);
 }
 
-/* Sends `chunk`, and returns the part that was not taken. Python finds out itself why that was so. */
+/* Sends `chunk`, and returns the part that was not taken. Python finds out itself why that was
+ * so. */
 static inline Span
 send_some(PyObject *stream, Span chunk)
 {

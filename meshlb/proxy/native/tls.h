@@ -1,11 +1,12 @@
 /* The type `TlsRecords`: the records of a client's TLS connection after its handshake.
  *
- * OpenSSL still encrypts, decrypts and checks everything. Left alone, it makes two system calls for each
- * record that it reads, and one for each that it writes. Here it reads from and writes to memory, so a
- * turn takes one `recv` or one `send`, however many records it has. See `net.tls_channel.RecordLayer`.
+ * OpenSSL still encrypts, decrypts and checks everything. Left alone, it makes two system calls
+ * for each record that it reads, and one for each that it writes. Here it reads from and writes to
+ * memory, so a turn takes one `recv` or one `send`, however many records it has. See
+ * `net.tls_channel.RecordLayer`.
  *
- * The library is the one that Python's `ssl` uses. `net.openssl` finds its functions, so that no headers
- * of OpenSSL are needed to compile this.
+ * The library is the one that Python's `ssl` uses. `net.openssl` finds its functions, so that no
+ * headers of OpenSSL are needed to compile this.
  */
 
 /* The functions of OpenSSL that are used here: result, name, parameters. */
@@ -38,13 +39,14 @@ static struct {
 #define BIO_FLAGS_RETRY_READ 0x09
 #define SSL_ERROR_ZERO_RETURN 6
 
-/* The most plain text that is encrypted before the kernel is asked to take it. A slow client's connection
- * holds this much of cipher text at most. */
+/* The most plain text that is encrypted before the kernel is asked to take it. A slow client's
+ * connection holds this much of cipher text at most. */
 #define TLS_TURN_BYTES (128 << 10)
 /* Room for the cipher text of a turn. The shortest records that a client can ask for add 6 %. */
 #define TLS_TURN_ROOM (TLS_TURN_BYTES + TLS_TURN_BYTES / 4)
 
-/* The cipher text of the current turn. A turn never releases the GIL, so all connections share this. */
+/* The cipher text of the current turn. A turn never releases the GIL, so all connections share
+ * this. */
 static struct {
     Span unread;
     int wants_more; /* OpenSSL has asked for bytes, and none were left. */
@@ -92,13 +94,15 @@ typedef struct {
     int has_ended; /* The client has sent close_notify. */
     int error;     /* Why the connection cannot be used any more, as an errno; 0: it can. */
     int has_sent_close_notify;
-    /* Cipher text that the kernel has not taken. While there is some, the caller of `send_encrypted`
-     * believes that its last byte was not taken either, so it waits for room and calls again. */
+    /* Cipher text that the kernel has not taken. While there is some, the caller of
+     * `send_encrypted` believes that its last byte was not taken either, so it waits for room and
+     * calls again. */
     char *unsent;
     size_t unsent_bytes;
 } TlsRecords;
 
-/* Returns whether a system call with the result `size` has failed only because the socket is not ready. */
+/* Returns whether a system call with the result `size` has failed only because the socket is not
+ * ready. */
 static inline int
 is_early(ssize_t size)
 {
@@ -130,7 +134,8 @@ send_turn(TlsRecords *self)
     return 0;
 }
 
-/* Sends the cipher text that is left of an earlier turn; -1 and `errno` unless all of it is gone now. */
+/* Sends the cipher text that is left of an earlier turn; -1 and `errno` unless all of it is gone
+ * now. */
 static int
 send_unsent(TlsRecords *self)
 {
@@ -168,14 +173,15 @@ decrypt_turn(TlsRecords *self, char *to)
     return size;
 }
 
-/* Does as recv(2), into `to`, which has room for READ_BYTES. It holds no whole record back, so the result
- * may exceed `wanted_bytes` by a record. */
+/* Does as recv(2), into `to`, which has room for READ_BYTES. It holds no whole record back, so the
+ * result may exceed `wanted_bytes` by a record. */
 static ssize_t
 receive_decrypted(TlsRecords *self, char *to, size_t wanted_bytes)
 {
     if (self->error || self->has_ended)
         return self->error ? failure(self->error) : 0;
-    ssize_t got = recv(self->fd, turn.read, Py_MIN(wanted_bytes, (size_t)(READ_BYTES - RECORD_BYTES)), 0);
+    ssize_t got =
+        recv(self->fd, turn.read, Py_MIN(wanted_bytes, (size_t)(READ_BYTES - RECORD_BYTES)), 0);
     if (got <= 0)
         return got;
     turn.unread = (Span){turn.read, got};
@@ -186,7 +192,8 @@ receive_decrypted(TlsRecords *self, char *to, size_t wanted_bytes)
         self->error = ECONNABORTED;
     if (!(self->error || self->has_ended))
         return size ? (ssize_t)size : failure(EAGAIN);
-    /* The data comes first. This makes epoll report the socket again, so that the end is read next. */
+    /* The data comes first. This makes epoll report the socket again, so that the end is read next.
+     */
     if (size)
         shutdown(self->fd, SHUT_RD);
     return size ? (ssize_t)size : receive_decrypted(self, to, wanted_bytes);
@@ -209,8 +216,8 @@ encrypt_turn(TlsRecords *self, const char *from, size_t size)
     return 0;
 }
 
-/* Does as send(2). Unless all bytes were taken, the next call has to begin with the first one that was
- * not. */
+/* Does as send(2). Unless all bytes were taken, the next call has to begin with the first one that
+ * was not. */
 static ssize_t
 send_encrypted(TlsRecords *self, const char *from, size_t size)
 {
@@ -307,8 +314,7 @@ static PyMethodDef TlsRecords_methods[] = {
 };
 
 static PyTypeObject TlsRecords_Type = {
-    PyVarObject_HEAD_INIT(NULL, 0)
-    .tp_name = "meshlb.proxy._fast_path.TlsRecords",
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "meshlb.proxy._fast_path.TlsRecords",
     .tp_basicsize = sizeof(TlsRecords),
     .tp_flags = Py_TPFLAGS_DEFAULT,
     .tp_new = TlsRecords_new,
@@ -337,7 +343,8 @@ use_openssl(PyObject *Py_UNUSED(module), PyObject *address_of)
     if ((openssl.name = (result (*) parameters)find_function(address_of, #name)) == NULL) \
         return NULL;
     OPENSSL_FUNCTIONS(FIND_FUNCTION)
-    void *method = openssl.BIO_meth_new(openssl.BIO_get_new_index() | BIO_TYPE_SOURCE_SINK, "meshlb");
+    void *method =
+        openssl.BIO_meth_new(openssl.BIO_get_new_index() | BIO_TYPE_SOURCE_SINK, "meshlb");
     if (method == NULL)
         return PyErr_NoMemory();
     openssl.BIO_meth_set_read(method, read_from_turn);

@@ -7,8 +7,10 @@ static int
 relay_read(FastPath *self, PyObject *end)
 {
     PyObject *peer = GET(tunnel_end, peer, end);
-    if (peer == NULL || GET(stream, backlog, peer) != Py_None || !is_usable(end) || !is_usable(peer) ||
-        (GET(tunnel_end, is_bulky, end) == Py_True && is_plain(end) && is_plain(peer))) /* Python splices. */
+    if (peer == NULL || GET(stream, backlog, peer) != Py_None || !is_usable(end) ||
+        !is_usable(peer) ||
+        (GET(tunnel_end, is_bulky, end) == Py_True && is_plain(end) &&
+         is_plain(peer))) /* Python splices. */
         return 0;
     ssize_t size = receive_from(end, self->in);
     if (is_early(size))
