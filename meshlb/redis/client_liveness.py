@@ -203,8 +203,11 @@ class StallDetector:
         """Return whether a client's last request is from before the standstill, and too old.
 
         A client whose machine has failed cannot close its side. A client that has answered a probe
-        since then, or has acknowledged a reply, is still there.
+        since then, or has acknowledged a reply, is still there. So is a client that was heard just
+        before: the kernel does not probe it yet, and its clock is too coarse to tell an immediate
+        answer from such a packet. After a suspension, "just before" may be long ago.
         """
         awake_s = self._beat_at - self._went_on_at
-        is_silent = awake_s < GONE_ON_S and signs.packet_s >= awake_s
+        before_s = PROBE_NOW_S if self._slept_s < STOOD_STILL_S else 0.0
+        is_silent = awake_s < GONE_ON_S and signs.packet_s >= awake_s + before_s
         return is_silent and signs.data_s + self._slept_s >= CHANGE_TIMEOUT_S

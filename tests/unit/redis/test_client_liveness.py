@@ -119,6 +119,16 @@ def test_what_came_long_before_a_process_went_on_is_too_late() -> None:
     assert not clocks.is_too_late(99.0), "it has waited for news all the time"
 
 
+@pytest.mark.parametrize("heard_s", [0.25, 0.26, 1.2])
+def test_a_client_that_was_heard_as_the_process_resumed_still_waits(heard_s: float) -> None:
+    """By the kernel's coarse clock, the answer to a probe may be older than the probe."""
+    clocks = Clocks()
+    clocks.go_on(10.0, 10.0)
+    clocks.go_on(0.25, 0.25)
+    assert not clocks.pulse.is_too_late(SocketSigns(OPEN, 10.25, heard_s))
+    assert clocks.pulse.is_too_late(SocketSigns(OPEN, 10.25, 0.25 + PROBE_NOW_S))
+
+
 def test_what_came_before_a_machine_was_suspended_is_as_old_as_that() -> None:
     clocks = Clocks()
     clocks.go_on(7.0, 0.1)
