@@ -87,6 +87,10 @@ LEFT_OUT = {
     "SCAN regression test for issue #4906": LONG,
     "ZSET skiplist order consistency when elements are moved": LONG,
     "SETNX against expired volatile key": LONG,
+    "EVAL - cmsgpack pack/unpack smoke test": (
+        "on a slow machine it takes more processor time than a script has; test_formats.py packs as"
+        " much without that limit"
+    ),
 }
 """Tests that pass at times, wait for ever, or take long, and why."""
 
@@ -196,6 +200,8 @@ def test_the_tests_of_redis_pass(unit: str, start_mesh: StartMesh, tmp_path: Pat
     passed = re.findall(r"^\[ok\]: (.*) \(\d+ ms\)$", output, re.MULTILINE)
     found = re.findall(r"^\[err\]: (.*) in tests/\S+\n((?:(?!\[).*\n)*)", output, re.MULTILINE)
     failed = {name: reason for name, reason in found if name not in UNITS[unit]}
+    took = re.findall(r"^\[ok\]: (.*) \((\d{4,}) ms\)$", output, re.MULTILINE)
+    print(*(f"{ms} ms: {name}" for name, ms in took), sep="\n")
     assert passed, output[-2_000:]
     assert failed == {}
     assert {name for name, _ in found} == UNITS[unit].keys(), "listed, though they pass"

@@ -113,28 +113,28 @@ class Formats:
         Raises:
             ValueError: Lua has no such value.
         """
-        match value:
-            case None:
-                return null
-            case bool() | bytes() | float():
-                return value
-            case int():
-                return float(value)  # All Lua numbers are floats; long integers would not fit.
-            case str():
-                return value.encode(errors=_BYTES)
-            case _Pairs():
-                pairs = [(self._as_lua(key, None), self._as_lua(each, null)) for key, each in value]
-                if not all(_is_key(key) for key, _ in pairs):
-                    raise ValueError("a key is neither text nor a number")
-                return self._table(dict(pairs))
-            case list():
-                return self._table([self._as_lua(each, null) for each in value])
+        kind = type(value)  # Class patterns of `match` take several times as long.
+        if kind is bytes or kind is float or kind is bool:
+            return value
+        if kind is int:
+            return float(value)  # All Lua numbers are floats; long integers would not fit.
+        if kind is str:
+            return value.encode(errors=_BYTES)
+        if kind is _Pairs:
+            pairs = {self._as_lua(key, None): self._as_lua(each, null) for key, each in value}
+            if not all(map(_is_key, pairs)):
+                raise ValueError("a key is neither text nor a number")
+            return self._table(pairs)
+        if kind is list:
+            return self._table([self._as_lua(each, null) for each in value])
+        if value is None:
+            return null
         raise ValueError("a value has a type that Lua does not have")
 
 
 def _is_key(value: Any) -> bool:
     """Return whether a Lua table may have this value as a key."""
-    return isinstance(value, bytes | bool) or (isinstance(value, float) and not math.isnan(value))
+    return type(value) in (bytes, bool) or (type(value) is float and not math.isnan(value))
 
 
 def _items(table: Any, depth: int) -> tuple[list[tuple[Any, Any]], int | None]:
@@ -181,9 +181,9 @@ def _packed(value: Any, depth: int = 0) -> bytes:
         value = value.decode(errors=_BYTES)
     elif isinstance(value, float):
         packer = _short_packer if _is_short(value) else _packer
-    elif lua51.lua_type(value) == "table":
-        return _packed_table(value, depth)
     elif not isinstance(value, int):
+        if lua51.lua_type(value) == "table":
+            return _packed_table(value, depth)
         value = None
     data: bytes = packer.pack(value)
     return data

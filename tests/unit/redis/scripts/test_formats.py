@@ -34,3 +34,18 @@ def test_any_bytes_are_a_value_or_an_error(read: str, data: bytes) -> None:
 def test_texts_stay_what_they_are(text: bytes) -> None:
     for library in ("cjson.decode(cjson.encode", "cmsgpack.unpack(cmsgpack.pack"):
         assert returned(f"return {library}(ARGV[1]))", text) == text
+
+
+def test_large_tables_and_numbers_of_each_size_come_back_from_messagepack() -> None:
+    script = """
+        local list, map = {}, {}
+        for n = 1, 100000 do list[n], map['k' .. n] = n, -n end
+        local numbers = {0.1, 1, 250, 65530, 100000, 2^40, -1, -120, -32000, -100000, -2^33}
+        local packed = cmsgpack.pack(list, {map = map, text = ARGV[1], no = false}, numbers)
+        local offset, found = cmsgpack.unpack_one(packed, 0)
+        local last, other, same = cmsgpack.unpack_limit(packed, 2, offset)
+        for n = 1, 100000 do assert(found[n] == n and other.map['k' .. n] == -n, n) end
+        for n, number in ipairs(numbers) do assert(same[n] == number, number) end
+        return {#found, #other.text, tostring(other.no), last}
+    """
+    assert returned(script, b"x" * 100_000) == [100_000, 100_000, b"false", -1]
