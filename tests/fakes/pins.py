@@ -1,5 +1,6 @@
 """Pins, proposals and a store for tests, with everything that a test does not care about."""
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 
 from meshlb.cluster.interfaces import IncomingCopy
@@ -87,14 +88,18 @@ class DictStore(dict[SessionKey, Pin]):
         self.buckets = Buckets()
         self.names = NameNumbers()
         self.commits = 0
+        self._listed: list[SessionKey] = []
+        self._ordered: list[SessionKey] = []
 
     def put(self, key: SessionKey, pin: Pin) -> None:
         self.buckets.replace(key, self.get(key), pin)
         self[key] = pin
 
     def scan(self, after: SessionKey | None, limit: int) -> list[tuple[SessionKey, Pin]]:
-        keys = sorted(key for key in self if after is None or key > after)
-        return [(key, self[key]) for key in keys[:limit]]
+        if self._listed != (listed := [*self]):  # Sorting for each page would take seconds.
+            self._listed, self._ordered = listed, sorted(listed)
+        start = 0 if after is None else bisect_right(self._ordered, after)
+        return [(key, self[key]) for key in self._ordered[start : start + limit]]
 
     def commit(self) -> None:
         self.commits += 1
