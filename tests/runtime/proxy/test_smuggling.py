@@ -73,6 +73,7 @@ async def test_a_backend_hears_exactly_the_requests_that_were_made(
     for message in backend.heard:
         assert message["host"].decode() == case.get("host", "shop")
         assert not {name for name in case.get("never", []) if name in message}
+        assert b"\t\r\n" not in message.raw, "some backends count a tab as a part of the value"
 
 
 @pytest.mark.parametrize("how", ["whole", "byte by byte"])
