@@ -1,5 +1,6 @@
 """Backends that speak HTTP/2, before clients of HTTP/1.1 and of HTTP/2."""
 
+import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -11,7 +12,7 @@ from h2.settings import SettingCodes
 from hyperframe.frame import DataFrame
 
 from meshlb.proxy.retries import REFUSALS_MAX, REPEATED_BYTES_MAX
-from meshlb.upstream.http2 import STREAMS_MAX
+from meshlb.upstream.http2 import STREAMS_MAX, SharedConnection
 from tests.runtime.proxy.http2_end import Http2End, accepted, before_http2, client_of
 from tests.runtime.proxy.messages import get, head, post, post_chunked
 from tests.runtime.proxy.rig import Rig
@@ -548,13 +549,12 @@ async def test_a_refused_upgrade_leaves_no_connection_by_http1_behind(rig: Rig):
 async def whole_answer_before_the_end(rig: Rig, client: Wire, backend: Http2End) -> int:
     """Have the backend answer and close while the node looks elsewhere; returns the size."""
     size = 200_000
-    await client.say(get(b"/large"))
-    # The kernel has learned that much comes here, and makes room.
-    stream_id, _ = await backend.request()
-    answer = client.message()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(backend.say_all, stream_id, bytes(30 * size))
-        assert len((await answer).body) == 30 * size
+    handlers = rig.plane._reactor._handlers.values()
+    owners = {getattr(handler, "__self__", handler) for handler in handlers}
+    (shared,) = {owner for owner in owners if isinstance(owner, SharedConnection)}
+    # A low-water mark makes the kernel enlarge the buffer, also beyond the limit of SO_RCVBUF.
+    for mark in (4 * size, 1):
+        shared.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, mark)
     await client.say(get(b"/report"))
     stream_id, _ = await backend.request()
     backend.frames.send_headers(stream_id, [(b":status", b"200")])
@@ -562,7 +562,7 @@ async def whole_answer_before_the_end(rig: Rig, client: Wire, backend: Http2End)
         ends = start + 10_000 == size
         backend.frames.send_data(stream_id, bytes(10_000), end_stream=ends)
     backend.frames.close_connection()
-    backend.wire.say_now(backend.frames.data_to_send())
+    backend.wire.deliver_now(backend.frames.data_to_send())
     backend.wire.close_now()
     return size
 

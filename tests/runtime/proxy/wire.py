@@ -1,10 +1,13 @@
 """The two ends that a test plays itself: clients and backends of raw bytes, said and heard."""
 
 import contextlib
+import fcntl
 import re
 import select
 import socket
 import struct
+import termios
+import time
 from dataclasses import dataclass, field
 
 import trio
@@ -13,6 +16,7 @@ from tests.runtime.proxy.messages import ok
 
 RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 SILENCE_S = 0.05
+DELIVERY_S_MAX = 60.0
 
 
 @dataclass
@@ -194,8 +198,17 @@ class Wire:
         """Without giving the proxy a turn."""
         assert self.stream.socket._sock.send(message) == len(message)
 
+    def deliver_now(self, message: bytes) -> None:
+        """Like `say_now` for a long message; return once the proxy's kernel has all of it."""
+        sock, deadline = self.stream.socket._sock, time.monotonic() + DELIVERY_S_MAX
+        while message or any(fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4))):
+            assert time.monotonic() < deadline, "the proxy's kernel has no room for the message"
+            with contextlib.suppress(BlockingIOError):
+                message = message[sock.send(message) :]
+            time.sleep(0.001)
+
     def close_now(self) -> None:
-        """Likewise."""
+        """Close without giving the proxy a turn."""
         self.stream.socket.close()
 
     def reset(self) -> None:
