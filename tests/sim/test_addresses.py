@@ -273,13 +273,30 @@ class StubbornHolder(holder.Holder):
         return address not in self.history and super().opposed(address, number, now, **other)
 
 
-class HastyHolder(holder.Holder):
-    """Takes an address at the first silence, whoever else asks for it."""
+class PushyHolder(holder.Holder):
+    """Goes on asking for an address, although a neighbour with precedence asks for it too."""
 
     def opposed(
         self, address: str, number: int, now: float, *, has_it: bool, is_first: bool
     ) -> bool:
         return has_it and super().opposed(address, number, now, has_it=True, is_first=is_first)
+
+
+def contest(seed: int, **broken: type) -> list[str]:
+    """What goes wrong if two members start together, and only their machines hear each other."""
+    lan = Lan(seed, machines=2, addresses=2, **broken)
+    lan.cut = {frozenset(lan.machines)}
+    lan.pass_time(15)
+    return lan.violations + [f"nobody has {a}" for a, who in lan.holders().items() if not who]
+
+
+def test_of_two_members_that_ask_for_an_address_together_one_gets_it() -> None:
+    for seed in range(8):
+        assert contest(seed) == []
+
+
+def test_a_holder_that_never_lets_the_other_go_first_is_noticed() -> None:
+    assert any(contest(seed, holder=PushyHolder) for seed in range(8))
 
 
 @pytest.mark.parametrize(
@@ -291,7 +308,6 @@ class HastyHolder(holder.Holder):
         ("holder", GreedyHolder, 30, None),
         ("holder", HeedlessHolder, 197, None),
         ("holder", StubbornHolder, 15, 2),
-        ("holder", HastyHolder, 82, 2),
     ],
 )
 def test_a_broken_agreement_is_noticed(
