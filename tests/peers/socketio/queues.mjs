@@ -31,8 +31,10 @@ const events = new QueueEvents("mail", { connection: other });
 events.on("delayed", () => seen.push("delayed"));
 events.on("progress", () => seen.push("progress"));
 await events.waitUntilReady();
+// On a busy machine the usual 30 s end before a job does, and BullMQ then does it again.
+const lockDuration = 3_600_000;
 const workers = connections.map(
-  (connection) => new Worker("mail", work, { connection, concurrency: 4 }),
+  (connection) => new Worker("mail", work, { connection, concurrency: 4, lockDuration }),
 );
 for (const worker of workers) worker.on("error", (error) => console.error(error));
 
@@ -62,7 +64,8 @@ const ofChildren = Object.values(await flow.job.getChildrenValues()).sort();
 const limited = new Queue("slow", { connection: other });
 const times = [];
 const limiter = { max: 2, duration: 300 };
-const slow = new Worker("slow", async () => times.push(Date.now()), { connection: one, limiter });
+const options = { connection: one, limiter, lockDuration };
+const slow = new Worker("slow", async () => times.push(Date.now()), options);
 await limited.addBulk(numbers.slice(0, 5).map((n) => ({ name: "each", data: { n } })));
 while (times.length < 5) await new Promise((resolve) => setTimeout(resolve, 50));
 
