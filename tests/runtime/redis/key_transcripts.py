@@ -230,6 +230,7 @@ HSET h text x
 HINCRBY h text 1
 HINCRBY h a x
 HINCRBYFLOAT h a 1.5
+HGET h a
 HINCRBYFLOAT h text 1
 HDEL h a none text
 HDEL h b c d e new
@@ -376,6 +377,8 @@ XRANGE x - (1-2
 XRANGE x 1-2 1-2
 XRANGE x - + COUNT 2
 XRANGE x - + COUNT 0
+XRANGE x - + COUNT
+XRANGE x - + LIMIT 2
 XRANGE x x +
 XRANGE none - +
 XREVRANGE x + -

@@ -75,6 +75,20 @@ class TestRotation:
         assert opened is not None
         assert opened.sealed_by_older_key
 
+    def test_a_cookie_that_the_second_secret_of_an_id_opens_is_not_remembered_as_foreign(
+        self, monkeypatch
+    ):
+        monkeypatch.setattr(cookie, "OPENED_MAX", 2)
+        key_id = cookie._derive(NEW, is_older=False).key_id
+        secrets = (b"%032d" % n for n in range(10_000))
+        older = next(s for s in secrets if cookie._derive(s, is_older=True).key_id == key_id)
+        value, both = sealer(older).seal(CONTENT, NONCE), sealer(NEW, older)
+        first = both.open(value)
+        for number in (1, 2):
+            both.open(both.seal(CONTENT, bytes([number]) * 12))
+        assert first is not None
+        assert both.open(value) == first, "expected that it opens again after it was forgotten"
+
     def test_secrets_change_while_cookies_are_out(self):
         one = sealer(OLD)
         value = one.seal(CONTENT, NONCE)
@@ -170,4 +184,11 @@ def test_no_more_than_so_many_opened_cookies_are_remembered(monkeypatch):
     one = sealer()
     for number in range(5):
         assert one.open(one.seal(CONTENT, bytes([number]) * 12)) == CONTENT
-        assert len(one._opened) <= 2
+        assert len(one._opened) <= 2, "expected that no more than OPENED_MAX are remembered"
+
+
+def test_a_cookie_is_not_opened_again_while_there_is_room_to_remember_it():
+    one = sealer()
+    first = one.open(one.seal(CONTENT, NONCE))
+    one.open(one.seal(CONTENT, bytes(range(12))))
+    assert one.open(one.seal(CONTENT, NONCE)) is first, "expected the cookie that was remembered"
