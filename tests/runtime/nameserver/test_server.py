@@ -2,7 +2,7 @@
 
 import socket
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 import trio
@@ -100,6 +100,21 @@ async def test_questions_by_tcp_are_answered_in_their_order_in_whatever_pieces_t
                     while len(received) < len(stream):
                         received += await asking.receive_some()
                 assert received == stream
+
+
+@pytest.mark.parametrize("behind", [b"", b"\0\5abc", b"\xff\xff" + bytes(9_000)], ids=len)
+async def test_a_client_that_ends_behind_its_questions_gets_all_answers(behind: bytes) -> None:
+    stream = framed(*(b"%d?" % number for number in range(200)))
+    received = b""
+    async with served(bind_tcp) as (_, port):
+        asking = await trio.open_tcp_stream("127.0.0.1", port)
+        await asking.send_all(stream + behind)
+        await asking.send_eof()
+        with trio.fail_after(PATIENCE_S), suppress(trio.BrokenResourceError):
+            async for piece in asking:
+                received += piece
+        await asking.aclose()
+    assert received == stream
 
 
 async def in_pieces(asking: trio.SocketStream, stream: bytes, size: int) -> None:

@@ -61,6 +61,18 @@ async def test_any_answer_from_200_to_399_is_good(rig: Rig, answer):
     assert b"\r\nHost: 127.0.0.1:" in request
 
 
+async def test_an_answer_is_good_although_a_reset_follows_it(rig: Rig):
+    async def answer() -> None:
+        backend = await rig.accept()
+        await backend.head()
+        backend.say_now(ok(b"well"))
+        backend.reset()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(answer)
+        assert await probe(rig.backend().address, HTTP) == ""
+
+
 async def test_a_probe_names_the_site_that_it_is_to_look_at(rig: Rig):
     settings = HealthSettings.model_validate({"path": "/", "host": "shop.example"})
     said, request = await probed(rig, ok(), settings)

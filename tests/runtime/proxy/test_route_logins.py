@@ -305,6 +305,17 @@ async def test_a_service_that_is_down_or_silent_closes_the_door(rig: Rig, unhurr
     assert reasons[0] == "the login service, pool `login`: did not answer in time"
 
 
+@pytest.mark.parametrize("status", [200, 401])
+async def test_the_answer_of_a_service_is_used_although_a_reset_follows_it(rig: Rig, status):
+    client, service, _ = await asked(rig, get(b"/app"))
+    service.say_now(b"HTTP/1.1 %d So\r\nContent-Length: 4\r\n\r\nbody" % status)
+    service.reset()
+    if status == 200:
+        await (await rig.accept_request()).say(ok(b"body"))
+    answer = await client.message()
+    assert (answer.status, answer.body) == (status, b"body")
+
+
 async def test_a_service_that_has_closed_an_idle_connection_is_asked_again(rig: Rig):
     client, service, _ = await asked(rig, get(b"/app"))
     await service.say(LETS_IN)

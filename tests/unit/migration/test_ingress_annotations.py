@@ -152,3 +152,18 @@ def test_other_sites_may_ask_for_what_an_annotation_lets_them() -> None:
     assert said["Access-Control-Allow-Credentials"] == "true"
     asked, _ = listener["routes"]
     assert asked == {"host": "shop.example", "method": ["OPTIONS"], "answer": {"status": 204}}
+
+
+@pytest.mark.parametrize(
+    ("annotations", "rules"),
+    [
+        (("upstream-hash-by: $arg_id", "affinity: cookie"), ["cookie"]),
+        (("load-balance: ewma", "affinity: cookie"), ["cookie"]),
+        (("load-balance: ewma", "upstream-hash-by: $arg_id"), ["query"]),
+    ],
+)
+def test_the_cookie_comes_before_the_hash_and_the_hash_before_the_method(
+    annotations: tuple[str, ...], rules: list[str]
+) -> None:
+    (pool,) = tomllib.loads(read(*annotations).text)["pool"].values()
+    assert [rule["by"] for rule in pool["sticky"]] == rules

@@ -193,3 +193,14 @@ async def test_a_session_that_begins_at_a_machine_by_its_own_word_is_pinned_ther
         assert also.key == endpoint_key(decision.key)
         await node.table.claim(also)
         assert await node.place(number) == endpoint.ip
+
+
+@pytest.mark.parametrize("first", [0, 7])
+async def test_three_processes_send_their_first_requests_to_three_machines(first: int) -> None:
+    found = set()
+    for place in range(first, first + 3):
+        node = Node(DictTable(), A, B, C)
+        chooser = EndpointChooser(APP, node.table, node.table.now, lambda place=place: place)
+        endpoint = chooser.find_now(Decision(node.backend, None, None, None))
+        found.add(endpoint and endpoint.ip)
+    assert found == {A, B, C}
