@@ -561,6 +561,7 @@ async def whole_answer_before_the_end(rig: Rig, client: Wire, backend: Http2End)
     for start in range(0, size, 10_000):
         ends = start + 10_000 == size
         backend.frames.send_data(stream_id, bytes(10_000), end_stream=ends)
+        backend.frames.ping(bytes(8))  # The node writes after each read, and the second one fails.
     backend.frames.close_connection()
     backend.wire.deliver_now(backend.frames.data_to_send())
     backend.wire.close_now()
