@@ -51,6 +51,7 @@ UNMIRRORED = {
     "meshlb/core/consensus/electorate.py": "tests/sim/values, which breaks its rules on purpose",
     "meshlb/core/sticky/pin.py": "one name",
     "meshlb/net/datagrams.py": "tests/runtime/proxy/test_udp.py",
+    "meshlb/proxy/begun_exchange.py": "only declares what the fast path hands to Python",
     "meshlb/store/bulk.py": "tests/peers: a joining node takes packed pins",
     "meshlb/__main__.py": "tests/peers runs nodes through it",
     **{
