@@ -10,6 +10,7 @@ import time
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import field, fields
 from functools import partial
 from operator import add
@@ -184,6 +185,16 @@ class WorkerCounters:
             raise WorkerError(f"malformed counters: {error}") from error
         return counters
 
+    @classmethod
+    def unpack_known(cls, packed: object) -> "WorkerCounters":
+        """Return the counters that a process of any release has packed.
+
+        Counters that it lacks, or has in another form, are 0.
+        """
+        counters = cls()
+        _unpack_known(packed, counters)
+        return counters
+
 
 @dataclass(slots=True)
 class MeshCounters:
@@ -286,17 +297,50 @@ def _unpack(packed: Any, counters: Counters) -> None:
     for each in fields(counters):
         value, ours = packed[each.name], getattr(counters, each.name)
         match ours:
-            case int():
-                setattr(counters, each.name, _number(value))
-            case Counter():
-                ours.update({str(name): _number(count) for name, count in value.items()})
-            case list():
-                ours[:] = [_number(count) for _, count in zip(ours, value, strict=True)]
+            case int() | Counter() | list():
+                _unpack_numbers(value, counters, each.name)
             case dict():
                 for name, inner in value.items():
                     _unpack(inner, ours.setdefault(str(name), NAMED[each.name]()))
             case _:
                 _unpack(value, ours)
+
+
+def _unpack_known(packed: Any, counters: Counters) -> None:
+    for each in fields(counters):
+        with suppress(ValueError, TypeError, AttributeError, LookupError):
+            value, ours = packed[each.name], getattr(counters, each.name)
+            match ours:
+                case int() | Counter() | list():
+                    _unpack_numbers(value, counters, each.name)
+                case dict():
+                    for name, inner in value.items():
+                        _unpack_known(inner, ours.setdefault(str(name), NAMED[each.name]()))
+                case _:
+                    _unpack_known(value, ours)
+
+
+def _unpack_numbers(value: Any, counters: Counters, name: str) -> None:
+    match ours := getattr(counters, name):
+        case Counter():
+            ours.update({str(key): _number(count) for key, count in value.items()})
+        case list():
+            ours[:] = [_number(count) for _, count in zip(ours, value, strict=True)]
+        case _:
+            setattr(counters, name, _number(value))
+
+
+def growth(before: Any, now: Any) -> Any:
+    """Return by how much packed counters have grown, in the same form; none is negative."""
+    if before is None:
+        return now
+    if isinstance(now, dict):
+        return {
+            name: growth(before.get(name), inner)
+            for name, inner in now.items()
+            if inner != before.get(name)
+        }
+    return list(map(growth, before, now)) if isinstance(now, list) else max(0, now - before)
 
 
 def _number(value: object) -> int:

@@ -52,6 +52,7 @@ UNMIRRORED = {
     "meshlb/core/sticky/pin.py": "one name",
     "meshlb/net/datagrams.py": "tests/runtime/proxy/test_udp.py",
     "meshlb/proxy/begun_exchange.py": "only declares what the fast path hands to Python",
+    "meshlb/proxy/lingering.py": "tests/runtime/workers/test_earlier_process.py",
     "meshlb/store/bulk.py": "tests/peers: a joining node takes packed pins",
     "meshlb/__main__.py": "tests/peers runs nodes through it",
     **{

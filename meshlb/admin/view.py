@@ -168,11 +168,24 @@ class WorkerView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class EarlierProcessView:
+    """A process that still has connections from before an upgrade."""
+
+    pid: int
+    version: str
+    since: str
+    connections: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class UpgradeView:
-    """The latest failed upgrade of this process."""
+    """The latest failed upgrade of this process, and what is left of earlier ones."""
 
     failed_at: str | None = None
     reason: str = ""
+    taking_over: bool = False
+    """Whether `earlier` may be incomplete, as the previous process is still handing over."""
+    earlier: tuple[EarlierProcessView, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,6 +20,7 @@ RELOAD_S_MAX = 90.0
 UPGRADE_S_MAX = 200.0
 """How long the new process may take to start, and again to be ready."""
 
+EARLIER_POLL_S = 0.5
 UPGRADE_POLL_S = 0.1
 
 NODE_STATE_S_MAX = 3_660.0
@@ -184,11 +185,15 @@ def reload(client: AdminClient, as_json: bool) -> None:
 
 
 @click.command()
+@click.option(
+    "--wait", is_flag=True, help="Return only when no earlier process has a connection left."
+)
 @admin_options
-def upgrade(client: AdminClient, as_json: bool) -> None:
+def upgrade(client: AdminClient, as_json: bool, wait: bool) -> None:
     """Switch the node to the installed version of meshlb.
 
-    A new process takes over, and all connections stay open.
+    A new process takes over, and all connections stay open. Connections with TLS stay in the
+    earlier process until they end.
     """
     failed_before = client.ask("/v1/status")["upgrade"]["failed_at"]
     answer = client.send("POST", "/v1/upgrade", timeout_s=UPGRADE_S_MAX)
@@ -201,11 +206,34 @@ def upgrade(client: AdminClient, as_json: bool) -> None:
             if known and (version := _version_of(known, pid, failed_before)) is not None:
                 done = f"upgraded: process {pid}{version}"
                 show_json(answer) if as_json else show.line(done)
+                if wait:
+                    _wait_for_earlier(known)
                 return
     where = f", whose admin API is at {admin}" if admin else ""
     raise NodeRefusedError(
         f"no response from the new process {pid}{where}, within {UPGRADE_S_MAX:g} s"
     )
+
+
+def _wait_for_earlier(client: AdminClient) -> None:
+    """Return once the node has no earlier process.
+
+    Raises:
+        NodeRefusedError: the node refuses the token, or has not answered for `UPGRADE_S_MAX`.
+    """
+    heard_at = time.monotonic()
+    while True:
+        try:
+            upgrade = client.ask("/v1/status")["upgrade"]
+        except NodeRefusedError as refusal:
+            # The admin API is briefly unavailable during a further upgrade.
+            if refusal.code == "unauthorized" or time.monotonic() > heard_at + UPGRADE_S_MAX:
+                raise
+        else:
+            heard_at = time.monotonic()
+            if not (upgrade.get("taking_over") or upgrade.get("earlier")):
+                return
+        time.sleep(EARLIER_POLL_S)
 
 
 def _version_of(client: AdminClient, pid: int, failed_before: str | None) -> str | None:

@@ -63,6 +63,7 @@ def status(client: AdminClient, as_json: bool) -> int:
             **_certificates(answer.get("certificates", ())),
             "reload failed": "; ".join(answer["config"].get("faults", ())),
             "upgrade failed": _failure(answer["upgrade"]),
+            **_earlier(answer["upgrade"].get("earlier", ())),
             "workers": _workers(answer["workers"]),
             "tunnels": _kernel_relay(answer["kernel_relay"]),
             "publish/subscribe": _pubsub(answer.get("pubsub")),
@@ -162,6 +163,17 @@ def _certificates(certificates: Iterable[dict[str, Any]]) -> dict[str, str]:
             line += f"; failed for {', '.join(each['names'])}: {each['reason']}"
         told[f"certificate {', '.join(names)}" + (f" and {more} more" if more > 0 else "")] = line
     return told
+
+
+def _earlier(processes: Iterable[dict[str, Any]]) -> dict[str, str]:
+    """Describe the processes that still have connections from before an upgrade."""
+    return {
+        f"earlier process {each['pid']}": (
+            f"{each['connections']:,} connection{'' if each['connections'] == 1 else 's'} left"
+            f" since {each['since']}, meshlb {each['version']}"
+        )
+        for each in processes
+    }
 
 
 def _workers(workers: list[dict[str, Any]]) -> str | None:

@@ -17,6 +17,7 @@ from meshlb.records import dataclass
 
 CHANGEABLE: Final[tuple[Place, ...]] = (
     ("node", "shutdown_timeout"),
+    ("node", "linger_timeout"),
     ("node", "own_file"),
     ("cluster", "join"),
     ("cluster", "size"),

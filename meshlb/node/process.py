@@ -2,13 +2,15 @@
 
 Owns everything that outlives a membership: signals, the reactor, the listening sockets and the data
 plane. A membership ends because the node stops, or for an upgrade. If the upgrade fails, the next
-membership starts with the same connections.
+membership starts with the same connections. If it succeeds, the process stays for as long as it has
+connections that could not move.
 """
 
 import contextlib
 import signal
 from collections.abc import Callable
 from functools import partial
+from socket import socket
 from typing import TYPE_CHECKING
 
 import structlog
@@ -114,7 +116,6 @@ async def _run(
             supervision = Supervision(signals)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(reactor.run)
-                nursery.start_soon(sd_notify.feed_watchdog)
                 await nursery.start(partial(supervision.run, is_first=inheritance is None))
                 parts = ProcessParts(
                     serve_operators=partial(serve_operators, ready=ready),
@@ -129,17 +130,24 @@ async def _run(
                     config=config,
                     known=ClusterHandoff.of(inherited),
                 )
-                heir = await _live(settings, parts)
+                async with trio.open_nursery() as as_node:
+                    as_node.start_soon(sd_notify.feed_watchdog)
+                    heir, lines = await _live(settings, parts)
+                    as_node.cancel_scope.cancel()
+                if lines:
+                    await _linger(parts, lines, heir)
                 nursery.cancel_scope.cancel()
             if heir is not None:
                 await stack.aclose()
                 heir.stand_in()
 
 
-async def _live(settings: Settings, parts: ProcessParts) -> SuccessorProcess | None:
+async def _live(
+    settings: Settings, parts: ProcessParts
+) -> tuple[SuccessorProcess | None, list[socket]]:
     """Run memberships until the node has stopped, or continues in another process.
 
-    Returns that process if it needs this one to stand in for it.
+    Returns that process if it needs this one to stand in for it, and its `earlier_lines`.
     """
     while True:
         cluster = settings.cluster
@@ -160,11 +168,28 @@ async def _live(settings: Settings, parts: ProcessParts) -> SuccessorProcess | N
             store.close()
         settings, parts.loaded_at = node.reloader.settings, node.reloader.loaded_at
         if successor is None:
-            return None
+            return None, []
         parcel, line = parts.supervision.lend()
         if await _hand_over(successor, parcel, settings, parts):
-            return await parts.supervision.finish_handover(successor.pid, line)
+            parcel.close()
+            return await parts.supervision.finish_handover(
+                successor.pid, line
+            ), successor.earlier_lines
         parts.supervision.take_back()
+
+
+async def _linger(parts: ProcessParts, lines: list[socket], heir: SuccessorProcess | None) -> None:
+    """Serve the connections that could not move until they end, or leave that to the workers."""
+    assert parts.serving is not None
+    parts.upgrader.successor = None  # Its exit status is for the process that is watched.
+    earlier = await parts.serving.linger(lines)
+    if earlier is None:
+        return
+    stop = partial(earlier.stop, parts.serving.plane.settings.node.shutdown_timeout_s)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(parts.supervision.linger, heir, stop)
+        await earlier.run()
+        nursery.cancel_scope.cancel()
 
 
 async def _hand_over(

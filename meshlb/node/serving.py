@@ -4,6 +4,7 @@ Owns which process does what, so that no other part of the node has to know. All
 same notices and commands: see `workers.control`.
 """
 
+import gc
 import random
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
@@ -20,20 +21,25 @@ from meshlb.counters import WorkerCounters, total
 from meshlb.model import BackendId, BackendName, BackendState, KeySource, PoolName
 from meshlb.net.fd_passing import ParcelService
 from meshlb.node.cores import usable_cores
+from meshlb.node.earlier import EarlierProcesses
 from meshlb.proxy import handover
 from meshlb.proxy.address_draining import wait_for_long_requests
 from meshlb.proxy.factory import PreparedChange
+from meshlb.proxy.listener import ASK_S
 from meshlb.proxy.plane import DataPlane
 from meshlb.store import LmdbPins
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
 from meshlb.wire.messages import Payload
 from meshlb.workers.control import Command, Notice, apply, carry_out
+from meshlb.workers.earlier_process import EarlierProcess
 from meshlb.workers.messages import (
     Admitted,
+    AnnounceUpgrade,
     Certificates,
     CloseAfterResponse,
     DrainAddresses,
+    EarlierConnections,
     FindLongRequests,
     KeepConnections,
     Pause,
@@ -67,6 +73,7 @@ class Serving:
         plane: the data plane of this process; the states of its backends apply to all workers.
         is_paused: whether new work is held back because another process is about to take over.
         on_found: called with a pool whose name resolves to new backends, and with these.
+        earlier: the processes that still have connections from before an upgrade.
         accepting_processes: the number of processes that accept TCP clients.
     """
 
@@ -77,6 +84,8 @@ class Serving:
         self.on_found: Callable[[Pool, Sequence[Backend]], None] = lambda pool, new: None
         self.accepting_processes = workers.size or 1
         self._workers = workers
+        self.earlier = EarlierProcesses(plane)
+        self.earlier.on_connections = lambda counts: self._order(EarlierConnections(counts))
         self._tell_nodes: Callable[[Sequence[Payload]], None] = lambda payloads: None
         self._shares: ShareLimits | None = None
         # Random, so that a single node that is restarted often does not always start at one
@@ -103,6 +112,7 @@ class Serving:
             await self.plane.run(may_listen=gate, task_status=task_status)
 
         async with trio.open_nursery() as nursery:
+            await nursery.start(self.earlier.run)
             await nursery.start(serve)
             nursery.start_soon(self._workers.run, self.plane)
             task_status.started()
@@ -187,7 +197,9 @@ class Serving:
             tunnels=len(self.plane.tunnels),
             idle_upstreams=sum(backend.idle_count for _, backend in self.backends()),
         )
-        return total([own, self._workers.counters()]) if self._workers.size else own
+        others = [self._workers.counters()] if self._workers.size else []
+        others += [self.earlier.counters()] if self.earlier.has_had_any else []
+        return total([own, *others]) if others else own
 
     @property
     def workers(self) -> tuple[WorkerView, ...]:
@@ -218,6 +230,7 @@ class Serving:
         """Apply a prepared change, see `DataPlane.commit`; `caught_up` waits for all processes."""
         self.plane.commit(change)
         self._workers.reload()
+        self.earlier.follow_settings()
 
     def _order(self, notice: Notice) -> None:
         """Apply a notice in all processes."""
@@ -289,7 +302,9 @@ class Serving:
 
         async def has_long(so_long_s: float) -> bool:
             command = FindLongRequests((*hosts,), so_long_s)
-            return bool(await self._obey(command, timeout_s=FIND_S_MAX))
+            if await self._obey(command, timeout_s=FIND_S_MAX):
+                return True
+            return await self.earlier.ask("long", timeout_s=0, hosts=[*hosts], for_s=so_long_s)
 
         await wait_for_long_requests(has_long, timeout_s=timeout_s)
 
@@ -299,13 +314,22 @@ class Serving:
 
     async def drain_addresses(self, hosts: Collection[str], *, timeout_s: float) -> None:
         """Wait until no client is left at these IP addresses, or for `timeout_s`."""
-        await self._obey(DrainAddresses((*hosts,), timeout_s), timeout_s=timeout_s)
+        leave = partial(self.earlier.ask, timeout_s=timeout_s, hosts=[*hosts], within_s=timeout_s)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(leave, "leave")
+            await self._obey(DrainAddresses((*hosts,), timeout_s), timeout_s=timeout_s)
 
     def keep_connections(self) -> None:
         """Keep connections open again, as before `close_after_response`."""
         self._order(KeepConnections())
 
     # Handover to another process ---------------------------------------------------------
+
+    async def announce_upgrade(self) -> None:
+        """Give clients with TLS a moment to learn that their connections end; `pause` follows."""
+        if any(frontend.tls is not None for frontend in self.plane.frontends):
+            self._order(AnnounceUpgrade())
+            await trio.sleep(ASK_S)
 
     async def pause(self, *, timeout_s: float) -> None:
         """Start nothing new; the stick table and its store are not used once this returns.
@@ -334,18 +358,38 @@ class Serving:
             handover.resume(self.plane)
             self._workers.resume()
 
-    async def send_connections(self, lines: Sequence[socket], *, timeout_s: float) -> list[str]:
+    async def send_connections(
+        self, lines: Sequence[socket], *, timeout_s: float, lingers: bool = False
+    ) -> list[str]:
         """Hand over all connections after `pause`, and return the errors.
 
         Args:
             lines: sockets to the processes that receive them, at least `accepting_processes`.
             timeout_s: how long exchanges may take to end.
+            lingers: whether `linger` follows, for the connections that cannot move.
         """
         if self._workers.size:
-            return await self._workers.send_connections(lines, timeout_s=timeout_s)
+            return await self._workers.send_connections(lines, timeout_s=timeout_s, lingers=lingers)
         services = [ParcelService(line) for line in lines]
-        fault = await carry_out(self.plane, SendConnections(len(lines), timeout_s), services)
+        fault = await carry_out(
+            self.plane, SendConnections(len(lines), timeout_s, lingers), services
+        )
         return [fault] if fault else []
+
+    async def linger(self, lines: Sequence[socket]) -> EarlierProcess | None:
+        """Turn each process that serves clients into an earlier process, with one of `lines`.
+
+        Returns:
+            This process as such, which the caller has to run; None if workers have the clients.
+        """
+        await self.earlier.release()
+        if self._workers.size:
+            await self._workers.release(lines)
+            return None
+        self.on_found, self._tell_nodes = lambda pool, new: None, lambda payloads: None
+        self._workers.forget_table()
+        gc.unfreeze()  # Not in workers, where a collection would copy the pages that they share.
+        return EarlierProcess(self.plane, *lines)
 
     async def receive_connections(self, number: int, line: socket) -> None:
         """Take over the connections from `line`; processes take turns by `number`."""
@@ -358,6 +402,7 @@ class Serving:
         """Accept no new clients; return when all clients have gone or were disconnected."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(self.plane.drain, timeout_s=timeout_s))
+            nursery.start_soon(partial(self.earlier.stop, timeout_s=timeout_s))
             # This process closes its sockets first, so that workers accept the clients that wait.
             while not self.plane.draining:
                 await trio.lowlevel.checkpoint()

@@ -12,7 +12,7 @@ import signal
 import socket
 import sys
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from subprocess import DEVNULL
 from typing import Final, NoReturn
@@ -35,6 +35,10 @@ little longer for its last message."""
 EXECUTED: Final = "SYSTEMD_EXEC_PID"
 """The variable with the PID of the process that systemd has started; set since version 248."""
 
+REAP_EVERY_S: Final = 1.0
+"""How often a process that is watched in place of the node collects children that have ended."""
+
+_PEEK: Final = os.WEXITED | os.WNOHANG | os.WNOWAIT
 _WORD_BYTES: Final = 16
 _TEXT: Final = Path(stand_in.__file__).read_text()
 """The program's text as of the start of the node, because an upgrade may replace the file."""
@@ -42,12 +46,30 @@ _TEXT: Final = Path(stand_in.__file__).read_text()
 log = structlog.get_logger()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class SuccessorProcess:
     """The process in which the node continues while the supervisor watches this one."""
 
     pid: int
     line: socket.socket
+
+    async def follow(self) -> None:
+        """Adopt the later processes of the node as `stand_in` does, until cancelled."""
+        stand_in.adopt_orphans()
+        while True:
+            with trio.move_on_after(REAP_EVERY_S):
+                if not (word := await _receive(self.line)):
+                    return
+                self.pid = int.from_bytes(word, "big")
+            self._reap()
+
+    def _reap(self) -> None:
+        """Collect the children that have ended; the exit status of the node is for `stand_in`."""
+        with contextlib.suppress(ChildProcessError):
+            while not _has_word(self.line) and (ended := os.waitid(os.P_ALL, 0, _PEEK)):
+                if ended.si_pid == self.pid:
+                    return
+                os.waitpid(ended.si_pid, 0)
 
     def stand_in(self) -> NoReturn:
         """Replace this process with a small program that ends when the node does."""
@@ -80,6 +102,8 @@ class Supervision:
         watched."""
         self._listening = trio.CancelScope()
         self._nursery: trio.Nursery | None = None
+        self._main: socket.socket | None = None
+        """The line to the process that is the main one for systemd in place of this one."""
 
     async def run(
         self, *, is_first: bool, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
@@ -128,6 +152,7 @@ class Supervision:
         If another process is already watched in place of this one, there is no new line: the new
         process gets the existing one.
         """
+        self._tell_main(stand_in.HOLD)
         if self._stand_in is not None:
             self._listening.cancel()
             return Parcel("watched", {"stays": True}, [self._stand_in]), None
@@ -136,6 +161,7 @@ class Supervision:
 
     def take_back(self) -> None:
         """Resume after a failed handover to a new process."""
+        self._tell_main(stand_in.RESUME)
         if self._stand_in is not None:
             self._watch(self._stand_in)
 
@@ -146,6 +172,7 @@ class Supervision:
 
         Returns it if this process has to stand in for it, and None if this process can end.
         """
+        self._tell_main(stand_in.LEAVE)
         if line is None:
             return None
         orders = []
@@ -161,6 +188,27 @@ class Supervision:
             await _ensure_main_process(pid, before=os.getpid())  # An earlier release cannot do so.
         line.close()
         return None
+
+    async def linger(self, heir: SuccessorProcess | None, stop: Callable[[], None]) -> None:
+        """Handle signals after `finish_handover` has returned `heir`, until cancelled.
+
+        They are meant for the node if this process is watched in its place. Otherwise one that
+        asks to stop calls `stop`, and others are ignored.
+        """
+        async with trio.open_nursery() as nursery:
+            if heir is not None:
+                nursery.start_soon(heir.follow)
+            async for number in self.orders:
+                if heir is not None:
+                    with contextlib.suppress(OSError):
+                        heir.line.send(bytes([number]))
+                elif number in stand_in.STOPS:
+                    stop()
+
+    def _tell_main(self, word: bytes) -> None:
+        if self._main is not None:
+            with contextlib.suppress(OSError):  # It has ended once this process is the main one.
+                self._main.send(word)
 
     # Taking over from the previous process ------------------------------------------------
 
@@ -188,8 +236,16 @@ class Supervision:
         """
         assert self._nursery is not None
         if sd_notify.has_listener():
-            line = await _ensure_main_process(os.getpid(), before=before)
-            self._nursery.start_soon(self._listen, line, "the main process")
+            self._main = await _ensure_main_process(os.getpid(), before=before)
+            self._nursery.start_soon(self._listen, self._main, "the main process")
+
+    def note_stopping(self) -> None:
+        """Note that the node stops on purpose, so that systemd does not restart it."""
+        self._tell_main(stand_in.STOPPING)
+
+    def settle(self) -> None:
+        """Note that the previous process can no longer continue as the node."""
+        self._tell_main(stand_in.SETTLED)
 
 
 async def _ensure_main_process(node: int, *, before: int) -> socket.socket:

@@ -4,8 +4,9 @@ A supervisor, a shell or a container takes the end of the process that it has st
 the node. So that process becomes this small program, and ends when the node does.
 
 systemd can be told of another process. But it does not wait for the end of one that is not its own
-child, and that a new program becomes only once the old one has ended. For so long this is the main
-process of the unit: a child of systemd, as the process that has started it has ended.
+child, and that a new program becomes only once the old one has ended, with its last connection. For
+so long this is the main process of the unit: a child of systemd, as the process that has started it
+has ended.
 
 What it hears by signals it tells the node over a socket, by the number of each. They may have been
 sent to the node as well, which has to tell one order from two.
@@ -32,7 +33,20 @@ LOOK_S = 0.05
 LATE_S = 1.0
 """How long systemd may take to signal the new main process instead of this one."""
 
+ORPHANED_S_MAX = 5.0
+"""How long to wait for the exit status of a node whose parent is an earlier process, which ends a
+second after it."""
+
 PR_SET_CHILD_SUBREAPER = 36
+
+SETTLED, HOLD, RESUME, LEAVE, STOPPING = b"settled", b"hold", b"resume", b"leave", b"stopping"
+"""What a node tells the main process of its unit: the previous process can no longer continue; the
+next upgrade has begun; it has failed; it has succeeded; the node stops on purpose."""
+
+
+def adopt_orphans() -> None:
+    """Become the parent of every descendant whose own parent ends."""
+    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
 
 
 class StandIn:
@@ -60,7 +74,7 @@ class StandIn:
 
         A node that goes on in a further process says the number of that, which is adopted.
         """
-        ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
+        adopt_orphans()
         ended: dict[int, int] = {}
 
         def reap(number: int, frame: FrameType | None) -> None:
@@ -69,14 +83,18 @@ class StandIn:
                     ended[found[0]] = found[1]
 
         signal.signal(signal.SIGCHLD, reap)
+        reap(signal.SIGCHLD, None)
         while word := self._line.recv(4):
             self._node = int.from_bytes(word, "big")
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        if self._node not in ended:
+        given_up_at = time.monotonic() + ORPHANED_S_MAX
+        while self._node not in ended:
             try:
                 ended[self._node] = os.waitpid(self._node, 0)[1]
             except ChildProcessError:
-                return 0
+                if time.monotonic() > given_up_at or not os.path.exists(f"/proc/{self._node}"):
+                    return 0
+                time.sleep(LOOK_S)
         status = os.waitstatus_to_exitcode(ended[self._node])
         return status if status >= 0 else 128 - status
 
@@ -93,8 +111,23 @@ class StandIn:
         supervisor = os.getppid()
         _name(os.getpid())
         self._line.send(b"named")
-        while parent := _parent(self._node):
-            if parent == supervisor and not self._is_to_stop:
+        is_held = False
+        while True:
+            parent = _parent(self._node)
+            while word := self._next_word():
+                if word == LEAVE:
+                    return 0
+                if word == SETTLED:
+                    before = 0
+                elif word == STOPPING:
+                    self._is_to_stop = True
+                elif word == RESUME:
+                    time.sleep(LATE_S)  # The stand-in of the failed process names the node first.
+                    _name(os.getpid())
+                is_held = word == HOLD
+            if not parent:
+                break
+            if parent == supervisor and not (self._is_to_stop or is_held):
                 _name(self._node)
                 time.sleep(LATE_S)
                 if not self._is_to_stop:
@@ -103,6 +136,13 @@ class StandIn:
         if before:
             _name(before)
         return 0 if self._is_to_stop else 1  # Makes systemd restart a node that has died.
+
+    def _next_word(self) -> bytes:
+        """Return the next message of the node; empty if there is none."""
+        try:
+            return self._line.recv(16, socket.MSG_DONTWAIT)
+        except OSError:
+            return b""
 
 
 def _parent(pid: int) -> int:

@@ -12,7 +12,9 @@ Owns both sides of the protocol. Over a socket pair, the two processes send thes
     new   ready     the number of its processes that serve clients
     old   line …    sockets that connect each process that serves here with one there, and each of
                     those with at least one here; connections move over them, see `proxy.handover`
-    old   done      once nothing is left that could move, or `shutdown_timeout` has passed
+    old   earlier   lines to the processes that keep the connections which cannot move, including
+                    those of former upgrades; only if `hello` names the version of these lines
+    old   done      once nothing is left that could move
     new   goodbye   it owns everything now
                     (or `faults`, at any time: why it cannot continue)
 
@@ -20,7 +22,8 @@ Until `ready` the old process can resume: it reopens its store and continues to 
 everything that it has. If the new process ends later, the old one can still do so, but without the
 connections that have moved by then. Must not know how connections move, nor how a node is wired.
 
-Decision: docs/adr/0022-a-new-program-takes-a-node-over.md.
+Decisions: docs/adr/0022-a-new-program-takes-a-node-over.md,
+docs/adr/0053-connections-that-cannot-move-stay.md.
 """
 
 import contextlib
@@ -48,6 +51,7 @@ from meshlb.node.redis_service import RedisService
 from meshlb.node.serving import Serving
 from meshlb.node.signals import Supervision
 from meshlb.store.directory import StoreDirectory
+from meshlb.workers import earlier_line
 
 if TYPE_CHECKING:
     from meshlb.redis.client_handover import ParkedClient
@@ -195,6 +199,7 @@ async def _start(argv: Sequence[str], who: Mapping[str, Any]) -> "Successor":
         if hello.what == "hello":
             successor.admin = hello.facts.get("admin")
             successor.takes_redis_clients = hello.facts.get("redis", False)
+            successor.knows_earlier = earlier_line.VERSION in hello.facts.get("earlier", ())
         if hello.what == "faults":
             raise UpgradeError("the new program rejects the configuration", hello.facts)
         if hello.what != "hello" or hello.facts["conversation"] != CONVERSATION:
@@ -225,13 +230,17 @@ class Successor:
     Attributes:
         admin: the address of the admin API in its configuration; None if it does not send one.
         takes_redis_clients: whether it can take over the connections of Redis clients.
+        knows_earlier: whether it can look after processes that keep their connections.
+        earlier_lines: after `take_over`, a line to it for each process here that serves clients;
+            empty unless it `knows_earlier`.
     """
 
     def __init__(self, process: trio.Process, service: ParcelService) -> None:
         self._process = process
         self._service = service
         self.admin: str | None = None
-        self.takes_redis_clients = False
+        self.takes_redis_clients = self.knows_earlier = False
+        self.earlier_lines: list[socket.socket] = []
 
     @property
     def pid(self) -> int:
@@ -251,8 +260,7 @@ class Successor:
         """Hand over everything; serving must be paused, and the store closed.
 
         Args:
-            serving: the part of this process that serves clients; any client still left in it at
-                the end may be disconnected.
+            serving: the part of this process that serves clients; some may be left in it.
             listening: the other sockets of the node.
             directory: the directory of the store.
             others: further parcels, about the process that the supervisor watches and about Redis
@@ -273,7 +281,10 @@ class Successor:
             log.info("upgrade: the new process is serving", pid=self.pid)
             deadline = trio.current_time() + timeout_s
             lines = await self._connect(serving.accepting_processes, ready.facts["hands"])
-            hindered = await serving.send_connections(lines, timeout_s=timeout_s)
+            lingers = self.knows_earlier
+            hindered = await serving.send_connections(lines, timeout_s=timeout_s, lingers=lingers)
+            if lingers:
+                await self._connect_earlier(serving)
             await self._service.send(Parcel("done"))
             with trio.fail_after(GOODBYE_S_MAX):
                 await self._hear("goodbye")
@@ -287,7 +298,20 @@ class Successor:
         directory.hand_over()
         if hindered:
             log.error("upgrade: some connections could not be moved", reasons=hindered)
+        if not lingers and (hindered or serving.earlier.all):
             await serving.drain(timeout_s=max(0.0, deadline - trio.current_time()))
+
+    async def _connect_earlier(self, serving: Serving) -> None:
+        """Send a line to each process that is an earlier one already, or is about to be."""
+        parcel = Parcel("earlier", None, theirs := await serving.earlier.next_lines())
+        try:
+            for _ in range(serving.accepting_processes):
+                here, there = socket.socketpair()
+                self.earlier_lines.append(here)
+                theirs.append(there)
+            await self._service.send(parcel)
+        finally:
+            parcel.close()
 
     async def _hear(self, what: str) -> Parcel:
         parcel = await self._service.receive()
@@ -316,6 +340,8 @@ class Successor:
     async def give_up(self) -> int:
         """Kill the process unless it has ended, and return its exit status."""
         self._service.close()
+        while self.earlier_lines:
+            self.earlier_lines.pop().close()
         with trio.CancelScope(shield=True):
             if self._process.poll() is None:
                 with trio.move_on_after(0.5):
@@ -382,6 +408,7 @@ class NodeHandoff:
             "identity": identity(settings),
             "admin": str(settings.admin.bind),
             "redis": True,
+            "earlier": [earlier_line.VERSION],
         }
         await self._service.send(Parcel("hello", hello))
         return await self._service.expect("sockets")
@@ -413,6 +440,9 @@ class NodeHandoff:
                         supervision.inherit(parcel)
                     elif parcel.what == "redis":
                         pubsub.adopt(zip(parcel.sockets, parcel.facts, strict=True))
+                    elif parcel.what == "earlier":
+                        for line in parcel.sockets:
+                            serving.earlier.adopt(line)
                 await is_known.wait()
                 await self._service.send(Parcel("goodbye"))
             except HandOverError as error:
@@ -423,6 +453,7 @@ class NodeHandoff:
             finally:
                 self._service.close()
             directory.own()
+            supervision.settle()
 
 
 def parcel_of(clients: "Sequence[ParkedClient]") -> Parcel:

@@ -25,6 +25,7 @@ from meshlb.admin.view import (
     CertificateView,
     ConfigView,
     DiscoveryView,
+    EarlierProcessView,
     Explanation,
     FloatingAddressView,
     HealedPartitionView,
@@ -129,7 +130,6 @@ class LiveNode:
         """Return an overview of the node."""
         ready, reason = self.ready()
         cluster, addresses = self.node.settings.cluster, self._address_watch.view()
-        failed_at = self.node.parts.upgrader.failed_at
         return StatusView(
             node=self._mesh.name,
             version=__version__,
@@ -162,10 +162,7 @@ class LiveNode:
             sync=self._sync(),
             store=self._store(),
             workers=self._serving.workers,
-            upgrade=UpgradeView(
-                failed_at=None if failed_at is None else _iso(failed_at),
-                reason=self.node.parts.upgrader.failure,
-            ),
+            upgrade=self._upgrade(),
             discovery={
                 pool.name: found
                 for pool in self._serving.plane.pools.values()
@@ -222,6 +219,25 @@ class LiveNode:
         """Return whether others may rely on this node when one stops; if not, also the reason."""
         reason = why_not_ready(self._mesh, self._serving, self.node.addresses, self.node.lacks)
         return not reason, reason
+
+    def _upgrade(self) -> UpgradeView:
+        upgrader, earlier = self.node.parts.upgrader, self._serving.earlier.all
+        ahead_s = time.time() - time.monotonic()
+        return UpgradeView(
+            failed_at=None if upgrader.failed_at is None else _iso(upgrader.failed_at),
+            reason=upgrader.failure,
+            taking_over=self.node.is_taking_over or not all(each.listeners for each in earlier),
+            earlier=tuple(
+                EarlierProcessView(
+                    pid=each.pid,
+                    version=each.version,
+                    since=_iso(each.since + ahead_s),
+                    connections=each.connections,
+                )
+                for each in earlier
+                if each.listeners
+            ),
+        )
 
     def _protocol(self) -> int | None:
         spoken = common_of(member.versions for member in self._mesh.members() if member.is_live)

@@ -453,7 +453,7 @@ class Node:
         log.info("node ready", node=self.settings.node.name)
         sd_notify.tell_ready()
         if (inheritance := parts.inheritance) is not None:
-            parts.inheritance = None
+            parts.inheritance, self._has_all = None, trio.Event()
             parts.nursery.start_soon(self._inherit, inheritance)
         else:
             self._settle()
@@ -461,12 +461,16 @@ class Node:
 
     async def _inherit(self, inheritance: NodeHandoff) -> None:
         """Take over from the previous process, and then move the listeners to their addresses."""
-        self._has_all = trio.Event()
         parts = self.parts
         await inheritance.take(self.serving, self.pubsub, parts.directory, parts.supervision)
         self._has_all.set()
         self._settle()
         await self.reloader.settle()
+
+    @property
+    def is_taking_over(self) -> bool:
+        """Whether the previous process has yet to hand everything over."""
+        return self.parts.inheritance is not None or not self._has_all.is_set()
 
     def _settle(self) -> None:
         """Note that no earlier process may have to resume as this node any more."""
@@ -503,6 +507,7 @@ class Node:
         """
         if not self.serving.accepting or self._leaving.is_set():
             raise UpgradeError("the node is not serving clients at the moment")
+        await self._has_all.wait()
         successor = await self.parts.upgrader.start(self.reloader.settings)
         self.parts.nursery.start_soon(self._end_for_successor)
         return successor
@@ -514,6 +519,7 @@ class Node:
 
     async def _end_for_successor(self) -> None:
         await trio.sleep(ANSWER_S)
+        await self.serving.announce_upgrade()
         self._ends.set()
 
     async def _pause(self) -> None:
@@ -548,6 +554,7 @@ class Node:
         ends_at = trio.current_time() + total_s
         farewell_s = min(LEAVE_S_MAX, total_s * LEAVE_FRACTION_MAX)
         sd_notify.tell_stopping()
+        self.parts.supervision.note_stopping()
         log.info(
             "this node is shutting down: it drains its clients and leaves the cluster",
             node=self.settings.node.name,

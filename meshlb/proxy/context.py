@@ -50,6 +50,8 @@ class ListenerContext:
         allows_first_request: while draining, a client that has sent no request yet may send one.
         parking: accept no new clients, and no further requests before `unpark` or before another
             process takes over.
+        keeps_logins: `draining` is for an upgrade, and like `parking` does not apply to a client
+            that is logged in on its backend connection.
         recheck_s: how often a connection is checked for time-outs; follows the shortest of them.
         aborts_on_close: a client that closes its side of the connection aborts its request.
         routes: choose the pool that answers a request, by the current settings.
@@ -86,6 +88,7 @@ class ListenerContext:
         "http2_blocks",
         "http2_parser",
         "judged_at",
+        "keeps_logins",
         "listener_counters",
         "name",
         "next_handshake_log_at",
@@ -129,7 +132,7 @@ class ListenerContext:
         self.http2_blocks: Memo[bytes] = Memo()
         self.failure_log = FailureLog(name)
         self.table_ahead_s = table_ahead_s
-        self.draining = self.allows_first_request = self.parking = False
+        self.draining = self.allows_first_request = self.parking = self.keeps_logins = False
         self.next_handshake_log_at = 0.0
         self.judged_at = -math.inf
         self._tunnels = tunnels

@@ -186,7 +186,11 @@ class Exchange(ResponseReceiver):
             return
         self._connector = pool.connector
         now = context.table_now
-        if self._kept is not None and self.is_logged_in():
+        if context.parking and (self._kept is not None or self.state.phase is not DECIDING):
+            if (decision := self.state.decide_as_before(pool, self._kept)) is None:
+                self._connection.close()  # The client sends it again, to the next process.
+                return
+        elif self._kept is not None and self.is_logged_in():
             decision = pool.router.route_near(self._kept.backend.whole, request, client, now)
         else:
             decision = pool.router.route(request, client, now)
@@ -748,7 +752,7 @@ class Exchange(ResponseReceiver):
         if self.closed:
             upstream.close()
         else:
-            self._kept = upstream
+            self._kept, self.state.kept_decision = upstream, self.state.decision
 
     def _take_kept(self, backend: Backend) -> Upstream | None:
         """Return the kept upstream, counted as in use, if it leads to `backend`."""

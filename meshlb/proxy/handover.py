@@ -4,7 +4,8 @@ Owns which parts of a connection move, and in which order: it is taken out of th
 released once the other process has confirmed it; without that confirmation, it continues here. A
 client moves between two requests, with the bytes received of the next one. A tunnel moves with the
 bytes that were read and not yet forwarded, so no byte is lost or reordered. Encrypted connections
-cannot move, because their keys are in this process. Must not know how parcels are sent.
+cannot move, because their keys are in this process; they stay, see `lingering`. Must not know how
+parcels are sent.
 
 The messages that both processes exchange over the line between them:
 
@@ -36,9 +37,12 @@ from meshlb.core.protocols.websocket import CloseCode
 from meshlb.errors import HandOverError
 from meshlb.model import Address, BackendName, PoolName, SessionKey, UnixAddress
 from meshlb.net.fd_passing import Parcel, ParcelService
+from meshlb.net.sockets import is_receive_queue_empty
 from meshlb.net.stream import ReactorStream
 from meshlb.proxy.guards import Admission
+from meshlb.proxy.handshakes import Handshake
 from meshlb.proxy.http1 import Http1Connection
+from meshlb.proxy.http2 import Http2Connection
 from meshlb.proxy.plane import DataPlane
 from meshlb.records import dataclass
 from meshlb.tunnel.relays import RelayState
@@ -54,7 +58,25 @@ Each has up to two descriptors, and the kernel sends at most 253 at a time.
 
 DECIDE_POLL_S: Final = 0.005
 
+FIRST_REQUEST_S_MAX: Final = 1.0
+"""How long a pause waits for clients that have just connected and cannot move, so that they get an
+answer. Meanwhile new clients wait."""
+
+ARRIVING_S: Final = 0.5
+"""A new client that has been silent for longer is not about to send a request."""
+
+MOVE_S_MAX: Final = 2.0
+"""How long to wait for exchanges to end, so that their connections can move, if they may stay
+otherwise. Until then, the next process does not count the connections that are here."""
+
 Facts: TypeAlias = dict[str, Any]
+
+
+def announce(plane: DataPlane) -> None:
+    """Ask clients with TLS to reconnect after each response, so that `pause` finds few of them."""
+    for frontend in plane.frontends:
+        if frontend.tls is not None:
+            frontend.announce_upgrade()
 
 
 async def pause(plane: DataPlane, *, timeout_s: float) -> None:
@@ -63,8 +85,18 @@ async def pause(plane: DataPlane, *, timeout_s: float) -> None:
     Return once no client is waiting for a decision. A client that still is after `timeout_s` is
     disconnected. Clients that wait for a backend may continue to do so in the other process.
     """
+    announce(plane)
+    encrypted = [frontend for frontend in plane.frontends if frontend.tls is not None]
     for listener in plane.listeners:
-        listener.park()
+        if listener not in encrypted:
+            listener.park()
+    for frontend in encrypted:
+        frontend.pause_accepting()
+    with trio.move_on_after(min(timeout_s, FIRST_REQUEST_S_MAX)):
+        while _send_off(plane):  # noqa: ASYNC110 - it depends on many clients
+            await trio.sleep(DECIDE_POLL_S)
+    for frontend in encrypted:
+        frontend.park()
     with trio.move_on_after(timeout_s):
         while deciding := _deciding(plane):
             for client in deciding:
@@ -73,6 +105,25 @@ async def pause(plane: DataPlane, *, timeout_s: float) -> None:
             await trio.sleep(DECIDE_POLL_S)
     for client in _deciding(plane):
         client.cut()
+
+
+def _send_off(plane: DataPlane) -> bool:
+    """Make HTTP/2 clients leave; return whether a client that cannot move is about to ask."""
+    is_awaited, lately = False, trio.current_time() - ARRIVING_S
+    for client in [client for frontend in plane.frontends for client in frontend.clients]:
+        if isinstance(client, Http2Connection):
+            if client.has_asked and not client.is_leaving:
+                client.park()
+            is_arriving = client.may_still_ask
+        elif isinstance(client, Http1Connection):
+            is_arriving = not client.is_plain and client.is_between_requests
+            is_arriving = is_arriving and not client.login_backend
+        else:
+            is_arriving = isinstance(client, Handshake)
+        if is_arriving and not (is_awaited or client.closed):
+            # A busy process may not have read yet what the client has sent.
+            is_awaited = client.progress_at > lately or not is_receive_queue_empty(client.fd)
+    return is_awaited
 
 
 def _deciding(plane: DataPlane) -> list[ReactorStream]:
@@ -207,16 +258,29 @@ def next_load(plane: DataPlane) -> HandoverLoad:
     return load
 
 
-def close_unmovable(plane: DataPlane) -> None:
-    """Disconnect idle clients that cannot move. They reconnect to the other process."""
+def close_unmovable(plane: DataPlane, *, keeps_logins: bool = False) -> None:
+    """Disconnect idle clients that cannot move. They reconnect to the other process.
+
+    With `keeps_logins`, a client stays if it is logged in on its backend connection.
+    """
     for frontend in plane.frontends:
         for client in frontend.clients:
             if (
                 isinstance(client, Http1Connection)
                 and client.is_between_requests
                 and not client.may_move
+                and not (keeps_logins and client.login_backend)
             ):
                 client.close()
+
+
+def _may_move_later(plane: DataPlane) -> bool:
+    """Return whether a connection is left that could move once it is at rest."""
+    return any(tunnel.is_plain for tunnel in plane.tunnels) or any(
+        isinstance(client, Http1Connection) and client.is_plain and not client.login_backend
+        for frontend in plane.frontends
+        for client in frontend.clients
+    )
 
 
 def is_empty(plane: DataPlane) -> bool:
@@ -328,7 +392,7 @@ log = structlog.get_logger()
 
 
 async def send_connections(
-    plane: DataPlane, lines: Iterable[ParcelService], *, timeout_s: float
+    plane: DataPlane, lines: Iterable[ParcelService], *, timeout_s: float, lingers: bool = False
 ) -> None:
     """Hand over every connection of `plane`, which is paused, as soon as it can move.
 
@@ -336,20 +400,24 @@ async def send_connections(
         plane: clients that are left in it at the end may be closed with it.
         lines: lead to the takers, which get one load each in turn; closed at the end.
         timeout_s: how long to wait for exchanges to end.
+        lingers: this process goes on serving the rest; otherwise WebSockets get a Close frame.
 
     Raises:
         HandOverError: no line is left; connections that have not moved are still here.
     """
     giver = _Giver(plane, lines)
     goodbye = WebSocketClosing(CloseCode.SERVICE_RESTART)
-    deadline = trio.current_time() + timeout_s
+    deadline = trio.current_time() + (min(timeout_s, MOVE_S_MAX) if lingers else timeout_s)
     try:
         await giver.prepare()
         while True:
             while load := next_load(plane):
                 await giver.send(load)
-            close_unmovable(plane)
-            goodbye.say([tunnel for tunnel in plane.tunnels if not tunnel.is_plain])
+            close_unmovable(plane, keeps_logins=lingers)
+            if not lingers:
+                goodbye.say([tunnel for tunnel in plane.tunnels if not tunnel.is_plain])
+            elif not _may_move_later(plane):
+                break
             if is_empty(plane) or trio.current_time() >= deadline:
                 break
             await trio.sleep(SWEEP_S)

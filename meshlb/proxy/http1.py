@@ -43,7 +43,7 @@ from meshlb.proxy.guards import Admission, Farewell, Guards, admission_of
 from meshlb.proxy.http2 import Http2Connection
 from meshlb.proxy.known_sessions import KnownSession
 from meshlb.proxy.leftover import PARTING_S, Leftover
-from meshlb.proxy.request_state import COMPLETING, DECIDING
+from meshlb.proxy.request_state import COMPLETING, DECIDING, RequestState
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connection import Upstream
 
@@ -473,7 +473,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         """Begin the response, with `added` fields and the first part of its body; see `send`."""
         if (
             (self.uploading and not self.exchange.outlives_early_answer(response))
-            or self._context.draining
+            or self._is_last_response
             or response.body.kind is CLOSE
         ):
             self._keep_alive = False
@@ -488,6 +488,11 @@ class Http1Connection(ReactorStream, ClientConnection):
         else:
             head = response.kept
         return self.send(head + body)
+
+    @property
+    def _is_last_response(self) -> bool:
+        context = self._context
+        return context.draining and not (context.keeps_logins and self.login_backend)
 
     def _plain_head(self, response: ResponseHead, added: bytes) -> bytes:
         """Return the head for an HTTP/1.0 client: without chunks, with explicit keep-alive."""
@@ -505,7 +510,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             not (goes_on and self._keep_alive)
             or self.uploading
             or not self.exchange.takes_chunks
-            or self._context.draining
+            or self._is_last_response
             or bool(self._buffer)
         )
         self.phase = LINGER if is_last else HEAD  # From here on, the request counts as answered.
@@ -561,7 +566,7 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     def _next_request(self) -> None:
         """Take up a pipelined request, or read the next one."""
-        if self._context.parking:
+        if self._context.parking and not self.login_backend:
             self.park()
             return
         if self._buffer:
@@ -727,16 +732,28 @@ class Http1Connection(ReactorStream, ClientConnection):
 
         A client that is logged in on its backend connection stays here.
         """
-        return (
-            self.is_between_requests
-            and self.is_plain
-            and not (self._has_exchange and self.exchange.is_logged_in())
-        )
+        return self.is_between_requests and self.is_plain and not self.login_backend
 
     @property
     def is_between_requests(self) -> bool:
         """Whether no request, and no part of a response, is in progress."""
         return self.phase is HEAD and not (self.closed or self.backlog or self._ended)
+
+    @property
+    def request_state(self) -> RequestState | None:
+        """The state of the current request, or of the last one."""
+        self._leave_fast_path()
+        return self.exchange.state if self._has_exchange and not self.closed else None
+
+    @property
+    def login_backend(self) -> Backend | None:
+        """The backend at which this connection has a login by NTLM or Negotiate, if any."""
+        if self.closed or not self._has_exchange:
+            return None
+        upstream, decision = self.exchange.upstream, self.exchange.state.kept_decision
+        if upstream is not None and upstream.logs_in:
+            return upstream.backend.whole
+        return decision.backend if decision is not None and self.exchange.is_logged_in() else None
 
     @property
     def begun(self) -> bytes:
@@ -749,8 +766,14 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     def park(self) -> None:
         """Take up no further request; bytes that have arrived of one are kept."""
-        if self.phase is HEAD:
+        if self.phase is HEAD and not self.login_backend:
             self.watch_reading(False)
+
+    def dismiss(self) -> None:
+        """Close now if nothing is in progress, and otherwise after the response."""
+        self._keep_alive = False
+        if self.phase is HEAD:
+            self.linger()
 
     def unpark(self) -> None:
         """Continue where `park` has stopped."""

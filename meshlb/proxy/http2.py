@@ -393,6 +393,17 @@ class Http2Connection(ReactorStream):
         """Whether the connection ends as soon as the client has no request in progress."""
         return self._departure.has_begun
 
+    @property
+    def has_asked(self) -> bool:
+        """Whether the client has sent a request."""
+        return self.session.has_had_streams
+
+    @property
+    def may_still_ask(self) -> bool:
+        """Whether a request may be on its way: the first one, or one sent before a GOAWAY."""
+        is_asked_to_go = self._departure.is_announced and not self.session.has_sent_goaway
+        return is_asked_to_go or not self.has_asked
+
     def has_asked_since(self, at: float) -> bool:
         """Return whether a request that arrived after `at` is in progress."""
         return any(stream.exchange.state.asked_at > at for stream in self.streams)
@@ -412,6 +423,14 @@ class Http2Connection(ReactorStream):
         """End soon: another process takes requests from now on, but cannot take this connection."""
         self._departure.is_urgent = True
         self.drain()
+
+    def note_late_request(self, stream_id: int) -> None:
+        """Ask the client to go, as it keeps sending requests that another process should get."""
+        if self.context.parking:
+            # gRPC repeats a call that is beyond the GOAWAY, but not one that is merely reset.
+            self.session.send_goaway(before=stream_id)
+        else:
+            self._departure.on_request(self)
 
     def cut(self) -> None:
         """End immediately because the node stops. An unfinished response must not look complete."""

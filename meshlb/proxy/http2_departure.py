@@ -10,6 +10,9 @@ them as errors and fails the current request. So a connection ends once no reque
     busy        for `LEAVE_S`: it does so at the next moment without a request
     still busy  with new requests: it asks the client to go, as section 6.8 describes, with a GOAWAY
                 that refuses nothing yet, and a PING to learn that the client has received it
+
+In an upgrade the node asks at the first new request, and after `LEAVE_S` in any case. Streams that
+are open then go on for as long as they like.
 """
 
 import math
@@ -51,13 +54,14 @@ class Departure:
 
     Attributes:
         has_begun: the connection ends as soon as the client has no request in progress.
+        is_announced: the client has been asked to send no further requests.
         is_urgent: do not wait for the client to fall quiet, because another process takes requests.
     """
 
-    __slots__ = ("_is_announced", "_leave_by", "has_begun", "is_urgent")
+    __slots__ = ("_leave_by", "has_begun", "is_announced", "is_urgent")
 
     def __init__(self) -> None:
-        self.has_begun = self.is_urgent = self._is_announced = False
+        self.has_begun = self.is_urgent = self.is_announced = False
         self._leave_by = math.inf
 
     def begin(self, connection: Departing, now: float) -> None:
@@ -66,6 +70,16 @@ class Departure:
             self.has_begun = True
             self._wait(connection, now)
             self.go_on(connection, now)
+
+    def on_request(self, connection: Departing) -> None:
+        """Ask a client to go that sends a request although it has to leave at once.
+
+        It may never be without a request, because a WebSocket or a download stays here.
+        """
+        if self.is_urgent and not (self.is_announced or connection.session.has_sent_goaway):
+            self.is_announced = True
+            connection.session.announce_goaway()
+            connection.write_soon()
 
     def _wait(self, connection: Departing, now: float) -> None:
         self._leave_by = now + LEAVE_S
@@ -84,10 +98,10 @@ class Departure:
             session.send_goaway()
         elif now < self._leave_by:
             return
-        elif self._is_announced:
+        elif self.is_announced:
             session.send_goaway()
-        elif connection.has_asked_since(self._leave_by - LEAVE_S):
-            self._is_announced = True
+        elif self.is_urgent or connection.has_asked_since(self._leave_by - LEAVE_S):
+            self.is_announced = True
             session.announce_goaway()
             self._wait(connection, now)
         connection.write_soon()

@@ -74,6 +74,9 @@ class StreamOwner(Protocol):
     def admission(self, state: RequestState) -> Admission:
         """Return the facts about the client and a request that guards check."""
 
+    def note_late_request(self, stream_id: int) -> None:
+        """Note a request that arrives while the listener drains or is parked."""
+
     def log_violation(self, reason: str) -> None:
         """Log that the client violates the protocol."""
 
@@ -148,6 +151,8 @@ class Http2Stream(RequestStream, ClientConnection):
         self.uploading = not ended
         if not ended:
             self._expect_body()
+        if context.draining or context.parking:
+            connection.note_late_request(self.stream_id)
         if context.parking:
             self._reset(ErrorCode.REFUSED_STREAM)  # The client may send it again elsewhere.
             return

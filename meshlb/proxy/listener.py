@@ -88,6 +88,7 @@ class Frontend:
 
     Attributes:
         address: where clients connect; its port is the actual one, even if 0 was configured.
+        connections_earlier: the connections that earlier processes of the node still have here.
     """
 
     def __init__(
@@ -122,6 +123,7 @@ class Frontend:
         self._accepting = False
         self._paused = False
         self._paused_at = 0.0
+        self.connections_earlier = 0
         self.set_socket(sock)
         self.apply(settings, pools, tls=tls)
 
@@ -453,15 +455,15 @@ class Frontend:
         if stream.closed:
             return
         self.context.enter(stream)
-        if self.context.draining:
-            if not self.context.allows_first_request:
-                stream.drain()
+        if self.context.draining and not self.context.allows_first_request:
+            stream.drain()
         elif self.context.parking:
             stream.park()
 
     def is_full(self) -> bool:
         """Return whether the limit of clients is reached."""
-        return self.context.connections >= self._connections_max
+        earlier = self.connections_earlier and self._part_of(self.connections_earlier)
+        return self.context.connections + earlier >= self._connections_max
 
     @property
     def clients(self) -> list[ReactorStream]:
@@ -488,6 +490,12 @@ class Frontend:
 
     # Draining and closing
 
+    def announce_upgrade(self) -> None:
+        """Close each connection after its next response, unless it has a login; until `unpark`."""
+        if not self.context.draining:
+            self.close_after_response()
+            self.context.keeps_logins = True
+
     def park(self) -> None:
         """Begin nothing: new clients wait in the kernel's queue, others after their response."""
         self.context.parking = True
@@ -499,6 +507,8 @@ class Frontend:
         """Undo `park`."""
         self._reactor.catch_up()
         self.context.parking = False
+        if self.context.keeps_logins:
+            self.keep_connections()
         self.listen()
         for client in self.clients:
             client.unpark()
@@ -506,10 +516,12 @@ class Frontend:
     def close_after_response(self) -> None:
         """Close each connection after its next response; new clients are still served."""
         self.context.draining = self.context.allows_first_request = True
+        self.context.keeps_logins = False
 
     def keep_connections(self) -> None:
         """Undo `close_after_response`."""
         self.context.draining = self.context.allows_first_request = False
+        self.context.keeps_logins = False
 
     def clients_at(self, hosts: Collection[str]) -> list[ReactorStream]:
         """Return the clients that have connected to one of these IP addresses of this machine."""

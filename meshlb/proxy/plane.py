@@ -159,6 +159,7 @@ class DataPlane:
         self._frontends, self._retired = list[AnyFrontend](), list[AnyFrontend]()
         self._latecomers: list[Latecomers] = []
         self._nursery: trio.Nursery | None = None
+        self._watching = trio.CancelScope()
         self.relay_choice = RelayChoice(False, "the node has not started yet")
         self.accepting, self.draining = trio.Event(), False
 
@@ -223,9 +224,7 @@ class DataPlane:
                     self._frontends.append(self._make_frontend(settings, sock, pools))
                 limits.apply()
                 self._nursery.start_soon(self.tunnels.relays.run)
-                self._nursery.start_soon(self._prober.run)
-                await self._nursery.start(self._resolver.run)
-                await self._nursery.start(self.discoverer.run)
+                await self._nursery.start(self._watch_backends)
                 self._nursery.start_soon(self._access_logs.run)
                 task_status.started()
                 if self._role.resolves:
@@ -238,6 +237,15 @@ class DataPlane:
                 self.accepting.set()
         finally:
             self._close()
+
+    async def _watch_backends(self, *, task_status: trio.TaskStatus[None]) -> None:
+        """Probe the backends and resolve their names, until `stand_down`."""
+        with self._watching:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._prober.run)
+                await nursery.start(self._resolver.run)
+                await nursery.start(self.discoverer.run)
+                task_status.started()
 
     async def apply(self, settings: Settings) -> None:
         """Use other settings from now on, and keep every connection; see `prepare`."""
@@ -335,12 +343,13 @@ class DataPlane:
     def _review(self, before: Mapping[str, object]) -> None:
         """Let each listener whose guards have changed check its connected clients."""
         guards = self._guards()
-        changed = {
-            frontend.name: frontend
-            for frontend in self._frontends
-            if isinstance(frontend, Frontend)
-            and before.get(frontend.name) not in (None, guards[frontend.name])
-        }
+        self.review_clients(
+            {name for name in guards if before.get(name) not in (None, guards[name])}
+        )
+
+    def review_clients(self, listeners: Collection[str]) -> None:
+        """Let the guards of these listeners check their connected clients."""
+        changed = {each.name: each for each in reversed(self.frontends) if each.name in listeners}
         if not changed:
             return
         tunnels: dict[str, list[Tunnel]] = {name: [] for name in changed}
@@ -610,6 +619,23 @@ class DataPlane:
         """Use no stick table until `use_table`. No request may be waiting for the current one."""
         self.use_table(ClosedTable(), self._factory.table_now)
 
+    def stand_down(self) -> None:
+        """Give up all but the TCP clients and their backends: another process is the node now."""
+        self._watching.cancel()
+        self._end_latecomers()
+        for frontend in self.listeners:
+            frontend.stop_accepting()
+            if not isinstance(frontend, Frontend):
+                frontend.close_all()
+        for backend in self._backends():
+            backend.close_idle()
+
+    async def wait_empty(self) -> None:
+        """Return when each listener has been without clients, and then no tunnel is left."""
+        for frontend in self.listeners:
+            await frontend.wait_empty()
+        await self.tunnels.wait_empty()
+
     async def drain(self, *, timeout_s: float) -> None:
         """Stop accepting clients. Return when all have left or been disconnected.
 
@@ -626,9 +652,7 @@ class DataPlane:
         with trio.move_on_after(timeout_s) as scope:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(close_websockets, self.tunnels, timeout_s)
-                for frontend in self.listeners:
-                    await frontend.wait_empty()
-                await self.tunnels.wait_empty()
+                await self.wait_empty()
                 nursery.cancel_scope.cancel()
         if scope.cancelled_caught:
             log.warning(

@@ -142,12 +142,15 @@ class Tunnels:
 
     def renew(self, tunnel: Tunnel) -> None:
         """Keep the pins of `tunnel` alive: the one to its backend, and the one to its endpoint."""
-        if tunnel.key is None:
-            return
-        for key in (tunnel.key, endpoint_key(tunnel.key)):
+        if tunnel.key is not None:
+            self.renew_pins(tunnel.key, tunnel.terms.ttl_s)
+
+    def renew_pins(self, session_key: SessionKey, ttl_s: float) -> None:
+        """Keep the pins of a session alive, which may have its connection in another process."""
+        for key in (session_key, endpoint_key(session_key)):
             pin = self._table.look_up(key, self._table_now())
             if pin is not None:
-                self._table.touch(key, pin, tunnel.terms.ttl_s)
+                self._table.touch(key, pin, ttl_s)
 
     def release(self, tunnel: Tunnel) -> None:
         """Remove `tunnel`, which has ended."""

@@ -10,5 +10,8 @@ store, and ask the member for everything else over a Unix socket, in batches.
 `messages`, `channel`, and the `scoreboard`, a piece of shared memory. `control` carries out notices
 and commands in each data plane, including the member's own.
 
+After an upgrade, a process that still has clients becomes an `earlier_process`, and reports to the
+node's current process over an `earlier_line`.
+
 Nothing here knows the cluster: the member's stick table does.
 """

@@ -7,7 +7,6 @@ thread, no event loop, no store, no secret, and no client connection; its copies
 sockets are closed at once.
 """
 
-import ctypes
 import gc
 import os
 import signal
@@ -23,8 +22,8 @@ from meshlb import logs
 from meshlb.records import constructors
 from meshlb.workers.warm_up import warm_up
 from meshlb.workers.worker import serve
+from meshlb.workers.worker_process import end_with_parent
 
-_PR_SET_PDEATHSIG: Final = 1
 _LOOK_S: Final = 0.0002
 
 
@@ -89,7 +88,7 @@ def _work(sock: socket.socket, member: int, level: str, form: str) -> None:
 
 def _die_with(member: int) -> None:
     """Make the kernel kill this process when `member` ends, even if it is stopped."""
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    end_with_parent(True)
     if os.getppid() != member:
         sys.exit(1)  # The member had already ended.
 

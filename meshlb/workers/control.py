@@ -14,9 +14,11 @@ from meshlb.proxy import address_draining, handover
 from meshlb.proxy.plane import DataPlane
 from meshlb.workers.messages import (
     Admitted,
+    AnnounceUpgrade,
     Certificates,
     CloseAfterResponse,
     DrainAddresses,
+    EarlierConnections,
     FindLongRequests,
     KeepConnections,
     Pause,
@@ -25,7 +27,16 @@ from meshlb.workers.messages import (
     ShareLimits,
 )
 
-Notice = Secrets | Certificates | ShareLimits | Admitted | CloseAfterResponse | KeepConnections
+Notice = (
+    Secrets
+    | Certificates
+    | ShareLimits
+    | Admitted
+    | CloseAfterResponse
+    | KeepConnections
+    | AnnounceUpgrade
+    | EarlierConnections
+)
 """Messages that take effect at once."""
 
 Command = FindLongRequests | DrainAddresses | Pause | SendConnections
@@ -52,6 +63,11 @@ def apply(plane: DataPlane, notice: Notice) -> None:
             address_draining.close_after_response(plane)
         case KeepConnections():
             address_draining.keep_connections(plane)
+        case AnnounceUpgrade():
+            handover.announce(plane)
+        case EarlierConnections(listeners):
+            for frontend in plane.frontends:
+                frontend.connections_earlier = listeners.get(frontend.name, 0)
         case _:
             assert_never(notice)
 
@@ -74,9 +90,9 @@ async def carry_out(plane: DataPlane, command: Command, lines: Sequence[ParcelSe
         case Pause(timeout_s):
             await handover.pause(plane, timeout_s=timeout_s)
             plane.close_table()
-        case SendConnections(_, timeout_s):
+        case SendConnections(_, timeout_s, lingers):
             try:
-                await handover.send_connections(plane, lines, timeout_s=timeout_s)
+                await handover.send_connections(plane, lines, timeout_s=timeout_s, lingers=lingers)
             except HandOverError as error:
                 return str(error)
         case _:

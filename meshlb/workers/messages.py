@@ -119,6 +119,23 @@ class KeepConnections(NamedTuple):
     """A command to keep connections open again, as before `CloseAfterResponse`."""
 
 
+class AnnounceUpgrade(NamedTuple):
+    """A notice that `Pause` follows in a moment."""
+
+
+class EarlierConnections(NamedTuple):
+    """The connections that earlier processes of the node still have, by listener."""
+
+    listeners: dict[str, int]
+
+
+class Linger(NamedTuple):
+    """A command to keep the remaining clients as an earlier process, whose line is attached.
+
+    The worker closes its socket to the member, and no longer ends with it.
+    """
+
+
 class Pause(NamedTuple):
     """A command to start nothing new, as another process of this node is about to take over.
 
@@ -136,6 +153,8 @@ class SendConnections(NamedTuple):
     """The number of sockets that come with the message, each connected to one of these
     processes."""
     timeout_s: float
+    lingers: bool = False
+    """Whether `Linger` follows, so that connections which cannot move are left alone."""
 
 
 class Resume(NamedTuple):
@@ -284,6 +303,9 @@ Message = (
     | CloseAfterResponse
     | DrainAddresses
     | KeepConnections
+    | AnnounceUpgrade
+    | EarlierConnections
+    | Linger
     | Pause
     | SendConnections
     | Resume

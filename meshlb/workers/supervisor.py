@@ -51,6 +51,9 @@ WATCH_S: Final = 0.1
 DRAIN_GRACE_FRACTION: Final = 0.1
 """The part of a drain's time that is reserved for workers to exit."""
 
+RELEASE_S_MAX: Final = 8.0
+"""How long a worker may take to become an earlier process; then it is considered stuck."""
+
 log = structlog.get_logger()
 
 
@@ -98,6 +101,7 @@ class Supervisor:
         self.slots = [WorkerSlot(n, on_news=self._receive_news) for n in range(1, count + 1)]
         self._health_feed = HealthFeed(self.slots)
         self._shares = messages.ShareLimits(1.0, count)
+        self._earlier = messages.EarlierConnections({})
         self.on_admitted: Callable[[Payload], None] = lambda payload: None
         self.known_admitted: Callable[[], Sequence[Payload]] = tuple
         self._ended = WorkerCounters()
@@ -155,6 +159,8 @@ class Supervisor:
                 self._secrets = message
             case messages.Certificates():
                 self._issued = message
+            case messages.EarlierConnections():
+                self._earlier = message
             case messages.ShareLimits():
                 self._shares = message._replace(owed_s=0.0)
         for slot in self.slots:
@@ -227,6 +233,7 @@ class Supervisor:
                 await self._standby.keep()
         finally:
             self._store.environment.on_write = lambda committed: None
+            plane.stand_down()  # Its UDP flows are counted on the scoreboard.
             self._scoreboard.close()
             await self._standby.reap()
 
@@ -290,6 +297,10 @@ class Supervisor:
         for slot in self.slots:
             slot.detach_table()
 
+    def forget_table(self) -> None:
+        """Drop the store and the table, to free their memory; only for a node without workers."""
+        del self._store, self._table, self._table_now
+
     def attach_table(
         self, *, store: LmdbPins, table: StickTable, table_now: Callable[[], float]
     ) -> None:
@@ -305,19 +316,35 @@ class Supervisor:
         self.send(messages.Resume(str(self._store.environment.directory), self._clock_ahead_s()))
         self._may_start.set()
 
-    async def send_connections(self, lines: Sequence[socket], *, timeout_s: float) -> list[str]:
+    async def send_connections(
+        self, lines: Sequence[socket], *, timeout_s: float, lingers: bool = False
+    ) -> list[str]:
         """Make all workers hand over their connections, and return the errors.
 
         Args:
             lines: sockets to the processes that receive the connections; closed at the end.
             timeout_s: how long exchanges may take to end.
+            lingers: whether `release` follows.
         """
         commands: dict[WorkerSlot, tuple[messages.Message, list[int]]] = {}
         for index, slot in enumerate(self.slots):
             fds = [line.fileno() for line in lines[index :: self.size]]
-            commands[slot] = messages.SendConnections(len(fds), timeout_s), fds
+            commands[slot] = messages.SendConnections(len(fds), timeout_s, lingers), fds
         try:
             return await obey(commands, timeout_s=timeout_s)
+        finally:
+            for line in lines:
+                line.close()
+
+    async def release(self, lines: Sequence[socket]) -> None:
+        """Make each worker an earlier process with one of `lines`, which are closed here."""
+        self._leaving.set()
+        for slot in self.slots:
+            slot.release()
+        pairs = zip(self.slots, lines, strict=True)
+        try:
+            commands = {slot: (messages.Linger(), [line.fileno()]) for slot, line in pairs}
+            await obey(commands, timeout_s=RELEASE_S_MAX)
         finally:
             for line in lines:
                 line.close()
@@ -387,7 +414,7 @@ class Supervisor:
             issued=self._issued.issued,
         )
         try:
-            first: list[messages.Message] = [self._health_feed.all(), self._shares]
+            first: list[messages.Message] = [self._health_feed.all(), self._shares, self._earlier]
             first += map(messages.Admitted, self.known_admitted())
             if self._is_open:
                 first.append(messages.Open())

@@ -11,6 +11,7 @@ Owns the life of the process. It handles these messages of the member; answers a
     SendConnections   to workers of another process, see `meshlb.proxy.handover`
       Done
     Resume        no other process has taken over: the worker continues
+    Linger        another one has: the worker keeps its last clients, see `earlier_process`
     Drain         disconnects its clients and ends
     end of file   the member is gone, and the worker ends at once
 
@@ -23,7 +24,7 @@ import os
 import pickle
 import socket
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
 
@@ -47,10 +48,12 @@ from meshlb.upstream.pool import Pool
 from meshlb.upstream.unknown_backends import UnknownBackend
 from meshlb.workers import control, messages
 from meshlb.workers.channel import Channel
+from meshlb.workers.earlier_process import EarlierProcess
 from meshlb.workers.health import ReportedHealth
 from meshlb.workers.named_files import NamedFiles
 from meshlb.workers.scoreboard import AcceptShare, Scoreboard
 from meshlb.workers.table import WorkerTable
+from meshlb.workers.worker_process import end_with_parent
 
 REPORT_EVERY_S: Final = 0.1
 """How often counters are sent to the member; connections to backends are always exact, see
@@ -70,16 +73,23 @@ async def serve(sock: socket.socket) -> None:
     """Run a worker for the member at the other end of `sock`, until told to end or disconnected."""
     use_own_threads()
     channel = Channel(sock, takes_fds=True)
+    attached = trio.CancelScope()
+
+    async def send_all() -> None:
+        with attached:
+            await channel.send_all()
+        channel.close()
+
     try:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(channel.send_all)
+            nursery.start_soon(send_all)
             setup, *early = await channel.receive()
             if not isinstance(setup, messages.Setup):
                 raise WorkerError("expected Setup as the first message to a worker")
             structlog.contextvars.bind_contextvars(worker=setup.number)
             worker = Worker(channel, setup)
             try:
-                await worker.run(early)
+                await worker.run(early, detach=attached.cancel)
             finally:
                 worker.close()
             nursery.cancel_scope.cancel()
@@ -134,6 +144,7 @@ class Worker:
         self._plane.use_issued(setup.issued)
         self._counters.proxy = self._plane.counters
         self._may_listen = trio.Event()
+        self._lingers = False
         self._is_to_open = False
         """True while clients must wait until all messages that the member has already sent are
         handled."""
@@ -209,8 +220,8 @@ class Worker:
         except WorkerError:
             pool.unknown.decide(unknown.name, gone_before=None)
 
-    async def run(self, early: list[messages.Message]) -> None:
-        """Serve until told to end.
+    async def run(self, early: list[messages.Message], *, detach: Callable[[], None]) -> None:
+        """Serve until told to end; `detach` closes the socket to the member.
 
         Raises:
             WorkerError: the member is gone, or has sent a malformed message.
@@ -231,6 +242,10 @@ class Worker:
                 for message in batch:
                     if isinstance(message, messages.Drain):
                         await self._drain(message.timeout_s)
+                        nursery.cancel_scope.cancel()
+                        return
+                    if isinstance(message, messages.Linger):
+                        await self._linger(detach)
                         nursery.cancel_scope.cancel()
                         return
                     await self._handle(message)
@@ -320,7 +335,7 @@ class Worker:
 
     async def _report_counters(self) -> None:
         told, told_at = None, trio.current_time()
-        while True:
+        while not self._lingers:
             if self._plane.accepting.is_set() and not self._plane.draining:
                 self._share.show()
             self._counters.proxy = self._plane.counters
@@ -345,6 +360,17 @@ class Worker:
             nursery.start_soon(self._keep_listening)
             await self._plane.drain(timeout_s=timeout_s)
             nursery.cancel_scope.cancel()
+
+    async def _linger(self, detach: Callable[[], None]) -> None:
+        """Serve the remaining clients without the member and its store, until they have gone."""
+        (fd,) = self._channel.take_fds(1)
+        self._lingers = True
+        end_with_parent(False)
+        detach()
+        if self._reader is not None:
+            self._reader.close()
+            self._reader = None
+        await EarlierProcess(self._plane, _socket_of(fd)).run()
 
     async def _keep_listening(self) -> None:
         while True:

@@ -38,6 +38,8 @@ class WorkerProcess:
 
     def __init__(self, pid: int, sock: socket.socket) -> None:
         self.pid, self.sock = pid, sock
+        self.is_released = False
+        """Whether the process goes on after its socket has closed, as an earlier process."""
         self._status: int | None = None
 
     @property
@@ -64,6 +66,8 @@ class WorkerProcess:
             How the process ended, as text for operators.
         """
         self.sock.close()
+        if self.is_released:
+            return "not yet: it keeps its connections"
         if not await _ends_soon(self):
             self.kill()
             if not await _ends_soon(self):
@@ -109,7 +113,13 @@ RETRY_S: Final = 10.0
 """The pause after a worker could not be started."""
 
 _PR_SET_CHILD_SUBREAPER: Final = 36
+_PR_SET_PDEATHSIG: Final = 1
 _PID: Final = struct.Struct("=i")
+
+
+def end_with_parent(ends: bool) -> None:
+    """Set whether the kernel kills this process when its parent ends, even if it is stopped."""
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL if ends else 0)
 
 
 @contextlib.contextmanager

@@ -192,6 +192,11 @@ class WorkerSlot:
             log.error("worker is stuck; killing it", worker=self.number, pid=self.pid)
             self.kill()
 
+    def release(self) -> None:
+        """Let the worker, if there is one, outlive its socket."""
+        if self._process is not None:
+            self._process.is_released = True
+
     def kill(self) -> None:
         """Kill the worker, if there is one."""
         if self._process is not None:

@@ -17,6 +17,7 @@ from meshlb.node.stand_in import PR_SET_CHILD_SUBREAPER
 from tests.peers.conftest import StartBackends, StartMesh, StartNode
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.history import RELEASED, extract
+from tests.peers.harness.lasting import Site, clients_of, earlier
 from tests.peers.harness.live import eventually
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.upgrades import is_there, pid_of, upgraded
@@ -86,6 +87,27 @@ def test_the_main_process_is_always_a_child_of_the_service_manager(
     assert {parent for _, parent in manager.main} == {os.getpid()}
     assert node.wait() == 0, "nobody needs the first process any more"
     assert says_goodbye(node, manager.main[-1][0]) == GOING_AWAY
+
+
+def test_an_earlier_process_is_never_the_main_one_however_long_it_stays(
+    start_mesh: StartMesh, manager: ServiceManager, tmp_path: Path
+) -> None:
+    site = Site(tmp_path / "site")
+    node = watched_by(manager, start_mesh(tables=site.tables, size=1, workers=0))
+    with clients_of(site, [("websocket1", node.port)]) as clients:
+        second = asyncio.run(upgraded(node))
+        wait_until(lambda: earlier(node) == {node.pid: 1}, "the first process stays")
+        stand_in = manager.main[-1][0]
+        third = asyncio.run(upgraded(node))
+        wait_until(lambda: manager.main[-1][0] == third, "the third process is named")
+        wait_until(lambda: not is_there(stand_in), "the stand-in of the second one ends")
+        assert clients.end() == {}
+    assert node.wait() == 0
+    assert manager.main[-1][0] == third
+    assert not {node.pid, second} & {pid for pid, _ in manager.main}
+    assert {parent for _, parent in manager.main} == {os.getpid()}
+    os.kill(third, signal.SIGTERM)
+    assert os.waitpid(third, 0)[1] == 0
 
 
 def test_after_a_released_program_the_main_process_is_one_of_the_service_manager_too(

@@ -79,6 +79,13 @@ class NodeSettings(Table):
     those on a floating address that is about to move. The supervisor's stop timeout must be longer
     than this."""
 
+    linger_timeout_s: Annotated[float, duration("0s", "365d")] = Field(
+        default=86_400.0, alias="linger_timeout"
+    )
+    """How long after an [upgrade](operating.md#upgrade) the earlier process may keep connections
+    that cannot move, such as those with TLS. Then it ends them as in a shutdown. A reload also
+    applies to processes that are already waiting."""
+
     own_file: Annotated[Path, FILE_PATH] | None = None
     """A second file for the options that differ between nodes, such as `node.name`, `cluster.bind`
     and `admin.bind`. The main file can then be the same on all nodes and be

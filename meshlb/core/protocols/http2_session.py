@@ -275,6 +275,11 @@ class Http2Session:
         """Whether no stream is open."""
         return not (self.streams or self.lent_streams)
 
+    @property
+    def has_had_streams(self) -> bool:
+        """Whether the peer has ever opened a stream."""
+        return self._latest > 0
+
     def take_back(self, stream: StreamState) -> None:
         """Open `stream`, which has its number, for one of the `lent_streams`."""
         self.lent_streams -= 1
@@ -435,10 +440,11 @@ class Http2Session:
         self._write(GOAWAY, 0, 0, TWO_NUMBERS.pack(WINDOW_MAX, ErrorCode.NO_ERROR))
         self._write(PING, 0, 0, _LEAVING)
 
-    def send_goaway(self, code: ErrorCode = ErrorCode.NO_ERROR) -> None:
-        """Announce that no further requests are accepted; those under way continue."""
+    def send_goaway(self, code: ErrorCode = ErrorCode.NO_ERROR, *, before: int = 0) -> None:
+        """Announce that no further requests are accepted, nor `before`; earlier ones continue."""
         self.has_sent_goaway = True
-        self._write(GOAWAY, 0, 0, TWO_NUMBERS.pack(self._latest, code))
+        last = max(0, before - 2) if before else self._latest
+        self._write(GOAWAY, 0, 0, TWO_NUMBERS.pack(last, code))
 
     def _sent_end(self, stream: StreamState) -> None:
         stream.has_sent_end = True

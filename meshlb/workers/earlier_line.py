@@ -1,0 +1,106 @@
+"""The line between an earlier process, which still has connections, and its node's current one.
+
+The two ends may be of different releases, so this is a protocol between releases. A message is a
+parcel whose facts are a map. A receiver ignores messages and keys that it does not know, so both
+may be added freely; any other change needs another `VERSION`.
+
+From the earlier process:
+
+    hello      pid, version, age_s    first on each line; `age_s` is the time since its upgrade
+    holding    listeners              name: [clients, tunnels]
+               backends               [[pool, name, address], exchanges and tunnels] …
+               logins                 [listener, fingerprint, [pool, name, address]] …
+    counted    counts                 by how much `WorkerCounters` have grown
+    sessions   keys                   [key, ttl_s] … of pins that are in use
+    judge      admissions             [listener, packed `Admission`] …
+    answer     number, is_busy        to `long` or `leave`
+
+From the current process:
+
+    review                            the guards may have changed; first on each line
+    verdicts   verdicts               [connection admitted, request admitted] for each of `judge`
+    dismiss    logins                 those of `holding` that may send no further request
+    long       number, hosts, for_s   has a request at these addresses taken so long?
+    leave      number, hosts, within_s    end the connections at these addresses
+    stop       within_s               end all connections in good order, and exit
+    next                              has the line to use once this one closes, after an upgrade
+
+An earlier process exits when it has no connection left, or no line.
+
+Owns the order and the queue of messages. Must not know what either end does with them.
+"""
+
+import socket
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+import structlog
+import trio
+
+from meshlb.errors import HandOverError
+from meshlb.net.fd_passing import Parcel, ParcelService
+
+VERSION: Final = 1
+"""The version of the protocol. The next program lists those that it speaks when it starts."""
+
+UNSENT_MAX: Final = 1_024
+"""The most messages that wait to be sent, which is minutes of them; then the line is closed."""
+
+log = structlog.get_logger()
+
+
+class EarlierLine:
+    """One end of the line."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        """Own `sock`; nothing is sent or received before `run`."""
+        self._service = ParcelService(sock)
+        self._outbox, self._unsent = trio.open_memory_channel[Parcel](UNSENT_MAX)
+        self._scope = trio.CancelScope()
+        self._waiting = 0
+
+    @property
+    def is_flushed(self) -> bool:
+        """Whether no message waits to be sent."""
+        return not self._waiting or self._scope.cancel_called
+
+    def put(self, what: str, *sockets: socket.socket, **facts: Any) -> None:
+        """Queue a message; `sockets` are closed once it has been sent."""
+        parcel = Parcel(what, facts, sockets)
+        try:
+            self._outbox.send_nowait(parcel)
+            self._waiting += 1
+        except trio.WouldBlock:
+            parcel.close()
+            self.close()
+
+    def close(self) -> None:
+        """Make `run` return."""
+        self._scope.cancel()
+
+    async def run(self, handle: Callable[[Parcel], Awaitable[None]]) -> None:
+        """Pass each message to `handle`, until the line is closed or a message is malformed."""
+        try:
+            with self._scope:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._send_all)
+                    try:
+                        while True:
+                            await handle(await self._service.receive())
+                    except HandOverError:
+                        pass
+                    except (ValueError, TypeError, LookupError, AttributeError):
+                        log.exception("malformed message between two processes of this node")
+                    self.close()
+        finally:
+            self._service.close()
+
+    async def _send_all(self) -> None:
+        async for parcel in self._unsent:
+            try:
+                await self._service.send(parcel)
+            except HandOverError:
+                return  # What the other end has sent before it closed is still read.
+            finally:
+                self._waiting -= 1
+                parcel.close()
