@@ -81,15 +81,17 @@ class RedisService:
         if self._server is not None:
             self._server.use_password(password)
 
-    async def rest(self, *, moves: bool, timeout_s: float) -> "Sequence[ParkedClient]":
+    async def rest(
+        self, *, moves: bool, subscribed: bool, timeout_s: float
+    ) -> "Sequence[ParkedClient]":
         """Disconnect all clients: they connect again, and wait for the next process.
 
         Returns:
-            The clients whose connections can be moved, if `moves` is set; the caller owns them.
+            The clients whose connections can be moved, see `RedisServer.rest`.
         """
         if self._server is None:
             return ()
-        parked = await self._server.rest(moves=moves, timeout_s=timeout_s)
+        parked = await self._server.rest(moves=moves, subscribed=subscribed, timeout_s=timeout_s)
         self._server.stop()
         return parked
 

@@ -199,6 +199,7 @@ async def _start(argv: Sequence[str], who: Mapping[str, Any]) -> "Successor":
         if hello.what == "hello":
             successor.admin = hello.facts.get("admin")
             successor.takes_redis_clients = hello.facts.get("redis", False)
+            successor.takes_subscribers = hello.facts.get("subscribers", False)
             successor.knows_earlier = earlier_line.VERSION in hello.facts.get("earlier", ())
         if hello.what == "faults":
             raise UpgradeError("the new program rejects the configuration", hello.facts)
@@ -230,6 +231,7 @@ class Successor:
     Attributes:
         admin: the address of the admin API in its configuration; None if it does not send one.
         takes_redis_clients: whether it can take over the connections of Redis clients.
+        takes_subscribers: whether it can take over their subscriptions, too.
         knows_earlier: whether it can look after processes that keep their connections.
         earlier_lines: after `take_over`, a line to it for each process here that serves clients;
             empty unless it `knows_earlier`.
@@ -239,7 +241,7 @@ class Successor:
         self._process = process
         self._service = service
         self.admin: str | None = None
-        self.takes_redis_clients = self.knows_earlier = False
+        self.takes_redis_clients = self.takes_subscribers = self.knows_earlier = False
         self.earlier_lines: list[socket.socket] = []
 
     @property
@@ -408,6 +410,7 @@ class NodeHandoff:
             "identity": identity(settings),
             "admin": str(settings.admin.bind),
             "redis": True,
+            "subscribers": True,
             "earlier": [earlier_line.VERSION],
         }
         await self._service.send(Parcel("hello", hello))

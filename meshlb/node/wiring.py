@@ -529,7 +529,10 @@ class Node:
         self.names.rest()
         parts, successor = self.parts, self.parts.upgrader.successor
         moves = successor is not None and successor.takes_redis_clients
-        parts.redis_clients = await self.pubsub.rest(moves=moves, timeout_s=DECIDE_S_MAX)
+        subscribed = successor is not None and successor.takes_subscribers
+        parts.redis_clients = await self.pubsub.rest(
+            moves=moves, subscribed=subscribed, timeout_s=DECIDE_S_MAX
+        )
         await self.serving.pause(timeout_s=DECIDE_S_MAX)
         await self.mesh.leave(for_good=False)
 

@@ -43,7 +43,7 @@ from meshlb.redis.changes import (
     several_keys,
 )
 from meshlb.redis.client import ClientState
-from meshlb.redis.client_handover import ParkedClient, restore, state_of
+from meshlb.redis.client_handover import ParkedClient, restore, state_of, subscriptions_fit
 from meshlb.redis.client_liveness import ClientLiveness, StallDetector
 from meshlb.redis.commands.answering import answer, call_of, plan_of
 from meshlb.redis.commands.blocking import NoReplyError
@@ -256,6 +256,11 @@ class Connection:
         return local_host(self._descriptor)
 
     @property
+    def has_subscriptions(self) -> bool:
+        """Whether the client has any subscription."""
+        return self._client.has_subscriptions
+
+    @property
     def _owes(self) -> bool:
         """Whether a reply or message is still due, or a request has arrived only in part."""
         is_subscribed = self._client.has_subscriptions
@@ -277,8 +282,12 @@ class Connection:
     def ask_to_go(self, way: ClientExit) -> ClientDeparture:
         """Start to disconnect the client, and end the wait of its blocking command."""
         if self._departure is None:
-            moves = way is ClientExit.ALONG and self._client.is_authenticated
+            is_along = way in (ClientExit.ALONG, ClientExit.ALONG_SUBSCRIBED)
+            moves = is_along and self._client.is_authenticated
             self._departure = ClientDeparture(self._asker.silent_s(), moves=moves)
+            self._departure.moves_subscribed = (
+                way is ClientExit.ALONG_SUBSCRIBED and subscriptions_fit(self._client)
+            )
             self._client.has_to_go = True
             self._waiting.cancel()
             if self._has_heard_all:
@@ -302,7 +311,7 @@ class Connection:
         """Whether the next process answers whatever the client sends from now on."""
         if self._departure is None or not self._departure.moves:
             return False
-        stays = self._client.has_subscriptions or self._is_amid
+        stays = self._is_amid or (self.has_subscriptions and not self._departure.moves_subscribed)
         return self._reader.is_between and not stays
 
     @property

@@ -49,6 +49,8 @@ class ClientExit(Enum):
     """It can connect to the same address again, which this or another node has by then."""
     ALONG = auto()
     """Another process of this node can take over the connection."""
+    ALONG_SUBSCRIBED = auto()
+    """That process can take over its subscriptions, too."""
 
 
 class ClientDeparture:
@@ -58,13 +60,22 @@ class ClientDeparture:
         is_hasty: the client is disconnected right behind a reply.
         is_last: the client is disconnected even within a transaction or while it holds a lock.
         moves: another process can take over the connection.
+        moves_subscribed: it can do so even if the client has subscriptions.
     """
 
-    __slots__ = ("_answered_at", "_follow_ups", "_quiet_since", "is_hasty", "is_last", "moves")
+    __slots__ = (
+        "_answered_at",
+        "_follow_ups",
+        "_quiet_since",
+        "is_hasty",
+        "is_last",
+        "moves",
+        "moves_subscribed",
+    )
 
     def __init__(self, silent_s: float, *, moves: bool = False) -> None:
         """`silent_s` is how long the client has sent nothing."""
-        self.moves = moves
+        self.moves, self.moves_subscribed = moves, False
         self._quiet_since = trio.current_time() - silent_s
         self._answered_at = -math.inf
         self._follow_ups = 0

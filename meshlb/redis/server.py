@@ -128,17 +128,26 @@ class RedisServer:
                 self._is_deaf.set()
                 await trio.sleep_forever()
 
-    async def rest(self, *, moves: bool, timeout_s: float) -> list[ParkedClient]:
+    async def rest(
+        self, *, moves: bool, timeout_s: float, subscribed: bool = False
+    ) -> list[ParkedClient]:
         """Disconnect all clients and accept no others, which wait for this node's next process.
 
         Args:
             moves: whether that process can take over connections.
+            subscribed: whether it can take over their subscriptions, too.
 
         Returns:
             The connections that it has to take over, or that have to be given back to `adopt`.
         """
         self._accepting.cancel()
-        await self.send_away(ClientExit.ALONG if moves else ClientExit.BACK, timeout_s=timeout_s)
+        way = ClientExit.ALONG if moves else ClientExit.BACK
+        if moves and subscribed:
+            # Subscribers go last, so that they get all that the others publish until then.
+            way = ClientExit.ALONG_SUBSCRIBED
+            others = {each for each in self._connections if not each.has_subscriptions}
+            await self.send_away(way, timeout_s=timeout_s, only=others)
+        await self.send_away(way, timeout_s=timeout_s)
         parked = [each.parked for each in self._connections if each.parked is not None]
         for each in parked:
             each.state[PASSWORD] = self._password_digest
@@ -269,6 +278,8 @@ class RedisServer:
                 connection.restore(state)
             self._connections.add(connection)
             try:
+                if state is not None:  # Subscribers are restored before any client publishes.
+                    await trio.lowlevel.cancel_shielded_checkpoint()
                 await connection.run()
             finally:
                 if connection.parked is None:

@@ -146,9 +146,11 @@ def test_redis_clients_are_never_refused_and_go_on_with_the_new_process(
             await upgrading
 
         asyncio.run(scenario())
-        wait_until(lambda: here.pubsub_numsub("news") == [(b"news", 1)], "subscribers are counted")
-        assert here.publish("news", "after it") == 1
-        assert subscriber.get_message(timeout=PATIENCE_S)["data"] == b"after it"
+        for each in (here, there):
+            wait_until(lambda at=each: at.pubsub_numsub("news") == [(b"news", 2)], "both count")
+        assert here.publish("news", "after it") == 2
+        for each in (subscriber, old):  # After a reconnect, a confirmation would come first.
+            assert each.get_message(timeout=PATIENCE_S)["data"] == b"after it"
 
 
 def test_a_redis_client_keeps_its_connection_through_upgrades_that_fail_and_that_do_not(
