@@ -22,7 +22,7 @@ DEMO_ARGS    ?=
 unexport PYTHONDONTWRITEBYTECODE
 
 # What `make bench` measures: http, https, bytecode, bodies, kinds, crowds, workers, growth, websocket,
-# idle_tunnels, race, claims, agreement, visibility, join, restart, crash, replacement,
+# idle_tunnels, race, claims, agreement, visibility, join, restart, crash, replacement, upgrades,
 # values, stored, losses, express, latency, sites, addresses, acme, limits, limited or start.
 BENCH      ?= http
 BENCH_ARGS ?=

@@ -50,7 +50,8 @@ def main() -> None:
         debian_root.enter(name, sys.argv[2:])
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(max(soft, OPEN_FILES), hard), hard))
-    rivals.prefer()
+    if not getattr(module, "NEEDS_INSTALLED_RIVALS", False):
+        rivals.prefer()
     with tempfile.TemporaryDirectory() as folder, ending(Child.started):
         module.bench(Path(folder), **given)
 
