@@ -173,7 +173,7 @@ async def _live(
         if await _hand_over(successor, parcel, settings, parts):
             parcel.close()
             return await parts.supervision.finish_handover(
-                successor.pid, line
+                successor.program, line
             ), successor.earlier_lines
         parts.supervision.take_back()
 

@@ -2,7 +2,7 @@
 
 Owns their text and their delivery (sd_notify(3)): a datagram to the socket that the environment
 names. Without a supervisor, nothing is sent. If the supervisor is busy and its socket is full,
-messages are queued in order, and no caller waits for them.
+messages are queued in order, and only `tell_main_process` waits for them.
 """
 
 import contextlib
@@ -53,6 +53,15 @@ def tell_stopping() -> None:
     _tell("STOPPING=1")
 
 
+async def tell_main_process(pid: int) -> None:
+    """Report that `pid` is the main process now; return once the supervisor's queue has that.
+
+    A supervisor that notices the end of this process first would end the service.
+    """
+    with contextlib.suppress(OSError), _connected() as sock:
+        await _send_when_possible(sock, b"MAINPID=%d" % pid)
+
+
 def has_listener() -> bool:
     """Return whether a supervisor expects messages."""
     return os.environ.get(PLACE, "")[:1] in ("/", "@")
@@ -96,15 +105,20 @@ def _connected() -> socket.socket:
     return sock
 
 
+async def _send_when_possible(sock: socket.socket, words: bytes) -> None:
+    while True:
+        with contextlib.suppress(BlockingIOError):
+            sock.send(words)
+            return
+        await trio.lowlevel.wait_writable(sock)
+
+
 async def _tell_late() -> None:
     """Send the queued messages as soon as there is room."""
     try:
         with contextlib.suppress(OSError), _connected() as sock:
             while _waiting:
-                try:
-                    sock.send(_waiting[0])
-                    _waiting.popleft()
-                except BlockingIOError:
-                    await trio.lowlevel.wait_writable(sock)
+                await _send_when_possible(sock, _waiting[0])
+                _waiting.popleft()
     finally:
         _waiting.clear()  # The supervisor is gone, or this process is ending.

@@ -23,6 +23,7 @@ import trio
 from meshlb import logs
 from meshlb.net.fd_passing import Parcel
 from meshlb.node import sd_notify, stand_in
+from meshlb.node.new_program import NewProgram
 from meshlb.records import dataclass
 
 ORDERS_MAX: Final = 16
@@ -166,12 +167,18 @@ class Supervision:
             self._watch(self._stand_in)
 
     async def finish_handover(
-        self, pid: int, line: socket.socket | None
+        self, program: NewProgram, line: socket.socket | None
     ) -> SuccessorProcess | None:
-        """Finish the handover to the process `pid`.
+        """Finish the handover to `program`.
 
         Returns it if this process has to stand in for it, and None if this process can end.
         """
+        pid, is_named = program.pid, False
+        if program.has_launcher and not self.orders.statistics().current_buffer_used:
+            await program.orphan()
+            await sd_notify.tell_main_process(pid)
+            is_named = True
+        await program.adopt()
         self._tell_main(stand_in.LEAVE)
         if line is None:
             return None
@@ -181,10 +188,10 @@ class Supervision:
                 orders.append(self.orders.receive_nowait())
         for number in orders:
             line.send(bytes([number]))
-        if not sd_notify.has_listener() or orders:
+        if not is_named and (orders or not sd_notify.has_listener()):
             # After a stop request, systemd no longer accepts another main process.
             return SuccessorProcess(pid, line)
-        if not _has_word(line):
+        if not (is_named or _has_word(line)):
             await _ensure_main_process(pid, before=os.getpid())  # An earlier release cannot do so.
         line.close()
         return None

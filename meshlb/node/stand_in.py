@@ -4,9 +4,9 @@ A supervisor, a shell or a container takes the end of the process that it has st
 the node. So that process becomes this small program, and ends when the node does.
 
 systemd can be told of another process. But it does not wait for the end of one that is not its own
-child, and that a new program becomes only once the old one has ended, with its last connection. For
-so long this is the main process of the unit: a child of systemd, as the process that has started it
-has ended.
+child. A node that a script or an earlier release has started becomes that only once its parent has
+ended. Until then this is the main process of the unit: a child of systemd, as the process that has
+started it has ended.
 
 What it hears by signals it tells the node over a socket, by the number of each. They may have been
 sent to the node as well, which has to tell one order from two.
@@ -44,9 +44,9 @@ SETTLED, HOLD, RESUME, LEAVE, STOPPING = b"settled", b"hold", b"resume", b"leave
 next upgrade has begun; it has failed; it has succeeded; the node stops on purpose."""
 
 
-def adopt_orphans() -> None:
-    """Become the parent of every descendant whose own parent ends."""
-    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
+def adopt_orphans(*, wanted: bool = True) -> None:
+    """Become the parent of every descendant whose own parent ends, or stop doing so."""
+    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, int(wanted))
 
 
 class StandIn:

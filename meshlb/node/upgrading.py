@@ -28,7 +28,6 @@ docs/adr/0053-connections-that-cannot-move-stay.md.
 
 import contextlib
 import os
-import signal
 import socket
 import sys
 import time
@@ -45,8 +44,10 @@ from meshlb.config import Settings
 from meshlb.errors import HandOverError
 from meshlb.model import NodeName
 from meshlb.net.fd_passing import Parcel, ParcelService
+from meshlb.node import sd_notify
 from meshlb.node.container import ends_its_container
 from meshlb.node.listening import ListeningSockets
+from meshlb.node.new_program import NewProgram
 from meshlb.node.redis_service import RedisService
 from meshlb.node.serving import Serving
 from meshlb.node.signals import Supervision
@@ -184,15 +185,16 @@ async def _start(argv: Sequence[str], who: Mapping[str, Any]) -> "Successor":
     service, there = ParcelService.pair()
     try:
         with there:
-            process = await trio.lowlevel.open_process(
+            program = await NewProgram.start(
                 argv,
-                pass_fds=[there.fileno()],
-                env={**os.environ, ENVIRONMENT: str(there.fileno())},
+                {**os.environ, ENVIRONMENT: str(there.fileno())},
+                passed=there.fileno(),
+                by_launcher=sd_notify.has_listener(),
             )
     except OSError as error:
         service.close()
         raise UpgradeError(f"the new program cannot be started: {error}") from error
-    successor = Successor(process, service)
+    successor = Successor(program, service)
     try:
         with trio.fail_after(START_S_MAX):
             hello = await service.receive()
@@ -209,6 +211,8 @@ async def _start(argv: Sequence[str], who: Mapping[str, Any]) -> "Successor":
             raise UpgradeError(
                 "the new configuration belongs to a different node; that needs a restart"
             )
+        if not hello.facts.get("named"):
+            await program.adopt()  # An earlier release expects to be a child of this process.
     except trio.TooSlowError:
         await successor.give_up()
         raise UpgradeError(f"the new program did not start within {START_S_MAX:g} s") from None
@@ -229,6 +233,7 @@ class Successor:
     """The new process, from the point of view of the old one.
 
     Attributes:
+        program: its process.
         admin: the address of the admin API in its configuration; None if it does not send one.
         takes_redis_clients: whether it can take over the connections of Redis clients.
         takes_subscribers: whether it can take over their subscriptions, too.
@@ -237,8 +242,8 @@ class Successor:
             empty unless it `knows_earlier`.
     """
 
-    def __init__(self, process: trio.Process, service: ParcelService) -> None:
-        self._process = process
+    def __init__(self, program: NewProgram, service: ParcelService) -> None:
+        self.program = program
         self._service = service
         self.admin: str | None = None
         self.takes_redis_clients = self.takes_subscribers = self.knows_earlier = False
@@ -247,7 +252,7 @@ class Successor:
     @property
     def pid(self) -> int:
         """The process id."""
-        return self._process.pid
+        return self.program.pid
 
     async def take_over(
         self,
@@ -275,7 +280,9 @@ class Successor:
                 are still here.
         """
         try:
-            await self._service.send(_sockets(serving, listening, directory, known))
+            sockets = _sockets(serving, listening, directory, known)
+            sockets.facts["names"] = self.program.has_launcher
+            await self._service.send(sockets)
             for parcel in others:
                 await self._service.send(parcel)
             with trio.fail_after(READY_S_MAX):
@@ -345,13 +352,8 @@ class Successor:
         while self.earlier_lines:
             self.earlier_lines.pop().close()
         with trio.CancelScope(shield=True):
-            if self._process.poll() is None:
-                with trio.move_on_after(0.5):
-                    await self._process.wait()  # It may be about to exit on its own.
-                if self._process.poll() is None:
-                    self._process.send_signal(signal.SIGKILL)
-            await self._process.wait()
-        return self._process.returncode or 0
+            status = await self.program.end()
+        return status
 
 
 def _sockets(
@@ -382,6 +384,8 @@ class NodeHandoff:
 
     def __init__(self, service: ParcelService) -> None:
         self._service = service
+        self._will_be_named = False
+        """Whether the previous process will tell systemd of this one."""
 
     @classmethod
     def expected(cls) -> "NodeHandoff | None":
@@ -411,10 +415,13 @@ class NodeHandoff:
             "admin": str(settings.admin.bind),
             "redis": True,
             "subscribers": True,
+            "named": True,
             "earlier": [earlier_line.VERSION],
         }
         await self._service.send(Parcel("hello", hello))
-        return await self._service.expect("sockets")
+        sockets = await self._service.expect("sockets")
+        self._will_be_named = sockets.facts.get("names", False)
+        return sockets
 
     async def take(
         self,
@@ -427,7 +434,8 @@ class NodeHandoff:
         is_known = trio.Event()
 
         async def be_main() -> None:
-            await supervision.be_main(os.getppid())
+            if not self._will_be_named:
+                await supervision.be_main(os.getppid())
             is_known.set()
 
         async with trio.open_nursery() as nursery:

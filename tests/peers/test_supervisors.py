@@ -8,6 +8,7 @@ import signal
 import socket
 import threading
 from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -33,6 +34,7 @@ class ServiceManager:
         self.main: list[tuple[int, int]] = []
         """Each process that was named, and whose child it was then."""
         self.is_ready = False
+        self._reading = threading.Lock()
         self._heard = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._heard.bind(self.place)
         self._thread = threading.Thread(target=self._listen, daemon=True)
@@ -50,8 +52,22 @@ class ServiceManager:
         self._thread.join()
         self._heard.close()
 
+    @contextmanager
+    def busy(self) -> Iterator[None]:
+        """Read nothing, while other services have filled the queue."""
+        with self._reading, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as other:
+            other.settimeout(0.5)
+            other.connect(self.place)
+            other.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 22)
+            with suppress(TimeoutError):
+                while True:
+                    other.send(b"WATCHDOG=1")
+            yield
+
     def _listen(self) -> None:
         while (words := self._heard.recv(1_000).decode()) != "END":
+            with self._reading:
+                pass
             self.is_ready = self.is_ready or "READY=1" in words
             if named := re.search("MAINPID=(.*)", words):
                 status = Path(f"/proc/{named[1]}/status").read_text()
@@ -97,17 +113,29 @@ def test_an_earlier_process_is_never_the_main_one_however_long_it_stays(
     with clients_of(site, [("websocket1", node.port)]) as clients:
         second = asyncio.run(upgraded(node))
         wait_until(lambda: earlier(node) == {node.pid: 1}, "the first process stays")
-        stand_in = manager.main[-1][0]
+        wait_until(lambda: manager.main, "the second process is named")
         third = asyncio.run(upgraded(node))
         wait_until(lambda: manager.main[-1][0] == third, "the third process is named")
-        wait_until(lambda: not is_there(stand_in), "the stand-in of the second one ends")
         assert clients.end() == {}
     assert node.wait() == 0
-    assert manager.main[-1][0] == third
-    assert not {node.pid, second} & {pid for pid, _ in manager.main}
+    assert [pid for pid, _ in manager.main] == [second, third]
     assert {parent for _, parent in manager.main} == {os.getpid()}
     os.kill(third, signal.SIGTERM)
     assert os.waitpid(third, 0)[1] == 0
+
+
+def test_the_old_process_stays_until_a_busy_service_manager_has_heard_of_the_new_one(
+    start_mesh: StartMesh, manager: ServiceManager
+) -> None:
+    node = watched_by(manager, start_mesh(echo=1, size=1))
+    with manager.busy():
+        pid = asyncio.run(upgraded(node))
+        wait_until(lambda: "has taken over this node" in node.output(), "the handover is complete")
+        assert node.is_running, "its end would end the service"
+    assert node.wait() == 0
+    wait_until(lambda: manager.main, "the new process is named")
+    assert manager.main == [(pid, os.getpid())]
+    assert says_goodbye(node, pid) == GOING_AWAY
 
 
 def test_after_a_released_program_the_main_process_is_one_of_the_service_manager_too(
