@@ -227,9 +227,9 @@ def test_a_store_of_another_cluster_or_one_that_cannot_be_used_is_a_clear_error(
     assert "in use by another node" in refused_start(node)
     assert renamed.terminate() == 0
 
-    require("setpriv")
-    # Root may open everything, unless it has laid that down.
-    renamed.start_by("setpriv", "--bounding-set=-all", "--inh-caps=-all")
+    if os.geteuid() == 0:  # Root may open everything, unless it gives up its capabilities.
+        require("setpriv")
+        renamed.start_by("setpriv", "--bounding-set=-all", "--inh-caps=-all")
     for path in (state / "data.mdb", state):
         mode = path.stat().st_mode
         path.chmod(0o000)

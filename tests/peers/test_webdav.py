@@ -50,3 +50,4 @@ def test_all_that_clients_of_webdav_do_works_below_a_prefix(
     before, now = said
     assert len(now) == 5
     assert now == before
+    server.terminate()  # It must not write to its folder while that is removed.

@@ -18,7 +18,7 @@ from meshlb.net.reactor import Reactor
 from meshlb.proxy.plane import DataPlane
 from meshlb.proxy.udp import WAITING_BYTES_MAX, WAITING_MAX, UdpFrontend
 from meshlb.upstream.backend import Backend
-from tests.descriptors import descriptors_left
+from tests.descriptors import descriptors_left, open_descriptors
 from tests.runtime.proxy.rig import COOKIE_SECRET, KEY_SECRET, TEST_S_MAX, DictTable, eventually
 
 BY_ADDRESS = 'sticky = [{ by = "source-ip" }]'
@@ -265,9 +265,10 @@ async def test_a_new_source_beyond_the_limit_takes_the_place_of_the_one_silent_f
 
 
 async def test_flows_leave_descriptors_to_others():
-    with descriptors_left(100):
+    count = 100 + open_descriptors()  # Flows get a share of the limit, not of what is free.
+    with descriptors_left(count):
         async with running() as rig:
-            for number in range(100):
+            for number in range(count):
                 client = rig.client()
                 await rig.send(client, b"%d" % number)
                 assert await rig.backends["s1"].hear() == b"%d" % number
