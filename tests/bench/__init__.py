@@ -19,6 +19,7 @@ The figures are those of these commands, on a quiet machine, with Debian's Pytho
 (`make PYTHON=/usr/bin/python3 venv`); what is not listed takes no arguments:
 
     make bench BENCH=http BENCH_ARGS="--browsers --rounds 3 --seconds 2"    # and --routes 100
+    make bench BENCH=https BENCH_ARGS="--rounds 3 --seconds 0.7"
     make bench BENCH=latency BENCH_ARGS="--rounds 4 --seconds 3"
     make bench BENCH=bodies BENCH_ARGS="--rounds 2 --seconds 2"
     make bench BENCH=kinds BENCH_ARGS="--rounds 2"
