@@ -56,7 +56,8 @@ def test_the_chat_page_finds_its_backend_again_after_its_node_is_killed(
         protocol = page.evaluate("performance.getEntriesByType('navigation')[0].nextHopProtocol")
         assert protocol == ("h2" if scheme == "https" else "http/1.1")
         if scheme == "https":
-            # A browser that finds a new connection slow opens another one in reserve.
+            # Chromium may close its connections just after its start, and opens spare ones.
+            page.evaluate("fetch(location.href).then((response) => response.text())")
             before = connections_at(port)
             page.evaluate(TWO_MORE_SOCKETS)
             assert connections_at(port) == before, "the page and its WebSockets share a connection"
