@@ -228,7 +228,8 @@ class Frontend:
 
     def _accept(self) -> bool:
         """Accept new clients. Return True if there may be more of them."""
-        last_fd, room = left_to_clients(), self._connections_max - self.context.connections
+        last_fd = left_to_clients()
+        room = self._connections_max - self.context.connections - self.connections_earlier
         for _ in range(self._accepts_max):
             if self._sock is None:
                 return False
