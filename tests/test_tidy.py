@@ -77,7 +77,7 @@ UNMIRRORED = {
     },
     **{
         f"meshlb/node/{name}.py": "tests/peers: it only wires what is tested apart"
-        for name in ("metrics", "process", "stand_in", "view", "wiring")
+        for name in ("metrics", "process", "view", "wiring")
     },
     **{
         f"meshlb/redis/{name}.py": "tests/runtime/redis: the same answers as those of redis-server"

@@ -134,7 +134,7 @@ def test_of_two_nodes_and_a_witness_any_may_be_lost(machines):
     assert "lb-1, lb-2, lb-3 (witness)" in told
     for lost, left in ((witness, first), (first, second)):
         lost.node.kill()
-        away = f"{'the witness ' if lost is witness else ''}{lost.node.name} is away"
+        away = f"{'the witness ' if lost is witness else ''}{lost.node.name} is missing"
         wait_until(lambda left=left, away=away: away in left.status()["cost_of_leaving"], away)
         assert left.status()["quorate"]
         lost.node.start()
