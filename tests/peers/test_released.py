@@ -25,6 +25,12 @@ OTHER_DEFAULTS = {
     ("`[[pool.NAME.sticky]]`", "`same_site`"),  # `lax` lost logins that end with a form.
 }
 
+REWORDED = {
+    "as `bind`.": "the same as `bind`.",
+    "the system's.": "the system's CAs.",
+}
+"""Defaults that are the same as in the release, in other words."""
+
 JUDGE = """
 import json, sys
 from pathlib import Path
@@ -102,12 +108,7 @@ def test_options_take_what_the_released_ones_take(released: Path) -> None:
     assert len(before) >= 69
     for place, (allowed, default) in before.items():
         assert set(re.findall(r'"[^"]+"', allowed)) <= set(re.findall(r'"[^"]+"', now[place][0]))
-        assert values_in(default) == values_in(now[place][1]) or place in OTHER_DEFAULTS, place
-
-
-def values_in(sentence: str) -> list[str]:
-    """The values and option names in a sentence of the manual; the words around them may change."""
-    return re.findall(r"`[^`]*`|\d+", sentence)
+        assert REWORDED.get(default, default) == now[place][1] or place in OTHER_DEFAULTS, place
 
 
 def options_of_files(folder: Path) -> dict[tuple[str, str], tuple[str, str]]:

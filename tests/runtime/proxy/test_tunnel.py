@@ -228,7 +228,7 @@ async def test_bulk_goes_from_socket_to_socket_without_being_read():
             while len(received) < len(payload):
                 received += await backend.receive_some(300_000)
         assert received == payload
-        assert pipe.carried > len(payload) / 32, "small reads, as on a busy machine, are copied"
+        assert pipe.carried > len(payload) / 4
         carried = pipe.carried
         for _ in range(3):
             await client.send_all(b"message")
