@@ -647,8 +647,7 @@ class ReplicatedValues:
         self._removed_voters.voters_changed(names)
         if change.is_loss_possible:
             _log.error(
-                "most former voters are gone for good, and these are the new ones: acknowledged"
-                " writes may be lost",
+                "new voters replace a lost majority: acknowledged writes may be lost",
                 voters=names,
             )
         if change.is_left_out:
