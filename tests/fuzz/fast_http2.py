@@ -89,5 +89,8 @@ def seeds() -> Iterator[bytes]:
             encoder = hpack.Encoder()
             encoder.header_table_size = 4_096 if is_packed else 300
             lists = [BROWSER, [*BROWSER, (word, "1")], [*BROWSER, ("x", word)], BROWSER]
+            lists += [
+                [*BROWSER[:at], (BROWSER[at][0], word), *BROWSER[at + 1 :]] for at in range(4)
+            ]
             blocks = [encoder.encode(fields, huffman=is_packed) for fields in lists]
             yield b"".join(len(block).to_bytes(2) + block for block in blocks)

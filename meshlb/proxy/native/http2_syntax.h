@@ -126,7 +126,7 @@ translate_target(const Field *fields, char *to)
             authority = fields[i].value;
     }
     if (!consists_of(method, TOKEN) || !consists_of(path, TARGET) || !consists_of(scheme, TOKEN) ||
-        !consists_of(authority, TARGET))
+        !consists_of(authority, TARGET) || *path.at != '/' || IS(method, "CONNECT"))
         return NULL;
     to = APPEND(append(to, method.at, method.size), " ");
     to = APPEND(append(to, path.at, path.size), " HTTP/1.1\r\nHost: ");

@@ -272,7 +272,7 @@ def is_a_time(name: str) -> bool:
 
 async def echo(backend: Wire) -> None:
     """Answer each request with its target and its body, in the way that the target asks for."""
-    while True:
+    while await backend.goes_on():  # On a slow machine an idle connection is closed.
         request = await backend.message()
         target = request.line.split()[1]
         body = target + request.body

@@ -89,6 +89,11 @@ class Wire:
         """Whether something can be heard without waiting."""
         return bool(select.select([self.stream.socket], [], [], 0)[0])
 
+    async def goes_on(self) -> bool:
+        """Wait for more bytes, which are kept; return False if the FIN comes instead."""
+        self._heard += b"" if self._heard else await self.stream.receive_some()
+        return bool(self._heard)
+
     async def until(self, mark: bytes) -> bytes:
         while mark not in self._heard:
             await self._more()
