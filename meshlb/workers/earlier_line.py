@@ -30,6 +30,7 @@ An earlier process exits when it has no connection left, or no line.
 Owns the order and the queue of messages. Must not know what either end does with them.
 """
 
+import os
 import socket
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
@@ -54,7 +55,7 @@ class EarlierLine:
 
     def __init__(self, sock: socket.socket) -> None:
         """Own `sock`; nothing is sent or received before `run`."""
-        self._service = ParcelService(sock)
+        self._sock, self._service = sock, ParcelService(sock)
         self._outbox, self._unsent = trio.open_memory_channel[Parcel](UNSENT_MAX)
         self._scope = trio.CancelScope()
         self._waiting = 0
@@ -78,8 +79,13 @@ class EarlierLine:
         """Make `run` return."""
         self._scope.cancel()
 
-    async def run(self, handle: Callable[[Parcel], Awaitable[None]]) -> None:
-        """Pass each message to `handle`, until the line is closed or a message is malformed."""
+    async def run(
+        self, handle: Callable[[Parcel], Awaitable[None]], *, until_exit: bool = False
+    ) -> None:
+        """Pass each message to `handle`, until the line is closed or a message is malformed.
+
+        With `until_exit`, a cancellation leaves the line open for as long as this process lives.
+        """
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
@@ -93,6 +99,8 @@ class EarlierLine:
                         log.exception("malformed message between two processes of this node")
                     self.close()
         finally:
+            if until_exit and not self._scope.cancel_called:
+                os.dup(self._sock.fileno())
             self._service.close()
 
     async def _send_all(self) -> None:

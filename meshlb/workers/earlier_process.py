@@ -109,7 +109,8 @@ class EarlierProcess:
     async def _listen(self) -> None:
         """Obey the current process, and after each upgrade the next one."""
         while True:
-            await self._line.run(self._handle)
+            # A node that stops waits for the line. After that, systemd kills whatever is left.
+            await self._line.run(self._handle, until_exit=True)
             if self._next is None:
                 break
             self._line, self._next = EarlierLine(self._next), None

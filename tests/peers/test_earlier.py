@@ -20,12 +20,11 @@ from tests.peers.conftest import StartNode
 from tests.peers.harness.child import PATIENCE_S, wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.http import fetch
-from tests.peers.harness.lasting import GrpcChat, Site, clients_of, earlier
+from tests.peers.harness.lasting import STAYING, GrpcChat, Site, clients_of, earlier
 from tests.peers.harness.mesh import Node, replace_in_file
 from tests.peers.harness.upgrades import is_there, node_is_ready, order, tunnels, upgraded
 
 GOING_AWAY = 1001
-STAYING = ("websocket1", "websocket2", "events1", "events2", "download1", "download2", "login")
 
 with_and_without_workers = pytest.mark.parametrize("workers", [0, 2])
 

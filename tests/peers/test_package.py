@@ -14,8 +14,10 @@ from meshlb.node.invitations import VALID_S, invite
 from tests.peers.harness import backends
 from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.http import Connection, fetch
+from tests.peers.harness.lasting import STAYING, Site, clients_of
 from tests.peers.harness.live import HANDSHAKE, eventually, live, more
 from tests.peers.harness.machine import Machine
+from tests.peers.harness.mesh import Node
 from tests.peers.harness.network import Network
 from tests.peers.harness.package import built_package, later_version
 
@@ -98,6 +100,38 @@ def test_200_websockets_and_all_requests_outlast_what_apt_and_dpkg_do_to_the_pro
     third = main_process(machine)
     machine.says("systemctl", "kill", "--kill-whom=main", "--signal=KILL", "meshlb")
     wait_until(lambda: main_process(machine) not in (0, third), "systemd starts it again")
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_encrypted_connections_outlast_apt_and_end_with_the_unit(
+    machine: Machine, tmp_path: Path, workers: int
+) -> None:
+    versions = [later_version(built_package(), tmp_path, each) for each in ("1.1", "1.2")]
+    with machine.host.entered():
+        site, node = Site(tmp_path / "site"), Node("lb-1", tmp_path)
+        tables = site.tables(node)
+        for file in site.files.cert, site.files.key:
+            machine.put(file, f"/etc/meshlb/{file.name}")
+            machine.says("chmod", "0640", f"/etc/meshlb/{file.name}")
+            tables = tables.replace(str(file), file.name)
+        config = machine.says("cat", "/etc/meshlb/node.toml")
+        own = re.sub(r"(?m)^workers = .*\n", "", config[: config.index("[[listener]]")])
+        configure(machine, (config, own + tables), ("[node]", f"[node]\nworkers = {workers}"))
+        machine.says("systemctl", "restart", "meshlb")
+        with clients_of(site, [(kind, node.port) for kind in STAYING]) as clients:
+            for version in versions:
+                before = main_process(machine)
+                install(machine, version)
+                wait_until(lambda old=before: main_process(machine) != old, "systemd knows it")
+                assert clients.faults() == {}
+            assert "earlier process" in machine.meshlb("status")
+            machine.says("systemctl", "stop", "meshlb")
+            assert not machine.tries("pgrep", "--uid=meshlb")
+    assert machine.says("systemctl", "is-failed", "meshlb", status=1).strip() == "inactive"
+    log = machine.output()
+    ended = re.findall(r'"earlier process exiting", "pid": (\d+)', log)
+    assert ended
+    assert [pid for pid in ended if f"Killing process {pid} " in log] == []
 
 
 def test_the_unit_has_all_rights_that_a_node_needs(network: Network, machine: Machine) -> None:

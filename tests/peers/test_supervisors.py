@@ -4,8 +4,10 @@ import asyncio
 import ctypes
 import os
 import re
+import shlex
 import signal
 import socket
+import subprocess
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -16,12 +18,13 @@ from websockets.asyncio.client import ClientConnection, connect
 
 from meshlb.node.stand_in import PR_SET_CHILD_SUBREAPER
 from tests.peers.conftest import StartBackends, StartMesh, StartNode
-from tests.peers.harness.child import wait_until
+from tests.peers.harness.backends import require
+from tests.peers.harness.child import PYTHON, Child, wait_until
 from tests.peers.harness.history import RELEASED, extract
-from tests.peers.harness.lasting import Site, clients_of, earlier
+from tests.peers.harness.lasting import STAYING, Site, clients_of, earlier
 from tests.peers.harness.live import eventually
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
-from tests.peers.harness.upgrades import is_there, pid_of, upgraded
+from tests.peers.harness.upgrades import is_there, node_is_ready, pid_of, upgraded
 
 GOING_AWAY = 1001
 
@@ -164,6 +167,35 @@ def test_who_has_started_a_node_stops_it_after_upgrades_as_before(start_node: St
     wait_until(lambda: not is_there(before), "there is one process for all that have ended")
     assert says_goodbye(node, node.pid) == GOING_AWAY
     assert node.wait() == 0
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_runit_keeps_a_node_with_earlier_processes_and_stops_all_of_them(
+    start_node: StartNode, tmp_path: Path, workers: int
+) -> None:
+    require("runsv", "sv")
+    site, service = Site(tmp_path / "site"), tmp_path / "service"
+    node = start_node(tables=site.tables, workers=workers)
+    assert node.terminate() == 0
+    service.mkdir()
+    command = shlex.join([PYTHON, "-m", "meshlb", "run", str(node.config)])
+    (service / "run").write_text(f"#!/bin/sh\ncd {shlex.quote(str(node.cwd))}\nexec {command}\n")
+    (service / "run").chmod(0o755)
+    runsv = Child("runsv", ["runsv", str(service)], tmp_path / "runsv.log")
+    runsv.start()
+    wait_until(lambda: node_is_ready(node), "runit has started the node")
+    watched = (service / "supervise/pid").read_text()
+    with clients_of(site, [(kind, node.port) for kind in STAYING]) as clients:
+        for _ in range(2):
+            pid = asyncio.run(upgraded(node))
+            wait_until(lambda: 0 not in earlier(node), "the handover is complete")
+            assert clients.faults() == {}
+        assert (service / "supervise/pid").read_text() == watched
+        pids = [pid, *earlier(node)]
+        assert pids[1:]
+        subprocess.run(["sv", "-w", "60", "shutdown", str(service)], check=True)
+        wait_until(lambda: not any(map(is_there, pids)), "all processes of the node have ended")
+    assert "Traceback" not in runsv.output()
 
 
 def test_a_node_ends_with_the_process_that_is_watched(start_node: StartNode) -> None:

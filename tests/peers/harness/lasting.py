@@ -18,6 +18,9 @@ from tests.peers.harness.ports import free_port
 
 PEERS = REPOSITORY / "tests" / "peers"
 
+STAYING = ("websocket1", "websocket2", "events1", "events2", "download1", "download2", "login")
+"""The kinds of clients whose connections stay in an earlier process."""
+
 
 class Site:
     """A backend, a certificate, and two listeners: TLS ends at `web`, and passes `passed`.
