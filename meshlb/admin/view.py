@@ -197,8 +197,21 @@ class NextProcess:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class KubernetesView:
+    """The connection to Kubernetes, and what became of the Ingress objects, by their names."""
+
+    api: str
+    reason: str
+    """Why pods or routes may be outdated; empty if they are not."""
+    ingresses: int | None = None
+    """The number of objects that are served; None if the node has no `ingress_class`."""
+    rejected: Mapping[str, str] = field(default_factory=dict)
+    notes: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DiscoveryView:
-    """The look-ups of the DNS name behind a pool."""
+    """The DNS name or the Kubernetes Service behind a pool."""
 
     source: str
     backends: int
@@ -294,6 +307,7 @@ class StatusView:
     store: StoreView = StoreView()
     workers: tuple[WorkerView, ...] = ()
     discovery: Mapping[str, DiscoveryView] = field(default_factory=dict)
+    kubernetes: KubernetesView | None = None
     config: ConfigView = ConfigView()
     upgrade: UpgradeView = UpgradeView()
     kernel_relay: KernelRelayView = KernelRelayView()

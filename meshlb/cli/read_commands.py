@@ -60,6 +60,7 @@ def status(client: AdminClient, as_json: bool) -> int:
             "disk": None if answer["store"]["written"] else _unwritten(answer["store"]),
             **_configuration(answer["config"]),
             **_discovery(answer.get("discovery", {})),
+            **_kubernetes(answer.get("kubernetes")),
             **_certificates(answer.get("certificates", ())),
             "reload failed": "; ".join(answer["config"].get("faults", ())),
             "upgrade failed": _failure(answer["upgrade"]),
@@ -134,11 +135,27 @@ def _failure(upgrade: dict[str, Any]) -> str | None:
 
 
 def _discovery(pools: dict[str, Any]) -> dict[str, str]:
-    """Describe the pools whose backends are discovered by DNS, and any failed look-up."""
+    """Describe the pools whose backends are discovered, and any failed look-up."""
     return {
         f"pool {name}": f"{found['backends']} backends from {found['source']}"
         + (f"; the last look-up was not used: {found['reason']}" if found["reason"] else "")
         for name, found in pools.items()
+    }
+
+
+def _kubernetes(known: dict[str, Any] | None) -> dict[str, str]:
+    """Describe the connection to Kubernetes, and the Ingress objects that are not wholly served."""
+    if known is None:
+        return {}
+    served = (
+        "" if known["ingresses"] is None else f"; Ingress objects served: {known['ingresses']:,}"
+    )
+    state = f"may be outdated: {known['reason']}" if known["reason"] else f"watching {known['api']}"
+    told = {name: f"partly applied: {'; '.join(each)}" for name, each in known["notes"].items()}
+    told |= {name: f"rejected: {reason}" for name, reason in known["rejected"].items()}
+    return {
+        "Kubernetes": state + served,
+        **{f"Ingress {name}": told[name] for name in sorted(told)},
     }
 
 

@@ -182,6 +182,8 @@ def exposed_secrets(settings: Settings, file: Path) -> Iterator[str]:
 def _secret_files(settings: Settings, file: Path) -> Iterator[Path]:
     if settings.admin.token_file is not None:
         yield settings.admin.token_file
+    if settings.kubernetes is not None and settings.kubernetes.token_file is not None:
+        yield settings.kubernetes.token_file
     clients = settings.redis_clients
     if clients is not None and clients.password_file is not None:
         yield clients.password_file

@@ -65,6 +65,8 @@ def _pools_have_backends(document: Document) -> Iterator[str]:
             )
         if "resolvers" in pool and "discover" not in pool:
             yield f"{shown}.resolvers: has no effect without `discover`; remove it"
+        elif "resolvers" in pool and str(pool["discover"]).startswith("k8s:"):
+            yield f"{shown}.resolvers: has no effect on the pods of a Service; remove it"
 
 
 def _names_are_unique(document: Document) -> Iterator[str]:
@@ -97,6 +99,8 @@ def _routes(document: Document) -> Iterator[str]:
         routes = _list(listener.get("routes"))
         if routes and listener.get("protocol") in ("tcp", "udp"):
             yield f'{paths.show(place, "routes")}: only for `protocol = "http"`; remove it'
+        elif listener.get("ingress") is True:
+            yield from _ingress_listener(place, listener, document)
         elif not routes and "pool" not in listener and listener.get("protocol") != "forward":
             yield f"{paths.show(place, 'pool')}: required, unless the listener has `routes`"
         seen: dict[tuple[object, ...], Place] = {}
@@ -119,6 +123,34 @@ def _routes(document: Document) -> Iterator[str]:
                     f"{paths.show(here)}: is never used, because {paths.show(first)} matches "
                     "its requests first"
                 )
+
+
+def _ingress_listener(place: Place, listener: Document, document: Document) -> Iterator[str]:
+    shown = paths.show(place, "ingress")
+    if listener.get("protocol", "http") != "http":
+        yield f'{shown}: only for `protocol = "http"`; remove it'
+    if "ingress_class" not in _keys(document.get("kubernetes")):
+        yield f'{shown}: requires `ingress_class` in [kubernetes], such as "nginx"'
+    if listener.get("routes") and listener.get("first_route_wins") is not True:
+        yield f"{shown}: together with `routes`, it requires `first_route_wins = true`"
+
+
+def _kubernetes(document: Document) -> Iterator[str]:
+    table = _keys(document.get("kubernetes"))
+    if "ingress_class" in table and "data_dir" not in _keys(document.get("node")):
+        yield (
+            "kubernetes.ingress_class: requires `node.data_dir`, where the node keeps certificates,"
+            " and a copy of the objects for when the API server is away"
+        )
+    for option in ("namespaces", "allow_snippets", "status_service", "status_addresses"):
+        if option in table and "ingress_class" not in table:
+            yield f"kubernetes.{option}: has no effect without `ingress_class`; remove it"
+    if "status_service" in table and "status_addresses" in table:
+        yield "kubernetes: has both `status_service` and `status_addresses`; expected one of them"
+    if "api" in table and "token_file" not in table:
+        # Otherwise the pod's own token would be sent to another server.
+        yield "kubernetes.token_file: required together with `api`"
+    yield from _empty_conditions(("kubernetes",), table, ("namespaces",))
 
 
 _CONDITIONS: Final = (
@@ -546,5 +578,6 @@ CHECKS: Final[tuple[Callable[[Document], Iterator[str]], ...]] = (
     _pools_have_backends,
     _sticky_rules,
     _http2_pools,
+    _kubernetes,
     _witness_has_no_clients,
 )

@@ -258,6 +258,8 @@ def _read_named_files(document: dict[str, Any], directory: Path) -> Iterator[str
 
 READERS: Final[Mapping[str, Callable[[Path], object]]] = {
     "admin.token_file": read_token,
+    "kubernetes.token_file": read_token,
+    "kubernetes.ca_file": read_content,
     "redis.password_file": read_token,
     "pubsub.password_file": read_token,
     "listener.*.tls.acme.account_key_file": read_token,

@@ -106,7 +106,7 @@ def _listener(place: Place, listener: Mapping[str, Any], directory: Path) -> Ite
         yield f"{shown}.tls: not supported for UDP; remove it"
     place = (*place, "tls")
     pairs = tls.get("certificates")
-    if not pairs and "cert" not in tls and "key" not in tls and "acme" not in tls:
+    if not (pairs or tls.keys() & {"cert", "key", "acme"} or listener.get("ingress") is True):
         yield f"{paths.show(place)}: required: `cert` and `key`, or `certificates`, or `acme`"
     yield from _optional_pair(place, tls, directory)
     for index, pair in enumerate(pairs if isinstance(pairs, list) else []):

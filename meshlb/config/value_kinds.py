@@ -165,6 +165,19 @@ class BackendSource:
         return f"srv:{self.name}" if self.port is None else f"dns:{self.name}:{self.port}"
 
 
+@dataclass(frozen=True, slots=True)
+class ServicePort:
+    """A port of a Kubernetes Service, whose pods are the backends of a pool: `k8s:shop/app:80`."""
+
+    namespace: str
+    service: str
+    port: str
+    """The name or the number of the port, as the Service has it."""
+
+    def __str__(self) -> str:
+        return f"k8s:{self.namespace}/{self.service}:{self.port}"
+
+
 @dataclass(frozen=True)
 class ValueKind:
     """A kind of value. The functions and constants below create or are the available kinds."""
@@ -396,15 +409,24 @@ SEED_ADDRESS: Final = public_kind(f'{ip_port().allowed}; or "dns:NAME:PORT"', _r
 """The address of a member, or a DNS name that resolves to members."""
 
 
-def _read_source(raw: Any, directory: Path) -> BackendSource:
+KUBERNETES_LABEL: Final = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
+"""Matches the name of a namespace, a Service or a port."""
+
+
+def _read_source(raw: Any, directory: Path) -> BackendSource | ServicePort:
     scheme, _, rest = _text(raw).partition(":")
+    if scheme == "k8s":
+        named = re.fullmatch("(L)/(L):(L)".replace("L", KUBERNETES_LABEL), rest)
+        if named is None:
+            raise ValueError("not a port of a Service")
+        return ServicePort(*named.groups())
     if scheme == "dns":
         address = Address.parse(rest)
         source = BackendSource(address.host, address.port)
     elif scheme == "srv":
         source = BackendSource(rest)
     else:
-        raise ValueError("neither dns: nor srv:")
+        raise ValueError("not dns:, srv: or k8s:")
     is_address = source.name.replace(".", "").isdigit()
     if source.port == 0 or is_address or DNS_NAME.fullmatch(source.name) is None:
         raise ValueError("not a DNS name")
@@ -413,10 +435,11 @@ def _read_source(raw: Any, directory: Path) -> BackendSource:
 
 BACKEND_SOURCE: Final = public_kind(
     '"dns:NAME:PORT", such as "dns:app.internal:8080", '
-    'or "srv:NAME", such as "srv:_http._tcp.app.internal"',
+    '"srv:NAME", such as "srv:_http._tcp.app.internal", '
+    'or "k8s:NAMESPACE/SERVICE:PORT", such as "k8s:shop/app:http"',
     _read_source,
 )
-"""A DNS name that resolves to backends."""
+"""A DNS name or a Kubernetes Service that leads to backends."""
 
 
 def _read_host_and_port(raw: Any, directory: Path) -> Address:

@@ -17,6 +17,7 @@ from meshlb.config import paths
 from meshlb.config.certificates import are_a_pair, read_certificates, read_key
 from meshlb.config.schema import Settings
 from meshlb.config.schema.route import REFUSALS
+from meshlb.config.schema.table import LABEL_CHARACTERS_MAX
 from meshlb.config.value_kinds import HEADER_NAME
 from meshlb.core.protocols.path_patterns import is_pattern
 from meshlb.migration.notes import Notes
@@ -26,7 +27,6 @@ from meshlb.records import dataclass
 
 Options = dict[str, Any]
 
-LABEL_CHARACTERS_MAX: Final = 63
 IDLE_S: Final = 60.0
 TUNNEL_IDLE_S: Final = 3_600.0
 """How long listeners wait by default for a silent connection, and for a silent tunnel."""
@@ -197,6 +197,7 @@ class Draft:
         files: the names and texts of these files.
         addresses: floating addresses, which belong in `[cluster]`.
         members: the addresses of the machines that share them, for `join`, if they are known.
+        is_part: whether the routes will join others at a listener, so that each has to stay whole.
     """
 
     has_files: bool = False
@@ -206,6 +207,7 @@ class Draft:
     notes: Notes = field(default_factory=Notes)
     listeners: list[ListenerDraft] = field(default_factory=list)
     pools: dict[str, PoolDraft] = field(default_factory=dict)
+    is_part: bool = False
 
     def add_listener(
         self, place: SourceLine, name: str, bind: Address, title: str, **options: Any
@@ -238,6 +240,8 @@ class Draft:
                 listener.options.pop("first_route_wins", None)
             self._finish_certificates(listener, directory)
             if not (listener.routes or listener.options.keys() & {"pool", "sni"}):
+                if self.is_part:
+                    continue
                 self.notes.add(
                     listener.place,
                     listener.title,
@@ -334,6 +338,8 @@ class Draft:
                     f"line {first} already has a route for the same requests; left out",
                 )
         listener.routes = list(kept.values())
+        if self.is_part:
+            return
         if without_backend and all("refuse" in route.options for route in listener.routes):
             listener.routes.clear()
         _share_headers(listener)

@@ -132,6 +132,22 @@ def read(text: str, start: SourceLine, draft: Draft, *, secrets: PurePath) -> No
     _Reader(draft, services, secrets).read(found["ingress"])
 
 
+def read_for_controller(
+    ingresses: Sequence[YamlNode], services: dict[tuple[str, str], YamlNode], draft: Draft
+) -> None:
+    """Fill `draft` for a node that watches Kubernetes.
+
+    Pools discover the pods of their Service, and Secrets are the folders `/NAMESPACE/NAME`.
+
+    Args:
+        services: the Services of the type ExternalName, by namespace and name.
+
+    Raises:
+        UnreadableError: the objects have too many paths, or a snippet that nginx would refuse.
+    """
+    _Reader(draft, services, PurePath("/"), is_watching=True).read(ingresses)
+
+
 def _objects(document: YamlNode) -> Iterator[YamlNode]:
     """Yield the objects in a document: the document itself, or the items of a `List`."""
     if document["kind"].text.lower().endswith("list"):
@@ -150,8 +166,14 @@ def _name(each: YamlNode) -> tuple[str, str]:
 
 class _Reader:
     def __init__(
-        self, draft: Draft, services: dict[tuple[str, str], YamlNode], secrets: PurePath
+        self,
+        draft: Draft,
+        services: dict[tuple[str, str], YamlNode],
+        secrets: PurePath,
+        *,
+        is_watching: bool = False,
     ) -> None:
+        self.is_watching = is_watching
         self.draft = draft
         self.notes = draft.notes
         self.services = services
@@ -202,8 +224,9 @@ class _Reader:
 
     def _read_ingress(self, ingress: YamlNode, cloud: str) -> None:
         annotations, spec = ingress.at("metadata", "annotations"), ingress["spec"]
-        asked = ingress_annotations.read(annotations, self.notes, self.secrets)
         namespace, name = _name(ingress)
+        secrets = self.secrets / namespace if self.is_watching else self.secrets
+        asked = ingress_annotations.read(annotations, self.notes, secrets)
         if asked.says("canary"):
             instead = "left out: add its Service to the pool of the main Ingress, with a `weight`"
             self.notes.add(ingress.place, f"the canary {name}", instead)
@@ -257,7 +280,8 @@ class _Reader:
             )
         known = site.locations.setdefault(words, location)
         if known is not location and known.inside != location.inside:
-            instead = f"line {known.place.line} already has this path; left out"
+            other = known.title if self.is_watching else f"line {known.place.line}"
+            instead = f"{other} already has this path; left out"
             self.notes.add(location.place, f"path {location.path}", instead)
 
     def _read_tls(self, spec: YamlNode, namespace: str) -> None:
@@ -324,12 +348,15 @@ class _Reader:
         if service.at("spec", "type").text == "ExternalName":
             host = service.at("spec", "externalName").text
         source = f"dns:{host}:{number}" if number else f"srv:_{port.text}._tcp.{host}"
+        if self.is_watching and not service:
+            source = f"k8s:{namespace}/{name}:{port.text}"
         if not name or backend_address(f"{host}:{number or 1}") is None:
             what = f"service {name}" if name else "a backend that is not a Service"
             self.notes.add(backend.place, what, "has no counterpart in meshlb; its paths get 503")
             return ""
         ingress_controllers.note(service.at("metadata", "annotations"), self.notes)
-        if any(each.text.startswith(("hash", "sticky")) for each in lines) and not is_headless:
+        is_sticky = any(each.text.startswith(("hash", "sticky")) for each in lines)
+        if is_sticky and not (is_headless or self.is_watching):
             instead = (
                 "sticky sessions need the addresses of the pods: use a headless Service here "
                 "(`clusterIP: None`), with the port of the pods"

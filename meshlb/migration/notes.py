@@ -70,6 +70,12 @@ class Notes:
         """Yield the lines about what the old proxy refused and meshlb lets through."""
         return (line for line in self.lines() if _EXPOSED in line)
 
+    def each(self) -> Iterator[tuple[SourceLine, str, bool]]:
+        """Yield the line and the text of each note, and whether it is a warning."""
+        for place, what, instead, exposes in self._added:
+            is_open = self.is_open and (exposes() if callable(exposes) else exposes)
+            yield place, f"{what}: {instead}", is_open
+
     def __len__(self) -> int:
         return len(self._added)
 

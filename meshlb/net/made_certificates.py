@@ -2,9 +2,10 @@
 
 Owns the self-signed certificate that listeners present until an authority has issued theirs, and
 the one that proves to an authority, by TLS-ALPN, that this cluster controls a name (RFC 8737). Must
-not know when they are presented. Loaded only if a listener has `acme`.
+not know when they are presented. Loaded only if a listener needs one.
 """
 
+import functools
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -49,6 +50,12 @@ def alternative_names(names: Iterable[str]) -> x509.SubjectAlternativeName:
 def self_signed(names: Sequence[str]) -> CertificatePair:
     """Return a self-signed certificate for `names`, which no client trusts."""
     return _make_self_signed(names, None)
+
+
+@functools.cache
+def placeholder() -> CertificatePair:
+    """Return the self-signed certificate of this process for clients that ask for unknown names."""
+    return self_signed(["meshlb.invalid"])
 
 
 def proof(name: str, digest: bytes) -> CertificatePair:

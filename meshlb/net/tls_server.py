@@ -12,7 +12,7 @@ import hashlib
 import math
 import socket
 import ssl
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Final, NamedTuple
 
@@ -97,6 +97,7 @@ class ServerTls:
         secrets: Sequence[bytes],
         now: Callable[[], float],
         issued: IssuedCertificates = NOTHING_ISSUED,
+        before: "ServerTls | None" = None,
     ) -> None:
         """Read the files.
 
@@ -107,6 +108,7 @@ class ServerTls:
                 ignored.
             secrets: the cluster's secrets; the first one encrypts tickets, all of them decrypt.
             issued: the certificates that the cluster has obtained from an ACME authority.
+            before: what the listener uses now; its contexts are kept where the files are the same.
 
         Raises:
             ConfigError: one of the files cannot be used.
@@ -116,13 +118,23 @@ class ServerTls:
         self._now = now
         try:
             purpose = _purpose(settings, listener)
-            self._keys = TicketKeys(secrets, purpose=purpose) if settings.resumption else None
+            self._keys: TicketKeys | None = (
+                TicketKeys(secrets, purpose=purpose) if settings.resumption else None
+            )
+            self._terms: object = purpose, settings.min_version, settings.resumption, protocols
+            self._contexts: dict[tuple[bytes, ...], ssl.SSLContext] = {}
+            """The contexts other than the default one, by the content of their files."""
+            reusable = {}
+            if before is not None and before._terms == self._terms:
+                self._keys, reusable = before._keys, before._contexts
             with ExitStack() as files:
                 own = _issued_pairs(settings, issued, files)
+                if not own and all(pair.names for pair in settings.pairs):
+                    own = [_self_signed_pair(files)]
                 self._shares_tickets = settings.resumption and _can_share_tickets(
                     next(iter([*settings.pairs, *own]))
                 )
-                self._default, self._by_name = self._read(settings.pairs, own)
+                self._default, self._by_name = self._read(settings.pairs, own, reusable)
             self._authorities = getattr(self._default, "authorities", frozenset[bytes]())
             self._nameless = self._for_nameless()
             self._proofs: dict[str, ssl.SSLContext] = {}
@@ -160,7 +172,10 @@ class ServerTls:
         return TlsChannel(self._default, sock, server_side=True)
 
     def _read(
-        self, given: Sequence[CertificateSettings], issued: Sequence[CertificateSettings]
+        self,
+        given: Sequence[CertificateSettings],
+        issued: Sequence[CertificateSettings],
+        reusable: Mapping[tuple[bytes, ...], ssl.SSLContext],
     ) -> tuple[ssl.SSLContext, ServerNames[ssl.SSLContext]]:
         """Return the initial context, and the context for each name.
 
@@ -169,27 +184,39 @@ class ServerTls:
         """
         from meshlb.config.certificates import read_certificates, served_names
 
-        by_names: dict[frozenset[str], ssl.SSLContext] = {}
-        ends: dict[frozenset[str], float] = {}
+        # Certificates with the same names have different types of keys; the client chooses.
+        groups: dict[tuple[frozenset[str], bool], list[CertificateSettings]] = {}
+        ends: dict[tuple[frozenset[str], bool], float] = {}
         for number, pair in enumerate((*given, *issued)):
-            certificate = read_certificates(pair.cert)[0]
-            names = frozenset(served_names(certificate))
-            known = by_names.get(names)
-            if known is not None:
-                # A second certificate with another type of key; the client chooses.
-                load_certificate(known, pair.cert, pair.key)
-                continue
-            by_names[names] = self._context(pair)
-            until = certificate.not_valid_after_utc.timestamp()
-            ends[names] = until if number >= len(given) else math.inf
+            names, until = frozenset(pair.names), math.inf
+            if not names:
+                certificate = read_certificates(pair.cert)[0]
+                names = frozenset(served_names(certificate))
+                if number >= len(given):
+                    until = certificate.not_valid_after_utc.timestamp()
+            groups.setdefault((names, bool(pair.names)), []).append(pair)
+            ends.setdefault((names, bool(pair.names)), until)
+        first = next(group for group in groups if not group[1])
+        default = self._context(groups[first])
         by_name: dict[str, ssl.SSLContext] = {}
-        for names in sorted(by_names, key=lambda names: -ends[names]):
-            for name in names:
-                by_name.setdefault(name, by_names[names])
-        default = next(iter(by_names.values()))
-        if len(by_names) > 1:
+        for group in sorted(groups, key=lambda group: -ends[group]):
+            context = default if group == first else self._reused(groups[group], reusable)
+            for name in group[0]:
+                by_name.setdefault(name, context)
+        if len(groups) > 1:
             default.sni_callback = self._choose  # type: ignore[assignment]  # it has no result
         return default, ServerNames(by_name)
+
+    def _reused(
+        self,
+        pairs: Sequence[CertificateSettings],
+        reusable: Mapping[tuple[bytes, ...], ssl.SSLContext],
+    ) -> ssl.SSLContext:
+        """Return a context for `pairs`; making thousands again would take seconds."""
+        files = dict.fromkeys(path for pair in pairs for path in (pair.cert, pair.key))
+        content = tuple(hashlib.sha256(path.read_bytes()).digest() for path in files)
+        context = self._contexts[content] = reusable.get(content) or self._context(pairs)
+        return context
 
     def _for_nameless(self) -> ssl.SSLContext:
         """Return the context for clients that send no name and connect to an unknown address."""
@@ -238,9 +265,11 @@ class ServerTls:
             self._proofs[name] = context
         return self._proofs.get(name)
 
-    def _context(self, pair: CertificateSettings) -> ssl.SSLContext:
+    def _context(self, pairs: Sequence[CertificateSettings]) -> ssl.SSLContext:
         settings = self._settings
-        context = _bare_context(pair)
+        context = _bare_context(pairs[0])
+        for pair in pairs[1:]:
+            load_certificate(context, pair.cert, pair.key)
         context.minimum_version = TLS_VERSIONS[settings.min_version]
         if self._protocols:
             _speak(context, self._protocols)
@@ -275,6 +304,14 @@ def _issued_pairs(
     if lacking := [host for host in acme.hosts if host not in served]:
         paths.append(files.enter_context(as_file(self_signed(lacking))))
     return [CertificateSettings.model_construct(cert=path, key=path) for path in paths]
+
+
+def _self_signed_pair(files: ExitStack) -> CertificateSettings:
+    """Return the certificate of a listener that has no default one, while `files` are open."""
+    from meshlb.net.made_certificates import as_file, placeholder
+
+    path = files.enter_context(as_file(placeholder()))
+    return CertificateSettings.model_construct(cert=path, key=path)
 
 
 def _asked(issued: IssuedCertificates) -> dict[str, tuple[str, bytes]]:

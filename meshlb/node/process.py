@@ -25,6 +25,7 @@ from meshlb.net.names import use_own_threads
 from meshlb.net.reactor import Reactor
 from meshlb.node import sd_notify
 from meshlb.node.admin_startup import serve_operators
+from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import ListeningSockets, wait_for_addresses
 from meshlb.node.serving import workers_wanted
 from meshlb.node.signals import SuccessorProcess, Supervision
@@ -98,7 +99,9 @@ async def _run(
         standby, inherited = Standby(), None
         heir: SuccessorProcess | None = None  # None if the node was told to stop at once.
         stack.push_async_callback(standby.reap)
+        kubernetes = NodeKubernetes(settings)
         if inheritance is not None:
+            await kubernetes.prepare()
             if workers_wanted(settings):
                 await standby.load()
             await warm_up()
@@ -128,10 +131,12 @@ async def _run(
                     upgrader=Upgrader(),
                     standby=standby,
                     config=config,
+                    kubernetes=kubernetes,
                     known=ClusterHandoff.of(inherited),
                 )
                 async with trio.open_nursery() as as_node:
                     as_node.start_soon(sd_notify.feed_watchdog)
+                    as_node.start_soon(kubernetes.run)
                     heir, lines = await _live(settings, parts)
                     as_node.cancel_scope.cancel()
                 if lines:

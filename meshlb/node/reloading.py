@@ -22,6 +22,7 @@ from meshlb.model import BackendState
 from meshlb.node.config_warnings import CertificateDates, advise
 from meshlb.node.credentials import NodeSecrets
 from meshlb.node.serving import Serving
+from meshlb.proxy.factory import PreparedChange
 from meshlb.records import dataclass
 from meshlb.upstream.backend import Backend
 from meshlb.wire.messages import BackendOverride
@@ -70,6 +71,7 @@ class Reloader:
         mesh: Mesh,
         serving: Serving,
         apply: Callable[[BackendOverride], None],
+        complete: Callable[[Settings], Settings] = lambda settings: settings,
     ) -> None:
         """Store the dependencies, and read the credentials.
 
@@ -79,6 +81,7 @@ class Reloader:
             mesh: the mesh of this node, which knows the overrides.
             serving: the part of this node that serves clients.
             apply: puts an operator's override in force.
+            complete: adds the routes and pools that do not come from the file; see `refresh`.
 
         Raises:
             ListenError: the token or the password cannot be read.
@@ -89,7 +92,7 @@ class Reloader:
             raise ListenError(str(error)) from error
         self._load = load
         self._mesh, self._serving = mesh, serving
-        self._apply = apply
+        self._apply, self._complete = apply, complete
         self._turn = trio.Lock()
         self._waiting = 0
         self._may_begin = trio.Event()
@@ -162,6 +165,27 @@ class Reloader:
         async with self._turn:
             await self._reload(load, may_begin, is_for_upgrade=is_for_upgrade)
 
+    async def refresh(self) -> None:
+        """Apply the settings in force again, because `complete` now adds others to them.
+
+        Raises:
+            ConfigError: they cannot be applied; nothing has changed.
+        """
+        await self._may_begin.wait()
+        async with self._turn:
+            change = await self._serving.plane.prepare(self._complete(self.settings))
+            if self._serving.is_paused:  # The next membership, if there is one, applies them.
+                change.close()
+                return
+            self._commit(change)
+            await self._serving.caught_up()
+
+    def _commit(self, change: PreparedChange) -> tuple[str, ...]:
+        """Apply a change; return the overrides that keep clients away from its new backends."""
+        known = {backend for _, backend in self._serving.backends()}
+        self._serving.commit(change)
+        return tuple(self._override_new(known))
+
     async def settle(self) -> None:
         """Move listeners to their configured addresses, after an upgrade that has changed these.
 
@@ -173,7 +197,7 @@ class Reloader:
                 if plane.is_settled or plane.draining or self._serving.is_paused:
                     return
                 try:
-                    self._serving.commit(await plane.prepare(self.settings))
+                    self._serving.commit(await plane.prepare(self._complete(self.settings)))
                     await self._serving.caught_up()
                 except ConfigError as error:
                     if not left:
@@ -203,7 +227,7 @@ class Reloader:
         if faults:
             raise ConfigError(faults)
         self._refuse_if_leaving()
-        change = await self._serving.plane.prepare(settings)
+        change = await self._serving.plane.prepare(self._complete(settings))
         try:
             is_wanted = await may_begin()
             self._refuse_if_leaving()
@@ -214,9 +238,7 @@ class Reloader:
             change.close()
             return ()
         # From here on nothing awaits and nothing fails.
-        known = {backend for _, backend in self._serving.backends()}
-        self._serving.commit(change)
-        self.overrides_met = tuple(self._override_new(known))
+        self.overrides_met = self._commit(change)
         if cluster is not None:
             self._mesh.reconfigure(cluster)
         self.settings, self.loaded_at, self.last_failure = settings, time.time(), None

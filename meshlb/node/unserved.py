@@ -42,6 +42,8 @@ def why_pool(
     effect = _effect_on_clients(name, listeners)
     if not backends:
         source = "" if discovery is None else f": {discovery.source} resolves to no address"
+        if discovery is not None and discovery.source.startswith("k8s:"):
+            source = f": {discovery.source} has no pod that is ready"
         fault = f" ({discovery.reason})" if discovery is not None and discovery.reason else ""
         return f"Pool {name} has no backend, so clients {effect}{source}{fault}"
     states = [_describe(backend) for backend in backends[:BACKENDS_NAMED_MAX]]

@@ -30,6 +30,7 @@ from meshlb.admin.view import (
     FloatingAddressView,
     HealedPartitionView,
     KernelRelayView,
+    KubernetesView,
     MemberView,
     MoveView,
     NextProcess,
@@ -50,6 +51,7 @@ from meshlb.admin.view import (
 )
 from meshlb.cluster.broadcasts import Receipt
 from meshlb.cluster.member_changes import cost_of_leaving, why_minority
+from meshlb.config.value_kinds import ServicePort
 from meshlb.core.affinity.cookie import LbCookie
 from meshlb.core.issuance import SECOND_MS, Issuance, next_order_ms
 from meshlb.core.membership.members import Member
@@ -166,8 +168,10 @@ class LiveNode:
             discovery={
                 pool.name: found
                 for pool in self._serving.plane.pools.values()
-                if (found := self._discovery(pool)) is not None
+                if pool.name in self.node.reloader.settings.pools  # An Ingress has no line here.
+                and (found := self._discovery(pool)) is not None
             },
+            kubernetes=self._kubernetes(),
             config=self._configuration(),
             kernel_relay=KernelRelayView(
                 active=self._serving.plane.relay_choice.active,
@@ -177,6 +181,21 @@ class LiveNode:
             values=None if self.node.values is None else self.node.values.view(),
             certificates=tuple(map(_certificate, self.node.certificates.known())),
             compiled=is_compiled(),
+        )
+
+    def _kubernetes(self) -> KubernetesView | None:
+        own = self.node.parts.kubernetes
+        if own.mirror is None:
+            return None
+        if own.controller is None:
+            return KubernetesView(api=own.mirror.api.url, reason=own.fault)
+        found = own.controller.findings
+        return KubernetesView(
+            api=own.mirror.api.url,
+            reason=own.fault,
+            ingresses=len(found.objects) - len(found.rejected),
+            rejected={str(name): reason for name, reason in found.rejected.items()},
+            notes={str(name): tuple(notes) for name, notes in found.notes.items()},
         )
 
     def _store(self) -> StoreView:
@@ -218,7 +237,7 @@ class LiveNode:
     def ready(self) -> tuple[bool, str]:
         """Return whether others may rely on this node when one stops; if not, also the reason."""
         reason = why_not_ready(self._mesh, self._serving, self.node.addresses, self.node.lacks)
-        return not reason, reason
+        return not reason, reason and (self.node.parts.kubernetes.lacks or reason)
 
     def _upgrade(self) -> UpgradeView:
         upgrader, earlier = self.node.parts.upgrader, self._serving.earlier.all
@@ -667,6 +686,8 @@ def _reason(pool: Pool, backend: Backend) -> str:
             "configured on another node, but not yet on this one: update and reload this node too"
         )
     if backend.presence is DnsPresence.LEAVING and not backend.reason:
+        if isinstance(pool.settings.discover, ServicePort):
+            return "its pod is terminating"
         return f"{pool.settings.discover} no longer resolves to it"
     return backend.reason
 

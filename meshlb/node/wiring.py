@@ -43,6 +43,7 @@ from meshlb.node.addresses import client_ports, floating_addresses
 from meshlb.node.certificates import NodeCertificates
 from meshlb.node.config_warnings import advise, watch_dates
 from meshlb.node.delegated_names import DelegatedNames
+from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import ListeningSockets
 from meshlb.node.rate_limits import ClusterLimits
 from meshlb.node.readiness import why_closed
@@ -115,6 +116,7 @@ class ProcessParts:
     standby: Standby
     """The process from which workers are started, if there are any."""
     config: ConfigFile
+    kubernetes: NodeKubernetes
     serving: Serving | None = None
     """The part that serves clients: created in the first membership, and paused when the next one
     starts."""
@@ -191,7 +193,12 @@ class Node:
         self.lost_clients = LostClients(self.mesh, self.addresses, ports)
         self._may_listen, self._leaving, self._ends = trio.Event(), trio.Event(), trio.Event()
         self.reloader = Reloader(
-            parts.config.load, settings, mesh=self.mesh, serving=self.serving, apply=self._apply
+            parts.config.load,
+            settings,
+            mesh=self.mesh,
+            serving=self.serving,
+            apply=self._apply,
+            complete=parts.kubernetes.complete,
         )
         self.reloader.on_change = self._follow_settings
         self.reloader.loaded_at = parts.loaded_at
@@ -335,7 +342,9 @@ class Node:
             is_strict=cluster is not None and cluster.mode == "strict",
             standby=self.parts.standby,
         )
-        return Serving(self._new_plane(workers.role), workers)
+        plane = self._new_plane(workers.role)
+        self.parts.kubernetes.feed(plane.discoverer)
+        return Serving(plane, workers)
 
     def _new_plane(self, role: ProcessRole) -> DataPlane:
         cookie_secrets, key_secret = self._secrets()
@@ -395,6 +404,7 @@ class Node:
                     nursery.start_soon(each.run)
             if self.pushing is not None:
                 nursery.start_soon(self.pushing.common.run)
+            nursery.start_soon(parts.kubernetes.serve, self.reloader.refresh, self._is_first_member)
             nursery.start_soon(self.names.run)
             nursery.start_soon(self.pubsub.run)
             nursery.start_soon(self.certificates.run, self.serves)
@@ -410,6 +420,12 @@ class Node:
                 await self._pause()
             nursery.cancel_scope.cancel()
         return successor
+
+    def _is_first_member(self) -> bool:
+        """Return whether this node has the first name of all live ones that serve clients."""
+        members = self.mesh.members()
+        names = [m.name for m in members if m.state is MemberState.ALIVE and not m.is_witness]
+        return min(names, default=None) == self.mesh.name
 
     def close(self) -> None:
         """Release what this membership has opened itself; call it after `run`."""
@@ -443,6 +459,7 @@ class Node:
             await self.values.agree_on_time()
         if self.pushing is not None:
             await self.pushing.common.catch_up()
+        await parts.kubernetes.wait_applied()
         self._may_listen.set()
         await self.serving.wait_accepting()
         self.serving.resume()

@@ -242,8 +242,10 @@ class DataPlaneFactory(PoolContext):
             pool.replace(None)
         return pools
 
-    def tls(self, listeners: Iterable[ListenerSettings]) -> dict[str, ServerTls]:
-        """Return the TLS side of each of `listeners` that speaks TLS, by name.
+    def tls(
+        self, listeners: Iterable[ListenerSettings], before: Mapping[str, ServerTls]
+    ) -> dict[str, ServerTls]:
+        """Return the TLS side of each of `listeners` that speaks TLS, by name, reusing `before`.
 
         Raises:
             ConfigError: certificates cannot be used.
@@ -256,6 +258,7 @@ class DataPlaneFactory(PoolContext):
                 secrets=self.cookie_secrets,
                 now=self.table_now,
                 issued=self.issued,
+                before=before.get(listener.name),
             )
             for listener in listeners
             if listener.tls is not None

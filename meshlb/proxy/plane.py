@@ -148,7 +148,7 @@ class DataPlane:
             find_place=lambda: self.place + role.number,
         )
         self.pools: Mapping[PoolName, Pool] = self._factory.first_pools(settings)
-        self._tls: Mapping[str, ServerTls] = self._factory.tls(settings.listeners)
+        self._tls: Mapping[str, ServerTls] = self._factory.tls(settings.listeners, {})
         self._forward: Mapping[str, ForwardRoutes] = self._factory.forward(settings, before={})
         self._users: Mapping[Path, Users] = users_of(settings.listeners, {})
         if role.is_first:
@@ -264,7 +264,7 @@ class DataPlane:
         assert self._nursery is not None, "`run` comes first"
         issued = self._factory.issued
         # A thousand certificates take a second or two. The thread keeps clients served.
-        tls = await trio.to_thread.run_sync(self._factory.tls, settings.listeners)
+        tls = await trio.to_thread.run_sync(self._factory.tls, settings.listeners, self._tls)
         users = await trio.to_thread.run_sync(users_of, settings.listeners, self._users)
         forward = self._factory.forward(settings, before=self._forward)
         if self._role.is_first:
@@ -565,7 +565,7 @@ class DataPlane:
         for listener in self._settings.listeners:
             if listener.tls is not None and listener.tls.acme is not None:
                 try:
-                    self._tls = {**self._tls, **self._factory.tls([listener])}
+                    self._tls = {**self._tls, **self._factory.tls([listener], self._tls)}
                 except ConfigError as error:
                     log.error(
                         "cannot load a listener's new certificates; keeping the previous ones",

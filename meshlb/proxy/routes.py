@@ -71,6 +71,7 @@ class RouteTable:
         "_exact",
         "_found",
         "_in_order",
+        "_numbers",
         "_patterns",
         "_suffixes",
         "_wildcards",
@@ -91,6 +92,10 @@ class RouteTable:
         self.nowhere = nowhere
         self.secure: Callable[[], Iterable[RouteTable]] = tuple
         self._in_order = [_alone(route) for route in routes] if first_wins else []
+        self._numbers: dict[bytes, list[int]] = {}
+        """The places in `_in_order` by the exact host of a route; empty for all other routes."""
+        for number, route in enumerate(self._in_order):
+            self._numbers.setdefault(b"" if b"*" in route.host else route.host, []).append(number)
         routes = self._in_order or _chained(routes)
         self.only = next(
             (
@@ -250,7 +255,7 @@ class RouteTable:
         if places is None:
             host = host_of(authority)
             if self._in_order:
-                return self._keep(authority, (Paths.of(self._in_order, host),))
+                return self._keep(authority, (Paths.of(self._ordered_for(host), host),))
             found = [self._exact.get(host), self._wildcards.get(host.partition(b".")[2])]
             if self._suffixes:
                 labels = host.split(b".")[-LABELS_MAX:]
@@ -259,6 +264,11 @@ class RouteTable:
             places = tuple(paths for paths in (*found, self._any) if paths is not None)
             self._keep(authority, places)
         return places
+
+    def _ordered_for(self, host: bytes) -> Iterator[Route]:
+        """Return the routes that may be for `host`, in order; there may be thousands of others."""
+        numbers = sorted((*self._numbers.get(host, ()), *self._numbers.get(b"", ())))
+        return (self._in_order[number] for number in dict.fromkeys(numbers))
 
     def _keep(self, authority: bytes, places: "tuple[Paths, ...]") -> "tuple[Paths, ...]":
         self.hosts.keep(authority, places)

@@ -31,6 +31,7 @@ import structlog
 import trio
 
 from meshlb.config.schema import HealthSettings
+from meshlb.config.value_kinds import ServicePort
 from meshlb.core.protocols.proxy_protocol import AddressPair, ProxyVersion, write_own_header
 from meshlb.core.rise_fall import Health
 from meshlb.errors import UpstreamError
@@ -65,6 +66,10 @@ BEGINNING_S_MAX: Final = 0.1
 
 TIMEOUT_STEPS: Final = 10
 """How many steps a time-out has; see the module's docstring."""
+
+POD_INTERVAL_S: Final = 60.0
+"""The time between two probes of a healthy pod that would only connect to it. Kubernetes probes it
+too, and a cluster has thousands."""
 
 RETRY_S_MAX: Final = 1.0
 """The longest pause after a probe that could not be made because this node was out of
@@ -254,7 +259,7 @@ class Prober:
                     return
                 if not (watch.is_resting or watch.is_too_early(good=not reason)):
                     self._record(backend, watch, reason)
-                watch.is_hurried = await _pause(watch)
+                watch.is_hurried = await _pause(watch, is_well=backend.healthy and not reason)
                 if watch.is_resting:
                     await trio.sleep_until(watch.rests_until)
                     settings = watch.pool.settings.health
@@ -356,15 +361,17 @@ def _probes_alike(one: Pool, other: Pool) -> bool:
     )
 
 
-async def _pause(watch: _Watch) -> bool:
+async def _pause(watch: _Watch, *, is_well: bool) -> bool:
     """Wait until the next probe is due; return True if a failed connection brought it forward."""
     settings = watch.pool.settings.health
     interval_s = settings.interval_s
+    if is_well and settings.path is None and isinstance(watch.pool.settings.discover, ServicePort):
+        interval_s = max(interval_s, POD_INTERVAL_S)
     with trio.move_on_after(interval_s * (1 + JITTER_FRACTION * random.uniform(-1, 1))):
         await watch.probe_now.wait()
         if not watch.is_resting:
             # Many failing connections must not cause as many probes.
-            await trio.sleep(min(interval_s, settings.timeout_s) / 4)
+            await trio.sleep(min(settings.interval_s, settings.timeout_s) / 4)
         return True
     return False
 

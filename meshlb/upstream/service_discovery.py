@@ -1,4 +1,4 @@
-"""Finds the backends behind a DNS name, which may come and go, by regular look-ups.
+"""Finds backends that come and go: behind a DNS name, or as the pods of a Kubernetes Service.
 
 Owns the name of such a backend, when a DNS name is looked up again, and when a backend is gone. The
 rules, so that nodes that ask at different moments behave alike:
@@ -16,14 +16,15 @@ rules, so that nodes that ask at different moments behave alike:
   newer answer. The name of the backend says where it is, so this node looks up only that one
   (`Discoverer.identify`).
 
+Pods need no look-ups, as Kubernetes announces each change; `pod_listing` has their rules.
+
 If a node has several processes, one of them does the look-ups, and tells the others. Must not know
 DNS itself (see `net.dns`), nor how a backend is probed.
 """
 
-import hashlib
 import math
 import re
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import field
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final
@@ -33,12 +34,14 @@ import trio
 
 from meshlb.config.schema import BackendSettings
 from meshlb.config.schema.pool import WEIGHT_MAX
-from meshlb.config.value_kinds import BackendSource
+from meshlb.config.schema.table import shortened
+from meshlb.config.value_kinds import BackendSource, ServicePort
 from meshlb.errors import NameServerError
 from meshlb.model import Address, BackendName, PoolName
 from meshlb.net.names import ResolvedAddress
 from meshlb.records import dataclass
 from meshlb.upstream.backend import NOT_PROBED, Backend, DnsPresence
+from meshlb.upstream.pod_listing import PodSource, backends_of
 from meshlb.upstream.pool import Pool
 from meshlb.upstream.unknown_backends import UnknownBackend
 
@@ -79,9 +82,6 @@ STALE_S_MAX: Final = 600.0
 FOUND_MAX: Final = 1_024
 """The most backends of one name; the others are ignored, and all nodes ignore the same ones."""
 
-NAME_MAX: Final = 63
-"""The most characters in the name of a backend, as in the configuration."""
-
 _is_name = re.compile(r"[a-z0-9._-]+").fullmatch
 _ends_with_port = re.compile(r"[a-z0-9._-]+-[0-9]{1,5}").fullmatch
 
@@ -98,11 +98,7 @@ def backend_name(service: "ServiceAddress", source: BackendSource, domain: str) 
     if source.port is not None:
         return BackendName(service.ip.replace(":", "-"))
     label, _, parent = service.host.partition(".")
-    name = label if parent == domain else f"{service.host}-{service.port}"
-    if len(name) > NAME_MAX:
-        digest = hashlib.blake2b(name.encode(), digest_size=8).hexdigest()
-        name = f"{name[: NAME_MAX - 1 - len(digest)]}-{digest}"
-    return BackendName(name)
+    return BackendName(shortened(label if parent == domain else f"{service.host}-{service.port}"))
 
 
 @dataclass(slots=True, eq=False)
@@ -191,6 +187,18 @@ class PoolDiscovery:
         return found
 
 
+@dataclass(slots=True, eq=False)
+class PodDiscovery:
+    """The state of discovery for a pool of pods; the attributes are those of `PoolDiscovery`."""
+
+    source: ServicePort
+    answered_at: float | None = None
+    fault: str = ""
+    stale_s: float = NEWS_S
+    left_out: int = 0
+    leaving: Collection[BackendName] = ()
+
+
 def _settings(
     name: BackendName, host: str, port: int, ip: str, *, weight: int = 1, backup: int = 0
 ) -> BackendSettings:
@@ -223,6 +231,7 @@ class Discoverer:
         on_found: called after `on_change` with the pool and its new backends.
         find_listed: looks for a backend of a pool without a DNS name in the newer configurations of
             other nodes, and returns its address; None if this node has no cluster.
+        open_pods: returns the source of pods; called only once a pool needs it.
     """
 
     def __init__(
@@ -244,6 +253,8 @@ class Discoverer:
         self._on_change = on_change
         self.on_found: Callable[[Pool, Sequence[Backend]], None] = lambda pool, new: None
         self.find_listed: FindListed | None = None
+        self.open_pods: Callable[[], PodSource] | None = None
+        self._by_pods: dict[PoolName, PodDiscovery] = {}
         self._table_now = table_now
         self._look_up = look_up
         self._find_host = find_host
@@ -256,11 +267,15 @@ class Discoverer:
             task_status.started()
             await trio.sleep_forever()
 
-    def of(self, pool: PoolName) -> PoolDiscovery | None:
-        """Return the state of discovery for a pool; None if it has no DNS name."""
-        return self._followed.get(pool)
+    def of(self, pool: PoolName) -> PoolDiscovery | PodDiscovery | None:
+        """Return the state of discovery for a pool; None if it has no `discover`."""
+        if (discovery := self._by_pods.get(pool)) is None:
+            return self._followed.get(pool)
+        age_s, discovery.fault = self._pods.standing(discovery.source)
+        discovery.answered_at = None if age_s is None else self._table_now() - age_s
+        return discovery
 
-    async def look_up_new(self, pools: Iterable[Pool]) -> None:
+    async def look_up_new(self, pools: Collection[Pool]) -> None:
         """Look up, at the same time, names that are not followed yet; takes at most `FIRST_S_MAX`.
 
         The pools are not in use yet; afterwards they have the backends.
@@ -269,8 +284,13 @@ class Discoverer:
             async with trio.open_nursery() as nursery:
                 for pool in pools:
                     source, known = pool.settings.discover, self._followed.get(pool.name)
-                    if source is not None and (known is None or not known.is_of(pool)):
+                    if isinstance(source, BackendSource) and not (known and known.is_of(pool)):
                         nursery.start_soon(self._look_first, pool, source)
+                if new := self._new_services(pools):
+                    await self._pods.wait_for(new.values())
+        for pool, service in self._new_services(pools).items():
+            if not pool.router.is_notified:  # At the start it is in use, and `follow` fills it.
+                self._list_pods(pool, PodDiscovery(service))
 
     async def _look_first(self, pool: Pool, source: BackendSource) -> None:
         discovery = PoolDiscovery(source, pool.settings.resolvers)
@@ -283,20 +303,100 @@ class Discoverer:
             for backend in pool.set_discovered(list(found.values())):
                 arrive(backend)
 
-    def follow(self, pools: Iterable[Pool]) -> None:
-        """Look up the names of these pools from now on, and no others."""
-        wanted = {pool.name: pool for pool in pools if pool.settings.discover is not None}
+    def follow(self, pools: Collection[Pool]) -> None:
+        """Discover the backends of these pools from now on, and of no others."""
+        self._follow_pods(pools)
+        wanted = {p.name: p for p in pools if isinstance(p.settings.discover, BackendSource)}
         for name, discovery in list(self._followed.items()):
             if name not in wanted or not discovery.is_of(wanted[name]):
                 self._followed.pop(name).scope.cancel()
         assert self._nursery is not None, "`run` comes first"
         for name, pool in wanted.items():
             if name not in self._followed:
-                assert pool.settings.discover is not None
+                assert isinstance(pool.settings.discover, BackendSource)
                 discovery = PoolDiscovery(pool.settings.discover, pool.settings.resolvers)
                 self._followed[name] = discovery
                 self._nursery.start_soon(self._keep_looking, name, discovery)
                 self.on_found(pool, list(pool.backends.values()))
+
+    # Pods
+
+    @property
+    def _pods(self) -> PodSource:
+        assert self.open_pods is not None, "only a node has pools of pods"
+        return self.open_pods()
+
+    def _new_services(self, pools: Iterable[Pool]) -> dict[Pool, ServicePort]:
+        """Return the pools whose pods are not followed yet, each with its Service."""
+        return {
+            pool: source
+            for pool in pools
+            if isinstance(source := pool.settings.discover, ServicePort)
+            and not (pool.name in self._by_pods and self._by_pods[pool.name].source == source)
+        }
+
+    def _follow_pods(self, pools: Collection[Pool]) -> None:
+        new = {
+            pool.name: PodDiscovery(source) for pool, source in self._new_services(pools).items()
+        }
+        if not (new or self._by_pods):
+            return
+        known = self._by_pods | new
+        self._by_pods = {
+            pool.name: known[pool.name]
+            for pool in pools
+            if isinstance(pool.settings.discover, ServicePort)
+        }
+        self._pods.follow(each.source for each in self._by_pods.values())
+        # A pool whose protocol has changed has new backends, which do not know that they end.
+        self._update([name for name, each in self._by_pods.items() if name in new or each.leaving])
+
+    def update_pods(self, services: Collection[tuple[str, str]]) -> None:
+        """Apply the current pods of these Services, each given by its namespace and name."""
+        self._update(
+            name
+            for name, each in self._by_pods.items()
+            if (each.source.namespace, each.source.service) in services
+        )
+
+    def _update(self, names: Iterable[PoolName]) -> None:
+        pools, changed = self._pools(), []
+        for name in names:
+            pool, discovery = pools[name], self._by_pods[name]
+            before = _standing_of(pool)
+            new = self._list_pods(pool, discovery)
+            if new or before != _standing_of(pool):
+                _log_change(pool, new, discovery.leaving)
+                changed.append((pool, new))
+        if changed:
+            self._on_change()
+        for pool, new in changed:
+            self.on_found(pool, new)
+
+    def _list_pods(self, pool: Pool, discovery: PodDiscovery) -> list[Backend]:
+        """Make the pods of its Service the backends of `pool`; return those that are new."""
+        found, ending = backends_of(self._pods.pods(discovery.source))
+        used = sorted(list(found)[:FOUND_MAX])
+        discovery.left_out, discovery.leaving = len(found) - len(used), ending.intersection(used)
+        back = {backend.name for backend in pool.backends.values() if backend.is_retired} - ending
+        new = pool.set_discovered([found[name] for name in used], returned=back)
+        for name in set(used) - {backend.name for backend in pool.settings.backends}:
+            backend = pool.backends[name]
+            backend.set_presence(DnsPresence.LEAVING if name in ending else DnsPresence.PRESENT)
+        return new
+
+    async def _identify_pod(self, pool: Pool, unknown: UnknownBackend, source: ServicePort) -> None:
+        """Ask the API server whether the pod exists; if so, the watch will bring it in a moment."""
+        asked_at, gone_before = self._table_now(), None
+        with trio.move_on_after(IDENTIFY_S_MAX):
+            pods = await self._pods.fetch(source)
+            if pods is not None and any(pod.backend_name == unknown.name for pod in pods):
+                await unknown.decided.wait()
+            elif pods is not None:
+                gone_before = asked_at
+        pool.unknown.decide(unknown.name, gone_before=gone_before)
+        if (current := self._pools().get(pool.name, pool)) is not pool:  # It was reloaded.
+            current.unknown.decide(unknown.name, gone_before=gone_before)
 
     # Looking up
 
@@ -383,7 +483,7 @@ class Discoverer:
     def _set_backends(
         self, pool: Pool, discovery: PoolDiscovery, found: Mapping[BackendName, BackendSettings]
     ) -> None:
-        before = pool.found, [backend.presence for backend in pool.backends.values()]
+        before = _standing_of(pool)
         gone = {backend.name for backend in pool.backends.values() if backend.is_retired}
         back = gone - discovery.leaving.keys()
         new = pool.set_discovered([found[name] for name in sorted(found)], returned=back)
@@ -395,15 +495,8 @@ class Discoverer:
                 arrive(backend)
             elif backend.presence is DnsPresence.LEAVING:
                 backend.set_presence(DnsPresence.PRESENT)
-        after = pool.found, [backend.presence for backend in pool.backends.values()]
-        if new or after != before:
-            log.info(
-                "discovery changed the backends of a pool",
-                pool=pool.name,
-                new=[backend.name for backend in new],
-                leaving=list(discovery.leaving),
-                count=len(pool.backends),
-            )
+        if new or _standing_of(pool) != before:
+            _log_change(pool, new, discovery.leaving)
             self._on_change()
             self.on_found(pool, new)
 
@@ -417,7 +510,7 @@ class Discoverer:
             else:
                 self._nursery.start_soon(self._ask_others, pool.name, unknown.name)
             return
-        discovery = self._followed.get(pool.name)
+        discovery = self.of(pool.name)
         if discovery is None or self._nursery is None:
             pool.unknown.decide(unknown.name, gone_before=None)
             return
@@ -426,6 +519,9 @@ class Discoverer:
             if unknown.made_at <= known_to_all:
                 pool.unknown.decide(unknown.name, gone_before=known_to_all)
                 return
+        if isinstance(discovery, PodDiscovery):
+            self._nursery.start_soon(self._identify_pod, pool, unknown, discovery.source)
+            return
         discovery.look_up_now.set()
         self._nursery.start_soon(self._identify, pool.name, unknown.name, discovery)
 
@@ -499,6 +595,21 @@ class Discoverer:
             host, port = f"{name}.{discovery.domain}", str(discovery.port)
         ip = await self._find_host(host, discovery.servers)
         return _settings(name, host, int(port), ip) if ip else None
+
+
+def _standing_of(pool: Pool) -> object:
+    """Return all that discovery decides about a pool, to compare it."""
+    return pool.found, [backend.presence for backend in pool.backends.values()]
+
+
+def _log_change(pool: Pool, new: Iterable[Backend], leaving: Iterable[BackendName]) -> None:
+    log.info(
+        "discovery changed the backends of a pool",
+        pool=pool.name,
+        new=[backend.name for backend in new],
+        leaving=list(leaving),
+        count=len(pool.backends),
+    )
 
 
 def arrive(backend: Backend) -> None:

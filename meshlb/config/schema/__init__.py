@@ -16,6 +16,7 @@ from pydantic import AfterValidator, Field
 from meshlb.config.schema.auth import AuthSettings
 from meshlb.config.schema.cluster import ClusterSettings
 from meshlb.config.schema.dns import DnsSettings
+from meshlb.config.schema.kubernetes import KubernetesSettings
 from meshlb.config.schema.listener import ListenerSettings
 from meshlb.config.schema.node import ADMIN_ADDRESS, AdminSettings, NodeSettings
 from meshlb.config.schema.pool import (
@@ -48,6 +49,7 @@ __all__ = [
     "DnsSettings",
     "HeaderSettings",
     "HealthSettings",
+    "KubernetesSettings",
     "LimitSettings",
     "ListenerSettings",
     "PoolSettings",
@@ -74,6 +76,7 @@ class Settings(Table):
     admin: AdminSettings = Field(default_factory=AdminSettings)
     redis: RedisSettings | None = None
     pubsub: PubsubSettings | None = None
+    kubernetes: KubernetesSettings | None = None
     listeners: tuple[ListenerSettings, ...] = Field(default=(), alias="listener")
     pools: Pools = Field(default_factory=lambda: MappingProxyType({}), alias="pool")
 

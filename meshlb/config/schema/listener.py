@@ -108,6 +108,11 @@ class ListenerSettings(Table):
     """Use the first of the `routes` that matches a request, in the order of the file, as HAProxy
     and Caddy do. By default the most specific route wins, whatever the order."""
 
+    ingress: Annotated[bool, FLAG] = False
+    """Serve the [Ingress objects](kubernetes.md) of `kubernetes.ingress_class`. With `tls`, which
+    may be empty, clients get the certificates from their Secrets. The listener's own `routes` come
+    first, and require `first_route_wins`. Its `pool` gets the requests that no Ingress matches."""
+
     compress: Annotated[bool, FLAG] = False
     """Compress text and similar responses with `zstd` or `gzip`, unless the backend has compressed
     them. Streamed responses are still passed on piece by piece. `zstd` needs the Python package

@@ -11,6 +11,7 @@ from meshlb.config.value_kinds import (
     FLAG,
     HOST_PORT_OR_UNIX,
     BackendSource,
+    ServicePort,
     duration,
     ip_port,
     public_text,
@@ -145,7 +146,8 @@ class HealthSettings(Table):
     the backends of UDP listeners; if these also serve TCP or HTTP, such a probe tells you more."""
 
     interval_s: Annotated[float, duration("50ms", "10m")] = Field(default=2.0, alias="interval")
-    """The time between two probes of a backend. Each node sends its own probes."""
+    """The time between two probes of a backend. Each node sends its own probes. Kubernetes probes
+    its pods too, so without `path` a healthy one is probed only once a minute."""
 
     timeout_s: Annotated[float, duration("10ms", "1m")] = Field(default=1.0, alias="timeout")
     """How long to wait for the response before a probe fails. Time during which the node itself was
@@ -294,11 +296,14 @@ class PoolSettings(Table):
     health: HealthSettings = Field(default_factory=HealthSettings)
     """How backends are probed."""
 
-    discover: Annotated[BackendSource, BACKEND_SOURCE] | None = unset("only the listed backends")
-    """A DNS name from which to discover backends, so that you need not list them. With
+    discover: Annotated[BackendSource | ServicePort, BACKEND_SOURCE] | None = unset(
+        "only the listed backends"
+    )
+    """Where to discover backends, so that you need not list them. With
     `"dns:app.internal:8080"`, each address of the name is a backend. With
     `"srv:_http._tcp.app.internal"`, each SRV record is one, with the record's port and weight. The
     name is resolved again when its TTL expires, at most once a second and at least once a minute.
+    With `"k8s:shop/app:http"`, each [pod of that Service](kubernetes.md#pods) is one.
     Listed backends are used as well, and override discovered ones of the same name. See [backends
     that come and go](stickiness.md#backends-that-come-and-go) for how they are named and what
     happens to their sessions."""

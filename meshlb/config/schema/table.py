@@ -1,11 +1,15 @@
 """The base class of all tables: frozen, without unknown keys, and with documented fields."""
 
+import hashlib
 import os
-from typing import Any
+from typing import Any, Final
 
 from pydantic import BaseModel, ConfigDict, Field
 
 from meshlb.config.value_kinds import public_text
+
+LABEL_CHARACTERS_MAX: Final = 63
+"""The longest name of a listener, a pool or a backend."""
 
 LABEL = public_text(
     r"[A-Za-z0-9._-]{1,63}", "1 to 63 characters, each a letter, a digit, or one of `.`, `_`, `-`"
@@ -23,6 +27,14 @@ class Table(BaseModel):
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
+
+
+def shortened(name: str) -> str:
+    """Return `name`, or if it is too long for a `LABEL`, its beginning and a digest."""
+    if len(name) <= LABEL_CHARACTERS_MAX:
+        return name
+    digest = hashlib.blake2b(name.encode(), digest_size=8).hexdigest()
+    return f"{name[: LABEL_CHARACTERS_MAX - 1 - len(digest)]}-{digest}"
 
 
 def unset(shown: str) -> Any:

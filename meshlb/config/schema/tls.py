@@ -111,6 +111,12 @@ class CertificateSettings(Table):
     key: Annotated[Path, COMMON_FILE]
     """The private key in PEM format, without a passphrase."""
 
+    names: tuple[Annotated[str, _SERVER_NAMES], ...] = Field(
+        default=(), json_schema_extra={"shown": "its alternative names"}
+    )
+    """Use the certificate only for these server names, and never as the default. If all of a
+    listener's certificates have `names`, other clients get a self-signed one."""
+
 
 class TlsSettings(Table):
     """TLS for a listener's clients. With this table, the listener refuses plain text."""

@@ -1,0 +1,9 @@
+"""Kubernetes as a source of backends and of routes.
+
+    api ─▶ mirror ─┬─▶ pods                      the backends of pools with `discover = "k8s:…"`
+                   └─▶ ingresses ─▶ hosts        routes, pools and certificates, by `migration`
+                           └─▶ reports ─▶ api    the status of Ingress objects, and Events
+
+Each node watches by itself. Must not know the data plane or the cluster: `node.kubernetes` connects
+them. Decision: docs/adr/0055-each-node-watches-kubernetes.md.
+"""

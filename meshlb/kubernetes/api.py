@@ -1,0 +1,201 @@
+"""Talks to the API server of Kubernetes: lists, watches, patches and creates objects.
+
+Owns the address and the credentials, paging, the format of a watch, and the errors. Must not know
+what any kind of object means. See https://kubernetes.io/docs/reference/using-api/api-concepts/.
+"""
+
+import json
+import os
+import random
+import ssl
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import aclosing, asynccontextmanager
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any, Final
+
+import httpx
+
+from meshlb import __version__
+from meshlb.config.loader import read_token
+from meshlb.config.schema import KubernetesSettings
+from meshlb.errors import MeshlbError
+from meshlb.model import Address
+
+Object = Mapping[str, Any]
+
+SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+
+PAGE_OBJECTS: Final = 500
+"""The number of objects in one page of a list, as kubectl asks for."""
+
+CONNECT_S_MAX: Final = 5.0
+ANSWER_S_MAX: Final = 30.0
+"""How long the API server may take to accept a connection, and to answer."""
+
+WATCH_S: Final = 60
+"""The server is asked to end each watch after once to twice this time. If it does not, the
+connection has died silently."""
+
+EVENT_BYTES_MAX: Final = 16 << 20
+"""The longest event of a watch; the API server accepts no object of more than 3 MiB."""
+
+
+class ApiError(MeshlbError):
+    """A request to the API server has failed.
+
+    Attributes:
+        status: the status of its answer; 0 if there was none.
+        retry_after_s: how long it has asked clients to wait; 0 if it has not.
+    """
+
+    def __init__(self, reason: str, status: int = 0, retry_after_s: float = 0.0) -> None:
+        super().__init__(reason)
+        self.status, self.retry_after_s = status, retry_after_s
+
+
+class Api:
+    """A client of the API server.
+
+    Each request raises `ApiError` if it fails.
+
+    Attributes:
+        url: the address of the server; empty if it is not known.
+    """
+
+    def __init__(self, settings: KubernetesSettings) -> None:
+        """Read nothing yet, and open no connection."""
+        self.url = (settings.api or _url_in_pod()).rstrip("/")
+        self._token_file = settings.token_file or SERVICE_ACCOUNT / "token"
+        self._ca_file = settings.ca_file or (None if settings.api else SERVICE_ACCOUNT / "ca.crt")
+        self._client: httpx.AsyncClient | None = None
+
+    async def aclose(self) -> None:
+        """Close all connections; a later request opens new ones."""
+        client, self._client = self._client, None
+        if client is not None:
+            await client.aclose()
+
+    async def list(
+        self, path: str, query: Mapping[str, str], take: Callable[[Object], None]
+    ) -> str:
+        """Pass each current object of a collection to `take`; return the version of the list."""
+        page = {"limit": str(PAGE_OBJECTS)}
+        while True:
+            async with self._request("GET", path, params={**query, **page}) as response:
+                listed = json.loads(await response.aread())
+                for each in listed["items"] or ():
+                    take(each)
+                if not listed["metadata"].get("continue"):
+                    return str(listed["metadata"]["resourceVersion"])
+                page["continue"] = listed["metadata"]["continue"]
+
+    async def watch(
+        self, path: str, query: Mapping[str, str], version: str, take: Callable[[str, Object], None]
+    ) -> str:
+        """Pass the type and object of each event after `version` to `take`, until the watch ends.
+
+        Returns:
+            The version at which the next watch begins. If the server has forgotten it by then,
+            that watch fails with status 410, and the caller has to list again.
+        """
+        lasts_s = random.randrange(WATCH_S, 2 * WATCH_S)
+        params = {"watch": "1", "allowWatchBookmarks": "true", "resourceVersion": version}
+        params |= {**query, "timeoutSeconds": str(lasts_s)}
+        timeout = httpx.Timeout(lasts_s + CONNECT_S_MAX, connect=CONNECT_S_MAX)
+        async with self._request("GET", path, params=params, timeout=timeout) as response:
+            pieces: Any = response.aiter_bytes()
+            begun = b""
+            async with aclosing(pieces):
+                # `aiter_lines` would also split at U+0085, which an annotation may have.
+                async for piece in pieces:
+                    *lines, begun = (begun + piece).split(b"\n")
+                    if len(begun) > EVENT_BYTES_MAX:
+                        raise ValueError("an event is too long")
+                    for event in map(json.loads, filter(None, lines)):
+                        if event["type"] == "ERROR":
+                            raise _refusal(event["object"], event["object"].get("code", 0))
+                        take(event["type"], event["object"])
+                        version = event["object"]["metadata"]["resourceVersion"]
+        return version
+
+    async def patch(self, path: str, changes: Object) -> None:
+        """Merge `changes` into an object (RFC 7386)."""
+        merges = {"Content-Type": "application/merge-patch+json"}
+        async with self._request("PATCH", path, json=changes, headers=merges) as response:
+            await response.aread()
+
+    async def create(self, path: str, new: Object) -> None:
+        """Add an object to a collection."""
+        async with self._request("POST", path, json=new) as response:
+            await response.aread()
+
+    @asynccontextmanager
+    async def _request(
+        self, method: str, path: str, *, headers: Mapping[str, str] | None = None, **options: Any
+    ) -> AsyncIterator[httpx.Response]:
+        """Yield a successful response; errors in reading it become an `ApiError` too."""
+        client = self._connect()
+        try:
+            fields = {**(headers or {}), "Authorization": f"Bearer {read_token(self._token_file)}"}
+        except ValueError as error:
+            raise ApiError(f"cannot read the token: {error}; see `kubernetes.token_file`") from None
+        try:
+            async with client.stream(
+                method, self.url + path, headers=fields, **options
+            ) as response:
+                if not response.is_success:
+                    raise _refusal(_status_in(await response.aread()), response.status_code)
+                yield response
+        except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
+            reason = str(error) or type(error).__name__
+            raise ApiError(f"cannot reach the API server at {self.url}: {reason}") from error
+        except (ValueError, LookupError, TypeError, AttributeError) as error:
+            reason = f"expected a Kubernetes API at {self.url}, but cannot read its answer"
+            raise ApiError(f"{reason}: {error!r}") from error
+
+    def _connect(self) -> httpx.AsyncClient:
+        if self._client is None:
+            if not self.url:
+                raise ApiError(
+                    "this node does not run in a pod; set `api`, `token_file` and `ca_file` in"
+                    " [kubernetes]"
+                )
+            try:
+                trust = ssl.create_default_context(cafile=self._ca_file)
+            except OSError as error:
+                reason = f"cannot read {self._ca_file}: {error.strerror or error}"
+                raise ApiError(f"{reason}; see `kubernetes.ca_file`") from None
+            # The CAs of many clusters lack extensions that Python asks for since 3.13.
+            trust.verify_flags &= ~ssl.VERIFY_X509_STRICT
+            self._client = httpx.AsyncClient(
+                verify=trust,
+                trust_env=False,
+                headers={"User-Agent": f"meshlb/{__version__}", "Accept": "application/json"},
+                timeout=httpx.Timeout(ANSWER_S_MAX, connect=CONNECT_S_MAX),
+                limits=httpx.Limits(max_connections=None),  # Each watch has its own.
+            )
+        return self._client
+
+
+def _url_in_pod() -> str:
+    host, port = (os.environ.get(f"KUBERNETES_SERVICE_{each}", "") for each in ("HOST", "PORT"))
+    return f"https://{Address(host, int(port))}" if host and port.isdecimal() else ""
+
+
+def _status_in(body: bytes) -> Object:
+    """Return the `Status` object in an error response; a proxy in between sends none."""
+    try:
+        status = json.loads(body)
+    except ValueError:
+        return {}
+    return status if isinstance(status, dict) else {}
+
+
+def _refusal(status: Object, code: int) -> ApiError:
+    reason = f"the API server answered {code}: {status.get('message', 'no reason given')}"
+    if code == HTTPStatus.UNAUTHORIZED:
+        reason += "; the token is invalid or has expired"
+    elif code == HTTPStatus.FORBIDDEN:
+        reason += "; add that to the role of the service account"
+    return ApiError(reason, code, float((status.get("details") or {}).get("retryAfterSeconds", 0)))

@@ -1,0 +1,132 @@
+"""The kinds of objects that a node watches, and the part of each that it keeps.
+
+Owns their paths in the API. A change to any other part of an object is no change to the node. The
+kept parts are saved by `mirror`, so changing their form needs a new `mirror.FORMAT`.
+"""
+
+from collections.abc import Callable, Mapping
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+from meshlb.kubernetes.api import Object
+from meshlb.records import dataclass
+
+SERVICE_LABEL: Final = "kubernetes.io/service-name"
+
+_CLASS_ANNOTATION: Final = "kubernetes.io/ingress.class"
+_DEFAULT_ANNOTATION: Final = "ingressclass.kubernetes.io/is-default-class"
+_SECRET_KEYS: Final = ("tls.crt", "tls.key", "auth")
+
+
+class Name(NamedTuple):
+    """The name of an object; `namespace` is empty for those of the whole cluster."""
+
+    namespace: str
+    name: str
+
+    def __str__(self) -> str:
+        return f"{self.namespace}/{self.name}"
+
+    @classmethod
+    def of(cls, whole: Object) -> "Name":
+        """Return the name of an object as the API server sends it."""
+        return cls(whole["metadata"].get("namespace", ""), whole["metadata"]["name"])
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Kind:
+    """A kind of object.
+
+    Attributes:
+        reduce: returns the part of an object that a node keeps.
+        query: selects the objects that can matter.
+    """
+
+    group: str
+    plural: str
+    reduce: Callable[[Object], Object]
+    query: Mapping[str, str]
+
+    def path(self, namespace: str) -> str:
+        """Return the path of the objects in a namespace; with an empty one, of all objects."""
+        within = f"/namespaces/{namespace}" if namespace else ""
+        return f"{self.group}{within}/{self.plural}"
+
+
+def _addresses(whole: Object) -> list[str]:
+    """Return the addresses of the load balancer in the status of an Ingress or a Service."""
+    listed = whole.get("status", {}).get("loadBalancer", {}).get("ingress", ())
+    return sorted(filter(None, (each.get("ip") or each.get("hostname") for each in listed)))
+
+
+def _ingress(whole: Object) -> Object:
+    metadata, spec = whole["metadata"], dict(whole["spec"])
+    annotations = dict(metadata.get("annotations", {}))
+    annotations.pop("kubectl.kubernetes.io/last-applied-configuration", None)
+    by_annotation = annotations.pop(_CLASS_ANNOTATION, "")
+    return {
+        "uid": metadata["uid"],
+        "created": metadata["creationTimestamp"],
+        "class": spec.pop("ingressClassName", "") or by_annotation,
+        "annotations": annotations,
+        "spec": spec,
+        "addresses": _addresses(whole),
+    }
+
+
+def _ingress_class(whole: Object) -> Object:
+    return {
+        "is_default": whole["metadata"].get("annotations", {}).get(_DEFAULT_ANNOTATION) == "true"
+    }
+
+
+def _service(whole: Object) -> Object:
+    spec = whole["spec"]
+    # TCP comes first, as UDP may have a port of the same number.
+    ports = sorted(spec.get("ports") or (), key=lambda each: each.get("protocol") != "TCP")
+    return {
+        "ports": [[each.get("name", ""), each["port"]] for each in ports],
+        "external": spec.get("externalName", "") if spec.get("type") == "ExternalName" else "",
+        "addresses": _addresses(whole) or sorted(spec.get("externalIPs", ())),
+    }
+
+
+def _slice(whole: Object) -> Object:
+    return {
+        "service": whole["metadata"].get("labels", {}).get(SERVICE_LABEL, ""),
+        "family": whole["addressType"],
+        "ports": {each.get("name", ""): each.get("port") for each in whole.get("ports") or ()},
+        "endpoints": [_endpoint(each) for each in whole.get("endpoints") or ()],
+    }
+
+
+def _endpoint(whole: Object) -> Object:
+    conditions = whole.get("conditions", {})
+    is_ready = conditions.get("ready") is not False
+    is_ending = bool(conditions.get("terminating"))
+    return {
+        "name": whole.get("targetRef", {}).get("name", ""),
+        "ip": whole["addresses"][0],  # Kubernetes gives further ones no meaning.
+        # With `publishNotReadyAddresses` a pod is ready, whether it serves or not.
+        "serves": bool(conditions.get("serving", is_ready)) or (is_ready and not is_ending),
+        "is_ending": is_ending,
+    }
+
+
+def _secret(whole: Object) -> Object:
+    return {key: value for key, value in whole.get("data", {}).items() if key in _SECRET_KEYS}
+
+
+_ALL: Final = MappingProxyType[str, str]({})
+_NETWORKING: Final = "/apis/networking.k8s.io/v1"
+
+INGRESSES: Final = Kind(_NETWORKING, "ingresses", _ingress, _ALL)
+INGRESS_CLASSES: Final = Kind(_NETWORKING, "ingressclasses", _ingress_class, _ALL)
+SERVICES: Final = Kind("/api/v1", "services", _service, _ALL)
+SLICES: Final = Kind("/apis/discovery.k8s.io/v1", "endpointslices", _slice, _ALL)
+SECRETS: Final = Kind(
+    "/api/v1",
+    "secrets",
+    _secret,
+    {"fieldSelector": "type!=helm.sh/release.v1,type!=kubernetes.io/service-account-token"},
+)

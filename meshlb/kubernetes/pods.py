@@ -1,0 +1,134 @@
+"""The pods of Services, from their EndpointSlices.
+
+Owns how a port of a Service leads to the ports of its pods, and what the conditions of an endpoint
+mean. Implements `meshlb.upstream.pod_listing.PodSource`; must not know pools.
+"""
+
+import time
+from collections.abc import Collection, Iterable, Iterator
+from ipaddress import ip_address
+
+import trio
+
+from meshlb.config.value_kinds import ServicePort
+from meshlb.kubernetes.api import ApiError, Object
+from meshlb.kubernetes.kinds import SERVICE_LABEL, SERVICES, SLICES, Kind, Name
+from meshlb.kubernetes.mirror import Mirror, Place
+from meshlb.upstream.pod_listing import Pod
+
+
+class ServicePods:
+    """The pods of all Services in the namespaces that pools refer to."""
+
+    def __init__(self, mirror: Mirror) -> None:
+        """Use `mirror`, which must not follow anything yet."""
+        self.mirror = mirror
+        self._followed: set[Place] = set()
+        self._slices: dict[Name, dict[str, Object]] = {}
+        """The slices of each Service, by their names."""
+        self._changed: set[tuple[str, str]] = set()
+        self._has_changed = trio.Event()
+        mirror.listeners.append(self._note_change)
+
+    def _note_change(self, kind: Kind, name: Name, old: Object | None, new: Object | None) -> None:
+        if kind is SERVICES:
+            self._changed.add(name)
+        elif kind is SLICES:
+            if old is not None:
+                self._changed.add(service := Name(name.namespace, old["service"]))
+                del self._slices[service][name.name]
+                if not self._slices[service]:
+                    del self._slices[service]
+            if new is not None:
+                self._changed.add(service := Name(name.namespace, new["service"]))
+                self._slices.setdefault(service, {})[name.name] = new
+        if self._changed:
+            self._has_changed.set()
+
+    async def changed(self) -> Collection[tuple[str, str]]:
+        """Wait for a change, and return the Services whose pods may differ since the last call."""
+        await self._has_changed.wait()
+        changed, self._changed, self._has_changed = self._changed, set(), trio.Event()
+        return changed
+
+    async def wait_for(self, sources: Iterable[ServicePort]) -> None:
+        """Wait until the pods of these Services are known."""
+        places = _places(sources)
+        self._followed |= places
+        await self.mirror.wait_for(places)
+
+    def follow(self, sources: Iterable[ServicePort]) -> None:
+        """Watch the namespaces of these Services, and no others."""
+        places = _places(sources)
+        self.mirror.forget(self._followed - places)
+        self._followed = places
+        self.mirror.follow(places)
+
+    def pods(self, source: ServicePort) -> Collection[Pod]:
+        """Return the pods behind a port of a Service, as far as they are known."""
+        slices = self._slices.get(Name(source.namespace, source.service), {})
+        return _serving(slices.values(), self._port_name(source))
+
+    def standing(self, source: ServicePort) -> tuple[float | None, str]:
+        """Return how long ago the pods were known to be current, and what is wrong."""
+        both = self.mirror.follow(_places([source]))
+        fault = next((each.fault for each in both if each.fault), "")
+        times = [each.heard_at for each in both if each.heard_at is not None]
+        if len(times) < len(both):
+            return None, fault or "the API server has not answered yet"
+        name = Name(source.namespace, source.service)
+        if (service := self.mirror.get(SERVICES, name)) is None:
+            fault = fault or f"there is no Service {name}"
+        elif self._port_name(source) is None:
+            known = ", ".join(f"{port} {number}".strip() for port, number in service["ports"])
+            fault = fault or f"the Service {name} has no port {source.port}; it has: {known}"
+        return max(0.0, time.time() - min(times)), fault
+
+    async def fetch(self, source: ServicePort) -> Collection[Pod] | None:
+        """Ask the API server for the pods now, as a watch may lag; None if it does not answer."""
+        slices: list[Object] = []
+        path = SLICES.path(source.namespace)
+        query = {"labelSelector": f"{SERVICE_LABEL}={source.service}"}
+        try:
+            await self.mirror.api.list(path, query, lambda each: slices.append(SLICES.reduce(each)))
+        except ApiError:
+            return None
+        return _serving(slices, self._port_name(source))
+
+    def _port_name(self, source: ServicePort) -> str | None:
+        """Return the name that slices have for a port, which may be empty; None if it has none."""
+        service = self.mirror.get(SERVICES, Name(source.namespace, source.service))
+        ports = () if service is None else service["ports"]
+        return next((name for name, number in ports if source.port in (name, str(number))), None)
+
+
+def _serving(slices: Collection[Object], port_name: str | None) -> list[Pod]:
+    """Return the pods that serve; by IPv6 only if none has IPv4, as with DNS."""
+    for family in ("IPv4", "IPv6"):  # FQDN is deprecated.
+        if pods := list(_in_slices((s for s in slices if s["family"] == family), port_name)):
+            return pods
+    return []
+
+
+def _in_slices(slices: Iterable[Object], port_name: str | None) -> Iterator[Pod]:
+    """Yield the pods that serve; one that is moving between two slices may come twice."""
+    for each in slices:
+        if port := each["ports"].get(port_name):
+            for endpoint in each["endpoints"]:
+                if endpoint["serves"] and _is_ip(ip := endpoint["ip"]):
+                    name = endpoint["name"] or ip.replace(":", "-")
+                    yield Pod(name, ip, port, endpoint["is_ending"])
+
+
+def _is_ip(text: str) -> bool:
+    """Return whether `text` is an address; older API servers also accept `010.0.0.1`."""
+    try:
+        ip_address(text)
+    except ValueError:
+        return False
+    return True
+
+
+def _places(sources: Iterable[ServicePort]) -> set[Place]:
+    namespaces = {source.namespace for source in sources}
+    return {(kind, namespace) for namespace in namespaces for kind in (SERVICES, SLICES)}

@@ -1,0 +1,112 @@
+"""Connects a node to Kubernetes: pods become backends, and Ingress objects become routes.
+
+It outlives a membership, as the data plane does. Most nodes are not in Kubernetes, so
+`meshlb.kubernetes` is imported only once a setting asks for it. Must not know the API.
+"""
+
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from meshlb.config.schema import KubernetesSettings, Settings
+from meshlb.upstream.service_discovery import Discoverer
+
+if TYPE_CHECKING:
+    from meshlb.kubernetes.controller import IngressController
+    from meshlb.kubernetes.mirror import Mirror
+    from meshlb.kubernetes.pods import ServicePods
+
+PREPARE_S_MAX: Final = 40.0
+"""How long a new process prepares before an upgrade; the old one waits for a minute."""
+
+
+class NodeKubernetes:
+    """This process's connection to Kubernetes.
+
+    Attributes:
+        mirror: the objects; None while no setting asks for any.
+        controller: serves Ingress objects; None if the node has no `ingress_class`.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        """Open no connection yet; `run` does."""
+        self._settings = settings.kubernetes or KubernetesSettings.model_construct()
+        data_dir = settings.node.data_dir
+        self._folder = None if data_dir is None else data_dir / "kubernetes"
+        self.mirror: Mirror | None = None
+        self.controller: IngressController | None = None
+        self._pods: ServicePods | None = None
+        self._update_pods: Callable[[Collection[tuple[str, str]]], None] = lambda services: None
+        self._is_needed = trio.Event()
+        if self._settings.ingress_class is not None:
+            from meshlb.kubernetes import controller
+
+            assert self._folder is not None, "the configuration was checked"
+            mirror = self._open().mirror
+            self.controller = controller.IngressController(mirror, settings, self._folder)
+
+    def _open(self) -> "ServicePods":
+        if self._pods is None:
+            from meshlb.kubernetes.api import Api
+            from meshlb.kubernetes.mirror import Mirror
+            from meshlb.kubernetes.pods import ServicePods
+
+            self.mirror = Mirror(Api(self._settings), self._folder)
+            self._pods = ServicePods(self.mirror)
+            self._is_needed.set()
+        return self._pods
+
+    def feed(self, discoverer: Discoverer) -> None:
+        """Give `discoverer` the pods of Services from now on."""
+        self._update_pods, discoverer.open_pods = discoverer.update_pods, self._open
+
+    async def run(self) -> None:
+        """Watch the API server until cancelled."""
+        await self._is_needed.wait()
+        pods = self._open()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(pods.mirror.run)
+            while True:
+                services = await pods.changed()
+                self._update_pods(services)
+
+    async def prepare(self) -> None:
+        """Translate all Ingress objects in advance, so that an upgrade pauses only briefly."""
+        if self.controller is not None:
+            with trio.move_on_after(PREPARE_S_MAX) as scope:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self.run)
+                    with suppress(OSError):  # `serve` tries again, and logs the reason.
+                        await self.controller.translate()
+                    scope.cancel()
+
+    def complete(self, settings: Settings) -> Settings:
+        """Return the settings of the file together with those of the Ingress objects."""
+        return settings if self.controller is None else self.controller.routes.add_to(settings)
+
+    async def serve(
+        self, apply: Callable[[], Awaitable[None]], is_writer: Callable[[], bool]
+    ) -> None:
+        """Keep the routes current during a membership; see `IngressController.run`."""
+        if self.controller is not None:
+            await self.controller.run(apply, is_writer)
+
+    async def wait_applied(self) -> None:
+        """Wait until the node has its first routes: without them every client would get 404."""
+        if self.controller is not None:
+            await self.controller.applied.wait()
+
+    @property
+    def fault(self) -> str:
+        """Why the node's pods or routes may be outdated; empty if they are not."""
+        own = "" if self.controller is None else self.controller.fault
+        return ("" if self.mirror is None else self.mirror.fault) or own
+
+    @property
+    def lacks(self) -> str:
+        """Why the node cannot accept clients yet; empty if that is not because of Kubernetes."""
+        if self.controller is None or self.controller.applied.is_set():
+            return ""
+        return "waiting for the Ingress objects" + (f": {self.fault}" if self.fault else "")
