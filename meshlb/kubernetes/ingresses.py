@@ -16,12 +16,14 @@ import structlog
 
 from meshlb.config.schema import (
     CertificateSettings,
+    HeaderSettings,
     KubernetesSettings,
     ListenerSettings,
     PoolSettings,
     RouteSettings,
     Settings,
 )
+from meshlb.config.value_kinds import HeaderFields
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.hosts import (
     HostIngress,
@@ -32,6 +34,7 @@ from meshlb.kubernetes.hosts import (
 )
 from meshlb.kubernetes.kinds import INGRESS_CLASSES, INGRESSES, SECRETS, SERVICES, Name
 from meshlb.kubernetes.mirror import Mirror
+from meshlb.migration.ingress import HSTS, REQUEST_FIELDS
 from meshlb.migration.ingress_annotations import PREFIXES
 from meshlb.model import PoolName
 from meshlb.records import dataclass
@@ -126,9 +129,27 @@ class IngressRoutes:
                 if (names := tuple(host for host in hosts if host not in taken))
             )
             tls = tls.model_copy(update={"certificates": (*tls.certificates, *named)})
-        return listener.model_copy(
-            update={"routes": tuple(routes), "first_route_wins": True, "tls": tls}
-        )
+        changes = {"routes": tuple(routes), "tls": tls, "headers": _headers_of(listener)}
+        return listener.model_copy(update={**changes, "first_route_wins": True})
+
+
+def _headers_of(listener: ListenerSettings) -> HeaderSettings:
+    """Return the listener's `headers`, and the fields of ingress-nginx that these do not name."""
+    own = listener.headers
+    usual = {
+        "set_request": (REQUEST_FIELDS["set_request"], (own.default_request, own.add_request)),
+        "set_response": (HSTS if listener.tls else {}, (own.default_response, own.add_response)),
+        "default_response": ({"Server": "meshlb"}, (own.set_response, own.add_response)),
+    }
+    changes = {}
+    for option, (fields, alike) in usual.items():
+        given = getattr(own, option)
+        removed = own.remove_request if option == "set_request" else own.remove_response
+        named = {name.lower() for each in (given, *alike) for name, _ in each}
+        named.update(name.lower() for name in removed)
+        further = (each for each in fields.items() if each[0].lower() not in named)
+        changes[option] = HeaderFields((*given, *further))
+    return own.model_copy(update=changes)
 
 
 def _lookup_order(host: str) -> tuple[int, str]:

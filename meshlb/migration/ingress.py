@@ -49,10 +49,10 @@ _TITLES: Final = {
 }
 """Titles of the listeners, by the first part of the names that `nginx` gives them."""
 
-_REQUEST_FIELDS: Final = {"set_request": {"X-Real-IP": "{client}", "X-Request-ID": "{request_id}"}}
+REQUEST_FIELDS: Final = {"set_request": {"X-Real-IP": "{client}", "X-Request-ID": "{request_id}"}}
 """Request fields that ingress-nginx always sends, and meshlb only if told to."""
 
-_HSTS: Final = {"Strict-Transport-Security": "max-age=31536000; includeSubDomains"}
+HSTS: Final = {"Strict-Transport-Security": "max-age=31536000; includeSubDomains"}
 """The response field that ingress-nginx sends over TLS by default."""
 
 _PASSES: Final = {
@@ -498,7 +498,7 @@ class _Reader:
             kind = listener.name.partition("-")[0]
             listener.name, listener.title = "tls" if kind == "tcp" else kind, _TITLES[kind]
             if kind != "tcp":
-                fields = {**_REQUEST_FIELDS, **({"set_response": _HSTS} if kind == "https" else {})}
+                fields = {**REQUEST_FIELDS, **({"set_response": HSTS} if kind == "https" else {})}
                 header_fields.merge(listener.options, fields)
             listener.routes = [
                 row

@@ -177,20 +177,23 @@ class DataPlaneFactory(PoolContext):
         takes_connections = {
             name for each in settings.listeners if each.protocol != "http" for name in each.pools
         }
-        made = {
-            name: Pool(
+        made = {}
+        for name, pool in settings.pools.items():
+            known = before.get(name)
+            uses = {"meets_tls": meets_tls, "takes_connections": name in takes_connections}
+            if known is not None and known.is_like(pool, self.table, **uses):
+                made[name] = known
+                continue
+            made[name] = Pool(
                 name,
                 pool,
                 self,
                 on_failure=self.on_failure,
                 make_backend=self.role.make_backend,
                 identify=self.identify,
-                meets_tls=meets_tls,
-                takes_connections=name in takes_connections,
-                before=before.get(name),
+                before=known,
+                **uses,
             )
-            for name, pool in settings.pools.items()
-        }
         for each in made.values():
             each.side, each.zone = self.side, settings.node.zone
         return made

@@ -52,9 +52,6 @@ These are files from a folder, with pages for its errors, or the dashboard.
 """
 
 
-NO_EDITS: Final = HeaderSettings()
-
-
 class ListenerPools:
     """The pools and routes that answer the clients of one listener.
 
@@ -145,7 +142,7 @@ class _Edits:
         self, own: HeaderSettings, says: Callable[[int], Matches]
     ) -> HeaderEdits | None:
         """Return the changes to responses; see `edits_for_clients`."""
-        if own != NO_EDITS:
+        if own.model_fields_set:
             return edits_for_clients(self._common, own, says=says)
         if says not in self._for_clients:
             self._for_clients[says] = edits_for_clients(self._common, says=says)
@@ -159,7 +156,7 @@ class _Edits:
             numbered = (_REQUEST_ID, *route.headers.set_request)
             headers = route.headers.model_copy(update={"set_request": numbered})
             route = route.model_copy(update={"headers": headers})
-        if route.headers != NO_EDITS or route.auth is not None or route.users_file is not None:
+        if route.headers.model_fields_set or route.auth is not None or route.users_file is not None:
             return edits_with_login(route, self._common, is_service=is_service)
         if is_service not in self._for_backends:
             made = edits_with_login(route, self._common, is_service=is_service)

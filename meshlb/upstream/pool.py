@@ -11,9 +11,11 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 
 from meshlb.config.schema import BackendSettings, PoolSettings, PoolTlsSettings
+from meshlb.config.value_kinds import ServicePort
 from meshlb.core.affinity.cookie import CookieSealer
 from meshlb.core.affinity.router import Router
 from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.table import StickTable
 from meshlb.core.balancing import HASHED_MAX, FindPlace, Policy, policy_named
 from meshlb.core.limits import LimitSharing
 from meshlb.counters import QueueCounters
@@ -85,6 +87,7 @@ class Pool:
         self.name = name
         self.settings = settings
         self.tls = _tls_of(name, settings)
+        self._made_for = context.table, meets_tls, takes_connections
         self._probe_tls: ClientTls | None = None
         self._make, self._on_failure = make_backend, on_failure
         self.side: Callable[[], LimitSharing] = LimitSharing
@@ -95,12 +98,28 @@ class Pool:
         self.backends = self._backends(before)
         self.rules = _rules(settings)
         self.cookie_name = next((r.name for r in self.rules if r.by is KeySource.COOKIE), None)
+        self._cookie_secrets = context.cookie_secrets
         self._sealer = _sealer(name, self.cookie_name, context.cookie_secrets)
         self._policy: Policy = _policy(settings, before, context.find_place)
         self.router = self._router(
             context, meets_tls=meets_tls, takes_connections=takes_connections
         )
         self.connector = Connector(name, settings, context, router=self.router, tls=self.tls)
+
+    def is_like(
+        self, settings: PoolSettings, table: StickTable, *, meets_tls: bool, takes_connections: bool
+    ) -> bool:
+        """Return whether this pool of pods can stay in place of a new one with these arguments.
+
+        Each change of an Ingress is a reload, and a cluster has thousands of such pools. A pool
+        with TLS cannot stay, as its files may have changed.
+        """
+        return (
+            isinstance(settings.discover, ServicePort)
+            and settings.tls is None
+            and self._made_for == (table, meets_tls, takes_connections)
+            and (settings is self.settings or settings == self.settings)
+        )
 
     def probe_tls(self, scheme: str | None) -> ClientTls | None:
         """Return the TLS settings for probes, which may differ; see `scheme` of health checks."""
@@ -191,8 +210,9 @@ class Pool:
 
     def use_secrets(self, *, cookie_secrets: tuple[bytes, ...], key_secret: bytes) -> None:
         """Encrypt, decrypt and hash with other secrets from now on; see `__init__`."""
-        if self._sealer is not None:
+        if self._sealer is not None and cookie_secrets != self._cookie_secrets:
             self._sealer.use(cookie_secrets)
+        self._cookie_secrets = cookie_secrets
         self.router.set_key_secret(key_secret)
 
     def staying(self, wanted: Iterable[BackendSettings]) -> dict[BackendName, Backend]:
@@ -206,6 +226,8 @@ class Pool:
 
     def replace(self, before: "Pool | None") -> None:
         """Take the place of `before`, whose backends retire unless this pool has them too."""
+        if before is self:
+            return
         if before is not None and self.settings.discover is not None and not self._is_led:
             # The name may resolve to other backends since this pool was made.
             self.found = before.found
