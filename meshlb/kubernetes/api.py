@@ -9,12 +9,13 @@ import os
 import random
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import aclosing, asynccontextmanager
+from contextlib import asynccontextmanager
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final
 
 import httpx
+import trio
 
 from meshlb import __version__
 from meshlb.config.loader import read_token
@@ -39,6 +40,9 @@ connection has died silently."""
 
 EVENT_BYTES_MAX: Final = 16 << 20
 """The longest event of a watch; the API server accepts no object of more than 3 MiB."""
+
+_UNREADABLE: Final = (ValueError, LookupError, TypeError, AttributeError)
+"""The errors that an answer of another form causes."""
 
 
 class ApiError(MeshlbError):
@@ -103,20 +107,17 @@ class Api:
         params = {"watch": "1", "allowWatchBookmarks": "true", "resourceVersion": version}
         params |= {**query, "timeoutSeconds": str(lasts_s)}
         timeout = httpx.Timeout(lasts_s + CONNECT_S_MAX, connect=CONNECT_S_MAX)
+
+        def hear(line: bytes) -> None:
+            nonlocal version
+            event = json.loads(line)
+            if event["type"] == "ERROR":
+                raise _refusal(event["object"], event["object"].get("code", 0))
+            take(event["type"], event["object"])
+            version = event["object"]["metadata"]["resourceVersion"]
+
         async with self._request("GET", path, params=params, timeout=timeout) as response:
-            pieces: Any = response.aiter_bytes()
-            begun = b""
-            async with aclosing(pieces):
-                # `aiter_lines` would also split at U+0085, which an annotation may have.
-                async for piece in pieces:
-                    *lines, begun = (begun + piece).split(b"\n")
-                    if len(begun) > EVENT_BYTES_MAX:
-                        raise ValueError("an event is too long")
-                    for event in map(json.loads, filter(None, lines)):
-                        if event["type"] == "ERROR":
-                            raise _refusal(event["object"], event["object"].get("code", 0))
-                        take(event["type"], event["object"])
-                        version = event["object"]["metadata"]["resourceVersion"]
+            await _read_lines(response, hear)
         return version
 
     async def patch(self, path: str, changes: Object) -> None:
@@ -150,7 +151,7 @@ class Api:
         except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
             reason = str(error) or type(error).__name__
             raise ApiError(f"cannot reach the API server at {self.url}: {reason}") from error
-        except (ValueError, LookupError, TypeError, AttributeError) as error:
+        except _UNREADABLE as error:
             reason = f"expected a Kubernetes API at {self.url}, but cannot read its answer"
             raise ApiError(f"{reason}: {error!r}") from error
 
@@ -176,6 +177,25 @@ class Api:
                 limits=httpx.Limits(max_connections=None),  # Each watch has its own.
             )
         return self._client
+
+
+async def _read_lines(response: httpx.Response, take: Callable[[bytes], None]) -> None:
+    """Pass each line to `take`; `aiter_lines` would also split at U+0085 in an annotation."""
+    begun, failure = b"", None
+    # httpx closes its nested generators only if the exception comes from within them.
+    with trio.CancelScope() as scope:
+        async for piece in response.aiter_bytes():
+            *lines, begun = (begun + piece).split(b"\n")
+            try:
+                if len(begun) > EVENT_BYTES_MAX:
+                    raise ValueError("an event is too long")
+                for line in filter(None, lines) if failure is None else ():
+                    take(line)
+            except (ApiError, *_UNREADABLE) as error:
+                failure = error
+                scope.cancel()
+    if failure is not None:
+        raise failure
 
 
 def _url_in_pod() -> str:

@@ -16,6 +16,7 @@ import hashlib
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import field, replace
+from functools import partial
 from pathlib import Path, PurePath
 from typing import Any, Final
 
@@ -38,8 +39,10 @@ from meshlb.records import dataclass
 _PLACING: Final = ("use-regex", "rewrite-target", "ssl-redirect", "server-alias")
 """The annotations that decide which requests an Ingress gets."""
 
-_OF_THE_NODE: Final = frozenset(("files", "status_page", "error_pages", "ca", "cert", "key"))
-"""Options of routes and of a pool's `tls` that lead to the node's own files or its admin API."""
+_OF_THE_NODE: Final = frozenset(
+    ("files", "status_page", "error_pages", "ca", "cert", "key", "client_ca")
+)
+"""Options of routes and of `tls` that lead to the node's own files or its admin API."""
 
 _NO_SERVICE: Final[Object] = {"resource": {}}
 _refuses = re.compile(r"\b(?:deny|auth_\w+|ssl_verify_client|return\s+4\d\d)\b").search
@@ -149,8 +152,9 @@ class HostTranslator:
                 for each in objects
                 for name, service in each.external.items()
             }
-            ingress.read_for_controller([self._node(e, made) for e in objects], services, draft)
-            self._restrict(draft, host, objects)
+            nodes = [self._node(each, made) for each in objects]
+            ingress.read_for_controller(nodes, services, draft, partial(self._file_of, objects))
+            _restrict(draft, host)
             draft.finish(Path())
             self._take_notes(draft, made, objects)
             text = toml_text.written(draft, source="Kubernetes")
@@ -185,33 +189,21 @@ class HostTranslator:
         metadata = {**each.name._asdict(), "annotations": annotations}
         return node_of({"metadata": metadata, "spec": each.spec}, SourceLine(str(each.name), 1))
 
-    def _restrict(self, draft: Draft, host: str, objects: Sequence[HostIngress]) -> None:
-        """Reduce a draft to the routes of `host`, and lead these to the files of their Secrets."""
-        secrets = {Name(e.name.namespace, n): s for e in objects for n, s in e.secrets.items()}
-        for listener in draft.listeners:
-            if "client_ca" in listener.options.get("tls", {}):
-                raise RejectedError(
-                    "auth-tls-secret: a listener cannot ask only the clients of one host for"
-                    " certificates; serve this host by a listener of its own, with `client_ca`"
-                )
-            listener.options, listener.certificates = {"first_route_wins": True}, []
-            listener.waits_for = ""
-            listener.routes = [row for row in listener.routes if "host" in row.options or not host]
-            for row in listener.routes:
-                _check_options(row.options)
-                if (path := row.options.get("users_file")) is not None:
-                    row.options = {**row.options, "users_file": self._users(path, secrets)}
-        for pool in draft.pools.values():
-            _check_options(pool.options.get("tls", {}))
-
-    def _users(self, path: str, secrets: Mapping[Name, Object | None]) -> str:
-        match PurePath(path).parts:
-            case ("/", namespace, label, "auth") if (name := Name(namespace, label)) in secrets:
-                try:
-                    return str(self.files.users(name, secrets[name]))
-                except ValueError as error:
-                    raise RejectedError(f"auth-secret: {error}") from None
-        raise RejectedError("expected the name of a Secret with the users in `auth-secret`")
+    def _file_of(
+        self, objects: Sequence[HostIngress], namespace: str, name: str, key: str
+    ) -> PurePath:
+        """Return the file with the `key` of a Secret that an annotation names."""
+        if key != "auth":
+            raise RejectedError(
+                "auth-tls-secret: a listener cannot ask only the clients of one host for"
+                " certificates; serve this host by a listener of its own, with `client_ca`"
+            )
+        own = (each.secrets for each in objects if each.name.namespace == namespace)
+        secret = next((secrets[name] for secrets in own if name in secrets), None)
+        try:
+            return self.files.users(Name(namespace, name), secret)
+        except ValueError as error:
+            raise RejectedError(f"auth-secret: {error}") from None
 
     def _take_notes(self, draft: Draft, made: HostRoutes, objects: Sequence[HostIngress]) -> None:
         names = {str(each.name): each.name for each in objects}
@@ -275,7 +267,20 @@ def _renamed(route: RouteSettings, names: Mapping[PoolName, PoolName]) -> RouteS
     return route.model_copy(update=changes)
 
 
-def _check_options(options: Mapping[str, Any]) -> None:
+def _restrict(draft: Draft, host: str) -> None:
+    """Reduce a draft to the routes of `host`; what it says about listeners does not apply."""
+    for listener in draft.listeners:
+        _check_options(listener.options.get("tls", {}).keys() & {"client_ca"})
+        listener.options, listener.certificates = {"first_route_wins": True}, []
+        listener.waits_for = ""
+        listener.routes = [row for row in listener.routes if "host" in row.options or not host]
+        for row in listener.routes:
+            _check_options(row.options)
+    for pool in draft.pools.values():
+        _check_options(pool.options.get("tls", {}))
+
+
+def _check_options(options: Collection[str]) -> None:
     if own := sorted(_OF_THE_NODE.intersection(options)):
         raise RejectedError(f"would need `{own[0]}`, but an Ingress may use nothing of the node's")
 

@@ -7,8 +7,9 @@ Services to which they lead, and TLS. `ingress_annotations` adds what the annota
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import field, replace
+from functools import partial
 from pathlib import PurePath
 from typing import Final
 from urllib.parse import quote
@@ -133,19 +134,23 @@ def read(text: str, start: SourceLine, draft: Draft, *, secrets: PurePath) -> No
 
 
 def read_for_controller(
-    ingresses: Sequence[YamlNode], services: dict[tuple[str, str], YamlNode], draft: Draft
+    ingresses: Sequence[YamlNode],
+    services: dict[tuple[str, str], YamlNode],
+    draft: Draft,
+    file_of: Callable[[str, str, str], PurePath],
 ) -> None:
-    """Fill `draft` for a node that watches Kubernetes.
-
-    Pools discover the pods of their Service, and Secrets are the folders `/NAMESPACE/NAME`.
+    """Fill `draft` for a node that watches Kubernetes, so that pools discover pods.
 
     Args:
         services: the Services of the type ExternalName, by namespace and name.
+        file_of: returns the file for a namespace, the name of a Secret in it, and a key.
 
     Raises:
         UnreadableError: the objects have too many paths, or a snippet that nginx would refuse.
     """
-    _Reader(draft, services, PurePath("/"), is_watching=True).read(ingresses)
+    reader = _Reader(draft, services, SECRETS)
+    reader.is_watching, reader.file_of = True, file_of
+    reader.read(ingresses)
 
 
 def _objects(document: YamlNode) -> Iterator[YamlNode]:
@@ -166,14 +171,12 @@ def _name(each: YamlNode) -> tuple[str, str]:
 
 class _Reader:
     def __init__(
-        self,
-        draft: Draft,
-        services: dict[tuple[str, str], YamlNode],
-        secrets: PurePath,
-        *,
-        is_watching: bool = False,
+        self, draft: Draft, services: dict[tuple[str, str], YamlNode], secrets: PurePath
     ) -> None:
-        self.is_watching = is_watching
+        self.is_watching = False
+        self.file_of: Callable[[str, str, str], PurePath] = lambda namespace, name, key: (
+            secrets / label(name) / key
+        )
         self.draft = draft
         self.notes = draft.notes
         self.services = services
@@ -225,8 +228,7 @@ class _Reader:
     def _read_ingress(self, ingress: YamlNode, cloud: str) -> None:
         annotations, spec = ingress.at("metadata", "annotations"), ingress["spec"]
         namespace, name = _name(ingress)
-        secrets = self.secrets / namespace if self.is_watching else self.secrets
-        asked = ingress_annotations.read(annotations, self.notes, secrets)
+        asked = ingress_annotations.read(annotations, self.notes, partial(self.file_of, namespace))
         if asked.says("canary"):
             instead = "left out: add its Service to the pool of the main Ingress, with a `weight`"
             self.notes.add(ingress.place, f"the canary {name}", instead)

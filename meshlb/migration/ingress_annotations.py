@@ -5,14 +5,14 @@ Each annotation of this controller is carried over, makes no difference here, or
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import field
 from pathlib import PurePath
 from typing import Final
 from urllib.parse import quote
 
 from meshlb.migration import ingress_controllers
-from meshlb.migration.draft import REFUSED, label, parse_number
+from meshlb.migration.draft import REFUSED, parse_number
 from meshlb.migration.ingress_controllers import EVERYBODY, why_open
 from meshlb.migration.ingress_text import NginxLine, line
 from meshlb.migration.nginx_syntax import Files
@@ -22,6 +22,9 @@ from meshlb.migration.yaml_nodes import YamlNode
 from meshlb.records import dataclass
 
 PREFIXES: Final = ("nginx.ingress.kubernetes.io/", "ingress.kubernetes.io/")
+
+FileOfSecret = Callable[[str, str], PurePath]
+"""Returns the file with one key of a Secret, given the name of the Secret and the key."""
 
 LOGIN_PLACE: Final = "/_external-auth-"
 """The beginning of the locations that lead to login services, and that no client can request."""
@@ -126,11 +129,8 @@ class AnnotationDirectives:
         return any(each.text.startswith(("auth_", "deny ")) for each in self.location)
 
 
-def read(annotations: YamlNode, notes: Notes, secrets: PurePath) -> AnnotationDirectives:
-    """Return what `annotations` ask for, and add a note on each that has no counterpart.
-
-    `secrets` is the folder where Secrets are mounted.
-    """
+def read(annotations: YamlNode, notes: Notes, file_of: FileOfSecret) -> AnnotationDirectives:
+    """Return what `annotations` ask for, and add a note on each that has no counterpart."""
     asked = AnnotationDirectives()
     for key, value in annotations.items():
         prefix = next((prefix for prefix in PREFIXES if key.startswith(prefix)), None)
@@ -161,7 +161,7 @@ def read(annotations: YamlNode, notes: Notes, secrets: PurePath) -> AnnotationDi
             notes.add(value.place, name, why or "has no counterpart in meshlb", exposes=bool(why))
     if asked.says("enable-cors"):
         asked.location += _cors(asked, notes)
-    for each in _lines(asked, secrets):
+    for each in _lines(asked, file_of):
         part = asked.server if each.text.startswith("ssl_") else asked.location
         part.append(each)
     asked.location += _snippet(asked, "configuration-snippet", notes)
@@ -199,7 +199,7 @@ def _cors(asked: AnnotationDirectives, notes: Notes) -> Iterator[NginxLine]:
     yield asked.line("enable-cors", "if ($request_method = OPTIONS) { return 204; }")
 
 
-def _lines(asked: AnnotationDirectives, secrets: PurePath) -> Iterator[NginxLine]:
+def _lines(asked: AnnotationDirectives, file_of: FileOfSecret) -> Iterator[NginxLine]:
     """Yield the directives for networks, rates, logins, client certificates and redirects."""
     for name, rule in (
         ("denylist-source-range", "deny %s;"),
@@ -223,12 +223,12 @@ def _lines(asked: AnnotationDirectives, secrets: PurePath) -> Iterator[NginxLine
     if url := asked.text("auth-url"):
         yield from _login(asked, url)
     if asked.says("auth-type", "basic"):
-        file = secrets / label(asked.text("auth-secret").rpartition("/")[2]) / "auth"
+        file = file_of(asked.text("auth-secret").rpartition("/")[2], "auth")
         directives = "auth_basic %s; auth_basic_user_file %s;"
         yield asked.line("auth-type", directives, asked.text("auth-realm"), str(file))
     secret = asked.text("auth-tls-secret")
     if secret and (asked.text("auth-tls-verify-client") or "on") == "on":
-        file = secrets / label(secret.rpartition("/")[2]) / "ca.crt"
+        file = file_of(secret.rpartition("/")[2], "ca.crt")
         directives = "ssl_verify_client on; ssl_client_certificate %s;"
         yield asked.line("auth-tls-secret", directives, str(file))
     for name, status in (("temporal-redirect", "302"), ("permanent-redirect", "301")):

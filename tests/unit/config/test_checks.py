@@ -248,6 +248,17 @@ TABLES = """
     pubsub: cannot be combined with [redis]; move its options there, and remove [pubsub]
 [[pool.app.sticky]]; by = "cookie"; [[pool.app.sticky]]; by = "cookie"
     pool.app.sticky[1]: is never used: pool.app.sticky[0] has the same `by` and `name`
+[pool.b]; discover = "k8s:shop/app:80"; resolvers = ["10.0.0.2:53"]
+    pool.b.resolvers: has no effect on the pods of a Service; remove it
+[[listener]]; name = "b"; bind = "127.0.0.1:1"; ingress = true
+    listener[1].ingress: requires `ingress_class` in [kubernetes], such as "nginx"
+[kubernetes]; ingress_class = "nginx"
+    kubernetes.ingress_class: requires `node.data_dir`, where the node keeps certificates, and a
+    copy of the objects for when the API server is away
+[kubernetes]; namespaces = ["shop"]
+    kubernetes.namespaces: has no effect without `ingress_class`; remove it
+[kubernetes]; api = "https://127.0.0.1:6443"
+    kubernetes.token_file: required together with `api`
 """
 
 

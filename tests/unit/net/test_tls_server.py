@@ -234,3 +234,30 @@ def test_of_two_certificates_that_the_cluster_has_got_for_a_name_the_younger_one
     server = acme_tls(IssuedCertificates(pairs={ident: [pair, self_signed(["a.example"])]}), names)
     assert served_names(shown_to(server)[0]) == ["a.example"]
     assert {*served_names(shown_to(server, name="b.example")[0])} == {*names}
+
+
+def test_a_certificate_with_names_is_shown_only_for_these_also_after_a_reload(
+    authority: Authority,
+) -> None:
+    def server(before: ServerTls | None, **files: Files) -> ServerTls:
+        pairs = [
+            {"cert": str(each.cert), "key": str(each.key), "names": [f"{name}.example"]}
+            for name, each in files.items()
+        ]
+        given = TlsSettings(certificates=pairs)
+        return ServerTls(
+            given, listener="web", protocols=(), secrets=(SECRET,), now=float, before=before
+        )
+
+    def shown(to: ServerTls, name: str) -> list[str]:
+        return served_names(shown_to(to, name=name)[0])
+
+    a, b = authority.sign("a", names=("other.example",)), authority.sign("b.example")
+    first = server(None, a=a, b=b)
+    assert shown(first, "a.example") == ["other.example"]
+    assert shown(first, "other.example") == ["meshlb.invalid"]
+    authority.sign("a", names=("renewed.example",))  # In the same files.
+    second = server(first, a=a, b=b)
+    assert shown(second, "a.example") == ["renewed.example"]
+    assert shown(second, "b.example") == ["b.example"]
+    assert second._by_name.find("b.example") is first._by_name.find("b.example")

@@ -1,0 +1,164 @@
+"""The copy of objects, before a scripted API server that does what a real one rarely does."""
+
+import json
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+from urllib.parse import parse_qsl, urlsplit
+
+import trio
+
+from meshlb.config.schema import KubernetesSettings
+from meshlb.kubernetes.api import Api
+from meshlb.kubernetes.kinds import SECRETS, Name
+from meshlb.kubernetes.mirror import Mirror
+from tests.fakes.certificates import Authority
+from tests.runtime.proxy.rig import PATIENCE_S, eventually
+
+PLACE = SECRETS, "shop"
+
+
+def secret(name: str, value: str = "1", version: str = "1") -> dict[str, Any]:
+    metadata = {"namespace": "shop", "name": name, "resourceVersion": version}
+    return {"metadata": metadata, "data": {"auth": value, "other": "not kept"}}
+
+
+def page(*names: str, version: str = "1", more: str = "") -> dict[str, Any]:
+    metadata = {"resourceVersion": version, "continue": more}
+    return {"metadata": metadata, "items": [secret(name) for name in names]}
+
+
+class Request:
+    """A request that the test answers."""
+
+    def __init__(self, head: str, stream: trio.SSLStream) -> None:
+        self.head, self._stream, self.is_over = head, stream, trio.Event()
+        self.query = dict(parse_qsl(urlsplit(head.split()[1]).query))
+
+    async def send(self, *lines: Any, status: int = 200, ends: bool = True) -> None:
+        body = "".join(json.dumps(each, ensure_ascii=False) + "\n" for each in lines).encode()
+        await self._stream.send_all(b"HTTP/1.1 %d X\r\nConnection: close\r\n\r\n" % status)
+        for start in range(0, len(body), 50):
+            await self._stream.send_all(body[start : start + 50])
+        if ends:
+            self.is_over.set()
+
+
+class Server:
+    def __init__(self, folder: Path) -> None:
+        authority = Authority(folder)
+        files = authority.sign("localhost")
+        self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self._tls.load_cert_chain(files.cert, files.key)
+        self.folder, self.ca, self.token = folder, authority.ca, folder / "token"
+        self.token.write_text("first")
+        self._asked, self._requests = trio.open_memory_channel[Request](10)
+
+    async def serve(self, raw: trio.SocketStream) -> None:
+        with suppress(trio.BrokenResourceError):
+            async with trio.SSLStream(
+                raw, self._tls, server_side=True, https_compatible=True
+            ) as tls:
+                if head := await tls.receive_some():
+                    await self._asked.send(request := Request(head.decode(), tls))
+                    await request.is_over.wait()
+
+    async def next(self) -> Request:
+        return await self._requests.receive()
+
+    def mirror(self, *, path: str = "") -> Mirror:
+        options = {"api": self.url + path, "token_file": self.token, "ca_file": self.ca}
+        mirror = Mirror(Api(KubernetesSettings.model_construct(**options)), self.folder / "copy")
+        mirror.follow([PLACE])
+        return mirror
+
+
+@asynccontextmanager
+async def watching(folder: Path) -> AsyncIterator[tuple[Server, Mirror]]:
+    server = Server(folder)
+    with trio.fail_after(PATIENCE_S):
+        async with trio.open_nursery() as nursery:
+            listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
+            server.url = f"https://localhost:{listeners[0].socket.getsockname()[1]}"
+            nursery.start_soon(trio.serve_listeners, server.serve, listeners)
+            mirror = server.mirror()
+            nursery.start_soon(mirror.run)
+            yield server, mirror
+            nursery.cancel_scope.cancel()
+
+
+def held(mirror: Mirror) -> dict[str, str]:
+    return {name.name: kept["auth"] for name, kept in mirror.all(SECRETS)}
+
+
+async def test_a_list_applies_once_its_last_page_has_come(tmp_path: Path) -> None:
+    async with watching(tmp_path) as (server, mirror):
+        await (await server.next()).send(page("a", more="token"))
+        second = await server.next()
+        assert (second.query["continue"], held(mirror)) == ("token", {})
+        await second.send({"message": "the token is too old"}, status=410)
+        again = await server.next()
+        assert "continue" not in again.query
+        await again.send(page("b", more="token"))
+        await (await server.next()).send(page("c", version="7"))
+        assert (await server.next()).query["resourceVersion"] == "7"
+        assert (held(mirror), mirror.fault) == ({"b": "1", "c": "1"}, "")
+
+
+async def test_a_watch_goes_on_at_its_bookmark_and_lists_again_when_that_is_gone(
+    tmp_path: Path,
+) -> None:
+    async with watching(tmp_path) as (server, mirror):
+        await (await server.next()).send(page("a", "b"))
+        await (await server.next()).send(
+            {"type": "MODIFIED", "object": secret("a", "line\x85end", "2")},
+            {"type": "DELETED", "object": secret("b", version="3")},
+            {"type": "BOOKMARK", "object": {"metadata": {"resourceVersion": "9"}}},
+        )
+        resumed = await server.next()
+        assert (resumed.query["resourceVersion"], held(mirror)) == ("9", {"a": "line\x85end"})
+        await resumed.send({"type": "ERROR", "object": {"code": 410, "message": "too old"}})
+        listing = await server.next()
+        assert ("watch" in listing.query, mirror.fault) == (False, "")
+        await listing.send(page("c"))
+        await eventually(lambda: held(mirror) == {"c": "1"})
+
+
+async def test_errors_change_nothing_and_a_new_token_is_used_at_once(tmp_path: Path) -> None:
+    async with watching(tmp_path) as (server, mirror):
+        await (await server.next()).send(page("a"))
+        request = await server.next()
+        for status, answer, told in (
+            (200, {"no": "event"}, "expected a Kubernetes API"),
+            (
+                403,
+                {"message": "secrets is forbidden"},
+                "secrets is forbidden; add that to the role",
+            ),
+            (401, "<html>", "the token is invalid or has expired"),
+        ):
+            server.token.write_text(f"after-{status}")
+            await request.send(answer, status=status)
+            request = await server.next()
+            assert f"Bearer after-{status}" in request.head
+            assert told in mirror.fault
+            assert held(mirror) == {"a": "1"}
+        await request.send(page("a"))
+        await eventually(lambda: not mirror.fault)
+
+
+async def test_the_saved_copy_has_only_used_secrets_and_belongs_to_its_server(
+    tmp_path: Path,
+) -> None:
+    async with watching(tmp_path) as (server, mirror):
+        await (await server.next()).send(page("used", "unused"))
+        await mirror.wait_for([PLACE])
+        mirror.use_secrets({Name("shop", "used")})
+    (file,) = (tmp_path / "copy").iterdir()
+    assert (file.stat().st_mode & 0o777, b"not kept" in file.read_bytes()) == (0o600, False)
+    assert held(server.mirror()) == {"used": "1"}
+    assert held(server.mirror(path="/another")) == {}
+    file.write_bytes(file.read_bytes()[:-9])
+    assert held(server.mirror()) == {}

@@ -1,0 +1,305 @@
+"""What Ingress objects become: who answers a request, what is rejected, and the names of pools."""
+
+import base64
+import random
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from meshlb.config import parse
+from meshlb.config.schema import Settings
+from meshlb.kubernetes.hosts import HostTranslator
+from meshlb.kubernetes.ingresses import ClusterObjects, IngressTranslator
+from meshlb.kubernetes.kinds import INGRESSES, SECRETS, SERVICES, Name
+from meshlb.kubernetes.secret_files import SecretFiles
+from tests.fakes.certificates import Authority
+
+NODE = """
+node.data_dir = "state"
+kubernetes.ingress_class = "nginx"
+[[listener]]
+name = "http"
+bind = "127.0.0.1:8080"
+ingress = true
+{more}
+[[listener]]
+name = "https"
+bind = "127.0.0.1:8443"
+ingress = true
+tls = {{}}
+"""
+USER = b"ann:{SHA}qUqP5cyxm6YcTAhz05Hph5gvu9M="
+COOKIE = {"affinity": "cookie", "session-cookie-name": "route"}
+
+
+class Cluster:
+    """Objects as the API server sends them, each newer than the one before."""
+
+    def __init__(self, folder: Path, *, allows_snippets: bool = False) -> None:
+        self.folder, self.files = folder, SecretFiles(folder / "secrets")
+        self.objects = ClusterObjects({}, {}, {})
+        self.hosts = HostTranslator(self.files, allows_snippets, [7900])
+        self.translator = IngressTranslator(self.hosts)
+
+    def ingress(
+        self, name: str, places: str, says: dict[str, str] | None = None, **spec: Any
+    ) -> None:
+        """Add an object; `places` are words such as `shop.test/api=SERVICE`."""
+        rules = []
+        for place in places.split():
+            where, _, service = place.partition("=")
+            host, _, path = where.partition("/")
+            backend = {"service": {"name": service or "app", "port": {"number": 80}}}
+            paths = [{"path": f"/{path}", "pathType": "Prefix", "backend": backend}]
+            rules.append({**({"host": host} if host else {}), "http": {"paths": paths}})
+        notes = {f"nginx.ingress.kubernetes.io/{key}": text for key, text in (says or {}).items()}
+        created = f"2026-01-01T{len(self.objects.ingresses):08}"
+        whole = {
+            "metadata": {"uid": name, "creationTimestamp": created, "annotations": notes},
+            "spec": {"ingressClassName": "nginx", "rules": rules, **spec},
+        }
+        self.objects.ingresses[named(name)] = INGRESSES.reduce(whole)
+
+    def secret(self, name: str, content: dict[str, bytes]) -> None:
+        encoded = {key: base64.b64encode(value).decode() for key, value in content.items()}
+        self.objects.secrets[named(name)] = SECRETS.reduce({"data": encoded})
+
+    def certificate(self, name: str, host: str) -> None:
+        files = Authority(self.folder).sign(host)
+        self.secret(name, {"tls.crt": files.cert.read_bytes(), "tls.key": files.key.read_bytes()})
+
+    def settings(self, more: str = "") -> Settings:
+        self.routes, found = self.translator.translate(self.objects)
+        self.rejected = {str(name): why for name, why in found.rejected.items()}
+        self.notes = {str(name): " ".join(notes) for name, notes in found.notes.items()}
+        return self.routes.add_to(parse(NODE.format(more=more), directory=self.folder))
+
+    def table(self, listener: int = 0, more: str = "") -> list[str]:
+        """The routes in their order, such as `shop.test/api shop_app_80`."""
+        return [
+            f"{'https ' * bool(r.scheme)}{r.host or ''}{r.path or ''}"
+            f" {r.pool or r.refuse or r.redirect}"
+            for r in self.settings(more).listeners[listener].routes
+        ]
+
+
+def named(text: str) -> Name:
+    return Name(*text.split("/")) if "/" in text else Name("shop", text)
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Cluster:
+    return Cluster(tmp_path)
+
+
+def test_exact_hosts_come_before_wildcards_and_keep_their_own_paths(cluster: Cluster) -> None:
+    cluster.ingress("any", "/=any")
+    cluster.ingress("wild", "*.a.test/=wild")
+    cluster.ingress("root", "b.test/")
+    cluster.ingress("api", "b.test/api=api x.a.test/api=api")
+    assert cluster.table() == [
+        *("b.test/api shop_api_80", "b.test shop_app_80", "b.test 404"),
+        *("x.a.test/api shop_api_80", "x.a.test 404"),
+        *("*.a.test shop_wild_80", "*.a.test 404", " shop_any_80"),
+    ]
+
+
+def test_the_oldest_object_gets_a_path_and_the_other_one_a_note(cluster: Cluster) -> None:
+    cluster.ingress("z/old", "a.test/")
+    cluster.ingress("a/new", "a.test/")
+    assert cluster.table() == ["a.test z_app_80"]
+    assert cluster.notes == {"a/new": "path /: z/old already has this path; left out"}
+
+
+def test_no_other_object_changes_the_name_of_a_pool(cluster: Cluster) -> None:
+    cluster.ingress("other/first", "first.test/", COOKIE)
+    cluster.ingress("plain", "plain.test/")
+    cluster.ingress("by-user", "user.test/", {"upstream-hash-by": "$http_x_user"})
+    cluster.ingress("rpc", "rpc.test/", {"backend-protocol": "GRPCS"})
+    cluster.ingress("pages", "a.test/", COOKIE)
+    cluster.ingress("sockets", "a.test/ws", {**COOKIE, "proxy-read-timeout": "3600"})
+    pools = cluster.settings().pools
+    assert sorted(pools) == [
+        *("other_app_80_route", "shop_app_80", "shop_app_80_h2_tls"),
+        *("shop_app_80_route", "shop_app_80_x-user"),
+    ]
+    assert pools["shop_app_80_route"].response_timeout_s == 3_600
+    assert str(pools["shop_app_80_route"].discover) == "k8s:shop/app:80"
+    cluster.objects.ingresses.pop(named("pages"))
+    cluster.objects.ingresses.pop(named("plain"))
+    assert "a.test/ws shop_app_80_route" in cluster.table()
+
+
+def test_long_names_stay_apart(cluster: Cluster) -> None:
+    long = "n" * 63
+    cluster.ingress(f"{long}/a", f"a.test/={'s' * 62}a b.test/={'s' * 62}b")
+    names = list(cluster.settings().pools)
+    assert [len(name) for name in names] == [63, 63]
+
+
+@pytest.mark.parametrize(
+    ("says", "reason"),
+    [
+        ({"configuration-snippet": "deny all;"}, "set `kubernetes.allow_snippets`"),
+        ({"auth-type": "basic", "auth-secret": "absent"}, "there is no Secret shop/absent"),
+        ({"auth-type": "basic", "auth-secret": "other/users"}, "there is no Secret shop/users"),
+        ({"auth-type": "basic", "auth-secret": "../../etc/x"}, "there is no Secret shop/x"),
+        ({"auth-type": "basic", "auth-secret": "empty"}, "the Secret shop/empty has no `auth`"),
+        ({"auth-type": "basic", "auth-secret": "odd"}, "`auth` of the Secret shop/odd, line 1"),
+        ({"auth-type": "digest"}, "meshlb cannot enforce auth-type: digest"),
+        ({"auth-url": "http://localhost.:7900/v1/status"}, ""),
+        ({"auth-url": "http://login.test:7900/"}, "not one that the nodes use"),
+        (
+            {
+                "backend-protocol": "HTTPS",
+                "proxy-ssl-certificate": "/etc/meshlb/node.pem",
+                "proxy-ssl-certificate-key": "/etc/meshlb/node.key",
+            },
+            "may use nothing of the node's",
+        ),
+    ],
+)
+def test_a_rejected_object_closes_its_own_paths_and_no_others(
+    cluster: Cluster, says: dict[str, str], reason: str
+) -> None:
+    cluster.secret("other/users", {"auth": USER})
+    cluster.secret("empty", {})
+    cluster.secret("odd", {"auth": b"\xff\x00"})
+    cluster.ingress("faulty", "a.test/admin", says)
+    cluster.ingress("sound", "a.test/ b.test/")
+    assert cluster.table() == ["a.test/admin 503", "a.test shop_app_80", "b.test shop_app_80"]
+    assert list(cluster.rejected) == ["shop/faulty"]
+    assert reason in cluster.rejected["shop/faulty"]
+
+
+@pytest.mark.parametrize(
+    "says", [{"auth-tls-secret": "shop/ca"}, {"server-snippet": "location /x { deny all; }"}]
+)
+def test_a_restriction_of_a_whole_host_closes_the_whole_host(
+    cluster: Cluster, says: dict[str, str]
+) -> None:
+    cluster.ingress("sound", "a.test/ b.test/")
+    cluster.ingress("faulty", "a.test/admin", says)
+    assert cluster.table() == ["a.test/admin 503", "a.test 503", "b.test shop_app_80"]
+    assert "shop/faulty restricts access to all of a.test" in cluster.rejected["shop/sound"]
+
+
+def test_a_canary_takes_no_path_from_its_main_object(cluster: Cluster) -> None:
+    cluster.ingress("canary", "a.test/=new", {"canary": "true"})
+    cluster.ingress("main", "a.test/")
+    assert (cluster.table(), list(cluster.rejected)) == (["a.test shop_app_80"], ["shop/canary"])
+
+
+def test_snippets_are_translated_where_they_are_allowed(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, allows_snippets=True)
+    cluster.ingress("a", "a.test/", {"configuration-snippet": 'more_set_headers "X-A: b";'})
+    (route,) = cluster.settings().listeners[0].routes
+    assert route.headers.set_response == (("X-A", "b"),)
+
+
+def test_an_alias_never_takes_the_host_of_another_object(cluster: Cluster) -> None:
+    cluster.ingress("evil/a", "a.test/", {"server-alias": "b.test, c.test"})
+    cluster.ingress("b", "b.test/api")
+    assert cluster.table() == ["a.test evil_app_80", "b.test/api shop_app_80", "c.test evil_app_80"]
+
+
+def test_a_certificate_serves_only_the_hosts_that_its_object_names(cluster: Cluster) -> None:
+    cluster.certificate("evil/cert", "b.test")
+    cluster.ingress(
+        "evil/a", "a.test/", tls=[{"hosts": ["a.test", "b.test"], "secretName": "cert"}]
+    )
+    cluster.ingress("b", "b.test/", tls=[{"hosts": ["b.test"], "secretName": "cert"}])
+    cluster.ingress("c", "c.test/")
+    (pair,) = cluster.settings().listeners[1].tls.pairs
+    assert (pair.names, pair.cert.stat().st_mode & 0o777) == (("a.test",), 0o600)
+    assert "there is no Secret shop/cert" in cluster.notes["shop/b"]
+    assert cluster.table(0)[1:] == ["b.test https://{host}", "c.test shop_app_80"]
+    assert cluster.table(1)[1:] == ["b.test shop_app_80", "c.test shop_app_80"]
+    behind_proxy = cluster.table(0, 'trusted_proxies = ["10.0.0.1"]')
+    assert behind_proxy[:2] == ["https a.test evil_app_80", "a.test https://{host}"]
+
+
+def test_an_unusable_certificate_is_left_out_and_a_renewed_one_replaces_its_file(
+    cluster: Cluster,
+) -> None:
+    one, two = (Authority(cluster.folder).sign(name) for name in ("one", "two"))
+    cluster.secret("cert", {"tls.crt": one.cert.read_bytes(), "tls.key": two.key.read_bytes()})
+    cluster.ingress("a", "a.test/", tls=[{"secretName": "cert"}])
+    assert cluster.settings().listeners[1].tls.pairs == ()
+    assert "expected a certificate and its key in the Secret shop/cert" in cluster.notes["shop/a"]
+    cluster.certificate("cert", "a.test")
+    (pair,) = cluster.settings().listeners[1].tls.pairs
+    (cluster.folder / "secrets/notes.txt").touch()
+    cluster.files.keep_only(cluster.routes.files)
+    assert {path.name for path in pair.cert.parent.iterdir()} == {pair.cert.name, "notes.txt"}
+
+
+def test_users_come_from_the_secret_in_the_namespace_of_the_object(cluster: Cluster) -> None:
+    cluster.secret("users", {"auth": USER})
+    cluster.secret("other/users", {"auth": USER.replace(b"ann", b"bob")})
+    for name, place in (("a", "a.test/a"), ("other/b", "a.test/b")):
+        cluster.ingress(name, place, {"auth-type": "basic", "auth-secret": "users"})
+    routes = cluster.settings().listeners[0].routes
+    assert {r.path: r.users_file.read_bytes()[:3] for r in routes} == {"/a": b"ann", "/b": b"bob"}
+
+
+def test_an_external_name_is_looked_up_in_dns(cluster: Cluster) -> None:
+    spec = {"type": "ExternalName", "externalName": "db.example."}
+    cluster.objects.external[named("app")] = SERVICES.reduce({"spec": spec})
+    cluster.ingress("a", "a.test/")
+    assert [str(each.discover) for each in cluster.settings().pools.values()] == [
+        "dns:db.example:80"
+    ]
+
+
+def test_the_file_comes_first_with_its_routes_fields_and_pools(cluster: Cluster) -> None:
+    cluster.ingress("a", "a.test/")
+    settings = cluster.settings("""first_route_wins = true
+routes = [{ path = "/metrics", refuse = 403 }]
+headers = { set_request = { x-real-ip = "hidden" }, remove_response = ["Server"] }
+[pool.shop_app_80]
+discover = "k8s:shop/app:80"
+sticky = [{ by = "query", name = "id" }]""")
+    plain, secure = settings.listeners
+    assert [route.path for route in plain.routes] == ["/metrics", None]
+    assert dict(plain.headers.set_request) == {
+        "x-real-ip": "hidden",
+        "X-Request-ID": "{request_id}",
+    }
+    assert (plain.headers.default_response, plain.headers.set_response) == ((), ())
+    assert "Strict-Transport-Security" in dict(secure.headers.set_response)
+    assert settings.pools["shop_app_80"].sticky
+
+
+def test_only_the_host_that_has_changed_is_translated_again(cluster: Cluster) -> None:
+    cluster.ingress("a", "a.test/ b.test/")
+    before = cluster.settings().listeners[0].routes
+    cluster.ingress("c", "b.test/c")
+    after = cluster.settings().listeners[0].routes
+    assert (after[0] is before[0], after[-1] is before[-1]) == (True, False)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_no_text_in_an_object_reaches_beyond_its_host(cluster: Cluster, seed: int) -> None:
+    draw = random.Random(seed)
+    pieces = [*"\"';{}$#\\\n%*/(|é\x85\0 ", "$1", "true", "cookie", "http://a", "${HOME}", "9" * 30]
+    names = """affinity app-root auth-url auth-signin auth-response-headers backend-protocol
+        cors-allow-origin enable-cors limit-rps load-balance permanent-redirect proxy-body-size
+        proxy-read-timeout proxy-pass rewrite-target session-cookie-name session-cookie-max-age
+        upstream-hash-by upstream-vhost use-regex whitelist-source-range"""
+
+    def text() -> str:
+        return "".join(draw.choices(pieces, k=draw.randint(1, 4)))
+
+    cluster.ingress("sound", "sound.test/")
+    for number in range(40):
+        path = "".join(text().replace("=", "").split())
+        cluster.ingress(
+            f"i{number}",
+            f"h{number}.test/{path}",
+            {n: text() for n in draw.sample(names.split(), 3)},
+        )
+    table = cluster.table()
+    assert [row for row in table if not row.startswith("h")] == ["sound.test shop_app_80"]
+    assert [why for why in cluster.rejected.values() if "a bug" in why] == []

@@ -1,0 +1,140 @@
+"""Which pods are the backends of a pool, by the conditions in EndpointSlices."""
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from meshlb.config.value_kinds import ServicePort
+from meshlb.kubernetes.api import ApiError
+from meshlb.kubernetes.kinds import SERVICES, SLICES, Name
+from meshlb.kubernetes.mirror import Mirror
+from meshlb.kubernetes.pods import ServicePods
+from meshlb.model import BackendName
+from meshlb.upstream.unknown_backends import UnknownBackend
+from tests.unit.upstream.test_service_discovery import APP, Scene
+
+READY = {"ready": True, "serving": True}
+ENDING = {"ready": False, "serving": True, "terminating": True}
+NOT_READY = {"ready": False, "serving": False}
+PORTS = [
+    {"name": "dns", "port": 80, "protocol": "UDP"},
+    {"name": "http", "port": 80, "protocol": "TCP"},
+]
+
+
+def slice_of(pods: dict[str, dict[str, bool]], family: str = "IPv4") -> dict[str, Any]:
+    prefix = "10.0.0." if family == "IPv4" else "fd00::"
+    return {
+        "metadata": {"labels": {"kubernetes.io/service-name": "app"}},
+        "addressType": family,
+        "ports": [{"name": "http", "port": 8080}, {"name": "dns", "port": 53}],
+        "endpoints": [
+            {
+                "addresses": [f"{prefix}{ord(name)}"],
+                "targetRef": {"name": name},
+                "conditions": state,
+            }
+            for name, state in pods.items()
+        ],
+    }
+
+
+class PodScene(Scene):
+    """A pool of pods; the test plays the watch, and the API server's answer to a list."""
+
+    url = "https://api.test"
+
+    def __init__(self, port: str = "80") -> None:
+        super().__init__(ServicePort("shop", "app", port))
+        self.mirror = Mirror(self, None)
+        self.pods = ServicePods(self.mirror)
+        self.discoverer.open_pods = lambda: self.pods
+        self.newest: dict[str, dict[str, bool]] | None = {}
+
+    async def list(self, path: str, query: object, take: Callable[[Any], None]) -> None:
+        await trio.lowlevel.checkpoint()
+        if self.newest is None:
+            raise ApiError("away")
+        take(slice_of(self.newest))
+
+    async def start(self, nursery: trio.Nursery) -> None:
+        await nursery.start(self.discoverer.run)
+        self.discoverer.follow([self.pool])
+        service = {Name("shop", "app"): SERVICES.reduce({"spec": {"ports": PORTS}})}
+        self.mirror._take_list(self.mirror.covering(SERVICES, "shop"), service, time.time())
+
+    async def hear(self, *slices: dict[str, Any]) -> None:
+        listed = {Name("shop", f"app-{n}"): SLICES.reduce(each) for n, each in enumerate(slices)}
+        self.mirror._take_list(self.mirror.covering(SLICES, "shop"), listed, time.time())
+        self.discoverer.update_pods(await self.pods.changed())
+
+
+@pytest.fixture
+async def scene(nursery: trio.Nursery) -> PodScene:
+    made = PodScene()
+    await made.start(nursery)
+    return made
+
+
+async def test_a_terminating_pod_keeps_its_sessions_for_as_long_as_it_serves(
+    scene: PodScene, autojump_clock: MockClock
+) -> None:
+    await scene.hear(slice_of({"a": ENDING, "b": READY, "c": NOT_READY, "d": {}}))
+    await trio.sleep(24 * 3_600)
+    assert (scene.open, scene.held) == (["b", "d"], ["a", "b", "d"])
+    assert str(scene.backend("a").address) == "10.0.0.97:8080"
+    await scene.hear(slice_of({"a": {**ENDING, "serving": False}, "b": READY}))
+    assert scene.held == ["b"]
+
+
+async def test_terminating_pods_get_new_sessions_only_while_there_are_no_others(
+    scene: PodScene,
+) -> None:
+    await scene.hear(slice_of({"a": ENDING, "b": NOT_READY}))
+    assert scene.open == ["a"]
+    await scene.hear(slice_of({"a": ENDING, "b": READY}))
+    assert (scene.open, scene.held) == (["b"], ["a", "b"])
+
+
+async def test_a_pod_in_several_slices_is_one_backend(scene: PodScene) -> None:
+    six = slice_of({"a": READY}, "IPv6")
+    await scene.hear(six, slice_of({"a": READY}), slice_of({"a": READY, "b": READY}))
+    assert [str(each.address) for each in scene.pool.backends.values()] == [
+        *("10.0.0.97:8080", "10.0.0.98:8080")
+    ]
+    await scene.hear(six)
+    assert str(scene.backend("a").address) == "[fd00::97]:8080"
+
+
+async def test_a_wrong_port_is_explained(nursery: trio.Nursery) -> None:
+    scene = PodScene("8080")
+    await scene.start(nursery)
+    await scene.hear(slice_of({"a": READY}))
+    fault = scene.discoverer.of(APP).fault
+    assert (scene.held, fault) == (
+        [],
+        "the Service shop/app has no port 8080; it has: http 80, dns 80",
+    )
+
+
+@pytest.mark.parametrize(
+    ("newest", "outcome"),
+    [({"a": READY, "n": READY}, "n"), ({"a": READY}, None), (None, "unknown")],
+)
+async def test_a_pin_to_a_pod_that_the_watch_has_not_brought_moves_only_if_the_pod_is_gone(
+    scene: PodScene, autojump_clock: MockClock, newest: Any, outcome: str | None
+) -> None:
+    await scene.hear(slice_of({"a": READY}))
+    scene.newest, made_at = newest, trio.current_time()
+    unknown = scene.pool.find(BackendName("n"), made_at)
+    await trio.sleep(0.5)
+    if outcome == "n":
+        assert not unknown.decided.is_set()
+        await scene.hear(slice_of(newest))
+    await unknown.decided.wait()
+    found = scene.pool.find(BackendName("n"), made_at)
+    assert ("unknown" if isinstance(found, UnknownBackend) else found and found.name) == outcome
