@@ -50,6 +50,10 @@ UNMIRRORED = {
     "meshlb/core/affinity/table.py": "only declares a protocol",
     "meshlb/core/consensus/electorate.py": "tests/sim/values, which breaks its rules on purpose",
     "meshlb/core/sticky/pin.py": "one name",
+    "meshlb/kubernetes/controller.py": "tests/peers, with a real API server",
+    "meshlb/kubernetes/reports.py": "tests/peers, with a real API server",
+    "meshlb/node/kubernetes.py": "tests/peers, with a real API server",
+    "meshlb/upstream/pod_listing.py": "tests/unit/kubernetes/test_pods.py",
     "meshlb/net/datagrams.py": "tests/runtime/proxy/test_udp.py",
     "meshlb/proxy/begun_exchange.py": "only declares what the fast path hands to Python",
     "meshlb/proxy/lingering.py": "tests/runtime/workers/test_earlier_process.py",
@@ -57,7 +61,10 @@ UNMIRRORED = {
     "meshlb/__main__.py": "tests/peers runs nodes through it",
     **{
         f"meshlb/config/schema/{name}.py": "tests/unit/config/test_loader.py reads whole files"
-        for name in ("auth", "cluster", "listener", "node", "pool", "redis", "route", "table")
+        for name in (
+            *("auth", "cluster", "kubernetes", "listener", "node"),
+            *("pool", "redis", "route", "table"),
+        )
     },
     **{
         f"meshlb/migration/{name}.py": "tests/unit/migration/test_published.py reads whole files"

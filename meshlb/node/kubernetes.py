@@ -105,6 +105,11 @@ class NodeKubernetes:
         return ("" if self.mirror is None else self.mirror.fault) or own
 
     @property
+    def rejected_count(self) -> int:
+        """The number of Ingress objects that are not served."""
+        return 0 if self.controller is None else len(self.controller.findings.rejected)
+
+    @property
     def lacks(self) -> str:
         """Why the node cannot accept clients yet; empty if that is not because of Kubernetes."""
         if self.controller is None or self.controller.applied.is_set():

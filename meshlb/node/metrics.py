@@ -33,6 +33,9 @@ gauge meshlb_config_reload_successful: 0 if the last reload failed, so that the 
   configuration is still in force; otherwise 1.
 gauge meshlb_config_pushed_in_force: 0 if the node's configuration differs from the one that was
   pushed last; otherwise 1.
+gauge meshlb_kubernetes_current: 0 while pods or routes from Kubernetes may be outdated, for
+  instance because the API server is away; otherwise 1.
+gauge meshlb_ingresses_rejected: Ingress objects that are not served; `meshlb status` says why.
 gauge meshlb_limit_reached{limit, where}: 1 for each limit that the node has reached. The log and
   `meshlb status` report these too.
 gauge meshlb_upgrade_successful: 0 if the last upgrade failed, so that the old process is still
@@ -244,6 +247,8 @@ def _of_program(node: "Node") -> dict[str, Numbers]:
         "meshlb_reloads": {"done": node.reloader.succeeded, "failed": node.reloader.failed},
         "meshlb_config_reload_successful": node.reloader.last_failure is None,
         "meshlb_config_pushed_in_force": node.pushing is None or node.pushing.is_in_force,
+        "meshlb_kubernetes_current": not node.parts.kubernetes.fault,
+        "meshlb_ingresses_rejected": node.parts.kubernetes.rejected_count,
         "meshlb_upgrade_successful": node.parts.upgrader.failed_at is None,
         "meshlb_loop_lag_seconds": node.mesh.counters.loop_lag_s,
         "meshlb_loop_lag_max_seconds": node.mesh.counters.loop_lag_s_max,

@@ -15,6 +15,7 @@ import trio
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.options import ClusterOptions
 from meshlb.config import Settings
+from meshlb.config.advice import shown_certificates
 from meshlb.config.certificate_dates import utc_now
 from meshlb.config.changes import Difference, differences
 from meshlb.errors import ConfigError, ListenError
@@ -177,8 +178,11 @@ class Reloader:
             if self._serving.is_paused:  # The next membership, if there is one, applies them.
                 change.close()
                 return
+            shown = shown_certificates(self._serving.plane.settings)
             self._commit(change)
             await self._serving.caught_up()
+            if shown != shown_certificates(change.settings):
+                self.dates = await trio.to_thread.run_sync(CertificateDates, change.settings)
 
     def _commit(self, change: PreparedChange) -> tuple[str, ...]:
         """Apply a change; return the overrides that keep clients away from its new backends."""
@@ -249,7 +253,7 @@ class Reloader:
         changes = [*map(str, found), *self.overrides_met]
         log.info("configuration reloaded", changes=changes)
         advise(settings)
-        self.dates = await trio.to_thread.run_sync(CertificateDates, settings)
+        self.dates = await trio.to_thread.run_sync(CertificateDates, change.settings)
         self.dates.warn(utc_now())
         return found
 

@@ -192,22 +192,25 @@ class Node:
         ports = partial(client_ports, self.serving, self.pubsub)
         self.lost_clients = LostClients(self.mesh, self.addresses, ports)
         self._may_listen, self._leaving, self._ends = trio.Event(), trio.Event(), trio.Event()
-        self.reloader = Reloader(
-            parts.config.load,
-            settings,
-            mesh=self.mesh,
-            serving=self.serving,
-            apply=self._apply,
-            complete=parts.kubernetes.complete,
-        )
-        self.reloader.on_change = self._follow_settings
-        self.reloader.loaded_at = parts.loaded_at
+        self.reloader = self._new_reloader()
         self.names = self._new_names()
         self.pushing = self._new_pushing(values)
         self.serves = trio.Event()
         self._has_all = trio.Event()
         """Set once the previous process, if there was one, has handed everything over."""
         self._has_all.set()
+
+    def _new_reloader(self) -> Reloader:
+        reloader = Reloader(
+            self.parts.config.load,
+            self.settings,
+            mesh=self.mesh,
+            serving=self.serving,
+            apply=self._apply,
+            complete=self.parts.kubernetes.complete,
+        )
+        reloader.on_change, reloader.loaded_at = self._follow_settings, self.parts.loaded_at
+        return reloader
 
     def _new_tags(self) -> tuple[Tag, Tag]:
         """Return this node's own tags: its release and its zone."""
