@@ -326,7 +326,10 @@ class FakeNode:
             reloader=SimpleNamespace(
                 succeeded=2, failed=1, last_failure=None, dates=SimpleNamespace(ends={})
             ),
-            parts=SimpleNamespace(upgrader=SimpleNamespace(failed_at=None)),
+            parts=SimpleNamespace(
+                upgrader=SimpleNamespace(failed_at=None),
+                kubernetes=SimpleNamespace(fault="", rejected_count=0),
+            ),
             store=SimpleNamespace(
                 counts=lambda: {(POOL, "s1"): 1}, degraded=None, unwritten=0, forgotten=0
             ),
