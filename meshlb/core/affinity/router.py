@@ -615,7 +615,8 @@ class Router(Generic[B]):
             unknown = self._find_unknown(pin.backend, pinned_at(pin, came))
             if unknown is not None and unknown.takes_pinned:
                 return Decision(unknown, rule, key, pin)
-        return self._claim(rule, key, moved_from=pin.backend, epoch=pin.epoch)
+        moved_to = self._backends.get(came.backend) if came and came.epoch > pin.epoch else None
+        return self._claim(rule, key, moved_from=pin.backend, epoch=pin.epoch, preferred=moved_to)
 
     def _claim(
         self,

@@ -29,7 +29,6 @@ from meshlb.core.pins.pin import (
     Proposal,
     claim_from_proposal,
     pin_from_record,
-    proposal_from_pin,
 )
 from meshlb.core.pins.replica import Fallback, Replica
 from meshlb.core.pins.slots import PATIENCE_BUSY_S, RETRY_S, LocalNode
@@ -161,6 +160,8 @@ class Claimer:
             # The answerer serves its clients by a local pin, which does not belong in the table. A
             # provisional pin that does belong there comes with the answerer's delta.
             pin = self._replica.pin_locally(key, pin, now)
+            if attempt.waiting:
+                self._fallback.add_move(attempt.proposal, pin, now)
         self._finish(attempt, pin, now, is_made=answer.verdict is Verdict.DONE)
 
     def pin_changed(self, key: SessionKey, now: float) -> None:
@@ -175,6 +176,7 @@ class Claimer:
 
     def view_changed(self, now: float) -> None:
         """Ask the new primary of each key whose primary has changed."""
+        self._fallback.hasten_moves(now)
         for attempt in list(self._attempts.values()):
             if self._node.slots.holders(attempt.proposal.key)[0] != attempt.primary:
                 self._ask(attempt, now)
@@ -188,6 +190,7 @@ class Claimer:
 
     def peer_caught_up(self, peer: NodeName, now: float) -> None:
         """Send the claims to `peer` again, because those on an earlier stream may be lost."""
+        self._fallback.hasten_moves(now)
         for attempt in list(self._attempts.values()):
             if attempt.primary == peer:
                 self._ask(attempt, now)
@@ -208,9 +211,9 @@ class Claimer:
                 self._hedge(attempt, now)
             else:
                 self._ask(attempt, now)
-        for key, pin in self._fallback.due(now):
-            if key not in self._attempts and len(self._attempts) < ATTEMPTS_MAX:
-                self._open(proposal_from_pin(key, pin, now=now), [], now)
+        for proposal in self._fallback.due(now):
+            if proposal.key not in self._attempts and len(self._attempts) < ATTEMPTS_MAX:
+                self._open(proposal, [], now)
 
     # End of an attempt -------------------------------------------------------------------
 
@@ -245,6 +248,7 @@ class Claimer:
         if not waiting:
             return  # the pin stays provisional and is claimed again later
         pin = self._fallback.pin_alone(proposal, self._node.name, now)
+        self._fallback.add_move(proposal, pin, now)
         for token, _ in waiting:
             self._done(token, pin)
 

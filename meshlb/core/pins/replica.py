@@ -21,6 +21,8 @@ Spec: protocol/spec/pins.md, "Merge" and "Without agreement".
 """
 
 from collections import OrderedDict
+from collections.abc import Iterator
+from dataclasses import replace
 from typing import Protocol
 
 from meshlb.core.pins.pin import (
@@ -33,6 +35,7 @@ from meshlb.core.pins.pin import (
     merge,
     new_pin,
     pin_from_record,
+    proposal_from_pin,
     renewed,
     same_pin,
     tombstone,
@@ -242,6 +245,10 @@ PROVISIONAL_MAX = 65_536
 """The maximum number of provisional pins remembered. Beyond that, the oldest stays provisional
 until it expires or another node claims its key."""
 
+MOVE_S_MAX = 60.0
+"""How long a node seeks agreement on a move that it has served by a local pin. Even a slow cluster
+has replaced a dead primary by then."""
+
 
 class Fallback:
     """The pins that this node makes without agreement, until they are agreed on."""
@@ -251,6 +258,8 @@ class Fallback:
         self._replica = replica
         self._provisional: OrderedDict[SessionKey, int] = OrderedDict()
         """How often each provisional pin has been looked at."""
+        self._moves: OrderedDict[SessionKey, tuple[Proposal, float]] = OrderedDict()
+        """The moves that only local pins have made so far, and until when each is claimed again."""
         self._confirm_at: float | None = None
 
     def pin_alone(self, proposal: Proposal, claimer: NodeName, now: float) -> Pin:
@@ -300,17 +309,43 @@ class Fallback:
         if self._confirm_at is None:
             self._confirm_at = now + CONFIRM_EVERY_S
 
+    def add_move(self, proposal: Proposal, local: Pin, now: float) -> None:
+        """Remember to seek agreement on the move that a client has made by the pin `local`.
+
+        Otherwise its session would move a second time, to any backend, once that pin has ended.
+        """
+        stored = self._replica.stored(proposal.key)
+        if not self._node.quorate or stored is None or not stored.is_live(now):
+            return
+        if local.epoch > stored.epoch:
+            move = replace(
+                proposal,
+                backend=local.backend,
+                moved_from=stored.backend,
+                moved_from_epoch=stored.epoch,
+            )
+            if len(self._moves) >= PROVISIONAL_MAX:
+                self._moves.popitem(last=False)
+            self._moves[proposal.key] = move, now + MOVE_S_MAX
+            if self._confirm_at is None:
+                self._confirm_at = now + CONFIRM_EVERY_S
+
+    def hasten_moves(self, now: float) -> None:
+        """Claim the moves at once, before another node proposes other backends for them."""
+        if self._moves:
+            self._confirm_at = now
+
     def next_deadline(self) -> float | None:
         return self._confirm_at
 
-    def due(self, now: float) -> list[tuple[SessionKey, Pin]]:
-        """Return the provisional pins to claim now.
+    def due(self, now: float) -> list[Proposal]:
+        """Return the provisional pins and the moves to claim now.
 
-        Each pin is returned again later until it is agreed on or gone.
+        Each is returned again later until it is agreed on or gone.
         """
         if self._confirm_at is None or self._confirm_at > now:
             return []
-        again: list[tuple[SessionKey, Pin]] = []
+        again: list[Proposal] = []
         for _ in range(min(CONFIRM_LOOKS_MAX, len(self._provisional))):
             if len(again) >= CONFIRM_BATCH_MAX:
                 break
@@ -319,9 +354,19 @@ class Fallback:
             if pin is not None and pin.is_live(now) and pin.rank is Rank.PROVISIONAL:
                 self._provisional[key] = looks + 1
                 if looks >= CONFIRM_FOR_OTHERS_LOOKS or self._is_mine(key, pin):
-                    again.append((key, pin))
-        self._confirm_at = now + CONFIRM_EVERY_S if self._provisional else None
+                    again.append(proposal_from_pin(key, pin, now=now))
+        again += self._due_moves(now)
+        self._confirm_at = now + CONFIRM_EVERY_S if self._provisional or self._moves else None
         return again
+
+    def _due_moves(self, now: float) -> Iterator[Proposal]:
+        for _ in range(min(CONFIRM_LOOKS_MAX, len(self._moves))):
+            key, (move, until) = self._moves.popitem(last=False)
+            pin = self._replica.stored(key)
+            is_open = pin is not None and pin.is_live(now) and move.rejects(pin)
+            if is_open and self._node.quorate and now < until:
+                self._moves[key] = move, until
+                yield move
 
     def _is_mine(self, key: SessionKey, pin: Pin) -> bool:
         """Return whether this node confirms `pin`, as its maker or as the key's primary."""

@@ -502,6 +502,15 @@ def test_only_rules_that_begin_with_a_cookie_let_the_fast_path_follow_cookies():
     ]
 
 
+def test_a_move_that_only_the_cookie_knows_of_is_proposed_again_with_the_same_backend():
+    world = World(COOKIE)
+    first = world.ask()
+    world.backends["s1"].takes_pinned = world.backends["s1"].takes_new = False
+    moved = world.settled(world.ask(cookie_field(first)), pin_of("s3", epoch=1))
+    world.table.pins[first.key] = pin_of("s1")  # The move was a local pin, which has ended.
+    assert {world.ask(cookie_field(moved)).proposal.backend for _ in range(3)} == {"s3"}
+
+
 def test_a_session_that_has_to_move_keeps_the_date_at_which_it_began():
     world = World(COOKIE)
     first = world.ask()

@@ -38,8 +38,8 @@ class World:
 def test_a_round_claims_a_bounded_number_again_and_the_next_one_goes_on() -> None:
     world = World()
     world.add_provisional(CONFIRM_BATCH_MAX + 10, claimer=ME)
-    first = {key for key, _ in world.fallback.due(NOW + CONFIRM_EVERY_S)}
-    second = {key for key, _ in world.fallback.due(NOW + 2 * CONFIRM_EVERY_S)}
+    first = {each.key for each in world.fallback.due(NOW + CONFIRM_EVERY_S)}
+    second = {each.key for each in world.fallback.due(NOW + 2 * CONFIRM_EVERY_S)}
     assert len(first) == len(second) == CONFIRM_BATCH_MAX
     assert len(first | second) == CONFIRM_BATCH_MAX + 10
 
