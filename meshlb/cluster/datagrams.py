@@ -27,6 +27,7 @@ from typing import Final
 import structlog
 import trio
 
+from meshlb.bounded import keep_newest
 from meshlb.core.membership.majority import FIRST_QUESTION
 from meshlb.counters import MeshCounters
 from meshlb.errors import ListenError, WireError
@@ -106,9 +107,7 @@ class DatagramPort:
 
     def _send_batch(self, to: Address, batch: list[bytes]) -> None:
         plain = join(batch)
-        if to not in self._latest and len(self._latest) >= REPLAY_SENDERS_MAX:
-            del self._latest[next(iter(self._latest))]
-        self._latest[to] = plain
+        keep_newest(self._latest, to, plain, REPLAY_SENDERS_MAX)
         self._send_plain(to, plain)
 
     def _send_plain(self, to: Address, plain: bytes) -> None:
@@ -185,9 +184,8 @@ class DatagramPort:
         """Ask for proof, with one datagram for each received, so that this node floods nobody."""
         who = (opened.sender, opened.boot_id)
         if who not in self._nonces:
-            if len(self._nonces) >= REPLAY_SENDERS_MAX:
-                del self._nonces[next(iter(self._nonces))]
-            self._nonces[who] = int.from_bytes(secrets.token_bytes(NONCE_BYTES), "big")
+            nonce = int.from_bytes(secrets.token_bytes(NONCE_BYTES), "big")
+            keep_newest(self._nonces, who, nonce, REPLAY_SENDERS_MAX)
         self._send_plain(source, encode([Challenge(self._nonces[who])]))
 
     def _repeat(self, to: Address) -> None:

@@ -38,6 +38,7 @@ from typing import Final
 
 import structlog
 
+from meshlb.bounded import keep_newest
 from meshlb.cluster.commit_loop import CommitLoop
 from meshlb.cluster.seeds import JoinAttempts
 from meshlb.core.membership.members import Member
@@ -359,10 +360,7 @@ class SyncedPeers:
     def closed(self, peer: NodeName, boot_id: BootId, *, are_synced: bool) -> None:
         """Note that the stream to `peer` has closed; `are_synced` if both are live and in sync."""
         if are_synced and peer not in self._uncompared:
-            self._met.pop(peer, None)
-            if len(self._met) >= LIVES_MAX:
-                del self._met[next(iter(self._met))]
-            self._met[peer] = boot_id
+            keep_newest(self._met, peer, boot_id, LIVES_MAX)
         self._unheard.discard(peer)
         self._uncompared.discard(peer)
         self._commit_loop.closed(peer)

@@ -27,6 +27,7 @@ from typing import Final, Protocol, TypeVar
 import structlog
 import trio
 
+from meshlb.bounded import keep_newest
 from meshlb.cluster.link import CloseReason, Link, SocketLink, StreamLink
 from meshlb.cluster.link_handshake import READ_BYTES, Greeted, HandshakeChannel, Judge
 from meshlb.cluster.secrets import ClusterKeys
@@ -565,9 +566,7 @@ class RefusalLog:
         self._counters.refused_by_peers[reason.value] += 1
         if reason not in _MEANING or self._told.get(address) is reason:
             return
-        if len(self._told) >= REFUSING_ADDRESSES_MAX:
-            del self._told[next(iter(self._told))]
-        self._told[address] = reason
+        keep_newest(self._told, address, reason, REFUSING_ADDRESSES_MAX)
         _log.error(
             "a member refused this node; retrying",
             member=str(address),

@@ -14,6 +14,7 @@ from typing import Final
 
 import structlog
 
+from meshlb.bounded import keep_newest
 from meshlb.core.keyring import KeyBook
 from meshlb.errors import KeyCommandError, StoreError
 from meshlb.model import ClusterSecret, HashKey, KeyId, NodeName
@@ -106,10 +107,7 @@ class ClusterKeys:
 
     def receive(self, peer: NodeName, state: KeyringState) -> None:
         """Handle the state of a peer: the secrets that it holds, and the commands that it knows."""
-        self._reports.pop(peer, None)
-        if len(self._reports) >= PEERS_MAX:
-            del self._reports[next(iter(self._reports))]
-        self._reports[peer] = state
+        keep_newest(self._reports, peer, state, PEERS_MAX)
         self._adopt(self._book.merge(state), f"update from {peer}")
 
     def serve(self) -> None:

@@ -101,7 +101,7 @@ class MemberTable:
     def supersedes(self, key: SessionKey, epoch: int) -> bool:
         """Return whether a pin or tombstone of `key` takes precedence over a cookie of `epoch`."""
         known = self._replica.stored(key)
-        return known is not None and known.expires_at > self._now() and known.epoch >= epoch
+        return known is not None and known.has_reached(epoch, self._now())
 
     def _refused(self, reason: str) -> NoQuorumError:
         self._pins.counters.sessions_refused += 1

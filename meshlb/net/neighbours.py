@@ -21,6 +21,8 @@ from typing import Final, NamedTuple
 
 import trio
 
+from meshlb.bounded import keep_newest
+
 ANSWER_S: Final = 1.0
 """How long neighbours have to answer when nobody waits for the result."""
 
@@ -230,10 +232,7 @@ class Neighbours:
             except BlockingIOError:
                 break
             if sender:
-                heard.pop(sender, None)
-                heard[sender] = None
-        while len(heard) > HEARD_MAX:
-            del heard[next(iter(heard))]
+                keep_newest(heard, sender, None, HEARD_MAX)
 
 
 class _Listener(NamedTuple):

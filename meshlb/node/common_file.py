@@ -20,6 +20,7 @@ import structlog
 import trio
 from trio.to_thread import run_sync as in_thread
 
+from meshlb.bounded import cache_key, keep_newest
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.values import OWN_KEYS, ReplicatedValues
 from meshlb.config.drafts import DraftPath, Drafts, NewFile
@@ -287,9 +288,7 @@ class CommonFile:
 
     def _receive_running(self, sender: NodeName, running: RunningConfig) -> None:
         self.others[sender] = running
-        if len(self.heard) >= RUNNING_MAX:
-            self.heard.clear()
-        self.heard.add(sender)
+        cache_key(self.heard, sender, RUNNING_MAX)
         self.on_running()
         if running.number > self._taken[0]:
             self.wake()
@@ -312,10 +311,7 @@ class CommonFile:
         self._nursery.start_soon(self._try_out, sender, proposal)
 
     def _answer(self, asker: NodeName, answer: ProposalReply) -> None:
-        self._answers.pop(answer.ident, None)
-        while len(self._answers) >= ANSWERS_MAX:
-            del self._answers[next(iter(self._answers))]
-        self._answers[answer.ident] = answer
+        keep_newest(self._answers, answer.ident, answer, ANSWERS_MAX)
         self._send_answer(asker, answer)
 
     def _send_answer(self, asker: NodeName, answer: ProposalReply) -> None:

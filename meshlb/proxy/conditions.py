@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 from urllib.parse import unquote_plus
 
+from meshlb.bounded import cache
 from meshlb.core.protocols import path_patterns
 from meshlb.core.protocols.forwarded import Network, parse_address
 from meshlb.core.protocols.request import RequestHead
@@ -177,9 +178,7 @@ class RouteConditions:
         """Return whether the route's networks allow `client`."""
         takes = self._clients.get(client)
         if takes is None:
-            if len(self._clients) >= CLIENTS_MAX:
-                self._clients.clear()
-            takes = self._clients[client] = self._look_up(client)
+            takes = cache(self._clients, client, self._look_up(client), CLIENTS_MAX)
         return takes
 
     def _look_up(self, client: bytes) -> bool:

@@ -12,6 +12,8 @@ from typing import Any
 
 import structlog
 
+from meshlb.bounded import keep_newest
+
 LOG_EVERY_S = 60.0
 
 REASONS_MAX = 256
@@ -90,8 +92,5 @@ class FailureLog:
         if now - told_at < LOG_EVERY_S:
             self._told[who, reason] = (told_at, times)
             return 0
-        self._told.pop((who, reason), None)
-        if len(self._told) >= REASONS_MAX:
-            del self._told[next(iter(self._told))]
-        self._told[who, reason] = (now, 0)
+        keep_newest(self._told, (who, reason), (now, 0), REASONS_MAX)
         return times

@@ -15,6 +15,7 @@ from typing import Final, cast
 
 import structlog
 
+from meshlb.bounded import cache
 from meshlb.core.protocols.fields import MEMO_KEY_BYTES_MAX
 from meshlb.core.protocols.hpack import Field, encode
 from meshlb.core.protocols.http2 import (
@@ -353,9 +354,7 @@ class Http2Connection(ReactorStream):
             return request_head(fields, has_body=has_body, websocket_key=key)
         head = request_head(fields, has_body=has_body, websocket_key=b"")
         if len(head) <= MEMO_KEY_BYTES_MAX:
-            if len(self._heads) >= HEADS_MAX:
-                self._heads.clear()
-            self._heads[id(fields)] = fields, has_body, head
+            cache(self._heads, id(fields), (fields, has_body, head), HEADS_MAX)
         return head
 
     def block_of(self, response: ResponseHead) -> bytes:

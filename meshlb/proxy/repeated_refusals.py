@@ -8,6 +8,7 @@ that. Must not know connections.
 import math
 from typing import Final
 
+from meshlb.bounded import cache
 from meshlb.proxy.admission import RefusalResponse
 from meshlb.proxy.route import Route
 from meshlb.records import dataclass
@@ -75,10 +76,8 @@ class RepeatedRefusals:
         repeated.client = client
         if answer != self._answer:  # Most are equal, and can share the memory.
             self._answer = answer
-        if len(self.by_client) >= REFUSED_MAX:
-            self.by_client.clear()
         until = now + repeated_s(refusal.wait_s)
-        self.by_client[key] = Refused(self._answer, until, repeated)
+        cache(self.by_client, key, Refused(self._answer, until, repeated), REFUSED_MAX)
 
     def take(self) -> list[tuple[Repeated, int]]:
         """Return how often the refusals of each route were repeated since the last call."""

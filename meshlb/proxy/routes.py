@@ -25,6 +25,7 @@ from enum import IntEnum
 from operator import itemgetter
 from typing import Final
 
+from meshlb.bounded import cache
 from meshlb.core.protocols import path_patterns
 from meshlb.core.protocols.fields import Memo
 from meshlb.core.protocols.paths import compared_path, is_ambiguous, plain_path, served_path
@@ -142,9 +143,7 @@ class RouteTable:
         if route is None:
             route = self._search(request)
             if len(request.host) + len(request.target) <= PLACE_BYTES_MAX:
-                if len(self._found) >= PLACES_MAX:
-                    self._found.clear()
-                self._found[place] = route
+                cache(self._found, place, route, PLACES_MAX)
         return route
 
     def answering(self, request: RequestHead, *, client: bytes = b"", secure: bool) -> Route:
@@ -244,9 +243,7 @@ class RouteTable:
                 if route.is_final:
                     break
             if len(authority) + len(path) <= PLACE_BYTES_MAX:
-                if len(self._at_place) >= PLACES_MAX:
-                    self._at_place.clear()
-                self._at_place[place] = found
+                cache(self._at_place, place, found, PLACES_MAX)
         return found
 
     def _places(self, authority: bytes) -> "tuple[Paths, ...]":

@@ -16,6 +16,7 @@ from typing import Final
 import bcrypt
 import trio
 
+from meshlb.bounded import keep_newest
 from meshlb.config.loader import read_users
 from meshlb.core.password_hashes import matches
 from meshlb.errors import UpstreamError
@@ -88,7 +89,7 @@ class Users:
                 name = await trio.to_thread.run_sync(
                     self._user_of, credentials, abandon_on_cancel=True, limiter=self._threads
                 )
-                _remember(self._known if name else self._wrong, digest, name)
+                keep_newest(self._known if name else self._wrong, digest, name, REMEMBERED_MAX)
             finally:
                 self._checks.pop(digest).set()
         return found
@@ -118,9 +119,3 @@ class Users:
         except (binascii.Error, ValueError):
             return ANONYMOUS
         return user if is_right and hashed is not None else ANONYMOUS
-
-
-def _remember(results: dict[bytes, str], digest: bytes, name: str) -> None:
-    if len(results) >= REMEMBERED_MAX:
-        del results[next(iter(results))]
-    results[digest] = name

@@ -26,6 +26,7 @@ from typing import Any, Final, NoReturn
 
 import trio
 
+from meshlb.bounded import cache
 from meshlb.core.consensus.value import ASKER
 from meshlb.counters import RedisCounters
 from meshlb.errors import ValuesError
@@ -498,9 +499,7 @@ class Connection:
             return partial(answer, self._client, call)
         sent = self._reader.small
         if plan.may_overlap and sent is not None and len(sent) <= RECENT_READ_BYTES_MAX:
-            if len(_recent_reads) == RECENT_READS_MAX:
-                _recent_reads.clear()
-            _recent_reads[sent] = plan
+            cache(_recent_reads, sent, plan, RECENT_READS_MAX)
         return plan
 
     def _begin_all(self) -> None:

@@ -18,6 +18,7 @@ from meshlb.redis.elements import Division, Elements, Find, PartList
 from meshlb.redis.list_items import ItemParts, Items
 from meshlb.redis.scores import Ranking, Scores
 from meshlb.redis.stream import Chunk, Entry, EntryId, EntryStream
+from meshlb.wire.values import is_past
 
 VERSION: Final = 1
 """Version of the encoding.
@@ -75,7 +76,7 @@ class Document(NamedTuple):
 
     def has_expired(self, now_ms: int) -> bool:
         """Return whether the key has expired, so that it no longer exists for clients."""
-        return 0 < self.expires_at_ms <= now_ms
+        return is_past(self.expires_at_ms, now_ms)
 
 
 def type_name(content: Content) -> str:

@@ -37,6 +37,7 @@ from meshlb.errors import MeshlbError, ValuesError
 from meshlb.net.callbacks import answer_of, answers_of
 from meshlb.redis.value_layer import ValueLayer
 from meshlb.store.recent import RecentCache
+from meshlb.wire.values import is_past
 
 CLAIM_VERSION: Final = 16
 """Stored where a document has its version: earlier releases report that they cannot read it."""
@@ -183,8 +184,7 @@ class Commits(ValueLayer[SharedValues]):
         return change_unclaimed
 
     def _live(self, value: Value | None) -> Value | None:
-        has_expired = value is not None and 0 < value.expires_at_ms <= self.clock_ms()
-        return None if has_expired else value
+        return None if value is None or is_past(value.expires_at_ms, self.clock_ms()) else value
 
     async def _wait(self, key: bytes, commit: bytes) -> None:
         """Resume the changes of `key` once the commit has a verdict, or the claim is gone."""

@@ -23,6 +23,7 @@ from meshlb.errors import SealError, StoreError
 from meshlb.model import KEY_ID_BYTES
 from meshlb.store.files import read_private, write_private
 from meshlb.wire.seal import Keyring, derive
+from meshlb.wire.values import is_past
 
 _MAGIC: Final = b"meshlb kept values 1\n"
 _SALT_BYTES: Final = 32
@@ -99,7 +100,7 @@ class KeptValues:
         return [(key, value) for key, value in self._values.items() if not self._has_expired(value)]
 
     def _has_expired(self, value: Value) -> bool:
-        return 0 < value.expires_at_ms <= self.clock_ms()
+        return is_past(value.expires_at_ms, self.clock_ms())
 
     async def change(self, key: bytes, change: Change[T]) -> T:
         """Read and change a value in one step; return the answer once the file has the change.

@@ -29,6 +29,7 @@ from typing import Any, Final
 
 import structlog
 
+from meshlb.bounded import cache_key
 from meshlb.core.pins.digest import Buckets
 from meshlb.core.pins.pin import MS_PER_S, Pin
 from meshlb.errors import StoreError, WireError
@@ -242,9 +243,7 @@ class LmdbPins:
     def _read(self, key: SessionKey) -> Pin | None:
         value = self._value(key)
         if value is None:
-            if len(self._absent) >= ABSENT_KEYS_MAX:
-                self._absent.clear()
-            self._absent.add(key)
+            cache_key(self._absent, key, ABSENT_KEYS_MAX)
             return None
         pin = self._unpack(value)
         if pin is not None and not is_retired(value):

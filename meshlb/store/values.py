@@ -43,6 +43,7 @@ from meshlb.store.journal import GENERATION_BYTES, JOURNAL, Journal, groups_in
 from meshlb.store.recent import RecentCache
 from meshlb.store.value_key import KEY_FILE, ValueKey
 from meshlb.wire.seal import Keyring
+from meshlb.wire.values import is_past
 
 DIRECTORY: Final = "values"
 """The folder of the values in the data directory of the node."""
@@ -637,8 +638,8 @@ def _is_live(row: Record | bytes, now_ms: int) -> bool:
     """Return whether a record, packed or not, has a value that has not expired."""
     if isinstance(row, bytes):
         form, expires_at_ms, _, _ = _HEAD.unpack_from(row)
-        return form != ValueEncoding.NONE and not 0 < expires_at_ms <= now_ms
-    return row.value is not None and not 0 < row.value.expires_at_ms <= now_ms
+        return form != ValueEncoding.NONE and not is_past(expires_at_ms, now_ms)
+    return row.value is not None and not is_past(row.value.expires_at_ms, now_ms)
 
 
 def _deflated(data: bytes) -> tuple[ValueEncoding, bytes]:

@@ -12,6 +12,7 @@ from typing import Final
 
 import trio
 
+from meshlb.bounded import keep_newest
 from meshlb.config.schema import BackendSettings
 from meshlb.model import Address, BackendName
 from meshlb.upstream.backend import Backend
@@ -69,9 +70,8 @@ class UnknownBackends:
             and made_at > unknown.gone_before
             and self._table_now() >= unknown.again_at
         ):
-            if len(self._by_name) >= UNKNOWN_MAX:
-                del self._by_name[next(iter(self._by_name))]
-            unknown = self._by_name[name] = UnknownBackend(name, made_at)
+            unknown = UnknownBackend(name, made_at)
+            keep_newest(self._by_name, name, unknown, UNKNOWN_MAX)
             self._identify(unknown)
         return unknown if made_at > unknown.gone_before else None
 

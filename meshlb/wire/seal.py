@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
+from meshlb.bounded import keep_newest
 from meshlb.errors import SealError
 from meshlb.model import KEY_ID_BYTES, BootId, KeyId, NodeName
 from meshlb.records import dataclass
@@ -213,9 +214,7 @@ class DatagramOpener:
         """Accept datagrams from this start of `sender`; the oldest introduction makes room."""
         if (sender, boot_id) in self._peers:
             return
-        if len(self._peers) >= REPLAY_SENDERS_MAX:
-            del self._peers[next(iter(self._peers))]
-        self._peers[sender, boot_id] = None
+        keep_newest(self._peers, (sender, boot_id), None, REPLAY_SENDERS_MAX)
 
     def prove(self, sender: NodeName, boot_id: BootId, *, counter: int) -> None:
         """Note that this start of `sender` has just sealed with `counter`: later ones are fresh."""

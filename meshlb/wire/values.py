@@ -41,6 +41,11 @@ class Value(NamedTuple):
     missing."""
 
 
+def is_past(expires_at_ms: int, wall_ms: float) -> bool:
+    """Return whether a value with this `expires_at_ms` has expired."""
+    return 0 < expires_at_ms <= wall_ms
+
+
 class Voter(NamedTuple):
     """An acceptor: a member with its store. A member that has lost its disk is another acceptor."""
 

@@ -18,6 +18,7 @@ import itertools
 from collections.abc import Callable
 from typing import Final
 
+from meshlb.bounded import cache
 from meshlb.core.pins.pin import Pin, Proposal, new_lifetime, same_pin, touched
 from meshlb.counters import WorkerCounters
 from meshlb.errors import NoQuorumError, WorkerError
@@ -106,7 +107,7 @@ class WorkerTable:
             if now < until and pin == stored:
                 return local
             del self._local_pins[key]
-        if pin is None or pin.expires_at <= now or not pin.backend:
+        if pin is None or not pin.is_live(now):
             return None
         if self.is_strict and pin.rank is Rank.PROVISIONAL:
             return None
@@ -147,16 +148,15 @@ class WorkerTable:
         stored = self._read(key)
         if stored is not None and same_pin(stored, pin):
             return
-        if len(self._local_pins) >= LOCAL_PINS_MAX:
-            self._local_pins.clear()
-        self._local_pins[key] = (pin, stored, min(pin.expires_at, self._now() + LOCAL_PIN_S))
+        until = min(pin.expires_at, self._now() + LOCAL_PIN_S)
+        cache(self._local_pins, key, (pin, stored, until), LOCAL_PINS_MAX)
 
     def create_unclaimed(self, proposal: Proposal, *, epoch: int | None = None) -> Pin:
         """Pin a key that nobody else can be claiming; the member stores and replicates the pin."""
         assert epoch is not None or not self.is_strict
         now = self._now()
         known = self._read(proposal.key)
-        if known is not None and known.expires_at > now and known.epoch >= (epoch or 0):
+        if known is not None and known.has_reached(epoch or 0, now):
             return known
         self._send(CreateUnclaimed(proposal, epoch))
         expires_at, ends_at = new_lifetime(proposal, now)
@@ -178,9 +178,7 @@ class WorkerTable:
         now = self._now()
         if touched(pin, ttl_s, now) is None or now < self._touched.get(key, 0.0):
             return
-        if len(self._touched) >= TOUCHED_KEYS_MAX:
-            self._touched.clear()
-        self._touched[key] = now + TOUCH_AGAIN_S
+        cache(self._touched, key, now + TOUCH_AGAIN_S, TOUCHED_KEYS_MAX)
         self._send(Touch(key, pin.backend, pin.epoch, ttl_s))
 
     def _send(self, message: Message) -> None:

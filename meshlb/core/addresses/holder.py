@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import field
 from typing import Final, NamedTuple
 
+from meshlb.bounded import keep_newest
 from meshlb.core.addresses.leases import LEASE_S, LeaseRequest
 from meshlb.core.addresses.network_vote import NETWORK, VOTERS, NetworkVote
 from meshlb.core.addresses.spread import surplus, takers
@@ -236,9 +237,7 @@ class Holder:
         for earlier in self._asked.values():
             earlier.named &= named
         probed = self._probed(now) if len(voters.names) == VOTERS else ()
-        self._asked[number] = _Asked(now, voters, named, probed)
-        if len(self._asked) > QUESTIONS_MAX:
-            del self._asked[next(iter(self._asked))]
+        keep_newest(self._asked, number, _Asked(now, voters, named, probed), QUESTIONS_MAX)
         return Step(
             given_up,
             LeaseRequest(

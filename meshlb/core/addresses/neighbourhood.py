@@ -15,6 +15,8 @@ from collections.abc import Collection, Iterable, Mapping
 from itertools import islice
 from typing import Final, NamedTuple
 
+from meshlb.bounded import keep_newest
+
 ASKED_MAX: Final = 8
 """The most neighbours asked at a time; one answer is enough, and each request is a broadcast."""
 
@@ -115,13 +117,10 @@ class Neighbourhood:
         """Learn from answers; return the hardware addresses of the other voter's machine."""
         self._machines = {ip: known for ip, known in self._machines.items() if ip in others}
         for ip, answer in answers.items():
-            self._answered.pop(ip, None)
-            self._answered[ip] = None
+            keep_newest(self._answered, ip, None, REMEMBERED_MAX)
             if ip in others:
                 self._machines[ip] = answer.hardware_address
                 self._ports.add(answer.port)
-        while len(self._answered) > REMEMBERED_MAX:
-            del self._answered[next(iter(self._answered))]
         machines = {*self._machines.values()}
         for gateway in {*gateways} & answers.keys():
             # A gateway on the machine of the other voter is lost together with it.

@@ -34,6 +34,7 @@ from typing import ClassVar, Final
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from meshlb.bounded import cache, cache_key
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.protocols.request import SUFFIX_SEPARATOR, plain_name
 from meshlb.model import BackendName, PoolName, SessionKey
@@ -144,9 +145,7 @@ class CookieSealer:
         if cookie is None and value not in self._others:
             cookie = self._open(value)
             if cookie is not None:
-                if len(self._opened) >= OPENED_MAX:
-                    self._opened.clear()
-                self._opened[value] = cookie
+                cache(self._opened, value, cookie, OPENED_MAX)
         return cookie
 
     def is_of_another_pool(self, value: bytes) -> bool:
@@ -169,9 +168,7 @@ class CookieSealer:
                 try:
                     plain = key.cipher.decrypt(nonce, sealed, self._associated)
                 except InvalidTag:
-                    if len(self._others) >= OPENED_MAX:
-                        self._others.clear()
-                    self._others.add(value)
+                    cache_key(self._others, value, OPENED_MAX)
                     continue
                 self._others.discard(value)
                 return _read(plain, sealed_by_older_key=key.is_older)

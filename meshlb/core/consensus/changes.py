@@ -17,6 +17,7 @@ from meshlb.core.consensus.ballots import ZERO, base_of
 from meshlb.core.consensus.value import VALUE_BYTES_MAX, Ballot, Change, ChangedError, Record, Value
 from meshlb.errors import NoMajorityError, ValuesError
 from meshlb.records import dataclass
+from meshlb.wire.values import is_past
 
 EARLIER_MAX: Final = 8
 """The most attempts that a record names as its origin.
@@ -126,7 +127,7 @@ def came_from(record: Record) -> tuple[Ballot, ...]:
 
 def has_expired(present: Value | None, wall_ms: float) -> bool:
     """Return whether a value has expired, and is to be treated as absent."""
-    return present is not None and 0 < present.expires_at_ms <= wall_ms
+    return present is not None and is_past(present.expires_at_ms, wall_ms)
 
 
 def _may_be_left_out(tried: dict[Ballot, Any], earlier: tuple[Ballot, ...]) -> bool:

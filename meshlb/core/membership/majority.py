@@ -16,6 +16,7 @@ import math
 from collections.abc import Collection
 from typing import Final
 
+from meshlb.bounded import keep_newest
 from meshlb.core.membership.gossip import Outbox
 from meshlb.model import NodeName
 from meshlb.wire.messages import Ping
@@ -143,9 +144,7 @@ class Majority:
         self._ask_at = now + self._lease_s / RENEWALS if others else math.inf
         if others:
             seq = next(self._sequence)
-            self._questions[seq] = now
-            if len(self._questions) > 2 * RENEWALS:
-                del self._questions[next(iter(self._questions))]
+            keep_newest(self._questions, seq, now, 2 * RENEWALS)
             for voter in others:
                 self._outbox.stream(voter, Ping(seq, voter))
         self._update(now)

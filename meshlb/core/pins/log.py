@@ -22,6 +22,7 @@ Spec: protocol/spec/replication.md, "Logs" and "Digests".
 from collections.abc import Collection, Iterable, Mapping
 from types import MappingProxyType
 
+from meshlb.bounded import keep_newest
 from meshlb.core.pins.pin import Pin, record_from_pin
 from meshlb.model import BootId, NodeName, SessionKey
 from meshlb.records import dataclass
@@ -223,9 +224,7 @@ class LogPositions:
         return not has_gap
 
     def _place(self, peer: NodeName, position: DeltaAck) -> None:
-        if peer not in self._positions and len(self._positions) >= PEERS_MAX:
-            del self._positions[next(iter(self._positions))]
-        self._positions[peer] = position
+        keep_newest(self._positions, peer, position, PEERS_MAX)
 
 
 ORIGIN_LAG_S = 3.0

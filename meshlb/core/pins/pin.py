@@ -82,6 +82,10 @@ class Pin:
         """Return whether a request may follow this pin at table time `now`."""
         return bool(self.backend) and self.expires_at > now
 
+    def has_reached(self, epoch: int, now: float) -> bool:
+        """Return whether this pin or tombstone prevails over a new pin of `epoch` at `now`."""
+        return self.expires_at > now and self.epoch >= epoch
+
 
 @dataclass(frozen=True, slots=True)
 class Proposal:

@@ -25,6 +25,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Protocol
 
+from meshlb.bounded import keep_newest
 from meshlb.core.pins.pin import (
     Pin,
     Proposal,
@@ -97,7 +98,7 @@ class Replica:
                 return local.pin
             del self._local[key]
         pin = self._store.get(key)
-        if pin is None or pin.expires_at <= now or not pin.backend:
+        if pin is None or not pin.is_live(now):
             return None
         return pin
 
@@ -158,7 +159,7 @@ class Replica:
             and has to be replicated.
         """
         known = self._store.get(proposal.key)
-        if known is not None and known.expires_at > now and known.epoch >= epoch:
+        if known is not None and known.has_reached(epoch, now):
             return known, False
         pin = new_pin(
             proposal,
@@ -196,11 +197,10 @@ class Replica:
     def pin_locally(self, key: SessionKey, pin: Pin, now: float) -> Pin:
         """Route `key` by `pin` on this node for a while; return `pin` with that lifetime."""
         stored = self._store.get(key)
-        while len(self._local) >= LOCAL_PINS_MAX and key not in self._local:
-            del self._local[next(iter(self._local))]
         lasts_s = LOCAL_PIN_S if self._node.quorate else LOCAL_PIN_MINORITY_S
         pin = with_lifetime(pin, expires_at=min(pin.expires_at, now + lasts_s), ends_at=pin.ends_at)
-        self._local[key] = _LocalPin(pin, stored.epoch if stored is not None else 0)
+        local = _LocalPin(pin, stored.epoch if stored is not None else 0)
+        keep_newest(self._local, key, local, LOCAL_PINS_MAX)
         return pin
 
     def drop_local(self, key: SessionKey) -> None:
@@ -324,9 +324,7 @@ class Fallback:
                 moved_from=stored.backend,
                 moved_from_epoch=stored.epoch,
             )
-            if len(self._moves) >= PROVISIONAL_MAX:
-                self._moves.popitem(last=False)
-            self._moves[proposal.key] = move, now + MOVE_S_MAX
+            keep_newest(self._moves, proposal.key, (move, now + MOVE_S_MAX), PROVISIONAL_MAX)
             if self._confirm_at is None:
                 self._confirm_at = now + CONFIRM_EVERY_S
 

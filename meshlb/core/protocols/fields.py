@@ -21,6 +21,7 @@ import re
 from collections.abc import Callable, Iterable
 from typing import Final, Generic, TypeVar
 
+from meshlb.bounded import cache_key
 from meshlb.errors import DownstreamError, LongResponseHeadError, MeshlbError, UpstreamError
 from meshlb.records import dataclass
 
@@ -202,9 +203,7 @@ class FieldReader:
         name = match[1]
         if name is None:
             if len(text) <= PLAIN_BYTES_MAX:
-                if len(self._plain) >= PLAIN_MAX:
-                    self._plain.clear()
-                self._plain.add(text)
+                cache_key(self._plain, text, PLAIN_MAX)
             return None
         name = name.lower()
         line = FieldLine(text, name, match[2].rstrip(b" \t"), is_passed=name in self._passed)

@@ -22,6 +22,7 @@ from dataclasses import field
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final
 
+from meshlb.bounded import cache
 from meshlb.core.protocols.fields import TOKEN_CHAR, field_value, hyphenated
 from meshlb.core.protocols.request import RequestHead, is_host
 from meshlb.records import dataclass
@@ -114,9 +115,7 @@ class Forwarding:
         key = client, request.host, secure
         lines = self._lines.get(key)
         if lines is None:
-            if len(self._lines) >= CLIENTS_MAX:
-                self._lines.clear()
-            lines = self._lines[key] = _own(client, request.host, secure)
+            lines = cache(self._lines, key, _own(client, request.host, secure), CLIENTS_MAX)
         return lines
 
     def opening(self, client: bytes, *, secure: bool) -> bytes:
@@ -132,9 +131,7 @@ class Forwarding:
             return False
         trusts = self._trusts.get(client)
         if trusts is None:
-            if len(self._trusts) >= CLIENTS_MAX:
-                self._trusts.clear()
-            trusts = self._trusts[client] = self._look_up_trust(client)
+            trusts = cache(self._trusts, client, self._look_up_trust(client), CLIENTS_MAX)
         return trusts
 
     def is_secure(self, client: bytes, request: RequestHead, *, secure: bool) -> bool:
@@ -205,9 +202,7 @@ class Forwarding:
     def _note(self, client: bytes, name: bytes) -> None:
         writes = self._writes.get(client)
         if writes is None:
-            if len(self._writes) >= CLIENTS_MAX:
-                self._writes.clear()
-            self._writes[client] = name
+            cache(self._writes, client, name, CLIENTS_MAX)
         elif writes != name:
             self._writes[client] = b""
 

@@ -31,6 +31,7 @@ NEEDED_LATER = (
     "hypercorn",
     "meshlb.admin.serve",
     "meshlb.demo",
+    "meshlb.kubernetes",
     "meshlb.migration",
     "meshlb.nameserver",
     "meshlb.node.api",
