@@ -1,0 +1,20 @@
+# Three nodes that serve all Ingress objects of class `nginx`, next to the controller that you have.
+#
+#   kubectl apply -k docker/kustomize/controller
+#   kubectl create secret generic meshlb --namespace meshlb \
+#       --from-literal=secret="$(openssl rand -base64 32)" --from-literal=token="$(openssl rand -hex 32)"
+#   kubectl get service meshlb --namespace meshlb
+#
+# The second command is needed because kustomize cannot make random secrets; the pods wait for it.
+# The third shows the address to try, and then to put into DNS. The nodes change no Ingress until
+# you enable `status_service` in node.toml.
+#
+# The image is what docker/Dockerfile builds. Name a registry that the cluster can reach:
+# images: [{ name: meshlb, newName: registry.example/meshlb, newTag: "0.2" }]
+
+namespace: meshlb
+resources: [access.yaml, nodes.yaml]
+
+# When node.toml changes, the pods are replaced one by one.
+configMapGenerator:
+  - { name: meshlb, files: [node.toml] }

@@ -1,0 +1,110 @@
+# The nodes, and the Services by which clients and other nodes reach them.
+
+apiVersion: v1
+kind: Service
+metadata:
+  name: meshlb
+spec:
+  type: LoadBalancer
+  externalTrafficPolicy: Local # Nodes see the client's address.
+  selector: { app: meshlb }
+  ports:
+    - { name: http, port: 80, targetPort: http }
+    - { name: https, port: 443, targetPort: https }
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: meshlb-nodes
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true # A node is ready once it has met the others.
+  selector: { app: meshlb }
+  ports:
+    - { name: mesh, port: 7946 }
+    - { name: mesh-udp, port: 7946, protocol: UDP }
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: meshlb
+spec:
+  maxUnavailable: 1 # Nodes leave one at a time, also while machines are drained.
+  selector:
+    matchLabels: { app: meshlb }
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: meshlb
+spec:
+  serviceName: meshlb-nodes
+  replicas: 3
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: { app: meshlb }
+  template:
+    metadata:
+      labels: { app: meshlb }
+    spec:
+      terminationGracePeriodSeconds: 30 # Longer than `preStop` and `shutdown_timeout` together.
+      serviceAccountName: meshlb
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 7946
+        runAsGroup: 7946
+        fsGroup: 7946
+        seccompProfile: { type: RuntimeDefault }
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: { matchLabels: { app: meshlb } }
+      containers:
+        - name: meshlb
+          image: meshlb
+          env:
+            - name: NODE_NAME
+              valueFrom: { fieldRef: { fieldPath: metadata.name } }
+            - name: NODE_ADDRESS
+              valueFrom: { fieldRef: { fieldPath: status.podIP } }
+            - { name: MESHLB_TOKEN_FILE, value: /run/secrets/meshlb/token }
+          ports:
+            - { name: http, containerPort: 8080 }
+            - { name: https, containerPort: 8443 }
+            - { name: admin, containerPort: 7900 }
+            - { name: mesh, containerPort: 7946 }
+            - { name: mesh-udp, containerPort: 7946, protocol: UDP }
+          lifecycle:
+            # New clients keep coming until every machine, and any load balancer in front, knows
+            # that the pod is terminating. The node serves them meanwhile, and leaves after that.
+            preStop: { exec: { command: [sleep, "10"] } }
+          startupProbe: # After a crash the node reads all its pins before it answers.
+            httpGet: { path: /healthz, port: admin }
+            periodSeconds: 2
+            failureThreshold: 150
+          readinessProbe:
+            httpGet: { path: /readyz, port: admin }
+            periodSeconds: 2
+            timeoutSeconds: 2
+          livenessProbe:
+            httpGet: { path: /healthz, port: admin }
+            timeoutSeconds: 5
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          volumeMounts:
+            - { name: config, mountPath: /etc/meshlb }
+            - { name: secret, mountPath: /run/secrets/meshlb, readOnly: true }
+            - { name: run, mountPath: /run/meshlb }
+            - { name: tmp, mountPath: /tmp }
+            - { name: pins, mountPath: /var/lib/meshlb }
+      volumes:
+        - { name: config, configMap: { name: meshlb } }
+        - { name: secret, secret: { secretName: meshlb, defaultMode: 0440 } }
+        - { name: run, emptyDir: {} }
+        - { name: tmp, emptyDir: {} }
+        # A new pod gets the pins from the other nodes, so no storage class is needed. Sessions
+        # are lost only if all pods are deleted at once.
+        - { name: pins, emptyDir: {} }
