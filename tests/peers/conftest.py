@@ -11,6 +11,7 @@ import pytest
 from tests.peers.harness import backends
 from tests.peers.harness.backends import Backend
 from tests.peers.harness.child import REPOSITORY, Child, end_successors
+from tests.peers.harness.kubernetes import Cluster
 from tests.peers.harness.loaded import Loader
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.ports import free_port
@@ -59,7 +60,8 @@ def _children(tmp_path: Path) -> Iterator[None]:
     Child.started.clear()
     yield
     for child in Child.started:
-        child.kill()
+        if not child.is_shared:
+            child.kill()
     end_successors(tmp_path)
 
 
@@ -112,6 +114,20 @@ def start_values(start_mesh: StartMesh) -> StartMesh:
         return mesh
 
     return start
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """One Kubernetes for all tests of a module, because it takes seconds to start."""
+    with Cluster(tmp_path_factory.mktemp("kubernetes")) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def cluster(shared_cluster: Cluster) -> Cluster:
+    """The module's Kubernetes; a failure shows the logs of its processes."""
+    shared_cluster.show_logs_on_failure()
+    return shared_cluster
 
 
 @pytest.fixture

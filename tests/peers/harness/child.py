@@ -56,6 +56,8 @@ class Child:
         self.cwd = REPOSITORY
         self.mounts: str | None = None
         """Where its mount namespace is, from its next start on; None: it has that of the tests."""
+        self.is_shared = False
+        """Whether it outlives the test that starts it; then a fixture of its own kills it."""
         self.log = log
         self._argv = list(argv)
         self._env = dict(env or {})
