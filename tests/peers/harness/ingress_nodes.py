@@ -2,6 +2,7 @@
 
 import base64
 import json
+import re
 import ssl
 from collections import defaultdict
 from dataclasses import replace
@@ -66,6 +67,9 @@ class IngressNodes(Mesh):
         super().__init__(cluster.folder / name, plan, places=[cluster.place] * size)
         for node in self.nodes:
             cluster.adopt(node)
+        if size == 1:  # Without this table it does not wait for other nodes at its start.
+            config = self.nodes[0].config
+            config.write_text(re.sub(r"(?s)\[cluster\].*(?=\[admin\])", "", config.read_text()))
 
     @property
     def running(self) -> list[Node]:

@@ -129,9 +129,14 @@ class Cluster:
         """Count the processes among those of the current test."""
         Child.started += [child for child in self.children if child not in Child.started]
 
-    def stop_api(self) -> None:
-        """Kill the API server, and the controllers, which would be slow to notice its return."""
+    def stop_api(self, *, gracefully: bool = False) -> None:
+        """Stop the API server, and the controllers, which would be slow to notice its return.
+
+        A graceful stop ends each watch as if its time were over.
+        """
         self._controllers.kill()
+        if gracefully:
+            self._api.terminate()
         self._api.kill()
 
     def start_api(self) -> None:
@@ -251,6 +256,7 @@ class Cluster:
             "--service-cluster-ip-range=10.0.0.0/16",
             *("--authorization-mode=RBAC", "--anonymous-auth=false"),
             f"--token-auth-file={self.folder}/tokens.csv",
+            "--shutdown-watch-termination-grace-period=1s",
             "--disable-admission-plugins=ServiceAccount",
             f"--audit-policy-file={self.folder}/audit.yaml",
             f"--audit-log-path={self.folder}/audit.log",
