@@ -97,8 +97,11 @@ class Kubelet:
         self._ending: set[str] = set()
 
     async def run(self) -> None:
-        """Watch without a version, which begins with the pods that exist."""
-        query = {"watch": "1", "fieldSelector": f"spec.nodeName={MACHINE}"}
+        """Watch from version 0, which begins with the pods that exist.
+
+        So would a watch without a version, but with etcd 3.4 that fails until a pod changes.
+        """
+        query = {"watch": "1", "resourceVersion": "0", "fieldSelector": f"spec.nodeName={MACHINE}"}
         while True:
             with contextlib.suppress(httpx.HTTPError):
                 async with self._api.stream("GET", "/api/v1/pods", params=query) as events:
