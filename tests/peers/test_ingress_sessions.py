@@ -85,6 +85,22 @@ def test_sessions_stay_on_ending_pods_through_two_rollouts_and_the_death_of_a_no
     assert second.pods() == app.ending()
 
 
+def test_sessions_whose_pod_ends_just_as_a_node_dies_move_only_once(
+    nodes: IngressNodes, app: App
+) -> None:
+    """They move before the others have declared the node dead, so not all moves are agreed on."""
+    visitors = Visitors(app, nodes.entrances, SESSIONS)
+    app.roll()
+    settle(nodes, app, visitors)
+    app.end(app.ending())
+    settle(nodes, app)
+    nodes.nodes[0].kill()
+    visitors.come_back(nodes.entrances)
+    assert visitors.pods() <= app.staying()
+    nodes.start_again(nodes.nodes[:1])
+    settle(nodes, app, visitors)
+
+
 def test_no_session_moves_when_pods_are_added_or_others_are_removed(
     nodes: IngressNodes, app: App
 ) -> None:

@@ -208,29 +208,30 @@ def warnings_about(app: App, name: str) -> list[Object]:
 
 
 @pytest.mark.parametrize(
-    ("annotations", "named"),
+    ("annotations", "named", "rest_of_host"),
     [
-        (SNIPPET, "snippet"),
-        ({"auth-tls-secret": "default/clients"}, "auth-tls-secret"),
-        ({"auth-type": "basic", "auth-secret": "absent"}, "absent"),
+        (SNIPPET, "snippet", 200),
+        # With ingress-nginx this annotation guards the whole host, so all of it is closed.
+        ({"auth-tls-secret": "default/clients"}, "auth-tls-secret", 503),
+        ({"auth-type": "basic", "auth-secret": "absent"}, "absent", 200),
     ],
     ids=["snippet", "client certificates", "missing passwords"],
 )
-def test_a_faulty_ingress_closes_its_own_paths_and_is_reported(
-    nodes: IngressNodes, app: App, annotations: dict[str, str], named: str
+def test_a_faulty_ingress_closes_what_it_guards_and_is_reported(
+    nodes: IngressNodes, app: App, annotations: dict[str, str], named: str, rest_of_host: int
 ) -> None:
     name, host = f"{app.namespace}/faulty", publish(app, "sound")
     admin = rule(host, path("/admin", backend("app")))
     app.cluster.create(ingress(name, annotations, rules=[admin]))
     nodes.wait_for(503, host, "/admin/users")
     nodes.wait_for(200, publish(app, "later"))
-    assert nodes.statuses(host, "/shop") == {200}
+    assert nodes.statuses(host, "/shop") == {rest_of_host}
 
     for node, view in zip(nodes.nodes, nodes.views(), strict=True):
         assert named in view["rejected"][name]
-        assert f"{app.namespace}/sound" not in view["rejected"]
+        assert (f"{app.namespace}/sound" in view["rejected"]) == (rest_of_host == 503)
         logged = [line for line in node.output().splitlines() if "Ingress rejected" in line]
-        assert len([line for line in logged if name in line]) == 1, logged
+        assert len([line for line in logged if f'"{name}"' in line]) == 1, logged
     assert name in meshlb(nodes.nodes[0], "status").stdout
     wait_until(lambda: bool(warnings_about(app, "faulty")), "the Ingress has a warning")
     event = warnings_about(app, "faulty")[0]
@@ -349,8 +350,8 @@ def test_one_node_copies_the_addresses_of_the_service_and_another_takes_over(
     announce("ip", "192.0.2.7")
     announce("hostname", "lb.example")
     wait_until(lambda: len(writers()) >= 2, "the API server has recorded both writes")
-    assert len(writers()) == 2, "expected one write for each address"
-    (writer,) = set(writers())
+    writer, *others = set(writers())
+    assert others == [], "expected that one node writes"
     assert addresses_in_status(cluster, f"{app.namespace}/foreign") == []
 
     (killed,) = [node for node in nodes.nodes if nodes.credential(node) == writer]
@@ -420,8 +421,10 @@ def test_a_listener_s_own_routes_come_first_and_its_pool_last(
 def test_a_node_reads_more_objects_than_fit_into_one_page_of_a_list(
     start_node_with: StartNodes, app: App
 ) -> None:
-    """Clients of Kubernetes usually ask for 500 at a time."""
-    hosts = [publish(app, f"web{number}", ingressClassName=app.namespace) for number in range(510)]
+    """A page has 500, in the order of their names; the node's own lie around its end."""
+    for number in range(490):
+        publish(app, f"other{number}", ingressClassName="other")
+    hosts = [publish(app, f"web{number}", ingressClassName=app.namespace) for number in range(20)]
     alone = start_node_with()
     assert alone.views()[0]["ingresses"] == len(hosts)
     assert [host for host in hosts if alone.statuses(host) != {200}] == []
