@@ -37,14 +37,10 @@ from meshlb.proxy.logins import LoginDecision, RouteLogin
 from meshlb.proxy.request_state import CARRYING, COMPLETING, DECIDING, IDLE, RequestState
 from meshlb.proxy.route import Route
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.connection import (
-    ResponseReceiver,
-    Upstream,
-    take_idle,
-    take_quiet,
-)
+from meshlb.upstream.connection import ResponseReceiver, Upstream
 from meshlb.upstream.outcome import FAILED, UNUSED, VisitOutcome
 from meshlb.upstream.pool import Pool
+from meshlb.upstream.reuse import leads_to, take_idle, take_quiet
 
 RETRY_AFTER_S: Final = 1
 """The `Retry-After` that clients get when no backend is available."""
@@ -757,7 +753,7 @@ class Exchange(ResponseReceiver):
     def _take_kept(self, backend: Backend) -> Upstream | None:
         """Return the kept upstream, counted as in use, if it leads to `backend`."""
         upstream, request, now = self._kept, self.state.request, self._context.reactor.now
-        if upstream is None or request is None or not upstream.leads_to(backend, request, now):
+        if upstream is None or request is None or not leads_to(upstream, backend, request, now):
             self._drop_kept()
             return None
         self._kept = None

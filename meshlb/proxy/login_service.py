@@ -30,9 +30,10 @@ from meshlb.errors import UpstreamError
 from meshlb.proxy.headers import HeaderEdits
 from meshlb.proxy.logins import LoginDecision, LoginRequest, Proof
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.connection import ResponseReceiver, Upstream, take_quiet
+from meshlb.upstream.connection import ResponseReceiver, Upstream
 from meshlb.upstream.outcome import FAILED, UNUSED, BackendVerdict, VisitOutcome, verdict_on
 from meshlb.upstream.pool import Pool
+from meshlb.upstream.reuse import take_quiet
 
 TRIES_MAX: Final = 3
 """How often the service is asked if connections end without a response.

@@ -1,12 +1,10 @@
 """Runs the data plane of one process: pools, probes and listeners in one nursery.
 
 Owns which parts are in use; `factory` creates them, and a reload replaces them in one step.
-`IdleReaper` closes backend connections that have been idle for a while: the longer one is idle, the
-likelier a request meets it while its backend closes it.
 """
 
 import socket
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from operator import itemgetter
 from pathlib import Path
 from types import MappingProxyType
@@ -43,49 +41,11 @@ from meshlb.tunnel.websocket_closing import close_websockets
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.host_names import BackendResolver
 from meshlb.upstream.pool import Pool
+from meshlb.upstream.reuse import IdleReaper
 from meshlb.upstream.service_discovery import Discoverer
 
 ASK_FRACTION_MAX = 0.3
 """The part of a short drain in which idle clients may send one more request."""
-
-IDLE_S_MAX = 50.0
-"""How long a backend connection may be idle.
-
-Many servers allow 60 or 75 s; the others close it first.
-"""
-
-REAP_EVERY_S = 5.0
-
-
-class IdleReaper:
-    """Closes idle backend connections, from `watch` until `stop`."""
-
-    def __init__(self, reactor: Reactor, backends: Callable[[], Iterable[Backend]]) -> None:
-        """Check the `backends` that the function returns each time."""
-        self._reactor = reactor
-        self._backends = backends
-        self._stopped = False
-
-    def watch(self) -> None:
-        """Start closing idle connections."""
-        self._reactor.schedule(self, self._reactor.now + REAP_EVERY_S)
-
-    def stop(self) -> None:
-        """Stop closing idle connections."""
-        self._stopped = True
-
-    def check_deadline(self, now: float) -> float | None:
-        """Close connections that have been idle for too long."""
-        if self._stopped:
-            return None
-        for backend in self._backends():
-            backend.close_idle(since=now - IDLE_S_MAX)
-        return now + REAP_EVERY_S
-
-    def abort(self) -> None:
-        """Stop: this is the reactor's last resort."""
-        self.stop()
-
 
 log = structlog.get_logger()
 

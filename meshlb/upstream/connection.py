@@ -26,7 +26,6 @@ from typing import Final, NamedTuple
 
 from meshlb.core.protocols.fields import MEMO_KEY_BYTES_MAX, find_response_end
 from meshlb.core.protocols.framing import CHUNKED, CLOSE, LENGTH, NONE, BodyError, ChunkedReader
-from meshlb.core.protocols.request import RequestHead
 from meshlb.core.protocols.response import SWITCHING_PROTOCOLS, ResponseHead, ResponseParser
 from meshlb.core.protocols.soap import Envelope
 from meshlb.errors import UpstreamError
@@ -36,11 +35,6 @@ from meshlb.net.stream import FEW_BYTES, READ_BYTES, ReactorStream, SocketChanne
 from meshlb.net.tls_channel import TlsChannel
 from meshlb.upstream.backend import IDLE_CONNECTIONS_MAX, Backend
 from meshlb.upstream.outcome import VisitOutcome
-
-UNSTATED_IDLE_S: Final = 0.75
-"""A request that cannot be repeated only uses a connection that has been idle for less than this,
-if the backend does not state its idle time-out. Many servers measure theirs in whole seconds, so it
-is at least one second."""
 
 INTERIM_RESPONSES_MAX: Final = 100
 """The most 1xx heads that a backend may send at a time; more are answered with 502.
@@ -236,25 +230,6 @@ class Upstream(ReactorStream):
     def states_idle(self) -> bool:
         """Whether the backend states for how long it keeps an idle connection."""
         return self.idle_s_max != math.inf
-
-    def kept_s_max(self, request: RequestHead) -> float:
-        """Return how long the connection may be idle and still take `request` of its own client.
-
-        After a login the connection is used even if the backend may be closing it just then: on
-        another one the client would have to log in again.
-        """
-        if request.is_repeatable or self.logs_in or self.states_idle:
-            return self.idle_s_max
-        return UNSTATED_IDLE_S
-
-    def leads_to(self, backend: Backend, request: RequestHead, now: float) -> bool:
-        """Return whether `request`, of this connection's own client, can go to `backend` here."""
-        return (
-            not self.closed
-            and self.backend is backend
-            and now - self.progress_at < self.kept_s_max(request)
-            and self.is_quiet()
-        )
 
     @property
     def talks_at_once(self) -> bool:
@@ -617,41 +592,6 @@ class Upstream(ReactorStream):
             client.keep(self)
         else:
             self.close()
-
-
-def take_idle(backend: Backend, now: float) -> Upstream | None:
-    """Return an idle connection to `backend`, now in use; None if a new one is needed.
-
-    The backend may be closing the connection at this moment. So this is for requests that can be
-    sent again, right after the reactor has handled events.
-    """
-    while backend.idle:
-        upstream = backend.idle.pop()
-        assert isinstance(upstream, Upstream)
-        if now - upstream.progress_at < upstream.idle_s_max:
-            backend.enter()
-            return upstream
-        upstream.close()
-    return None
-
-
-def take_quiet(backend: Backend, now: float, *, is_repeatable: bool) -> Upstream | None:
-    """Do the same as `take_idle`, but make sure that the connection is still open.
-
-    Args:
-        is_repeatable: whether the request can be sent again. If not, a connection will do only if
-            the backend is sure to keep it for a while.
-    """
-    while (upstream := take_idle(backend, now)) is not None:
-        idle_s = now - upstream.progress_at
-        is_open = upstream.is_quiet()
-        if is_open and (is_repeatable or idle_s < UNSTATED_IDLE_S or upstream.states_idle):
-            return upstream
-        backend.leave()
-        upstream.close()
-        if is_open:
-            return None  # All others have been idle for longer.
-    return None
 
 
 def _was_cut(channel: SocketChannel) -> bool:

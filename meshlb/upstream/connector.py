@@ -45,11 +45,12 @@ from meshlb.net.sockets import ends_of, no_delay
 from meshlb.net.tls_client import ClientTls, connect
 from meshlb.records import dataclass
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.connection import Upstream, take_quiet
+from meshlb.upstream.connection import Upstream
 from meshlb.upstream.endpoint_affinity import EndpointChooser
 from meshlb.upstream.http2 import Http2Connector
 from meshlb.upstream.outage import RESTART_S_MAX
 from meshlb.upstream.outcome import BackendVerdict, VisitOutcome
+from meshlb.upstream.reuse import take_quiet
 from meshlb.upstream.unknown_backends import UnknownBackend
 
 ATTEMPTS_MAX = 4

@@ -8,8 +8,8 @@ import trio
 
 from meshlb.config.schema import BackendSettings
 from meshlb.net.reactor import ENDS_MAX, Reactor
-from meshlb.proxy.plane import IDLE_S_MAX, REAP_EVERY_S, IdleReaper
 from meshlb.upstream.backend import Backend
+from meshlb.upstream.reuse import IDLE_S_MAX, REAP_EVERY_S, IdleReaper
 
 
 @dataclass(eq=False)
