@@ -40,7 +40,7 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.connection import ResponseReceiver, Upstream
 from meshlb.upstream.outcome import FAILED, UNUSED, VisitOutcome
 from meshlb.upstream.pool import Pool
-from meshlb.upstream.reuse import leads_to, take_idle, take_quiet
+from meshlb.upstream.reuse import release, take_idle, take_kept
 
 RETRY_AFTER_S: Final = 1
 """The `Retry-After` that clients get when no backend is available."""
@@ -219,15 +219,17 @@ class Exchange(ResponseReceiver):
             if backend.endpoints and (backend := self._endpoint(decision, backend)) is None:
                 self._connect_in_task(fresh=bool(request.upgrade))
                 return
-            upstream = self._take_kept(backend) if self._kept is not None else None
+            upstream, now, is_repeatable = None, self._context.reactor.now, request.is_repeatable
+            if self._kept is not None:
+                kept, self._kept = self._kept, None
+                upstream = take_kept(kept, backend, now, is_repeatable=is_repeatable)
             if upstream is None and not (
                 request.upgrade or backend.whole.announces or backend.is_full
             ):
-                now = self._context.reactor.now
-                if request.is_repeatable and self.state.phase is not DECIDING:
-                    upstream = take_idle(backend, now)
-                else:
-                    upstream = take_quiet(backend, now, is_repeatable=request.is_repeatable)
+                has_waited = self.state.phase is DECIDING
+                upstream = take_idle(
+                    backend, now, is_repeatable=is_repeatable, has_waited=has_waited
+                )
                 if upstream is None:
                     upstream = self._connector.open(backend, request.body.kind is not NONE)
             if upstream is not None:
@@ -249,7 +251,7 @@ class Exchange(ResponseReceiver):
     def unconnected(self, upstream: Upstream, waited_s: float) -> None:
         """Let a task try this backend again, and then others: it has not accepted in time."""
         self._detach_upstream()
-        upstream.release(UNUSED, reusable=False)
+        release(upstream, UNUSED, reusable=False)
         if not self.closed:
             self._connect_in_task(fresh=True, waited_s=waited_s)
 
@@ -298,7 +300,7 @@ class Exchange(ResponseReceiver):
                 self._fail_unserved(error, request)
             return
         if state.decision is not decision or self.closed:
-            upstream.release(UNUSED, reusable=True)
+            release(upstream, UNUSED, reusable=True)
         else:
             self._forward(upstream, request)
 
@@ -345,7 +347,7 @@ class Exchange(ResponseReceiver):
         elif upstream.reused:
             # The backend had closed the connection, and has received nothing of the request.
             self._detach_upstream()
-            upstream.release(UNUSED, reusable=False)
+            release(upstream, UNUSED, reusable=False)
             state.count_retry(upstream.backend)
             self._connect_in_task(fresh=True)
         else:
@@ -503,7 +505,7 @@ class Exchange(ResponseReceiver):
         outcome = self.state.finish(upstream.backend)
         if not self.takes_chunks and (trailers := upstream.trailers):
             connection.write_trailers(trailers)
-        upstream.release(outcome, reusable=reusable)
+        release(upstream, outcome, reusable=reusable)
         connection.end_response()
 
     def outlives_early_answer(self, response: ResponseHead) -> bool:
@@ -535,7 +537,7 @@ class Exchange(ResponseReceiver):
         response = state.route.below_prefix(response, request, upstream.backend.address)
         early = self._connection.switch_protocols(response, added, protocol, rest)
         if self.closed:
-            upstream.release(UNUSED, reusable=False)
+            release(upstream, UNUSED, reusable=False)
             return
         if early:
             upstream.send(early)
@@ -560,7 +562,7 @@ class Exchange(ResponseReceiver):
         )
         if answering:
             state.finish(upstream.backend)
-        upstream.release(UNUSED if repeats else FAILED, reusable=False)
+        release(upstream, UNUSED if repeats else FAILED, reusable=False)
         if self.closed:
             return
         if answering and end_is_stated:
@@ -717,7 +719,7 @@ class Exchange(ResponseReceiver):
         if upstream is not None:
             self._detach_upstream()
             said = self.state.finish(upstream.backend) if upstream.answering else UNUSED
-            upstream.release(outcome or said, reusable=False)
+            release(upstream, outcome or said, reusable=False)
 
     def _detach_upstream(self) -> None:
         self.state.enter(IDLE)
@@ -749,16 +751,6 @@ class Exchange(ResponseReceiver):
             upstream.close()
         else:
             self._kept, self.state.kept_decision = upstream, self.state.decision
-
-    def _take_kept(self, backend: Backend) -> Upstream | None:
-        """Return the kept upstream, counted as in use, if it leads to `backend`."""
-        upstream, request, now = self._kept, self.state.request, self._context.reactor.now
-        if upstream is None or request is None or not leads_to(upstream, backend, request, now):
-            self._drop_kept()
-            return None
-        self._kept = None
-        backend.enter()
-        return upstream
 
     def _drop_kept(self) -> None:
         upstream, self._kept = self._kept, None

@@ -42,6 +42,7 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.connection import Upstream
 from meshlb.upstream.destinations import Hop, Hops, MakePool
 from meshlb.upstream.outcome import UNUSED
+from meshlb.upstream.reuse import release
 
 CONNECT: Final = b"CONNECT"
 
@@ -326,7 +327,7 @@ class ForwardExchange(Exchange):
         self._detach_upstream()
         early = connection.establish(said)
         if self.closed:
-            upstream.release(UNUSED, reusable=False)
+            release(upstream, UNUSED, reusable=False)
             return
         if early:
             upstream.send(early)

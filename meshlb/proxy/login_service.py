@@ -33,7 +33,7 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.connection import ResponseReceiver, Upstream
 from meshlb.upstream.outcome import FAILED, UNUSED, BackendVerdict, VisitOutcome, verdict_on
 from meshlb.upstream.pool import Pool
-from meshlb.upstream.reuse import take_quiet
+from meshlb.upstream.reuse import release, take_idle
 
 TRIES_MAX: Final = 3
 """How often the service is asked if connections end without a response.
@@ -242,7 +242,7 @@ async def _ask(
         if attempt == 1 and not (
             backend is None or backend.endpoints or backend.is_full or backend.announces
         ):
-            upstream = take_quiet(backend, trio.current_time(), is_repeatable=True)
+            upstream = take_idle(backend, trio.current_time(), is_repeatable=True, has_waited=True)
         if upstream is None:
             upstream = await connector.obtain(
                 decision,
@@ -329,7 +329,7 @@ class AuthRequest(ResponseReceiver):
         upstream, self._upstream = self._upstream, None
         if upstream is not None and not self.is_passed:
             self.response = None
-            upstream.release(UNUSED, reusable=False)
+            release(upstream, UNUSED, reusable=False)
 
     def cookie_lines(self) -> bytes:
         """Return the service's load-balancer cookie, if the client needs a new one."""
@@ -383,7 +383,7 @@ class AuthRequest(ResponseReceiver):
         self._upstream = None
         status, now = self.response.status, trio.current_time()
         outcome = VisitOutcome(status, self._asked_at, now, now, verdict=verdict_on(status))
-        upstream.release(outcome, reusable=reusable)
+        release(upstream, outcome, reusable=reusable)
         self.over.set()
 
     def upstream_failed(
@@ -396,7 +396,7 @@ class AuthRequest(ResponseReceiver):
         self._upstream = self.response = None
         self.error = error
         self.may_ask_again = error.is_untouched or (unanswered and upstream.reused)
-        upstream.release(UNUSED if self.may_ask_again else FAILED, reusable=False)
+        release(upstream, UNUSED if self.may_ask_again else FAILED, reusable=False)
         self.over.set()
 
     def learn(self, response: ResponseHead, upstream: Upstream) -> bool:

@@ -14,6 +14,7 @@ from meshlb.proxy.guards import Guards, admission_of
 from meshlb.upstream.connection import Upstream
 from meshlb.upstream.outcome import UNUSED
 from meshlb.upstream.pool import Pool
+from meshlb.upstream.reuse import release
 
 
 class TcpClient(ReactorStream):
@@ -87,7 +88,7 @@ class TcpClient(ReactorStream):
             self.abort()
             return
         if self.closed:
-            upstream.release(UNUSED, reusable=False)
+            release(upstream, UNUSED, reusable=False)
             return
         if self._early:
             upstream.send(self._early)
@@ -106,5 +107,5 @@ class TcpClient(ReactorStream):
             super().close()
             self._context.forget(self)
             if self._upstream is not None:
-                self._upstream.release(UNUSED, reusable=False)
+                release(self._upstream, UNUSED, reusable=False)
             self._scope.cancel()

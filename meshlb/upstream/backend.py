@@ -35,10 +35,6 @@ from meshlb.upstream.capacity import Capacity, QueuedRequest
 from meshlb.upstream.outage import Outage
 from meshlb.upstream.outcome import UNUSED, BackendVerdict, VisitOutcome
 
-IDLE_CONNECTIONS_MAX: Final = 1_024
-"""The most idle keep-alive connections to one backend; further ones are closed when they become
-idle."""
-
 NOT_PROBED: Final = "not probed yet"
 
 CODES: Final = 1 << 14

@@ -7,7 +7,7 @@ searched for a session again.
 
 The states of an `Upstream`:
 
-    idle    `client` is None; the connection waits in the idle list of its backend
+    idle    `client` is None; the connection waits for a request, see `reuse`
             → head, by `send_request`
     head    `answering` is False; the head of the response has not gone to the client
             → body
@@ -33,7 +33,7 @@ from meshlb.net.reactor import BROKEN, READ, WRITE, Reactor
 from meshlb.net.sockets import is_silent, keep_alive, no_delay
 from meshlb.net.stream import FEW_BYTES, READ_BYTES, ReactorStream, SocketChannel
 from meshlb.net.tls_channel import TlsChannel
-from meshlb.upstream.backend import IDLE_CONNECTIONS_MAX, Backend
+from meshlb.upstream.backend import Backend
 from meshlb.upstream.outcome import VisitOutcome
 
 INTERIM_RESPONSES_MAX: Final = 100
@@ -564,34 +564,26 @@ class Upstream(ReactorStream):
             no_delay(self._sock)
             keep_alive(self._sock)
 
-    def release(self, outcome: VisitOutcome, *, reusable: bool) -> None:
-        """End the exchange, with `outcome`; then wait for the next one, or close."""
-        client, self.client = self.client, None
-        self._chunks = None
-        self._held = None
-        backend = self.backend
-        backend.leave(outcome)
+    def end_exchange(self, outcome: VisitOutcome, *, reusable: bool) -> bool:
+        """End the exchange with `outcome`, and return whether another one could follow here.
+
+        Only `reuse.release` calls this, and decides what becomes of the connection.
+        """
+        self.client = self._chunks = self._held = None
+        self.backend.leave(outcome)
         if (
             not reusable
             or self.closed
             or (self._may_have_more and not self.is_quiet())
             or self.backlog
-            or not backend.takes_pinned
-            or len(backend.idle) >= IDLE_CONNECTIONS_MAX
         ):
-            self.close()
-            return
+            return False
         if not self.reused:
             self.reused = True
             self.prepare()
         if not self._interest & READ:
             self.watch_reading(True)
-        if not self.is_private:
-            backend.idle.append(self)
-        elif client is not None:
-            client.keep(self)
-        else:
-            self.close()
+        return True
 
 
 def _was_cut(channel: SocketChannel) -> bool:

@@ -50,7 +50,7 @@ from meshlb.upstream.endpoint_affinity import EndpointChooser
 from meshlb.upstream.http2 import Http2Connector
 from meshlb.upstream.outage import RESTART_S_MAX
 from meshlb.upstream.outcome import BackendVerdict, VisitOutcome
-from meshlb.upstream.reuse import take_quiet
+from meshlb.upstream.reuse import take_idle
 from meshlb.upstream.unknown_backends import UnknownBackend
 
 ATTEMPTS_MAX = 4
@@ -73,9 +73,9 @@ class UpgradingUpstream(Upstream):
 
     __slots__ = ()
 
-    def release(self, outcome: VisitOutcome, *, reusable: bool) -> None:
-        """End the exchange, and close the connection."""
-        super().release(outcome, reusable=False)
+    def end_exchange(self, outcome: VisitOutcome, *, reusable: bool) -> bool:
+        """End the exchange, and return False: no other one follows."""
+        return super().end_exchange(outcome, reusable=False)
 
 
 class Claimant(Abortable, Protocol):
@@ -484,7 +484,7 @@ class Connector:
             raise _ElsewhereError
         announces = backend.whole.announces
         if not (wish.fresh or wish.upgrades or announces):
-            idle = take_quiet(backend, trio.current_time(), is_repeatable=False)
+            idle = take_idle(backend, trio.current_time(), is_repeatable=False, has_waited=True)
             if idle is not None:
                 return idle
         backend.enter()

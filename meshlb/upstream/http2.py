@@ -47,7 +47,7 @@ from meshlb.net.connecting import describe_address
 from meshlb.net.reactor import BROKEN, READ, WRITE, Reactor, end_failed
 from meshlb.net.sockets import describe
 from meshlb.net.stream import READ_BYTES, ReactorStream
-from meshlb.upstream.backend import IDLE_CONNECTIONS_MAX, Backend
+from meshlb.upstream.backend import Backend
 from meshlb.upstream.connection import Upstream
 from meshlb.upstream.outcome import VisitOutcome
 
@@ -148,7 +148,7 @@ class Http2Upstream(Upstream):
         """Return whether another exchange can begin here, even one with a body."""
         return self._shared.takes_bodies
 
-    def release(self, outcome: VisitOutcome, *, reusable: bool) -> None:
+    def end_exchange(self, outcome: VisitOutcome, *, reusable: bool) -> bool:
         """End the exchange, whether it was completed or its stream was reset."""
         self._stream.close()
         self._stream = self._sock = StreamChannel(self._shared, self)
@@ -157,21 +157,13 @@ class Http2Upstream(Upstream):
         self.backlog = None
         self._chunks = self._envelope = self._held = None
         self.is_private = self.logs_in = False
-        backend = self.backend
-        backend.leave(outcome)
-        if (
-            self.closed
-            or not self._shared.takes_streams
-            or self._shared.is_crowded
-            or not backend.takes_pinned
-            or len(backend.idle) >= IDLE_CONNECTIONS_MAX
-        ):
-            self.close()
-            return
+        self.backend.leave(outcome)
+        if self.closed or not self._shared.takes_streams or self._shared.is_crowded:
+            return False
         self.reused = True
         self._interest = READ
         self.progress_at = self._reactor.now
-        backend.idle.append(self)
+        return True
 
     def on_connection_lost(self, reason: str) -> None:
         """Fail the exchange, whose connection has ended."""

@@ -1,81 +1,134 @@
-"""Decides whether a connection to a backend carries another request."""
+"""Decides whether a connection to a backend carries another request.
+
+Owns all rules for that. Must not know what a request is for, nor how a new connection is opened.
+The fast path follows the same rules for the simplest cases (`find_idle` and `may_end` in C).
+
+After an exchange (`release`), the first case that applies decides:
+
+1. The exchange has not ended cleanly: the connection is closed. Clean means that the backend has
+   taken the whole request, that its response is complete and allows keep-alive, and that no byte
+   follows it. With HTTP/2, only the stream of such an exchange ends.
+2. The backend takes no more requests, or has `IDLE_CONNECTIONS_MAX` idle connections: it is closed.
+3. It serves only one client, because of a PROXY header or a login: that client keeps it.
+4. Otherwise it becomes idle, and any client may use it.
+
+While it is idle, it is closed:
+
+5. as soon as the backend closes it, sends anything on it, or stops taking requests;
+6. after `IDLE_S_MAX` (`IdleReaper`).
+
+A backend may close an idle connection just when a request is sent on it, and nobody can tell then
+whether the request was processed. So before a request (`take_idle`, `take_kept`):
+
+7. It has been idle for as long as the backend has stated in `Keep-Alive`: it is closed.
+8. The request can be sent again, and the reactor has only just reported all closed connections: it
+   is used without further checks. This is the usual case, and it saves a system call.
+9. The kernel knows that the backend has closed it, or has sent something: it is closed.
+10. The request cannot be sent again, the backend states no time-out, and `UNSTATED_IDLE_S` has
+    passed: it is closed. A connection with a login is exempt, because on another one the client
+    would have to log in again.
+11. Otherwise it is used.
+
+An upgrade and a second attempt take no idle connection. Nor does a request to a backend that gets a
+PROXY header, which names one client.
+"""
 
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from meshlb.core.protocols.request import RequestHead
 from meshlb.net.reactor import Reactor
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connection import Upstream
+from meshlb.upstream.outcome import VisitOutcome
+
+IDLE_CONNECTIONS_MAX: Final = 1_024
+"""The most idle keep-alive connections to one backend; further ones are closed when they become
+idle."""
+
+IDLE_S_MAX: Final = 50.0
+"""How long a backend connection may be idle.
+
+Many servers allow 60 or 75 s; the others close it first.
+"""
 
 UNSTATED_IDLE_S: Final = 0.75
 """A request that cannot be repeated only uses a connection that has been idle for less than this,
 if the backend does not state its idle time-out. Many servers measure theirs in whole seconds, so it
 is at least one second."""
 
-IDLE_S_MAX = 50.0
-"""How long a backend connection may be idle.
-
-Many servers allow 60 or 75 s; the others close it first.
-"""
-
-REAP_EVERY_S = 5.0
+REAP_EVERY_S: Final = 5.0
 
 
-def take_idle(backend: Backend, now: float) -> Upstream | None:
+def release(upstream: Upstream, outcome: VisitOutcome, *, reusable: bool) -> None:
+    """End the exchange on `upstream` with `outcome`; then keep the connection, or close it.
+
+    `reusable`: the exchange has ended cleanly, as far as the caller knows.
+    """
+    client, backend = upstream.client, upstream.backend
+    if (
+        not upstream.end_exchange(outcome, reusable=reusable)
+        or not backend.takes_pinned
+        or len(backend.idle) >= IDLE_CONNECTIONS_MAX
+    ):
+        upstream.close()
+    elif not upstream.is_private:
+        backend.idle.append(upstream)
+    elif client is not None:
+        client.keep(upstream)
+    else:
+        upstream.close()
+
+
+def take_idle(
+    backend: Backend, now: float, *, is_repeatable: bool, has_waited: bool
+) -> Upstream | None:
     """Return an idle connection to `backend`, now in use; None if a new one is needed.
 
-    The backend may be closing the connection at this moment. So this is for requests that can be
-    sent again, right after the reactor has handled events.
+    Args:
+        is_repeatable: whether the request can be sent again.
+        has_waited: whether time has passed since the reactor handled its events.
     """
     while backend.idle:
         upstream = backend.idle.pop()
         assert isinstance(upstream, Upstream)
-        if now - upstream.progress_at < upstream.idle_s_max:
+        idle_s = now - upstream.progress_at
+        if idle_s >= upstream.idle_s_max or (
+            (has_waited or not is_repeatable) and not upstream.is_quiet()
+        ):
+            upstream.close()
+        elif is_repeatable or _is_worth_the_risk(upstream, idle_s):
             backend.enter()
             return upstream
-        upstream.close()
+        else:
+            upstream.close()
+            break  # All others have been idle for longer.
     return None
 
 
-def take_quiet(backend: Backend, now: float, *, is_repeatable: bool) -> Upstream | None:
-    """Do the same as `take_idle`, but make sure that the connection is still open.
+def take_kept(
+    upstream: Upstream, backend: Backend, now: float, *, is_repeatable: bool
+) -> Upstream | None:
+    """Return `upstream`, which a client has kept, now in use; or close it and return None.
 
-    Args:
-        is_repeatable: whether the request can be sent again. If not, a connection will do only if
-            the backend is sure to keep it for a while.
+    It is only of use if the client's next request goes to the same `backend`.
     """
-    while (upstream := take_idle(backend, now)) is not None:
-        idle_s = now - upstream.progress_at
-        is_open = upstream.is_quiet()
-        if is_open and (is_repeatable or idle_s < UNSTATED_IDLE_S or upstream.states_idle):
-            return upstream
-        backend.leave()
-        upstream.close()
-        if is_open:
-            return None  # All others have been idle for longer.
-    return None
-
-
-def kept_s_max(upstream: Upstream, request: RequestHead) -> float:
-    """Return how long the connection may be idle and still take `request` of its own client.
-
-    After a login the connection is used even if the backend may be closing it just then: on
-    another one the client would have to log in again.
-    """
-    if request.is_repeatable or upstream.logs_in or upstream.states_idle:
-        return upstream.idle_s_max
-    return UNSTATED_IDLE_S
-
-
-def leads_to(upstream: Upstream, backend: Backend, request: RequestHead, now: float) -> bool:
-    """Return whether `request`, of the connection's own client, can go to `backend` on it."""
-    return (
+    idle_s = now - upstream.progress_at
+    if (
         not upstream.closed
         and upstream.backend is backend
-        and now - upstream.progress_at < kept_s_max(upstream, request)
+        and idle_s < upstream.idle_s_max
         and upstream.is_quiet()
-    )
+        and (is_repeatable or _is_worth_the_risk(upstream, idle_s))
+    ):
+        backend.enter()
+        return upstream
+    upstream.close()
+    return None
+
+
+def _is_worth_the_risk(upstream: Upstream, idle_s: float) -> bool:
+    """Return whether a request that cannot be sent again may use `upstream`."""
+    return idle_s < UNSTATED_IDLE_S or upstream.states_idle or upstream.logs_in
 
 
 class IdleReaper:

@@ -11,7 +11,7 @@
     LIMIT(long, ENDS_MAX, "net.reactor") \
     LIMIT(double, YIELD_S_MAX, "net.reactor") \
     LIMIT(double, DIRECT_POLL_S, "net.direct_poll") \
-    LIMIT(long, IDLE_CONNECTIONS_MAX, "upstream.backend") \
+    LIMIT(long, IDLE_CONNECTIONS_MAX, "upstream.reuse") \
     LIMIT(double, UNSTATED_IDLE_S, "upstream.reuse") \
     LIMIT(long, FAILURE_STATUS_MIN, "upstream.outcome") \
     LIMIT(double, IDLE_MARGIN_S, "core.protocols.response") \
