@@ -91,7 +91,7 @@ class Exchange(ResponseReceiver):
         self._sent_head = b""
         self._sent_request: RequestHead | None = None
 
-    # Routing and admission
+    # 1. A request arrives
 
     def serve(self, request: RequestHead) -> None:
         """Handle a complete head: choose a backend, and forward at once unless that has to wait."""
@@ -137,6 +137,39 @@ class Exchange(ResponseReceiver):
             self._refuse_by_limit(refusal)
         return refusal is not None
 
+    def reject_head(self, error: DownstreamError) -> None:
+        """Do as `reject`, for a request whose head could not be parsed."""
+        self.method = b""
+        self.state.reset_unread()
+        self.reject(error)
+
+    def resume(self, request: RequestHead, begun: BegunExchange) -> None:
+        """Take over `request`, which the fast path has sent to a backend."""
+        state, session, upstream = self.state, begun.session, begun.upstream
+        state.reset(request, begun.asked_at)
+        state.received_bytes = begun.body_bytes
+        state.decision, state.route = session.decision, session.route
+        state.enter(CARRYING)
+        self.method = request.method
+        self.takes_chunks, self._owes_continue = request.minor == 1, False
+        self._forwarded_at = begun.asked_at
+        self._connector = session.connector
+        self.learns = self._connector.learns or session.decision.cookie is not None
+        self.upstream = upstream
+        self._expect_body(request, upstream)
+        upstream.resume(self, begun_in=begun.batch)
+        if begun.response is not None:
+            state.answer_has_begun(begun.response)
+            self._changed_body = None  # The client gets the rest unchanged, too.
+            self.wants_plain_body = not self.takes_chunks
+            upstream.resume_response(begun.response, wants_plain_body=self.wants_plain_body)
+            if begun.unsent and not self._connection.send(begun.unsent) and not self.closed:
+                upstream.pause()
+        elif begun.unsent and not upstream.send(begun.unsent):
+            self._connection.watch_reading(False)
+
+    # 2. Awaiting the login
+
     def _authenticate(self, login: RouteLogin, request: RequestHead) -> None:
         """Apply the decision of `login` to `request`, immediately if `login` knows the client."""
         ruling = login.recall(request)
@@ -167,6 +200,17 @@ class Exchange(ResponseReceiver):
         self._changed_body = None
         self.state.route = self.state.route.answered_by(pool)
         self.stop_upload()
+
+    # 3. Awaiting a file
+
+    async def _look_for_file(self, request: RequestHead) -> None:
+        """Serve a file of the route, or continue with its pool if there is no such file."""
+        self.state.route = await self.state.route.chosen(request)
+        self._context.reactor.catch_up()
+        if not self.closed:
+            self._decide(request)
+
+    # 4. Awaiting the pin
 
     def _decide(self, request: RequestHead) -> None:
         """Let the route answer, or forward to the backend that the session router chooses."""
@@ -203,14 +247,7 @@ class Exchange(ResponseReceiver):
         if not self.closed and decision is not None and request is not None:
             self._connect(decision, request)
 
-    async def _look_for_file(self, request: RequestHead) -> None:
-        """Serve a file of the route, or continue with its pool if there is no such file."""
-        self.state.route = await self.state.route.chosen(request)
-        self._context.reactor.catch_up()
-        if not self.closed:
-            self._decide(request)
-
-    # Connecting to the backend
+    # 5. Awaiting a connection
 
     def _connect(self, decision: Decision[Backend], request: RequestHead) -> None:
         """Forward `request` on a connection that is open or opens soon, or let a task find one."""
@@ -248,13 +285,6 @@ class Exchange(ResponseReceiver):
             return kept.backend
         return self._connector.endpoints.find_now(decision)
 
-    def unconnected(self, upstream: Upstream, waited_s: float) -> None:
-        """Let a task try this backend again, and then others: it has not accepted in time."""
-        self._detach_upstream()
-        release(upstream, UNUSED, reusable=False)
-        if not self.closed:
-            self._connect_in_task(fresh=True, waited_s=waited_s)
-
     def _connect_in_task(self, *, fresh: bool, waited_s: float = 0.0) -> None:
         """Obtain a backend connection, however long that takes.
 
@@ -264,22 +294,6 @@ class Exchange(ResponseReceiver):
         """
         self.state.decision = copy(self.state.decision)  # Known sessions may share it.
         self._wait_for(partial(self._obtain, fresh=fresh, waited_s=waited_s))
-
-    def _wait_for(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Let a task continue with the request, and pause reading from the client meanwhile."""
-        self.state.enter(DECIDING)
-        self._connection.watch_reading(False)
-        self._context.nursery.start_soon(self._run, work)
-
-    async def _run(self, work: Callable[[], Awaitable[None]]) -> None:
-        scope = self._scope = trio.CancelScope()
-        try:
-            with scope:
-                await work()
-        except Exception:
-            end_failed(self)
-        if self._scope is scope:  # The next request may have one by now.
-            self._scope = None
 
     async def _obtain(self, *, fresh: bool, waited_s: float) -> None:
         state, connection = self.state, self._connection
@@ -304,6 +318,14 @@ class Exchange(ResponseReceiver):
         else:
             self._forward(upstream, request)
 
+    def _fail_unserved(self, error: UpstreamError, request: RequestHead) -> None:
+        """Report that no backend is available, or serve again if new settings change the route."""
+        if not self.state.find_route(request).leads_to(self.state.route.pool):
+            self.serve(request)
+        else:
+            self.state.log_failure(error)
+            self.refuse(error.status)
+
     def give_back(self) -> bool:
         """Forget the current request if it is only waiting for a backend. Return whether it was."""
         state, scope = self.state, self._scope
@@ -315,15 +337,7 @@ class Exchange(ResponseReceiver):
         state.enter(IDLE)
         return True
 
-    def _fail_unserved(self, error: UpstreamError, request: RequestHead) -> None:
-        """Report that no backend is available, or serve again if new settings change the route."""
-        if not self.state.find_route(request).leads_to(self.state.route.pool):
-            self.serve(request)
-        else:
-            self.state.log_failure(error)
-            self.refuse(error.status)
-
-    # Sending the request
+    # 6. Awaiting the response: the request goes out
 
     def _forward(self, upstream: Upstream, request: RequestHead) -> None:
         """Send the head, and the body received so far, to a connected upstream."""
@@ -353,14 +367,6 @@ class Exchange(ResponseReceiver):
         else:
             self._send_body(upstream)
 
-    def _expect_body(self, request: RequestHead, upstream: Upstream) -> None:
-        """Prepare the changes to the body of the response that `upstream` will send."""
-        route = self.state.route
-        self._changed_body = None
-        if route.changes_body:
-            self._changed_body = route.changed_body(request, upstream.backend.address)
-        self.wants_plain_body = not self.takes_chunks or self._changed_body is not None
-
     def _write_head(self, upstream: Upstream, request: RequestHead) -> None:
         """Render the head for `upstream`, unless the client repeats its last request."""
         forwarding, state = self._context.forwarding, self.state
@@ -380,20 +386,26 @@ class Exchange(ResponseReceiver):
                 self._client.decode(), request.upgrade_fault, now=self._context.reactor.now
             )
 
+    def _expect_body(self, request: RequestHead, upstream: Upstream) -> None:
+        """Prepare the changes to the body of the response that `upstream` will send."""
+        route = self.state.route
+        self._changed_body = None
+        if route.changes_body:
+            self._changed_body = route.changed_body(request, upstream.backend.address)
+        self.wants_plain_body = not self.takes_chunks or self._changed_body is not None
+
+    def unconnected(self, upstream: Upstream, waited_s: float) -> None:
+        """Let a task try this backend again, and then others: it has not accepted in time."""
+        self._detach_upstream()
+        release(upstream, UNUSED, reusable=False)
+        if not self.closed:
+            self._connect_in_task(fresh=True, waited_s=waited_s)
+
     def _send_body(self, upstream: Upstream) -> None:
         """Send the body from its first byte; the backend has the head."""
         if self.state.repetition.body:
             upstream.send(b"".join(self.state.repetition.body))
         self._connection.read_body()
-
-    def send_body(self, chunk: bytes) -> bool:
-        """Forward a piece of the request's body. Return False to pause the client."""
-        upstream, state = self.upstream, self.state
-        assert upstream is not None
-        state.received_bytes += len(chunk)
-        if upstream.may_refuse and not upstream.answering:
-            state.repetition.keep(chunk, state.received_bytes)
-        return upstream.send(chunk)
 
     def takes_body(self, size_bytes: int) -> bool:
         """Return whether the body may grow by this much; if not, the request has been refused."""
@@ -411,6 +423,15 @@ class Exchange(ResponseReceiver):
         """
         return may_be_request_trailer(name) and not self.state.route.speaks_of(name)
 
+    def send_body(self, chunk: bytes) -> bool:
+        """Forward a piece of the request's body. Return False to pause the client."""
+        upstream, state = self.upstream, self.state
+        assert upstream is not None
+        state.received_bytes += len(chunk)
+        if upstream.may_refuse and not upstream.answering:
+            state.repetition.keep(chunk, state.received_bytes)
+        return upstream.send(chunk)
+
     def resume_upload(self) -> None:
         """Continue with the body, because the backend accepts more of it."""
         if self._connection.uploading:
@@ -425,7 +446,14 @@ class Exchange(ResponseReceiver):
         if self.state.phase is COMPLETING and self.upstream is not None:
             self.response_ended(self.upstream, reusable=False)
 
-    # Receiving the response
+    # 6. Awaiting the response: it comes in
+
+    def interim(self, response: ResponseHead) -> None:
+        """Forward a 1xx response."""
+        self._owes_continue = self._owes_continue and response.status != CONTINUE
+        if self._connector.learns and self.upstream is not None:
+            self._connector.learn_early(response, self.upstream.backend)
+        self._connection.write_interim(response)
 
     def learn(self, response: ResponseHead, upstream: Upstream) -> bool:
         """Return whether to hold the response until the session that it begins is pinned."""
@@ -439,13 +467,6 @@ class Exchange(ResponseReceiver):
         """Note that the backend authenticates the connection, which takes several requests."""
         if self.state.request is not None:
             self._connection.challenged(self.state.request)
-
-    def interim(self, response: ResponseHead) -> None:
-        """Forward a 1xx response."""
-        self._owes_continue = self._owes_continue and response.status != CONTINUE
-        if self._connector.learns and self.upstream is not None:
-            self._connector.learn_early(response, self.upstream.backend)
-        self._connection.write_interim(response)
 
     def begin_response(self, response: ResponseHead, body: bytes) -> bool:
         """Send the client the head of `response` and the first part of its body; see `send`."""
@@ -481,8 +502,6 @@ class Exchange(ResponseReceiver):
         if self.upstream is not None:
             self.upstream.watch_reading(True)
 
-    # The end of the response, or of HTTP
-
     def response_ended(self, upstream: Upstream, *, reusable: bool) -> None:
         """Finish the response; continue with the next request if both connections allow it."""
         changed, self._changed_body = self._changed_body, None
@@ -508,20 +527,6 @@ class Exchange(ResponseReceiver):
         release(upstream, outcome, reusable=reusable)
         connection.end_response()
 
-    def outlives_early_answer(self, response: ResponseHead) -> bool:
-        """Return whether the connections survive a `response` that precedes the request's end.
-
-        A server sends the next step of a login as soon as it has seen the head, and the login is
-        lost with its connection.
-        """
-        return response.keep_alive and self.upstream is not None and self.upstream.logs_in
-
-    def end_after_body(self) -> None:
-        """Continue once the backend has the whole request, whose end came after the response."""
-        upstream = self.upstream
-        if upstream is not None and not upstream.backlog:
-            self.response_ended(upstream, reusable=True)
-
     def switch(self, upstream: Upstream, response: ResponseHead, rest: bytes) -> None:
         """Turn the connections into a tunnel, because the backend has accepted the upgrade."""
         state = self.state
@@ -544,7 +549,7 @@ class Exchange(ResponseReceiver):
         self._connection.become_tunnel(upstream, decision, is_websocket=request.websocket)
         self.close()
 
-    # Failures of the backend
+    # 6. Awaiting the response: it fails, or takes too long
 
     def upstream_failed(
         self, upstream: Upstream, error: UpstreamError, *, unanswered: bool = False
@@ -581,7 +586,97 @@ class Exchange(ResponseReceiver):
             self.refuse(error.status, failed=upstream.backend)
         state.log_failure(error, upstream.backend.name)
 
-    # Responses of this node's own
+    def keep_up(self, now: float) -> None:
+        """Renew the session of a long response, and check that the backend gets the request."""
+        upstream = self.upstream
+        if upstream is None:
+            return
+        self.state.renew_session(now)
+        if upstream.backlog and not upstream.closed:
+            upstream.look_at_delivery()
+
+    def due_at(self) -> float:
+        """Return when the exchange will have made no progress for too long."""
+        upstream, connection, request = self.upstream, self._connection, self.state.request
+        if upstream is None or request is None:
+            return math.inf
+        progress_at = max(connection.progress_at, upstream.progress_at, self._forwarded_at)
+        if connection.owes_body() or upstream.answering or connection.backlog:
+            return progress_at + self._context.timeouts.idle_s
+        return progress_at + self.state.find_pool().settings.response_timeout_s
+
+    def time_out(self) -> None:
+        """End an exchange that makes no progress; see `TimeoutSettings` for the time-outs."""
+        upstream, connection = self.upstream, self._connection
+        if upstream is None:
+            connection.close()
+        elif connection.backlog or self.state.phase is COMPLETING:
+            connection.abort()
+        elif upstream.answering:
+            reason = "the backend sent nothing for `timeouts.idle` in the middle of its response"
+            self.state.log_failure(UpstreamError(504, reason), upstream.backend.name)
+            self.drop_upstream(FAILED)
+            connection.abort()
+        elif connection.owes_body() and not (upstream.backlog or upstream.talks_at_once):
+            self.reject(DownstreamError(408, "the request body made no progress"))
+        else:
+            self.upstream_failed(upstream, UpstreamError(504, "the backend did not answer in time"))
+
+    # 7. Awaiting the rest of the upload
+
+    def outlives_early_answer(self, response: ResponseHead) -> bool:
+        """Return whether the connections survive a `response` that precedes the request's end.
+
+        A server sends the next step of a login as soon as it has seen the head, and the login is
+        lost with its connection.
+        """
+        return response.keep_alive and self.upstream is not None and self.upstream.logs_in
+
+    def end_after_body(self) -> None:
+        """Continue once the backend has the whole request, whose end came after the response."""
+        upstream = self.upstream
+        if upstream is not None and not upstream.backlog:
+            self.response_ended(upstream, reusable=True)
+
+    # Between two requests: a backend connection that serves only this client
+
+    def keep(self, upstream: Upstream) -> None:
+        """Keep an upstream that is reserved for this client until its next request."""
+        self._drop_kept()
+        if self.closed:
+            upstream.close()
+        else:
+            self._kept, self.state.kept_decision = upstream, self.state.decision
+
+    def is_logged_in(self) -> bool:
+        """Return whether the client's next request must use the connection that is kept for it."""
+        kept = self._kept
+        return kept is not None and kept.logs_in and not kept.closed
+
+    def _drop_kept(self) -> None:
+        upstream, self._kept = self._kept, None
+        if upstream is not None:
+            upstream.close()
+
+    # In any phase: a task waits
+
+    def _wait_for(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Let a task continue with the request, and pause reading from the client meanwhile."""
+        self.state.enter(DECIDING)
+        self._connection.watch_reading(False)
+        self._context.nursery.start_soon(self._run, work)
+
+    async def _run(self, work: Callable[[], Awaitable[None]]) -> None:
+        scope = self._scope = trio.CancelScope()
+        try:
+            with scope:
+                await work()
+        except Exception:
+            end_failed(self)
+        if self._scope is scope:  # The next request may have one by now.
+            self._scope = None
+
+    # In any phase: the request ends early
 
     def refuse(self, status: int, *, failed: Backend | None = None, location: bytes = b"") -> None:
         """Answer in place of a backend, which may have `failed`, and end the connection.
@@ -654,52 +749,6 @@ class Exchange(ResponseReceiver):
         else:
             self._answer(status)
 
-    def reject_head(self, error: DownstreamError) -> None:
-        """Do as `reject`, for a request whose head could not be parsed."""
-        self.method = b""
-        self.state.reset_unread()
-        self.reject(error)
-
-    # Time-outs
-
-    def keep_up(self, now: float) -> None:
-        """Renew the session of a long response, and check that the backend gets the request."""
-        upstream = self.upstream
-        if upstream is None:
-            return
-        self.state.renew_session(now)
-        if upstream.backlog and not upstream.closed:
-            upstream.look_at_delivery()
-
-    def due_at(self) -> float:
-        """Return when the exchange will have made no progress for too long."""
-        upstream, connection, request = self.upstream, self._connection, self.state.request
-        if upstream is None or request is None:
-            return math.inf
-        progress_at = max(connection.progress_at, upstream.progress_at, self._forwarded_at)
-        if connection.owes_body() or upstream.answering or connection.backlog:
-            return progress_at + self._context.timeouts.idle_s
-        return progress_at + self.state.find_pool().settings.response_timeout_s
-
-    def time_out(self) -> None:
-        """End an exchange that makes no progress; see `TimeoutSettings` for the time-outs."""
-        upstream, connection = self.upstream, self._connection
-        if upstream is None:
-            connection.close()
-        elif connection.backlog or self.state.phase is COMPLETING:
-            connection.abort()
-        elif upstream.answering:
-            reason = "the backend sent nothing for `timeouts.idle` in the middle of its response"
-            self.state.log_failure(UpstreamError(504, reason), upstream.backend.name)
-            self.drop_upstream(FAILED)
-            connection.abort()
-        elif connection.owes_body() and not (upstream.backlog or upstream.talks_at_once):
-            self.reject(DownstreamError(408, "the request body made no progress"))
-        else:
-            self.upstream_failed(upstream, UpstreamError(504, "the backend did not answer in time"))
-
-    # The end of the exchange
-
     def client_left(self) -> None:
         """Record that the client has left, or can never complete its request."""
         upstream = self.upstream
@@ -736,50 +785,3 @@ class Exchange(ResponseReceiver):
         self._drop_kept()
         if self._scope is not None:
             self._scope.cancel()
-
-    # Backend connections reserved for this client
-
-    def is_logged_in(self) -> bool:
-        """Return whether the client's next request must use the connection that is kept for it."""
-        kept = self._kept
-        return kept is not None and kept.logs_in and not kept.closed
-
-    def keep(self, upstream: Upstream) -> None:
-        """Keep an upstream that is reserved for this client until its next request."""
-        self._drop_kept()
-        if self.closed:
-            upstream.close()
-        else:
-            self._kept, self.state.kept_decision = upstream, self.state.decision
-
-    def _drop_kept(self) -> None:
-        upstream, self._kept = self._kept, None
-        if upstream is not None:
-            upstream.close()
-
-    # Taking over from the fast path
-
-    def resume(self, request: RequestHead, begun: BegunExchange) -> None:
-        """Take over `request`, which the fast path has sent to a backend."""
-        state, session, upstream = self.state, begun.session, begun.upstream
-        state.reset(request, begun.asked_at)
-        state.received_bytes = begun.body_bytes
-        state.decision, state.route = session.decision, session.route
-        state.enter(CARRYING)
-        self.method = request.method
-        self.takes_chunks, self._owes_continue = request.minor == 1, False
-        self._forwarded_at = begun.asked_at
-        self._connector = session.connector
-        self.learns = self._connector.learns or session.decision.cookie is not None
-        self.upstream = upstream
-        self._expect_body(request, upstream)
-        upstream.resume(self, begun_in=begun.batch)
-        if begun.response is not None:
-            state.answer_has_begun(begun.response)
-            self._changed_body = None  # The client gets the rest unchanged, too.
-            self.wants_plain_body = not self.takes_chunks
-            upstream.resume_response(begun.response, wants_plain_body=self.wants_plain_body)
-            if begun.unsent and not self._connection.send(begun.unsent) and not self.closed:
-                upstream.pause()
-        elif begun.unsent and not upstream.send(begun.unsent):
-            self._connection.watch_reading(False)
