@@ -19,7 +19,6 @@ from typing import Final
 import trio
 
 from meshlb.core.affinity.router import Decision
-from meshlb.core.protocols.error_pages import TEXT
 from meshlb.core.protocols.framing import NONE, may_be_request_trailer
 from meshlb.core.protocols.request import RequestHead
 from meshlb.core.protocols.response import CONTINUE, ResponseHead, date_line
@@ -34,6 +33,7 @@ from meshlb.proxy.client_connection import ClientConnection
 from meshlb.proxy.context import ListenerContext
 from meshlb.proxy.known_sessions import KnownSession, known_session
 from meshlb.proxy.logins import LoginDecision, RouteLogin
+from meshlb.proxy.own_answers import answer, answer_by_route
 from meshlb.proxy.request_state import CARRYING, COMPLETING, DECIDING, IDLE, RequestState
 from meshlb.proxy.route import Route
 from meshlb.upstream.backend import Backend
@@ -222,7 +222,7 @@ class Exchange(ResponseReceiver):
             client = context.forwarding.origin(client, request)
         pool = route.pool
         if pool is None:
-            self._answer_by(route, request)
+            answer_by_route(context, self._connection, self.state, request)
             return
         self._connector = pool.connector
         now = context.table_now
@@ -684,45 +684,15 @@ class Exchange(ResponseReceiver):
         `location`: the URL to which the client is redirected.
         """
         after_s = RETRY_AFTER_S if status == 503 else None
-        self._answer(status, failed=failed, location=location, retry_after_s=after_s)
-
-    def _answer_by(self, route: Route, request: RequestHead) -> None:
-        """Send the response that `route` has for requests, because it has no pool."""
-        if proof := route.proof(request):
-            self._answer(200, page=(TEXT, proof), goes_on=True)
-            return
-        self._context.listener_counters.unrouted += route is self._context.routes.nowhere
-        location = route.location(request) if route.redirect else b""
-        self._answer(route.status, location=location, page=route.says, goes_on=True)
-
-    def _answer(
-        self,
-        status: int,
-        *,
-        failed: Backend | None = None,
-        location: bytes = b"",
-        retry_after_s: int | None = None,
-        page: tuple[bytes, bytes] | None = None,
-        goes_on: bool = False,
-    ) -> bytes:
-        """Send a response of this node's own, with the route's page and header fields.
-
-        `goes_on`: the request is valid, so further ones may follow. Returns the result of
-        `ClientConnection.write_answer`.
-        """
-        state = self.state
-        say = state.route.own_answer(
+        answer(
+            self._context,
+            self._connection,
+            self.state,
             status,
-            state.request,
-            state.variables,
-            retry_after_s=retry_after_s,
+            failed=failed,
             location=location,
-            page=page,
-            added=state.known_variables.response_lines,
+            retry_after_s=after_s,
         )
-        said = say(close=False) if self._context.access_log else b""
-        state.finish_at_once(status, failed=failed, said=said)
-        return self._connection.write_answer(status, say, goes_on=goes_on and state.phase is IDLE)
 
     def reject(self, error: DownstreamError) -> None:
         """Answer a malformed request, and treat nothing that follows it as another request."""
@@ -737,7 +707,11 @@ class Exchange(ResponseReceiver):
         if refusal.why != TOO_MANY:
             self._refuse_or_abort(refusal.status)
             return
-        if said := self._answer(refusal.status, retry_after_s=refusal.retry_after_s, goes_on=True):
+        status, after_s = refusal.status, refusal.retry_after_s
+        said = answer(
+            context, self._connection, self.state, status, retry_after_s=after_s, goes_on=True
+        )
+        if said:
             context.repeat_refusal(refusal, route, self.method, self._client, said)
 
     def _refuse_or_abort(self, status: int) -> None:
@@ -747,7 +721,7 @@ class Exchange(ResponseReceiver):
         if answering:
             self._connection.abort()
         else:
-            self._answer(status)
+            answer(self._context, self._connection, self.state, status)
 
     def client_left(self) -> None:
         """Record that the client has left, or can never complete its request."""
