@@ -1,12 +1,21 @@
-"""Serves one request after another: route, claim, connect, retry, forward, respond, tunnel.
+"""Serves one request after another, in phases that are named after what the request awaits.
+
+    phase             begins with         awaits
+    1. (idle)         serve               nothing: finds the route, and applies its limits
+    2. login          _await_login        a password check, or a login service
+    3. file           _await_file         whether the route has a file for the request
+    4. pin            _await_pin          the cluster's decision on a new session
+    5. connection     _await_connection   a backend that accepts a connection
+    6. response       _await_response     the backend; a second attempt goes back to 5
+    7. upload         _await_upload       the rest of a body whose response is complete
+
+The class has one part for each phase, in this order, and a phase ends by calling the method that
+begins the next one. A request passes a phase at once if it has nothing to await there: one with a
+known cookie goes from 1 to 5, and waits only in 6. Only 2, 3 and a slow 5 cost a task.
 
 An `Exchange` belongs to one client connection, which reuses it for each request. The connection
 owns the client's wire protocol; the exchange only uses the interface `ClientConnection`. The facts
-about the current request are in its `RequestState`.
-
-A request that follows a pin needs no decision. Nor does a first claim cost a task: the connector
-calls back once the cluster has decided. A connection that a backend accepts quickly needs no task
-either. One that it does not accept does, and so does a claim that has to be repeated.
+about the current request, and its phase, are in its `RequestState`.
 """
 
 import math
@@ -31,11 +40,21 @@ from meshlb.proxy.begun_exchange import BegunExchange
 from meshlb.proxy.body_changes import ChangedBody
 from meshlb.proxy.client_connection import ClientConnection
 from meshlb.proxy.context import ListenerContext
-from meshlb.proxy.known_sessions import KnownSession, known_session
+from meshlb.proxy.known_sessions import known_session
 from meshlb.proxy.logins import LoginDecision, RouteLogin
 from meshlb.proxy.own_answers import answer, answer_by_route
-from meshlb.proxy.request_state import CARRYING, COMPLETING, DECIDING, IDLE, RequestState
-from meshlb.proxy.route import Route
+from meshlb.proxy.request_state import (
+    AWAITING_CONNECTION,
+    AWAITING_FILE,
+    AWAITING_LOGIN,
+    AWAITING_PIN,
+    AWAITING_RESPONSE,
+    AWAITING_UPLOAD,
+    DECIDING,
+    IDLE,
+    RequestPhase,
+    RequestState,
+)
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connection import ResponseReceiver, Upstream
 from meshlb.upstream.outcome import FAILED, UNUSED, VisitOutcome
@@ -51,7 +70,7 @@ class Exchange(ResponseReceiver):
 
     Attributes:
         takes_chunks: the client speaks HTTP/1.1.
-        upstream: the connection that has the request, in the phases `CARRYING` and `COMPLETING`.
+        upstream: the connection that has the request, in the phases 6 and 7.
     """
 
     __slots__ = (
@@ -74,27 +93,31 @@ class Exchange(ResponseReceiver):
 
     def __init__(self, context: ListenerContext, connection: ClientConnection) -> None:
         """Serve the requests of `connection`, one after the other."""
-        self.closed = self.learns = False
-        self.method = b""
-        self.wants_plain_body = False
-        self.takes_chunks = True
-        self.state = RequestState(context, connection.client, secure=connection.secure)
-        self.upstream: Upstream | None = None
         self._context = context
         self._connection = connection
-        self._changed_body: ChangedBody | None = None
         self._client = connection.client
-        self._forwarded_at = context.reactor.now
-        self._follows = self._owes_continue = False
-        self._kept: Upstream | None = None
+        self.state = RequestState(context, connection.client, secure=connection.secure)
+        self.closed = False
+        # From phase 1 on.
+        self.method = b""
+        self.takes_chunks = True
+        self._follows = False
+        # While a task waits.
         self._scope: trio.CancelScope | None = None
+        # In the phases 6 and 7.
+        self.upstream: Upstream | None = None
+        self.learns = self.wants_plain_body = self._owes_continue = False
+        self._changed_body: ChangedBody | None = None
+        self._forwarded_at = context.reactor.now
+        # From one request to the next.
+        self._kept: Upstream | None = None
         self._sent_head = b""
         self._sent_request: RequestHead | None = None
 
     # 1. A request arrives
 
     def serve(self, request: RequestHead) -> None:
-        """Handle a complete head: choose a backend, and forward at once unless that has to wait."""
+        """Handle a complete head: find its route, and begin the first phase that it needs."""
         context, state = self._context, self.state
         now = context.reactor.now
         state.reset(request, now)
@@ -104,38 +127,31 @@ class Exchange(ResponseReceiver):
             state.route = context.routes.nowhere
             self.refuse(200)
             return
-        sessions = context.sessions
-        if sessions is not None and self._kept is None:
-            session = known_session(sessions, state.find_route, request, self._client, now)
-            if session is not None:
-                if not (session.route.is_guarded and self._is_refused(session.route, request)):
-                    self._follow(session, request)
-                return
-        self._follows = False
         # A decision made under one configuration is not carried out under another.
-        state.route = route = state.find_route(request)
-        if route.is_guarded and self._is_refused(route, request):
+        route, session = state.find_route(request), None
+        if context.sessions is not None and self._kept is None:
+            session = known_session(context.sessions, route, request, self._client, now)
+            if session is not None:
+                route = session.route
+        state.route = route
+        if route.is_guarded:
+            refusal = context.refusal_of(route, request, self._client)
+            if refusal is not None:
+                self._refuse_by_limit(refusal)
+                return
+        if session is not None:
+            context.counters.pins_hit += 1
+            state.decision, self._connector = session.decision, session.connector
+            self._follows = True
+            self._await_connection(session.decision, request)
             return
-        if route.login is None:
-            self._decide(request)
+        self._follows = False
+        if route.login is not None:
+            self._await_login(route.login, request)
+        elif route.files is not None:
+            self._await_file(request)
         else:
-            self._authenticate(route.login, request)
-
-    def _follow(self, session: KnownSession, request: RequestHead) -> None:
-        """Use the decision that the cookie of `request` has led to before."""
-        self._context.counters.pins_hit += 1
-        self.state.decision, self.state.route = session.decision, session.route
-        self._connector = session.connector
-        self._follows = True
-        self._connect(session.decision, request)
-
-    def _is_refused(self, route: Route, request: RequestHead) -> bool:
-        """Return whether `request` exceeds a limit of `route`; if so, it has been answered."""
-        refusal = self._context.refusal_of(route, request, self._client)
-        if refusal is not None:
-            self.state.route = route
-            self._refuse_by_limit(refusal)
-        return refusal is not None
+            self._await_pin(request)
 
     def reject_head(self, error: DownstreamError) -> None:
         """Do as `reject`, for a request whose head could not be parsed."""
@@ -144,24 +160,25 @@ class Exchange(ResponseReceiver):
         self.reject(error)
 
     def resume(self, request: RequestHead, begun: BegunExchange) -> None:
-        """Take over `request`, which the fast path has sent to a backend."""
+        """Take over `request` in phase 6, because the fast path has sent it to a backend."""
         state, session, upstream = self.state, begun.session, begun.upstream
         state.reset(request, begun.asked_at)
         state.received_bytes = begun.body_bytes
         state.decision, state.route = session.decision, session.route
-        state.enter(CARRYING)
+        state.enter(AWAITING_RESPONSE)
         self.method = request.method
         self.takes_chunks, self._owes_continue = request.minor == 1, False
         self._forwarded_at = begun.asked_at
         self._connector = session.connector
         self.learns = self._connector.learns or session.decision.cookie is not None
         self.upstream = upstream
-        self._expect_body(request, upstream)
+        self._changed_body, self.wants_plain_body = None, not self.takes_chunks
+        # Once a response has begun, the client gets the rest of it unchanged, too.
+        if begun.response is None and state.route.changes_body:
+            self._change_body(request, upstream)
         upstream.resume(self, begun_in=begun.batch)
         if begun.response is not None:
             state.answer_has_begun(begun.response)
-            self._changed_body = None  # The client gets the rest unchanged, too.
-            self.wants_plain_body = not self.takes_chunks
             upstream.resume_response(begun.response, wants_plain_body=self.wants_plain_body)
             if begun.unsent and not self._connection.send(begun.unsent) and not self.closed:
                 upstream.pause()
@@ -170,15 +187,15 @@ class Exchange(ResponseReceiver):
 
     # 2. Awaiting the login
 
-    def _authenticate(self, login: RouteLogin, request: RequestHead) -> None:
+    def _await_login(self, login: RouteLogin, request: RequestHead) -> None:
         """Apply the decision of `login` to `request`, immediately if `login` knows the client."""
         ruling = login.recall(request)
         if ruling is None:
-            self._wait_for(partial(self._wait_for_ruling, login, request))
+            self._wait_in_task(AWAITING_LOGIN, partial(self._ask_login, login, request))
         else:
             self._apply_ruling(ruling, request)
 
-    async def _wait_for_ruling(self, login: RouteLogin, request: RequestHead) -> None:
+    async def _ask_login(self, login: RouteLogin, request: RequestHead) -> None:
         question = self.state.question(request, self._connection, self, self._adopt_upstream)
         ruling = await login.decide(question)
         self._context.reactor.catch_up()
@@ -190,11 +207,11 @@ class Exchange(ResponseReceiver):
         if ruling.status:
             self.refuse(ruling.status, location=ruling.location)
         else:
-            self._decide(request)
+            self._await_file(request)
 
     def _adopt_upstream(self, upstream: Upstream, pool: Pool) -> None:
         """Take the response that `upstream`, a connection to a login service, is about to begin."""
-        self.state.enter(CARRYING)
+        self.state.enter(AWAITING_RESPONSE)
         self.upstream = upstream
         # The route's changes to responses are meant for its own backends.
         self._changed_body = None
@@ -203,21 +220,24 @@ class Exchange(ResponseReceiver):
 
     # 3. Awaiting a file
 
+    def _await_file(self, request: RequestHead) -> None:
+        """Choose between the route's files, if it has one for `request`, and its pool."""
+        if self.state.route.files is not None and request.method in (b"GET", b"HEAD"):
+            self._wait_in_task(AWAITING_FILE, partial(self._look_for_file, request))
+        else:
+            self._await_pin(request)
+
     async def _look_for_file(self, request: RequestHead) -> None:
-        """Serve a file of the route, or continue with its pool if there is no such file."""
         self.state.route = await self.state.route.chosen(request)
         self._context.reactor.catch_up()
         if not self.closed:
-            self._decide(request)
+            self._await_pin(request)
 
     # 4. Awaiting the pin
 
-    def _decide(self, request: RequestHead) -> None:
-        """Let the route answer, or forward to the backend that the session router chooses."""
+    def _await_pin(self, request: RequestHead) -> None:
+        """Let the session router choose a backend, and claim a pin if the session is new."""
         context, client, route = self._context, self._client, self.state.route
-        if route.files is not None and request.method in (b"GET", b"HEAD"):
-            self._wait_for(partial(self._look_for_file, request))
-            return
         if request.forwarded:
             client = context.forwarding.origin(client, request)
         pool = route.pool
@@ -226,7 +246,7 @@ class Exchange(ResponseReceiver):
             return
         self._connector = pool.connector
         now = context.table_now
-        if context.parking and (self._kept is not None or self.state.phase is not DECIDING):
+        if context.parking and (self._kept is not None or self.state.phase is IDLE):
             if (decision := self.state.decide_as_before(pool, self._kept)) is None:
                 self._connection.close()  # The client sends it again, to the next process.
                 return
@@ -236,47 +256,45 @@ class Exchange(ResponseReceiver):
             decision = pool.router.route(request, client, now)
         self.state.note_decision(decision)
         if decision.proposal is None or request.upgrade:
-            self._connect(decision, request)
+            self._await_connection(decision, request)
         else:
-            self.state.enter(DECIDING)
+            self.state.enter(AWAITING_PIN)
             self._connector.claim_soon(decision, self)
 
     def claimed(self) -> None:
         """Continue with the backend on which the cluster has agreed."""
         decision, request = self.state.decision, self.state.request
         if not self.closed and decision is not None and request is not None:
-            self._connect(decision, request)
+            self._await_connection(decision, request)
 
     # 5. Awaiting a connection
 
-    def _connect(self, decision: Decision[Backend], request: RequestHead) -> None:
-        """Forward `request` on a connection that is open or opens soon, or let a task find one."""
-        backend = decision.backend
-        if backend is not None:
-            if backend.endpoints and (backend := self._endpoint(decision, backend)) is None:
-                self._connect_in_task(fresh=bool(request.upgrade))
+    def _await_connection(self, decision: Decision[Backend], request: RequestHead) -> None:
+        """Find a connection that is open or opens soon; otherwise let a task find one."""
+        backend, upstream = decision.backend, None
+        if backend is None:
+            if decision.proposal is None:
+                reason = decision.refusal or "no backend is available"
+                self._fail_unserved(UpstreamError(503, reason), request)
                 return
-            upstream, now, is_repeatable = None, self._context.reactor.now, request.is_repeatable
+        elif not backend.endpoints or (backend := self._endpoint(decision, backend)) is not None:
+            now = self._context.reactor.now
             if self._kept is not None:
                 kept, self._kept = self._kept, None
-                upstream = take_kept(kept, backend, now, is_repeatable=is_repeatable)
+                upstream = take_kept(kept, backend, now, is_repeatable=request.is_repeatable)
             if upstream is None and not (
                 request.upgrade or backend.whole.announces or backend.is_full
             ):
-                has_waited = self.state.phase is DECIDING
                 upstream = take_idle(
-                    backend, now, is_repeatable=is_repeatable, has_waited=has_waited
-                )
-                if upstream is None:
-                    upstream = self._connector.open(backend, request.body.kind is not NONE)
-            if upstream is not None:
-                self._forward(upstream, request)
-                return
-        elif decision.proposal is None:
-            reason = decision.refusal or "no backend is available"
-            self._fail_unserved(UpstreamError(503, reason), request)
-            return
-        self._connect_in_task(fresh=bool(request.upgrade))
+                    backend,
+                    now,
+                    is_repeatable=request.is_repeatable,
+                    has_waited=self.state.phase is not IDLE,
+                ) or self._connector.open(backend, request.body.kind is not NONE)
+        if upstream is None:
+            self._connect_in_task(fresh=bool(request.upgrade))
+        else:
+            self._await_response(upstream, request)
 
     def _endpoint(self, decision: Decision[Backend], backend: Backend) -> Backend | None:
         """Return the address of `backend` to use, or None if the cluster has to agree on one."""
@@ -293,7 +311,8 @@ class Exchange(ResponseReceiver):
             waited_s: see `Connector.obtain`.
         """
         self.state.decision = copy(self.state.decision)  # Known sessions may share it.
-        self._wait_for(partial(self._obtain, fresh=fresh, waited_s=waited_s))
+        obtain = partial(self._obtain, fresh=fresh, waited_s=waited_s)
+        self._wait_in_task(AWAITING_CONNECTION, obtain)
 
     async def _obtain(self, *, fresh: bool, waited_s: float) -> None:
         state, connection = self.state, self._connection
@@ -316,7 +335,7 @@ class Exchange(ResponseReceiver):
         if state.decision is not decision or self.closed:
             release(upstream, UNUSED, reusable=True)
         else:
-            self._forward(upstream, request)
+            self._await_response(upstream, request)
 
     def _fail_unserved(self, error: UpstreamError, request: RequestHead) -> None:
         """Report that no backend is available, or serve again if new settings change the route."""
@@ -339,33 +358,39 @@ class Exchange(ResponseReceiver):
 
     # 6. Awaiting the response: the request goes out
 
-    def _forward(self, upstream: Upstream, request: RequestHead) -> None:
+    def _await_response(self, upstream: Upstream, request: RequestHead) -> None:
         """Send the head, and the body received so far, to a connected upstream."""
         context, state = self._context, self.state
-        state.enter(CARRYING)
+        state.enter(AWAITING_RESPONSE)
         self.upstream = upstream
         if request is not self._sent_request:
             self._write_head(upstream, request)
         self._owes_continue = request.expect_continue
-        decision, connector = state.decision, self._connector
+        decision = state.decision
         # A client that needs no new cookie is recognised by the one that it has.
-        self.learns = connector.learns or (decision is not None and decision.cookie is not None)
+        self.learns = self._connector.learns or (
+            decision is not None and decision.cookie is not None
+        )
         self._forwarded_at = context.reactor.now
         if not self._follows and decision is not None:
             context.remember(request, decision, upstream.backend, state.route, self._client)
-        self._expect_body(request, upstream)
-        if upstream.send_request(self, self._sent_head) or upstream.backlog:
-            self._send_body(upstream)
-        elif upstream.connect_s:
-            self.unconnected(upstream, 0.0)
-        elif upstream.reused:
-            # The backend had closed the connection, and has received nothing of the request.
-            self._detach_upstream()
-            release(upstream, UNUSED, reusable=False)
-            state.count_retry(upstream.backend)
-            self._connect_in_task(fresh=True)
-        else:
-            self._send_body(upstream)
+        self._changed_body, self.wants_plain_body = None, not self.takes_chunks
+        if state.route.changes_body:
+            self._change_body(request, upstream)
+        if not (upstream.send_request(self, self._sent_head) or upstream.backlog):
+            if upstream.connect_s:
+                self.unconnected(upstream, 0.0)
+                return
+            if upstream.reused:
+                # The backend had closed the connection, and has received nothing of the request.
+                self._detach_upstream()
+                release(upstream, UNUSED, reusable=False)
+                state.count_retry(upstream.backend)
+                self._connect_in_task(fresh=True)
+                return
+        if state.repetition.body:  # An earlier attempt has taken this part from the client.
+            upstream.send(b"".join(state.repetition.body))
+        self._connection.read_body()
 
     def _write_head(self, upstream: Upstream, request: RequestHead) -> None:
         """Render the head for `upstream`, unless the client repeats its last request."""
@@ -386,13 +411,10 @@ class Exchange(ResponseReceiver):
                 self._client.decode(), request.upgrade_fault, now=self._context.reactor.now
             )
 
-    def _expect_body(self, request: RequestHead, upstream: Upstream) -> None:
-        """Prepare the changes to the body of the response that `upstream` will send."""
-        route = self.state.route
-        self._changed_body = None
-        if route.changes_body:
-            self._changed_body = route.changed_body(request, upstream.backend.address)
-        self.wants_plain_body = not self.takes_chunks or self._changed_body is not None
+    def _change_body(self, request: RequestHead, upstream: Upstream) -> None:
+        """Prepare the route's changes to the body of the response that `upstream` will send."""
+        self._changed_body = self.state.route.changed_body(request, upstream.backend.address)
+        self.wants_plain_body |= self._changed_body is not None
 
     def unconnected(self, upstream: Upstream, waited_s: float) -> None:
         """Let a task try this backend again, and then others: it has not accepted in time."""
@@ -400,12 +422,6 @@ class Exchange(ResponseReceiver):
         release(upstream, UNUSED, reusable=False)
         if not self.closed:
             self._connect_in_task(fresh=True, waited_s=waited_s)
-
-    def _send_body(self, upstream: Upstream) -> None:
-        """Send the body from its first byte; the backend has the head."""
-        if self.state.repetition.body:
-            upstream.send(b"".join(self.state.repetition.body))
-        self._connection.read_body()
 
     def takes_body(self, size_bytes: int) -> bool:
         """Return whether the body may grow by this much; if not, the request has been refused."""
@@ -436,14 +452,14 @@ class Exchange(ResponseReceiver):
         """Continue with the body, because the backend accepts more of it."""
         if self._connection.uploading:
             self._connection.read_body()
-        elif self.state.phase is COMPLETING:
+        elif self.state.phase is AWAITING_UPLOAD:
             self.end_after_body()
 
     def stop_upload(self) -> None:
         """Stop sending the body, which the backend no longer takes; it may respond early."""
         if self._connection.uploading:
             self._connection.give_up_body()
-        if self.state.phase is COMPLETING and self.upstream is not None:
+        if self.state.phase is AWAITING_UPLOAD and self.upstream is not None:
             self.response_ended(self.upstream, reusable=False)
 
     # 6. Awaiting the response: it comes in
@@ -504,23 +520,24 @@ class Exchange(ResponseReceiver):
 
     def response_ended(self, upstream: Upstream, *, reusable: bool) -> None:
         """Finish the response; continue with the next request if both connections allow it."""
-        changed, self._changed_body = self._changed_body, None
-        if changed is not None and not self.closed and (rest := changed.rest()):
-            self.send(rest)
+        if self._changed_body is not None:
+            changed, self._changed_body = self._changed_body, None
+            if not self.closed and (rest := changed.rest()):
+                self.send(rest)
         if self.closed:  # The last write closed it, which released the upstream.
             return
         connection = self._connection
         if connection.uploading:
             if reusable and upstream.logs_in:
-                self.state.enter(COMPLETING)
-                upstream.watch_reading(False)
+                self._await_upload(upstream)
                 return
             reusable = False
         elif self._owes_continue and not upstream.logs_in:
             # The backend has not asked for the body, and some servers then expect none (RFC 9110
             # 10.1.1): they may take it for the next request, which is another client's.
             reusable = False
-        self._detach_upstream()
+        self.state.enter(IDLE)
+        self.upstream = None
         outcome = self.state.finish(upstream.backend)
         if not self.takes_chunks and (trailers := upstream.trailers):
             connection.write_trailers(trailers)
@@ -541,12 +558,18 @@ class Exchange(ResponseReceiver):
         added = state.cookie_lines() + state.known_variables.response_lines
         response = state.route.below_prefix(response, request, upstream.backend.address)
         early = self._connection.switch_protocols(response, added, protocol, rest)
+        self._become_tunnel(upstream, decision, early, is_websocket=request.websocket)
+
+    def _become_tunnel(
+        self, upstream: Upstream, decision: Decision[Backend], early: bytes, *, is_websocket: bool
+    ) -> None:
+        """Hand both connections over to a tunnel, for which the client has already sent `early`."""
         if self.closed:
             release(upstream, UNUSED, reusable=False)
             return
         if early:
             upstream.send(early)
-        self._connection.become_tunnel(upstream, decision, is_websocket=request.websocket)
+        self._connection.become_tunnel(upstream, decision, is_websocket=is_websocket)
         self.close()
 
     # 6. Awaiting the response: it fails, or takes too long
@@ -610,7 +633,7 @@ class Exchange(ResponseReceiver):
         upstream, connection = self.upstream, self._connection
         if upstream is None:
             connection.close()
-        elif connection.backlog or self.state.phase is COMPLETING:
+        elif connection.backlog or self.state.phase is AWAITING_UPLOAD:
             connection.abort()
         elif upstream.answering:
             reason = "the backend sent nothing for `timeouts.idle` in the middle of its response"
@@ -623,6 +646,11 @@ class Exchange(ResponseReceiver):
             self.upstream_failed(upstream, UpstreamError(504, "the backend did not answer in time"))
 
     # 7. Awaiting the rest of the upload
+
+    def _await_upload(self, upstream: Upstream) -> None:
+        """Keep sending the body, although the response is complete; see `outlives_early_answer`."""
+        self.state.enter(AWAITING_UPLOAD)
+        upstream.watch_reading(False)
 
     def outlives_early_answer(self, response: ResponseHead) -> bool:
         """Return whether the connections survive a `response` that precedes the request's end.
@@ -660,9 +688,9 @@ class Exchange(ResponseReceiver):
 
     # In any phase: a task waits
 
-    def _wait_for(self, work: Callable[[], Awaitable[None]]) -> None:
+    def _wait_in_task(self, phase: RequestPhase, work: Callable[[], Awaitable[None]]) -> None:
         """Let a task continue with the request, and pause reading from the client meanwhile."""
-        self.state.enter(DECIDING)
+        self.state.enter(phase)
         self._connection.watch_reading(False)
         self._context.nursery.start_soon(self._run, work)
 
@@ -726,7 +754,7 @@ class Exchange(ResponseReceiver):
     def client_left(self) -> None:
         """Record that the client has left, or can never complete its request."""
         upstream = self.upstream
-        if self.state.phase is DECIDING or (upstream is not None and not upstream.answering):
+        if self.state.phase in DECIDING or (upstream is not None and not upstream.answering):
             self.state.finish_unanswered(None if upstream is None else upstream.backend)
 
     def is_answering(self) -> bool:

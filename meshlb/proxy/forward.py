@@ -34,15 +34,13 @@ from meshlb.proxy.context import ListenerContext
 from meshlb.proxy.exchange import Exchange
 from meshlb.proxy.http1 import Http1Connection
 from meshlb.proxy.logins import Proof
-from meshlb.proxy.request_state import CARRYING, RequestState
+from meshlb.proxy.request_state import AWAITING_LOGIN, AWAITING_RESPONSE, RequestState
 from meshlb.proxy.route import NOWHERE, Route
 from meshlb.proxy.routes import RouteTable
 from meshlb.proxy.users import ANONYMOUS, Users, users_in
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connection import Upstream
 from meshlb.upstream.destinations import Hop, Hops, MakePool
-from meshlb.upstream.outcome import UNUSED
-from meshlb.upstream.reuse import release
 
 CONNECT: Final = b"CONNECT"
 
@@ -199,7 +197,8 @@ class ForwardExchange(Exchange):
         credentials = request.field(b"proxy-authorization")
         user = users.recall(credentials)
         if user is None:
-            self._wait_for(partial(self._check_password, users, credentials or b"", request))
+            check = partial(self._check_password, users, credentials or b"", request)
+            self._wait_in_task(AWAITING_LOGIN, check)
         else:
             self._identify(request, user, users)
 
@@ -249,7 +248,7 @@ class ForwardExchange(Exchange):
         if request.method == CONNECT:
             self._connect_in_task(fresh=True)
         else:
-            self._connect(decision, request)
+            self._await_connection(decision, request)
 
     def _deny(self, error: DownstreamError | UpstreamError) -> None:
         """Refuse the request, and log the reason."""
@@ -274,16 +273,16 @@ class ForwardExchange(Exchange):
         if not self.closed:
             await super()._obtain(fresh=fresh, waited_s=waited_s)
 
-    # Sending the request
+    # Awaiting the response: the request goes out
 
-    def _forward(self, upstream: Upstream, request: RequestHead) -> None:
+    def _await_response(self, upstream: Upstream, request: RequestHead) -> None:
         """Forward the request to a connected upstream, or begin the tunnel there."""
         if request.method == CONNECT and not self._routes.has_parent:
-            self.state.enter(CARRYING)
+            self.state.enter(AWAITING_RESPONSE)
             self.upstream = upstream
             self._begin_tunnel(upstream, b"")
             return
-        super()._forward(upstream, request)
+        super()._await_response(upstream, request)
         self.learns = True
 
     def _write_head(self, upstream: Upstream, request: RequestHead) -> None:
@@ -325,16 +324,9 @@ class ForwardExchange(Exchange):
         assert decision is not None
         self.state.finish_at_once(200, switched=upstream.backend)
         self._detach_upstream()
-        early = connection.establish(said)
-        if self.closed:
-            release(upstream, UNUSED, reusable=False)
-            return
-        if early:
-            upstream.send(early)
-        connection.become_tunnel(upstream, decision, is_websocket=False)
-        self.close()
+        self._become_tunnel(upstream, decision, connection.establish(said), is_websocket=False)
 
-    # Receiving the response
+    # Awaiting the response: it comes in
 
     def learn(self, response: ResponseHead, upstream: Upstream) -> bool:
         """Return False, as no response begins a session.

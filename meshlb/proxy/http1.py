@@ -43,7 +43,7 @@ from meshlb.proxy.guards import Admission, Farewell, Guards, admission_of
 from meshlb.proxy.http2 import Http2Connection
 from meshlb.proxy.known_sessions import KnownSession
 from meshlb.proxy.leftover import PARTING_S, Leftover
-from meshlb.proxy.request_state import COMPLETING, DECIDING, RequestState
+from meshlb.proxy.request_state import AWAITING_UPLOAD, DECIDING, RequestState
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connection import Upstream
 
@@ -274,7 +274,7 @@ class Http1Connection(ReactorStream, ClientConnection):
                 self.close()
             else:
                 self.watch_reading(False)
-        elif self.uploading and self.exchange.state.phase is not DECIDING:
+        elif self.uploading and self.exchange.state.phase not in DECIDING:
             self._pass_body(chunk)
         else:
             self._buffer += chunk
@@ -429,7 +429,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         elif self.uploading:
             self.on_broken()
             return
-        if not (self.uploading or self.closed) and self.exchange.state.phase is COMPLETING:
+        if not (self.uploading or self.closed) and self.exchange.state.phase is AWAITING_UPLOAD:
             self.exchange.end_after_body()
 
     def owes_body(self) -> bool:
@@ -706,7 +706,7 @@ class Http1Connection(ReactorStream, ClientConnection):
     @property
     def is_deciding(self) -> bool:
         """Whether a request waits for the cluster's decision, or for a backend connection."""
-        return self.phase is EXCHANGE and not self.closed and self.exchange.state.phase is DECIDING
+        return self.phase is EXCHANGE and not self.closed and self.exchange.state.phase in DECIDING
 
     def give_back_request(self) -> None:
         """Return the current request to the buffer if it is only waiting for a backend.

@@ -453,4 +453,4 @@ class Http2Connection(ReactorStream):
     @property
     def is_deciding(self) -> bool:
         """Whether a request waits for the cluster's decision or for a backend."""
-        return any(stream.exchange.state.phase is DECIDING for stream in self.streams)
+        return any(stream.exchange.state.phase in DECIDING for stream in self.streams)

@@ -376,7 +376,7 @@ class Http2Stream(RequestStream, ClientConnection):
         if not self.has_received_end:
             self.give_up_body()
             self._connection.check_at(self.due_at())
-        elif self._pipe is not None or self.exchange.state.phase is DECIDING:
+        elif self._pipe is not None or self.exchange.state.phase in DECIDING:
             self.close()
         else:
             self._connection.recycle(self)

@@ -8,7 +8,7 @@ table either: see `FirstVisits`. Must not know connections.
 """
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from random import randrange
 from typing import Final, NamedTuple, TypeVar
 
@@ -252,7 +252,7 @@ def session_of(request: RequestHead, app_cookies: Sequence[bytes]) -> bytes:
 
 def known_session(
     sessions: Sessions,
-    find_route: Callable[[RequestHead], Route],
+    route: Route,
     request: RequestHead,
     client: bytes,
     now: float,
@@ -266,7 +266,7 @@ def known_session(
     cookies = session_of(request, sessions.app_cookies)
     if not cookies:
         return None
-    session = sessions.known.get(find_route(request).session(cookies, client, request.method))
+    session = sessions.known.get(route.session(cookies, client, request.method))
     if (
         session is None
         or now >= session.until

@@ -33,31 +33,47 @@ CLIENT_CLOSED_REQUEST: Final = 499
 
 
 class RequestPhase(enum.IntEnum):
-    """What a request is waiting for."""
+    """What a request is waiting for. `Exchange` has one part for each phase, in this order."""
 
-    IDLE = 0
+    IDLE = 1
     """Nothing: there is no request yet, it has been answered, or no backend has it any more."""
-    DECIDING = 1
-    """The cluster, or a task that claims a session, connects, and tries other backends."""
-    CARRYING = 2
+    AWAITING_LOGIN = 2
+    """A task that checks a password, or asks a login service."""
+    AWAITING_FILE = 3
+    """A task that finds out whether the route has a file for the request."""
+    AWAITING_PIN = 4
+    """The cluster, which decides on the first claim of the session."""
+    AWAITING_CONNECTION = 5
+    """A task that connects, and that claims again and tries other backends if necessary."""
+    AWAITING_RESPONSE = 6
     """The backend, whose `upstream` has the request. Both bodies stream independently."""
-    COMPLETING = 3
+    AWAITING_UPLOAD = 7
     """The client, which has the whole response but is still sending its body.
 
     The backend gets that body, because the client is logged in on that connection.
     """
 
 
-IDLE, DECIDING, CARRYING, COMPLETING = RequestPhase
-"""The phases as globals, because looking one up in its class takes ten times as long."""
+# The phases as globals, because looking one up in its class takes ten times as long.
+IDLE: Final = RequestPhase.IDLE
+AWAITING_LOGIN: Final = RequestPhase.AWAITING_LOGIN
+AWAITING_FILE: Final = RequestPhase.AWAITING_FILE
+AWAITING_PIN: Final = RequestPhase.AWAITING_PIN
+AWAITING_CONNECTION: Final = RequestPhase.AWAITING_CONNECTION
+AWAITING_RESPONSE: Final = RequestPhase.AWAITING_RESPONSE
+AWAITING_UPLOAD: Final = RequestPhase.AWAITING_UPLOAD
+
+DECIDING: Final = frozenset({AWAITING_LOGIN, AWAITING_FILE, AWAITING_PIN, AWAITING_CONNECTION})
+"""The phases in which a request waits, and no backend has it."""
 
 NEXT: Final[Mapping[RequestPhase, Collection[RequestPhase]]] = MappingProxyType(
     {
-        IDLE: (CARRYING, DECIDING),
-        # A claim has ended, and a task has to connect; or another process takes over.
-        DECIDING: (CARRYING, DECIDING, IDLE),
-        CARRYING: (IDLE, COMPLETING),
-        COMPLETING: (IDLE,),
+        IDLE: (AWAITING_RESPONSE, *DECIDING),
+        # A request goes back to an earlier phase if a reload has changed its route, and to `IDLE`
+        # if another process takes it over.
+        **dict.fromkeys(DECIDING, (AWAITING_RESPONSE, IDLE, *DECIDING)),
+        AWAITING_RESPONSE: (IDLE, AWAITING_UPLOAD),
+        AWAITING_UPLOAD: (IDLE,),
     }
 )
 
