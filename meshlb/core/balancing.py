@@ -50,6 +50,37 @@ class Candidate(Protocol):
         """The exchanges and tunnels of all nodes that use the backend, as far as known here."""
 
 
+class Routable(Candidate, Protocol):
+    """A backend as routing sees it."""
+
+    @property
+    def takes_new(self) -> bool:
+        """Whether new pins, and requests without a pin, may go here."""
+
+    @property
+    def takes_pinned(self) -> bool:
+        """Whether existing pins may be followed here."""
+
+    @property
+    def is_full(self) -> bool:
+        """Whether a request would have to wait."""
+
+    @property
+    def precedence(self) -> tuple[int, bool]:
+        """The backup level, and whether the backend is far; the lowest value goes first.
+
+        A client that finds no room at a near backend goes to a far one, but not to a backup.
+        """
+
+    @property
+    def is_sticky(self) -> bool:
+        """Whether sessions are pinned here; if not, existing pins stay as they are."""
+
+    @property
+    def spreads(self) -> bool:
+        """Whether sessions are pinned to one of several addresses, which no cookie names."""
+
+
 C = TypeVar("C", bound=Candidate)
 
 

@@ -14,7 +14,7 @@ import struct
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from copy import copy
 from itertools import takewhile
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Generic, TypeVar
 
 from meshlb.core.affinity.cookie import CookieSealer, LbCookie, around_value, set_cookie_lines
 from meshlb.core.affinity.rule_order import (
@@ -32,7 +32,7 @@ from meshlb.core.affinity.session_key import (
     hash_key,
 )
 from meshlb.core.affinity.table import StickTable
-from meshlb.core.balancing import Candidate, Policy
+from meshlb.core.balancing import Policy, Routable
 from meshlb.core.pins.pin import MS_PER_S, NO_BACKEND, Pin, Proposal, endpoint_key, same_pin
 from meshlb.core.protocols.fields import field_value
 from meshlb.core.protocols.forwarded import parse_address
@@ -58,37 +58,6 @@ _COOKIE: Final[KeySource] = KeySource.COOKIE
 _APP_COOKIE: Final[KeySource] = KeySource.APP_COOKIE
 _SOAP: Final[KeySource] = KeySource.SOAP
 """Globals, because looking up a member in its class costs ten times as much."""
-
-
-class Routable(Candidate, Protocol):
-    """A backend as routing sees it."""
-
-    @property
-    def takes_new(self) -> bool:
-        """Whether new pins, and requests without a pin, may go here."""
-
-    @property
-    def takes_pinned(self) -> bool:
-        """Whether existing pins may be followed here."""
-
-    @property
-    def is_full(self) -> bool:
-        """Whether a request would have to wait."""
-
-    @property
-    def precedence(self) -> tuple[int, bool]:
-        """The backup level, and whether the backend is far; the lowest value goes first.
-
-        A client that finds no room at a near backend goes to a far one, but not to a backup.
-        """
-
-    @property
-    def is_sticky(self) -> bool:
-        """Whether sessions are pinned here; if not, existing pins stay as they are."""
-
-    @property
-    def spreads(self) -> bool:
-        """Whether sessions are pinned to one of several addresses, which no cookie names."""
 
 
 B = TypeVar("B", bound=Routable)
