@@ -92,6 +92,9 @@ class Decision(Generic[B]):
     """The load-balancer cookie that came with the request; None if there was no usable one."""
     refusal: str = ""
     """The reason why the cluster refused the claim, so that no session starts here; else empty."""
+    moves: int = 0
+    """`StickTable.moves` before `pin` was looked up; 0 if the pin did not come from the table, or
+    has been touched since."""
 
 
 class Router(Generic[B]):
@@ -200,10 +203,10 @@ class Router(Generic[B]):
             else:
                 value = extract(rule, request, client)
                 if value is not None:
-                    key = self.hash(rule, value)
+                    key, moves = self.hash(rule, value), self._table.moves[0]
                     pin = self._table.look_up(key, now)
                     if pin is not None:
-                        return self._follow(rule, key, pin, now)
+                        return self._follow(rule, key, pin, now, moves=moves)
                     if request is not None and rule.by is _APP_COOKIE:
                         return self._by_further_cookies(rule, request, key, now)
                     return self._claim(rule, key)
@@ -308,7 +311,7 @@ class Router(Generic[B]):
         It is followed if its backend can be used.
         """
         decision.proposal = None
-        decision.pin = pin
+        decision.pin, decision.moves = pin, 0
         backend = self._backends.get(pin.backend)
         if backend is None:
             backend = self._find_unknown(pin.backend, pinned_at(pin, decision.client_cookie))
@@ -423,7 +426,8 @@ class Router(Generic[B]):
         ):
             return None
         moves: int = self._table.moves[0]
-        found = self._table.look_up(key, now)  # again, because it may have moved since the decision
+        # Unless some pin has moved since the look-up, the table still has this one.
+        found = pin if moves == decision.moves else self._table.look_up(key, now)
         if not moves or found is None or not same_pin(found, pin):
             return None
         if self.soap_names:  # any response may start a session
@@ -537,12 +541,13 @@ class Router(Generic[B]):
                     return self._follow(by_name, key, pin, now)
         if cookie is None or (rule.max_age_s is not None and now > cookie.made_at + rule.max_age_s):
             return self._begin(rule, request, client, now)
+        moves = self._table.moves[0]
         pin = self._table.look_up(cookie.key, now)
         if pin is None:
-            pin = self._restore(rule, cookie, now)
+            pin, moves = self._restore(rule, cookie, now), 0
             if pin is None:
                 return self._begin_again(rule, cookie, now)
-        decision = self._follow(rule, cookie.key, pin, now, cookie)
+        decision = self._follow(rule, cookie.key, pin, now, cookie, moves=moves)
         decision.client_cookie = cookie
         if (
             pin.epoch != cookie.epoch
@@ -573,13 +578,21 @@ class Router(Generic[B]):
         return self._mint(rule, request, now)
 
     def _follow(
-        self, rule: KeyRule, key: SessionKey, pin: Pin, now: float, came: LbCookie | None = None
+        self,
+        rule: KeyRule,
+        key: SessionKey,
+        pin: Pin,
+        now: float,
+        came: LbCookie | None = None,
+        *,
+        moves: int = 0,
     ) -> Decision[B]:
         backend = self._backends.get(pin.backend)
         if backend is not None and backend.takes_pinned:
             if pin.expires_at < now + rule.quiet_s:
                 self._table.touch(key, pin, rule.ttl_s)
-            return Decision(backend, rule, key, pin)
+                moves = 0
+            return Decision(backend, rule, key, pin, moves=moves)
         if backend is None:
             unknown = self._find_unknown(pin.backend, pinned_at(pin, came))
             if unknown is not None and unknown.takes_pinned:

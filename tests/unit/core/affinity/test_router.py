@@ -45,10 +45,12 @@ class Table:
     def __init__(self) -> None:
         self.pins: dict[SessionKey, Pin] = {}
         self.touched: list[SessionKey] = []
+        self.look_ups = 0
         self.is_strict = False
         self.moves = memoryview(array("Q", [1]))
 
     def look_up(self, key: SessionKey, now: float) -> Pin | None:
+        self.look_ups += 1
         pin = self.pins.get(key)
         return pin if pin is not None and pin.is_live(now) else None
 
@@ -486,12 +488,33 @@ def test_a_decision_does_not_hold_where_the_pin_has_moved_or_is_not_agreed_on():
     first = world.ask()
     again = world.ask(cookie_field(first))
     world.table.pins[first.key] = pin_of("s2", epoch=1)
+    world.table.moves[0] += 1
     assert world.router.reuse_terms(again, NOW) is None
     world.table.pins[first.key] = replace(again.pin, rank=Rank.PROVISIONAL)
     assert world.router.reuse_terms(world.ask(cookie_field(first)), NOW) is None
     world.table.pins[first.key] = again.pin
     assert world.router.reuse_terms(again, NOW) is not None
     world.table.moves[0] = 0
+    assert world.router.reuse_terms(again, NOW) is None
+
+
+def test_a_pin_is_looked_up_again_only_if_some_pin_has_moved_since_the_decision():
+    world = World(COOKIE)
+    first = world.ask()
+    world.ask(cookie_field(first))  # This stores the pin.
+    world.table.look_ups = 0
+    again = world.ask(cookie_field(first))
+    assert world.router.reuse_terms(again, NOW) is not None
+    assert world.table.look_ups == 1
+    world.table.moves[0] += 1
+    assert world.router.reuse_terms(again, NOW)[2] == world.table.moves[0]
+    assert world.table.look_ups == 2
+
+
+def test_a_decision_does_not_hold_if_the_table_has_not_stored_the_pin_of_its_cookie():
+    world = World(COOKIE)
+    again = world.ask(cookie_field(world.ask()))
+    world.table.pins.clear()
     assert world.router.reuse_terms(again, NOW) is None
 
 
