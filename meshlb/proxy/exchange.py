@@ -1,7 +1,7 @@
 """Serves one request after another, in phases that are named after what the request awaits.
 
     phase             begins with         awaits
-    1. (idle)         serve               nothing: finds the route, and applies its limits
+    1. arrival        serve               nothing: finds the route, and applies its limits
     2. login          _await_login        a password check, or a login service
     3. file           _await_file         whether the route has a file for the request
     4. pin            _await_pin          the cluster's decision on a new session
@@ -98,18 +98,18 @@ class Exchange(ResponseReceiver):
         self._client = connection.client
         self.state = RequestState(context, connection.client, secure=connection.secure)
         self.closed = False
-        # From phase 1 on.
+        # Set in phase 1.
         self.method = b""
         self.takes_chunks = True
         self._follows = False
-        # While a task waits.
+        # Set while a task waits.
         self._scope: trio.CancelScope | None = None
-        # In the phases 6 and 7.
+        # Used in the phases 6 and 7.
         self.upstream: Upstream | None = None
         self.learns = self.wants_plain_body = self._owes_continue = False
         self._changed_body: ChangedBody | None = None
         self._forwarded_at = context.reactor.now
-        # From one request to the next.
+        # Kept for the next request.
         self._kept: Upstream | None = None
         self._sent_head = b""
         self._sent_request: RequestHead | None = None

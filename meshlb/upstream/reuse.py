@@ -7,7 +7,8 @@ After an exchange (`release`), the first case that applies decides:
 
 1. The exchange has not ended cleanly: the connection is closed. Clean means that the backend has
    taken the whole request, that its response is complete and allows keep-alive, and that no byte
-   follows it. With HTTP/2, only the stream of such an exchange ends.
+   follows it. It is not clean if the backend has ignored `Expect: 100-continue`, or if its stated
+   time-out may have run while the client was slow. With HTTP/2, only the stream is reset.
 2. The backend takes no more requests, or has `IDLE_CONNECTIONS_MAX` idle connections: it is closed.
 3. It serves only one client, because of a PROXY header or a login: that client keeps it.
 4. Otherwise it becomes idle, and any client may use it.
