@@ -5,7 +5,7 @@ node uses `mesh`, which is built from
 
 * the member: `dispatcher` (passes each event and message to the part that handles it),
   `member_changes`, `seeds`, `joining`, `options`;
-* pins: `stick_table` (for the proxy), `commit_loop` (commits, then sends), `replication`,
+* pins: `stick_table` (for the proxy), `replicated_pins` (commits, then sends), `replication`,
   `table_transfer`, `anti_entropy`, `interfaces`, `pin_history`;
 * streams and datagrams: `links`, `link`, `link_handshake`, `datagrams`, `secrets`;
 * messages to all members: `broadcasts`, `backend_states`, `backend_loads`.

@@ -5,8 +5,8 @@
 and tells the commit loop which peers are connected. Nothing here waits or reads a clock: a
 dispatcher is driven by the tasks of `meshlb.cluster.mesh`, or by the simulator.
 
-Must not know how pins are agreed on (`commit_loop`), which of several overrides decides a backend's
-state (`backend_states`), nor the proxy.
+Must not know how pins are agreed on (`replicated_pins`), which of several overrides decides a
+backend's state (`backend_states`), nor the proxy.
 
 Spec: protocol/spec/membership.md, protocol/spec/replication.md.
 """
@@ -19,13 +19,13 @@ import structlog
 
 from meshlb.cluster.backend_states import OverrideGossip, Overrides
 from meshlb.cluster.broadcasts import BestEffortBroadcasts, Broadcasts
-from meshlb.cluster.commit_loop import LOOP_MESSAGES, CommitLoop, LoopMessage
 from meshlb.cluster.datagrams import DatagramPort, Reachability
 from meshlb.cluster.ended_members import EndedMembers
 from meshlb.cluster.joining import SyncedPeers, TableSync
 from meshlb.cluster.link import Link
 from meshlb.cluster.links import DialFailure, LinkRekeying, Links, RefusalLog
 from meshlb.cluster.member_changes import MemberChanges, why_minority
+from meshlb.cluster.replicated_pins import LOOP_MESSAGES, LoopMessage, ReplicatedPins
 from meshlb.cluster.secrets import ClusterKeys
 from meshlb.cluster.seeds import JoinAttempts, Seeds
 from meshlb.cluster.value_peers import VALUES_MESSAGES, ValuePeers
@@ -69,7 +69,7 @@ class Dispatcher:
         me: Identity,
         *,
         membership: Membership,
-        commit_loop: CommitLoop,
+        pins: ReplicatedPins,
         port: DatagramPort,
         overrides: Overrides,
         on_override: Callable[[BackendOverride], None],
@@ -82,7 +82,7 @@ class Dispatcher:
         """Store the dependencies; `now` reads monotonic seconds."""
         self._me = me
         self._membership = membership
-        self._commit_loop = commit_loop
+        self._pins = pins
         self._port = port
         self.broadcasts = Broadcasts(
             lambda peer, message: self._send(peer, [message]),
@@ -97,18 +97,18 @@ class Dispatcher:
         self._now, self._keys = now, keys
         self._syncing = TableSync(
             membership=membership,
-            commit_loop=commit_loop,
+            pins=pins,
             join_attempts=self._join_attempts,
             started_at=now(),
             on_synced=self._synced,
         )
-        self._synced_peers = SyncedPeers(commit_loop)
+        self._synced_peers = SyncedPeers(pins)
         self._links: Links | None = None
         self._on_earlier_deadline: Callable[[], None] = lambda: None
         self._sleeps_until = -math.inf
         self._member_changes = MemberChanges(
             me.name,
-            commit_loop=commit_loop,
+            pins=pins,
             port=port,
             broadcasts=self.broadcasts,
             synced_peers=self._synced_peers,
@@ -144,7 +144,7 @@ class Dispatcher:
         result.
         """
         self._links, self._on_earlier_deadline = links, on_earlier_deadline
-        self._commit_loop.on_pulled = self._check_sync
+        self._pins.on_pulled = self._check_sync
         self._keys.begin(self._keys_changed)
 
     def next_deadline(self) -> float:
@@ -214,7 +214,7 @@ class Dispatcher:
                 case swim.ViewChanged(quorate=quorate):
                     reason = why_minority(self._membership)
                     self._member_changes.quorum_counted(is_quorate=quorate, reason=reason)
-                    self._commit_loop.receive(effect)
+                    self._pins.receive(effect)
                 case swim.Contact(address):
                     self.links.dial(address)
                     self._member_changes.dialled(address, self._membership.members())
@@ -308,7 +308,7 @@ class Dispatcher:
 
     def outbox_low(self) -> None:
         """Send messages that were held back, as a stream has room again."""
-        self._commit_loop.wake()
+        self._pins.wake()
         self.best_effort.resume()
 
     def dial_accepted(self, address: Address) -> None:
@@ -358,7 +358,7 @@ class Dispatcher:
         if heard.values:
             self.value_peers.heard(link, heard.values)
         if heard.pins and self._exchange_pins(link.name):
-            self._commit_loop.receive_frame(link.name, heard.pins)
+            self._pins.receive_frame(link.name, heard.pins)
             self._check_sync()
 
     def _receive_others(self, link: Link, messages: Iterable[Message]) -> None:
@@ -383,7 +383,7 @@ class Dispatcher:
 
     def _synced(self, now: float) -> None:
         self._keys.serve()
-        self._commit_loop.catching_up.synced()
+        self._pins.catching_up.synced()
         if not self._membership.me.is_witness:  # A witness has no pins on which others could rely.
             self._perform(self._membership.set_synced(now))
 

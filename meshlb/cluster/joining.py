@@ -39,7 +39,7 @@ from typing import Final
 import structlog
 
 from meshlb.bounded import keep_newest
-from meshlb.cluster.commit_loop import CommitLoop
+from meshlb.cluster.replicated_pins import ReplicatedPins
 from meshlb.cluster.seeds import JoinAttempts
 from meshlb.core.membership.members import Member
 from meshlb.core.membership.membership import Membership
@@ -195,7 +195,7 @@ class TableSync:
         self,
         *,
         membership: Membership,
-        commit_loop: CommitLoop,
+        pins: ReplicatedPins,
         join_attempts: JoinAttempts,
         started_at: float,
         on_synced: Callable[[float], None],
@@ -205,7 +205,7 @@ class TableSync:
         `on_synced` is called once, with the current time, when this node is in sync.
         """
         self._membership = membership
-        self._commit_loop = commit_loop
+        self._pins = pins
         self._join_attempts = join_attempts
         self._started_at = started_at
         self._stood_still_s = 0.0
@@ -239,14 +239,14 @@ class TableSync:
     @property
     def is_complete(self) -> bool:
         """Whether this node is in sync and has no gaps."""
-        return self._is_in_sync and not self._commit_loop.replication.gaps
+        return self._is_in_sync and not self._pins.replication.gaps
 
     def consider(self, linked: set[NodeName], now: float) -> None:
         """Pull a table if something is missing, and determine whether this node is in sync.
 
         `linked` contains the peers to which there is a stream.
         """
-        replication = self._commit_loop.replication
+        replication = self._pins.replication
         me, *others = self._membership.members()
         witnesses = {member.name for member in others if me.is_witness or member.is_witness}
         others = [member for member in others if member.name not in witnesses]
@@ -281,12 +281,12 @@ class TableSync:
                 replication.gaps, [member for member in others if member.name in linked]
             )
         if pull_from is not None and replication.pulling_from is None:
-            self._commit_loop.pull(pull_from.name, is_synced=pull_from.synced)
+            self._pins.pull(pull_from.name, is_synced=pull_from.synced)
 
     def _stalled(self, verdict: SyncDecision) -> str:
         """Return what to check if the pull from the awaited member has stalled; otherwise empty."""
         member = verdict.waits_for
-        if member is None or member.name not in self._commit_loop.replication.stuck:
+        if member is None or member.name not in self._pins.replication.stuck:
             return ""
         if member.name not in self._logged_stalled:
             self._logged_stalled.add(member.name)
@@ -312,15 +312,15 @@ class SyncedPeers:
     or when the tables have been compared.
     """
 
-    def __init__(self, commit_loop: CommitLoop) -> None:
-        self._commit_loop = commit_loop
+    def __init__(self, pins: ReplicatedPins) -> None:
+        self._pins = pins
         self._met: dict[NodeName, BootId] = {}
         """The boot ids of peers that were in sync with this node when their last stream closed, and
         have not been considered dead since."""
         self._unheard: set[NodeName] = set()
         """Peers that have not reported yet whether they are in sync."""
         self._uncompared: set[NodeName] = set()
-        commit_loop.repair.on_met = self._tables_met
+        pins.repair.on_met = self._tables_met
 
     def opened(self, peer: NodeName, boot_id: BootId, *, am_synced: bool) -> None:
         """Decide whether tables must be compared first on a new stream to `peer`."""
@@ -330,7 +330,7 @@ class SyncedPeers:
         if has_diverged:
             self._unheard.add(peer)
             self._uncompared.add(peer)
-        self._commit_loop.opened(peer, boot_id, has_diverged=has_diverged)
+        self._pins.opened(peer, boot_id, has_diverged=has_diverged)
 
     def heard(self, peer: NodeName, messages: Iterable[object]) -> None:
         """Look for the first PushPull of `peer`, which says whether `peer` is in sync."""
@@ -340,7 +340,7 @@ class SyncedPeers:
             if isinstance(message, PushPull):
                 self._unheard.discard(peer)
                 if any(told.name == peer and told.synced for told in message.members):
-                    self._commit_loop.compare_soon(peer)
+                    self._pins.compare_soon(peer)
                 else:  # `peer` pulls the table of a member in sync before it makes any pin.
                     self._tables_met(peer)
                 return
@@ -355,7 +355,7 @@ class SyncedPeers:
     def _tables_met(self, peer: NodeName) -> None:
         if peer in self._uncompared:
             self._uncompared.discard(peer)
-            self._commit_loop.receive(TablesCompared(peer))
+            self._pins.receive(TablesCompared(peer))
 
     def closed(self, peer: NodeName, boot_id: BootId, *, are_synced: bool) -> None:
         """Note that the stream to `peer` has closed; `are_synced` if both are live and in sync."""
@@ -363,4 +363,4 @@ class SyncedPeers:
             keep_newest(self._met, peer, boot_id, LIVES_MAX)
         self._unheard.discard(peer)
         self._uncompared.discard(peer)
-        self._commit_loop.closed(peer)
+        self._pins.closed(peer)

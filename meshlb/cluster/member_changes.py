@@ -14,10 +14,10 @@ from typing import Final
 import structlog
 
 from meshlb.cluster.broadcasts import Broadcasts
-from meshlb.cluster.commit_loop import CommitLoop
 from meshlb.cluster.datagrams import REACHABILITY_CHECK, DatagramPort
 from meshlb.cluster.joining import SyncedPeers
 from meshlb.cluster.links import Links
+from meshlb.cluster.replicated_pins import ReplicatedPins
 from meshlb.core.membership.members import Member
 from meshlb.core.membership.membership import Membership
 from meshlb.core.pins.events import SuspectsChanged
@@ -33,7 +33,7 @@ class MemberChanges:
         self,
         me: NodeName,
         *,
-        commit_loop: CommitLoop,
+        pins: ReplicatedPins,
         port: DatagramPort,
         broadcasts: Broadcasts,
         synced_peers: SyncedPeers,
@@ -44,7 +44,7 @@ class MemberChanges:
         `links` returns the node's links, which are created after this, but before any change.
         """
         self._me = me
-        self._commit_loop = commit_loop
+        self._pins = pins
         self._port = port
         self._broadcasts = broadcasts
         self._synced_peers = synced_peers
@@ -87,7 +87,7 @@ class MemberChanges:
             self._dead[member.name] = member.boot_id
             self._synced_peers.given_up(member.name)
         elif member.is_live and self._dead.pop(member.name, None) == member.boot_id:
-            self._commit_loop.returned(member.name)
+            self._pins.returned(member.name)
         self._update_suspects(member)
         if member.is_live:
             self._port.introduce(member.name, member.boot_id)
@@ -102,7 +102,7 @@ class MemberChanges:
         suspects = others | {member.name} if member.state is MemberState.SUSPECT else others
         if suspects != self._suspects:
             self._suspects = suspects
-            self._commit_loop.receive(SuspectsChanged(suspects))
+            self._pins.receive(SuspectsChanged(suspects))
 
     def dialled(self, address: Address, members: Iterable[Member]) -> None:
         """Count a dial, and log once for each live member that dials to it keep failing."""

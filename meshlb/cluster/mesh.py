@@ -90,7 +90,7 @@ class Mesh:
         broadcasts, best_effort: messages between members, with acknowledgements and without; in a
             node without a cluster, they reach nobody.
         clock, table: the stick table, for the proxy, and its time.
-        commit_loop: the agreement on pins; what it has repaired, and what moved after partitions.
+        pins: the agreement on pins; what it has repaired, and what moved after partitions.
         overrides: the latest override of each backend by an operator.
         value_streams: the streams to the other members, for the agreement on values.
     """
@@ -137,13 +137,13 @@ class Mesh:
         label = NO_CLUSTER if cluster is None else cluster_label(cluster.name)
         self.overrides = Overrides(name, overrides_file(data_dir, label))
         self._streams, self.value_streams = LinkStreams(), LinkStreams()
-        pins = LocalTable(name, store, self._streams, self.counters)
-        self._pins = PinService(pins, boot_id=self.boot_id, clock=self.clock, reactor=reactor)
-        self.commit_loop = self._pins.commit_loop
-        self.commit_loop.catching_up.came_back(last_contact, self.clock.now())
+        local = LocalTable(name, store, self._streams, self.counters)
+        self._service = PinService(local, boot_id=self.boot_id, clock=self.clock, reactor=reactor)
+        self.pins = self._service.pins
+        self.pins.catching_up.came_back(last_contact, self.clock.now())
         is_strict = cluster is not None and cluster.is_strict
         self.table = MemberTable(
-            self._pins, self.clock, is_strict=is_strict, is_quorate=lambda: self.is_quorate
+            self._service, self.clock, is_strict=is_strict, is_quorate=lambda: self.is_quorate
         )
         self._member: ClusterMember | None = None
         self.keys: ClusterKeys | None = None
@@ -180,9 +180,9 @@ class Mesh:
         """Take part until cancelled; `started` once claims are answered, whether in sync or not."""
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._pins.run)
+                nursery.start_soon(self._service.run)
                 if self._member is None:
-                    self.commit_loop.receive(self.membership.ownership)
+                    self.pins.receive(self.membership.ownership)
                 else:
                     await nursery.start(self._member.run)
                 task_status.started()
@@ -246,7 +246,7 @@ class Mesh:
 
     def prolong(self, key: SessionKey, tombstone: Pin) -> bool:
         """Extend an expiring `tombstone` if a member is away; return whether it lives on."""
-        return not self.membership.is_whole and self.commit_loop.prolong(key, tombstone)
+        return not self.membership.is_whole and self.pins.prolong(key, tombstone)
 
     # Commands of the node ----------------------------------------------------------------
 
@@ -389,7 +389,7 @@ class ClusterMember:
         self._bound, self._listener, address = open_ports(cluster.bind, ports)
         me = Identity(mesh.name, mesh.boot_id, cluster.advertise or address)
         keyring = self.keys.keyring
-        self._commit_loop, self._join = mesh.commit_loop, cluster.join
+        self._pins, self._join = mesh.pins, cluster.join
         self._discovery = SeedResolver(
             (*cluster.join, *self._known.addresses), family=self._bound.family
         )
@@ -402,7 +402,7 @@ class ClusterMember:
         self.dispatcher = Dispatcher(
             me,
             membership=self.membership,
-            commit_loop=mesh.commit_loop,
+            pins=mesh.pins,
             port=self.port,
             overrides=mesh.overrides,
             on_override=on_override,
@@ -465,8 +465,8 @@ class ClusterMember:
 
         Unless `for_good`, another process continues as this member, and peers are not told.
         """
-        self._commit_loop.leave()
-        await _until(lambda: not self._commit_loop.has_unacknowledged())
+        self._pins.leave()
+        await _until(lambda: not self._pins.has_unacknowledged())
         if for_good:
             self.dispatcher.leave()
             await _until(lambda: not any(link.outbox_bytes for link in self.links.all()))

@@ -26,8 +26,8 @@ from typing import Final
 
 import trio
 
-from meshlb.cluster.commit_loop import CommitLoop
 from meshlb.cluster.interfaces import LocalTable
+from meshlb.cluster.replicated_pins import ReplicatedPins
 from meshlb.core.pins.events import ClaimDone, ClaimStarted
 from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import Pin, Proposal
@@ -50,11 +50,11 @@ class MemberTable:
         is_quorate: Callable[[], bool] = lambda: True,
     ) -> None:
         """Store the dependencies; `is_quorate` returns whether this node has the majority."""
-        self._pins = pins
-        self._commit_loop = pins.commit_loop
-        self._replica = pins.commit_loop.claims.replica
+        self._service = pins
+        self._pins = pins.pins
+        self._replica = pins.pins.claims.replica
         self._now = clock.now
-        self.moves = pins.commit_loop.buckets.moves
+        self.moves = pins.pins.buckets.moves
         self.is_strict = is_strict
         self._is_quorate = is_quorate
         self.why_unusable: Callable[[PoolName, BackendName], str] = lambda pool, backend: ""
@@ -73,11 +73,11 @@ class MemberTable:
         """Agree with the cluster on a pin for the proposal's key; `on_done` gets the outcome."""
         if proposal.moved_from:
             why = self.why_unusable(proposal.pool, proposal.moved_from)
-            self._commit_loop.history.moving(proposal.key, proposal.moved_from_epoch, why)
+            self._pins.history.moving(proposal.key, proposal.moved_from_epoch, why)
         if not self.is_strict:
-            self._pins.claim_soon(proposal, on_done)
+            self._service.claim_soon(proposal, on_done)
         elif self._is_quorate():
-            self._pins.claim_soon(proposal, lambda pin: on_done(self._if_agreed(pin)))
+            self._service.claim_soon(proposal, lambda pin: on_done(self._if_agreed(pin)))
         else:
             on_done(self._refused("this node is in a minority of the cluster"))
 
@@ -95,7 +95,7 @@ class MemberTable:
         assert epoch is not None or not self.is_strict
         pin, is_new = self._replica.create_unclaimed(proposal, epoch=epoch or 0, now=self._now())
         if is_new:
-            self._commit_loop.stored(proposal.key, pin)
+            self._pins.stored(proposal.key, pin)
         return pin
 
     def supersedes(self, key: SessionKey, epoch: int) -> bool:
@@ -104,14 +104,14 @@ class MemberTable:
         return known is not None and known.has_reached(epoch, self._now())
 
     def _refused(self, reason: str) -> NoQuorumError:
-        self._pins.counters.sessions_refused += 1
+        self._service.counters.sessions_refused += 1
         return NoQuorumError(reason)
 
     def touch(self, key: SessionKey, pin: Pin, ttl_s: float) -> None:
         """Note that `pin` was used now."""
         extended = self._replica.touch(key, pin, ttl_s, self._now())
         if extended is not None:
-            self._commit_loop.stored(key, extended)
+            self._pins.stored(key, extended)
 
     def unpin(self, key: SessionKey) -> bool:
         """Replace a live pin with a tombstone, cluster-wide; return False if there is none.
@@ -120,8 +120,8 @@ class MemberTable:
         """
         tombstone = self._replica.unpin(key, self._now())
         if tombstone is not None:
-            self._pins.commit()
-            self._commit_loop.stored(key, tombstone)
+            self._service.commit()
+            self._pins.stored(key, tombstone)
         return tombstone is not None
 
 
@@ -144,7 +144,7 @@ class PinService:
         clock: "TableClock",
         reactor: Reactor,
     ) -> None:
-        self.commit_loop = CommitLoop(
+        self.pins = ReplicatedPins(
             table,
             log=ReplicationLog(boot_id),
             now=clock.now,
@@ -167,7 +167,7 @@ class PinService:
         """Claim a pin; `on_done` is called at the end of a round, and must not raise."""
         self._token += 1
         self._waiting[self._token] = on_done
-        self.commit_loop.receive(ClaimStarted(self._token, proposal))
+        self.pins.receive(ClaimStarted(self._token, proposal))
 
     def commit(self) -> None:
         """Commit everything written so far, as its result is about to be sent."""
@@ -180,7 +180,7 @@ class PinService:
     async def run(self) -> None:
         """Run the rounds that are due by time, until cancelled; the reactor runs all others."""
         while True:
-            self._due_at = self.commit_loop.next_deadline()
+            self._due_at = self.pins.next_deadline()
             with trio.CancelScope(deadline=self._clock.monotonic(self._due_at)) as self._sleep:
                 await trio.sleep_forever()
             self._run_once()
@@ -202,9 +202,9 @@ class PinService:
 
     def _run_once(self) -> None:
         self._is_scheduled = False
-        self.commit_loop.allow_for_lag(self._due_at)
-        self.commit_loop.run_once()
-        due_at = self.commit_loop.next_deadline()
+        self.pins.allow_for_lag(self._due_at)
+        self.pins.run_once()
+        due_at = self.pins.next_deadline()
         if due_at < self._due_at and self._sleep is not None:
             self._due_at = due_at
             self._sleep.deadline = self._clock.monotonic(due_at)

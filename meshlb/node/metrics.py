@@ -431,7 +431,7 @@ def _of_addresses(node: "Node", doubled: Collection[str]) -> dict[str, Numbers]:
 
 def _of_pins(node: "Node", proxy: ProxyCounters) -> dict[str, Numbers]:
     store, made = node.store, node.mesh.counters.claims
-    claims, healed = node.mesh.commit_loop.claims.counters, node.mesh.commit_loop.healed_partitions
+    claims, healed = node.mesh.pins.claims.counters, node.mesh.pins.healed_partitions
     return {
         "meshlb_pins": {
             "hit": proxy.pins_hit + made["hit"],

@@ -306,7 +306,7 @@ class LiveNode:
                     for move in partition.moves
                 ),
             )
-            for partition in self._mesh.commit_loop.healed_partitions.all()
+            for partition in self._mesh.pins.healed_partitions.all()
         )
 
     def backend_names(self) -> Mapping[PoolName, Collection[BackendName]]:
@@ -443,7 +443,7 @@ class LiveNode:
         state = backend.state.value if backend is not None else "removed"
         endpoint = "" if backend is None else found.connector.endpoints.of(session_key, backend)
         primary, backup = self._mesh.holders(session_key)
-        notes = self._mesh.commit_loop.history.of(session_key)
+        notes = self._mesh.pins.history.of(session_key)
         return Explanation(
             **fields,
             home=primary or "",
@@ -600,7 +600,7 @@ class LiveNode:
         now = self._mesh.clock.now()
         return {
             peer: SyncView(age_s=max(0.0, now - sync.as_of), differing_keys=sync.differing)
-            for peer, sync in self._mesh.commit_loop.repair.sync().items()
+            for peer, sync in self._mesh.pins.repair.sync().items()
         }
 
     def _pool(self, name: PoolName) -> Pool:

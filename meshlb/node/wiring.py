@@ -164,7 +164,7 @@ class Node:
             on_keys=self._update_secrets,
         )
         store.on_expiring_tombstone = self.mesh.prolong
-        store.on_provisional = self.mesh.commit_loop.add_provisional
+        store.on_provisional = self.mesh.pins.add_provisional
         self._is_first = parts.serving is None
         if parts.serving is None:
             parts.serving = self._new_serving()

@@ -19,8 +19,8 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from meshlb.cluster.commit_loop import CommitLoop
 from meshlb.cluster.interfaces import LocalTable
+from meshlb.cluster.replicated_pins import ReplicatedPins
 from meshlb.core.membership.events import ViewChanged
 from meshlb.core.pins.events import ClaimDone, ClaimStarted
 from meshlb.core.pins.log import ReplicationLog
@@ -104,7 +104,7 @@ class Node:
         self._tokens = itertools.count()
         self._waiting = 0
         store.environment.on_write = self._committed
-        self.turns = CommitLoop(
+        self.turns = ReplicatedPins(
             LocalTable(self.name, store, self.wires, MeshCounters()),
             log=ReplicationLog(BootId(number + 1)),
             now=time.time,

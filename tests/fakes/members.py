@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import TypeVar
 
 from meshlb.cluster.anti_entropy import LastComparison
-from meshlb.cluster.commit_loop import CommitLoop, LoopMessage
 from meshlb.cluster.interfaces import LocalTable
+from meshlb.cluster.replicated_pins import LoopMessage, ReplicatedPins
 from meshlb.core.pins.log import ReplicationLog
 from meshlb.counters import MeshCounters
 from meshlb.model import BootId, NodeName, SessionKey
@@ -31,7 +31,7 @@ class Member:
         self.store = DictStore()
         self.counters = MeshCounters()
         self.has_room = True
-        self.turns = CommitLoop(
+        self.turns = ReplicatedPins(
             LocalTable(self.name, self.store, self, self.counters),
             log=ReplicationLog(BootId(boot_id)),
             now=lambda: world.now,

@@ -307,7 +307,7 @@ class FakeNode:
             ),
             mesh=SimpleNamespace(
                 counters=MeshCounters(datagrams_refused=Counter(seal=3)),
-                commit_loop=SimpleNamespace(
+                pins=SimpleNamespace(
                     claims=SimpleNamespace(counters=ClaimCounters()),
                     healed_partitions=SimpleNamespace(count=0, moved=0),
                 ),

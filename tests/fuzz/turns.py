@@ -9,8 +9,8 @@ Input: operations, each a byte and what it needs.
 from collections.abc import Callable, Iterator
 from unittest.mock import patch
 
-from meshlb.cluster.commit_loop import CommitLoop
 from meshlb.cluster.interfaces import LocalTable
+from meshlb.cluster.replicated_pins import ReplicatedPins
 from meshlb.core.membership.events import ViewChanged
 from meshlb.core.pins import log
 from meshlb.core.pins.claimer import CLAIM_TIMEOUT_S
@@ -92,7 +92,7 @@ class Member:
         self.open: set[NodeName] = set()
         self.asked: dict[int, float] = {}
         self.tokens = 0
-        self.turns = CommitLoop(
+        self.turns = ReplicatedPins(
             LocalTable(ME, self.store, self, MeshCounters()),
             log=ReplicationLog(BootId(7)),
             now=lambda: self.now,

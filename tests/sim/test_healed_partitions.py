@@ -56,7 +56,7 @@ def test_a_healed_partition_tells_where_pins_were_before_it_and_not_in_between(s
     assert not trial.run().violation
     process = hosts[HOSTS[2]].running
     assert process is not None
-    (partition,) = process.commit_loop.healed_partitions.all()
+    (partition,) = process.pins.healed_partitions.all()
     told = {move.key: (move.moved_from, move.moved_to) for move in partition.moves}
     after = process.store
     assert told == {

@@ -9,7 +9,7 @@ from itertools import product
 
 import pytest
 
-from meshlb.cluster import commit_loop
+from meshlb.cluster import replicated_pins
 from meshlb.core.pins import pin
 from meshlb.model import NodeName, SessionKey
 from tests.sim.mesh import disk
@@ -33,7 +33,7 @@ Sides = tuple[tuple[NodeName, ...], tuple[NodeName, ...]]
 
 @pytest.fixture(autouse=True)
 def _brief_tombstones(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (pin, commit_loop):
+    for module in (pin, replicated_pins):
         monkeypatch.setattr(module, "TOMBSTONE_GRACE_S", GRACE_S)
     for module in (pin, disk):
         monkeypatch.setattr(module, "TOMBSTONE_FADES_S", FADES_S)

@@ -22,7 +22,7 @@ class Stage:
             SimpleNamespace(
                 name="me",
                 me=SimpleNamespace(boot_id=BootId(1)),
-                commit_loop=SimpleNamespace(replication=replication),
+                pins=SimpleNamespace(replication=replication),
             ),
         )
         self.received = Received()

@@ -96,7 +96,7 @@ class Node:
 
     def dropped(self, key: SessionKey) -> None:
         """As the sweep drops what was dead for long."""
-        self.mesh._pins.commit_loop.buckets.replace(key, self.store.pop(key), None)
+        self.mesh.pins.buckets.replace(key, self.store.pop(key), None)
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         async with trio.open_nursery() as nursery:

@@ -29,7 +29,7 @@ async def test_what_was_deleted_while_a_member_was_away_stays_deleted() -> None:
             pins=nodes[2].store,
             last_contact=time.time() - TOMBSTONE_GRACE_S - 1.0,
         )
-        again.mesh._pins.commit_loop.replication.away_since_ms = round((time.time() + 1) * 1_000)
+        again.mesh.pins.replication.away_since_ms = round((time.time() + 1) * 1_000)
         await nursery.start(again.run)
         await until(lambda: again.is_synced)
         for number in range(20):
@@ -77,4 +77,4 @@ async def test_two_sides_that_meet_with_what_their_disks_hold_give_no_key_a_seco
             for key in keys:
                 clients.start_soon(ask, key)
         await until(lambda: all(node.store.keys() >= disk.keys() for node in nodes))
-        assert all(node.mesh.commit_loop.claims.counters.conflicts == 0 for node in (a, b, c))
+        assert all(node.mesh.pins.claims.counters.conflicts == 0 for node in (a, b, c))

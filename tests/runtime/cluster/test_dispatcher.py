@@ -71,7 +71,7 @@ async def test_claims_know_whom_the_cluster_suspects_until_the_suspect_has_refut
     nodes: list[Node],
 ) -> None:
     dispatcher = nodes[0].part.dispatcher
-    node = dispatcher._commit_loop.claims._node
+    node = dispatcher._pins.claims._node
     (b,) = [member for member in nodes[0].mesh.members() if member.name == "b"]
     told = replace(b.update(), state=MemberState.SUSPECT, reporter=NodeName("c"))
     dispatcher._receive(StreamReceived(NodeName("c"), (told,)))

@@ -68,7 +68,7 @@ async def test_a_race_for_500_keys_has_one_winner_each_everywhere(nodes: list[No
     await until(lambda: all(len(node.store) == 500 for node in nodes))
     for key, pins in agreed.items():
         assert {node.store[key].backend for node in nodes} == {pins[0].backend}
-    assert all(node.mesh.commit_loop.claims.counters.conflicts == 0 for node in nodes)
+    assert all(node.mesh.pins.claims.counters.conflicts == 0 for node in nodes)
 
 
 async def test_what_is_planted_touched_and_unpinned_reaches_everybody(nodes: list[Node]) -> None:
@@ -188,7 +188,7 @@ async def test_a_node_that_stands_alone_claims_at_itself_and_opens_no_socket() -
         assert mesh.readiness() == (True, "")
         assert [member.name for member in mesh.members()] == ["solo"]
         assert mesh.holders(key_of(1)) == ("solo", None)
-        notes = mesh.commit_loop.history.of(key_of(1))
+        notes = mesh.pins.history.of(key_of(1))
         assert [note.what for note in notes] == ["pinned to s1 by solo, epoch 0"]
         nursery.cancel_scope.cancel()
 
@@ -212,7 +212,7 @@ async def test_a_moved_pin_tells_its_history_on_every_node(nodes: list[Node]) ->
     assert (moved.backend, moved.epoch) == ("s2", 1)
     for node in nodes:
         await until(lambda node=node: node.look_up(key).epoch == 1)
-        assert "to s2 by b, epoch 1" in node.mesh.commit_loop.history.of(key)[-1].what
+        assert "to s2 by b, epoch 1" in node.mesh.pins.history.of(key)[-1].what
     assert len({node.mesh.holders(key) for node in nodes}) == 1
 
 

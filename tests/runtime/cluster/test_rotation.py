@@ -82,7 +82,7 @@ async def test_claims_go_on_through_a_rotation_and_no_pin_is_provisional() -> No
         assert number > 1
         for node in nodes:
             assert node.mesh.counters.claims["provisional"] == 0
-            assert node.mesh.commit_loop.claims.counters.conflicts == 0
+            assert node.mesh.pins.claims.counters.conflicts == 0
 
 
 async def test_whoever_has_only_a_removed_secret_is_refused() -> None:

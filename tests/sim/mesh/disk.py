@@ -103,7 +103,7 @@ class Store(DictStore):
         self.commit()
         for key, pin in list(self._disk.items()):
             if pin.is_live(now) and pin.rank is Rank.PROVISIONAL:
-                self._process.commit_loop.add_provisional(key)
+                self._process.pins.add_provisional(key)
             is_fading = pin.is_tombstone and pin.expires_at <= now + TOMBSTONE_FADES_S
             if is_fading and self._process.fading(key, pin):
                 continue

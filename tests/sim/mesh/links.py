@@ -1,7 +1,7 @@
 """The links of a simulated member: dialling, greeting and batching over simulated streams.
 
 Owns: what `meshlb.cluster.links` and `link` do with sockets, for the parts of a member that decide
-(`Agent`, `CommitLoop`). Which of two links stays is decided by the real `losing_link`. The
+(`Agent`, `ReplicatedPins`). Which of two links stays is decided by the real `losing_link`. The
 handshake is its messages in order, without its secrets. Must not know: what the
 messages on a link mean.
 """

@@ -4,8 +4,8 @@ import math
 from dataclasses import replace
 from typing import Any
 
-from meshlb.cluster.commit_loop import CommitLoop
 from meshlb.cluster.joining import SyncedPeers
+from meshlb.cluster.replicated_pins import ReplicatedPins
 from meshlb.core.membership.failure_detector import Suspicions
 from meshlb.core.membership.founding import Founding
 from meshlb.core.membership.gossip import Contacts
@@ -85,7 +85,7 @@ def provisional_pins_stay(put: Patch) -> None:
 @mutation
 def forgets_in_a_restart_what_is_provisional(put: Patch) -> None:
     """Who finds a provisional pin on its disk takes it for any other (a past fault)."""
-    put(CommitLoop, "add_provisional", lambda *_: None)
+    put(ReplicatedPins, "add_provisional", lambda *_: None)
 
 
 @mutation
@@ -163,7 +163,7 @@ def expired_pins_live_on(put: Patch) -> None:
 def acknowledges_before_commit(put: Patch) -> None:
     """What was decided leaves the node before it is on its disk."""
 
-    def emit(self: CommitLoop, now: float) -> None:
+    def emit(self: ReplicatedPins, now: float) -> None:
         effects, self._effects = self._effects, []
         for effect in effects:
             if isinstance(effect, Stored):
@@ -179,7 +179,7 @@ def acknowledges_before_commit(put: Patch) -> None:
             self._effects += self.claims.receive(claims.PeerCaughtUp(peer), now)
         self._store.commit()
 
-    put(CommitLoop, "_emit", emit)
+    put(ReplicatedPins, "_emit", emit)
 
 
 @mutation
@@ -244,11 +244,11 @@ def knows_the_dead_that_return(put: Patch) -> None:
 def asks_and_does_not_wake(put: Patch) -> None:
     """The request for a table waits for something else to be said (a past fault)."""
 
-    def pull(self: CommitLoop, peer: Any, *, is_synced: bool) -> None:
+    def pull(self: ReplicatedPins, peer: Any, *, is_synced: bool) -> None:
         self.replication.pull(peer, is_synced=is_synced, now=self._now())
 
-    put(CommitLoop, "pull", pull)
-    put(CommitLoop, "next_deadline", CommitLoop._claims_due)
+    put(ReplicatedPins, "pull", pull)
+    put(ReplicatedPins, "next_deadline", ReplicatedPins._claims_due)
 
 
 # Membership -------------------------------------------------------------------------------

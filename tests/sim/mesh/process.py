@@ -13,11 +13,11 @@ from random import Random
 from typing import Protocol
 
 from meshlb.cluster.backend_states import Overrides
-from meshlb.cluster.commit_loop import CommitLoop
 from meshlb.cluster.dispatcher import Dispatcher
 from meshlb.cluster.interfaces import LocalTable
 from meshlb.cluster.links import RefusalLog
 from meshlb.cluster.mesh import UPKEEP_S
+from meshlb.cluster.replicated_pins import ReplicatedPins
 from meshlb.cluster.secrets import ClusterKeys
 from meshlb.cluster.seeds import JoinAttempts, Seeds
 from meshlb.cluster.stick_table import MemberTable
@@ -140,15 +140,15 @@ class Process:
         is_coded: bool,
     ) -> None:
         self.log = ReplicationLog(self.me.boot_id)
-        self.commit_loop = CommitLoop(
+        self.pins = ReplicatedPins(
             LocalTable(self.name, self.store, self.streams, self.counters),
             log=self.log,
             now=self.table_now,
             wake=self._work,
             on_done=self._done,
         )
-        self.commit_loop.catching_up.came_back(self.disk.contact, self.table_now())
-        watched = self.commit_loop.claims
+        self.pins.catching_up.came_back(self.disk.contact, self.table_now())
+        watched = self.pins.claims
         watched.__class__ = WatchedClaims
         assert isinstance(watched, WatchedClaims)
         watched.process = self
@@ -170,7 +170,7 @@ class Process:
         self.dispatcher = Dispatcher(
             self.me,
             membership=self.membership,
-            commit_loop=self.commit_loop,
+            pins=self.pins,
             port=self.port,  # type: ignore[arg-type]  # alike
             overrides=self.overrides,
             on_override=lambda override: self.on_override(override),
@@ -289,9 +289,9 @@ class Process:
             self._turns.set(self.world.now + self._rng.random() * TURN_LAG_S_MAX)
 
     def _turn(self) -> None:
-        self.commit_loop.allow_for_lag(self._deadline)
-        self.commit_loop.run_once()
-        self._deadline = self.commit_loop.next_deadline()
+        self.pins.allow_for_lag(self._deadline)
+        self.pins.run_once()
+        self._deadline = self.pins.next_deadline()
         if self._deadline < math.inf:
             wait_s = max(0.0, self._deadline - self.table_now())
             self._turns.set(self.world.now + wait_s + self._late_s())
@@ -330,7 +330,7 @@ class Process:
 
     def fading(self, key: SessionKey, stone: Pin) -> bool:
         """As `Mesh.fading`."""
-        return not self.membership.is_whole and self.commit_loop.prolong(key, stone)
+        return not self.membership.is_whole and self.pins.prolong(key, stone)
 
     # Claims ------------------------------------------------------------------------------
 
@@ -338,7 +338,7 @@ class Process:
         """As `StickTable.claim`; `answered` is called once the process has done its step."""
         self._tokens += 1
         self._waiting[self._tokens] = answered
-        self.commit_loop.receive(ClaimStarted(self._tokens, proposal))
+        self.pins.receive(ClaimStarted(self._tokens, proposal))
 
     def commit(self) -> None:
         """As `PinService.commit`."""
@@ -355,13 +355,13 @@ class Process:
         limit = self.world.now + FLUSH_S_MAX
 
         def leave_once_told() -> None:
-            if self.commit_loop.has_unacknowledged() and self.world.now < limit:
+            if self.pins.has_unacknowledged() and self.world.now < limit:
                 self.world.after(LEAVE_POLL_S, self.act, leave_once_told)
                 return
             self.dispatcher.leave()
             self.world.after(LEAVE_POLL_S, self.act, left)
 
-        self.act(self.commit_loop.leave)
+        self.act(self.pins.leave)
         self.act(leave_once_told)
 
 

@@ -48,7 +48,7 @@ class Received:
         heard.markers.pop(peer, None)
         heard.told.pop(peer, None)
         heard.waiting.discard(peer)
-        heard.placed[peer] = process.commit_loop.replication.position(peer)
+        heard.placed[peer] = process.pins.replication.position(peer)
 
     def heard(self, process: Process, peer: NodeName, messages: Iterable[Message]) -> None:
         """These words are about to be read."""
@@ -69,7 +69,7 @@ class Received:
 
     def _follow(self, process: Process, peer: NodeName, deltas: Iterable[Delta]) -> None:
         """Whether a node must see a gap in what it is about to read of a peer's log."""
-        read = process.commit_loop.replication.position(peer)
+        read = process.pins.replication.position(peer)
         for delta in deltas:
             seq = read.seq if read.boot_id == delta.boot_id else 0
             if delta.after_seq > seq:
@@ -79,7 +79,7 @@ class Received:
     def counted(self, process: Process, peer: NodeName, view_id: int) -> str:
         """A process goes by this marker from now on; why it must not."""
         heard = self._heard[process.me.boot_id]
-        if peer in process.commit_loop.replication.gaps:
+        if peer in process.pins.replication.gaps:
             return f"{process.name} counts a marker of {peer} before it has what came ahead of it"
         if view_id not in heard.told[peer]:
             return f"{process.name} counts a marker of {peer} that is not of the present stream"
@@ -111,7 +111,7 @@ class Received:
             heard.markers.pop(peer, None)
         if gap is not None and gap[0].is_running:
             reader, peer = gap
-            return None if peer in reader.commit_loop.replication.gaps else peer
+            return None if peer in reader.pins.replication.gaps else peer
         return None
 
     def killed(self) -> None:

@@ -54,18 +54,16 @@ def _membership_unrest(process: Process, processes: list[Process], keepers: list
 
 
 def _queue_unrest(process: Process, processes: list[Process]) -> str:
-    commit_loop = process.commit_loop
-    if commit_loop.claims.claims_waiting:
-        return f"has {commit_loop.claims.claims_waiting} claims waiting"
-    if commit_loop.claims.barrier_missing:
-        return f"waits for the markers of {sorted(commit_loop.claims.barrier_missing)}"
-    if commit_loop.replication.gaps:
-        return f"has gaps from {sorted(commit_loop.replication.gaps)}"
-    if commit_loop.replication.pulling_from:
-        return f"pulls from {commit_loop.replication.pulling_from}"
-    if commit_loop.replication.has_unread(
-        other.name for other in processes if other is not process
-    ):
+    pins = process.pins
+    if pins.claims.claims_waiting:
+        return f"has {pins.claims.claims_waiting} claims waiting"
+    if pins.claims.barrier_missing:
+        return f"waits for the markers of {sorted(pins.claims.barrier_missing)}"
+    if pins.replication.gaps:
+        return f"has gaps from {sorted(pins.replication.gaps)}"
+    if pins.replication.pulling_from:
+        return f"pulls from {pins.replication.pulling_from}"
+    if pins.replication.has_unread(other.name for other in processes if other is not process):
         return "has told what is not read"
     now = process.table_now()
     for key, pin in process.store.items():

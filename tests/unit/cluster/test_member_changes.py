@@ -8,7 +8,7 @@ from meshlb.core.membership.members import Member
 from meshlb.core.pins.events import SuspectsChanged
 from meshlb.model import BootId, NodeName
 from tests.fakes.swim import ALIVE, DEAD, SUSPECT, address_of, member
-from tests.unit.cluster.test_commit_loop import World
+from tests.unit.cluster.test_replicated_pins import World
 
 A, B, C = (NodeName(name) for name in "abc")
 
@@ -27,7 +27,7 @@ class Surroundings:
         me: Any = self
         self.attendance = MemberChanges(
             A,
-            commit_loop=turns,
+            pins=turns,
             port=me,
             broadcasts=me,
             synced_peers=SyncedPeers(self.world.turns),

@@ -64,10 +64,10 @@ class World(DictStore):
 
     def link(self) -> None:
         """A stream to the peer, both owners by the same view."""
-        self.service.commit_loop.opened(PEER, BootId(2))
-        self.service.commit_loop.receive_frame(PEER, [DeltaAck(BootId(0), 0)])
-        self.service.commit_loop.receive(ViewChanged((ME, PEER), view_id=7, quorate=True))
-        self.service.commit_loop.receive_frame(PEER, [ViewMarker(7)])
+        self.service.pins.opened(PEER, BootId(2))
+        self.service.pins.receive_frame(PEER, [DeltaAck(BootId(0), 0)])
+        self.service.pins.receive(ViewChanged((ME, PEER), view_id=7, quorate=True))
+        self.service.pins.receive_frame(PEER, [ViewMarker(7)])
 
 
 async def test_nothing_leaves_before_the_commit_of_what_led_to_it() -> None:
@@ -126,7 +126,7 @@ async def test_a_client_that_goes_away_leaves_its_claim_behind(nursery: trio.Nur
     nursery.start_soon(world.service.run)
     with trio.move_on_after(0.01):  # no owners yet: the claim has to wait
         await world.table.claim(proposal(key_of(1), "s1"))
-    world.service.commit_loop.receive(ViewChanged((ME,), view_id=7, quorate=True))
+    world.service.pins.receive(ViewChanged((ME,), view_id=7, quorate=True))
     pin = await world.table.claim(proposal(key_of(1), "s2"))
     assert pin.rank is Rank.QUORATE
 
@@ -152,7 +152,7 @@ async def test_a_late_loop_reads_before_it_judges(
 async def test_an_unpin_is_on_the_disk_before_the_operator_is_told() -> None:
     world = World()
     world.table.create_unclaimed(proposal(key_of(1), "s1"))
-    world.service.commit_loop.run_once()
+    world.service.pins.run_once()
     world.diary.clear()
     assert world.table.unpin(key_of(1))
     assert world.diary == ["put", "commit"]

@@ -9,7 +9,7 @@ from meshlb.model import BootId, NodeName
 from meshlb.wire.messages import DeltaAck, Digest, PushPull, ViewMarker
 from tests.fakes.claims import B
 from tests.fakes.swim import told
-from tests.unit.cluster.test_commit_loop import World
+from tests.unit.cluster.test_replicated_pins import World
 
 BOOT = BootId(2)
 

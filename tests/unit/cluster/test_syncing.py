@@ -12,7 +12,7 @@ from meshlb.wire.refusal import Refusal
 from meshlb.wire.versions import WITNESS
 from tests.fakes.claims import B
 from tests.fakes.swim import membership, told
-from tests.unit.cluster.test_commit_loop import NOW, World
+from tests.unit.cluster.test_replicated_pins import NOW, World
 
 AT = Address("10.0.0.9", 7946)
 STARTED = BootId(2)
@@ -30,7 +30,7 @@ class Node:
         self.synced_at: list[float] = []
         self.syncing = TableSync(
             membership=self.membership,
-            commit_loop=self.world.turns,
+            pins=self.world.turns,
             join_attempts=self.join_attempts,
             started_at=0.0,
             on_synced=self._synced,

@@ -1,7 +1,7 @@
 """Turns wake whoever takes them: what they have queued must not wait for something else."""
 
-from meshlb.cluster.commit_loop import CommitLoop
 from meshlb.cluster.interfaces import LocalTable
+from meshlb.cluster.replicated_pins import ReplicatedPins
 from meshlb.core.membership.events import ViewChanged
 from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import TOMBSTONE_GRACE_S, claim_from_proposal
@@ -27,7 +27,7 @@ class World:
         self.pins = DictStore()
         self.sent: list[Message] = []
         self.wakes = 0
-        self.turns = CommitLoop(
+        self.turns = ReplicatedPins(
             LocalTable(ME, self.pins, self, MeshCounters()),
             log=ReplicationLog(BootId(1)),
             now=lambda: NOW,

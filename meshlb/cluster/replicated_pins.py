@@ -90,7 +90,7 @@ GRACE_S_MAX: Final = 1.0
 """The longest extension of timeouts after a late round."""
 
 
-class CommitLoop:
+class ReplicatedPins:
     """Collects events through `receive` and other methods, and acts on them in `run_once`.
 
     Attributes:
