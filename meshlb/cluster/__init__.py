@@ -3,10 +3,12 @@
 This package connects the pure state machines of `meshlb.core` to sockets, clocks and the store. A
 node uses `mesh`, which is built from
 
+* `member_loop`, which hears, decides, commits and tells for the three machines that follow;
 * the member: `dispatcher` (passes each event and message to the part that handles it),
   `member_changes`, `seeds`, `joining`, `options`;
-* pins: `stick_table` (for the proxy), `replicated_pins` (commits, then sends), `replication`,
-  `table_transfer`, `anti_entropy`, `interfaces`, `pin_history`;
+* pins: `stick_table` (for the proxy), `replicated_pins`, `replication`, `table_transfer`,
+  `anti_entropy`, `interfaces`, `pin_history`;
+* values: `values`, `value_peers`;
 * streams and datagrams: `links`, `link`, `link_handshake`, `datagrams`, `secrets`;
 * messages to all members: `broadcasts`, `backend_states`, `backend_loads`.
 

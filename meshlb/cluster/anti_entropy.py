@@ -10,10 +10,10 @@ sides, `ComparisonClient` at the node that started it and `ComparisonServer` at 
     client ◀── server  BucketPins: pins that the client lacks, and keys that the server lacks
 
 The merge decides which of two pins wins. Pins that the server lacks go into the client's
-replication log, and so reach every member. Each step is bounded: a round of the commit loop reads
+replication log, and so reach every member. Each step is bounded: a round of the member's loop reads
 about `SCAN_PINS` records, and a peer without room in its stream waits.
 
-All methods are called within a round of the commit loop; all times are table time. Must not know
+All methods are called within a round of the member's loop; all times are table time. Must not know
 sockets or members.
 
 Spec: protocol/spec/replication.md, "Digests", "Comparisons" and "Coming back".

@@ -2,8 +2,9 @@
 
 `Dispatcher` stands between the pure `Membership` and the outside. It carries out the effects that
 `Membership` returns, sorts the messages of each frame by the part of the member that handles them,
-and tells the commit loop which peers are connected. Nothing here waits or reads a clock: a
-dispatcher is driven by the tasks of `meshlb.cluster.mesh`, or by the simulator.
+and tells the pins which peers are connected. Nothing here waits or reads a clock. The membership
+stores nothing, so the effects of an event are carried out at once; `meshlb.cluster.member_loop`
+runs its timers.
 
 Must not know how pins are agreed on (`replicated_pins`), which of several overrides decides a
 backend's state (`backend_states`), nor the proxy.
@@ -25,7 +26,8 @@ from meshlb.cluster.joining import SyncedPeers, TableSync
 from meshlb.cluster.link import Link
 from meshlb.cluster.links import DialFailure, LinkRekeying, Links, RefusalLog
 from meshlb.cluster.member_changes import MemberChanges, why_minority
-from meshlb.cluster.replicated_pins import LOOP_MESSAGES, LoopMessage, ReplicatedPins
+from meshlb.cluster.member_loop import Lane, Machine, MemberLoop
+from meshlb.cluster.replicated_pins import PINS_MESSAGES, PinsMessage, ReplicatedPins
 from meshlb.cluster.secrets import ClusterKeys
 from meshlb.cluster.seeds import JoinAttempts, Seeds
 from meshlb.cluster.value_peers import VALUES_MESSAGES, ValuePeers
@@ -61,7 +63,7 @@ LAG_TOLD_S: Final = 0.01
 """Lag below this is the normal jitter of an event loop, and is not reported to the membership."""
 
 
-class Dispatcher:
+class Dispatcher(Machine[swim.Effect]):
     """Connects the parts of a member. Implements `meshlb.cluster.links.LinkEvents`."""
 
     def __init__(
@@ -104,8 +106,7 @@ class Dispatcher:
         )
         self._synced_peers = SyncedPeers(pins)
         self._links: Links | None = None
-        self._on_earlier_deadline: Callable[[], None] = lambda: None
-        self._sleeps_until = -math.inf
+        self._lane: Lane[swim.Effect] | None = None
         self._member_changes = MemberChanges(
             me.name,
             pins=pins,
@@ -135,30 +136,30 @@ class Dispatcher:
         assert self._links is not None
         return self._links
 
-    # Calls of the tasks, or of the simulator ---------------------------------------------
+    # Calls of the loop and the tasks, or of the simulator --------------------------------
 
-    def begin(self, links: Links, on_earlier_deadline: Callable[[], None]) -> None:
-        """Take part from now on.
-
-        `on_earlier_deadline` is called when `next_deadline` has become earlier than its last
-        result.
-        """
-        self._links, self._on_earlier_deadline = links, on_earlier_deadline
+    def begin(self, links: Links, loop: MemberLoop) -> None:
+        """Take part from now on."""
+        self._links, self._lane = links, loop.add(self)
+        self._lane.wake_at(self.next_deadline())
         self._pins.on_pulled = self._check_sync
         self._keys.begin(self._keys_changed)
 
     def next_deadline(self) -> float:
-        """Return when `handle_timer` has something to do; infinity for never."""
+        """Return when the next timer of the membership is due; infinity for never."""
         due = self._membership.next_deadline()
-        self._sleeps_until = math.inf if due is None else due
-        return self._sleeps_until
+        return math.inf if due is None else due
 
-    def handle_timer(self) -> None:
+    def decide(
+        self, now: float, late_s: float
+    ) -> tuple[Sequence[swim.Effect], Sequence[swim.Effect]] | None:
         """Handle the timers of the membership that are due."""
-        now = self._now()
-        due = self._membership.next_deadline()
-        if due is not None and due <= now:
-            self._perform(self._membership.handle_timer(now))
+        return ((), self._membership.handle_timer(now)) if self.next_deadline() <= now else None
+
+    def tell(self, effects: Sequence[swim.Effect], now: float) -> Sequence[swim.Effect]:
+        """Carry out the effects of timers; the membership has no clients."""
+        self._perform(effects)
+        return ()
 
     def lagged(self, lag_s: float) -> None:
         """Note that this process was late by `lag_s`, which is no other member's fault."""
@@ -200,7 +201,7 @@ class Dispatcher:
     def _receive(self, event: swim.Event) -> None:
         self._perform(self._membership.receive(event, self._now()))
 
-    def _perform(self, effects: list[swim.Effect]) -> None:
+    def _perform(self, effects: Sequence[swim.Effect]) -> None:
         for effect in effects:
             match effect:
                 case swim.SendDatagram(to, _, messages):
@@ -225,9 +226,8 @@ class Dispatcher:
         )
         if is_changed or self.value_peers.is_outdated:
             self.value_peers.view_changed()
-        due = self._membership.next_deadline()
-        if due is not None and due < self._sleeps_until:
-            self._on_earlier_deadline()
+        if self._lane is not None:
+            self._lane.wake_at(self.next_deadline())
 
     def _send(self, peer: NodeName, messages: Iterable[Message]) -> None:
         if (link := self.links.to(peer)) is not None:
@@ -452,13 +452,13 @@ class SortedFrame(NamedTuple):
 
     swim: tuple[Message, ...]
     others: Sequence[Message]
-    pins: Sequence[LoopMessage]
+    pins: Sequence[PinsMessage]
     values: tuple[ValuesMessage, ...]
 
 
 def sort_messages(messages: tuple[Any, ...]) -> SortedFrame:
     """Sort the messages of a frame; most frames are only about pins, or only about values."""
-    if LOOP_MESSAGES.issuperset(map(type, messages)):
+    if PINS_MESSAGES.issuperset(map(type, messages)):
         return SortedFrame((), (), messages, ())
     if VALUES_MESSAGES.issuperset(map(type, messages)):
         return SortedFrame((), (), (), messages)
@@ -466,5 +466,5 @@ def sort_messages(messages: tuple[Any, ...]) -> SortedFrame:
     def those_in(kinds: frozenset[type]) -> tuple[Any, ...]:
         return tuple([message for message in messages if type(message) in kinds])
 
-    parts = SWIM_MESSAGES, OPERATOR_MESSAGES, LOOP_MESSAGES, VALUES_MESSAGES
+    parts = SWIM_MESSAGES, OPERATOR_MESSAGES, PINS_MESSAGES, VALUES_MESSAGES
     return SortedFrame(*map(those_in, parts))

@@ -20,7 +20,7 @@ from meshlb.wire.messages import Message, TableRun
 
 
 class Streams(Protocol):
-    """The streams to peers, as the commit loop sees them."""
+    """The streams to peers, as pins and values see them."""
 
     def peers(self) -> Collection[NodeName]:
         """Return all peers to which there is a stream."""

@@ -3,7 +3,7 @@
 * `Links` owns the listening side, dialling, the limits on unfinished handshakes, and which of two
   links to one member stays. It asks `LinkEvents` which peers to admit, and reports what opened,
   closed and arrived.
-* `LinkStreams` holds back the messages of the commit loop until they are flushed. Other senders use
+* `LinkStreams` holds back the messages of a round until they are flushed. Other senders use
   the same links, and must not send these messages before the store has committed what led to them.
 * `LinkRekeying` replaces links that were authenticated by an older secret: one by one while both
   secrets are held, at once when the older one is removed. A link that outlives its secret by
@@ -447,7 +447,7 @@ def _source(stream: trio.SocketStream) -> Address:
 
 
 class LinkStreams:
-    """The links as the commit loop sees them: implements `meshlb.cluster.interfaces.Streams`."""
+    """The links as pins and values see them: implements `meshlb.cluster.interfaces.Streams`."""
 
     def __init__(self) -> None:
         self.links: Links | None = None

@@ -4,7 +4,7 @@
 uses the same table and the same claim machine, and is the only member of its view.
 
 `ClusterMember` is the additional part of a node that belongs to a cluster: the parts that talk to
-other members, the tasks that wait for timers, datagrams and streams on their behalf, and the ticker
+other members, the tasks that wait for datagrams and streams on their behalf, and the ticker
 that measures the lag of the event loop. A member that leaves first lets its peers read all that it
 knows, and then announces that it leaves.
 
@@ -37,15 +37,18 @@ from meshlb.cluster.dispatcher import Dispatcher
 from meshlb.cluster.interfaces import LocalTable, TableStore
 from meshlb.cluster.known_members import KnownMembers
 from meshlb.cluster.links import Credentials, Links, LinkStreams, RefusalLog
+from meshlb.cluster.member_loop import RealTimeLoop
 from meshlb.cluster.options import ClusterOptions
+from meshlb.cluster.replicated_pins import ReplicatedPins
 from meshlb.cluster.secrets import ClusterKeys
 from meshlb.cluster.seeds import JoinAttempts, SeedResolver, Seeds
-from meshlb.cluster.stick_table import MemberTable, PinService, TableClock
+from meshlb.cluster.stick_table import MemberTable, TableClock
 from meshlb.cluster.values import ReplicatedValues
 from meshlb.core.consensus.events import MembersChanged
 from meshlb.core.membership.members import Member
 from meshlb.core.membership.membership import Membership
 from meshlb.core.membership.timings import LAN
+from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import Pin
 from meshlb.core.pins.slots import SlotMap
 from meshlb.counters import MeshCounters
@@ -90,6 +93,7 @@ class Mesh:
         broadcasts, best_effort: messages between members, with acknowledgements and without; in a
             node without a cluster, they reach nobody.
         clock, table: the stick table, for the proxy, and its time.
+        loop: runs the rounds of membership, pins and values.
         pins: the agreement on pins; what it has repaired, and what moved after partitions.
         overrides: the latest override of each backend by an operator.
         value_streams: the streams to the other members, for the agreement on values.
@@ -137,13 +141,11 @@ class Mesh:
         label = NO_CLUSTER if cluster is None else cluster_label(cluster.name)
         self.overrides = Overrides(name, overrides_file(data_dir, label))
         self._streams, self.value_streams = LinkStreams(), LinkStreams()
-        local = LocalTable(name, store, self._streams, self.counters)
-        self._service = PinService(local, boot_id=self.boot_id, clock=self.clock, reactor=reactor)
-        self.pins = self._service.pins
-        self.pins.catching_up.came_back(last_contact, self.clock.now())
+        self.loop = RealTimeLoop(reactor)
+        self.pins = self._new_pins(store, last_contact)
         is_strict = cluster is not None and cluster.is_strict
         self.table = MemberTable(
-            self._service, self.clock, is_strict=is_strict, is_quorate=lambda: self.is_quorate
+            self.pins, self.clock, is_strict=is_strict, is_quorate=lambda: self.is_quorate
         )
         self._member: ClusterMember | None = None
         self.keys: ClusterKeys | None = None
@@ -157,6 +159,17 @@ class Mesh:
             self.broadcasts = member.dispatcher.broadcasts
             self.best_effort = member.dispatcher.best_effort
             self._streams.links = self.value_streams.links = member.links
+
+    def _new_pins(self, store: TableStore, last_contact: float | None) -> ReplicatedPins:
+        pins = ReplicatedPins(
+            LocalTable(self.name, store, self._streams, self.counters),
+            log=ReplicationLog(self.boot_id),
+            loop=self.loop,
+            now=self.clock.now,
+            ahead_s=self.clock.ahead_s,
+        )
+        pins.catching_up.came_back(last_contact, self.clock.now())
+        return pins
 
     def _stand_alone(self, met: Mapping[NodeName, float]) -> None:
         """Make this node the only member, which is in sync and has no peers."""
@@ -180,7 +193,7 @@ class Mesh:
         """Take part until cancelled; `started` once claims are answered, whether in sync or not."""
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._service.run)
+                nursery.start_soon(self.loop.run)
                 if self._member is None:
                     self.pins.receive(self.membership.ownership)
                 else:
@@ -389,7 +402,7 @@ class ClusterMember:
         self._bound, self._listener, address = open_ports(cluster.bind, ports)
         me = Identity(mesh.name, mesh.boot_id, cluster.advertise or address)
         keyring = self.keys.keyring
-        self._pins, self._join = mesh.pins, cluster.join
+        self._loop, self._pins, self._join = mesh.loop, mesh.pins, cluster.join
         self._discovery = SeedResolver(
             (*cluster.join, *self._known.addresses), family=self._bound.family
         )
@@ -424,20 +437,13 @@ class ClusterMember:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Take part until cancelled; `started` once the dispatcher accepts calls."""
-        alarm = _Alarm()
-        self.dispatcher.begin(self.links, alarm.ring)
+        self.dispatcher.begin(self.links, self._loop)
         async with trio.open_nursery() as nursery:
             await nursery.start(self.links.run, [self._listener])
             nursery.start_soon(self.port.run, self.dispatcher.receive_datagram)
-            nursery.start_soon(self._keep_timers, alarm)
             nursery.start_soon(self._tick)
             nursery.start_soon(self._discovery.run, self.dispatcher.set_seeds)
             task_status.started()
-
-    async def _keep_timers(self, alarm: "_Alarm") -> None:
-        while True:
-            await alarm.wait_until(self.dispatcher.next_deadline())
-            self.dispatcher.handle_timer()
 
     async def _tick(self) -> None:
         """Measure the lag of the event loop, and periodically look for missing links."""
@@ -517,23 +523,6 @@ def _membership(
 def wall_ms() -> int:
     """Return the wall-clock time in milliseconds."""
     return int(time.time() * 1000)
-
-
-class _Alarm:
-    """Wakes the one task that waits for it, at a deadline or earlier; reusable."""
-
-    def __init__(self) -> None:
-        self._event = trio.Event()
-
-    def ring(self) -> None:
-        """Wake the task now."""
-        self._event.set()
-
-    async def wait_until(self, deadline: float) -> None:
-        """Return at `deadline`, or once `ring` was called since the last return."""
-        with trio.move_on_at(deadline):
-            await self._event.wait()
-        self._event = trio.Event()
 
 
 async def _until(is_so: Callable[[], bool]) -> None:

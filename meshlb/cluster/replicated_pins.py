@@ -1,14 +1,10 @@
-"""The commit loop: collects events, commits them at once, and only then sends anything.
+"""The pins of a member, as a machine of its loop: claims, replication and repair.
 
-Owns the order of steps within a round of the loop, on which the agreement relies:
-
-1. Everything that happened since the last round is committed to the store, before any effect of it
-   leaves the process. So anything that a peer or a client was told survives a SIGKILL.
-2. The replication log is sent before the messages, so that a marker of the view never overtakes the
-   pins that were confirmed before it.
-3. Peers get their messages before clients get their answers.
-
-The busier a node is, the more events share one commit and one frame to each peer.
+`ReplicatedPins` owns which part handles each message about pins, and the callers that wait for
+their claims. Events are handled as they come; their effects leave with the next round of
+`meshlb.cluster.member_loop`, after a commit without a flush. Within a round the replication log is
+sent before the messages, so that a marker of the view never overtakes the pins that were confirmed
+before it.
 
 Also owns the choice between three ways to get a peer's table (`CatchingUp`):
 
@@ -16,27 +12,28 @@ Also owns the choice between three ways to get a peer's table (`CatchingUp`):
 * tables that can only differ a little are *compared*;
 * otherwise the peer sends all its records in *chunks*, and each record is merged.
 
-Nothing here waits or reads a clock of its own: `meshlb.cluster.stick_table` runs the loop in a
-node, and the simulator runs it in virtual time. All times are table time. Must not know membership,
+Nothing here waits or reads a clock of its own. All times are table time. Must not know membership,
 sockets or the proxy.
 
 Spec: protocol/spec/pins.md; protocol/spec/replication.md, R21 and "Copies".
 """
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from itertools import groupby
 from typing import Final, cast, get_args
 
 from meshlb.cluster.anti_entropy import RepairMessage, RepairSchedule
 from meshlb.cluster.interfaces import LocalTable, TableStore
+from meshlb.cluster.member_loop import DONE, Commit, Machine, MemberLoop
 from meshlb.cluster.pin_history import HealedPartitions, History
 from meshlb.cluster.replication import Replication
 from meshlb.cluster.table_transfer import PullServer
 from meshlb.core.pins.claim_machine import ClaimMachine
 from meshlb.core.pins.events import (
     ClaimDone,
+    ClaimStarted,
     Effect,
     Event,
     PeerCaughtUp,
@@ -52,6 +49,7 @@ from meshlb.core.pins.pin import (
     MS_PER_S,
     TOMBSTONE_GRACE_S,
     Pin,
+    Proposal,
     prolonged,
     same_pin,
     with_lifetime,
@@ -75,10 +73,10 @@ from meshlb.wire.messages import (
     ViewMarker,
 )
 
-LoopMessage = PinMessage | DeltaAck | PullRequest | TableRun | RepairMessage
+PinsMessage = PinMessage | DeltaAck | PullRequest | TableRun | RepairMessage
 """The messages about pins."""
 
-LOOP_MESSAGES: Final[frozenset[type]] = frozenset(get_args(LoopMessage))
+PINS_MESSAGES: Final[frozenset[type]] = frozenset(get_args(PinsMessage))
 
 CLAIM_MESSAGES: Final[frozenset[type]] = frozenset({Claim, ClaimAnswer, Replicate, ReplicateAnswer})
 """Messages for the claim machine only, which can handle several at a time."""
@@ -89,9 +87,13 @@ LATE_S: Final = 0.02
 GRACE_S_MAX: Final = 1.0
 """The longest extension of timeouts after a late round."""
 
+GATHER_S: Final = 0.005
+"""The longest time for which a busy node collects events before a round: a round costs as much as
+three claims, and a node that is not busy has nothing to wait for."""
 
-class ReplicatedPins:
-    """Collects events through `receive` and other methods, and acts on them in `run_once`.
+
+class ReplicatedPins(Machine[Effect]):
+    """Hears events through `receive` and other methods, and acts on them in the next round.
 
     Attributes:
         claims: the claim machine.
@@ -101,26 +103,30 @@ class ReplicatedPins:
         catching_up: chooses how to get a peer's table.
         serving: sends this node's table to peers.
         buckets: the sums of the table; code that drops records from the store has to update them.
+        counters: the counters of the mesh.
+        lane: its place in the loop.
         wake: makes a round run soon, as there may be something to send.
     """
+
+    busy_gather_s = GATHER_S
 
     def __init__(
         self,
         table: LocalTable,
         *,
         log: ReplicationLog,
+        loop: MemberLoop,
         now: Callable[[], float],
-        wake: Callable[[], None],
-        on_done: Callable[[ClaimDone], None],
+        ahead_s: float = 0.0,
     ) -> None:
         """Start without peers.
 
         Args:
             table: the pins of this node.
             log: its replication log; empty.
+            loop: the loop of the member.
             now: reads table time, in seconds.
-            wake: makes a round run soon.
-            on_done: called with the outcome of each claim, once that is committed.
+            ahead_s: how far table time is ahead of the loop's clock.
         """
         self.buckets = table.store.buckets
         self.claims = ClaimMachine(table.name, table.store)
@@ -139,21 +145,30 @@ class ReplicatedPins:
         self._store = table.store
         self._streams = table.streams
         self._now = now
-        self.wake = wake
-        self._on_done = on_done
+        self.counters = table.counters
+        self.lane = loop.add(self, ahead_s=ahead_s)
+        self.wake = self.lane.wake
         self._effects: list[Effect] = []
-        self._done: list[ClaimDone] = []
+        self._waiting: dict[int, Callable[[Pin], None]] = {}
+        """The callers that wait for their claims, by token."""
+        self._token = 0
+        self._was_replaying = False
         self._grace_until = -math.inf
+        self.lane.wake_at(self.next_deadline())
 
     # Events ------------------------------------------------------------------------------
 
-    def receive(self, event: Event) -> None:
-        """Pass an event to the claim machine; its effects leave with the next round, soon."""
-        self._receive(event, self._now())
+    def claim_soon(self, proposal: Proposal, on_done: Callable[[Pin], None]) -> None:
+        """Claim a pin; `on_done` is called at the end of a round, and must not raise."""
+        self._token += 1
+        self._waiting[self._token] = on_done
+        self._effects += self.claims.receive(ClaimStarted(self._token, proposal), self._now())
         self.wake()
 
-    def _receive(self, event: Event, now: float) -> None:
-        self._effects += self.claims.receive(event, now)
+    def receive(self, event: Event) -> None:
+        """Pass an event to the claim machine; its effects leave with the next round, soon."""
+        self._effects += self.claims.receive(event, self._now())
+        self.wake()
 
     def stored(self, key: SessionKey, pin: Pin) -> None:
         """Send `pin`, written to the table without a claim, to all peers in the next round."""
@@ -226,7 +241,7 @@ class ReplicatedPins:
         self.catching_up.begin(peer, is_synced=is_synced, now=self._now())
         self.wake()
 
-    def receive_frame(self, peer: NodeName, messages: Iterable[LoopMessage]) -> None:
+    def receive_frame(self, peer: NodeName, messages: Iterable[PinsMessage]) -> None:
         """Handle a frame of `peer`; the effects are sent with the next round."""
         now = self._now()
         for is_of_claims, run in groupby(messages, lambda each: type(each) in CLAIM_MESSAGES):
@@ -238,9 +253,9 @@ class ReplicatedPins:
         self.wake()
 
     def _pass_to_claims(self, peer: NodeName, *messages: PinMessage, now: float) -> None:
-        self._receive(PeerMessages(peer, messages), now)
+        self._effects += self.claims.receive(PeerMessages(peer, messages), now)
 
-    def _receive_message(self, peer: NodeName, message: LoopMessage, now: float) -> None:
+    def _receive_message(self, peer: NodeName, message: PinsMessage, now: float) -> None:
         match message:
             case Delta():
                 self._record(peer, message, now)
@@ -314,47 +329,32 @@ class ReplicatedPins:
         due = self.claims.next_deadline()
         return math.inf if due is None else max(due, self._grace_until)
 
-    def allow_for_lag(self, deadline: float) -> None:
-        """Extend the timeouts of claims if the round that was due at `deadline` runs late.
-
-        Peers that seem silent may have answered while this node could not read; it reads their
-        messages first.
-        """
-        now = self._now()
-        late_s = now - deadline
+    def decide(self, now: float, late_s: float) -> tuple[Sequence[Effect], Sequence[Effect]]:
+        """Handle everything that is due; all effects since the last round wait for the commit."""
         if late_s > LATE_S:
+            # Peers that seem silent may have answered while this node could not read. So claims get
+            # more time, in which it reads their messages.
             self._grace_until = now + min(late_s, GRACE_S_MAX)
-
-    def run_once(self) -> None:
-        """Run a round: handle collected events, and everything that is due."""
-        now = self._now()
         if self._claims_due() <= now:
             self._effects += self.claims.handle_timer(now)
         self.replication.give_up_stalled(now)
-        was_replaying = self.replication.is_replaying
-        if was_replaying:
+        self._was_replaying = self.replication.is_replaying
+        if self._was_replaying:
             self._release(self.replication.replay(now), now)
-        self._emit(now)
-        while self._effects:
-            self._emit(now)
-        self.healed_partitions.handle_timer(now)
-        if self.repair.next_deadline() <= now:
-            self.repair.handle_timer(now)
-        if self.serving.serve(table_now=now) or self.replication.is_replaying:
-            self.wake()
-        self._streams.flush()
-        # Peers come before clients: they should know a pin by the time its client has an answer.
-        done, self._done = self._done, []
-        for claim in done:
-            self._on_done(claim)
-        if was_replaying and not self.replication.is_replaying:
-            self.on_pulled()
-
-    def _emit(self, now: float) -> None:
-        """Commit, then send; effects that result from this are left for the next call."""
+        for peer in self.replication.newly_placed:  # `tell` sends their log before these effects.
+            self._effects += self.claims.receive(PeerCaughtUp(peer), now)
         effects, self._effects = self._effects, []
+        return (), effects
+
+    def commit(self) -> Commit:
+        """Make everything written so far survive the process."""
         self._store.commit()
+        return DONE
+
+    def tell(self, effects: Sequence[Effect], now: float) -> Sequence[Effect]:
+        """Send the log, the messages, and what repairs and pulls need; return the ended claims."""
         sends: list[Send] = []
+        done: list[Effect] = []
         for effect in effects:
             if isinstance(effect, Send):  # `match` takes five times as long.
                 sends.append(effect)
@@ -362,16 +362,31 @@ class ReplicatedPins:
                 self.history.note(effect.key, effect.pin, teller=self._name, now=now)
                 self.replication.append(effect.key, effect.pin)
             else:
-                self._done.append(effect)
+                done.append(effect)
         # The log goes first: a marker must not overtake the pins that were confirmed before it.
         addressed = (send.peer for send in sends)
-        caught_up = self.replication.flush(
-            self._streams.peers(), table_now=now, addressed=addressed
-        )
+        self.replication.flush(self._streams.peers(), table_now=now, addressed=addressed)
         for send in sends:
             self._streams.send(send.peer, send.message)
-        for peer in caught_up:
-            self._effects += self.claims.receive(PeerCaughtUp(peer), now)
+        self.healed_partitions.handle_timer(now)
+        if self.repair.next_deadline() <= now:
+            self.repair.handle_timer(now)
+        if self.serving.serve(table_now=now) or self.replication.is_replaying:
+            self.wake()
+        self._streams.flush()
+        return done
+
+    def answer(self, answers: Sequence[Effect]) -> None:
+        """Call back the callers whose claims have ended."""
+        for done in answers:
+            assert isinstance(done, ClaimDone)
+            self.counters.claims[done.outcome.value] += 1
+            self._waiting.pop(done.token)(done.pin)
+
+    def end_round(self, now: float) -> None:
+        """Report it if this round has completed the table of a peer."""
+        if self._was_replaying and not self.replication.is_replaying:
+            self.on_pulled()
 
 
 AWAY_S_MAX: Final = 60.0

@@ -19,7 +19,7 @@ Two things are delayed a little, so that fewer frames are sent:
   frame to each peer. After a quiet moment it is sent at once, and so is everything that a message
   to one peer must not overtake.
 
-All methods are called within a round of the commit loop, which commits the store before `flush`
+All methods are called within a round of the member's loop, which commits the store before `flush`
 sends anything. All times are table time. Must not know sockets, nor which of two pins wins.
 
 Spec: protocol/spec/replication.md, R3 and R5.
@@ -90,7 +90,8 @@ class Replication:
         self._counters = table.counters
         self._unplaced: set[NodeName] = set()
         """Peers that have not said yet where this node's log continues for them."""
-        self._caught_up: list[NodeName] = []
+        self.newly_placed: list[NodeName] = []
+        """Peers whose new stream gets everything that they lack with the next `flush`."""
         self._acks = Acks()
         self._coalescing = Coalescing()
         self._flushed_seq = 0
@@ -148,7 +149,7 @@ class Replication:
         if peer in self._unplaced:
             self._unplaced.discard(peer)
             self._log.open(peer, ack.boot_id, ack.seq)
-            self._caught_up.append(peer)
+            self.newly_placed.append(peer)
         else:
             self._log.ack(peer, ack.boot_id, ack.seq)
 
@@ -377,25 +378,21 @@ class Replication:
 
     def flush(
         self, peers: Collection[NodeName], *, table_now: float, addressed: Iterable[NodeName] = ()
-    ) -> list[NodeName]:
+    ) -> None:
         """Send `peers` the log entries that they lack, and acknowledgements that are due.
 
         In a large cluster the log may wait a little, see `Coalescing`. The peers in `addressed` get
         it at once, because they are about to get messages that must not overtake it.
-
-        Returns:
-            Peers whose stream now holds everything that they lacked when it opened.
         """
         has_news = self._log.last_seq > self._flushed_seq
         if self._coalescing.is_held_back(len(peers), table_now, has_news=has_news):
-            self._send_log(dict.fromkeys((*addressed, *self._caught_up)), table_now)
+            self._send_log(dict.fromkeys((*addressed, *self.newly_placed)), table_now)
         else:
             self._send_log(peers, table_now)
             self._flushed_seq = self._log.last_seq
         for peer in self._acks.due(table_now):
             self._streams.send(peer, self._positions.position(peer))
-        caught_up, self._caught_up = self._caught_up, []
-        return caught_up
+        self.newly_placed = []
 
     def _send_log(self, peers: Iterable[NodeName], table_now: float) -> None:
         for peer in peers:

@@ -1,7 +1,7 @@
 """Sends this node's table to other members.
 
 `PullServer` owns how much of the table each peer has been sent: packed runs of a copy, or chunks of
-records. A peer gets one part in each round of the commit loop, and only while its stream has room,
+records. A peer gets one part in each round of the loop, and only while its stream has room,
 so that it delays nobody.
 
 All times are table time. Must not know the format of packed records (`store`).
@@ -90,7 +90,7 @@ class CopySender:
 class PullServer:
     """Sends this node's table to peers that have asked for it.
 
-    Called within a round of the commit loop, once everything is committed.
+    Called within a round of the member's loop, once everything is committed.
     """
 
     def __init__(self, table: LocalTable, stamps: StampClock) -> None:

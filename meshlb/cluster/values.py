@@ -1,8 +1,8 @@
 """The replicated values of a node as its commands see them, and the agreement behind them.
 
-`ReplicatedValues` owns when `meshlb.core.consensus.Agreement` runs, the commands that wait for it,
-and the room that values may take. Events are collected, and a round handles them once the reactor
-has finished one pass. A task runs the rounds that are due by time.
+`ReplicatedValues` makes `meshlb.core.consensus.Agreement` a machine of the member's loop
+(`meshlb.cluster.member_loop`). It owns the commands that wait for the agreement, and the room that
+values may take. Events are collected, and the next round handles them.
 
 Messages that depend on records of this node are sent once these are on disk. A thread waits for the
 disk while rounds continue; everything that they store meanwhile is written by the next commit,
@@ -19,7 +19,7 @@ Spec: protocol/spec/values.md.
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import field
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -28,6 +28,7 @@ import trio
 
 from meshlb.cluster.interfaces import Streams
 from meshlb.cluster.member_changes import RemovedVoters
+from meshlb.cluster.member_loop import DONE, FAILED, FLUSHING, Commit, Machine, MemberLoop
 from meshlb.core.consensus.events import (
     ChangeAsked,
     ChangeDone,
@@ -61,7 +62,6 @@ from meshlb.errors import NoMajorityError, StoreError, StoreFullError, ValuesErr
 from meshlb.model import NodeName
 from meshlb.net.callbacks import answer_of
 from meshlb.net.job_thread import JobThread
-from meshlb.net.reactor import Reactor
 from meshlb.records import dataclass
 from meshlb.wire.values import VotersState
 
@@ -172,11 +172,12 @@ class ValuesCounters:
     """Refused commands by the code of their error: `OOM`, `NOREPLICAS`, …"""
 
 
-class ReplicatedValues:
+class ReplicatedValues(Machine[Effect]):
     """Implements `meshlb.core.consensus.value.SharedValues` during one membership.
 
     Attributes:
         machine: the agreement.
+        clock: reads the monotonic clock of the loop.
         counters: the counters of commands.
         degraded: why the disk accepts no writes; None if it does.
         on_stored: called with each key whose record here has changed.
@@ -192,23 +193,26 @@ class ReplicatedValues:
         *,
         room: ValuesRoom,
         streams: Streams,
-        reactor: Reactor,
+        loop: MemberLoop,
+        thread: JobThread[Any],
         wall_ms: Callable[[], int],
         may_divide: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Store the dependencies; nothing happens before the reactor runs.
+        """Store the dependencies; nothing happens before `run` or `begin`.
 
         Args:
             machine: the agreement; its records are in `store`.
             store: the records on disk; the caller closes it.
             room: the limits on the size of values.
             streams: the streams to the other members.
-            reactor: the reactor of the node; the caller runs it.
+            loop: the loop of the member; the caller runs it.
+            thread: waits for the disk, if the store is flushed with each commit.
             wall_ms: reads the clock that all members share, in milliseconds since 1970.
             may_divide: returns whether all members can read a key divided among several values.
         """
         self.machine, self._store, self.room = machine, store, room
-        self._streams, self._reactor, self._wall_ms = streams, reactor, wall_ms
+        self._streams, self._thread, self._wall_ms = streams, thread, wall_ms
+        self.clock, self._lane = loop.now, loop.add(self)
         self._may_divide, self._removed_voters = may_divide, RemovedVoters()
         self.counters = ValuesCounters()
         self.degraded: str | None = None
@@ -218,33 +222,26 @@ class ReplicatedValues:
         self._events: list[Event] = []
         self._untaken: dict[bytes, int] = {}
         """The last token for each key that `_events` will change: later reads must see that."""
-        self._untold: list[Effect] = []
-        """Effects that depend on the records of the next commit."""
-        self._untold_keys = 0
-        """The number of changed keys in these effects."""
-        self._told_next: list[Effect] = []
-        """Effects that depend on the commit under way."""
-        self._committing_since: float | None = None
-        self._thread = JobThread[Any](reactor)
+        self._untold = 0
+        """The number of effects that wait for the next commit, and of the changed keys in them."""
+        self._flushing_since: float | None = None
         self._waiting: dict[int, _QueuedChange] = {}
         self._listing: dict[int, Callable[[bytes | None], None]] = {}
         """Callers that wait until this member knows all keys of a range, by token."""
         self._token = 0
-        self._is_scheduled = self._is_stopped = False
-        self.now = trio.current_time()
+        self._is_running = False
+        self.now = self.clock()
         """When the latest round started."""
         self.stood_still_s = 0.0
         """For how long this process had been suspended by then, in total."""
         self._goes_on_at = -math.inf
         """When the next round may start after a suspension."""
-        self._retry_at = self._gathers_until = -math.inf
+        self._retry_at = -math.inf
         self._unheard: set[NodeName] = set()
         """Members whose messages were dropped while the disk accepted no writes."""
         self._alone_at = -math.inf
         """When there were last too few reachable voters."""
-        self._due_at = math.inf
-        """When the task in `run` wakes for the next round."""
-        self._sleep: trio.CancelScope | None = None
+        self._tells_time_at = -math.inf
 
     # Interface for commands --------------------------------------------------------------
 
@@ -280,7 +277,7 @@ class ReplicatedValues:
         """Return the value of `key` if it is certain now; None proves nothing."""
         if key in self._untaken or self.degraded is not None:
             return None
-        value = self.machine.leased(key, trio.current_time())
+        value = self.machine.leased(key, self.clock())
         if value is not None:
             self.counters.reads.add(0.0)
         return value
@@ -317,13 +314,13 @@ class ReplicatedValues:
             has_come.set()
 
         self._listing[token] = take
-        ends_at = trio.current_time() - self.stood_still_s + CHANGE_TIMEOUT_S
+        ends_at = self.clock() - self.stood_still_s + CHANGE_TIMEOUT_S
         try:
-            while not answers and self._look_at_clock() - self.stood_still_s < ends_at:
+            while not answers and self._note_time(self.clock()) - self.stood_still_s < ends_at:
                 self.receive(RangeAsked(token, after, limit))
                 with trio.move_on_after(ASK_AGAIN_S):
                     await has_come.wait()
-            while self._lacks_keys and self._look_at_clock() - self.stood_still_s < ends_at:
+            while self._lacks_keys and self._note_time(self.clock()) - self.stood_still_s < ends_at:
                 self.machine.hurry()
                 await trio.sleep(LACKS_POLL_S)
         finally:
@@ -382,7 +379,7 @@ class ReplicatedValues:
     @property
     def is_lasting(self) -> bool:
         """Whether answers are final, so that no majority can override them later."""
-        return trio.current_time() >= self._alone_at + LASTING_AFTER_S
+        return self.clock() >= self._alone_at + LASTING_AFTER_S
 
     def _refusal(self, key: bytes) -> ValuesError | None:
         """Return why nothing can be done now, or None."""
@@ -403,47 +400,26 @@ class ReplicatedValues:
     def give_up(self, name: NodeName) -> None:
         """Take away the vote of member `name`, which according to an operator will not return."""
         self._removed_voters.give_up(name)
-        self.machine.give_up(name, trio.current_time())
-        self._schedule()
+        self.machine.give_up(name, self.clock())
+        self._lane.wake()
 
-    # Rounds ------------------------------------------------------------------------------
+    # Start and end -----------------------------------------------------------------------
 
-    def receive(self, event: Event) -> None:
-        """Pass an event to the agreement with the next round, which is soon."""
-        self._events.append(event)
-        self._schedule()
-
-    def _schedule(self) -> None:
-        if not self._is_scheduled:
-            self._is_scheduled = True
-            self._reactor.call_after_batch(self._run_after_batch)
+    def begin(self) -> None:
+        """Take part from now on; the caller runs the thread, and calls `stop` in the end."""
+        self._is_running, self.now = True, self.clock()
+        self._lane.wake()
 
     async def run(self) -> None:
-        """Take part until cancelled: run the rounds that are due by time, and wait for the disk."""
-        self.now = trio.current_time()
+        """Take part, and wait for the disk, until cancelled."""
+        self.begin()
         async with trio.open_nursery() as nursery:
             if self._store.is_durable:
                 nursery.start_soon(self._thread.run)
             try:
-                await self._run_when_due()
+                await trio.sleep_forever()
             finally:
                 self.stop()
-
-    def tell_time(self) -> None:
-        """Tell the agreement the present time, as it reads no clock itself."""
-        self.receive(WallClock(self._wall_ms(), trio.current_time()))
-
-    async def _run_when_due(self) -> None:
-        """Run the rounds that are due by time; the reactor runs all others."""
-        tell_at = -math.inf
-        while True:
-            if trio.current_time() >= tell_at:
-                tell_at = trio.current_time() + WALL_CLOCK_S
-                self.tell_time()
-            self._due_at = min(self._next_due(), tell_at)
-            with trio.CancelScope(deadline=self._due_at) as self._sleep:
-                await trio.sleep_forever()
-            self._run_once()
 
     def close(self) -> None:
         """Make the store finish writing; call this after `run`, or instead of it."""
@@ -452,50 +428,55 @@ class ReplicatedValues:
 
     def stop(self) -> None:
         """Stop taking part, as the store is about to be closed."""
-        self._is_stopped = True
+        self._is_running = False
         self._events.clear()
 
-    def _next_due(self) -> float:
-        if self.degraded is not None:
-            return self._retry_at
-        due = self.machine.next_deadline()
-        due = math.inf if due is None else due
-        due = min(due, self._gathers_until) if self._events else due
+    # Rounds ------------------------------------------------------------------------------
+
+    def receive(self, event: Event) -> None:
+        """Pass an event to the agreement with the next round, which is soon."""
+        self._events.append(event)
+        self._lane.wake()
+
+    def tell_time(self) -> None:
+        """Tell the agreement the present time, as it reads no clock itself."""
+        self.receive(WallClock(self._wall_ms(), self.clock()))
+
+    def next_deadline(self) -> float:
+        """Return when a round is due even without events; infinity for never."""
+        if not self._is_running:
+            return math.inf
+        due = self.machine.next_deadline() if self.degraded is None else self._retry_at
+        due = self._tells_time_at if due is None else min(due, self._tells_time_at)
         return max(due, self._goes_on_at)
 
-    def _run_after_batch(self) -> None:
-        """Run a round, unless more events are to be collected first."""
-        self._is_scheduled = False
-        if trio.current_time() >= self._gathers_until:
-            self._run_once()
-        else:
-            self._wake_at(self._gathers_until)
-
-    def _look_at_clock(self) -> float:
-        """Return the time; if this process was suspended, extend all time limits accordingly."""
-        now = trio.current_time()
+    def _note_time(self, now: float) -> float:
+        """Return `now`; if this process was suspended, extend all time limits accordingly."""
         stood_still_s, self.now = now - self.now, now
         if stood_still_s > STOOD_STILL_S:
             self.stood_still_s += stood_still_s
             self._events.insert(0, ProcessPaused(stood_still_s))
             self._goes_on_at = now + SIGNS_S
-            self._schedule()
+            self._lane.wake_at(self._goes_on_at)
         return now
 
-    def _run_once(self) -> None:
-        if self._is_stopped:
-            return
-        now = self._look_at_clock()
-        if now < self._goes_on_at:
-            self._wake_at(self._goes_on_at)
-            return
-        if self.degraded is not None and now >= self._retry_at:
-            self._retry_at = now + RETRY_S
-            self._commit()
+    def decide(self, now: float, late_s: float) -> tuple[list[Effect], list[Effect]] | None:
+        """Pass collected events and due timers to the agreement, if the disk accepts writes."""
+        if not self._is_running:
+            return None
+        if self._note_time(now) < self._goes_on_at:
+            self._lane.wake_at(self._goes_on_at)
+            return None
+        if now >= self._tells_time_at:
+            self._tells_time_at = now + WALL_CLOCK_S
+            self._events.append(WallClock(self._wall_ms(), self.clock()))
         if self.degraded is not None:
             self._events = list(self._events_that_can_wait(self._events))
             self._untaken.clear()
-            return
+            if now < self._retry_at:
+                return None
+            self._retry_at = now + RETRY_S
+            return [], []  # The commit that follows tries the disk again.
         if self._unheard:
             self._events[:0] = map(MessagesMissed, sorted(self._unheard))
             self._unheard.clear()
@@ -510,80 +491,82 @@ class ReplicatedValues:
         due = self.machine.next_deadline()
         if due is not None and due <= now:
             effects += self.machine.handle_timer(now)
-        later = [effect for effect in effects if not effect.at_once]
-        self._untold += later
-        self._untold_keys += sum([len(each.keys) for each in later if isinstance(each, Stored)])
-        self._emit([effect for effect in effects if effect.at_once])
-        self._commit()
-        untold = len(self._untold) + self._untold_keys
-        if untold > UNTOLD_MAX or self._store.unflushed_bytes > UNWRITTEN_BYTES_MAX:
+        at_once: list[Effect] = []
+        later: list[Effect] = []
+        for effect in effects:
+            if effect.at_once:
+                at_once.append(effect)
+            else:
+                later.append(effect)
+                self._untold += 1 + len(effect.keys) if isinstance(effect, Stored) else 1
+        return at_once, later
+
+    def end_round(self, now: float) -> None:
+        """Refuse commands if too much waits for the disk, and plan the next round."""
+        if self.degraded is not None:
+            return
+        if self._untold > UNTOLD_MAX or self._store.unflushed_bytes > UNWRITTEN_BYTES_MAX:
             self._refuse("the disk is too slow")
         if self._events:
-            self._schedule()
-        elif self._committing_since is not None and len(self._waiting) >= GATHER_FROM:
-            self._gathers_until = now + min(len(self._waiting) * GATHER_S, GATHER_S_MAX)
-        self._wake_at(self._next_due())
+            self._lane.wake()
+        elif self._flushing_since is not None and len(self._waiting) >= GATHER_FROM:
+            self._lane.gathers_until = now + min(len(self._waiting) * GATHER_S, GATHER_S_MAX)
 
-    def _wake_at(self, due_at: float) -> None:
-        """Make the task in `run` wake at `due_at`, if not earlier."""
-        if self._sleep is not None and due_at < self._due_at:
-            self._due_at = self._sleep.deadline = due_at
-
-    def _commit(self) -> None:
-        """Write everything stored so far to disk, once the previous commit has ended."""
-        if self._committing_since is not None or self._thread.is_ending:
-            return
+    def commit(self) -> Commit:
+        """Write everything stored so far; the thread does that if the store is to be flushed."""
+        if not self._is_running or self._thread.is_ending:
+            return FAILED
         try:
-            commit = self._store.begin_commit()
+            while (write := self._store.begin_commit()) is not None:
+                began_at = self.clock()
+                if self._store.is_durable:
+                    self._untold, self._flushing_since = 0, began_at
+                    self._thread.submit(write, self._flushed)
+                    return FLUSHING
+                outcome = write()
+                _warn_if_slow(self.clock() - began_at)
+                if self._store.end_commit(outcome):
+                    break
         except StoreError as error:
             self._refuse(str(error))
-            return
-        self._told_next, self._untold, self._untold_keys = self._untold, [], 0
-        if commit is None:
-            self._tell_next()
-            return
-        self._committing_since = trio.current_time()
-        if self._store.is_durable:
-            self._thread.submit(commit, self._committed)
-        else:
-            self._committed(commit())
+            return FAILED
+        self._untold = 0
+        if self.degraded is not None:
+            self._recover()
+        return DONE
 
-    def _committed(self, outcome: Any) -> None:
-        """Send everything that depended on a finished commit, and start the next one if needed."""
-        assert self._committing_since is not None
-        took_s, self._committing_since = trio.current_time() - self._committing_since, None
-        if took_s > SLOW_S:
-            _log.warning("writing key-value data to disk is slow", took_s=round(took_s, 1))
+    def _flushed(self, outcome: Any) -> None:
+        """Release everything that waited for a flush, and start the next one if needed."""
+        assert self._flushing_since is not None
+        now = self.clock()
+        _warn_if_slow(now - self._flushing_since)
+        self._flushing_since = None
         try:
             is_written = self._store.end_commit(outcome)
         except StoreError as error:
-            self._untold[:0], self._told_next = self._told_next, []
+            self._lane.flushed(now, is_written=False)
             self._refuse(str(error))
             return
-        if self._is_stopped:
+        if not self._is_running:
             return
-        if is_written:
-            self._tell_next()
-        else:
-            self._untold[:0], self._told_next = self._told_next, []
-        self._gathers_until = -math.inf
+        if is_written and self.degraded is not None:
+            self._recover()
+        self._lane.flushed(now, is_written=is_written)
         if self._events:  # These belong to the next commit, too.
-            self._schedule()
+            self._lane.wake()
         else:
-            self._commit()
+            self._lane.commit(now)
 
-    def _tell_next(self) -> None:
-        if self.degraded is not None:
-            _log.info("writing key-value data to disk works again")
-            self.degraded = None
-        told, self._told_next = self._told_next, []
-        self._emit(told)
+    def _recover(self) -> None:
+        _log.info("writing key-value data to disk works again")
+        self.degraded = None
+        self._lane.wake()
 
     def _refuse(self, reason: str) -> None:
         """Fail all waiting commands, as the disk accepts no writes."""
         if self.degraded is None:
             _log.error("cannot write key-value data to disk: refusing commands", reason=reason)
-        self.degraded, self._retry_at = reason, trio.current_time() + RETRY_S
+        self.degraded, self._retry_at = reason, self.clock() + RETRY_S
         waiting, self._waiting = self._waiting, {}
         for each in waiting.values():
             about = f"{reason}; the command may still take effect later"
@@ -600,11 +583,11 @@ class ReplicatedValues:
             elif not isinstance(event, ChangeAsked | RangeAsked | WallClock):
                 yield event
 
-    def _emit(self, effects: list[Effect]) -> None:
-        """Send messages to peers, then answers to clients, as peers may need to know them first."""
+    def tell(self, effects: Sequence[Effect], now: float) -> Sequence[Effect]:
+        """Send messages to peers, and report changes; return the answers to commands."""
         if not effects:
-            return
-        answers: list[ChangeDone | ChangeFailed] = []
+            return ()
+        answers: list[Effect] = []
         for effect in effects:
             if isinstance(effect, Send):
                 self._streams.send(effect.peer, effect.message)
@@ -629,7 +612,12 @@ class ReplicatedValues:
                     known_already=effect.refused,
                 )
         self._streams.flush()
+        return answers
+
+    def answer(self, answers: Sequence[Effect]) -> None:
+        """Pass each answer to the command or listing that waits for it."""
         for answer in answers:
+            assert isinstance(answer, (ChangeDone, ChangeFailed))
             if answer.token in self._listing and isinstance(answer, ChangeDone):
                 self._listing[answer.token](answer.answer)
                 continue
@@ -658,6 +646,11 @@ class ReplicatedValues:
             )
 
 
+def _warn_if_slow(took_s: float) -> None:
+    if took_s > SLOW_S:
+        _log.warning("writing key-value data to disk is slow", took_s=round(took_s, 1))
+
+
 _NOTHING_SEEN: Final = object()
 
 
@@ -677,7 +670,7 @@ class _QueuedChange:
         self._change, self._take, self._key_bytes = change, take, len(key)
         self._is_own = key.startswith(OWN_KEYS)
         self._values = values
-        self._began_at = trio.current_time()
+        self._began_at = values.clock()
         self._stood_still_s = values.stood_still_s
         """For how long this process had been suspended by then, in total."""
         self._is_waited_for = ASKER.get()
@@ -729,5 +722,5 @@ class _QueuedChange:
             counters.refused[answer.code] += 1
         elif not isinstance(answer, Exception):
             times = counters.writes if self._is_write else counters.reads
-            times.add(trio.current_time() - self._began_at)
+            times.add(self._values.clock() - self._began_at)
         self._take(answer)

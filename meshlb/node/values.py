@@ -21,6 +21,7 @@ from meshlb.config.schema.node import NodeSettings
 from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.consensus.value import VotersList
 from meshlb.errors import StoreError
+from meshlb.net.job_thread import JobThread
 from meshlb.net.reactor import Reactor
 from meshlb.store.integrity import Owner
 from meshlb.store.values import open_values
@@ -91,7 +92,8 @@ class NodeValues:
             if clients
             else NO_ROOM,
             streams=mesh.value_streams,
-            reactor=reactor,
+            loop=mesh.loop,
+            thread=JobThread(reactor),
             wall_ms=self._clock.now_ms,
             may_divide=self._may_divide,
         )

@@ -1,7 +1,7 @@
 """The member's end of a worker's stick table: carries out that worker's claims, pins and uses.
 
 Every message is checked. Nothing of a malformed one is used, and its worker is killed. A pin is
-committed before the worker is told of it, see `meshlb.cluster.replicated_pins`.
+committed before the worker is told of it, see `meshlb.cluster.member_loop`.
 """
 
 from collections.abc import Callable

@@ -9,7 +9,6 @@ single claim costs, a large one what is left of it when everything is done in ba
 """
 
 import cProfile
-import itertools
 import os
 import pstats
 import time
@@ -20,11 +19,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from meshlb.cluster.interfaces import LocalTable
-from meshlb.cluster.replicated_pins import ReplicatedPins
 from meshlb.core.membership.events import ViewChanged
-from meshlb.core.pins.events import ClaimDone, ClaimStarted
-from meshlb.core.pins.log import ReplicationLog
-from meshlb.core.pins.pin import Proposal
+from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.counters import MeshCounters
 from meshlb.model import (
     SESSION_KEY_BYTES,
@@ -41,6 +37,7 @@ from meshlb.wire.codec import decode, encode_message, join
 from meshlb.wire.limits import MESSAGES_PER_FRAME_MAX
 from meshlb.wire.messages import Message
 from meshlb.wire.seal import FrameOpener, FrameSealer
+from tests.fakes.loop import ManualPins
 
 NAMES = [NodeName(f"lb-{number}") for number in (1, 2, 3)]
 VIEW_ID = 1
@@ -101,15 +98,10 @@ class Node:
         self.wires = Wires(self.name)
         self.done = 0
         self.commits = 0
-        self._tokens = itertools.count()
         self._waiting = 0
         store.environment.on_write = self._committed
-        self.turns = ReplicatedPins(
-            LocalTable(self.name, store, self.wires, MeshCounters()),
-            log=ReplicationLog(BootId(number + 1)),
-            now=time.time,
-            wake=lambda: None,
-            on_done=self._end,
+        self.turns = ManualPins(
+            LocalTable(self.name, store, self.wires, MeshCounters()), number + 1, time.time
         )
 
     def round(self, window: int) -> None:
@@ -118,13 +110,13 @@ class Node:
             self.turns.receive_frame(peer, messages)
         for _ in range(window - self._waiting):
             self._waiting += 1
-            self.turns.receive(ClaimStarted(next(self._tokens), proposal()))
+            self.turns.claim_soon(proposal(), self._end)
         self.turns.run_once()
 
     def _committed(self, is_committed: bool) -> None:
         self.commits += is_committed
 
-    def _end(self, effect: ClaimDone) -> None:
+    def _end(self, pin: Pin) -> None:
         self._waiting -= 1
         self.done += 1
 

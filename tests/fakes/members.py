@@ -7,13 +7,13 @@ from typing import TypeVar
 
 from meshlb.cluster.anti_entropy import LastComparison
 from meshlb.cluster.interfaces import LocalTable
-from meshlb.cluster.replicated_pins import LoopMessage, ReplicatedPins
-from meshlb.core.pins.log import ReplicationLog
+from meshlb.cluster.replicated_pins import PinsMessage
 from meshlb.counters import MeshCounters
 from meshlb.model import BootId, NodeName, SessionKey
 from meshlb.wire.messages import (
     Message,
 )
+from tests.fakes.loop import ManualPins
 from tests.fakes.pins import NOW, DictStore, a_proposal
 from tests.runtime.cluster.kit import key_of
 
@@ -31,12 +31,8 @@ class Member:
         self.store = DictStore()
         self.counters = MeshCounters()
         self.has_room = True
-        self.turns = ReplicatedPins(
-            LocalTable(self.name, self.store, self, self.counters),
-            log=ReplicationLog(BootId(boot_id)),
-            now=lambda: world.now,
-            wake=lambda: None,
-            on_done=lambda done: None,
+        self.turns = ManualPins(
+            LocalTable(self.name, self.store, self, self.counters), boot_id, lambda: world.now
         )
 
     def send(self, peer: NodeName, message: Message) -> None:
@@ -110,7 +106,7 @@ class World:
             member.turns.run_once()
         while self.wire:
             sender, receiver, message = self.wire.popleft()
-            if isinstance(message, LoopMessage):
+            if isinstance(message, PinsMessage):
                 self.members[receiver].turns.receive_frame(sender, [message])
 
     def run(self, seconds: float = 0.0, *, until: Callable[[], bool] = lambda: False) -> None:

@@ -10,12 +10,9 @@ from collections.abc import Callable, Iterator
 from unittest.mock import patch
 
 from meshlb.cluster.interfaces import LocalTable
-from meshlb.cluster.replicated_pins import ReplicatedPins
 from meshlb.core.membership.events import ViewChanged
 from meshlb.core.pins import log
 from meshlb.core.pins.claimer import CLAIM_TIMEOUT_S
-from meshlb.core.pins.events import ClaimDone, ClaimStarted
-from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import EPOCH_MAX, STAMP_MS_MAX, Pin
 from meshlb.counters import MeshCounters
 from meshlb.model import BackendName, BootId, NodeName, PoolName, SessionKey
@@ -23,6 +20,7 @@ from meshlb.store.packing import NameNumbers, pack, unpack
 from meshlb.wire import codec
 from meshlb.wire.limits import BUCKETS
 from meshlb.wire.messages import TYPE_IDS, BucketNumber, Hash64, Message
+from tests.fakes.loop import ManualPins
 from tests.fakes.pins import NOW, DictStore, a_key, a_proposal
 from tests.fuzz.reader import Reader, noise
 from tests.fuzz.values import Values, received
@@ -92,12 +90,8 @@ class Member:
         self.open: set[NodeName] = set()
         self.asked: dict[int, float] = {}
         self.tokens = 0
-        self.turns = ReplicatedPins(
-            LocalTable(ME, self.store, self, MeshCounters()),
-            log=ReplicationLog(BootId(7)),
-            now=lambda: self.now,
-            wake=lambda: None,
-            on_done=self._done,
+        self.turns = ManualPins(
+            LocalTable(ME, self.store, self, MeshCounters()), 7, lambda: self.now
         )
 
     # Streams, as turns see them ----------------------------------------------------------
@@ -135,7 +129,7 @@ class Member:
         self.tokens += 1
         token = self.tokens
         self.asked[token] = self.now
-        self.turns.receive(ClaimStarted(token, proposal))
+        self.turns.claim_soon(proposal, lambda pin: self._done(token))
         self.turns.run_once()
 
     def stream(self, reader: Reader) -> None:
@@ -193,8 +187,8 @@ class Member:
 
     # What must not be --------------------------------------------------------------------
 
-    def _done(self, done: ClaimDone) -> None:
-        asked_at = self.asked.pop(done.token)  # a second answer is a KeyError
+    def _done(self, token: int) -> None:
+        asked_at = self.asked.pop(token)  # a second answer is a KeyError
         assert self.now <= asked_at + SERVED_S_MAX, "a client has waited for too long"
 
     def look(self) -> None:

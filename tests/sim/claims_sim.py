@@ -10,14 +10,17 @@ What is checked, at each answer and at the end, is what design §8 calls invaria
 import math
 import random
 import zlib
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from meshlb.cluster.member_loop import Machine
 from meshlb.core.membership.events import ViewChanged
 from meshlb.core.pins.claim_machine import ClaimMachine
 from meshlb.core.pins.events import (
     ClaimDone,
     ClaimStarted,
     Effect,
+    Event,
     PeerCaughtUp,
     PeerConnected,
     PeerLost,
@@ -31,7 +34,8 @@ from meshlb.core.pins.pin import Pin, Proposal, record_from_pin
 from meshlb.model import BackendName, BootId, KeySource, NodeName, PoolName, SessionKey
 from meshlb.wire.messages import PullChunk, Rank
 from tests.fakes.pins import DictStore
-from tests.sim.world import Alarm, World
+from tests.sim.loop import SimLoop
+from tests.sim.world import World
 
 START = 1_700_000_000.0
 BACKENDS = ("s1", "s2", "s3", "s4")
@@ -44,15 +48,52 @@ VIEW_LAG_LATE_S = 1.0
 """How late a node adopts a view: usually, and when it is late, as who is removed often is."""
 
 
-@dataclass
-class Node:
-    name: NodeName
-    machine: ClaimMachine
-    store: DictStore
-    log: ReplicationLog
-    alarm: Alarm
-    is_down: bool = False
-    links: set[NodeName] = field(default_factory=set)
+class Node(Machine[Effect]):
+    """A claim machine and its log, in the loop of a member."""
+
+    def __init__(self, sim: "ClaimsSim", name: NodeName, boot_id: BootId) -> None:
+        self._sim, self.name = sim, name
+        self.store = DictStore()
+        self.machine = ClaimMachine(name, self.store)
+        self.log = ReplicationLog(boot_id)
+        self.is_down = False
+        self.links: set[NodeName] = set()
+        self._effects: list[Effect] = []
+        self._lane = SimLoop(sim, lambda call: None if self.is_down else call()).add(self)
+
+    def receive(self, event: Event) -> None:
+        if not self.is_down:
+            self._effects += self.machine.receive(event, self._sim.now)
+            self._lane.wake()
+
+    def next_deadline(self) -> float:
+        due = self.machine.next_deadline()
+        return math.inf if due is None else due
+
+    def decide(self, now: float, late_s: float) -> tuple[list[Effect], list[Effect]]:
+        if self.next_deadline() <= now:
+            self._effects += self.machine.handle_timer(now)
+        effects, self._effects = self._effects, []
+        return [], effects
+
+    def tell(self, effects: Sequence[Effect], now: float) -> Sequence[Effect]:
+        for effect in effects:
+            if isinstance(effect, Stored):
+                self.log.append(effect.key, effect.pin)
+                for peer in sorted(self.links):
+                    self.send_log(peer)
+            elif isinstance(effect, Send):
+                self._sim.send(self.name, effect.peer, effect.message)
+        return effects
+
+    def answer(self, answers: Sequence[Effect]) -> None:
+        for done in answers:
+            if isinstance(done, ClaimDone):
+                self._sim.answered(self, done)
+
+    def send_log(self, peer: NodeName) -> None:
+        while (delta := self.log.next_delta(peer, self._sim.now)) is not None:
+            self._sim.send(self.name, peer, delta)
 
 
 @dataclass
@@ -95,47 +136,21 @@ class ClaimsSim(World):
 
     # The world ---------------------------------------------------------------------------
 
-    def _add(self, name: NodeName) -> Node:
-        store = DictStore()
-        boot_id = BootId(self._random.getrandbits(64))
-        alarm = Alarm(self, lambda: self._ring(node))
-        node = Node(name, ClaimMachine(name, store), store, ReplicationLog(boot_id), alarm)
-        self.nodes[name] = node
-        return node
+    def _add(self, name: NodeName) -> None:
+        self.nodes[name] = Node(self, name, BootId(self._random.getrandbits(64)))
 
     def _connect(self, one: NodeName, other: NodeName) -> None:
         for here, there in ((one, other), (other, one)):
             node = self.nodes[here]
             node.links.add(there)
-            self._tell(node, PeerConnected(there, self.nodes[there].log.boot_id))
+            node.receive(PeerConnected(there, self.nodes[there].log.boot_id))
         for here, there in ((one, other), (other, one)):
             node = self.nodes[here]
             node.log.open(there, 0, 0)
-            self._flush(node, there)
-            self._tell(node, PeerCaughtUp(there))
+            node.send_log(there)
+            node.receive(PeerCaughtUp(there))
 
-    def _tell(self, node: Node, event: object) -> None:
-        if not node.is_down:
-            self._carry_out(node, node.machine.receive(event, self.now))  # type: ignore[arg-type]  # any event
-
-    def _carry_out(self, node: Node, effects: list[Effect]) -> None:
-        for effect in effects:
-            if isinstance(effect, Stored):
-                node.log.append(effect.key, effect.pin)
-                for peer in sorted(node.links):
-                    self._flush(node, peer)
-            elif isinstance(effect, Send):
-                self._send(node.name, effect.peer, effect.message)
-            else:
-                self._answered(node, effect)
-        if (deadline := node.machine.next_deadline()) is not None:
-            node.alarm.set(deadline)
-
-    def _flush(self, node: Node, peer: NodeName) -> None:
-        while (delta := node.log.next_delta(peer, self.now)) is not None:
-            self._send(node.name, peer, delta)
-
-    def _send(self, sender: NodeName, to: NodeName, message: PinMessage) -> None:
+    def send(self, sender: NodeName, to: NodeName, message: PinMessage) -> None:
         if to not in self.nodes[sender].links:
             return
         link = (sender, to)
@@ -147,11 +162,7 @@ class ClaimsSim(World):
     def _deliver(self, sender: NodeName, to: NodeName, message: PinMessage) -> None:
         if self.now <= self._cuts.get((sender, to), math.inf):
             self.note(to, f"hears {sender}", message)
-            self._tell(self.nodes[to], PeerMessages(sender, (message,)))
-
-    def _ring(self, node: Node) -> None:
-        if not node.is_down:
-            self._carry_out(node, node.machine.handle_timer(self.now))
+            self.nodes[to].receive(PeerMessages(sender, (message,)))
 
     # What the script may do --------------------------------------------------------------
 
@@ -170,7 +181,7 @@ class ClaimsSim(World):
         self._tokens += 1
         self._open_tokens[self._tokens] = (name, key)
         proposal = Proposal(key, PoolName("app"), backend, KeySource.HEADER, 1_200.0, None, *moved)
-        self._tell(node, ClaimStarted(self._tokens, proposal))
+        node.receive(ClaimStarted(self._tokens, proposal))
 
     def change_view(self, owners: tuple[NodeName, ...]) -> None:
         """A new view, adopted by each node in its own time, later ones after earlier ones."""
@@ -188,7 +199,7 @@ class ClaimsSim(World):
         lag_s = VIEW_LAG_LATE_S if self._random.random() < late else VIEW_LAG_S
         arrival = max(self.now + self._random.random() * lag_s, self._arrivals.get(link, 0.0))
         self._arrivals[link] = arrival
-        self.at(arrival, self._tell, self.nodes[name], view)
+        self.at(arrival, self.nodes[name].receive, view)
 
     def crash(self, name: NodeName) -> None:
         """The node stops; what it sent last arrives at some peers and not at others."""
@@ -197,7 +208,7 @@ class ClaimsSim(World):
         for peer in sorted(node.links):
             self._cuts[name, peer] = self.now + self._random.random() * self._slow
             self.nodes[peer].links.discard(name)
-            self.after(self._random.random() * 0.1, self._tell, self.nodes[peer], PeerLost(name))
+            self.after(self._random.random() * 0.1, self.nodes[peer].receive, PeerLost(name))
         for token in [t for t, (asker, _) in self._open_tokens.items() if asker == name]:
             del self._open_tokens[token]
 
@@ -212,11 +223,11 @@ class ClaimsSim(World):
         pins = tuple(
             record_from_pin(key, pin, now=self.now) for key, pin in self.nodes[source].store.items()
         )
-        self._send(source, name, PullChunk(1, pins, True))
+        self.send(source, name, PullChunk(1, pins, True))
 
     # What must hold ----------------------------------------------------------------------
 
-    def _answered(self, node: Node, done: ClaimDone) -> None:
+    def answered(self, node: Node, done: ClaimDone) -> None:
         _, key = self._open_tokens.pop(done.token)
         self.outcomes[done.outcome] = self.outcomes.get(done.outcome, 0) + 1
         self._note_answer(node.name, key, done.pin)

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from itertools import permutations
 from random import Random
 
+from meshlb.cluster.member_loop import Machine
 from meshlb.core.membership.events import (
     Contact,
     DatagramReceived,
@@ -28,8 +29,9 @@ from meshlb.core.membership.gossip import size_bound_bytes
 from meshlb.core.membership.membership import Membership
 from meshlb.core.membership.timings import LAN, Timings
 from meshlb.model import Address, BootId, MemberState, NodeName
+from tests.sim.loop import Call, SimLoop
 from tests.sim.network import UNIMPAIRED, Impairment, Network, Way
-from tests.sim.world import Alarm, World
+from tests.sim.world import World
 
 SEAL_BYTES = 100
 """What sealing and the UDP and IP headers, or those of a frame on TCP, add to the messages."""
@@ -59,14 +61,32 @@ class Record:
     """(when, who said so, of whom) for members that were running."""
 
 
-class Process:
-    """One start of a member."""
+class Process(Machine[Effect]):
+    """One start of a member; the loop runs its timers, as it runs those of `Dispatcher`."""
 
-    def __init__(self, machine: Membership, world: World, ring: Callable[[], None]) -> None:
-        self.machine = machine
-        self.alarm = Alarm(world, ring)
+    def __init__(self, cluster: "Cluster", name: NodeName, machine: Membership) -> None:
+        self._cluster, self._name, self.machine = cluster, name, machine
         self.is_paused = False
         self.inbox: deque[Event] = deque(maxlen=INBOX_MAX)
+        self.loop = SimLoop(
+            cluster.world, self._act, timer_lag_s=lambda: cluster.rng.random() * TIMER_LAG_S_MAX
+        )
+        self.lane = self.loop.add(self)
+
+    def _act(self, call: Call) -> None:
+        if self._cluster.is_running(self._name, self) and not self.is_paused:
+            call()
+
+    def next_deadline(self) -> float:
+        due = self.machine.next_deadline()
+        return math.inf if due is None else due
+
+    def decide(self, now: float, late_s: float) -> tuple[list[Effect], list[Effect]] | None:
+        return ([], self.machine.handle_timer(now)) if self.next_deadline() <= now else None
+
+    def tell(self, effects: Sequence[Effect], now: float) -> Sequence[Effect]:
+        self._cluster.act(self._name, effects)
+        return ()
 
 
 class Cluster:
@@ -112,8 +132,7 @@ class Cluster:
             seeds=[Address("10.0.0.1", 0), Address("10.0.0.1", 1)],
         )
         self._cut_off.discard(name)
-        process = Process(machine, self.world, lambda: self._ring(name, process))
-        self._processes[name] = process
+        self._processes[name] = Process(self, name, machine)
         self.act(name, machine.set_synced(self.world.now))
         return name
 
@@ -133,10 +152,12 @@ class Cluster:
         """Perform what a machine has decided."""
         for effect in effects:
             self._perform(name, effect)
-        if (process := self._processes.get(name)) is not None and not process.is_paused:
-            due = process.machine.next_deadline()
-            if due is not None:
-                process.alarm.set(due + self.rng.random() * TIMER_LAG_S_MAX)
+        if (process := self._processes.get(name)) is not None:
+            process.lane.wake_at(process.next_deadline())
+
+    def is_running(self, name: NodeName, process: Process) -> bool:
+        """Whether `process` is the present start of that member."""
+        return self._processes.get(name) is process
 
     def running(self) -> list[NodeName]:
         """Who was started and has not crashed."""
@@ -151,10 +172,10 @@ class Cluster:
         process = self._processes[name]
         process.is_paused = False
         if self.rng.random() < 0.5:
-            self._ring(name, process)
+            process.loop.run_due()
         while process.inbox:
             self._receive(name, process, process.inbox.popleft())
-        self._ring(name, process)
+        process.loop.run_due()
 
     def crash(self, name: NodeName, *, hang: bool) -> None:
         """Stop a member. `hang`: its machine lost power, so no stream of it is closed."""
@@ -262,19 +283,13 @@ class Cluster:
             self.world.after(delay_s, self._receive, name, process, event)
 
     def _receive(self, name: NodeName, process: Process, event: Event) -> None:
-        if self._processes.get(name) is not process:
+        if not self.is_running(name, process):
             return
         if process.is_paused:
             process.inbox.append(event)
             return
         self.world.note(name, type(event).__name__)
         self.act(name, process.machine.receive(event, self.world.now))
-
-    def _ring(self, name: NodeName, process: Process) -> None:
-        if self._processes.get(name) is process and not process.is_paused:
-            due = process.machine.next_deadline()
-            is_due = due is not None and due <= self.world.now
-            self.act(name, process.machine.handle_timer(self.world.now) if is_due else ())
 
     def _stream(self, sender: NodeName, receiver: NodeName, event: Event) -> None:
         """On a stream nothing overtakes what was sent before it; what cannot pass is lost."""

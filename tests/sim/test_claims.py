@@ -15,10 +15,10 @@ MUTANT_SEEDS = 250
 MUTATIONS = {
     "backup-agrees-with-anybody": 27,
     "backup-knows-nothing": 101,
-    "skips-the-barrier": 118,
-    "confirms-without-ack": 30,
-    "keeps-to-itself-what-it-holds": 48,
-    "does-not-repeat-what-a-crashed-node-told": 53,
+    "skips-the-barrier": 192,
+    "confirms-without-ack": 16,
+    "keeps-to-itself-what-it-holds": 58,
+    "does-not-repeat-what-a-crashed-node-told": 74,
 }
 """By their names, a seed to try first: others may be far off."""
 

@@ -36,6 +36,7 @@ CAUGHT_BY: dict[str, int | str] = {
     "relies-on-answers-that-were-taken-back": "a-lease-ends-before-enough-voters-have-answered",
     "relies-on-voters-that-have-leased-nothing": "leases-begin-after-another-member-has-written",
     "strays-keep-their-records": "a-value-is-deleted-and-forgotten-while-a-member-has-no-vote",
+    "tells-before-the-flush": "all-machines-lose-power-as-a-client-is-answered",
     "writes-on-without-asking-anybody": 0,
     "writes-without-waiting-for-leases": "the-writer-is-cut-off-from-all",
 }

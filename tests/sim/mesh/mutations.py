@@ -5,6 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 from meshlb.cluster.joining import SyncedPeers
+from meshlb.cluster.member_loop import Lane
 from meshlb.cluster.replicated_pins import ReplicatedPins
 from meshlb.core.membership.failure_detector import Suspicions
 from meshlb.core.membership.founding import Founding
@@ -12,10 +13,8 @@ from meshlb.core.membership.gossip import Contacts
 from meshlb.core.membership.majority import Majority
 from meshlb.core.membership.membership import Membership
 from meshlb.core.pins import backup, replica
-from meshlb.core.pins import claim_machine as claims
 from meshlb.core.pins import pin as merge
 from meshlb.core.pins.backup import Backup, PreparedPins
-from meshlb.core.pins.events import ClaimDone, Send, Stored
 from meshlb.core.pins.log import LogPositions, ReplicationLog
 from meshlb.core.pins.primary import Primary
 from meshlb.core.pins.replica import Fallback, Replica
@@ -163,23 +162,12 @@ def expired_pins_live_on(put: Patch) -> None:
 def acknowledges_before_commit(put: Patch) -> None:
     """What was decided leaves the node before it is on its disk."""
 
-    def emit(self: ReplicatedPins, now: float) -> None:
-        effects, self._effects = self._effects, []
-        for effect in effects:
-            if isinstance(effect, Stored):
-                self.replication.append(effect.key, effect.pin)
-            elif isinstance(effect, ClaimDone):
-                self._on_done(effect)
-        fed = self.replication.flush(self._streams.peers(), table_now=now)
-        for effect in effects:
-            if isinstance(effect, Send):
-                self._streams.send(effect.peer, effect.message)
-        self._streams.flush()
-        for peer in fed:
-            self._effects += self.claims.receive(claims.PeerCaughtUp(peer), now)
-        self._store.commit()
+    def tell_first(self: Lane[Any], now: float) -> None:
+        effects, self._uncommitted = self._uncommitted, []
+        self.machine.answer(self.machine.tell(effects, now))
+        self.machine.commit()
 
-    put(ReplicatedPins, "_emit", emit)
+    put(Lane, "commit", tell_first)
 
 
 @mutation

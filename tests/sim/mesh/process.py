@@ -1,15 +1,15 @@
 """A node as a process on a host: the real parts that decide, over a simulated disk and network.
 
-Owns: what the loops, the sockets and the store do in `meshlb.cluster` and `meshlb.store`; clocks;
+Owns: what the reactor, the sockets and the store do in `meshlb.cluster` and `meshlb.store`; clocks;
 standing still; being killed between two steps or in the middle of one. Must not know: who the
 clients are, what faults are planned, what must hold.
 """
 
-import math
 from collections import deque
 from collections.abc import Callable
 from hashlib import blake2b
 from random import Random
+from types import SimpleNamespace
 from typing import Protocol
 
 from meshlb.cluster.backend_states import Overrides
@@ -21,25 +21,27 @@ from meshlb.cluster.replicated_pins import ReplicatedPins
 from meshlb.cluster.secrets import ClusterKeys
 from meshlb.cluster.seeds import JoinAttempts, Seeds
 from meshlb.cluster.stick_table import MemberTable
+from meshlb.cluster.values import ReplicatedValues, ValuesRoom
+from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.membership.events import Effect as SwimEffect
 from meshlb.core.membership.timings import Timings
-from meshlb.core.pins.events import ClaimDone, ClaimStarted
 from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.counters import MeshCounters
 from meshlb.model import CLUSTER_SECRET_BYTES, Address, BootId, NodeName, SessionKey
 from meshlb.wire.handshake import Identity
 from meshlb.wire.messages import BackendOverride, Message
-from meshlb.wire.versions import OURS, Versions
+from meshlb.wire.versions import OURS, Feature, Versions
+from tests.sim.loop import SimLoop
 from tests.sim.mesh.disk import Disk, Store
 from tests.sim.mesh.links import SimLinks, SimStreams
 from tests.sim.mesh.ports import Datagram, Post, SimPort
-from tests.sim.mesh.voting import Voting
 from tests.sim.mesh.watched import WatchedClaims, WatchedMembership
-from tests.sim.world import Alarm, World
+from tests.sim.values.disk import Commits
+from tests.sim.world import World
 
-TURN_LAG_S_MAX = 0.0002
-"""How soon the loop of pins takes the turn that it was woken for."""
+ROUND_LAG_S_MAX = 0.0002
+"""How soon the loop runs the round that it was woken for."""
 
 TIMER_LAG_S_MAX = 0.002
 """A timer fires up to this late, as it does in an event loop."""
@@ -110,13 +112,16 @@ class Process:
         self._kill_in: int | None = None
         self.on_killed: Callable[[], None] = lambda: None
         self.on_resume: Callable[[], None] = lambda: None
-        self._waiting: dict[int, Callable[[Pin], None]] = {}
-        self._tokens = 0
+        self._table_ahead_s = self._wall_at_start - self.now()
         self._answers: list[tuple[Callable[[Pin], None], Pin]] = []
         self._has_answered = False
-        self._turns = Alarm(world, lambda: self.act(self._turn))
-        self._timers = Alarm(world, lambda: self.act(self._fire))
-        self._deadline = math.inf
+        self.loop = SimLoop(
+            world,
+            self.act,
+            now=self.now,
+            round_lag_s=lambda: rng.random() * ROUND_LAG_S_MAX,
+            timer_lag_s=lambda: rng.random() * TIMER_LAG_S_MAX,
+        )
         self.store = Store(disk, self)
         self.streams = SimStreams(self, is_coded=is_coded)
         self.counters = MeshCounters()
@@ -143,16 +148,16 @@ class Process:
         self.pins = ReplicatedPins(
             LocalTable(self.name, self.store, self.streams, self.counters),
             log=self.log,
+            loop=self.loop,
             now=self.table_now,
-            wake=self._work,
-            on_done=self._done,
+            ahead_s=self._table_ahead_s,
         )
         self.pins.catching_up.came_back(self.disk.contact, self.table_now())
         watched = self.pins.claims
         watched.__class__ = WatchedClaims
         assert isinstance(watched, WatchedClaims)
         watched.process = self
-        self.table = MemberTable(self, _TableClock(self))  # type: ignore[arg-type]  # alike
+        self.table = MemberTable(self.pins, _TableClock(self))  # type: ignore[arg-type]  # alike
         self.membership = WatchedMembership(
             name=self.name,
             address=self.me.address,
@@ -180,14 +185,32 @@ class Process:
             now=self.now,
             keys=self.keys,
         )
-        self.voting = Voting(self, Random(self._rng.getrandbits(64)), is_coded=is_coded)
+        self._value_streams = SimStreams(self, is_coded=is_coded)
+        if Feature.VALUES in self.versions.features:  # The first release knows of no votes.
+            self._take_part_in_votes()
+
+    def _take_part_in_votes(self) -> None:
+        """Agree on the voters, without any values; as `NodeValues` and `Mesh.share_values`."""
+        disk = self.disk.votes
+        disk.revert()
+        values = ReplicatedValues(
+            Agreement(self.name, disk, disk, Random(self._rng.getrandbits(64)), mode="strict"),
+            Commits(disk, on_commit=lambda: self.crash_point("vote")),  # type: ignore[arg-type]  # alike
+            room=ValuesRoom(0, 0),
+            streams=self._value_streams,
+            loop=self.loop,
+            thread=SimpleNamespace(is_ending=False),  # type: ignore[arg-type]  # nothing is flushed
+            wall_ms=lambda: int(1_000 * self.table_now()),
+        )
+        values.on_voters = self.dispatcher.voters_changed
+        self.dispatcher.value_peers.begin(values.receive)
+        self.dispatcher.voters_changed(values.machine.voters)
+        values.begin()
 
     def begin(self, links: SimLinks) -> None:
         """Take part from now on."""
-        self.streams.links = self.voting.streams.links = links
-        self.links = links
-        self.dispatcher.begin(links, self._hurry)  # type: ignore[arg-type]  # alike
-        self.act(self._fire)
+        self.links = self.streams.links = self._value_streams.links = links
+        self.dispatcher.begin(links, self.loop)  # type: ignore[arg-type]  # alike
         self._upkeep()
 
     # Clocks ------------------------------------------------------------------------------
@@ -198,7 +221,7 @@ class Process:
 
     def table_now(self) -> float:
         """Table time of this process: see `meshlb.cluster.stick_table`."""
-        return self._wall_at_start + self.world.now - self.started_at - self._suspended_s
+        return self.now() + self._table_ahead_s
 
     def world_time(self, table_time: float) -> float:
         """When this process's table clock reads `table_time`, as things are."""
@@ -257,7 +280,7 @@ class Process:
         if is_suspended:
             self._suspended_s += stood_still_s
         waiting, self._inbox = list(self._inbox), deque(maxlen=INBOX_MAX)
-        firsts: list[Callable[[], None]] = [self._fire, self._turn]
+        firsts: list[Callable[[], None]] = [self.loop.run_due, self.loop.run_woken]
         if not is_suspended:
             firsts.append(lambda: self.dispatcher.lagged(stood_still_s))
         self._rng.shuffle(firsts)
@@ -265,10 +288,7 @@ class Process:
         for call in [*waiting[:place], *firsts, *waiting[place:]]:
             self.act(call)
 
-    # Loops ---------------------------------------------------------------------------------
-
-    # They wake when they are told to or at the deadline they asked for before they slept, as
-    # those of `pins` and `drive` do: who changes a deadline has to wake them.
+    # Links and upkeep --------------------------------------------------------------------
 
     def note_sent(self, messages: tuple[Message, ...]) -> None:
         """These leave on some link."""
@@ -283,31 +303,6 @@ class Process:
         """There is a new link to `peer`."""
         self.world.note(self.name, "linked", peer)
         self.watcher.linked(self, peer)
-
-    def _work(self) -> None:
-        if self._turns.at > self.world.now + TURN_LAG_S_MAX:
-            self._turns.set(self.world.now + self._rng.random() * TURN_LAG_S_MAX)
-
-    def _turn(self) -> None:
-        self.pins.allow_for_lag(self._deadline)
-        self.pins.run_once()
-        self._deadline = self.pins.next_deadline()
-        if self._deadline < math.inf:
-            wait_s = max(0.0, self._deadline - self.table_now())
-            self._turns.set(self.world.now + wait_s + self._late_s())
-
-    def _hurry(self) -> None:
-        self._timers.set(self.world.now)
-
-    def _fire(self) -> None:
-        self.dispatcher.handle_timer()
-        due = self.dispatcher.next_deadline()
-        if due < math.inf:
-            wait_s = max(0.0, due - self.now())
-            self._timers.set(self.world.now + wait_s + self._late_s())
-
-    def _late_s(self) -> float:
-        return self._rng.random() * TIMER_LAG_S_MAX
 
     def _hand_out(self) -> None:
         answers, self._answers = self._answers, []
@@ -336,17 +331,7 @@ class Process:
 
     def claim(self, proposal: Proposal, answered: Callable[[Pin], None]) -> None:
         """As `StickTable.claim`; `answered` is called once the process has done its step."""
-        self._tokens += 1
-        self._waiting[self._tokens] = answered
-        self.pins.receive(ClaimStarted(self._tokens, proposal))
-
-    def commit(self) -> None:
-        """As `PinService.commit`."""
-        self.store.commit()
-
-    def _done(self, done: ClaimDone) -> None:
-        self.counters.claims[done.outcome.value] += 1
-        self._answers.append((self._waiting.pop(done.token), done.pin))
+        self.pins.claim_soon(proposal, lambda pin: self._answers.append((answered, pin)))
 
     # Leaving -----------------------------------------------------------------------------
 

@@ -54,14 +54,16 @@ def _meeting(name: str, fault: Fault, *, heal_s: float, seed: int) -> Plan:
     """A majority makes pins behind a cut, and `fault` befalls it before the two sides meet.
 
     Of some of these keys both holders are then of the other side, which has never heard of them.
-    Each key is asked for once there, so that some are in every moment after the heal.
+    Each key is asked for once there, so that some are in every moment after the heal. The ways to
+    that side are slow then, so that comparing tables takes much longer than exchanging markers.
     """
     ways = _ACROSS + tuple((other, one) for one, other in _ACROSS)
     made = (Step(5.5 + 0.005 * key, "request", HOSTS[key % 3], key) for key in range(300))
     asked = (Step(heal_s + 0.013 * key, "request", FEW[0], key) for key in range(300))
+    slow = (Fault(heal_s, "slow", 4.0, ways=(way,), delay_s=0.2) for way in _ACROSS)
     return _plan(
         name,
-        (Fault(2.0, "cut", heal_s - 2.0, ways=ways), fault),
+        (Fault(2.0, "cut", heal_s - 2.0, ways=ways), fault, *slow),
         (*made, *asked),
         seed=seed,
         hosts=HOSTS + FEW,

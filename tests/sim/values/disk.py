@@ -1,6 +1,6 @@
 """What a simulated member keeps: flushed records and state survive a kill, others do not."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from meshlb.core.consensus.ballots import ZERO
@@ -105,3 +105,33 @@ class Disk:
         """The machine has lost power, or the process has died before its flush."""
         self._puts.clear()
         self._state = None
+
+
+class Commits:
+    """A disk as `ReplicatedValues` commits to it; as `meshlb.store.values.LmdbValues`."""
+
+    size_bytes = unflushed_bytes = 0
+
+    def __init__(
+        self,
+        disk: Disk,
+        *,
+        is_flushed: Callable[[], bool] = lambda: False,
+        on_commit: Callable[[], None] = lambda: None,
+    ) -> None:
+        """`is_flushed` returns whether a thread waits for the disk; `on_commit` is called first."""
+        self._disk, self._is_flushed, self._on_commit = disk, is_flushed, on_commit
+
+    @property
+    def is_durable(self) -> bool:
+        return self._is_flushed()
+
+    def begin_commit(self) -> Callable[[], None] | None:
+        group = self._disk.gathered()
+        if not group:
+            return None
+        self._on_commit()
+        return lambda: self._disk.flushed(group)
+
+    def end_commit(self, failure: None) -> bool:
+        return True

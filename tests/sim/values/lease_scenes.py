@@ -13,13 +13,16 @@ WRITE = 1_000_000
 """The token of what n1 does."""
 
 
-def a_cluster_with_a_lease(*deaf: tuple[str, str], members: int = 3, later: int = 0) -> Cluster:
+def a_cluster_with_a_lease(
+    *deaf: tuple[str, str], members: int = 3, later: int = 0, seed: int = 7
+) -> Cluster:
     """n0 may tell its value; members that are deaf to each other hear nothing from now on."""
-    cluster = Cluster(members, "strict", later=later)
+    cluster = Cluster(members, "strict", later=later, seed=seed)
     cluster.world.cut |= {frozenset(pair) for pair in deaf}
     assert cluster.put(0, b"k", b"old") is True
-    cluster.get(0, b"k")
-    cluster.run(0.01)
+    for _ in range(2):  # The lease that the first read asks for may come after its answer.
+        cluster.get(0, b"k")
+        cluster.run(0.01)
     assert cluster.has_lease(0, b"k")
     return cluster
 
@@ -96,15 +99,24 @@ def other_voters_count_and_the_writer_does_not_hear_of_it() -> None:
 
 
 def a_lease_ends_before_enough_voters_have_answered() -> None:
-    cluster = a_cluster_with_a_lease(("n0", "n1"), ("n1", "n4"), members=5)
+    for seed in range(1, 4):  # By chance a slow message may spoil the order.
+        _end_a_lease_early(a_cluster_with_a_lease(("n0", "n1"), ("n1", "n4"), members=5, seed=seed))
+
+
+def _end_a_lease_early(cluster: Cluster) -> None:
     world, hosts = cluster.world, cluster.world.hosts
-    late: set[int] = set()
+    late: list[ValuesMessage] = []
+    has_ended = False
 
     def is_late_or_lost(source: NodeName, target: NodeName, message: ValuesMessage) -> bool:
-        if source + target == "n4n0" and isinstance(message, Agreed) and id(message) not in late:
-            late.add(id(message))
-            world.after(0.01, world.send, hosts[source], hosts[target], message)
+        nonlocal has_ended
+        if source + target == "n4n0" and isinstance(message, Agreed) and not has_ended:
+            late.append(message)
             return True
+        if isinstance(message, LeaseEnd) and not has_ended:
+            has_ended = True
+            for answer in late:
+                world.after(0.01, world.send, hosts[NodeName("n4")], hosts[target], answer)
         return source + target == "n0n3" and isinstance(message, Accept)
 
     world.loses = is_late_or_lost

@@ -13,6 +13,7 @@ import random
 from collections.abc import Callable
 
 from meshlb.model import NodeName
+from tests.sim.mesh.quiet import quiet
 from tests.sim.values.disk import Disk
 from tests.sim.values.scene import Cluster
 from tests.sim.values.world import Host, quick_times
@@ -221,7 +222,7 @@ class History:
 
 def faults_of(seed: int, tell: Callable[[str], None] = lambda line: None) -> list[str]:
     """What the history of `seed` breaks."""
-    with quick_times():
+    with quick_times(), quiet():
         return History(seed, tell).run()
 
 

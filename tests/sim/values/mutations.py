@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from meshlb.cluster.member_loop import Lane
 from meshlb.core.consensus import acceptor, changes, proposer
 from meshlb.core.consensus.acceptor import Acceptor
 from meshlb.core.consensus.agreement import Agreement
@@ -51,6 +52,20 @@ def never_commits(put: Patch) -> None:
 def answers_before_the_disk_has_it(put: Patch) -> None:
     """A power cut takes what others were told while a flush was under way."""
     put(Disk, "is_written", lambda self, key: True)
+
+
+@mutation
+def tells_before_the_flush(put: Patch) -> None:
+    """The loop lets effects out once their flush has begun, and not once it has ended."""
+    commit = Lane.commit
+
+    def hasty(self: Lane[Any], now: float) -> None:
+        commit(self, now)
+        if self._unflushed:
+            effects, self._unflushed = self._unflushed, []
+            self.machine.answer(self.machine.tell(effects, now))
+
+    put(Lane, "commit", hasty)
 
 
 @mutation

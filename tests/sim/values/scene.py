@@ -84,9 +84,9 @@ class Cluster:
 
     def give_up(self, place: int, name: str) -> None:
         """An operator tells a member that another one will not come back."""
-        machine = self.hosts[place].machine
-        assert machine is not None
-        machine.give_up(NodeName(name), self.world.now)
+        values = self.hosts[place].values
+        assert values is not None
+        values.give_up(NodeName(name))
 
     def rename(self, place: int, name: str) -> None:
         """Start a machine that is down under another name."""

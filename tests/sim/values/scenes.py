@@ -7,7 +7,6 @@ from collections.abc import Callable
 from unittest.mock import patch
 
 from meshlb.core.consensus.copying import Copying
-from meshlb.core.consensus.events import ChangeAsked
 from meshlb.core.consensus.value import Value
 from meshlb.errors import NoMajorityError
 from meshlb.wire.values import Agreed, RecordAnswer
@@ -49,13 +48,14 @@ def a_value_is_deleted_and_forgotten_while_a_member_has_no_vote() -> None:
 def all_machines_lose_power_as_a_client_is_answered() -> None:
     cluster = Cluster(3, "strict")
     cluster.world.flush_s = 0.05
-    assert cluster.put(0, b"k", b"v") is True
-    for place in range(3):
-        cluster.kill(place)
-    for place in range(3):
-        cluster.boot(place)
-    cluster.run(3.0)
-    assert cluster.get(1, b"k") == b"v"
+    for data in (b"1", b"2", b"3", b"4"):  # By chance a disk may be as quick as the network.
+        assert cluster.put(0, b"k", data) is True
+        for place in range(3):
+            cluster.kill(place)
+        for place in range(3):
+            cluster.boot(place)
+        cluster.run(3.0)
+        assert cluster.get(1, b"k") == data
 
 
 def members_join_that_are_slow_to_copy() -> None:
@@ -101,7 +101,7 @@ def a_change_is_deleted_and_forgotten_before_its_answers_come() -> None:
     cluster.world.loses = lambda source, target, message: (
         target == "n1" and isinstance(message, RecordAnswer | Agreed)
     )
-    cluster.hosts[1].take(ChangeAsked(0, b"k", lambda old: (Value(b"again"), True)))
+    cluster.hosts[1].ask(0, b"k", lambda old: (Value(b"again"), True))
     cluster.run(0.02)
     assert cluster.put(0, b"k", None) is True
     cluster.run(0.5)
@@ -117,7 +117,8 @@ def a_member_stands_still_while_its_change_is_deleted() -> None:
     cluster.world.loses = lambda source, target, message: (
         target == "n1" and isinstance(message, RecordAnswer | Agreed)
     )
-    cluster.hosts[1].take(ChangeAsked(0, b"k", lambda old: (Value(b"again"), True)))
+    cluster.hosts[1].ask(0, b"k", lambda old: (Value(b"again"), True))
+    cluster.run(0.0)  # The round that proposes the change.
     cluster.hosts[1].pause()
     cluster.run(0.02)
     assert cluster.put(0, b"k", None) is True

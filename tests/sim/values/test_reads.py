@@ -36,4 +36,5 @@ def test_who_has_missed_messages_tells_nothing_unasked() -> None:
     assert cluster.has_lease(0, b"k")
     for peer in ("n1", "n2"):
         cluster.hosts[0].take(MessagesMissed(NodeName(peer)))
+    cluster.run(0.0)
     assert not cluster.has_lease(0, b"k")

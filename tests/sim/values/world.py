@@ -5,39 +5,44 @@ pauses. Messages on one stream keep their order; those on different streams have
 """
 
 import random
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any, Literal
 from unittest.mock import patch
 
+from meshlb.cluster import values as values_module
+from meshlb.cluster.values import ReplicatedValues, ValuesRoom
 from meshlb.core.consensus import electorate, leases, proposer, upkeep
 from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.consensus.events import (
-    ChangeAsked,
     ChangeDone,
+    ChangeFailed,
     Effect,
     Event,
+    Expired,
     MembersChanged,
-    OwnVote,
     PeerConnected,
     PeerLost,
     PeerMessages,
-    ProcessPaused,
-    Send,
+    StraysOffered,
+    VotersChanged,
     VotersProven,
-    WallClock,
 )
 from meshlb.core.consensus.value import Change
+from meshlb.errors import ValuesError
 from meshlb.model import NodeName
 from meshlb.wire.values import ValuesMessage
-from tests.sim.values.disk import Disk, Group
-from tests.sim.world import Alarm, World
+from tests.sim.loop import Call, SimLoop
+from tests.sim.values.disk import Commits, Disk
+from tests.sim.world import World
 
 Mode = Literal["available", "strict"]
 
 WALL_MS = 1_700_000_000_000
 """The wall clock as the trial begins."""
 
+ROOM = ValuesRoom(total_bytes=1 << 30, value_bytes=1 << 20)
 
 QUICK = {
     electorate: {
@@ -52,6 +57,12 @@ QUICK = {
     },
     leases: {"LEASE_S": 0.25, "RENEW_S": 0.1},
     proposer: {"CHANGE_TIMEOUT_S": 1.0, "RESEND_S": 0.25},
+    values_module: {
+        "CHANGE_TIMEOUT_S": 1.0,
+        "WALL_CLOCK_S": 0.2,
+        "STOOD_STILL_S": 0.3,
+        "SIGNS_S": 0.05,
+    },
     upkeep: {"STEP_S": 0.2, "TURN_MS": 100, "CHECK_EVERY_S": 0.1, "FORGET_AFTER_S": 1.1},
 }
 """What takes minutes or hours happens within a trial."""
@@ -79,21 +90,34 @@ class Stream:
         """What waits for the end of a cut."""
 
 
+class _WatchedValues(ReplicatedValues):
+    """Shows the host the effects that a node only logs or counts."""
+
+    host: "Host"
+
+    def tell(self, effects: Sequence[Effect], now: float) -> Sequence[Effect]:
+        for effect in effects:
+            if type(effect) in (Expired, StraysOffered, VotersChanged):
+                self.host.on_effect(self.host, effect)
+        return super().tell(effects, now)
+
+
 class Host:
-    """A machine with a disk, and the process on it, if it runs."""
+    """A machine with a disk, and the process on it, if it runs.
+
+    To the values of that process, it is their streams and the thread that waits for the disk.
+    """
+
+    is_ending = False
 
     def __init__(self, name: str, world: "Hosts") -> None:
         self.name = NodeName(name)
         self.world = world
         self.disk = Disk()
         self.machine: Agreement | None = None
-        self.alarm = Alarm(world, lambda: self.take(None))
+        self.values: ReplicatedValues | None = None
         self.is_paused = False
-        self.paused_at = 0.0
-        self.backlog: list[Event | None] = []
-        self._pending: list[Effect] = []
-        """What waits until the disk has all that was put before."""
-        self.is_flushing = False
+        self._backlog: list[Call] = []
         self.on_effect: Callable[[Host, Effect], None] = lambda host, effect: None
         self.is_settled = False
         """It belongs to the cluster: it was there from the beginning, or has met somebody."""
@@ -104,100 +128,87 @@ class Host:
 
     def boot(self) -> None:
         """Start the process with what is on the disk."""
-        rng = random.Random(self.world.rng.random())
-        self.machine = Agreement(self.name, self.disk, self.disk, rng, mode=self.world.mode)
-        self.take(WallClock(self.world.wall_ms(), self.world.now))
+        world, rng = self.world, random.Random(self.world.rng.random())
+        self.machine = Agreement(self.name, self.disk, self.disk, rng, mode=world.mode)
+        self.values = values = _WatchedValues(
+            self.machine,
+            Commits(self.disk, is_flushed=lambda: world.flush_s > 0),  # type: ignore[arg-type]  # alike
+            room=ROOM,
+            streams=self,  # type: ignore[arg-type]  # values only send and flush
+            loop=SimLoop(world, partial(self._act, self.machine)),
+            thread=self,  # type: ignore[arg-type]  # alike
+            wall_ms=world.wall_ms,
+        )
+        values.host = self
+        values.on_voters = lambda voters: world.after(world.delay_s, world.update_members)
+        values.begin()
 
     def kill(self) -> None:
         """End the process; all that it has not sent is lost, and its streams break."""
-        self.machine = None
-        self.alarm.stop()
-        self.is_paused = self.is_flushing = False
-        self.backlog, self._pending = [], []
+        self.machine = self.values = None
+        self.is_paused, self._backlog = False, []
         self.disk.revert()
 
-    def take(self, event: Event | None) -> None:
-        """Hand an event to the machine, or its timer where there is none; carry the effects."""
-        if self.machine is None:
+    def _act(self, machine: Agreement | None, call: Call) -> None:
+        """Call it in the process of `machine`: later if that stands still, never if it is gone."""
+        if machine is None or machine is not self.machine:
             return
         if self.is_paused:
-            self.backlog.append(event)
-            return
-        now = self.world.now
-        self._carry(
-            self.machine.handle_timer(now) if event is None else self.machine.receive(event, now)
-        )
+            self._backlog.append(call)
+        else:
+            call()
+
+    def take(self, event: Event) -> None:
+        """Let the process hear an event, if it runs."""
+        if self.values is not None:
+            self.values.receive(event)
 
     def ask(self, token: int, key: bytes, change: Change[Any]) -> None:
         """Do what a client asks for; a read is answered at once where the value is leased."""
-        if self.machine is not None and not self.is_paused:
-            value = self.machine.leased(key, self.world.now)
-            if value is not None:
-                after, answer = change(value)
-                if after is value:
-                    self.on_effect(self, ChangeDone(token, answer))
-                    return
-        self.take(ChangeAsked(token, key, change))
+        self._act(self.machine, lambda: self._ask(token, key, change))
 
-    def _carry(self, effects: list[Effect]) -> None:
-        self._pending += [effect for effect in effects if not effect.at_once]
-        self._emit([effect for effect in effects if effect.at_once])
-        if not self.is_flushing:
-            self._flush()
-        self._set_alarm()
+    def _ask(self, token: int, key: bytes, change: Change[Any]) -> None:
+        def take(answer: Any) -> None:
+            has_failed = isinstance(answer, ValuesError)
+            self.on_effect(self, (ChangeFailed if has_failed else ChangeDone)(token, answer))
 
-    def _flush(self) -> None:
-        """Write all that was put, and tell what rests on it; what comes meanwhile is next."""
-        group, self._pending, told = self.disk.gathered(), [], self._pending
-        lasts_s = 0.0
-        if group and self.world.flush_s:
-            lasts_s = self.world.flush_s * self.world.rng.random()
-            lasts_s *= 100 if self.name in self.world.slow else 1
-        if lasts_s:
-            self.is_flushing = True
-            self.world.after(lasts_s, self._flushed, self.machine, group, told)
-        else:
-            self.disk.flushed(group)
-            self._emit(told)
+        assert self.values is not None
+        value = self.values.known(key)
+        if value is not None:
+            after, answer = change(value)
+            if after is value:
+                take(answer)
+                return
+        self.values.change_soon(key, change, take)
 
-    def _flushed(self, machine: Agreement, group: Group, told: list[Effect]) -> None:
-        if machine is not self.machine:
-            return  # It was killed.
-        self.is_flushing = False
-        self.disk.flushed(group)
-        self._emit(told)
-        if not self.is_flushing:
-            self._flush()
+    def send(self, peer: NodeName, message: ValuesMessage) -> None:
+        self.world.send(self, self.world.hosts[peer], message)
 
-    def _emit(self, effects: list[Effect]) -> None:
-        for effect in effects:
-            if type(effect) is Send:
-                self.world.send(self, self.world.hosts[effect.peer], effect.message)
-            elif type(effect) is OwnVote:
-                self.take(effect)
-            elif type(effect) is VotersProven:
-                self.world.after(self.world.delay_s, self.world.update_members)
-            else:
-                self.on_effect(self, effect)
+    def flush(self) -> None:
+        """Each message has left at once."""
 
-    def _set_alarm(self) -> None:
-        at = self.machine.next_deadline() if self.machine else None
-        if at is not None:
-            self.alarm.set(at)
+    def submit(self, write: Call, take: Callable[[None], None]) -> None:
+        """Let the disk take its time for `write`, which a kill meanwhile undoes."""
+        machine = self.machine
+
+        def end() -> None:
+            if machine is self.machine:
+                write()
+                self._act(machine, lambda: take(None))
+
+        lasts_s = self.world.flush_s * self.world.rng.random()
+        self.world.after(lasts_s * (100 if self.name in self.world.slow else 1), end)
 
     def pause(self) -> None:
         """The process stands still; what comes waits for it."""
-        self.is_paused, self.paused_at = True, self.world.now
+        self.is_paused = True
 
     def resume(self) -> None:
         """The process goes on with all that has come meanwhile."""
         self.is_paused = False
-        backlog, self.backlog = self.backlog, []
-        if self.machine is not None:
-            events: list[Event] = [ProcessPaused(self.world.now - self.paused_at)]
-            events += [event for event in backlog if event is not None]
-            self._carry(self.machine.receive_all(events, self.world.now))
-            self.take(None)
+        backlog, self._backlog = self._backlog, []
+        for call in backlog:
+            self._act(self.machine, call)
 
 
 class Hosts(World):

@@ -8,14 +8,11 @@ import trio
 import trio.testing
 
 from meshlb.cluster.interfaces import LocalTable
-from meshlb.cluster.stick_table import (
-    BUSY_EVENTS_MIN,
-    GATHER_S,
-    MemberTable,
-    PinService,
-    TableClock,
-)
+from meshlb.cluster.member_loop import BUSY_EVENTS_MIN, RealTimeLoop
+from meshlb.cluster.replicated_pins import GATHER_S, ReplicatedPins
+from meshlb.cluster.stick_table import MemberTable, TableClock
 from meshlb.core.membership.events import ViewChanged
+from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import Pin
 from meshlb.counters import MeshCounters
 from meshlb.model import BootId, NodeName, SessionKey
@@ -35,13 +32,15 @@ class World(DictStore):
         self.diary: list[object] = []
         self.clock = TableClock()
         self.reactor = Reactor()
-        self.service = PinService(
+        self.loop = RealTimeLoop(self.reactor)
+        self.pins = ReplicatedPins(
             LocalTable(ME, self, self, MeshCounters()),
-            boot_id=BootId(1),
-            clock=self.clock,
-            reactor=self.reactor,
+            log=ReplicationLog(BootId(1)),
+            loop=self.loop,
+            now=self.clock.now,
+            ahead_s=self.clock.ahead_s,
         )
-        self.table = MemberTable(self.service, self.clock)
+        self.table = MemberTable(self.pins, self.clock)
 
     def put(self, key: SessionKey, pin: Pin) -> None:
         super().put(key, pin)
@@ -64,10 +63,10 @@ class World(DictStore):
 
     def link(self) -> None:
         """A stream to the peer, both owners by the same view."""
-        self.service.pins.opened(PEER, BootId(2))
-        self.service.pins.receive_frame(PEER, [DeltaAck(BootId(0), 0)])
-        self.service.pins.receive(ViewChanged((ME, PEER), view_id=7, quorate=True))
-        self.service.pins.receive_frame(PEER, [ViewMarker(7)])
+        self.pins.opened(PEER, BootId(2))
+        self.pins.receive_frame(PEER, [DeltaAck(BootId(0), 0)])
+        self.pins.receive(ViewChanged((ME, PEER), view_id=7, quorate=True))
+        self.pins.receive_frame(PEER, [ViewMarker(7)])
 
 
 async def test_nothing_leaves_before_the_commit_of_what_led_to_it() -> None:
@@ -75,7 +74,7 @@ async def test_nothing_leaves_before_the_commit_of_what_led_to_it() -> None:
     world.link()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(world.reactor.run)
-        nursery.start_soon(world.service.run)
+        nursery.start_soon(world.loop.run)
         await trio.testing.wait_all_tasks_blocked()
         world.diary.clear()
         for number in range(100):
@@ -106,7 +105,7 @@ async def test_a_busy_node_goes_on_listening_before_it_commits(
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(world.reactor.run)
-        nursery.start_soon(world.service.run)
+        nursery.start_soon(world.loop.run)
         await trio.testing.wait_all_tasks_blocked()
         world.diary.clear()
         for here, there in pairs:
@@ -123,10 +122,10 @@ async def test_a_busy_node_goes_on_listening_before_it_commits(
 async def test_a_client_that_goes_away_leaves_its_claim_behind(nursery: trio.Nursery) -> None:
     world = World()
     nursery.start_soon(world.reactor.run)
-    nursery.start_soon(world.service.run)
+    nursery.start_soon(world.loop.run)
     with trio.move_on_after(0.01):  # no owners yet: the claim has to wait
         await world.table.claim(proposal(key_of(1), "s1"))
-    world.service.pins.receive(ViewChanged((ME,), view_id=7, quorate=True))
+    world.pins.receive(ViewChanged((ME,), view_id=7, quorate=True))
     pin = await world.table.claim(proposal(key_of(1), "s2"))
     assert pin.rank is Rank.QUORATE
 
@@ -138,7 +137,7 @@ async def test_a_late_loop_reads_before_it_judges(
     world.link()
     asked = {Claim, Replicate}
     nursery.start_soon(world.reactor.run)
-    nursery.start_soon(world.service.run)
+    nursery.start_soon(world.loop.run)
     nursery.start_soon(world.table.claim, proposal(key_of(1), "s1"))
     await trio.testing.wait_all_tasks_blocked()
     assert asked & {type(entry) for entry in world.diary}
@@ -152,7 +151,7 @@ async def test_a_late_loop_reads_before_it_judges(
 async def test_an_unpin_is_on_the_disk_before_the_operator_is_told() -> None:
     world = World()
     world.table.create_unclaimed(proposal(key_of(1), "s1"))
-    world.service.pins.run_once()
+    world.pins.lane.run_round(trio.current_time())
     world.diary.clear()
     assert world.table.unpin(key_of(1))
     assert world.diary == ["put", "commit"]

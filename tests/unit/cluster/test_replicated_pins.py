@@ -1,9 +1,7 @@
 """Turns wake whoever takes them: what they have queued must not wait for something else."""
 
 from meshlb.cluster.interfaces import LocalTable
-from meshlb.cluster.replicated_pins import ReplicatedPins
 from meshlb.core.membership.events import ViewChanged
-from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import TOMBSTONE_GRACE_S, claim_from_proposal
 from meshlb.counters import MeshCounters
 from meshlb.model import BootId, NodeName
@@ -17,32 +15,23 @@ from meshlb.wire.messages import (
     ViewMarker,
 )
 from tests.fakes.claims import ME, B, key_held_by
+from tests.fakes.loop import ManualPins
 from tests.fakes.pins import NOW, DictStore, a_key, a_pin, a_proposal
 
 
 class World:
-    """Store and streams of one node that stands between turns; `wakes` counts its calls."""
+    """Store and streams of one node that stands between turns."""
 
     def __init__(self) -> None:
         self.pins = DictStore()
         self.sent: list[Message] = []
-        self.wakes = 0
-        self.turns = ReplicatedPins(
-            LocalTable(ME, self.pins, self, MeshCounters()),
-            log=ReplicationLog(BootId(1)),
-            now=lambda: NOW,
-            wake=self._wake,
-            on_done=lambda done: None,
-        )
+        self.turns = ManualPins(LocalTable(ME, self.pins, self, MeshCounters()), 1, lambda: NOW)
         self.turns.opened(B, BootId(2))
         self.turns.receive_frame(B, [DeltaAck(BootId(0), 0)])
         self.turns.receive(ViewChanged((ME, B), view_id=7, quorate=True))
         self.turns.receive_frame(B, [ViewMarker(7)])
         self.turns.run_once()
-        self.wakes = self.pins.commits = 0
-
-    def _wake(self) -> None:
-        self.wakes += 1
+        self.pins.commits = 0
 
     def send(self, peer: NodeName, message: Message) -> None:
         self.sent.append(message)
@@ -67,7 +56,7 @@ def test_what_several_frames_lead_to_leaves_with_one_turn() -> None:
     world.sent.clear()
     world.turns.receive_frame(B, [a_claim(0)])
     world.turns.receive_frame(B, [a_claim(1)])
-    assert world.wakes
+    assert world.turns.lane.is_woken
     assert not world.sent
     world.turns.run_once()
     assert [type(message) for message in world.sent] == [Replicate, Replicate]
@@ -97,7 +86,7 @@ def test_a_tombstone_that_is_prolonged_is_told_to_all() -> None:
     stone = a_pin("", stamp_ms=round(NOW * 1_000), expires_at=NOW + 1.0)
     world.pins[a_key()] = stone
     assert world.turns.prolong(a_key(), stone)
-    assert world.wakes == 1
+    assert world.turns.lane.is_woken
     world.turns.run_once()
     (delta,) = [message for message in world.sent if isinstance(message, Delta)]
     assert delta.pins[0].expires_in_ms == TOMBSTONE_GRACE_S * 1_000

@@ -82,7 +82,9 @@ class Rig:
         return said
 
     def flush(self, *peers: NodeName) -> list[NodeName]:
-        return self.replication.flush(peers, table_now=0.0)
+        placed = self.replication.newly_placed
+        self.replication.flush(peers, table_now=0.0)
+        return placed
 
 
 @pytest.fixture
@@ -145,7 +147,8 @@ def test_a_new_stream_among_many_is_fed_at_once() -> None:
     rig.replication.flush(peers, table_now=10.0)
     rig.replication.opened(late)
     rig.replication.acked(late, DeltaAck(BootId(0), 0))
-    assert rig.replication.flush(peers, table_now=10.0) == [late]
+    assert rig.replication.newly_placed == [late]
+    rig.replication.flush(peers, table_now=10.0)
     assert [type(message) for message in rig.said(late)] == [DeltaAck, Delta]
 
 

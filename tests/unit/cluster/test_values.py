@@ -14,11 +14,13 @@ import trio.lowlevel
 
 from meshlb.cluster import values as values_module
 from meshlb.cluster.links import LinkStreams
+from meshlb.cluster.member_loop import RealTimeLoop
 from meshlb.cluster.values import GATHER_FROM, OWN_KEYS, ReplicatedValues, ValuesRoom
 from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.consensus.value import ASKER, Value
 from meshlb.errors import StoreError, StoreFullError, ValuesError
 from meshlb.model import NodeName
+from meshlb.net.job_thread import JobThread
 from meshlb.net.reactor import Reactor
 from meshlb.store.values import LmdbValues
 from tests.fakes.records import KEYRING, found_alone
@@ -59,16 +61,19 @@ async def with_values(
     store = Store(directory, is_durable=is_durable)
     found_alone("lb-1", store)
     reactor = Reactor()
+    loop = RealTimeLoop(reactor)
     values = ReplicatedValues(
         Agreement(NodeName("lb-1"), store, store, random.Random(1)),
         store,
         room=room,
         streams=LinkStreams(),
-        reactor=reactor,
+        loop=loop,
+        thread=JobThread(reactor),
         wall_ms=lambda: 1_000,
     )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(reactor.run)
+        nursery.start_soon(loop.run)
         nursery.start_soon(values.run)
         yield values, store
         nursery.cancel_scope.cancel()
@@ -292,7 +297,13 @@ async def test_keys_are_listed_by_who_has_them_all(tmp_path: Path) -> None:
     machine = Agreement(NodeName("lb-1"), store, store, random.Random(1))
     reactor = Reactor()
     values = ReplicatedValues(
-        machine, store, room=ROOM, streams=LinkStreams(), reactor=reactor, wall_ms=lambda: 1_000
+        machine,
+        store,
+        room=ROOM,
+        streams=LinkStreams(),
+        loop=RealTimeLoop(reactor),
+        thread=JobThread(reactor),
+        wall_ms=lambda: 1_000,
     )
     with pytest.raises(ValuesError, match="does not have all keys yet") as found:
         values.keys(None, 10)
