@@ -14,7 +14,6 @@ from typing import Any, Literal
 
 from meshlb.core.consensus.acceptor import Acceptor
 from meshlb.core.consensus.ballots import ZERO, Ballots
-from meshlb.core.consensus.changes import PendingChange
 from meshlb.core.consensus.copying import FIRST_REQUEST, Copying, Listing
 from meshlb.core.consensus.electorate import Electorate
 from meshlb.core.consensus.events import (
@@ -196,14 +195,7 @@ class Agreement:
             if self._copying.unapplied:
                 self._copying.apply()
             if isinstance(event, ChangeAsked):
-                asked = PendingChange(
-                    event.token,
-                    event.change,
-                    since=event.since,
-                    is_versioned=event.is_versioned,
-                    waits_since_ms=event.waits_since_ms,
-                )
-                self._proposer.start(ValueKey(event.key), asked, now)
+                self._proposer.start(event, now)
             elif isinstance(event, RangeAsked):
                 self._sync_keys(event)
             elif isinstance(event, PeerMessages):
@@ -448,7 +440,7 @@ class Agreement:
     ) -> int:
         """Start a change on behalf of the state machine itself, and return its token."""
         self._last_token -= 1
-        self._proposer.start(key, PendingChange(self._last_token, change, base=base), now)
+        self._proposer.start(ChangeAsked(self._last_token, key, change, base=base), now)
         return self._last_token
 
     # Upkeep ------------------------------------------------------------------------------

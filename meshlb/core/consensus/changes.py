@@ -10,13 +10,12 @@ Spec: protocol/spec/values.md, "Proposers".
 """
 
 from collections.abc import Iterable
-from dataclasses import field
 from typing import Any, Final, NamedTuple
 
 from meshlb.core.consensus.ballots import ZERO, base_of
-from meshlb.core.consensus.value import VALUE_BYTES_MAX, Ballot, Change, ChangedError, Record, Value
+from meshlb.core.consensus.events import ChangeAsked
+from meshlb.core.consensus.value import VALUE_BYTES_MAX, Ballot, ChangedError, Record, Value
 from meshlb.errors import NoMajorityError, ValuesError
-from meshlb.records import dataclass
 from meshlb.wire.values import is_past
 
 EARLIER_MAX: Final = 8
@@ -34,33 +33,6 @@ it.
 """
 
 
-@dataclass(slots=True)
-class PendingChange:
-    """One change in the queue of its key."""
-
-    token: int
-    change: Change[Any]
-    deadline: float = 0.0
-    known_until: float = 0.0
-    """Until when members remember whatever shows whether the change took effect."""
-    postponed_s: float = 0.0
-    """How much of that time was added because this member stood still."""
-    answer: Any = None
-    """The answer from the last time that the change was computed."""
-    tried: dict[Ballot, Any] = field(default_factory=dict)
-    """The attempts in which the change was proposed, with the answer that belongs to each."""
-    base: Ballot | None = None
-    """The attempt that the change has to build on; None: any."""
-    since: Ballot | None = None
-    """See `ChangeAsked`."""
-    is_versioned: bool = False
-    """See `ChangeAsked`."""
-    waits_since_ms: int = 0
-    """See `ChangeAsked`."""
-    changes: int = -1
-    """How many changes of the same attempt the answer reflects; -1 if unknown."""
-
-
 class AppliedChanges(NamedTuple):
     """The result of applying changes, apart from their answers."""
 
@@ -73,7 +45,7 @@ class AppliedChanges(NamedTuple):
 
 
 def apply(
-    waiting: Iterable[PendingChange], record: Record, now: float, *, wall_ms: float, store: int
+    waiting: Iterable[ChangeAsked], record: Record, now: float, *, wall_ms: float, store: int
 ) -> AppliedChanges:
     """Apply the `waiting` changes to `record` in order, and store in each its answer.
 

@@ -36,13 +36,16 @@ from meshlb.wire.values import Agreed, RecordAnswer, ValuesMessage, Voter
 # Events ------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ChangeAsked:
     """A client's request to apply `change`; its result carries the same `token`.
 
     A `change` that returns the very object that it was given is a read. It is given None for an
     expired value. It must not raise: wrap a change that may, so that it returns the value that it
     was given, and the error as the answer.
+
+    The agreement puts this very object into the queue of its key, and notes its progress in the
+    fields from `deadline` on. So each one is passed only once.
     """
 
     token: int
@@ -55,6 +58,19 @@ class ChangeAsked:
     """Whether the answer is to be a `VersionedAnswer`."""
     waits_since_ms: int = 0
     """See `meshlb.core.consensus.value.WAITS_SINCE_MS`."""
+    base: Ballot | None = None
+    """The attempt that the change has to build on; None: any."""
+    deadline: float = 0.0
+    known_until: float = 0.0
+    """Until when members remember whatever shows whether the change took effect."""
+    postponed_s: float = 0.0
+    """How much of that time was added because this member stood still."""
+    answer: Any = None
+    """The answer from the last time that the change was computed."""
+    tried: dict[Ballot, Any] = field(default_factory=dict)
+    """The attempts in which the change was proposed, with the answer that belongs to each."""
+    changes: int = -1
+    """How many changes of the same attempt the answer reflects; -1 if unknown."""
 
 
 @dataclass(frozen=True, slots=True)

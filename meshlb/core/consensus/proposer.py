@@ -28,8 +28,8 @@ from typing import Any, Final
 
 from meshlb.core.consensus.acceptor import FOUNDING_KEY, REGISTERS, Acceptor
 from meshlb.core.consensus.ballots import ZERO, Ballots, is_at_rest, list_of, next_of
-from meshlb.core.consensus.changes import PendingChange, apply, came_from, has_expired
-from meshlb.core.consensus.events import ChangeDone, ChangeFailed, Expired, OwnVote
+from meshlb.core.consensus.changes import apply, came_from, has_expired
+from meshlb.core.consensus.events import ChangeAsked, ChangeDone, ChangeFailed, Expired, OwnVote
 from meshlb.core.consensus.leases import ReadLeases
 from meshlb.core.consensus.state import NO_QUORUM, NOTHING, LocalMember, Quorum
 from meshlb.core.consensus.value import Ballot, Record, Value, VersionedAnswer
@@ -126,7 +126,7 @@ DONE: Final = Vote.DONE
 @dataclass(slots=True)
 class _Attempt:
     key: ValueKey
-    waiting: list[PendingChange]
+    waiting: list[ChangeAsked]
     phase: AttemptPhase = BACKOFF
     request: int = 0
     quorum: Quorum = NO_QUORUM
@@ -220,11 +220,12 @@ class Proposer:
     def is_busy(self, key: bytes) -> bool:
         return key in self._attempts
 
-    def start(self, key: ValueKey, asked: PendingChange, now: float) -> None:
+    def start(self, asked: ChangeAsked, now: float) -> None:
         """Queue a change behind the other changes of its key.
 
         The changes that the machine itself asks for have negative tokens, see `completed`.
         """
+        key = ValueKey(asked.key)
         asked.deadline = asked.known_until = now + CHANGE_TIMEOUT_S
         attempt = self._attempts.get(key)
         if attempt is None and len(self._attempts) < ATTEMPTS_MAX:
@@ -234,7 +235,7 @@ class Proposer:
             attempt.waiting.append(asked)
         else:
             error = ValuesError("TRYAGAIN", "too many changes are under way; nothing was changed")
-            self._end(asked, key, error=error)
+            self._end(asked, error=error)
 
     def leased(self, key: bytes, now: float) -> Value | None:
         """Return the value of `key` if a lease guarantees that it is the latest."""
@@ -527,7 +528,7 @@ class Proposer:
             if asked.is_versioned and not isinstance(asked.answer, Exception):
                 is_last = asked.changes == attempt.changes
                 asked.answer = VersionedAnswer(asked.answer, version if is_last else None)
-            self._end(asked, attempt.key)
+            self._end(asked)
         self._continue(attempt, now)
 
     @property
@@ -566,11 +567,13 @@ class Proposer:
             self._timers.clear(attempt.key)
             del self._attempts[attempt.key]
 
-    def _end(self, asked: PendingChange, key: bytes, error: ValuesError | None = None) -> None:
+    def _end(self, asked: ChangeAsked, error: ValuesError | None = None) -> None:
         if error is None and isinstance(asked.answer, ValuesError):
             error = asked.answer
         if asked.token < 0:
-            self.completed.append(Completed(asked.token, key, None if error else asked.answer))
+            self.completed.append(
+                Completed(asked.token, asked.key, None if error else asked.answer)
+            )
         elif error is not None:
             self._member.effects.append(ChangeFailed(asked.token, error))
         else:
@@ -604,11 +607,11 @@ class Proposer:
             else:
                 self._back_off(attempt, now)
 
-    def _give_up(self, attempt: _Attempt, late: list[PendingChange], now: float) -> None:
+    def _give_up(self, attempt: _Attempt, late: list[ChangeAsked], now: float) -> None:
         for asked in late:
             about = "the change may still take effect" if asked.tried else "nothing was changed"
             error = NoMajorityError(f"too few members answer; {about}")
-            self._end(asked, attempt.key, error=error)
+            self._end(asked, error=error)
         tokens = {asked.token for asked in late}
         attempt.waiting = [asked for asked in attempt.waiting if asked.token not in tokens]
         self._continue(attempt, now)

@@ -5,9 +5,9 @@ from meshlb.core.consensus.changes import (
     EARLIER_MAX,
     EXPIRED_KEPT_MS,
     AppliedChanges,
-    PendingChange,
     apply,
 )
+from meshlb.core.consensus.events import ChangeAsked
 from meshlb.core.consensus.value import Ballot, Record, Value
 from meshlb.errors import NoMajorityError
 
@@ -18,17 +18,17 @@ def ballot(count: int, proposer: int = THEIRS) -> Ballot:
     return Ballot(1 << COUNT_BITS | count, proposer)
 
 
-def append(letter: bytes) -> PendingChange:
+def append(letter: bytes) -> ChangeAsked:
     """Answers with what was there."""
 
     def change(present: Value | None) -> tuple[Value, bytes]:
         before = present.data if present is not None else b""
         return Value(before + letter), before
 
-    return PendingChange(1, change, deadline=5.0, known_until=5.0)
+    return ChangeAsked(1, b"k", change, deadline=5.0, known_until=5.0)
 
 
-def applied(record: Record, *waiting: PendingChange, wall_ms: float = 0.0) -> AppliedChanges:
+def applied(record: Record, *waiting: ChangeAsked, wall_ms: float = 0.0) -> AppliedChanges:
     return apply(waiting, record, 0.0, wall_ms=wall_ms, store=MINE)
 
 
@@ -73,7 +73,7 @@ def take(present: Value | None) -> tuple[None, bytes | None]:
 
 def test_who_has_waited_since_before_gets_a_value_that_has_just_expired_once() -> None:
     late, waiting, other = (
-        PendingChange(token, take, waits_since_ms=since_ms)
+        ChangeAsked(token, b"k", take, waits_since_ms=since_ms)
         for token, since_ms in ((1, 1_000), (2, 999), (3, 999))
     )
     made = applied(record(b"a", expires_at_ms=1_000), late, waiting, other, wall_ms=1_100.0)
@@ -83,7 +83,7 @@ def test_who_has_waited_since_before_gets_a_value_that_has_just_expired_once() -
 
 def test_an_expired_value_is_kept_for_a_moment_for_those_who_wait_for_it() -> None:
     short_lived = record(b"a", expires_at_ms=1_000)
-    asked = PendingChange(1, lambda present: (present, present))
+    asked = ChangeAsked(1, b"k", lambda present: (present, present))
     made = applied(short_lived, asked, wall_ms=1_100.0)
     assert (made.record.value, made.changes, asked.answer) == (short_lived.value, 0, None)
     made = applied(short_lived, asked, wall_ms=1_000.0 + EXPIRED_KEPT_MS)
@@ -92,11 +92,11 @@ def test_an_expired_value_is_kept_for_a_moment_for_those_who_wait_for_it() -> No
 
 def test_a_value_that_has_expired_as_it_is_written_is_there_for_those_who_wait_for_it() -> None:
     brief = Value(b"a", 1_000)
-    made = applied(record(b""), PendingChange(1, lambda _: (brief, None)), wall_ms=1_030.0)
+    made = applied(record(b""), ChangeAsked(1, b"k", lambda _: (brief, None)), wall_ms=1_030.0)
     assert (made.record.value, made.changes) == (brief, 1)
 
 
 def test_who_asks_for_the_version_of_an_expired_value_gets_that_of_its_deletion() -> None:
-    asked = PendingChange(1, lambda present: (present, present), is_versioned=True)
+    asked = ChangeAsked(1, b"k", lambda present: (present, present), is_versioned=True)
     made = applied(record(b"a", expires_at_ms=1_000), asked, wall_ms=1_100.0)
     assert (made.record.value, made.is_end) == (None, True)
