@@ -92,7 +92,6 @@ class Lane(Generic[E]):
         due_at: the earliest deadline since the last one passed, on the loop's clock.
         gathers_until: until when a round that was woken waits for further events, on the loop's
             clock; a machine may set it. Deadlines do not wait.
-        busy_until: the same for as long as the node is busy; None until the loop has set it.
     """
 
     def __init__(self, loop: "MemberLoop", machine: Machine[E], ahead_s: float) -> None:
@@ -100,7 +99,8 @@ class Lane(Generic[E]):
         self.is_woken = False
         self.due_at = math.inf
         self.gathers_until = -math.inf
-        self.busy_until: float | None = None
+        self._busy_until: float | None = None
+        """Until when a busy node may put off the next round; None if it has not done so yet."""
         self._uncommitted: list[E] = []
         """Effects that wait for the next commit."""
         self._unflushed: list[E] | None = None
@@ -119,9 +119,21 @@ class Lane(Generic[E]):
             self.due_at = due_at
             self._loop.hasten(due_at)
 
+    def postpone(self) -> None:
+        """Move the round that was woken to the end of `gathers_until`."""
+        self.is_woken = False
+        self.due_at = min(self.due_at, self.gathers_until)
+        self._loop.hasten(self.due_at)
+
+    def may_gather(self, now: float) -> bool:
+        """Return whether a busy node may put off the round that was woken once more."""
+        if self._busy_until is None:
+            self._busy_until = now + self.machine.busy_gather_s
+        return now < self._busy_until
+
     def run_round(self, now: float, late_s: float = 0.0) -> None:
         """Decide, commit and tell; `now` is the time on the loop's clock."""
-        self.is_woken, self.busy_until = False, None
+        self.is_woken, self._busy_until = False, None
         if self.due_at <= now:
             self.due_at = math.inf
         machine, now = self.machine, now + self._ahead_s
@@ -129,8 +141,8 @@ class Lane(Generic[E]):
         if decided is not None:
             at_once, after_commit = decided
             self._uncommitted += after_commit
-            if at_once:
-                machine.answer(machine.tell(at_once, now))
+            if at_once and (answers := machine.tell(at_once, now)):
+                machine.answer(answers)
             self.commit(now)
             machine.end_round(now)
         self.wake_at(machine.next_deadline())
@@ -146,18 +158,18 @@ class Lane(Generic[E]):
         effects, self._uncommitted = self._uncommitted, []
         if outcome is FLUSHING:
             self._unflushed = effects
-        else:
-            machine.answer(machine.tell(effects, now))
+        elif answers := machine.tell(effects, now):
+            machine.answer(answers)
 
     def flushed(self, now: float, *, is_written: bool) -> None:
         """Tell what has waited for the flush; if that failed, it waits for the next commit."""
         assert self._unflushed is not None, "no flush is under way"
         effects, self._unflushed = self._unflushed, None
         self.gathers_until = -math.inf
-        if is_written:
-            self.machine.answer(self.machine.tell(effects, now))
-        else:
+        if not is_written:
             self._uncommitted[:0] = effects
+        elif answers := self.machine.tell(effects, now):
+            self.machine.answer(answers)
 
 
 class MemberLoop(ABC):
@@ -209,13 +221,9 @@ class MemberLoop(ABC):
             if not lane.is_woken:
                 continue
             now = self.now()
-            if lane.busy_until is None:
-                lane.busy_until = now + lane.machine.busy_gather_s
             if now < lane.gathers_until:
-                lane.is_woken, lane.busy_until = False, None
-                lane.due_at = min(lane.due_at, lane.gathers_until)
-                self.hasten(lane.due_at)
-            elif now < lane.busy_until and self._is_busy():
+                lane.postpone()
+            elif lane.machine.busy_gather_s and self._is_busy() and lane.may_gather(now):
                 self.schedule()
             else:
                 lane.run_round(now, now - lane.due_at)

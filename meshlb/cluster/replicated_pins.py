@@ -335,7 +335,7 @@ class ReplicatedPins(Machine[Effect]):
             # Peers that seem silent may have answered while this node could not read. So claims get
             # more time, in which it reads their messages.
             self._grace_until = now + min(late_s, GRACE_S_MAX)
-        if self._claims_due() <= now:
+        if late_s >= 0 and self._claims_due() <= now:  # Most rounds come before any deadline.
             self._effects += self.claims.handle_timer(now)
         self.replication.give_up_stalled(now)
         self._was_replaying = self.replication.is_replaying
@@ -371,7 +371,7 @@ class ReplicatedPins(Machine[Effect]):
         self.healed_partitions.handle_timer(now)
         if self.repair.next_deadline() <= now:
             self.repair.handle_timer(now)
-        if self.serving.serve(table_now=now) or self.replication.is_replaying:
+        if self.serving.serve(table_now=now) or self._was_replaying:
             self.wake()
         self._streams.flush()
         return done

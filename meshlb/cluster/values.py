@@ -242,6 +242,8 @@ class ReplicatedValues(Machine[Effect]):
         self._alone_at = -math.inf
         """When there were last too few reachable voters."""
         self._tells_time_at = -math.inf
+        self._due_at: float | None = None
+        """The deadline of the agreement, which only a round changes."""
 
     # Interface for commands --------------------------------------------------------------
 
@@ -446,7 +448,7 @@ class ReplicatedValues(Machine[Effect]):
         """Return when a round is due even without events; infinity for never."""
         if not self._is_running:
             return math.inf
-        due = self.machine.next_deadline() if self.degraded is None else self._retry_at
+        due = self._due_at if self.degraded is None else self._retry_at
         due = self._tells_time_at if due is None else min(due, self._tells_time_at)
         return max(due, self._goes_on_at)
 
@@ -488,9 +490,10 @@ class ReplicatedValues(Machine[Effect]):
         if self.machine.is_alone:
             self._alone_at = now
         effects = self.machine.receive_all(events, now) if events else []
-        due = self.machine.next_deadline()
+        self._due_at = due = self.machine.next_deadline()
         if due is not None and due <= now:
             effects += self.machine.handle_timer(now)
+            self._due_at = self.machine.next_deadline()
         at_once: list[Effect] = []
         later: list[Effect] = []
         for effect in effects:

@@ -116,13 +116,12 @@ class ClaimMachine:
 
     def next_deadline(self) -> float | None:
         """Return the table time at which `handle_timer` has work to do; None if there is none."""
-        deadlines = (
-            self._claimer.next_deadline(),
-            self._primary.next_deadline(),
-            self._backup.next_deadline(),
-            self._fallback.next_deadline(),
-        )
-        return min((at for at in deadlines if at is not None), default=None)
+        earliest = self._claimer.next_deadline()
+        for part in (self._primary, self._backup, self._fallback):
+            at = part.next_deadline()
+            if at is not None and (earliest is None or at < earliest):
+                earliest = at
+        return earliest
 
     def handle_timer(self, now: float) -> list[Effect]:
         self._primary.handle_timer(now)
