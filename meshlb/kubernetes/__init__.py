@@ -4,6 +4,6 @@
                    └─▶ ingresses ─▶ hosts        routes, pools and certificates, by `migration`
                            └─▶ reports ─▶ api    the status of Ingress objects, and Events
 
-Each node watches by itself. Must not know the data plane or the cluster: `node.kubernetes` connects
-them. Decision: docs/adr/0055-each-node-watches-kubernetes.md.
+Each node has its own watches. Must not know the data plane or the cluster: `node.kubernetes`
+connects them. Decision: docs/adr/0055-each-node-watches-kubernetes.md.
 """

@@ -83,7 +83,7 @@ class HostRoutes:
         secure: the routes for clients with TLS.
         certificate: the file with the certificate for the host and its key, if it has one.
         rejected: why objects are not served.
-        notes: what objects ask for in vain.
+        notes: the parts of objects that have no effect.
     """
 
     plain: Sequence[RouteSettings] = ()

@@ -166,7 +166,7 @@ class IngressFindings:
     Attributes:
         objects: the objects of the node's class.
         rejected: why objects are not served.
-        notes: what objects ask for in vain.
+        notes: the parts of objects that have no effect.
         secrets: the Secrets that they name.
     """
 

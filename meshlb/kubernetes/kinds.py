@@ -1,6 +1,6 @@
 """The kinds of objects that a node watches, and the part of each that it keeps.
 
-Owns their paths in the API. A change to any other part of an object is no change to the node. The
+Owns their paths in the API. The node ignores changes to any other part of an object. The
 kept parts are saved by `mirror`, so changing their form needs a new `mirror.FORMAT`.
 """
 
