@@ -8,8 +8,8 @@ Why this table is as accurate as the member's own:
 
 - The member commits before it answers. So a pin that one worker was told of is in the store by
   then, and the next look-up of every worker finds it.
-- A pin that the member uses for routing but does not store, a local pin, is used here for
-  `LOCAL_PIN_S`; then the member is asked again.
+- A pin that the member uses for routing but does not store, a local pin, ends here by the same rule
+  as there (`core.pins.local_pins`), and after `LOCAL_PIN_S` at the latest.
 - While the member cannot write its store, it is asked about every key.
 - A worker's own new pins are in its clients' cookies before they are in the store.
 """
@@ -19,7 +19,8 @@ from collections.abc import Callable
 from typing import Final
 
 from meshlb.bounded import cache
-from meshlb.core.pins.pin import Pin, Proposal, new_lifetime, same_pin, touched
+from meshlb.core.pins.local_pins import LOCAL_PIN_S, LocalPins
+from meshlb.core.pins.pin import Pin, Proposal, new_pin, same_pin, touched
 from meshlb.counters import WorkerCounters
 from meshlb.errors import NoQuorumError, WorkerError
 from meshlb.model import NodeName, SessionKey
@@ -35,12 +36,6 @@ from meshlb.workers.messages import (
 
 CLAIMS_WAITING_MAX: Final = 65_536
 """The number of claims that may be unanswered; one more is refused, and its client gets 503."""
-
-LOCAL_PIN_S: Final = 5.0
-"""How long a local pin is used without asking again."""
-
-LOCAL_PINS_MAX: Final = 16_384
-"""The number of local pins remembered; one more clears all of them."""
 
 TOUCHED_KEYS_MAX: Final = 16_384
 """The number of keys whose use is reported only once; one more clears them, so that uses may be
@@ -92,7 +87,7 @@ class WorkerTable:
         self._counters = counters
         self._tokens = itertools.count()
         self._waiting: dict[int, tuple[SessionKey, OnDone]] = {}
-        self._local_pins: dict[SessionKey, tuple[Pin, Pin | None, float]] = {}
+        self._local_pins = LocalPins()
         self._touched: dict[SessionKey, float] = {}
         self.moves = moves
         self.is_strict = is_strict
@@ -102,11 +97,8 @@ class WorkerTable:
         if self._is_degraded():
             return None
         pin = self._read(key)
-        if self._local_pins and (told := self._local_pins.get(key)) is not None:
-            local, stored, until = told
-            if now < until and pin == stored:
-                return local
-            del self._local_pins[key]
+        if self._local_pins and (local := self._local_pins.find(key, pin, now)) is not None:
+            return local
         if pin is None or not pin.is_live(now):
             return None
         if self.is_strict and pin.rank is Rank.PROVISIONAL:
@@ -146,10 +138,8 @@ class WorkerTable:
         if self._is_degraded():
             return
         stored = self._read(key)
-        if stored is not None and same_pin(stored, pin):
-            return
-        until = min(pin.expires_at, self._now() + LOCAL_PIN_S)
-        cache(self._local_pins, key, (pin, stored, until), LOCAL_PINS_MAX)
+        if stored is None or not same_pin(stored, pin):
+            self._local_pins.add(key, pin, stored, until=self._now() + LOCAL_PIN_S)
 
     def create_unclaimed(self, proposal: Proposal, *, epoch: int | None = None) -> Pin:
         """Pin a key that nobody else can be claiming; the member stores and replicates the pin."""
@@ -159,18 +149,14 @@ class WorkerTable:
         if known is not None and known.has_reached(epoch or 0, now):
             return known
         self._send(CreateUnclaimed(proposal, epoch))
-        expires_at, ends_at = new_lifetime(proposal, now)
         # The member decides who made the pin and its rank; here it is only used for routing.
-        return Pin(
-            proposal.pool,
-            proposal.backend,
-            proposal.by,
-            epoch or 0,
-            Rank.PROVISIONAL,
-            0,
-            NodeName(""),
-            expires_at,
-            ends_at,
+        return new_pin(
+            proposal,
+            epoch=epoch or 0,
+            rank=Rank.PROVISIONAL,
+            stamp_ms=0,
+            claimer=NodeName(""),
+            now=now,
         )
 
     def touch(self, key: SessionKey, pin: Pin, ttl_s: float) -> None:

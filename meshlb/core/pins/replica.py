@@ -15,7 +15,7 @@ If the cluster does not agree in time, a node still serves its client:
   the key's primary claim it again until it is agreed on.
 * A key with a tombstone, or with a pin that the claimer rejects, gets a *local pin*: a pin that
   only this node follows, and only for a while, because only primary and backup together may move a
-  pin. The local pin ends when they have moved it.
+  pin. `local_pins` decides when it ends.
 
 Spec: protocol/spec/pins.md, "Merge" and "Without agreement".
 """
@@ -26,6 +26,7 @@ from dataclasses import replace
 from typing import Protocol
 
 from meshlb.bounded import keep_newest
+from meshlb.core.pins.local_pins import LOCAL_PIN_MINORITY_S, LOCAL_PIN_S, LocalPins
 from meshlb.core.pins.pin import (
     Pin,
     Proposal,
@@ -45,23 +46,11 @@ from meshlb.core.pins.pin import (
 )
 from meshlb.core.pins.slots import LocalNode
 from meshlb.model import NodeName, SessionKey
-from meshlb.records import dataclass
 from meshlb.wire.messages import PinRecord, Rank
 
 JITTER_S = 0.1
 """Lifetimes that differ by less than this are considered equal, because each delivery adds the time
 that it took."""
-
-LOCAL_PINS_MAX = 65_536
-"""The maximum number of local pins of this node. Beyond that, the oldest ends early, and its key is
-looked up in the table again."""
-
-LOCAL_PIN_S = 5.0
-"""How long a local pin lasts in a majority: the cluster should have moved the pin by then."""
-
-LOCAL_PIN_MINORITY_S = 600.0
-"""How long a local pin lasts in a minority. Pins must stay as they are until the partition heals,
-which ends all local pins."""
 
 
 class PinStore(Protocol):
@@ -74,41 +63,31 @@ class PinStore(Protocol):
         """Keep `pin` as the record of `key`; the next `get` returns it."""
 
 
-@dataclass(frozen=True, slots=True)
-class _LocalPin:
-    pin: Pin
-    over_epoch: int
-    """The epoch of the pin that the local pin replaces."""
-
-
 class Replica:
     """The stick table of one node. `now` is always table time."""
 
     def __init__(self, store: PinStore, node: LocalNode) -> None:
         self._store = store
         self._node = node
-        self._local: dict[SessionKey, _LocalPin] = {}
+        self._local = LocalPins()
         self.stored = store.get
         """The function that returns the record of a key in the table, regardless of local pins."""
 
     def look_up(self, key: SessionKey, now: float) -> Pin | None:
         """Return the live pin to route by, if any; a local pin takes precedence over the table."""
-        if self._local and (local := self._local.get(key)) is not None:
-            if local.pin.expires_at > now:
-                return local.pin
-            del self._local[key]
         pin = self._store.get(key)
+        if self._local and (local := self._local.find(key, pin, now)) is not None:
+            return local
         if pin is None or not pin.is_live(now):
             return None
         return pin
 
     def record(self, key: SessionKey, now: float) -> Pin | None:
         """Return the local pin of `key`, or its record: a pin, an expired pin or a tombstone."""
-        if self._local and (local := self._local.get(key)) is not None:
-            if local.pin.expires_at > now:
-                return local.pin
-            del self._local[key]
-        return self._store.get(key)
+        stored = self._store.get(key)
+        if self._local and (local := self._local.find(key, stored, now)) is not None:
+            return local
+        return stored
 
     # Writing -----------------------------------------------------------------------------
 
@@ -129,7 +108,6 @@ class Replica:
         if winner is mine or _differs_by_jitter(mine, winner):
             return None
         self._store.put(key, winner)
-        self._end_local_pin(key, winner)
         return winner
 
     def store(self, key: SessionKey, pin: Pin, now: float) -> Pin:
@@ -196,11 +174,9 @@ class Replica:
 
     def pin_locally(self, key: SessionKey, pin: Pin, now: float) -> Pin:
         """Route `key` by `pin` on this node for a while; return `pin` with that lifetime."""
-        stored = self._store.get(key)
         lasts_s = LOCAL_PIN_S if self._node.quorate else LOCAL_PIN_MINORITY_S
         pin = with_lifetime(pin, expires_at=min(pin.expires_at, now + lasts_s), ends_at=pin.ends_at)
-        local = _LocalPin(pin, stored.epoch if stored is not None else 0)
-        keep_newest(self._local, key, local, LOCAL_PINS_MAX)
+        self._local.add(key, pin, self._store.get(key), until=pin.expires_at)
         return pin
 
     def drop_local(self, key: SessionKey) -> None:
@@ -213,11 +189,6 @@ class Replica:
         Every pin is followed again, or moved by agreement.
         """
         self._local.clear()
-
-    def _end_local_pin(self, key: SessionKey, winner: Pin) -> None:
-        local = self._local.get(key)
-        if local is not None and winner.epoch > local.over_epoch:
-            del self._local[key]
 
 
 def _differs_by_jitter(mine: Pin, winner: Pin) -> bool:

@@ -5,6 +5,8 @@ from array import array
 import pytest
 import trio.testing
 
+from meshlb.core.pins import local_pins
+from meshlb.core.pins.local_pins import LOCAL_PIN_S
 from meshlb.core.pins.pin import Pin
 from meshlb.counters import WorkerCounters
 from meshlb.errors import NoQuorumError, WorkerError
@@ -18,7 +20,7 @@ from meshlb.workers.messages import (
     Message,
     Touch,
 )
-from meshlb.workers.table import LOCAL_PIN_S, TOUCH_AGAIN_S, WorkerTable
+from meshlb.workers.table import TOUCH_AGAIN_S, WorkerTable
 from tests.fakes.pins import NOW, TTL_S, a_key, a_pin, a_proposal
 
 
@@ -151,6 +153,14 @@ def test_a_pin_that_the_member_does_not_keep_is_followed_for_a_while() -> None:
     assert scene.look_up() == a_pin("down")
 
 
+def test_a_local_pin_outlasts_a_touch_of_the_stored_pin_as_it_does_in_the_member() -> None:
+    scene = Scene()
+    scene.stored[a_key()] = a_pin("down")
+    scene.table.receive_answer(ClaimResult(scene.claim(), a_pin("s2"), ""))
+    scene.stored[a_key()] = a_pin("down", expires_at=NOW + 9_000)
+    assert scene.look_up() == a_pin("s2")
+
+
 def test_it_is_forgotten_once_the_store_says_something_new() -> None:
     scene = Scene()
     scene.stored[a_key()] = a_pin("down")
@@ -162,7 +172,7 @@ def test_it_is_forgotten_once_the_store_says_something_new() -> None:
 
 
 def test_local_pins_are_bounded(monkeypatch) -> None:
-    monkeypatch.setattr(table_module, "LOCAL_PINS_MAX", 2)
+    monkeypatch.setattr(local_pins, "LOCAL_PINS_MAX", 2)
     scene = Scene()
     for number in range(5):
         scene.table.claim_soon(a_proposal(a_key(number)), scene.outcomes.append)

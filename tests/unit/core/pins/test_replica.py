@@ -2,9 +2,10 @@ import dataclasses
 
 import pytest
 
-from meshlb.core.pins import replica as replica_module
+from meshlb.core.pins import local_pins
+from meshlb.core.pins.local_pins import LOCAL_PIN_MINORITY_S, LOCAL_PIN_S
 from meshlb.core.pins.pin import EPOCH_MAX, TOMBSTONE_GRACE_S, record_from_pin
-from meshlb.core.pins.replica import LOCAL_PIN_MINORITY_S, LOCAL_PIN_S, Replica
+from meshlb.core.pins.replica import Replica
 from meshlb.core.pins.slots import LocalNode
 from meshlb.model import NodeName
 from meshlb.wire.messages import Rank
@@ -189,7 +190,7 @@ def test_a_local_pin_outlasts_news_of_the_pin_that_it_stands_in_for(table: Table
 
 
 def test_local_pins_are_bounded(table: Table, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replica_module, "LOCAL_PINS_MAX", 2)
+    monkeypatch.setattr(local_pins, "LOCAL_PINS_MAX", 2)
     for number in range(3):
         table.replica.pin_locally(a_key(number), a_pin("s2"), NOW)
     assert table.replica.look_up(a_key(0), NOW) is None

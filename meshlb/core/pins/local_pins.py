@@ -1,0 +1,55 @@
+"""Local pins: pins that one process follows for a while, in place of the record in the table.
+
+Owns when a local pin ends, for the member and for its workers: when its time is over, or when the
+table has a higher epoch, because the cluster has moved the pin or an operator has removed it. Must
+not know why a local pin is made: `replica` decides that, and a worker learns it from its member.
+
+Spec: protocol/spec/pins.md, "Without agreement".
+"""
+
+from typing import NamedTuple
+
+from meshlb.bounded import keep_newest
+from meshlb.core.pins.pin import Pin
+from meshlb.model import SessionKey
+
+LOCAL_PINS_MAX = 65_536
+"""The maximum number of local pins of a process. Beyond that, the oldest ends early, and its key is
+looked up in the table again."""
+
+LOCAL_PIN_S = 5.0
+"""How long a local pin lasts in a majority: the cluster should have moved the pin by then. A worker
+does not know whether there is a majority, so it always asks its member again after this time."""
+
+LOCAL_PIN_MINORITY_S = 600.0
+"""How long a local pin lasts in a minority. Pins must stay as they are until the partition heals,
+which ends all local pins."""
+
+
+class _LocalPin(NamedTuple):
+    pin: Pin
+    over_epoch: int
+    """The epoch of the record that the local pin replaces."""
+    until: float
+
+
+class LocalPins(dict[SessionKey, _LocalPin]):
+    """The local pins of one process. It is mostly empty, which a look-up checks first."""
+
+    __slots__ = ()
+
+    def add(self, key: SessionKey, pin: Pin, stored: Pin | None, *, until: float) -> None:
+        """Follow `pin` in place of `stored`, the table's record of `key`, until a table time."""
+        over_epoch = 0 if stored is None else stored.epoch
+        local = _LocalPin(pin, over_epoch, min(until, pin.expires_at))
+        keep_newest(self, key, local, LOCAL_PINS_MAX)
+
+    def find(self, key: SessionKey, stored: Pin | None, now: float) -> Pin | None:
+        """Return the local pin of `key`, unless it has ended; `stored` is the table's record."""
+        local = self.get(key)
+        if local is None:
+            return None
+        if now < local.until and (stored is None or stored.epoch <= local.over_epoch):
+            return local.pin
+        del self[key]
+        return None
