@@ -31,6 +31,7 @@ from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, Protocol, TypeVar
 
+from meshlb.bounded import empty_if_over
 from meshlb.model import BackendName
 
 
@@ -162,8 +163,7 @@ class RoundRobin:
         self._take_apart()
         self._seen = candidates
         credit = self._credit
-        if len(credit) > BACKENDS_MAX:
-            credit.clear()
+        empty_if_over(credit, BACKENDS_MAX)
         total = 0
         best: C | None = None
         best_credit = 0
@@ -283,8 +283,7 @@ class LeastConnections:
             ]
             places = [place for _, _, place in heapq.nsmallest(LOOKED_AT_MAX, ranked)]
             self._idlest = [candidates[place] for place in places]
-            if len(known) > BACKENDS_MAX:
-                known.clear()
+            empty_if_over(known, BACKENDS_MAX)
             for candidate in self._idlest:
                 known[candidate.name] = self._looks
         self._left -= 1

@@ -28,6 +28,7 @@ from starlette.responses import HTMLResponse, JSONResponse, PlainTextResponse, R
 from starlette.routing import Route, WebSocketRoute
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
+from meshlb.bounded import keep_newest
 from meshlb.demo.shop import GOODS, ShopSession, ShopSessions
 
 HISTORY_MAX: Final = 200
@@ -36,7 +37,7 @@ MESSAGE_BYTES_MAX: Final = 16_384
 OUTBOX_MAX: Final = 256
 """The most messages that wait for a slow visitor, who is disconnected beyond that."""
 VISITORS_MAX: Final = 10_000
-"""The most visitors that are remembered; beyond that the first one is forgotten."""
+"""The most visitors that are remembered; beyond that the one silent for longest is forgotten."""
 VISITOR_COOKIE: Final = "visitor"
 
 Message = dict[str, Any]
@@ -76,9 +77,7 @@ class ChatRoom:
 
     def say(self, visitor: str, text: str) -> None:
         """Remember a message, and send it to all visitors of this backend."""
-        if visitor not in self.said and len(self.said) >= VISITORS_MAX:
-            self.said.pop(next(iter(self.said)))
-        self.said[visitor] = self.said.get(visitor, 0) + 1
+        keep_newest(self.said, visitor, self.said.get(visitor, 0) + 1, VISITORS_MAX)
         message = {
             "type": "message",
             "who": visitor,

@@ -11,6 +11,7 @@ from typing import Final
 
 import trio
 
+from meshlb.bounded import cache
 from meshlb.config.schema import PoolTlsSettings
 from meshlb.errors import ConfigError, UpstreamError
 from meshlb.model import Address
@@ -108,8 +109,6 @@ class ClientTls:
                 " (ALPN)"
             )
             raise UpstreamError(502, fault)
-        if len(self._sessions) > SESSIONS_MAX:
-            self._sessions.clear()
         self._latest[address] = channel
         return channel
 
@@ -122,7 +121,7 @@ class ClientTls:
         if latest is not None and latest.fileno() >= 0:
             session = latest.tls.session
             if session is not None and session.has_ticket:
-                self._sessions[address] = session
+                cache(self._sessions, address, session, SESSIONS_MAX)
         return self._sessions.get(address)
 
 

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
+from meshlb.bounded import Memo
 from meshlb.core.limits import Limit
-from meshlb.core.protocols.fields import Memo
 from meshlb.core.protocols.hpack import Decoder
 from meshlb.net.reactor import FastPath as _FastPath
 from meshlb.proxy.known_sessions import FirstVisits, KnownSession, Remembered

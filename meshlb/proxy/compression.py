@@ -13,7 +13,8 @@ from functools import cache
 from types import MappingProxyType
 from typing import Any, Final
 
-from meshlb.core.protocols.fields import Found, Memo, list_items
+from meshlb.bounded import Memo
+from meshlb.core.protocols.fields import Found, list_items
 from meshlb.core.protocols.response import ResponseHead
 from meshlb.proxy.body_changes import BodyChange, ChangedBody
 

@@ -11,9 +11,9 @@ from typing import Final
 
 import trio
 
+from meshlb.bounded import Memo
 from meshlb.config.schema import ListenerSettings
 from meshlb.core.affinity.router import Decision
-from meshlb.core.protocols.fields import Memo
 from meshlb.core.protocols.forwarded import Forwarding
 from meshlb.core.protocols.request import ForwardRequestParser, RequestHead, RequestParser
 from meshlb.counters import ListenerCounters, ProxyCounters

@@ -9,8 +9,9 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from meshlb.bounded import Memo
 from meshlb.config.schema import HeaderSettings
-from meshlb.core.protocols.fields import Memo, hyphenated, without_fields
+from meshlb.core.protocols.fields import hyphenated, without_fields
 from meshlb.core.protocols.response import NOT_MODIFIED, ResponseHead
 from meshlb.records import dataclass
 

@@ -15,8 +15,7 @@ from typing import Final, cast
 
 import structlog
 
-from meshlb.bounded import cache
-from meshlb.core.protocols.fields import MEMO_KEY_BYTES_MAX
+from meshlb.bounded import MEMO_KEY_BYTES_MAX, cache
 from meshlb.core.protocols.hpack import Field, encode
 from meshlb.core.protocols.http2 import (
     OPENS_WEBSOCKET,

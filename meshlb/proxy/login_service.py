@@ -18,6 +18,7 @@ from urllib.parse import quote
 
 import trio
 
+from meshlb.bounded import empty_if_over
 from meshlb.config.schema import AuthSettings
 from meshlb.core.affinity.router import Decision
 from meshlb.core.protocols.fields import field_value, filter_fields, hyphenated, without_fields
@@ -76,7 +77,7 @@ They neither name the client nor prove its identity.
 SAID_MAX: Final = 256
 """The most names of fields that the service has set.
 
-Beyond that, only those of its last response are remembered.
+Beyond that, they are forgotten when its next response arrives.
 """
 
 BEGINNING_BYTES: Final = 64
@@ -169,10 +170,8 @@ class ServiceLogin:
         """Remember the fields of this response, which no client may set."""
         lines = response.forward.split(b"\r\n")[:-1]
         names = {hyphenated(line.partition(b":")[0]) for line in lines}
-        names = {name for name in names if _is_clients_own(name) is None}
-        if len(self._said | names) > SAID_MAX:
-            self._said.clear()
-        self._said |= names
+        empty_if_over(self._said, SAID_MAX)
+        self._said |= {name for name in names if _is_clients_own(name) is None}
 
     def _is_for_people(self, inquiry: "AuthRequest") -> bool:
         """Return whether a response looks like a login page.

@@ -25,9 +25,8 @@ from enum import IntEnum
 from operator import itemgetter
 from typing import Final
 
-from meshlb.bounded import cache
+from meshlb.bounded import Memo, cache
 from meshlb.core.protocols import path_patterns
-from meshlb.core.protocols.fields import Memo
 from meshlb.core.protocols.paths import compared_path, is_ambiguous, plain_path, served_path
 from meshlb.core.protocols.request import RequestHead
 from meshlb.proxy.logins import Proof

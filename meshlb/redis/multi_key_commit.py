@@ -22,6 +22,7 @@ import msgpack
 import structlog
 import trio
 
+from meshlb.bounded import RecentCache, empty_if_over
 from meshlb.core.consensus.value import (
     ASKER,
     VALUE_BYTES_MAX,
@@ -36,7 +37,6 @@ from meshlb.core.consensus.value import (
 from meshlb.errors import MeshlbError, ValuesError
 from meshlb.net.callbacks import answer_of, answers_of
 from meshlb.redis.value_layer import ValueLayer
-from meshlb.store.recent import RecentCache
 from meshlb.wire.values import is_past
 
 CLAIM_VERSION: Final = 16
@@ -210,8 +210,7 @@ class Commits(ValueLayer[SharedValues]):
             await trio.sleep(random.uniform(PAUSE_S_MAX / 8, PAUSE_S_MAX))
         else:
             self._remember(commit, is_done=verdict.data == _DONE)
-        if len(self._met_at) > VERDICTS_MAX:
-            self._met_at.clear()
+        empty_if_over(self._met_at, VERDICTS_MAX)
 
     def _remember(self, commit: bytes, *, is_done: bool) -> None:
         self._met_at.pop(commit, None)

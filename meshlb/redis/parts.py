@@ -14,6 +14,7 @@ from typing import Final
 
 import trio
 
+from meshlb.bounded import RecentCache
 from meshlb.core.consensus.value import SharedValues, Value
 from meshlb.errors import MeshlbError
 from meshlb.redis.document import Document, decode, decode_part, encode, encode_part
@@ -22,7 +23,6 @@ from meshlb.redis.list_items import ItemMove, Items
 from meshlb.redis.scores import Ranking
 from meshlb.redis.stream import CHUNK_S, Chunking, ChunkName, Entry, EntryStream
 from meshlb.redis.turns import for_each
-from meshlb.store.recent import RecentCache
 
 SWEEP_S: Final = 300.0
 """Interval between searches for parts that no key refers to.

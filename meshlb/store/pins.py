@@ -29,7 +29,7 @@ from typing import Any, Final
 
 import structlog
 
-from meshlb.bounded import cache_key
+from meshlb.bounded import RecentCache, cache_key
 from meshlb.core.pins.digest import Buckets
 from meshlb.core.pins.pin import MS_PER_S, Pin
 from meshlb.errors import StoreError, WireError
@@ -48,7 +48,6 @@ from meshlb.store.packing import (
     packed_number,
     unpack,
 )
-from meshlb.store.recent import RecentCache
 from meshlb.wire.limits import RUN_PINS_MAX
 from meshlb.wire.messages import TableRun
 

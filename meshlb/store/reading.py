@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import lmdb
 
+from meshlb.bounded import RecentCache
 from meshlb.core.pins.pin import Pin
 from meshlb.errors import StoreError
 from meshlb.model import SessionKey
@@ -24,7 +25,6 @@ from meshlb.store import tables
 from meshlb.store.environment import MAP_BYTES_FIRST, TABLES_MAX
 from meshlb.store.lock_file import number
 from meshlb.store.packing import NameNumbers, unpack
-from meshlb.store.recent import RecentCache
 
 REMEMBERED_PINS_MAX: Final = 65_536
 """The pins used lately that are cached in decoded form."""

@@ -33,6 +33,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 import structlog
 
+from meshlb.bounded import RecentCache
 from meshlb.core.consensus.ballots import next_of
 from meshlb.core.consensus.value import Ballot, Record, Value
 from meshlb.errors import SealError, StoreError, UnusableStoreError
@@ -40,7 +41,6 @@ from meshlb.store.directory import OnUnusable, opened
 from meshlb.store.environment import MAP_BYTES_FIRST, Environment, Failure
 from meshlb.store.integrity import DATA, Owner, damaged, set_aside
 from meshlb.store.journal import GENERATION_BYTES, JOURNAL, Journal, groups_in
-from meshlb.store.recent import RecentCache
 from meshlb.store.value_key import KEY_FILE, ValueKey
 from meshlb.wire.seal import Keyring
 from meshlb.wire.values import is_past

@@ -24,7 +24,8 @@ import socket
 from abc import ABC, abstractmethod
 from typing import Final, NamedTuple
 
-from meshlb.core.protocols.fields import MEMO_KEY_BYTES_MAX, find_response_end
+from meshlb.bounded import MEMO_KEY_BYTES_MAX
+from meshlb.core.protocols.fields import find_response_end
 from meshlb.core.protocols.framing import CHUNKED, CLOSE, LENGTH, NONE, BodyError, ChunkedReader
 from meshlb.core.protocols.response import SWITCHING_PROTOCOLS, ResponseHead, ResponseParser
 from meshlb.core.protocols.soap import Envelope

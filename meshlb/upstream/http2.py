@@ -28,7 +28,8 @@ from typing import Final
 
 import trio
 
-from meshlb.core.protocols.fields import RESPONSE_HEAD_BYTES_MAX, Memo
+from meshlb.bounded import Memo
+from meshlb.core.protocols.fields import RESPONSE_HEAD_BYTES_MAX
 from meshlb.core.protocols.framing import BodyError, ChunkedReader
 from meshlb.core.protocols.hpack import Field, encode, list_size
 from meshlb.core.protocols.http2 import (

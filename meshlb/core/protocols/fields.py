@@ -1,9 +1,9 @@
 """Heads and their fields: where a head ends, and which of its lines matter to a proxy.
 
 Owns the grammar of field lines (RFC 9112 section 5, without obs-fold, bare CR or LF, or control
-characters), the split of a block into lines to forward and lines to interpret, the search for the
-end of a head, and the bounded `Memo` for parsed heads. The meaning of a field is up to `request`
-and `response`; the `Fault` that they pass in says which side is at fault.
+characters), the split of a block into lines to forward and lines to interpret, and the search for
+the end of a head. The meaning of a field is up to `request` and `response`; the `Fault` that they
+pass in says which side is at fault.
 
 A *block* is everything after the start line, from the LF of that line up to and including the empty
 line: an LF, `Host: a`, and two CRLF. Because of the LF in front, each line follows an LF.
@@ -19,52 +19,11 @@ at once, without waiting for more.
 
 import re
 from collections.abc import Callable, Iterable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
-from meshlb.bounded import cache_key
+from meshlb.bounded import Memo, cache_key
 from meshlb.errors import DownstreamError, LongResponseHeadError, MeshlbError, UpstreamError
 from meshlb.records import dataclass
-
-V = TypeVar("V")
-
-MEMO_KEY_BYTES_MAX: Final = 2 << 10
-"""The longest key that is remembered. Longer ones are rare, and take a lot of memory."""
-
-MEMO_ENTRIES_MAX: Final = 4096
-MEMO_BYTES_MAX: Final = 2 << 20
-"""The total size of the keys that a memo holds."""
-
-
-class Memo(dict[bytes, V], Generic[V]):
-    """A bounded dict with bytes as keys. Read it with `get`, and write it only with `keep`.
-
-    A full memo forgets everything. This costs one parse for each key that comes back, but a hit
-    needs no bookkeeping.
-    """
-
-    __slots__ = ("_bytes",)
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._bytes = 0
-
-    def forget(self) -> None:
-        """Forget everything."""
-        if self:
-            self.clear()
-            self._bytes = 0
-
-    def keep(self, key: bytes, value: V) -> None:
-        """Remember `value` for `key`, unless the key is too long."""
-        size_bytes = len(key)
-        if size_bytes > MEMO_KEY_BYTES_MAX:
-            return
-        if len(self) >= MEMO_ENTRIES_MAX or self._bytes + size_bytes > MEMO_BYTES_MAX:
-            self.clear()
-            self._bytes = 0
-        self[key] = value
-        self._bytes += size_bytes
-
 
 TOKEN_CHAR = rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]"
 SIGN = rb"[!#$%&'*+\-.^_`|~]"

@@ -9,7 +9,7 @@ connection, and can be remembered along with its head. nginx does not use the ta
 
 from typing import Final
 
-from meshlb.core.protocols.fields import Memo
+from meshlb.bounded import Memo
 
 Field = tuple[bytes, bytes]
 

@@ -22,17 +22,16 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
+from meshlb.bounded import MEMO_KEY_BYTES_MAX, Memo
 from meshlb.core.protocols.fields import (
     FIELDS_MAX,
     HEAD_BYTES_MAX,
-    MEMO_KEY_BYTES_MAX,
     OTHER_SIGNS,
     PROXY_FIELDS,
     SIGN,
     TOKEN_CHAR,
     FieldReader,
     Found,
-    Memo,
     by_name,
     client_fault,
     field_value,

@@ -26,12 +26,12 @@ from functools import lru_cache
 from operator import attrgetter
 from typing import Final
 
+from meshlb.bounded import Memo
 from meshlb.core.protocols.fields import (
     PROXY_FIELDS,
     RESPONSE_FIELDS_MAX,
     FieldReader,
     Found,
-    Memo,
     backend_fault,
     by_name,
     field_value,

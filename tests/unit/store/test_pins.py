@@ -9,6 +9,7 @@ from typing import Any
 import lmdb
 import pytest
 
+from meshlb.bounded import RecentCache
 from meshlb.core.pins.digest import record_hash
 from meshlb.core.pins.pin import GRACE_S_MAX, TOMBSTONE_FADES_S, Pin
 from meshlb.errors import StoreError
@@ -18,7 +19,6 @@ from meshlb.store import expiry as sweep
 from meshlb.store import pins as pins_module
 from meshlb.store.environment import Environment
 from meshlb.store.pins import HOT_PINS_MAX
-from meshlb.store.recent import RecentCache
 from meshlb.wire.messages import Rank
 from tests.fakes.pins import NOW, TTL_S, a_key, a_pin
 

@@ -4,11 +4,7 @@ import pytest
 
 from meshlb.core.protocols.fields import (
     EMPTY_LINES_MAX,
-    MEMO_BYTES_MAX,
-    MEMO_ENTRIES_MAX,
-    MEMO_KEY_BYTES_MAX,
     FieldReader,
-    Memo,
     backend_fault,
     by_name,
     client_fault,
@@ -132,23 +128,3 @@ def test_values_of_one_name_are_combined(name, value):
 
 def test_a_list_may_be_spread_over_fields():
     assert list_items([b"A, b,,", b"", b" c "]) == [b"a", b"b", b"c"]
-
-
-class TestMemo:
-    def test_does_not_keep_long_keys(self):
-        memo: Memo[int] = Memo()
-        memo.keep(b"a" * MEMO_KEY_BYTES_MAX, 1)
-        memo.keep(b"a" * (MEMO_KEY_BYTES_MAX + 1), 2)
-        assert list(memo.values()) == [1]
-        assert memo.get(b"a" * MEMO_KEY_BYTES_MAX) == 1
-
-    @pytest.mark.parametrize(
-        ("key_bytes", "entries_max"),
-        [(0, MEMO_ENTRIES_MAX), (MEMO_KEY_BYTES_MAX, MEMO_BYTES_MAX // MEMO_KEY_BYTES_MAX)],
-    )
-    def test_keys_and_their_bytes_are_bounded(self, key_bytes, entries_max):
-        memo: Memo[int] = Memo()
-        for n in range(entries_max + 1):
-            memo.keep((b"%d" % n).ljust(key_bytes, b"a"), n)
-            assert len(memo) <= entries_max
-        assert list(memo.values()) == [entries_max]

@@ -2,7 +2,8 @@
 
 import pytest
 
-from meshlb.core.protocols.fields import FIELDS_MAX, MEMO_KEY_BYTES_MAX
+from meshlb.bounded import MEMO_KEY_BYTES_MAX
+from meshlb.core.protocols.fields import FIELDS_MAX
 from meshlb.core.protocols.framing import LENGTH_DIGITS_MAX, BodyKind
 from meshlb.core.protocols.request import (
     RequestHead,
