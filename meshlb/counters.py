@@ -180,8 +180,8 @@ class WorkerCounters:
         """
         counters = cls()
         try:
-            _unpack(packed, counters)
-        except (ValueError, TypeError, AttributeError, LookupError) as error:
+            _unpack(packed, counters, skipped=())
+        except _MALFORMED as error:
             raise WorkerError(f"malformed counters: {error}") from error
         return counters
 
@@ -192,7 +192,7 @@ class WorkerCounters:
         Counters that it lacks, or has in another form, are 0.
         """
         counters = cls()
-        _unpack_known(packed, counters)
+        _unpack(packed, counters, skipped=_MALFORMED)
         return counters
 
 
@@ -293,31 +293,24 @@ def _pack(counters: Counters) -> dict[str, Any]:
     return packed
 
 
-def _unpack(packed: Any, counters: Counters) -> None:
-    for each in fields(counters):
-        value, ours = packed[each.name], getattr(counters, each.name)
-        match ours:
-            case int() | Counter() | list():
-                _unpack_numbers(value, counters, each.name)
-            case dict():
-                for name, inner in value.items():
-                    _unpack(inner, ours.setdefault(str(name), NAMED[each.name]()))
-            case _:
-                _unpack(value, ours)
+_MALFORMED: Final = (ValueError, TypeError, AttributeError, LookupError)
+"""The errors that a counter raises if it is missing, or packed in another form."""
 
 
-def _unpack_known(packed: Any, counters: Counters) -> None:
+def _unpack(packed: Any, counters: Counters, *, skipped: tuple[type[Exception], ...]) -> None:
+    """Fill `counters` from `packed`; skip each counter that raises one of the `skipped` errors."""
     for each in fields(counters):
-        with suppress(ValueError, TypeError, AttributeError, LookupError):
+        with suppress(*skipped):
             value, ours = packed[each.name], getattr(counters, each.name)
             match ours:
                 case int() | Counter() | list():
                     _unpack_numbers(value, counters, each.name)
                 case dict():
                     for name, inner in value.items():
-                        _unpack_known(inner, ours.setdefault(str(name), NAMED[each.name]()))
+                        named = ours.setdefault(str(name), NAMED[each.name]())
+                        _unpack(inner, named, skipped=skipped)
                 case _:
-                    _unpack_known(value, ours)
+                    _unpack(value, ours, skipped=skipped)
 
 
 def _unpack_numbers(value: Any, counters: Counters, name: str) -> None:
