@@ -21,6 +21,7 @@ from typing import Final, TextIO
 import structlog
 
 from meshlb import journal
+from meshlb.log_throttle import LogThrottle
 from meshlb.terminal import legible, legible_lines
 
 LINES_MAX: Final = 4_096
@@ -222,13 +223,14 @@ class _AcceptFailures(logging.Handler):
     This covers the admin API, Redis clients, members and DNS; listeners log it themselves.
     """
 
-    _next_at = -WAITING_LOG_EVERY_S
+    def __init__(self) -> None:
+        super().__init__()
+        self._throttle = LogThrottle(WAITING_LOG_EVERY_S)
 
     def emit(self, record: logging.LogRecord) -> None:
         """Log the failure, unless one was logged within the last minute."""
-        if (now := time.monotonic()) < self._next_at:
+        if not self._throttle.due(time.monotonic()):
             return
-        self._next_at = now + WAITING_LOG_EVERY_S
         error = record.exc_info[1] if record.exc_info else None
         reason = getattr(error, "strerror", None) or record.getMessage()
         log.error("cannot accept new connections; logged at most once a minute", reason=reason)

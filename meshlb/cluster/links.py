@@ -34,6 +34,7 @@ from meshlb.cluster.secrets import ClusterKeys
 from meshlb.core.membership.members import MEMBERS_LIVE_MAX
 from meshlb.counters import MeshCounters
 from meshlb.errors import WireError
+from meshlb.log_throttle import LogThrottle
 from meshlb.model import Address, NodeName
 from meshlb.net.mutual_tls import MutualTls
 from meshlb.net.reactor import Reactor
@@ -559,7 +560,7 @@ class RefusalLog:
     def __init__(self, counters: MeshCounters) -> None:
         self._counters = counters
         self._told: dict[Address, Refusal] = {}
-        self._logged_at: dict[Refusal, float] = {}
+        self._throttle = LogThrottle(REFUSAL_LOG_EVERY_S)
 
     def refused_by(self, address: Address, reason: Refusal, detail: str = "") -> None:
         """Note that the member at `address` has refused this node."""
@@ -590,11 +591,8 @@ class RefusalLog:
     ) -> None:
         """Note that this node has refused a connection; `now` is in monotonic seconds."""
         self._counters.handshakes_refused[reason.value] += 1
-        if reason not in _MEANING:
+        if reason not in _MEANING or not self._throttle.due(now, reason):
             return
-        if now - self._logged_at.get(reason, -REFUSAL_LOG_EVERY_S) < REFUSAL_LOG_EVERY_S:
-            return
-        self._logged_at[reason] = now
         _log.warning(
             "refused a connection from another node; logged at most once a minute",
             source=str(source),

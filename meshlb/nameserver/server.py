@@ -7,7 +7,6 @@ the time of one batch. Must not know what the answers are.
 """
 
 import contextlib
-import math
 import socket
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable
@@ -16,6 +15,7 @@ from typing import Final
 import structlog
 import trio
 
+from meshlb.log_throttle import LogThrottle
 from meshlb.nameserver.limits import RateLimitAction, ResponseRateLimiter
 from meshlb.nameserver.messages import QUESTION_BYTES_MAX, DnsOutcome
 from meshlb.net.datagrams import receive, receive_destinations
@@ -80,7 +80,7 @@ class NameServer:
         self._limits = ResponseRateLimiter()
         self._turn = trio.Lock()
         self._connections: OrderedDict[int, trio.CancelScope] = OrderedDict()
-        self._logged_at: dict[DnsOutcome, float] = {}
+        self._throttle = LogThrottle(LOG_EVERY_S)
         self.outcomes: Counter[str] = Counter()
 
     async def run(self, sockets: Iterable[socket.socket]) -> None:
@@ -97,13 +97,10 @@ class NameServer:
 
     def _count(self, outcome: DnsOutcome, client: str) -> None:
         self.outcomes[outcome] += 1
-        if outcome in TROUBLES:
-            now = trio.current_time()
-            if now >= self._logged_at.get(outcome, -math.inf) + LOG_EVERY_S:
-                self._logged_at[outcome] = now
-                level, event = TROUBLES[outcome]
-                is_internal = outcome is DnsOutcome.FAILED
-                getattr(log, level)(event, client=client, exc_info=is_internal)
+        if outcome in TROUBLES and self._throttle.due(trio.current_time(), outcome):
+            level, event = TROUBLES[outcome]
+            is_internal = outcome is DnsOutcome.FAILED
+            getattr(log, level)(event, client=client, exc_info=is_internal)
 
     def _answer(
         self, wire: bytes, client: str, *, by_tcp: bool, is_too_much: bool = False

@@ -91,7 +91,6 @@ class ListenerContext:
         "keeps_logins",
         "listener_counters",
         "name",
-        "next_handshake_log_at",
         "nursery",
         "parking",
         "parser",
@@ -133,7 +132,6 @@ class ListenerContext:
         self.failure_log = FailureLog(name)
         self.table_ahead_s = table_ahead_s
         self.draining = self.allows_first_request = self.parking = self.keeps_logins = False
-        self.next_handshake_log_at = 0.0
         self.judged_at = -math.inf
         self._tunnels = tunnels
         self._access_logs = access_logs

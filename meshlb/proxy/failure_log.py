@@ -12,12 +12,12 @@ from typing import Any
 
 import structlog
 
-from meshlb.bounded import keep_newest
+from meshlb.log_throttle import LogThrottle
 
 LOG_EVERY_S = 60.0
 
-REASONS_MAX = 256
-"""The most reasons that are remembered; beyond that, the one logged longest ago is dropped."""
+HANDSHAKE_LOG_EVERY_S = 1.0
+"""The shortest interval between two lines about TLS handshakes, or about PROXY headers."""
 
 _NAMES = re.compile("`[^`]*`")
 """Matches the names that a reason quotes.
@@ -33,8 +33,18 @@ class FailureLog:
 
     def __init__(self, listener: str) -> None:
         self._listener = listener
-        self._told: dict[tuple[str, str], tuple[float, int]] = {}
-        """When each reason was last logged, and how often it has occurred since."""
+        self._reasons = LogThrottle(LOG_EVERY_S)
+        self._handshakes = LogThrottle(HANDSHAKE_LOG_EVERY_S)
+
+    def about_handshake(self, reason: str, *, now: float) -> None:
+        """Log why a TLS handshake failed, unless another one has failed just before."""
+        if self._handshakes.due(now, "TLS"):
+            log.info("TLS handshake failed", listener=self._listener, reason=reason)
+
+    def about_proxy_header(self, reason: str, *, now: float) -> None:
+        """Log why a PROXY header was refused, unless another one was refused just before."""
+        if self._handshakes.due(now, "PROXY"):
+            log.info("missing or invalid PROXY header", listener=self._listener, reason=reason)
 
     def about_client(
         self, client: str, reason: str, *, status: int, now: float, times: int = 1
@@ -86,11 +96,4 @@ class FailureLog:
 
     def _due(self, who: str, reason: str, now: float, more: int = 1) -> int:
         """Add `more` occurrences. Return those not logged yet, or 0 if it is too early to log."""
-        reason = _NAMES.sub("", reason)
-        told_at, times = self._told.get((who, reason), (-LOG_EVERY_S, 0))
-        times += more
-        if now - told_at < LOG_EVERY_S:
-            self._told[who, reason] = (told_at, times)
-            return 0
-        keep_newest(self._told, (who, reason), (now, 0), REASONS_MAX)
-        return times
+        return self._reasons.due(now, (who, _NAMES.sub("", reason)), more)

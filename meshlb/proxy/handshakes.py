@@ -16,8 +16,6 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final, Generic, TypeVar
 
-import structlog
-
 from meshlb.core.protocols.proxy_protocol import (
     AddressPair,
     ProxyHeader,
@@ -66,15 +64,11 @@ The client does not speak TLS, disconnects, is too slow, or is stalled while the
 handshakes; or both sides have no common parameters, or one rejects the other's certificate.
 """
 
-LOG_EVERY_S: Final = 1.0
-"""The shortest interval between two failures in a listener's log; all are counted."""
-
 PEEKED_BYTES: Final = 4 << 10
 """How many bytes are peeked at. A PROXY header without a certificate is shorter."""
 
 _HANDSHAKE_RECORD: Final = b"\x16"
 
-log = structlog.get_logger()
 
 Result = TypeVar("Result")
 
@@ -207,7 +201,7 @@ class ProxyHandshake(Handshake[AddressPair | None]):
 
     def _refuse(self, reason: str) -> None:
         self._context.listener_counters.proxy_headers_refused += 1
-        log.info("missing or invalid PROXY header", listener=self._context.name, reason=reason)
+        self._context.failure_log.about_proxy_header(reason, now=self._context.reactor.now)
         self.abort()
 
 
@@ -317,7 +311,9 @@ class TlsHandshake(Handshake[TlsChannel | DownstreamError]):
         if isinstance(error, ValueError) or was_broken_off(error):
             self.fail(BROKEN_OFF)
             return
-        log_failure(self._context, handshake_fault(error))
+        self._context.failure_log.about_handshake(
+            handshake_fault(error), now=self._context.reactor.now
+        )
         self.fail(REFUSED)
 
     def _agreed(self, channel: TlsChannel) -> None:
@@ -389,18 +385,10 @@ class SniHandshake(Handshake[ServerNameResult]):
             if self._hello.feed(piece):
                 self._finish(ServerNameResult(self._hello.name, bytes(self._hello.received)))
         except ClientHelloError as error:
-            log_failure(self._context, str(error))
+            self._context.failure_log.about_handshake(str(error), now=self._context.reactor.now)
             self.fail(PLAIN)
 
     def fail(self, reason: str) -> None:
         """Count the failure, and reset the connection; see `Handshake`."""
         self._context.listener_counters.handshakes_failed[reason] += 1
         self.abort()
-
-
-def log_failure(context: ListenerContext, reason: str) -> None:
-    """Log why a handshake failed, unless the listener has logged another failure just before."""
-    now = context.reactor.now
-    if now >= context.next_handshake_log_at:
-        context.next_handshake_log_at = now + LOG_EVERY_S
-        log.info("TLS handshake failed", listener=context.name, reason=reason)

@@ -29,6 +29,7 @@ from meshlb.core.protocols.fields import field_value
 from meshlb.core.protocols.file_response import FileMetadata, FileResponse, respond, segments_of
 from meshlb.core.protocols.paths import plain_path
 from meshlb.errors import UpstreamError
+from meshlb.log_throttle import LogThrottle
 from meshlb.model import Address, BackendName
 from meshlb.net.descriptors import left_to_requests
 from meshlb.net.sockets import send_all
@@ -108,7 +109,7 @@ class FileFolder:
         self._ending = (route.ending or "").encode()
         self._is_listed = route.listing
         self._pages = pages
-        self._next_log_at = 0.0
+        self._throttle = LogThrottle(LOG_EVERY_S)
 
     def answer(self, request: bytes) -> FileReply:
         """Return the reply to a request with a complete and valid head."""
@@ -271,9 +272,7 @@ class FileFolder:
 
     def _log_failure(self, segments: list[bytes], error: OSError) -> None:
         """Log why a file is not served, at a limited rate: clients choose how often they ask."""
-        now = time.monotonic()
-        if now >= self._next_log_at:
-            self._next_log_at = now + LOG_EVERY_S
+        if self._throttle.due(time.monotonic()):
             name = b"/".join(segments).decode(errors="replace")
             folder = str(self._path)
             log.warning(

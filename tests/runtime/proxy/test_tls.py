@@ -11,6 +11,7 @@ import trio
 
 from meshlb.net.reactor import RATION_EVENTS_MAX
 from meshlb.net.sockets import is_receive_queue_empty
+from meshlb.proxy import failure_log
 from meshlb.proxy import handshakes as tls_handshake
 from tests.runtime.proxy.messages import get, head, ok, post
 from tests.runtime.proxy.rig import Rig, eventually, scripted
@@ -226,14 +227,14 @@ async def test_garbage_ends_the_connection_and_is_counted(rig: Rig, site, said, 
     await rig.settled()
 
 
-async def test_a_flood_of_failures_is_counted_and_logged_once(rig: Rig, site, monkeypatch):
-    monkeypatch.setattr(tls_handshake, "LOG_EVERY_S", 60.0)
-    with structlog.testing.capture_logs() as lines:
-        for _ in range(5):
-            await (await rig.exchange(HELLO_HEADER + bytes(512))).gone()
-        await eventually(lambda: failures(rig) == {tls_handshake.REFUSED: 5})
-    assert [line["event"] for line in lines] == ["TLS handshake failed"]
-    assert failures(rig) == {tls_handshake.REFUSED: 5}
+async def test_a_flood_of_failures_is_counted_and_logged_once(tmp_path, site, monkeypatch):
+    monkeypatch.setattr(failure_log, "HANDSHAKE_LOG_EVERY_S", 60.0)
+    async with scripted(tmp_path, listener=site.listener) as rig:
+        with structlog.testing.capture_logs() as lines:
+            for _ in range(5):
+                await (await rig.exchange(HELLO_HEADER + bytes(512))).gone()
+            await eventually(lambda: failures(rig) == {tls_handshake.REFUSED: 5})
+        assert [line["event"] for line in lines] == ["TLS handshake failed"]
 
 
 @pytest.mark.parametrize("said", [b"\x16", HELLO_HEADER, HELLO_HEADER + bytes(100)])

@@ -2,7 +2,7 @@
 
 from structlog.testing import capture_logs
 
-from meshlb.proxy.failure_log import LOG_EVERY_S, REASONS_MAX, FailureLog
+from meshlb.proxy.failure_log import LOG_EVERY_S, FailureLog
 
 
 def test_a_reason_is_told_at_once_and_then_once_a_minute_with_how_often_it_came():
@@ -33,20 +33,18 @@ def test_other_reasons_and_other_backends_are_told_of_on_their_own():
     ]
 
 
-def test_what_is_remembered_is_bounded_and_the_oldest_makes_room():
-    failure_log = FailureLog("web")
-    with capture_logs() as logged:
-        for number in range(REASONS_MAX + 1):
-            failure_log.about_backend("s1", str(number), status=502, now=0)
-        failure_log.about_backend("s1", "1", status=502, now=1)
-        assert len(logged) == REASONS_MAX + 1
-        failure_log.about_backend("s1", "0", status=502, now=1)
-        assert len(logged) == REASONS_MAX + 2
-
-
 def test_the_same_fault_of_another_field_is_the_same_reason():
     failure_log = FailureLog("web")
     with capture_logs() as logged:
         for name in ("X-1", "X-2"):
             failure_log.about_backend("s1", f"`{name}` is folded", status=502, now=0)
     assert [line["reason"] for line in logged] == ["`X-1` is folded"]
+
+
+def test_bad_proxy_headers_neither_flood_the_log_nor_hide_a_failed_handshake():
+    failure_log = FailureLog("web")
+    with capture_logs() as logged:
+        for reason in "abc":
+            failure_log.about_proxy_header(reason, now=0)
+        failure_log.about_handshake("d", now=0)
+    assert [line["reason"] for line in logged] == ["a", "d"]
