@@ -1,8 +1,9 @@
-"""Ids and small values that every layer shares; it imports nothing of meshlb but errors."""
+"""Ids and small values that every layer shares."""
 
 import enum
 from typing import NewType, Self
 
+from meshlb.host_port import in_brackets
 from meshlb.records import dataclass
 
 NodeName = NewType("NodeName", str)
@@ -72,7 +73,7 @@ class Address:
 
     def __str__(self) -> str:
         """`host:port`, with brackets around a v6 host; the inverse of `parse`."""
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return f"{in_brackets(self.host)}:{self.port}"
 
 
 @dataclass(frozen=True, slots=True, order=True)

@@ -21,6 +21,7 @@ import click
 from meshlb import __version__
 from meshlb.admin import own_socket
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, NodeUnreachableError
+from meshlb.host_port import in_brackets
 from meshlb.terminal import legible, legible_answer
 
 TIMEOUT_S: Final = 10.0
@@ -126,7 +127,7 @@ class AdminClient:
         host, _, port = place.rpartition(":")
         here = "127.0.0.1" if self._socket_path else self._host
         if host in ("0.0.0.0", "[::]"):
-            host = f"[{here}]" if ":" in here else here
+            host = in_brackets(here)
         elif _is_loopback(host) and not _is_loopback(here):
             return None
         return None if port == "0" else self._at(f"http://{host}:{port}")

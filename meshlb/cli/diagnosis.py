@@ -23,6 +23,7 @@ from meshlb.cli import show
 from meshlb.cli.new_node import is_service
 from meshlb.config import Settings, advice
 from meshlb.config.certificate_dates import utc_now
+from meshlb.host_port import split_port
 from meshlb.model import Address
 from meshlb.net.sockets import describe
 
@@ -307,9 +308,9 @@ def members(settings: Settings, status: Mapping[str, Any]) -> Iterator[Finding]:
 
 def places_of(seed: object) -> list[Address]:
     """Resolve an item of `join` to its current addresses."""
-    host, _, port = str(seed).rpartition(":")
+    host, port = split_port(str(seed))
     try:
-        found = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
+        found = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
     except (OSError, ValueError):
         return []
     return list(dict.fromkeys(Address(*place[:2]) for _, _, _, _, place in found))

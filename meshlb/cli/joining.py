@@ -33,6 +33,7 @@ from meshlb.cli.new_node import (
 )
 from meshlb.cli.options import secret_argument
 from meshlb.cli.starter_config import listener_and_pool
+from meshlb.host_port import in_brackets
 from meshlb.model import CLUSTER_SECRET_BYTES
 
 if TYPE_CHECKING:
@@ -243,7 +244,7 @@ def join(folder: Path, address: str | None, token: str, *, witness: bool) -> Non
     content, changed = {}, (_with_own_lines(files), "environment")
     for name, (mode, data) in files.content.items():
         if name in changed:
-            text = adapt_own_file(data.decode(), _in_brackets(files.own), own, socket.gethostname())
+            text = adapt_own_file(data.decode(), in_brackets(files.own), own, socket.gethostname())
             data = text.encode()
         content[CONFIG if name == files.config else name] = mode, data
     with new_node(folder, content) as settings:
@@ -296,7 +297,7 @@ def _witness_files(
             " details"
         )
         raise NodeRefusedError(f"{told}. Nothing was written") from None
-    seeds = [*cluster.get("join", ()), f"{_in_brackets(files.own)}:{port}"]
+    seeds = [*cluster.get("join", ()), f"{in_brackets(files.own)}:{port}"]
     text = WITNESS.format(
         data_dir="/var/lib/meshlb" if folder == HOME else "data", bind=_toml(f"{own}:{port}")
     )
@@ -367,7 +368,7 @@ def _own(address: str | None, to: str | None = None) -> str:
         raise CommandUsageError(
             f"--address {host}: other machines cannot reach this one at that address"
         )
-    return _in_brackets(str(parsed))
+    return in_brackets(str(parsed))
 
 
 def own_address(to: str | None = None) -> str:
@@ -437,7 +438,3 @@ def _secret(path: Path) -> bytes:
     if os.path.exists(path):
         return path.read_bytes()
     return base64.b64encode(os.urandom(CLUSTER_SECRET_BYTES)) + b"\n"
-
-
-def _in_brackets(host: str) -> str:
-    return f"[{host}]" if ":" in host and not host.startswith("[") else host

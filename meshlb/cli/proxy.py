@@ -19,6 +19,7 @@ import click
 
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.starter_config import COOKIE_RULE, listener_and_pool
+from meshlb.host_port import in_brackets
 from meshlb.records import dataclass
 from meshlb.terminal import legible
 
@@ -86,7 +87,7 @@ class ListenAddress:
     port: int
 
     def __str__(self) -> str:
-        return f"{_in_brackets(self.host)}:{self.port}"
+        return f"{in_brackets(self.host)}:{self.port}"
 
     @property
     def url(self) -> str:
@@ -94,7 +95,7 @@ class ListenAddress:
         address = ipaddress.ip_address(self.host)
         here = address.is_loopback or address.is_unspecified
         port = "" if self.port == DEFAULT_PORTS["http"] else f":{self.port}"
-        return f"http://{'localhost' if here else _in_brackets(self.host)}{port}/"
+        return f"http://{'localhost' if here else in_brackets(self.host)}{port}/"
 
 
 @click.command()
@@ -223,7 +224,7 @@ def _tables(
         hosts = {each.host for each in origins}
         if not is_here and len(hosts) == 1:
             (host,) = hosts
-            listener.append(f'headers = {{ set_request = {{ Host = "{_in_brackets(host)}" }} }}')
+            listener.append(f'headers = {{ set_request = {{ Host = "{in_brackets(host)}" }} }}')
     addresses = [each.address for each in origins]
     return listener_and_pool(
         str(listen_at), addresses, cookie_rule=cookie_rule, listener_lines=listener, pool_lines=pool
@@ -257,7 +258,7 @@ def _read_server(typed: str) -> OriginServer:
     if host in THIS_MACHINE:
         host = "localhost"
     port = DEFAULT_PORTS[scheme] if port is None else port
-    address = _checked(typed, f"{_in_brackets(host)}:{port}")
+    address = _checked(typed, f"{in_brackets(host)}:{port}")
     return OriginServer(typed, scheme, address, host, port)
 
 
@@ -338,7 +339,3 @@ def _check_port(listen_at: ListenAddress) -> None:
     except OSError as error:
         reason = f"cannot listen on {listen_at}: {describe(error)}"
     raise NodeRefusedError(f"{reason}. Without --port the proxy takes a free one")
-
-
-def _in_brackets(host: str) -> str:
-    return f"[{host}]" if ":" in host else host

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Final
 
 from meshlb.config.value_kinds import HOST_PORT_OR_UNIX, ip_port
+from meshlb.host_port import split_port
 from meshlb.migration.notes import Notes
 from meshlb.migration.source import SourceLine
 from meshlb.model import Address, UnixAddress
@@ -69,12 +70,3 @@ def listener_addresses(text: str) -> list[Address]:
         return [ip_port().read(str(Address(host, port)), Path()) for port in range(first, last + 1)]
     except ValueError:
         return []
-
-
-def split_port(text: str) -> tuple[str, str]:
-    """Split `text` into the host, without brackets, and the port, which may be empty."""
-    match = re.fullmatch(r"\[([^\]]*)\](?::(.*))?", text, re.DOTALL)
-    if match is not None:
-        return match[1], match[2] or ""
-    host, colon, port = text.rpartition(":")
-    return (host, port) if colon else (text, "")

@@ -12,6 +12,8 @@ from typing import Any, Final
 import trio
 from trio_websocket import wrap_client_stream
 
+from meshlb.host_port import split_port
+
 CLOSE_S_MAX: Final = 1.0
 MESSAGE_BYTES_MAX: Final = 16 * 2**20
 """How long to wait for the other side's Close, and the largest message that is accepted."""
@@ -41,12 +43,11 @@ async def open_websocket(
         ExceptionGroup: holds a `trio.BrokenResourceError`, `trio.TooSlowError` or
             `trio_websocket.HandshakeError`, or whatever the block raises.
     """
-    reached, _, port = address.rpartition(":")
-    reached = reached.strip("[]")
+    reached, port = split_port(address)
     with trio.fail_after(timeout_s):
         stream: trio.abc.Stream = await trio.open_tcp_stream(reached, int(port))
     if tls is not None:
-        name = host.partition(":")[0] or reached
+        name = split_port(host)[0] or reached
         stream = trio.SSLStream(stream, tls, server_hostname=name, https_compatible=True)
     async with stream, trio.open_nursery() as nursery:
         if isinstance(stream, trio.SSLStream):

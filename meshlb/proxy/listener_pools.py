@@ -26,6 +26,7 @@ from meshlb.core.protocols import path_patterns
 from meshlb.core.protocols.error_pages import ErrorPages
 from meshlb.core.protocols.paths import plain_beginning, plain_path, plain_pattern
 from meshlb.core.protocols.tls import ServerNames
+from meshlb.host_port import in_brackets
 from meshlb.model import PoolName
 from meshlb.proxy.admission import connection_limit_of, rate_limit_of
 from meshlb.proxy.conditions import FieldConditions, RouteConditions, UnlessConditions
@@ -254,7 +255,7 @@ def _for_authorities(answers: Mapping[str, Sequence[ChallengeResponse]]) -> list
         Route(
             name=name + CHALLENGES_PATH.decode(),
             id=b"acme %b\n" % name.encode(),
-            host=(f"[{name}]" if ":" in name else name).encode(),
+            host=in_brackets(name).encode(),
             path=CHALLENGES_PATH,
             answers=tuple(known),
         )

@@ -31,6 +31,7 @@ from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.drill.clients import CONNECTION_ERRORS, ClientSession, RequestPacer, another
 from meshlb.drill.judgement import Outages, SessionRecord, may_clear
 from meshlb.errors import MeshlbError, first_of
+from meshlb.host_port import split_port
 from meshlb.net.websocket_client import answered
 from meshlb.records import dataclass
 from meshlb.terminal import legible
@@ -166,7 +167,7 @@ async def _get(
     headers, extensions = {"User-Agent": USER_AGENT, **session.fields}, {}
     if plan.host:
         headers["Host"] = plan.host
-        extensions["sni_hostname"] = plan.host.partition(":")[0]
+        extensions["sni_hostname"] = split_port(plan.host)[0]
     response = await http.get(url, headers=headers, extensions=extensions)
     if response.status_code in UNSERVED:
         raise UnservedError(f"status {response.status_code}")
