@@ -14,7 +14,7 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from meshlb.bounded import Memo
-from meshlb.core.protocols.fields import Found, list_items
+from meshlb.core.protocols.fields import Found, list_items, weights_of
 from meshlb.core.protocols.response import ResponseHead
 from meshlb.proxy.body_changes import BodyChange, ChangedBody
 
@@ -28,9 +28,6 @@ LEVEL: Final = 1
 STATUSES: Final = frozenset((200, 201, 203, 400, 401, 403, 404, 410, 422, 500, 502, 503))
 """Statuses whose responses have a whole body; a range (206) refers to the uncompressed one."""
 
-WEIGHTS_MAX: Final = 32
-"""The most codings of an `Accept-Encoding` that are considered; browsers send four."""
-
 GZIP_LIBRARY: Final = "isal.isal_zlib" if importlib.util.find_spec("isal") else "zlib"
 """The module for gzip. ISA-L, from the package `isal`, takes a third of zlib's time."""
 
@@ -43,8 +40,6 @@ _gains = re.compile(
 
 GAINS: Final[Memo[bool]] = Memo()
 """Caches whether a media type compresses well. The fast path reads it, too."""
-
-_weight = re.compile(rb"(?i)\s*([\w*-]+)\s*(?:;\s*q\s*=\s*([01](?:\.\d{0,3})?)\s*)?").fullmatch
 
 
 @cache
@@ -109,11 +104,7 @@ def chosen(accepted: bytes | None) -> bytes:
 
 
 def _choose(accepted: bytes) -> bytes:
-    weights: dict[bytes, float] = {}
-    for each in accepted.split(b",")[:WEIGHTS_MAX]:
-        match = _weight(each)
-        if match is not None:
-            weights[match[1].lower()] = float(match[2] or 1)
+    weights = weights_of(accepted)
     others = weights.get(b"*", 0.0)
     best = max(CODINGS, key=lambda name: weights.get(name, others))
     return best if weights.get(best, others) > 0 else b""

@@ -11,6 +11,7 @@ taken them, and a backend's bytes wait for the client's window, while the backen
 from typing import Final, Protocol
 
 from meshlb.core.affinity.router import Decision
+from meshlb.core.protocols.fields import filter_fields
 from meshlb.core.protocols.framing import CHUNKED, NONE
 from meshlb.core.protocols.hpack import Field, encode
 from meshlb.core.protocols.http2 import (
@@ -248,11 +249,7 @@ class Http2Stream(RequestStream, ClientConnection):
 
     def _passed_trailers(self) -> bytes:
         """Return the trailers that the backend may get, each with its CRLF."""
-        return b"".join(
-            line + b"\r\n"
-            for line in self._trailers.split(b"\r\n")[:-1]
-            if self.exchange.takes_trailer(line.partition(b":")[0])
-        )
+        return filter_fields(self._trailers, lambda name: not self.exchange.takes_trailer(name))
 
     def acknowledge(self, size_bytes: int) -> None:
         """Reopen the client's window by bytes that are no longer buffered here."""

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from http import HTTPStatus
 from typing import Final
 
+from meshlb.core.protocols.fields import weights_of
 from meshlb.records import dataclass
 
 MAINTENANCE: Final = "maintenance"
@@ -19,10 +20,6 @@ statuses."""
 HTML: Final = b"text/html"
 JSON: Final = b"application/json"
 TEXT: Final = b"text/plain"
-
-RANGES_MAX: Final = 32
-"""The maximum number of media types in `Accept` that are considered; browsers send fewer than
-ten."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +88,7 @@ def _accepted(pages: Sequence[ErrorPage], accept: bytes | None) -> ErrorPage:
     """Return the page that the client prefers, or the first one if it has no preference."""
     if accept is None or len(pages) == 1:
         return pages[0]
-    weights = _weights(accept)
+    weights = weights_of(accept)
 
     def weight(page: ErrorPage) -> tuple[float, int]:
         """Return the weight, and how exactly the type is named: scripts add `*/*` to theirs."""
@@ -100,19 +97,3 @@ def _accepted(pages: Sequence[ErrorPage], accept: bytes | None) -> ErrorPage:
         return next(((weights[key], -n) for n, key in enumerate(ranges) if key in weights), (0, 0))
 
     return max(pages, key=weight)  # the first one if several are equal
-
-
-def _weights(accept: bytes) -> dict[bytes, float]:
-    """Return the weights of the media types in `Accept` (RFC 9110 12.5.1)."""
-    weights = {}
-    for item in accept.split(b",", RANGES_MAX)[:RANGES_MAX]:
-        kind, *parameters = (part.strip(b" \t").lower() for part in item.split(b";"))
-        weight = 1.0
-        for name, _, value in (parameter.partition(b"=") for parameter in parameters):
-            if name == b"q":
-                try:
-                    weight = float(value)
-                except ValueError:
-                    weight = 0.0
-        weights[kind] = weight
-    return weights

@@ -234,10 +234,36 @@ def field_value(block: bytes, name: bytes) -> bytes | None:
     return b", ".join(values) if values else None
 
 
+def split_list(value: bytes) -> list[bytes]:
+    """Return the non-empty items of a comma-separated list (RFC 9110 5.6.1), as they are spelt."""
+    return [item for part in value.split(b",") if (item := part.strip(b" \t"))]
+
+
 def list_items(values: Iterable[bytes]) -> list[bytes]:
     """Return the non-empty items of a comma-separated list over several fields, in lower case."""
-    items = [item.strip(b" \t") for item in b",".join(values).lower().split(b",")]
-    return [item for item in items if item]
+    return split_list(b",".join(values).lower())
+
+
+WEIGHTS_MAX: Final = 32
+"""The most items of a list with weights that are considered; browsers send fewer than ten."""
+
+_is_weight = re.compile(rb"[01](?:\.\d*)?|\.\d+").fullmatch
+
+
+def weights_of(value: bytes) -> dict[bytes, float]:
+    """Return the lower-case items of a list such as `Accept`, with their weights (RFC 9110 12.4.2).
+
+    An item whose weight is malformed is not accepted: it has the weight 0.
+    """
+    weights = {}
+    for item in value.lower().split(b",", WEIGHTS_MAX)[:WEIGHTS_MAX]:
+        name, *parameters = item.split(b";")
+        weight = b"1"
+        for key, _, stated in (parameter.partition(b"=") for parameter in parameters):
+            if key.strip() == b"q":
+                weight = stated.strip()
+        weights[name.strip()] = float(weight) if _is_weight(weight) else 0.0
+    return weights
 
 
 HEAD_BYTES_MAX: Final = 32 << 10

@@ -9,7 +9,7 @@ from email.utils import formatdate, parsedate_to_datetime
 from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
-from meshlb.core.protocols.fields import field_value
+from meshlb.core.protocols.fields import field_value, split_list
 from meshlb.records import dataclass
 
 WELL_KNOWN: Final = b".well-known"
@@ -157,7 +157,7 @@ def _may_go_on(block: bytes, facts: FileMetadata) -> bool:
     """Return whether the preconditions allow the request (RFC 9110 13.1.1 and 13.1.4)."""
     tags = field_value(block, b"if-match")
     if tags is not None:
-        return tags == b"*" or facts.tag in _items(tags)
+        return tags == b"*" or facts.tag in split_list(tags)
     until = _date(field_value(block, b"if-unmodified-since"))
     return until is None or facts.changed_s <= until
 
@@ -167,13 +167,9 @@ def _is_known(block: bytes, facts: FileMetadata) -> bool:
     tags = field_value(block, b"if-none-match")
     if tags is not None:
         # A proxy that compresses turns the tag into a weak one.
-        return tags == b"*" or facts.tag in [tag.removeprefix(b"W/") for tag in _items(tags)]
+        return tags == b"*" or facts.tag in [tag.removeprefix(b"W/") for tag in split_list(tags)]
     since = _date(field_value(block, b"if-modified-since"))
     return since is not None and facts.changed_s <= since
-
-
-def _items(tags: bytes) -> list[bytes]:
-    return [tag.strip(b" \t") for tag in tags.split(b",")]
 
 
 def _date(value: bytes | None) -> float | None:

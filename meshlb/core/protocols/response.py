@@ -408,7 +408,7 @@ def _guard_line(lines: bytes) -> bytes:
         field_value(block, b"expires") or field_value(block, b"last-modified")
     ):
         return b""
-    words = {word.strip().partition(b"=")[0] for word in (said or b"").lower().split(b",")}
+    words = {word.partition(b"=")[0] for word in list_items((said or b"",))}
     return b"" if words & _NOT_SHARED else b'Cache-Control: no-cache="Set-Cookie"\r\n'
 
 

@@ -12,7 +12,7 @@ import enum
 import re
 from typing import Final
 
-from meshlb.core.protocols.fields import list_items
+from meshlb.core.protocols.fields import list_items, split_list
 
 WEBSOCKET: Final = b"websocket"
 
@@ -37,7 +37,7 @@ def requested_upgrade(values: list[bytes], *, options: list[bytes]) -> tuple[byt
     Returns:
         The protocols and an empty string, or no protocols and the reason.
     """
-    asked = [item.strip(b" \t") for item in b",".join(values).split(b",") if item.strip(b" \t")]
+    asked = split_list(b",".join(values))
     protocols = [protocol for protocol in asked if not _is_more_http(protocol.lower())]
     if not protocols:
         return b"", _MORE_HTTP if asked else ""

@@ -4,6 +4,7 @@ import pytest
 
 from meshlb.core.protocols.fields import (
     EMPTY_LINES_MAX,
+    WEIGHTS_MAX,
     FieldReader,
     backend_fault,
     by_name,
@@ -11,6 +12,7 @@ from meshlb.core.protocols.fields import (
     field_value,
     find_head_end,
     list_items,
+    weights_of,
     without_fields,
 )
 from meshlb.errors import DownstreamError, UpstreamError
@@ -128,3 +130,9 @@ def test_values_of_one_name_are_combined(name, value):
 
 def test_a_list_may_be_spread_over_fields():
     assert list_items([b"A, b,,", b"", b" c "]) == [b"a", b"b", b"c"]
+
+
+def test_a_malformed_weight_is_zero_and_items_beyond_the_limit_are_ignored():
+    stated = b"A, b;v=1 ; Q=0.5,c;q=.2,d;q=nan,e;q=9,f;q="
+    assert weights_of(stated) == {b"a": 1, b"b": 0.5, b"c": 0.2, b"d": 0, b"e": 0, b"f": 0}
+    assert weights_of(b"a," * WEIGHTS_MAX + b"b") == {b"a": 1}
