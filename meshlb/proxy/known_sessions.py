@@ -167,8 +167,8 @@ class Sessions:
     """The sessions that one listener knows; the fast path has a class of its own.
 
     Attributes:
-        known: the sessions by `Route.session`, which gets the result of `session_of`.
-        first_visits: by `Route.session` without cookies.
+        known: the sessions by `key_on`, which gets the result of `session_of`.
+        first_visits: by `key_on` without cookies.
         clients: by address, the header lines that describe a client to a backend, up to the host.
             They are empty for a trusted proxy, whose own description of its client is forwarded.
         followed: the number of requests that the fast path has sent for known sessions.
@@ -250,6 +250,13 @@ def session_of(request: RequestHead, app_cookies: Sequence[bytes]) -> bytes:
     return b";".join(decisive)
 
 
+def key_on(route: Route, cookies: bytes, client: bytes, method: bytes) -> bytes:
+    """Return the key under which a session on `route` is remembered; see `session_of`."""
+    if route.by_client:
+        return b"%b%b %b\n%b" % (route.id, method, client, cookies)
+    return route.id + cookies
+
+
 def known_session(
     sessions: Sessions,
     route: Route,
@@ -266,7 +273,7 @@ def known_session(
     cookies = session_of(request, sessions.app_cookies)
     if not cookies:
         return None
-    session = sessions.known.get(route.session(cookies, client, request.method))
+    session = sessions.known.get(key_on(route, cookies, client, request.method))
     if (
         session is None
         or now >= session.until
@@ -299,7 +306,7 @@ def remember(
         table_ahead_s: by how much table time is ahead of the reactor's clock.
     """
     cookies = session_of(request, sessions.app_cookies)
-    key, pool, terms = route.session(cookies, client, request.method), route.pool, None
+    key, pool, terms = key_on(route, cookies, client, request.method), route.pool, None
     rate_limit, limit_key = route.rate_limit, b""
     if (
         cookies
@@ -348,7 +355,7 @@ def remember_first_visit(
     For the arguments, see `remember`. A trusted proxy has no `lines`, and it says whether
     the cookie is `Secure`.
     """
-    key, pool = route.session(b"", client, request.method), route.pool
+    key, pool = key_on(route, b"", client, request.method), route.pool
     if not lines or pool is None or route.rate_limit is not None:
         return
     sessions.clients.keep(client, lines)

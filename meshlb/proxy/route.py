@@ -169,12 +169,6 @@ class Route:
         path = self.path if is_literal else self.path.rstrip(b"/")
         return self.host, path, self.is_exact, self.is_beginning, self.is_pattern
 
-    def session(self, cookies: bytes, client: bytes, method: bytes) -> bytes:
-        """Return the key of a session on this route that is known by its `cookies`."""
-        if self.by_client:
-            return b"%b%b %b\n%b" % (self.id, method, client, cookies)
-        return self.id + cookies
-
     def leads_to(self, pool: Pool | None) -> bool:
         """Return whether `pool` may answer requests for this route."""
         return pool is self.pool or (pool is not None and pool is self.files)

@@ -19,7 +19,7 @@ static struct {
 #define LENGTH_DIGITS 15
 /* The most cookies of a request that identify sessions: each pool of a host has one or two. */
 #define COOKIES_MAX 16
-/* What `proxy.routes.Route.session` puts in front of cookies: an id, a method and an address. */
+/* What `known_sessions.key_on` puts in front of cookies: an id, a method and an address. */
 #define ROUTE_KEY_BYTES_MAX 96
 /* The most fields that a route may remove from a head. */
 #define REMOVED_MAX 32

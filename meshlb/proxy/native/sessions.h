@@ -272,7 +272,7 @@ find_route(PyObject *hosts, Span host, Span path)
     return route;
 }
 
-/* Writes what `Route.session` puts in front of cookies, so that it ends where those of `request`
+/* Writes what `key_on` puts in front of cookies, so that it ends where those of `request`
  * begin; its beginning, or NULL: there is no room. */
 static char *
 write_route(const Request *request, Span id, Span client)
@@ -328,7 +328,7 @@ find_session(Sessions *sessions, PyObject *by_key, const Request *request, Span 
     while (route != NULL && route != Py_None && session == NULL && !PyErr_Occurred()) {
         if (GET(route, by_request, route) == Py_True)
             return NULL;
-        /* Does as `Route.session`. */
+        /* Does as `key_on`. */
         PyObject *id = GET(route, id, route);
         Span text = {PyBytes_AS_STRING(id), PyBytes_GET_SIZE(id)};
         int is_alone = GET(route, by_client, route) == Py_False;

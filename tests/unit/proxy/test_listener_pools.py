@@ -9,6 +9,7 @@ import pytest
 from meshlb.config.loader import parse
 from meshlb.core.issuance import ChallengeResponse
 from meshlb.core.protocols.request import RequestParser
+from meshlb.proxy.known_sessions import key_on
 from meshlb.proxy.listener_pools import ListenerPools
 from meshlb.proxy.route import Route
 from meshlb.proxy.routes import RouteTable
@@ -96,8 +97,11 @@ def test_routes_of_one_place_take_what_their_conditions_say(client, method, targ
 def test_a_session_on_a_conditional_place_is_that_of_a_client_and_method():
     routes = routes_of(CONDITIONS)
     found = {
-        routes.answering(ask("/", method=method), client=client, secure=True).session(
-            b"c", client, method.encode()
+        key_on(
+            routes.answering(ask("/", method=method), client=client, secure=True),
+            b"c",
+            client,
+            method.encode(),
         )
         for client in (b"10.0.0.1", b"10.0.0.2")
         for method in ("GET", "POST")
