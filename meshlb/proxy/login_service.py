@@ -32,7 +32,7 @@ from meshlb.proxy.headers import HeaderEdits
 from meshlb.proxy.logins import LoginDecision, LoginRequest, Proof
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connection import ResponseReceiver, Upstream
-from meshlb.upstream.outcome import FAILED, UNUSED, BackendVerdict, VisitOutcome, verdict_on
+from meshlb.upstream.outcome import FAILED, UNUSED, BackendVerdict, VisitOutcome
 from meshlb.upstream.pool import Pool
 from meshlb.upstream.reuse import release, take_idle
 
@@ -381,7 +381,7 @@ class AuthRequest(ResponseReceiver):
         assert self.response is not None
         self._upstream = None
         status, now = self.response.status, trio.current_time()
-        outcome = VisitOutcome(status, self._asked_at, now, now, verdict=verdict_on(status))
+        outcome = VisitOutcome(status, self._asked_at, now, now)
         release(upstream, outcome, reusable=reusable)
         self.over.set()
 

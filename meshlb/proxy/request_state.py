@@ -25,7 +25,7 @@ from meshlb.proxy.retries import Retries
 from meshlb.proxy.route import NOWHERE, Route, host_of
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connection import BegunResponse, ResponseReceiver, Upstream
-from meshlb.upstream.outcome import VisitOutcome, verdict_on
+from meshlb.upstream.outcome import VisitOutcome
 from meshlb.upstream.pool import Pool
 
 CLIENT_CLOSED_REQUEST: Final = 499
@@ -292,7 +292,6 @@ class RequestState:
             context.reactor.now,
             self.received_bytes,
             self.sent_bytes,
-            verdict_on(self.status),
         )
         context.requests.add(self.route.pool, backend or failed, outcome)
         if context.access_log is not None:

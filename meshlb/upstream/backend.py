@@ -44,9 +44,14 @@ If two addresses of a name have the same code, the second one is not used; this 
 a network of up to this many IPv4 addresses.
 """
 
+FAILURE_STATUS_MIN: Final = 500
+"""The lowest status that means that the backend cannot serve, apart from those in `ABLE`."""
+
+ABLE: Final = frozenset((501, 505))
+"""Statuses of a backend that works, but does not support the request: HAProxy's `observe layer7`
+draws the same line."""
 
 _NONE: Final = BackendVerdict.NONE
-_GOOD: Final = BackendVerdict.GOOD
 
 
 class DnsPresence(enum.Enum):
@@ -349,19 +354,24 @@ class Backend:
             whole.occupancy.change(1)
 
     def leave(self, outcome: VisitOutcome = UNUSED) -> None:
-        """End a visit that began with `enter`."""
+        """End a visit that began with `enter`, and judge the backend by its `outcome`."""
         whole = self.whole
         whole.connections -= 1
         if whole.occupancy is not None:
             whole.occupancy.change(-1)
         if whole.capacity is not None:
             whole.capacity.on_leave()
-        if outcome.verdict is not _NONE:
+        status = outcome.status
+        if status >= FAILURE_STATUS_MIN and status not in ABLE:
+            self.record(BackendVerdict.FAILED)
+        elif status:
+            self.failures = 0
+        elif outcome.verdict is not _NONE:
             self.record(outcome.verdict)
 
     def record(self, verdict: BackendVerdict) -> None:
         """Record how the backend has served; `leave` does this for visits that are over."""
-        if verdict is _GOOD:
+        if verdict is BackendVerdict.GOOD:
             self.failures = 0
             return
         self.failures += 1

@@ -1,18 +1,10 @@
 """The outcome of a visit to a backend, as passed to `backend.Backend.leave`.
 
-Owns what an outcome says about the backend itself, for passive health checks. Must not know what
-kind of visit it was, nor the consequences for a backend.
+Must not know what kind of visit it was, nor the consequences for a backend.
 """
 
 import enum
 from typing import Final, NamedTuple
-
-FAILURE_STATUS_MIN: Final = 500
-"""The lowest status that means that the backend cannot serve, apart from those in `ABLE`."""
-
-ABLE: Final = frozenset((501, 505))
-"""Statuses of a backend that works, but does not support the request: HAProxy's `observe layer7`
-draws the same line."""
 
 
 class BackendVerdict(enum.Enum):
@@ -43,6 +35,7 @@ class VisitOutcome(NamedTuple):
     down_bytes: int = 0
     """The size of the response body."""
     verdict: BackendVerdict = BackendVerdict.NONE
+    """What a visit without a status says about the backend; `leave` judges a status itself."""
 
 
 UNUSED: Final = VisitOutcome()
@@ -51,11 +44,3 @@ UNUSED: Final = VisitOutcome()
 FAILED: Final = VisitOutcome(verdict=BackendVerdict.FAILED)
 
 UNREACHED: Final = VisitOutcome(verdict=BackendVerdict.UNREACHED)
-
-_GOOD: Final = BackendVerdict.GOOD
-_FAILED: Final = BackendVerdict.FAILED
-
-
-def verdict_on(status: int) -> BackendVerdict:
-    """Return what the status of a complete response says about the backend that has sent it."""
-    return _GOOD if status < FAILURE_STATUS_MIN or status in ABLE else _FAILED

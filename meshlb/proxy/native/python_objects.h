@@ -13,7 +13,7 @@
     LIMIT(double, DIRECT_POLL_S, "net.direct_poll") \
     LIMIT(long, IDLE_CONNECTIONS_MAX, "upstream.reuse") \
     LIMIT(double, UNSTATED_IDLE_S, "upstream.reuse") \
-    LIMIT(long, FAILURE_STATUS_MIN, "upstream.outcome") \
+    LIMIT(long, FAILURE_STATUS_MIN, "upstream.backend") \
     LIMIT(double, IDLE_MARGIN_S, "core.protocols.response") \
     LIMIT(long, ENDED_MAX, "proxy.request_counts") \
     LIMIT(double, QUICK_S, "proxy.request_counts") \

@@ -8,9 +8,7 @@ from meshlb.upstream.outcome import (
     FAILED,
     UNREACHED,
     UNUSED,
-    BackendVerdict,
     VisitOutcome,
-    verdict_on,
 )
 
 
@@ -30,20 +28,23 @@ class Scene:
 
 
 def answered(status: int) -> VisitOutcome:
-    return VisitOutcome(status, verdict=verdict_on(status))
+    return VisitOutcome(status)
 
 
 @pytest.mark.parametrize(
-    ("verdict", "statuses"),
+    ("failures", "statuses"),
     [
-        (BackendVerdict.GOOD, (101, 200, 404, 499, 501, 505)),
-        (BackendVerdict.FAILED, (500, 502, 503, 504, 599)),
+        (0, (101, 200, 404, 499, 501, 505)),
+        (2, (500, 502, 503, 504, 599)),
     ],
 )
 def test_a_status_says_whether_a_backend_can_serve(
-    verdict: BackendVerdict, statuses: tuple[int, ...]
+    failures: int, statuses: tuple[int, ...]
 ) -> None:
-    assert {verdict_on(status) for status in statuses} == {verdict}
+    for status in statuses:
+        scene = Scene()
+        scene.visit(FAILED, answered(status))
+        assert scene.backend.failures == failures, f"after a failure, and then {status}"
 
 
 def test_failures_count_in_a_row_and_what_says_nothing_leaves_them_as_they_are() -> None:
