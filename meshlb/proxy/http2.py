@@ -25,7 +25,7 @@ from meshlb.core.protocols.http2 import (
 from meshlb.core.protocols.http2_frames import ErrorCode
 from meshlb.core.protocols.http2_session import Http2Session, SessionError
 from meshlb.core.protocols.proxy_protocol import AddressPair
-from meshlb.core.protocols.request import RequestHead
+from meshlb.core.protocols.request import RequestHead, RequestParser
 from meshlb.core.protocols.response import ResponseHead
 from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.proxy.begun_exchange import BegunExchange
@@ -119,7 +119,7 @@ class Http2Connection(ReactorStream):
         self._head_due_at = math.inf
         """The deadline for the rest of a head or frame; see `Http2Session.is_amid_head`."""
         self._departure = Departure()
-        self._heads: dict[int, tuple[list[Field], bool, bytes]] = {}
+        self._heads: dict[int, tuple[list[Field], bool, RequestParser, RequestHead]] = {}
         self._spare: list[Http2Stream] = []
         self._writers: list[Http2Stream] = []
         self._will_write = False
@@ -224,6 +224,7 @@ class Http2Connection(ReactorStream):
     def receive_frames(self, chunk: bytes) -> None:
         """Process received bytes that concern none of the requests on the fast path."""
         session = self.session
+        wasted = session.useless_frames, session.resets
         try:
             session.receive_data(chunk)
         except SessionError as error:
@@ -238,7 +239,8 @@ class Http2Connection(ReactorStream):
             self._begin_exchanges()
         if self.closed:
             return
-        if flood := self._allowance.flood_of(session, self._reactor.now):
+        has_wasted = wasted != (session.useless_frames, session.resets)
+        if has_wasted and (flood := self._allowance.flood_of(session, self._reactor.now)):
             self.context.listener_counters.floods += 1
             session.send_goaway(ErrorCode.ENHANCE_YOUR_CALM)
             self._end(f"a flood of {flood}")
@@ -336,25 +338,25 @@ class Http2Connection(ReactorStream):
 
     # Heads
 
-    def head_of(self, fields: list[Field], *, has_body: bool) -> bytes:
-        """Return the HTTP/1.1 head that is equivalent to `fields`.
+    def request_of(self, fields: list[Field], *, has_body: bool) -> RequestHead:
+        """Return the request for `fields`, which is parsed from the equivalent HTTP/1.1 head.
 
         A client that repeats a request sends the same block, for which the decoder returns the same
         list. The list's identity is therefore the key; it stays unique while the list is held here.
+        A reload replaces the parser, whose settings affect the result.
 
         Raises:
-            MalformedMessageError, DownstreamError: see `request_head`.
+            MalformedMessageError, DownstreamError: see `request_head` and `RequestParser.parse`.
         """
-        known = self._heads.get(id(fields))
-        if known is not None and known[1] is has_body:
-            return known[2]
-        if OPENS_WEBSOCKET in fields:
-            key = b64encode(os.urandom(16))
-            return request_head(fields, has_body=has_body, websocket_key=key)
-        head = request_head(fields, has_body=has_body, websocket_key=b"")
-        if len(head) <= MEMO_KEY_BYTES_MAX:
-            cache(self._heads, id(fields), (fields, has_body, head), HEADS_MAX)
-        return head
+        parser, known = self.context.http2_parser, self._heads.get(id(fields))
+        if known is not None and known[1] is has_body and known[2] is parser:
+            return known[3]
+        key = b64encode(os.urandom(16)) if OPENS_WEBSOCKET in fields else b""
+        head = request_head(fields, has_body=has_body, websocket_key=key)
+        request = parser.parse(head)
+        if not key and len(head) <= MEMO_KEY_BYTES_MAX:
+            cache(self._heads, id(fields), (fields, has_body, parser, request), HEADS_MAX)
+        return request
 
     def block_of(self, response: ResponseHead) -> bytes:
         """Return the HTTP/2 head of `response`, cached because responses repeat."""

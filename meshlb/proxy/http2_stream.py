@@ -54,8 +54,8 @@ class StreamOwner(Protocol):
     secure: bool
     session: Http2Session
 
-    def head_of(self, fields: list[Field], *, has_body: bool) -> bytes:
-        """Return the HTTP/1.1 head that is equivalent to `fields`."""
+    def request_of(self, fields: list[Field], *, has_body: bool) -> RequestHead:
+        """Return the request for the header list `fields`."""
 
     def block_of(self, response: ResponseHead) -> bytes:
         """Return the HTTP/2 head of `response`."""
@@ -160,7 +160,7 @@ class Http2Stream(RequestStream, ClientConnection):
         try:
             if fields is None:
                 raise DownstreamError(431, "HTTP/2: the header list is too long")
-            request = context.http2_parser.parse(connection.head_of(fields, has_body=not ended))
+            request = connection.request_of(fields, has_body=not ended)
             if ended and request.body.kind is not NONE:
                 raise MalformedMessageError(
                     "Content-Length announces a body, but the stream ended without one"

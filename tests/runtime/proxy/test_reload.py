@@ -10,6 +10,7 @@ from meshlb.config.loader import load
 from meshlb.errors import ConfigError
 from meshlb.model import Address, BackendState, PoolName
 from tests.descriptors import descriptors_left
+from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import get, ok, post
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.wire import Origin
@@ -358,3 +359,19 @@ async def test_new_addresses_call_nobody_down_where_descriptors_are_few(tmp_path
         with descriptors_left(left):
             await rig.plane.apply(settings)
             assert {rig.backend(name).state for name in names} == {BackendState.UP}
+
+
+async def test_a_request_that_an_http2_client_repeats_follows_the_new_settings(tmp_path):
+    # The first rule keeps the fast path out, which parses requests itself.
+    rules = BY_HEADER + '\n[[pool.app.sticky]]\nby = "cookie"\nname = "before"'
+    async with scripted(tmp_path, listener="http2 = true", sticky=rules) as rig:
+        client, backend, forwarded = await Http2Client.at(rig), None, []
+        for number in range(4):
+            if number == 3:
+                await Scene(rig, tmp_path).change(('"before"', '"after"'))
+            stream = await client.ask("GET", "/", ("cookie", "after=1"))
+            backend = backend or await rig.accept()
+            forwarded.append(b"after=1" in (await backend.message()).raw)
+            await backend.say(ok())
+            await client.answer(stream)
+        assert forwarded == [True, True, True, False], "this node's own cookie is not forwarded"
