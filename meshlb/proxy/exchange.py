@@ -40,6 +40,7 @@ from meshlb.proxy.begun_exchange import BegunExchange
 from meshlb.proxy.body_changes import ChangedBody
 from meshlb.proxy.client_connection import ClientConnection
 from meshlb.proxy.context import ListenerContext
+from meshlb.proxy.kept_connection import KeptConnection
 from meshlb.proxy.known_sessions import known_session
 from meshlb.proxy.logins import LoginDecision, RouteLogin
 from meshlb.proxy.own_answers import answer, answer_by_route
@@ -70,6 +71,7 @@ class Exchange(ResponseReceiver):
 
     Attributes:
         takes_chunks: the client speaks HTTP/1.1.
+        kept: the backend connection that waits for this client's next request, if there is one.
         upstream: the connection that has the request, in the phases 6 and 7.
     """
 
@@ -81,11 +83,11 @@ class Exchange(ResponseReceiver):
         "_context",
         "_follows",
         "_forwarded_at",
-        "_kept",
         "_owes_continue",
         "_scope",
         "_sent_head",
         "_sent_request",
+        "kept",
         "state",
         "takes_chunks",
         "upstream",
@@ -110,7 +112,7 @@ class Exchange(ResponseReceiver):
         self._changed_body: ChangedBody | None = None
         self._forwarded_at = context.reactor.now
         # Kept for the next request.
-        self._kept: Upstream | None = None
+        self.kept: KeptConnection | None = None
         self._sent_head = b""
         self._sent_request: RequestHead | None = None
 
@@ -129,7 +131,7 @@ class Exchange(ResponseReceiver):
             return
         # A decision made under one configuration is not carried out under another.
         route, session = state.find_route(request), None
-        if context.sessions is not None and self._kept is None:
+        if context.sessions is not None and self.kept is None:
             session = known_session(context.sessions, route, request, self._client, now)
             if session is not None:
                 route = session.route
@@ -245,13 +247,13 @@ class Exchange(ResponseReceiver):
             answer_by_route(context, self._connection, self.state, request)
             return
         self._connector = pool.connector
-        now = context.table_now
-        if context.parking and (self._kept is not None or self.state.phase is IDLE):
-            if (decision := self.state.decide_as_before(pool, self._kept)) is None:
+        kept, now = self.kept, context.table_now
+        if context.parking and (kept is not None or self.state.phase is IDLE):
+            if kept is None or (decision := kept.decide_as_before(pool)) is None:
                 self._connection.close()  # The client sends it again, to the next process.
                 return
-        elif self._kept is not None and self.is_logged_in():
-            decision = pool.router.route_near(self._kept.backend.whole, request, client, now)
+        elif kept is not None and (endpoint := kept.login_endpoint) is not None:
+            decision = pool.router.route_near(endpoint.whole, request, client, now)
         else:
             decision = pool.router.route(request, client, now)
         self.state.note_decision(decision)
@@ -279,8 +281,8 @@ class Exchange(ResponseReceiver):
                 return
         elif not backend.endpoints or (backend := self._endpoint(decision, backend)) is not None:
             now = self._context.reactor.now
-            if self._kept is not None:
-                kept, self._kept = self._kept, None
+            if self.kept is not None:
+                kept, self.kept = self.kept.upstream, None
                 upstream = take_kept(kept, backend, now, is_repeatable=request.is_repeatable)
             if upstream is None and not (
                 request.upgrade or backend.whole.announces or backend.is_full
@@ -298,9 +300,8 @@ class Exchange(ResponseReceiver):
 
     def _endpoint(self, decision: Decision[Backend], backend: Backend) -> Backend | None:
         """Return the address of `backend` to use, or None if the cluster has to agree on one."""
-        kept = self._kept
-        if kept is not None and self.is_logged_in() and kept.backend in backend.endpoints:
-            return kept.backend
+        if self.kept is not None and (endpoint := self.kept.login_endpoint) in backend.endpoints:
+            return endpoint
         return self._connector.endpoints.find_now(decision)
 
     def _connect_in_task(self, *, fresh: bool, waited_s: float = 0.0) -> None:
@@ -674,17 +675,16 @@ class Exchange(ResponseReceiver):
         if self.closed:
             upstream.close()
         else:
-            self._kept, self.state.kept_decision = upstream, self.state.decision
+            self.kept = KeptConnection(upstream, self.state.decision)
 
     def is_logged_in(self) -> bool:
         """Return whether the client's next request must use the connection that is kept for it."""
-        kept = self._kept
-        return kept is not None and kept.logs_in and not kept.closed
+        return self.kept is not None and self.kept.login_endpoint is not None
 
     def _drop_kept(self) -> None:
-        upstream, self._kept = self._kept, None
-        if upstream is not None:
-            upstream.close()
+        kept, self.kept = self.kept, None
+        if kept is not None:
+            kept.upstream.close()
 
     # In any phase: a task waits
 

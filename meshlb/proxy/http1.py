@@ -43,7 +43,7 @@ from meshlb.proxy.guards import Admission, Farewell, Guards, admission_of
 from meshlb.proxy.http2 import Http2Connection
 from meshlb.proxy.known_sessions import KnownSession
 from meshlb.proxy.leftover import PARTING_S, Leftover
-from meshlb.proxy.request_state import AWAITING_UPLOAD, DECIDING, RequestState
+from meshlb.proxy.request_state import AWAITING_UPLOAD, DECIDING
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connection import Upstream
 
@@ -740,20 +740,21 @@ class Http1Connection(ReactorStream, ClientConnection):
         return self.phase is HEAD and not (self.closed or self.backlog or self._ended)
 
     @property
-    def request_state(self) -> RequestState | None:
-        """The state of the current request, or of the last one."""
+    def last_exchange(self) -> Exchange | None:
+        """The exchange of the current request, or of the last one."""
         self._leave_fast_path()
-        return self.exchange.state if self._has_exchange and not self.closed else None
+        return self.exchange if self._has_exchange and not self.closed else None
 
     @property
     def login_backend(self) -> Backend | None:
         """The backend at which this connection has a login by NTLM or Negotiate, if any."""
         if self.closed or not self._has_exchange:
             return None
-        upstream, decision = self.exchange.upstream, self.exchange.state.kept_decision
+        upstream, kept = self.exchange.upstream, self.exchange.kept
         if upstream is not None and upstream.logs_in:
             return upstream.backend.whole
-        return decision.backend if decision is not None and self.exchange.is_logged_in() else None
+        endpoint = None if kept is None else kept.login_endpoint
+        return None if endpoint is None else endpoint.whole
 
     @property
     def begun(self) -> bytes:

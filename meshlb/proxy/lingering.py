@@ -14,12 +14,12 @@ from typing import Final, NamedTuple
 
 from meshlb.config.schema import ListenerSettings
 from meshlb.model import BackendName, PoolName, SessionKey
+from meshlb.proxy.exchange import Exchange
 from meshlb.proxy.guards import Admission, Guards
 from meshlb.proxy.http1 import Http1Connection
 from meshlb.proxy.http2 import Http2Connection
 from meshlb.proxy.listener import Frontend
 from meshlb.proxy.plane import DataPlane
-from meshlb.proxy.request_state import RequestState
 from meshlb.upstream.backend import Backend
 
 QUESTIONS_MAX: Final = 256
@@ -163,19 +163,20 @@ class LingeringPlane:
     def sessions(self) -> dict[SessionKey, float]:
         """Return the keys of the pins that are in use, with their idle lifetimes in seconds."""
         found = {each.key: each.terms.ttl_s for each in self._plane.tunnels if each.key is not None}
-        for state in filter(None, self._requests()):
-            decision = state.decision or state.kept_decision
+        for exchange in filter(None, self._exchanges()):
+            kept = exchange.kept
+            decision = exchange.state.decision or (None if kept is None else kept.decision)
             if decision is not None and decision.rule is not None and decision.key is not None:
                 found[decision.key] = decision.rule.ttl_s
         return found
 
-    def _requests(self) -> Iterator[RequestState | None]:
+    def _exchanges(self) -> Iterator[Exchange | None]:
         for frontend in self._plane.frontends:
             for client in frontend.clients:
                 if isinstance(client, Http1Connection):
-                    yield client.request_state
+                    yield client.last_exchange
                 elif isinstance(client, Http2Connection):
-                    yield from (stream.exchange.state for stream in client.streams)
+                    yield from (stream.exchange for stream in client.streams)
 
     # Logins by NTLM and Negotiate
 

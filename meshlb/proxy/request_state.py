@@ -85,7 +85,6 @@ class RequestState:
         phase: the current phase; only `enter` changes it.
         request: None before the first request, and if the head could not be parsed.
         decision: the choice of a backend; None: this node answers itself.
-        kept_decision: the one that has led to the backend connection which is kept for the client.
         known_variables: the result of `variables`, once it has been called.
         repetition: the data for sending the request again.
         asked_at, answered_at: when the request, and the head of its response, arrived.
@@ -99,7 +98,6 @@ class RequestState:
         "answered_at",
         "asked_at",
         "decision",
-        "kept_decision",
         "known_variables",
         "phase",
         "received_bytes",
@@ -119,7 +117,6 @@ class RequestState:
         self.phase = IDLE
         self.repetition = Retries()
         self.sent_bytes = self.status = 0
-        self.kept_decision: Decision[Backend] | None = None
         self.reset(None, context.reactor.now)
 
     def reset(self, request: RequestHead | None, asked_at: float) -> None:
@@ -177,13 +174,6 @@ class RequestState:
         pool = pool if route.leads_to(pool) else route.pool or pool
         assert pool is not None
         return pool
-
-    def decide_as_before(self, pool: Pool, kept: Upstream | None) -> Decision[Backend] | None:
-        """Decide without a stick table on the backend of `kept`; None if `pool` lacks that."""
-        if kept is None or pool.backends.get(kept.backend.whole.name) is not kept.backend.whole:
-            return None
-        before = self.kept_decision or Decision(None)
-        return Decision(kept.backend.whole, before.rule, before.key)
 
     def note_decision(self, decision: Decision[Backend]) -> None:
         """Count and keep the session router's decision."""

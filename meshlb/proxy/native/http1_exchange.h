@@ -44,7 +44,7 @@ receive_request(FastPath *self, int fd, PyObject *connection)
         PyBytes_GET_SIZE(GET(connection, _buffer, connection)) ||
         GET(connection, _ended, connection) != Py_False ||
         GET(stream, closed, connection) != Py_False ||
-        (exchange != NULL && GET(exchange, _kept, exchange) != Py_None))
+        (exchange != NULL && GET(exchange, kept, exchange) != Py_None))
         return 0;
     ssize_t size = receive_from(connection, self->in);
     if (is_early(size))

@@ -159,7 +159,7 @@ static PyObject *socket_class; /* The class of sockets without TLS. */
     SLOT(session, _window_bytes_max) SLOT(session, _spare_window_bytes) \
     SLOT(decoder, _table) SLOT(decoder, _table_bytes) SLOT(decoder, _room_bytes) \
     SLOT(decoder, _list_bytes_max) SLOT(decoder, _decoded) \
-    SLOT(visits, route) SLOT(visits, prepared) SLOT(visits, until) SLOT(exchange, _kept) \
+    SLOT(visits, route) SLOT(visits, prepared) SLOT(visits, until) SLOT(exchange, kept) \
     SLOT(upstream, idle_s_max) SLOT(upstream, reused) SLOT(upstream, connect_s) \
     SLOT(backend, idle) SLOT(backend, connections) SLOT(backend, occupancy) \
     SLOT(backend, takes_new) SLOT(backend, takes_pinned) SLOT(backend, whole) \
