@@ -56,6 +56,7 @@ from meshlb.proxy.request_state import (
     RequestPhase,
     RequestState,
 )
+from meshlb.proxy.retries import Retries
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connection import ResponseReceiver, Upstream
 from meshlb.upstream.outcome import FAILED, UNUSED, VisitOutcome
@@ -389,8 +390,9 @@ class Exchange(ResponseReceiver):
                 state.count_retry(upstream.backend)
                 self._connect_in_task(fresh=True)
                 return
-        if state.repetition.body:  # An earlier attempt has taken this part from the client.
-            upstream.send(b"".join(state.repetition.body))
+        if state.retries is not None and state.retries.body:
+            # An earlier attempt has taken this part from the client.
+            upstream.send(b"".join(state.retries.body))
         self._connection.read_body()
 
     def _write_head(self, upstream: Upstream, request: RequestHead) -> None:
@@ -446,7 +448,8 @@ class Exchange(ResponseReceiver):
         assert upstream is not None
         state.received_bytes += len(chunk)
         if upstream.may_refuse and not upstream.answering:
-            state.repetition.keep(chunk, state.received_bytes)
+            state.retries = state.retries or Retries()
+            state.retries.keep(chunk, state.received_bytes)
         return upstream.send(chunk)
 
     def resume_upload(self) -> None:
@@ -582,13 +585,12 @@ class Exchange(ResponseReceiver):
         state, answering, reused = self.state, upstream.answering, upstream.reused
         end_is_stated = upstream.states_end and self.takes_chunks
         self._detach_upstream()
-        repeats = (
-            not (answering or self.closed)
-            and state.request is not None
-            and state.repetition.may_follow(
+        repeats = False
+        if not (answering or self.closed) and state.request is not None:
+            state.retries = state.retries or Retries()
+            repeats = state.retries.may_follow(
                 error, state.request, state.received_bytes, unanswered=unanswered and reused
             )
-        )
         if answering:
             state.finish(upstream.backend)
         release(upstream, UNUSED if repeats else FAILED, reusable=False)

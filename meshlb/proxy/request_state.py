@@ -86,7 +86,7 @@ class RequestState:
         request: None before the first request, and if the head could not be parsed.
         decision: the choice of a backend; None: this node answers itself.
         known_variables: the result of `variables`, once it has been called.
-        repetition: the data for sending the request again.
+        retries: the data for sending the request again; None until there is some.
         asked_at, answered_at: when the request, and the head of its response, arrived.
         received_bytes, sent_bytes: the sizes of the request's body and the response's.
     """
@@ -101,8 +101,8 @@ class RequestState:
         "known_variables",
         "phase",
         "received_bytes",
-        "repetition",
         "request",
+        "retries",
         "route",
         "sent_bytes",
         "status",
@@ -115,7 +115,7 @@ class RequestState:
         self._secure = secure
         self.answered_at = context.reactor.now
         self.phase = IDLE
-        self.repetition = Retries()
+        self.retries: Retries | None = None
         self.sent_bytes = self.status = 0
         self.reset(None, context.reactor.now)
 
@@ -143,8 +143,7 @@ class RequestState:
         """Record that the response has begun, so that the request is not sent again."""
         self.status, self.answered_at = status, self._context.reactor.now
         self.sent_bytes = sent_bytes
-        if self.repetition.refusals or self.repetition.body:
-            self.repetition.end()
+        self.retries = None
 
     def answer_has_begun(self, begun: BegunResponse) -> None:
         """Do as `answer_begins`, for a response of which the fast path has sent the first part."""

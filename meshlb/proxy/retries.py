@@ -13,7 +13,7 @@ REPEATED_BYTES_MAX: Final = 64 << 10
 
 
 class Retries:
-    """The attempts for the current request of one client.
+    """The attempts for one request, from the first that may be repeated until a response begins.
 
     Attributes:
         body: the part of the body that has arrived, if it may be sent again.
@@ -50,8 +50,3 @@ class Retries:
             self.refusals += 1
             return self.refusals <= REFUSALS_MAX and received_bytes <= REPEATED_BYTES_MAX
         return unanswered and request.is_repeatable
-
-    def end(self) -> None:
-        """Forget the body, because the request will not be sent again."""
-        self.refusals = 0
-        self.body.clear()
