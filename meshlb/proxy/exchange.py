@@ -1,17 +1,19 @@
 """Serves one request after another, in phases that are named after what the request awaits.
 
-    phase             begins with         awaits
-    1. arrival        serve               nothing: finds the route, and applies its limits
-    2. login          _await_login        a password check, or a login service
-    3. file           _await_file         whether the route has a file for the request
-    4. pin            _await_pin          the cluster's decision on a new session
-    5. connection     _await_connection   a backend that accepts a connection
-    6. response       _await_response     the backend; a second attempt goes back to 5
-    7. upload         _await_upload       the rest of a body whose response is complete
+    phase          awaits                                       its own data
+    1. arrival     nothing: finds the route, applies its limits
+    2. login       a password check, or a login service         `LoginRequest`
+    3. file        whether the route has a file for the request
+    4. pin         the cluster's decision on a new session      the `Proposal` of its `Decision`
+    5. connection  a backend that accepts a connection          the task `_obtain`
+    6. response    the backend; a second attempt goes back to 5 `upstream`, `ChangedBody`, `Retries`
+    7. upload      the rest of a body whose response is complete
+    between requests                                            `KeptConnection`
 
-The class has one part for each phase, in this order, and a phase ends by calling the method that
-begins the next one. A request passes a phase at once if it has nothing to await there: one with a
-known cookie goes from 1 to 5, and waits only in 6. Only 2, 3 and a slow 5 cost a task.
+The class has one part for each phase, in this order. A request begins with `serve`, and a phase
+ends by calling the method that begins the next one, such as `_await_pin`. A request passes a phase
+at once if it has nothing to await there: one with a known cookie goes from 1 to 5, and waits only
+in 6. Only 2, 3 and a slow 5 cost a task. The data of a phase exists only while it is needed.
 
 An `Exchange` belongs to one client connection, which reuses it for each request. The connection
 owns the client's wire protocol; the exchange only uses the interface `ClientConnection`. The facts
@@ -82,8 +84,8 @@ class Exchange(ResponseReceiver):
         "_connection",
         "_connector",
         "_context",
-        "_follows",
         "_forwarded_at",
+        "_is_known_session",
         "_owes_continue",
         "_scope",
         "_sent_head",
@@ -104,7 +106,7 @@ class Exchange(ResponseReceiver):
         # Set in phase 1.
         self.method = b""
         self.takes_chunks = True
-        self._follows = False
+        self._is_known_session = False
         # Set while a task waits.
         self._scope: trio.CancelScope | None = None
         # Used in the phases 6 and 7.
@@ -145,48 +147,16 @@ class Exchange(ResponseReceiver):
         if session is not None:
             context.counters.pins_hit += 1
             state.decision, self._connector = session.decision, session.connector
-            self._follows = True
+            self._is_known_session = True
             self._await_connection(session.decision, request)
             return
-        self._follows = False
+        self._is_known_session = False
         if route.login is not None:
             self._await_login(route.login, request)
         elif route.files is not None:
             self._await_file(request)
         else:
             self._await_pin(request)
-
-    def reject_head(self, error: DownstreamError) -> None:
-        """Do as `reject`, for a request whose head could not be parsed."""
-        self.method = b""
-        self.state.reset_unread()
-        self.reject(error)
-
-    def resume(self, request: RequestHead, begun: BegunExchange) -> None:
-        """Take over `request` in phase 6, because the fast path has sent it to a backend."""
-        state, session, upstream = self.state, begun.session, begun.upstream
-        state.reset(request, begun.asked_at)
-        state.received_bytes = begun.body_bytes
-        state.decision, state.route = session.decision, session.route
-        state.enter(AWAITING_RESPONSE)
-        self.method = request.method
-        self.takes_chunks, self._owes_continue = request.minor == 1, False
-        self._forwarded_at = begun.asked_at
-        self._connector = session.connector
-        self.learns = self._connector.learns or session.decision.cookie is not None
-        self.upstream = upstream
-        self._changed_body, self.wants_plain_body = None, not self.takes_chunks
-        # Once a response has begun, the client gets the rest of it unchanged, too.
-        if begun.response is None and state.route.changes_body:
-            self._change_body(request, upstream)
-        upstream.resume(self, begun_in=begun.batch)
-        if begun.response is not None:
-            state.answer_has_begun(begun.response)
-            upstream.resume_response(begun.response, wants_plain_body=self.wants_plain_body)
-            if begun.unsent and not self._connection.send(begun.unsent) and not self.closed:
-                upstream.pause()
-        elif begun.unsent and not upstream.send(begun.unsent):
-            self._connection.watch_reading(False)
 
     # 2. Awaiting the login
 
@@ -280,7 +250,9 @@ class Exchange(ResponseReceiver):
                 reason = decision.refusal or "no backend is available"
                 self._fail_unserved(UpstreamError(503, reason), request)
                 return
-        elif not backend.endpoints or (backend := self._endpoint(decision, backend)) is not None:
+        elif backend.endpoints:
+            backend = self._endpoint(decision, backend)
+        if backend is not None:  # Otherwise the cluster has yet to agree on one.
             now = self._context.reactor.now
             if self.kept is not None:
                 kept, self.kept = self.kept.upstream, None
@@ -374,7 +346,7 @@ class Exchange(ResponseReceiver):
             decision is not None and decision.cookie is not None
         )
         self._forwarded_at = context.reactor.now
-        if not self._follows and decision is not None:
+        if not self._is_known_session and decision is not None:
             context.remember(request, decision, upstream.backend, state.route, self._client)
         self._changed_body, self.wants_plain_body = None, not self.takes_chunks
         if state.route.changes_body:
@@ -403,9 +375,10 @@ class Exchange(ResponseReceiver):
         # If the route has changed the head, the next request needs a new one.
         self._sent_request = None if state.route.rewrites else request
         if request.is_noteworthy:
-            self._note_login(request, upstream)
+            self._note_unusual(request, upstream)
 
-    def _note_login(self, request: RequestHead, upstream: Upstream) -> None:
+    def _note_unusual(self, request: RequestHead, upstream: Upstream) -> None:
+        """Reserve `upstream` for a client that logs in on it; log an upgrade that is dropped."""
         if request.logs_in:
             upstream.log_in()
             self._sent_request = None  # The next request may use another connection.
@@ -425,6 +398,34 @@ class Exchange(ResponseReceiver):
         release(upstream, UNUSED, reusable=False)
         if not self.closed:
             self._connect_in_task(fresh=True, waited_s=waited_s)
+
+    def resume(self, request: RequestHead, begun: BegunExchange) -> None:
+        """Begin in this phase, because the fast path has sent `request` to a backend."""
+        state, session, upstream = self.state, begun.session, begun.upstream
+        state.reset(request, begun.asked_at)
+        state.received_bytes = begun.body_bytes
+        state.decision, state.route = session.decision, session.route
+        state.enter(AWAITING_RESPONSE)
+        self.method = request.method
+        self.takes_chunks, self._owes_continue = request.minor == 1, False
+        self._forwarded_at = begun.asked_at
+        self._connector = session.connector
+        self.learns = self._connector.learns or session.decision.cookie is not None
+        self.upstream = upstream
+        self._changed_body, self.wants_plain_body = None, not self.takes_chunks
+        # Once a response has begun, the client gets the rest of it unchanged, too.
+        if begun.response is None and state.route.changes_body:
+            self._change_body(request, upstream)
+        upstream.resume(self, begun_in=begun.batch)
+        if begun.response is not None:
+            state.answer_has_begun(begun.response)
+            upstream.resume_response(begun.response, wants_plain_body=self.wants_plain_body)
+            if begun.unsent and not self._connection.send(begun.unsent) and not self.closed:
+                upstream.pause()
+        elif begun.unsent and not upstream.send(begun.unsent):
+            self._connection.watch_reading(False)
+
+    # 6. Awaiting the response: the body of the request follows
 
     def takes_body(self, size_bytes: int) -> bool:
         """Return whether the body may grow by this much; if not, the request has been refused."""
@@ -547,6 +548,8 @@ class Exchange(ResponseReceiver):
             connection.write_trailers(trailers)
         release(upstream, outcome, reusable=reusable)
         connection.end_response()
+
+    # 6. Awaiting the response: it switches protocols
 
     def switch(self, upstream: Upstream, response: ResponseHead, rest: bytes) -> None:
         """Turn the connections into a tunnel, because the backend has accepted the upgrade."""
@@ -729,6 +732,12 @@ class Exchange(ResponseReceiver):
         self._context.listener_counters.malformed += 1
         self.state.log_failure(error)
         self._refuse_or_abort(error.status)
+
+    def reject_head(self, error: DownstreamError) -> None:
+        """Do as `reject`, for a request whose head could not be parsed."""
+        self.method = b""
+        self.state.reset_unread()
+        self.reject(error)
 
     def _refuse_by_limit(self, refusal: RefusalResponse) -> None:
         """Refuse a request that exceeds a limit of its route."""

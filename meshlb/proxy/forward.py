@@ -289,7 +289,7 @@ class ForwardExchange(Exchange):
         """Render the head for each request, because the routes may have changed."""
         self._sent_head = self._head_of(request, self._routes)
         if request.is_noteworthy:
-            self._note_login(request, upstream)
+            self._note_unusual(request, upstream)
 
     def _head_of(self, request: RequestHead, routes: ForwardRoutes) -> bytes:
         """Return the head for the next hop, which reveals neither the client nor its password."""
