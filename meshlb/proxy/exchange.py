@@ -45,7 +45,7 @@ from meshlb.proxy.context import ListenerContext
 from meshlb.proxy.kept_connection import KeptConnection
 from meshlb.proxy.known_sessions import known_session
 from meshlb.proxy.logins import LoginDecision, RouteLogin
-from meshlb.proxy.own_answers import answer, answer_by_route
+from meshlb.proxy.own_answers import answer, answer_by_route, answer_too_many
 from meshlb.proxy.request_state import (
     AWAITING_CONNECTION,
     AWAITING_FILE,
@@ -741,17 +741,11 @@ class Exchange(ResponseReceiver):
 
     def _refuse_by_limit(self, refusal: RefusalResponse) -> None:
         """Refuse a request that exceeds a limit of its route."""
-        context, route = self._context, self.state.route
-        context.note_refusal(refusal, route, self._client)
-        if refusal.why != TOO_MANY:
+        self._context.note_refusal(refusal, self.state.route, self._client)
+        if refusal.why == TOO_MANY:
+            answer_too_many(self._context, self._connection, self.state, refusal)
+        else:
             self._refuse_or_abort(refusal.status)
-            return
-        status, after_s = refusal.status, refusal.retry_after_s
-        said = answer(
-            context, self._connection, self.state, status, retry_after_s=after_s, goes_on=True
-        )
-        if said:
-            context.repeat_refusal(refusal, route, self.method, self._client, said)
 
     def _refuse_or_abort(self, status: int) -> None:
         """Drop the backend, and tell the client why unless the response has already begun."""

@@ -6,6 +6,7 @@ it. Its route renders it. Must not know backend connections: the `Exchange` drop
 
 from meshlb.core.protocols.error_pages import TEXT
 from meshlb.core.protocols.request import RequestHead
+from meshlb.proxy.admission import RefusalResponse
 from meshlb.proxy.client_connection import ClientConnection
 from meshlb.proxy.context import ListenerContext
 from meshlb.proxy.request_state import IDLE, RequestState
@@ -64,3 +65,16 @@ def answer_by_route(
     answer(
         context, connection, state, route.status, location=location, page=route.says, goes_on=True
     )
+
+
+def answer_too_many(
+    context: ListenerContext,
+    connection: ClientConnection,
+    state: RequestState,
+    refusal: RefusalResponse,
+) -> None:
+    """Refuse a request beyond a rate limit, and let the fast path repeat that response."""
+    status, after_s = refusal.status, refusal.retry_after_s
+    said = answer(context, connection, state, status, retry_after_s=after_s, goes_on=True)
+    if said and state.request is not None:
+        context.repeat_refusal(refusal, state.route, state.request.method, connection.client, said)
