@@ -40,7 +40,7 @@ def cache_key(keys: set[K], key: K, keys_max: int) -> None:
 
 
 def empty_if_over(table: dict[Any, Any] | set[Any], keys_max: int) -> None:
-    """Empty a cache that is over its limit. This is for keys that have to be stored together."""
+    """Empty a cache that exceeds its limit. This is for keys that have to be stored together."""
     if len(table) > keys_max:
         table.clear()
 

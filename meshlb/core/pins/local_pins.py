@@ -1,6 +1,6 @@
 """Local pins: pins that one process follows for a while, in place of the record in the table.
 
-Owns when a local pin ends, for the member and for its workers: when its time is over, or when the
+Owns when a local pin ends, for the member and for its workers: when it expires, or when the
 table has a higher epoch, because the cluster has moved the pin or an operator has removed it. Must
 not know why a local pin is made: `replica` decides that, and a worker learns it from its member.
 
