@@ -20,11 +20,12 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
+from tests.bench.counted_node import CALLS, Counts
 from tests.bench.http import many_routes
 from tests.bench.load import collect_cookies, cookie_of_new_client, h2load
 from tests.bench.proxies import meshlb, side_by_side
 from tests.peers.harness.backends import Backend
-from tests.peers.harness.child import REPOSITORY, wait_until
+from tests.peers.harness.child import REPOSITORY, Child, wait_until
 
 CONNECTIONS = 16
 WARM_UP = 1_600
@@ -46,12 +47,20 @@ def bench(
     ).values()
     ask = by_streams(node) if http2 else by_turns(node)
     ask(WARM_UP)
+    counts = counted_during(node, counted, lambda: ask(requests))
+    instructions = Counter({where: count for where, count in counts.items() if where[-1] != CALLS})
+    print_counts(instructions, requests, with_lines=lines)
+
+
+def counted_during(node: Child, file: Path, ask: Callable[[], object]) -> Counts:
+    """Return what `node`, a `counted_node` that writes to `file`, runs during `ask`."""
+    file.unlink(missing_ok=True)
     node.signal(signal.SIGUSR1)
     time.sleep(0.1)  # The node begins to count between two requests.
-    ask(requests)
+    ask()
     node.signal(signal.SIGUSR1)
-    wait_until(counted.exists, "the node has written what it counted")
-    print_counts(Counter(marshal.loads(counted.read_bytes())), requests, with_lines=lines)
+    wait_until(file.exists, "the node has written what it counted")
+    return Counter(marshal.loads(file.read_bytes()))
 
 
 def by_turns(node: Backend) -> Callable[[int], object]:
@@ -78,9 +87,7 @@ def by_streams(node: Backend) -> Callable[[int], object]:
     return lambda requests: h2load(node.port, cookie, "-c1", f"-m{CONNECTIONS}", f"-n{requests}")
 
 
-def print_counts(
-    counts: Counter[tuple[str, int, str, int]], requests: int, *, with_lines: bool
-) -> None:
+def print_counts(counts: Counts, requests: int, *, with_lines: bool) -> None:
     functions: Counter[tuple[str, int, str]] = Counter()
     for (file, first_line, name, _), count in counts.items():
         functions[file, first_line, name] += count

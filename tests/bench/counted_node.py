@@ -10,16 +10,28 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-counts: Counter[tuple[str, int, str, int]] = Counter()
+Counts = Counter[tuple[str, int, str, int]]
+"""Instructions by the file, first line and name of their function, and by their own line."""
+
+CALLS = -1
+"""Stands for the line in the entry that counts the calls of a function."""
+
+BELOW = os.environ.get("COUNTED_BELOW")
+"""If set, only the function of this name counts, with all that it calls."""
+
+counts: Counts = Counter()
 
 
 def count(frame: FrameType, event: str, argument: Any) -> Any:
     """What the interpreter calls when a function begins, and then for each instruction of it."""
+    is_called_from_below = frame.f_back is not None and frame.f_back.f_trace is not None
+    if event == "call" and not (BELOW in (None, frame.f_code.co_qualname) or is_called_from_below):
+        return None
     frame.f_trace_lines = False
     frame.f_trace_opcodes = True
-    if event == "opcode":
-        code = frame.f_code
-        counts[code.co_filename, code.co_firstlineno, code.co_qualname, frame.f_lineno or 0] += 1
+    if event in ("call", "opcode"):
+        code, line = frame.f_code, CALLS if event == "call" else frame.f_lineno or 0
+        counts[code.co_filename, code.co_firstlineno, code.co_qualname, line] += 1
     return count
 
 
@@ -31,6 +43,7 @@ def begin_or_end(*_: Any) -> None:
     file = Path(os.environ["COUNTED"])
     unfinished = file.with_suffix(".new")
     unfinished.write_bytes(marshal.dumps(dict(counts)))
+    counts.clear()
     unfinished.rename(file)
 
 

@@ -97,6 +97,10 @@ class Node(Child):
         """Have another interpreter run the node from its next start on."""
         self._argv[self._argv.index(PYTHON)] = python
 
+    def run_as(self, module: str) -> None:
+        """Run `module` in place of `meshlb` from the next start on."""
+        self._argv[self._argv.index("meshlb")] = module
+
     @property
     def door(self) -> Door:
         """Where clients reach the node."""
