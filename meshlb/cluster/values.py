@@ -54,6 +54,7 @@ from meshlb.core.consensus.value import (
     WAITS_SINCE_MS,
     Ballot,
     Change,
+    Resolve,
     Value,
     VersionedAnswer,
 )
@@ -178,6 +179,7 @@ class ReplicatedValues(Machine[Effect]):
     Attributes:
         machine: the agreement.
         clock: reads the monotonic clock of the loop.
+        clock_ms: reads the clock that all members share, in milliseconds since 1970.
         counters: the counters of commands.
         degraded: why the disk accepts no writes; None if it does.
         on_stored: called with each key whose record here has changed.
@@ -211,7 +213,7 @@ class ReplicatedValues(Machine[Effect]):
             may_divide: returns whether all members can read a key divided among several values.
         """
         self.machine, self._store, self.room = machine, store, room
-        self._streams, self._thread, self._wall_ms = streams, thread, wall_ms
+        self._streams, self._thread, self.clock_ms = streams, thread, wall_ms
         self.clock, self._lane = loop.now, loop.add(self)
         self._may_divide, self._removed_voters = may_divide, RemovedVoters()
         self.counters = ValuesCounters()
@@ -225,7 +227,7 @@ class ReplicatedValues(Machine[Effect]):
         self._untold = 0
         """The number of effects that wait for the next commit, and of the changed keys in them."""
         self._flushing_since: float | None = None
-        self._waiting: dict[int, _QueuedChange] = {}
+        self._waiting: dict[int, _Command] = {}
         self._listing: dict[int, Callable[[bytes | None], None]] = {}
         """Callers that wait until this member knows all keys of a range, by token."""
         self._token = 0
@@ -254,26 +256,22 @@ class ReplicatedValues(Machine[Effect]):
         take: Callable[[Any], None],
         *,
         since: Ballot | None = None,
+        resolve: Resolve | None = None,
         is_versioned: bool = False,
     ) -> None:
         """Read and change a value in one atomic step; see `SharedValues`.
 
         With `is_versioned` the answer is a `VersionedAnswer`.
         """
-        waiting = _QueuedChange(change, take, key, self)
+        self._token += 1
+        command = _Command(self._token, key, change, since, is_versioned, resolve, take, self)
         refusal = self._refusal(key)
         if refusal is not None:
-            waiting.end(refusal)
+            command.end(refusal)
             return
-        self._token += 1
         self._untaken[key] = self._token
-        self._waiting[self._token] = waiting
-        waits_since_ms = WAITS_SINCE_MS.get()
-        self.receive(ChangeAsked(self._token, key, waiting, since, is_versioned, waits_since_ms))
-
-    def clock_ms(self) -> int:
-        """Return the time of the clock that all members share, in milliseconds since 1970."""
-        return self._wall_ms()
+        self._waiting[self._token] = command
+        self.receive(command)
 
     def known(self, key: bytes) -> Value | None:
         """Return the value of `key` if it is certain now; None proves nothing."""
@@ -345,7 +343,7 @@ class ReplicatedValues(Machine[Effect]):
                 )
             self.machine.hurry()
             raise ValuesError("LOADING", "this node does not have all keys yet: try again")
-        return self._store.live_keys(after, limit, now_ms=self._wall_ms())
+        return self._store.live_keys(after, limit, now_ms=self.clock_ms())
 
     @property
     def _lacks_keys(self) -> bool:
@@ -395,10 +393,6 @@ class ReplicatedValues(Machine[Effect]):
             )
         return None
 
-    def has_room(self, more_bytes: int) -> bool:
-        """Return whether all values together may grow by `more_bytes`."""
-        return self._store.size_bytes + more_bytes <= self.room.total_bytes
-
     def give_up(self, name: NodeName) -> None:
         """Take away the vote of member `name`, which according to an operator will not return."""
         self._removed_voters.give_up(name)
@@ -442,7 +436,7 @@ class ReplicatedValues(Machine[Effect]):
 
     def tell_time(self) -> None:
         """Tell the agreement the present time, as it reads no clock itself."""
-        self.receive(WallClock(self._wall_ms(), self.clock()))
+        self.receive(WallClock(self.clock_ms(), self.clock()))
 
     def next_deadline(self) -> float:
         """Return when a round is due even without events; infinity for never."""
@@ -471,7 +465,7 @@ class ReplicatedValues(Machine[Effect]):
             return None
         if now >= self._tells_time_at:
             self._tells_time_at = now + WALL_CLOCK_S
-            self._events.append(WallClock(self._wall_ms(), self.clock()))
+            self._events.append(WallClock(self.clock_ms(), self.clock()))
         if self.degraded is not None:
             self._events = list(self._events_that_can_wait(self._events))
             self._untaken.clear()
@@ -657,22 +651,22 @@ def _warn_if_slow(took_s: float) -> None:
 _NOTHING_SEEN: Final = object()
 
 
-class _QueuedChange:
-    """A queued command: its change, limited by the room for values, and the receiver of its answer.
-
-    An exception in the change goes to the receiver.
-    """
+class _Command(ChangeAsked):
+    """The change of a client, with the limits that apply to it, and the receiver of its answer."""
 
     def __init__(
         self,
-        change: Change[Any],
-        take: Callable[[Any], None],
+        token: int,
         key: bytes,
+        change: Change[Any],
+        since: Ballot | None,
+        is_versioned: bool,
+        resolve: Resolve | None,
+        take: Callable[[Any], None],
         values: ReplicatedValues,
     ) -> None:
-        self._change, self._take, self._key_bytes = change, take, len(key)
-        self._is_own = key.startswith(OWN_KEYS)
-        self._values = values
+        super().__init__(token, key, change, since, is_versioned, WAITS_SINCE_MS.get())
+        self._resolve, self._take, self._values = resolve, take, values
         self._began_at = values.clock()
         self._stood_still_s = values.stood_still_s
         """For how long this process had been suspended by then, in total."""
@@ -681,26 +675,35 @@ class _QueuedChange:
         self._seen: Value | object | None = _NOTHING_SEEN
         self._made: tuple[Value | None, Any] = None, None
 
-    def __call__(self, present: Value | None) -> tuple[Value | None, Any]:
-        if present is not self._seen:  # Voters mostly have the value that was found here.
+    def outcome(self, stored: Value | None) -> tuple[Value | None, Any]:
+        """Resolve the value, change it, and check the limits; an error becomes the answer."""
+        if stored is not self._seen:  # Voters mostly have the value that was found here.
             try:
-                self._made = self._change(present)
+                resolve = self._resolve
+                present = stored if stored is None or resolve is None else resolve(stored)
+                self._made = self.change(present)
             except Exception as error:  # The exception must not reach the shared agreement.
-                return present, error
-            self._seen = present
-        after, answer = self._made
-        self._is_write = after is not present
-        if self._is_write and self._is_late():
+                return stored, error
+            self._seen = stored
+        after, _ = self._made
+        self._is_write = after is not stored
+        refusal = self._refusal(stored, after) if self._is_write else None
+        return self._made if refusal is None else (stored, refusal)
+
+    def _refusal(self, stored: Value | None, after: Value | None) -> ValuesError | None:
+        """Return why `after` may not be written: it comes too late, or there is no room."""
+        if self._is_late():
             about = "this node was too slow to start the command; nothing was changed"
-            return present, ValuesError("TRYAGAIN", about)
-        if self._is_write and after is not None and not self._is_own:
-            more_bytes = len(after.data) - (
-                -self._key_bytes if present is None else len(present.data)
-            )
-            refusal = self._refusal(len(after.data), more_bytes)
-            if refusal is not None:
-                return present, refusal
-        return after, answer
+            return ValuesError("TRYAGAIN", about)
+        if after is None or self.key.startswith(OWN_KEYS):
+            return None
+        room, value_bytes = self._values.room, len(after.data)
+        if value_bytes > room.value_bytes:
+            return ValuesError("ERR", f"a value may have at most {room.value_bytes:,} bytes")
+        more_bytes = value_bytes + (len(self.key) if stored is None else -len(stored.data))
+        if more_bytes > 0 and self._values.size_bytes + more_bytes > room.total_bytes:
+            return StoreFullError()
+        return None
 
     def _is_late(self) -> bool:
         """Return whether nobody waits any more: the command might undo later changes of others."""
@@ -709,14 +712,6 @@ class _QueuedChange:
         if values.now >= self._began_at + stood_still_s + CHANGE_TIMEOUT_S:
             return True
         return self._is_waited_for is not None and not self._is_waited_for()
-
-    def _refusal(self, value_bytes: int, more_bytes: int) -> ValuesError | None:
-        value_bytes_max = self._values.room.value_bytes
-        if value_bytes > value_bytes_max:
-            return ValuesError("ERR", f"a value may have at most {value_bytes_max:,} bytes")
-        if more_bytes > 0 and not self._values.has_room(more_bytes):
-            return StoreFullError()
-        return None
 
     def end(self, answer: Any) -> None:
         """Count the command, and pass on its answer or error."""

@@ -586,14 +586,12 @@ class Connection:
     def _ask_all(self) -> None:
         """Submit all requests of the pipeline that may run now."""
         while places := self._pipeline.begin():
-            changes = [place.plan.steps[0].change for place in places]
-            if several_keys in changes or len({place.key for place in places}) > 1:
+            step = places[0].plan.steps[0] if len(places) == 1 else _combined(places)
+            if step.change is several_keys:
                 self._leave_to_task(places)
                 self._catch_up_soon()
-            elif len(places) == 1:
-                self._ask(places, places[0].plan.steps[0])
             else:
-                self._ask(places, KeyEdit(places[0].key, CombinedChange(changes)))
+                self._ask(places, step)
 
     def _ask(self, places: Sequence[PendingReply], step: KeyEdit) -> None:
         assert self._client.keyspace is not None
@@ -758,3 +756,10 @@ async def _write_late(reply: Awaitable[Reply], dialect: ReplyDialect) -> bytes:
 
 async def _raise(error: Exception) -> NoReturn:
     raise error
+
+
+def _combined(places: Sequence[PendingReply]) -> KeyEdit:
+    """Return one step for several requests; its change is `several_keys` if it needs a task."""
+    key, changes = places[0].key, [place.plan.steps[0].change for place in places]
+    is_one_key = several_keys not in changes and all(place.key == key for place in places)
+    return KeyEdit(key, CombinedChange(changes) if is_one_key else several_keys)

@@ -29,6 +29,7 @@ from meshlb.core.consensus.value import (
     Ballot,
     Change,
     ChangedError,
+    Resolve,
     SharedValues,
     T,
     Value,
@@ -89,10 +90,12 @@ class _Claim(NamedTuple):
     after: Value | None
 
 
-class _Undecided(NamedTuple):
-    """Returned instead of an answer: nothing was done, because a commit is under way."""
+class _UndecidedError(MeshlbError):
+    """Nothing was done, because a commit is under way."""
 
-    commit: bytes
+    def __init__(self, commit: bytes) -> None:
+        super().__init__("a commit is under way")
+        self.commit = commit
 
 
 class _Waiting(NamedTuple):
@@ -104,7 +107,7 @@ class _Waiting(NamedTuple):
     asker: Callable[[], bool] | None
 
 
-_NO: Final = (ChangedError, _Undecided)
+_NO: Final = (ChangedError, _UndecidedError)
 """Answers which mean, as False does, that others change the key."""
 
 _Take: TypeAlias = Callable[[Any], None]
@@ -149,8 +152,10 @@ class Commits(ValueLayer[SharedValues]):
         take: Callable[[T | Exception], None],
         *,
         since: Ballot | None = None,
+        resolve: Resolve | None = None,
     ) -> None:
-        """See `SharedValues`."""
+        """See `SharedValues`; this layer is the one that resolves values."""
+        assert resolve is None
         waiting = _Waiting(change, take, since, ASKER.get())
         if key in self._waiting:
             self._waiting[key].append(waiting)
@@ -159,7 +164,7 @@ class Commits(ValueLayer[SharedValues]):
 
     def _ask(self, key: bytes, asked: _Waiting) -> None:
         def take(answer: Any) -> None:
-            if not isinstance(answer, _Undecided):
+            if not isinstance(answer, _UndecidedError):
                 asked.take(answer)
             elif key in self._waiting:
                 self._waiting[key].append(asked)
@@ -167,23 +172,21 @@ class Commits(ValueLayer[SharedValues]):
                 self._waiting[key] = deque([asked])
                 trio.lowlevel.spawn_system_task(self._wait, key, answer.commit)
 
-        self._values.change_soon(key, self._unclaimed(asked.change), take, since=asked.since)
+        self._values.change_soon(key, asked.change, take, since=asked.since, resolve=self._resolve)
 
-    def _unclaimed(self, change: Change[T]) -> Change[T | _Undecided]:
-        """Return `change`, applied to the value that a claim stands for."""
+    def _resolve(self, stored: Value) -> Value | None:
+        """Return the value that `stored` stands for if it is a claim, or else `stored` itself.
 
-        def change_unclaimed(present: Value | None) -> tuple[Value | None, T | _Undecided]:
-            if present is None or not present.data.startswith(_CLAIM_PREFIX):
-                return change(present)
-            claim = _unpacked(present)
-            verdict = self._verdicts.get(claim.commit)
-            if verdict is None:
-                return present, _Undecided(claim.commit)
-            return change(self._live(claim.after if verdict else claim.before))
-
-        return change_unclaimed
-
-    def _live(self, value: Value | None) -> Value | None:
+        Raises:
+            _UndecidedError: this node does not know the verdict on the claim.
+        """
+        if not stored.data.startswith(_CLAIM_PREFIX):
+            return stored
+        claim = _unpacked(stored)
+        verdict = self._verdicts.get(claim.commit)
+        if verdict is None:
+            raise _UndecidedError(claim.commit)
+        value = claim.after if verdict else claim.before
         return None if value is None or is_past(value.expires_at_ms, self.clock_ms()) else value
 
     async def _wait(self, key: bytes, commit: bytes) -> None:
@@ -318,17 +321,17 @@ class Commits(ValueLayer[SharedValues]):
             ValuesError: nothing was changed, or the outcome is unknown (the error says so).
         """
 
-        def claiming(change: Change[T]) -> Change[T | _Undecided]:
+        def claiming(change: Change[T]) -> Change[T]:
             def claim(present: Value | None) -> tuple[Value | None, T]:
                 after, answer = change(present)
                 return _packed(_Claim(commit, present, after)), answer
 
-            return self._unclaimed(claim)
+            return claim
 
         try:
             answers = await self._ask_all(
                 [
-                    partial(self._values.change_soon, key, claiming(each))
+                    partial(self._values.change_soon, key, claiming(each), resolve=self._resolve)
                     for key, each in changes.items()
                 ]
             )
@@ -396,7 +399,7 @@ class Commits(ValueLayer[SharedValues]):
             finally:
                 self._asked -= len(some)
             for answer in answers:
-                if isinstance(answer, Exception) and not isinstance(answer, ChangedError):
+                if isinstance(answer, Exception) and not isinstance(answer, _NO):
                     raise answer
             if any(answer is False or isinstance(answer, _NO) for answer in answers):
                 return None

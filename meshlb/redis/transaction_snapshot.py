@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final, NamedTuple, Self
 
 from meshlb.core.consensus.ballots import ZERO
-from meshlb.core.consensus.value import Ballot, Change, T, Value, VersionedAnswer
+from meshlb.core.consensus.value import Ballot, Change, Resolve, T, Value, VersionedAnswer
 from meshlb.errors import MeshlbError
 from meshlb.redis.multi_key_commit import Commits
 from meshlb.redis.pubsub.payloads import Publication
@@ -122,8 +122,10 @@ class TransactionSnapshot(ValueLayer[Commits]):
         take: Callable[[T | Exception], None],
         *,
         since: Ballot | None = None,
+        resolve: Resolve | None = None,
     ) -> None:
         """See `SharedValues`; if the key was not read yet, `take` is never called."""
+        assert resolve is None, "a snapshot holds resolved values"
         if key not in self.seen:
             self._later.append((key, change))
             return

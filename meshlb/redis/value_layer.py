@@ -12,7 +12,7 @@ class ValueLayer(SharedValues, Generic[Below]):
     """Base class of `Commits` and `TransactionSnapshot`."""
 
     def __init__(self, values: Below) -> None:
-        self._values = values
+        self._values, self.clock_ms = values, values.clock_ms
 
     @property
     def on_stored(self) -> Callable[[bytes], None]:
@@ -51,7 +51,3 @@ class ValueLayer(SharedValues, Generic[Below]):
     def is_lasting(self) -> bool:
         """See `SharedValues`."""
         return self._values.is_lasting
-
-    def clock_ms(self) -> int:
-        """See `SharedValues`."""
-        return self._values.clock_ms()

@@ -11,12 +11,18 @@ from meshlb.core.consensus.value import (
     Ballot,
     Change,
     ChangedError,
+    Resolve,
     SharedValues,
     T,
     Value,
     VersionedAnswer,
 )
 from meshlb.errors import MeshlbError
+
+
+def resolving(change: Change[T], resolve: Resolve | None) -> Change[T]:
+    """Return `change`, applied to the value that the stored one stands for."""
+    return change if resolve is None else lambda stored: change(stored and resolve(stored))
 
 
 class ValuesInMemory(SharedValues):
@@ -64,10 +70,11 @@ class ValuesInMemory(SharedValues):
         take: Callable[[T | Exception], None],
         *,
         since: Ballot | None = None,
+        resolve: Resolve | None = None,
     ) -> None:
         def answer() -> None:
             try:
-                take(self._do(key, change, since))
+                take(self._do(key, resolving(change, resolve), since))
             except MeshlbError as error:
                 take(error)
 

@@ -77,7 +77,7 @@ def apply(
             continue
         has_waited = expired is not None and 0 < asked.waits_since_ms < expired.expires_at_ms
         seen = expired if has_waited else present
-        after, asked.answer = asked.change(seen)
+        after, asked.answer = asked.outcome(seen)
         if after is not None and len(after.data) > VALUE_BYTES_MAX:
             asked.answer = ValuesError("ERR", f"a value may have at most {VALUE_BYTES_MAX} bytes")
         elif after is not seen:

@@ -27,7 +27,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field
 from typing import Any, ClassVar
 
-from meshlb.core.consensus.value import Ballot, Change
+from meshlb.core.consensus.value import Ballot, Change, Value
 from meshlb.errors import ValuesError
 from meshlb.model import NodeName
 from meshlb.records import dataclass
@@ -41,8 +41,7 @@ class ChangeAsked:
     """A client's request to apply `change`; its result carries the same `token`.
 
     A `change` that returns the very object that it was given is a read. It is given None for an
-    expired value. It must not raise: wrap a change that may, so that it returns the value that it
-    was given, and the error as the answer.
+    expired value.
 
     The agreement puts this very object into the queue of its key, and notes its progress in the
     fields from `deadline` on. So each one is passed only once.
@@ -71,6 +70,10 @@ class ChangeAsked:
     """The attempts in which the change was proposed, with the answer that belongs to each."""
     changes: int = -1
     """How many changes of the same attempt the answer reflects; -1 if unknown."""
+
+    def outcome(self, stored: Value | None) -> tuple[Value | None, Any]:
+        """Return the value that this request makes of `stored`, and its answer; must not raise."""
+        return self.change(stored)
 
 
 @dataclass(frozen=True, slots=True)

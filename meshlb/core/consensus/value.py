@@ -131,6 +131,9 @@ It may be called several times and only the last call is used, so it must have n
 change that returns the very object that it was given is a read.
 """
 
+Resolve = Callable[[Value], Value | None]
+"""Returns the value that a stored one stands for, or raises an error if that is not known yet."""
+
 
 ASKER: Final[ContextVar[Callable[[], bool] | None]] = ContextVar("asker", default=None)
 """Tells whether anybody is still waiting for the changes requested in this context.
@@ -152,10 +155,12 @@ class SharedValues(Protocol):
     """The values of the whole cluster, as commands see them.
 
     Attributes:
+        clock_ms: reads the clock that all members share, in milliseconds since 1970.
         on_stored: called with each key whose record at this member has changed.
         on_expired: called with each key whose value has expired, at one member of the cluster.
     """
 
+    clock_ms: Callable[[], int]
     on_stored: Callable[[bytes], None]
     on_expired: Callable[[bytes], None]
 
@@ -175,9 +180,6 @@ class SharedValues(Protocol):
     def is_lasting(self) -> bool:
         """Whether answers are final; otherwise a majority may have newer values later."""
 
-    def clock_ms(self) -> int:
-        """Return the time in milliseconds since 1970, by the clock that all members share."""
-
     def known(self, key: bytes) -> Value | None:
         """Return the value of `key` if it is certain now; None may also mean that it is not.
 
@@ -191,6 +193,7 @@ class SharedValues(Protocol):
         take: Callable[[T | Exception], None],
         *,
         since: Ballot | None = None,
+        resolve: Resolve | None = None,
     ) -> None:
         """Read and change a value in one step, with no other change of the key in between.
 
@@ -198,7 +201,7 @@ class SharedValues(Protocol):
         once, when the new value is on the disks of a majority, with the answer or with the
         exception that `change` raised; that may happen immediately. With `since`, it gets a
         `ChangedError` and nothing is done if the value has another version, even if the content is
-        the same again.
+        the same again. With `resolve`, the change gets what that makes of the stored value.
 
         A change does not start if nobody is waiting for it any longer (see `ASKER`), because others
         may have changed the key since.

@@ -6,12 +6,12 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from meshlb.core.consensus.value import VALUE_BYTES_MAX, Ballot, Change, T, Value
+from meshlb.core.consensus.value import VALUE_BYTES_MAX, Ballot, Change, Resolve, T, Value
 from meshlb.errors import NoMajorityError, ValuesError
 from meshlb.redis.changes import with_expiry
 from meshlb.redis.document import Document
 from meshlb.redis.resp import bulk
-from tests.fakes.values import ValuesInMemory
+from tests.fakes.values import ValuesInMemory, resolving
 from tests.runtime.cluster.kit import until
 from tests.runtime.redis.kit import Client, connected, request, serving
 
@@ -34,11 +34,13 @@ class SlowValues(ValuesInMemory):
         take: Callable[[T | Exception], None],
         *,
         since: Ballot | None = None,
+        resolve: Resolve | None = None,
     ) -> None:
         name = key[1:]
         if name in self.refuses:
             take(ValuesError("BUSY", "try again"))
         else:
+            change = resolving(change, resolve)
             self.asked.append((name, lambda: take(self._do(key, change, since))))
 
     async def answer(self, *names: bytes) -> None:

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 import trio
 
-from meshlb.core.consensus.value import Ballot, Change, T, Value
+from meshlb.core.consensus.value import Ballot, Change, Resolve, T, Value
 from meshlb.redis import multi_key_commit as commits
 from meshlb.redis.multi_key_commit import Commits
 from meshlb.redis.transaction_snapshot import TransactionSnapshot
@@ -26,6 +26,7 @@ class Counting(ValuesInMemory):
         take: Callable[[T | Exception], None],
         *,
         since: Ballot | None = None,
+        resolve: Resolve | None = None,
     ) -> None:
         self.open += 1
         self.most = max(self.most, self.open)
@@ -34,7 +35,7 @@ class Counting(ValuesInMemory):
             self.open -= 1
             take(answer)
 
-        super().change_soon(key, change, take_one, since=since)
+        super().change_soon(key, change, take_one, since=since, resolve=resolve)
 
 
 async def test_many_commits_leave_others_room(monkeypatch: pytest.MonkeyPatch) -> None:
