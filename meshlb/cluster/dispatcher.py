@@ -3,8 +3,8 @@
 `Dispatcher` stands between the pure `Membership` and the outside. It carries out the effects that
 `Membership` returns, sorts the messages of each frame by the part of the member that handles them,
 and tells the pins which peers are connected. Nothing here waits or reads a clock. The membership
-stores nothing, so the effects of an event are carried out at once; `meshlb.cluster.member_loop`
-runs its timers.
+stores nothing, so the effects of an event are carried out at once; `MembershipTimers` runs its
+timers in `meshlb.cluster.member_loop`.
 
 Must not know how pins are agreed on (`replicated_pins`), which of several overrides decides a
 backend's state (`backend_states`), nor the proxy.
@@ -26,7 +26,7 @@ from meshlb.cluster.joining import SyncedPeers, TableSync
 from meshlb.cluster.link import Link
 from meshlb.cluster.links import DialFailure, LinkRekeying, Links, RefusalLog
 from meshlb.cluster.member_changes import MemberChanges, why_minority
-from meshlb.cluster.member_loop import Lane, Machine, MemberLoop
+from meshlb.cluster.member_loop import Machine, MemberLoop
 from meshlb.cluster.replicated_pins import PINS_MESSAGES, PinsMessage, ReplicatedPins
 from meshlb.cluster.secrets import ClusterKeys
 from meshlb.cluster.seeds import JoinAttempts, Seeds
@@ -63,7 +63,42 @@ LAG_TOLD_S: Final = 0.01
 """Lag below this is the normal jitter of an event loop, and is not reported to the membership."""
 
 
-class Dispatcher(Machine[swim.Effect]):
+class MembershipTimers(Machine[swim.Effect]):
+    """The membership as a machine of the loop: only its timers get rounds."""
+
+    def __init__(
+        self,
+        membership: Membership,
+        loop: MemberLoop,
+        perform: Callable[[Sequence[swim.Effect]], None],
+    ) -> None:
+        """Join `loop`; `perform` carries out the effects of timers."""
+        self._membership, self._perform = membership, perform
+        self._lane = loop.add(self)
+        self.update()
+
+    def update(self) -> None:
+        """Look at the timers again, after the membership has handled an event."""
+        self._lane.wake_at(self.next_deadline())
+
+    def next_deadline(self) -> float:
+        """Return when the next timer of the membership is due; infinity for never."""
+        due = self._membership.next_deadline()
+        return math.inf if due is None else due
+
+    def decide(
+        self, now: float, late_s: float
+    ) -> tuple[Sequence[swim.Effect], Sequence[swim.Effect]] | None:
+        """Handle the timers that are due."""
+        return ((), self._membership.handle_timer(now)) if self.next_deadline() <= now else None
+
+    def tell(self, effects: Sequence[swim.Effect], now: float) -> Sequence[swim.Effect]:
+        """Carry out the effects of timers."""
+        self._perform(effects)
+        return ()
+
+
+class Dispatcher:
     """Connects the parts of a member. Implements `meshlb.cluster.links.LinkEvents`."""
 
     def __init__(
@@ -106,7 +141,7 @@ class Dispatcher(Machine[swim.Effect]):
         )
         self._synced_peers = SyncedPeers(pins)
         self._links: Links | None = None
-        self._lane: Lane[swim.Effect] | None = None
+        self._timers: MembershipTimers | None = None
         self._member_changes = MemberChanges(
             me.name,
             pins=pins,
@@ -136,30 +171,14 @@ class Dispatcher(Machine[swim.Effect]):
         assert self._links is not None
         return self._links
 
-    # Calls of the loop and the tasks, or of the simulator --------------------------------
+    # Calls of the tasks, or of the simulator ---------------------------------------------
 
     def begin(self, links: Links, loop: MemberLoop) -> None:
         """Take part from now on."""
-        self._links, self._lane = links, loop.add(self)
-        self._lane.wake_at(self.next_deadline())
+        self._links = links
+        self._timers = MembershipTimers(self._membership, loop, self._perform)
         self._pins.on_pulled = self._check_sync
         self._keys.begin(self._keys_changed)
-
-    def next_deadline(self) -> float:
-        """Return when the next timer of the membership is due; infinity for never."""
-        due = self._membership.next_deadline()
-        return math.inf if due is None else due
-
-    def decide(
-        self, now: float, late_s: float
-    ) -> tuple[Sequence[swim.Effect], Sequence[swim.Effect]] | None:
-        """Handle the timers of the membership that are due."""
-        return ((), self._membership.handle_timer(now)) if self.next_deadline() <= now else None
-
-    def tell(self, effects: Sequence[swim.Effect], now: float) -> Sequence[swim.Effect]:
-        """Carry out the effects of timers; the membership has no clients."""
-        self._perform(effects)
-        return ()
 
     def lagged(self, lag_s: float) -> None:
         """Note that this process was late by `lag_s`, which is no other member's fault."""
@@ -226,8 +245,8 @@ class Dispatcher(Machine[swim.Effect]):
         )
         if is_changed or self.value_peers.is_outdated:
             self.value_peers.view_changed()
-        if self._lane is not None:
-            self._lane.wake_at(self.next_deadline())
+        if self._timers is not None:
+            self._timers.update()
 
     def _send(self, peer: NodeName, messages: Iterable[Message]) -> None:
         if (link := self.links.to(peer)) is not None:

@@ -7,10 +7,11 @@ import math
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import permutations
 from random import Random
 
-from meshlb.cluster.member_loop import Machine
+from meshlb.cluster.dispatcher import MembershipTimers
 from meshlb.core.membership.events import (
     Contact,
     DatagramReceived,
@@ -61,8 +62,8 @@ class Record:
     """(when, who said so, of whom) for members that were running."""
 
 
-class Process(Machine[Effect]):
-    """One start of a member; the loop runs its timers, as it runs those of `Dispatcher`."""
+class Process:
+    """One start of a member."""
 
     def __init__(self, cluster: "Cluster", name: NodeName, machine: Membership) -> None:
         self._cluster, self._name, self.machine = cluster, name, machine
@@ -71,22 +72,11 @@ class Process(Machine[Effect]):
         self.loop = SimLoop(
             cluster.world, self._act, timer_lag_s=lambda: cluster.rng.random() * TIMER_LAG_S_MAX
         )
-        self.lane = self.loop.add(self)
+        self.timers = MembershipTimers(machine, self.loop, partial(cluster.act, name))
 
     def _act(self, call: Call) -> None:
         if self._cluster.is_running(self._name, self) and not self.is_paused:
             call()
-
-    def next_deadline(self) -> float:
-        due = self.machine.next_deadline()
-        return math.inf if due is None else due
-
-    def decide(self, now: float, late_s: float) -> tuple[list[Effect], list[Effect]] | None:
-        return ([], self.machine.handle_timer(now)) if self.next_deadline() <= now else None
-
-    def tell(self, effects: Sequence[Effect], now: float) -> Sequence[Effect]:
-        self._cluster.act(self._name, effects)
-        return ()
 
 
 class Cluster:
@@ -153,7 +143,7 @@ class Cluster:
         for effect in effects:
             self._perform(name, effect)
         if (process := self._processes.get(name)) is not None:
-            process.lane.wake_at(process.next_deadline())
+            process.timers.update()
 
     def is_running(self, name: NodeName, process: Process) -> bool:
         """Whether `process` is the present start of that member."""
