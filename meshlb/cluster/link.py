@@ -97,6 +97,8 @@ class Link(ABC):
         self._kinds = established.dialect.kinds
         self.dialled = dialled
         self.opened_at = now
+        self.is_open = True
+        """Whether the link is in use; once it has started to close, `enqueue` drops messages."""
         self.close_reason: CloseReason | None = None
         self._on_low = on_low
         self._on_unknown = on_unknown
@@ -106,11 +108,6 @@ class Link(ABC):
         self.outbox_bytes = 0
         """The size of all messages that are in no frame yet; at most `OUTBOX_BYTES_MAX`."""
         self._scope = trio.CancelScope()
-
-    @property
-    def is_open(self) -> bool:
-        """Whether the link is in use; once it has started to close, `enqueue` drops messages."""
-        return self.close_reason is None
 
     @property
     def is_low(self) -> bool:
@@ -133,7 +130,7 @@ class Link(ABC):
 
     def enqueue(self, encoded: bytes) -> None:
         """Queue an encoded message until `flush`, after all earlier ones."""
-        if self.close_reason is not None:
+        if not self.is_open:
             return
         if self.outbox_bytes + len(encoded) > OUTBOX_BYTES_MAX:
             self.close("outbox-full")
@@ -146,7 +143,7 @@ class Link(ABC):
         size_bytes = sum(map(len, encoded))
         if self.outbox_bytes + size_bytes > OUTBOX_BYTES_MAX:
             self.close("outbox-full")
-        if self.close_reason is None:
+        if self.is_open:
             self._outbox += encoded
             self.outbox_bytes += size_bytes
 
@@ -156,8 +153,8 @@ class Link(ABC):
 
     def close(self, reason: CloseReason) -> None:
         """Close the link; only the first reason is kept."""
-        if self.close_reason is None:
-            self.close_reason = reason
+        if self.is_open:
+            self.is_open, self.close_reason = False, reason
             self._outbox.clear()
             self.outbox_bytes = 0
             self._scope.cancel()

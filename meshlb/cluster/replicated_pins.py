@@ -21,8 +21,7 @@ Spec: protocol/spec/pins.md; protocol/spec/replication.md, R21 and "Copies".
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from itertools import groupby
-from typing import Final, cast, get_args
+from typing import Any, Final, get_args
 
 from meshlb.cluster.anti_entropy import RepairMessage, RepairSchedule
 from meshlb.cluster.interfaces import LocalTable, TableStore
@@ -244,12 +243,17 @@ class ReplicatedPins(Machine[Effect]):
     def receive_frame(self, peer: NodeName, messages: Iterable[PinsMessage]) -> None:
         """Handle a frame of `peer`; the effects are sent with the next round."""
         now = self._now()
-        for is_of_claims, run in groupby(messages, lambda each: type(each) in CLAIM_MESSAGES):
-            if is_of_claims:
-                self._pass_to_claims(peer, *cast("Iterable[PinMessage]", run), now=now)
-            else:
-                for message in run:
-                    self._receive_message(peer, message, now)
+        run: list[Any] = []  # Consecutive messages for the claim machine are passed together.
+        for message in messages:
+            if type(message) in CLAIM_MESSAGES:
+                run.append(message)
+                continue
+            if run:
+                self._pass_to_claims(peer, *run, now=now)
+                run.clear()
+            self._receive_message(peer, message, now)
+        if run:
+            self._pass_to_claims(peer, *run, now=now)
         self.wake()
 
     def _pass_to_claims(self, peer: NodeName, *messages: PinMessage, now: float) -> None:
@@ -258,7 +262,8 @@ class ReplicatedPins(Machine[Effect]):
     def _receive_message(self, peer: NodeName, message: PinsMessage, now: float) -> None:
         match message:
             case Delta():
-                self._record(peer, message, now)
+                for record in message.pins:
+                    self.history.note(record.key, record, teller=peer, now=now)
                 self._merge(peer, message, now)
                 self.replication.merged(peer, message)
             case DeltaAck():
@@ -308,10 +313,6 @@ class ReplicatedPins(Machine[Effect]):
         """Expire a pin that a member in sync has deleted; the sweep removes it."""
         self._store.put(key, with_lifetime(pin, expires_at=0.0, ends_at=pin.ends_at))
 
-    def _record(self, teller: NodeName, delta: Delta, now: float) -> None:
-        for record in delta.pins:
-            self.history.note(record.key, record, teller=teller, now=now)
-
     # Rounds -------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
@@ -335,9 +336,8 @@ class ReplicatedPins(Machine[Effect]):
             # Peers that seem silent may have answered while this node could not read. So claims get
             # more time, in which it reads their messages.
             self._grace_until = now + min(late_s, GRACE_S_MAX)
-        if late_s >= 0 and self._claims_due() <= now:  # Most rounds come before any deadline.
-            self._effects += self.claims.handle_timer(now)
-        self.replication.give_up_stalled(now)
+        if late_s >= 0:  # Most rounds come before any deadline.
+            self._handle_timers(now)
         self._was_replaying = self.replication.is_replaying
         if self._was_replaying:
             self._release(self.replication.replay(now), now)
@@ -345,6 +345,12 @@ class ReplicatedPins(Machine[Effect]):
             self._effects += self.claims.receive(PeerCaughtUp(peer), now)
         effects, self._effects = self._effects, []
         return (), effects
+
+    def _handle_timers(self, now: float) -> None:
+        if self._claims_due() <= now:
+            self._effects += self.claims.handle_timer(now)
+        self.replication.give_up_stalled(now)  # Digests cause a round every second.
+        self.healed_partitions.handle_timer(now)
 
     def commit(self) -> Commit:
         """Make everything written so far survive the process."""
@@ -364,14 +370,14 @@ class ReplicatedPins(Machine[Effect]):
             else:
                 done.append(effect)
         # The log goes first: a marker must not overtake the pins that were confirmed before it.
-        addressed = (send.peer for send in sends)
-        self.replication.flush(self._streams.peers(), table_now=now, addressed=addressed)
+        if self.replication.has_unsent:
+            addressed = (send.peer for send in sends)
+            self.replication.flush(self._streams.peers(), table_now=now, addressed=addressed)
         for send in sends:
             self._streams.send(send.peer, send.message)
-        self.healed_partitions.handle_timer(now)
         if self.repair.next_deadline() <= now:
             self.repair.handle_timer(now)
-        if self.serving.serve(table_now=now) or self._was_replaying:
+        if (self.serving.served and self.serving.serve(table_now=now)) or self._was_replaying:
             self.wake()
         self._streams.flush()
         return done

@@ -95,7 +95,8 @@ class Replication:
         self._acks = Acks()
         self._coalescing = Coalescing()
         self._flushed_seq = 0
-        self._gaps: set[NodeName] = set()
+        self.gaps: set[NodeName] = set()
+        """The peers with log entries that are missing here."""
         self._held_markers: dict[NodeName, ViewMarker] = {}
         self._pull: _Pull | None = self._left_over()
         self._pulls = 0
@@ -158,13 +159,13 @@ class Replication:
         self._counters.deltas_received += 1
         self._acks.owe(peer)
         if not self._positions.advance(peer, delta):
-            self._gaps.add(peer)
+            self.gaps.add(peer)
             if self._pull is not None:  # The pull may already have passed the missing keys.
                 self._pull.fills -= {peer}
 
     def hold_back(self, peer: NodeName, marker: ViewMarker) -> bool:
         """Return whether `marker` must wait until a gap is filled; the end of a pull returns it."""
-        if peer not in self._gaps:
+        if peer not in self.gaps:
             return False
         self._held_markers[peer] = marker
         return True
@@ -196,7 +197,7 @@ class Replication:
             self.away_since_ms = None
         self.pulled_from.add(pull.peer)
         self.has_pulled_synced |= pull.from_synced
-        self._gaps -= pull.fills
+        self.gaps -= pull.fills
         return [
             (name, self._held_markers.pop(name))
             for name in sorted(pull.fills)
@@ -304,11 +305,6 @@ class Replication:
     # Pulling -----------------------------------------------------------------------------
 
     @property
-    def gaps(self) -> frozenset[NodeName]:
-        """The peers with log entries that are missing here."""
-        return frozenset(self._gaps)
-
-    @property
     def pulling_from(self) -> NodeName | None:
         """The peer that is sending its table, or None."""
         return self._pull.peer if self._pull is not None else None
@@ -336,7 +332,7 @@ class Replication:
     def _begin(self, peer: NodeName, *, is_synced: bool, now: float) -> _Pull:
         assert self._pull is None
         self._pulls += 1
-        fills = self.gaps if is_synced else frozenset({peer})
+        fills = frozenset(self.gaps if is_synced else {peer})
         self._pull = _Pull(peer, self._pulls, is_synced, fills, now)
         self._counters.pulls_started += 1
         return self._pull
@@ -376,6 +372,11 @@ class Replication:
 
     # Sending -----------------------------------------------------------------------------
 
+    @property
+    def has_unsent(self) -> bool:
+        """Whether `flush` has something to do, now or at `next_deadline`."""
+        return self._log.last_seq > self._flushed_seq or bool(self.newly_placed or self._acks.owed)
+
     def flush(
         self, peers: Collection[NodeName], *, table_now: float, addressed: Iterable[NodeName] = ()
     ) -> None:
@@ -387,7 +388,7 @@ class Replication:
         has_news = self._log.last_seq > self._flushed_seq
         if self._coalescing.is_held_back(len(peers), table_now, has_news=has_news):
             self._send_log(dict.fromkeys((*addressed, *self.newly_placed)), table_now)
-        else:
+        elif has_news or self.newly_placed:
             self._send_log(peers, table_now)
             self._flushed_seq = self._log.last_seq
         for peer in self._acks.due(table_now):
@@ -412,28 +413,29 @@ class Acks:
     """Decides when to acknowledge which peers: at `due_at`, or infinity if there are none."""
 
     def __init__(self) -> None:
-        self._peers: dict[NodeName, None] = {}
+        self.owed: dict[NodeName, None] = {}
+        """The peers that wait for an acknowledgement."""
         self.due_at = math.inf
 
     def owe(self, peer: NodeName) -> None:
         """Note that log entries of `peer` were merged."""
-        self._peers[peer] = None
+        self.owed[peer] = None
 
     def drop(self, peer: NodeName) -> None:
         """Forget `peer`, as its stream has closed."""
-        self._peers.pop(peer, None)
-        if not self._peers:
+        self.owed.pop(peer, None)
+        if not self.owed:
             self.due_at = math.inf
 
     def due(self, now: float) -> list[NodeName]:
         """Return the peers to acknowledge now; called at the end of each round."""
-        if not self._peers:
+        if not self.owed:
             return []
         self.due_at = min(self.due_at, now + ACK_S)
         if now < self.due_at:
             return []
-        peers = list(self._peers)
-        self._peers.clear()
+        peers = list(self.owed)
+        self.owed.clear()
         self.due_at = math.inf
         return peers
 

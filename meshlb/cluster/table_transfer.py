@@ -98,17 +98,18 @@ class PullServer:
         self._streams = table.streams
         self._counters = table.counters
         self._stamps = stamps
-        self._served: dict[NodeName, ChunkSender | CopySender] = {}
+        self.served: dict[NodeName, ChunkSender | CopySender] = {}
+        """The peers that are being sent the table."""
 
     def closed(self, peer: NodeName) -> None:
         """Stop sending the table to `peer`, as its stream has closed."""
-        self._served.pop(peer, None)
+        self.served.pop(peer, None)
 
     def asked(self, peer: NodeName, request: PullRequest) -> None:
         """Start to send the table to `peer`; `serve` does so as far as its stream has room."""
-        if peer in self._served or len(self._served) < PULLS_SERVED_MAX:
+        if peer in self.served or len(self.served) < PULLS_SERVED_MAX:
             sender = CopySender if request.packed else ChunkSender
-            self._served[peer] = sender(self._store, request.request)
+            self.served[peer] = sender(self._store, request.request)
             self._counters.pulls_served += 1
 
     def serve(self, *, table_now: float) -> bool:
@@ -118,11 +119,11 @@ class PullServer:
             True if there is more to send at once.
         """
         has_more = False
-        for peer, sender in list(self._served.items()):
+        for peer, sender in list(self.served.items()):
             if self._streams.takes_more(peer):
                 part = sender.next_part(stamp_ms=self._stamps.last_ms, now=table_now)
                 self._streams.send(peer, part)
                 if part.last:
-                    del self._served[peer]
+                    del self.served[peer]
                 has_more |= not part.last
         return has_more

@@ -244,7 +244,7 @@ class ReplicatedValues(Machine[Effect]):
         self._alone_at = -math.inf
         """When there were last too few reachable voters."""
         self._tells_time_at = -math.inf
-        self._due_at: float | None = None
+        self._due_at = math.inf
         """The deadline of the agreement, which only a round changes."""
 
     # Interface for commands --------------------------------------------------------------
@@ -430,9 +430,13 @@ class ReplicatedValues(Machine[Effect]):
     # Rounds ------------------------------------------------------------------------------
 
     def receive(self, event: Event) -> None:
-        """Pass an event to the agreement with the next round, which is soon."""
+        """Pass an event to the agreement with the next round, which is soon.
+
+        The answers of the slower voters cause no round of their own, as nothing waits for them.
+        """
         self._events.append(event)
-        self._lane.wake()
+        if not (type(event) is PeerMessages and self.machine.are_late(event.messages)):
+            self._lane.wake()
 
     def tell_time(self) -> None:
         """Tell the agreement the present time, as it reads no clock itself."""
@@ -443,8 +447,7 @@ class ReplicatedValues(Machine[Effect]):
         if not self._is_running:
             return math.inf
         due = self._due_at if self.degraded is None else self._retry_at
-        due = self._tells_time_at if due is None else min(due, self._tells_time_at)
-        return max(due, self._goes_on_at)
+        return max(min(due, self._tells_time_at), self._goes_on_at)
 
     def _note_time(self, now: float) -> float:
         """Return `now`; if this process was suspended, extend all time limits accordingly."""
@@ -484,8 +487,8 @@ class ReplicatedValues(Machine[Effect]):
         if self.machine.is_alone:
             self._alone_at = now
         effects = self.machine.receive_all(events, now) if events else []
-        self._due_at = due = self.machine.next_deadline()
-        if due is not None and due <= now:
+        self._due_at = self.machine.next_deadline()
+        if self._due_at <= now:
             effects += self.machine.handle_timer(now)
             self._due_at = self.machine.next_deadline()
         at_once: list[Effect] = []

@@ -4,6 +4,7 @@ This module owns when each key is to be woken. It must not know what for, nor wh
 """
 
 import heapq
+import math
 from typing import Any, Generic, TypeVar
 
 K = TypeVar("K")
@@ -12,13 +13,17 @@ K = TypeVar("K")
 class KeyTimers(Generic[K]):
     """At most one timer for each key, and the earliest of them all.
 
-    Setting and clearing cost O(log n). A cleared timer stays in the heap until its time has come,
+    Setting and clearing cost O(log n). A cleared timer stays in the heap until it is the earliest,
     so memory is bounded by the timers that are set within the longest delay.
+
+    Attributes:
+        due_at: the time of the earliest timer; infinity if none is set.
     """
 
     def __init__(self) -> None:
         self._at: dict[K, float] = {}
         self._heap: list[tuple[float, Any]] = []
+        self.due_at = math.inf
 
     def __len__(self) -> int:
         return len(self._at)
@@ -29,9 +34,15 @@ class KeyTimers(Generic[K]):
 
     def set(self, key: K, at: float) -> None:
         """Wake `key` at `at`, and not at the time that was set before."""
-        if self._at.get(key) != at:
-            self._at[key] = at
-            heapq.heappush(self._heap, (at, key))
+        before = self._at.get(key)
+        if before == at:
+            return
+        self._at[key] = at
+        heapq.heappush(self._heap, (at, key))
+        if at < self.due_at:
+            self.due_at = at
+        elif before == self.due_at:
+            self._find_earliest()
 
     def hasten(self, key: K, at: float) -> None:
         """Wake `key`, which has a timer, at `at` at the latest."""
@@ -39,19 +50,19 @@ class KeyTimers(Generic[K]):
             self.set(key, at)
 
     def clear(self, key: K) -> None:
-        self._at.pop(key, None)
+        if self._at.pop(key, None) == self.due_at:
+            self._find_earliest()
 
-    def next(self) -> float | None:
-        """Return the time of the earliest timer, or None if no timer is set."""
-        while self._heap and self._at.get(self._heap[0][1]) != self._heap[0][0]:
-            heapq.heappop(self._heap)
-        return self._heap[0][0] if self._heap else None
+    def _find_earliest(self) -> None:
+        heap = self._heap
+        while heap and self._at.get(heap[0][1]) != heap[0][0]:
+            heapq.heappop(heap)
+        self.due_at = heap[0][0] if heap else math.inf
 
     def pop_due(self, now: float) -> K | None:
         """Return a key whose time has come, and clear its timer; None if no timer is due."""
-        at = self.next()
-        if at is None or at > now:
+        if not self._heap or self.due_at > now:
             return None
-        key: K = heapq.heappop(self._heap)[1]
-        del self._at[key]
+        key: K = self._heap[0][1]
+        self.clear(key)
         return key

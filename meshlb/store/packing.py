@@ -74,13 +74,9 @@ class NameNumbers:
         """Return at most `limit` names, beginning with that of `number`."""
         return self._names[number : number + limit]
 
-    def unsaved(self) -> list[tuple[int, str]]:
-        """Return the names that have to be written before any pin that uses them."""
-        return [(number, self._names[number]) for number in range(self._saved, len(self._names))]
-
     def save(self, transaction: Any, table: Any) -> None:
-        """Write the unsaved names; call `saved` once that is committed."""
-        for number, name in self.unsaved():
+        """Write the new names, before any pin that uses them; call `saved` after the commit."""
+        for number, name in enumerate(self._names[self._saved :], self._saved):
             transaction.put(number.to_bytes(2, "big"), name.encode(), db=table)
 
     def saved(self) -> None:

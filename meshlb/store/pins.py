@@ -22,7 +22,8 @@ import contextlib
 import struct
 import time
 from bisect import bisect_right, insort
-from collections.abc import Callable, ItemsView, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any, Final
@@ -58,60 +59,49 @@ ABSENT_KEYS_MAX: Final = 16_384
 """The cached keys without a record. With one more, all of them are forgotten."""
 
 
-class UnwrittenPins:
+class UnwrittenPins(dict[SessionKey, Pin]):
     """Pins that are only in memory until the next commit: usually few, many while a disk is full.
 
     They are ordered by age, to forget the oldest, and by key, to be read together with the pins on
-    disk. The order of keys is kept only while somebody reads in it.
+    disk. The order of keys is kept only while somebody reads in it; so pins are added by `put`.
     """
 
     def __init__(self) -> None:
-        self._pins: dict[SessionKey, Pin] = {}
+        super().__init__()
         self._keys: list[SessionKey] | None = None
         """All keys in order; None until somebody reads in it."""
 
-    def __len__(self) -> int:
-        return len(self._pins)
-
-    def get(self, key: SessionKey) -> Pin | None:
-        """Return the unwritten pin of `key`."""
-        return self._pins.get(key)
-
     def put(self, key: SessionKey, pin: Pin) -> None:
         """Keep `pin` until `clear`."""
-        if self._keys is not None and key not in self._pins:
+        if self._keys is not None and key not in self:
             insort(self._keys, key)
-        self._pins[key] = pin
-
-    def items(self) -> ItemsView[SessionKey, Pin]:
-        """Return all pins, the oldest first."""
-        return self._pins.items()
+        self[key] = pin
 
     def clear(self) -> None:
         """Forget all pins, because they have been written."""
-        self._pins.clear()
+        super().clear()
         self._keys = None
 
     def forget_oldest(self, count: int) -> list[tuple[SessionKey, Pin]]:
         """Remove the `count` oldest pins, and return them."""
-        oldest = list(islice(self._pins.items(), max(0, count)))
+        oldest = list(islice(self.items(), max(0, count)))
         for key, _ in oldest:
-            del self._pins[key]
+            del self[key]
         if oldest:
             self._keys = None
         return oldest
 
     def between(self, after: bytes, upto: bytes | None) -> Iterator[tuple[SessionKey, Pin]]:
         """Yield the pins after the key `after` up to `upto`, in order; None: up to the end."""
-        if not self._pins:
+        if not self:
             return
         if self._keys is None:
-            self._keys = sorted(self._pins)
+            self._keys = sorted(self)
         for place in range(bisect_right(self._keys, after), len(self._keys)):
             key = self._keys[place]
             if upto is not None and key > upto:
                 return
-            yield key, self._pins[key]
+            yield key, self[key]
 
 
 UNWRITTEN_PINS_MAX = 262_144
@@ -360,7 +350,7 @@ class LmdbPins:
         names = self.names
         try:
             values = sorted([(key, pack(pin, names)) for key, pin in self._unwritten.items()])
-            self._write_pins(lambda transaction: self._put_all(transaction, values))
+            self._write_pins(partial(self._put_all, values=values))
         except StoreError as error:
             self._degrade(str(error))
             return

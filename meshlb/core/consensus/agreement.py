@@ -42,7 +42,7 @@ from meshlb.core.consensus.upkeep import Upkeep
 from meshlb.core.consensus.value import Ballot, Change, RecordStore, StateStore, Value, VotersList
 from meshlb.model import NodeName
 from meshlb.wire.limits import MESSAGES_PER_FRAME_MAX
-from meshlb.wire.parts import MessageAssembler, cut, is_large
+from meshlb.wire.parts import MessageAssembler
 from meshlb.wire.values import (
     Accept,
     Agreed,
@@ -185,6 +185,13 @@ class Agreement:
         """
         return self._proposer.leased(key, now)
 
+    def are_late(self, messages: Iterable[ValuesMessage]) -> bool:
+        """Return whether all `messages` answer requests that a majority has already answered."""
+        for message in messages:
+            if not isinstance(message, (Agreed, RecordAnswer)) or self._proposer.awaits(message):
+                return False
+        return True
+
     def receive(self, event: Event, now: float) -> list[Effect]:
         """Handle one event; the effects are to be carried out in order, after a commit."""
         return self.receive_all((event,), now)
@@ -244,30 +251,29 @@ class Agreement:
             self._electorate.members_changed(event, now)
             self._count_voters(now)
 
-    def next_deadline(self) -> float | None:
-        """Return when `handle_timer` has something to do; None: not before the next event."""
-        due_at = min(
-            self._electorate.next_deadline(),
-            self._upkeep.next_deadline(),
+    def next_deadline(self) -> float:
+        """Return when `handle_timer` has something to do."""
+        return min(
+            self._proposer.timers.due_at,
+            self._electorate.due_at,
+            self._upkeep.due_at,
             self._copying.due_at,
             self._leases.due_at,
         )
-        proposer_due_at = self._proposer.next_deadline()
-        return due_at if proposer_due_at is None else min(due_at, proposer_due_at)
 
     def handle_timer(self, now: float) -> list[Effect]:
         self._copying.apply()
         self._proposer.handle_timer(now)
         if now >= self._leases.due_at:
             self._leases.renew(now)
-        if now >= self._electorate.next_deadline():
+        if now >= self._electorate.due_at:
             self._consider_voters(now)
-        if now >= self._upkeep.next_deadline():
+        if now >= self._upkeep.due_at:
             self._maintain(now)
         return self._finished(now)
 
     def _finished(self, now: float) -> list[Effect]:
-        """Save the state and return the effects of this step; each message fits a frame."""
+        """Save the state and return the effects of this step."""
         while self._proposer.completed:
             done = self._proposer.completed.pop()
             if done.token != self._list_token:
@@ -290,11 +296,7 @@ class Agreement:
         out, self._member.effects = self._member.effects, []
         out += self._about_leases
         self._about_leases.clear()
-        if not self._member.may_ask:
-            out = [_waiting(effect) for effect in out]
-        if any(map(is_large, [effect.message for effect in out if type(effect) is Send])):
-            return [part for effect in out for part in _parts_of(effect)]
-        return out
+        return out if self._member.may_ask else [_waiting(effect) for effect in out]
 
     def _sync_keys(self, event: RangeAsked) -> None:
         if not event.limit:
@@ -468,12 +470,6 @@ class Agreement:
             self._continue_copying(now)
         elif self._electorate.has_all_voters and now >= self._proposer.postponed_until:
             self._upkeep.deletions.check(now)
-
-
-def _parts_of(effect: Effect) -> list[Effect]:
-    if not isinstance(effect, Send):
-        return [effect]
-    return [Send(effect.peer, part, effect.at_once) for part in cut(effect.message)]
 
 
 def _waiting(effect: Effect) -> Effect:

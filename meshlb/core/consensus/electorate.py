@@ -134,7 +134,9 @@ class Electorate:
         """The voters that are not live, with the time at which they were first missed."""
         self._given_up: set[NodeName] = set()
         """Voters that an operator has given up because they will not come back."""
-        self._now = self._considers_at = self._asked_at = 0.0
+        self._now = self._asked_at = 0.0
+        self.due_at = 0.0
+        """When to call `consider`."""
         self._wanted: Value | None = None
         self._wanted_since = 0.0
         self._few_since: float | None = None
@@ -419,22 +421,19 @@ class Electorate:
             for name, said in self.peers.items():
                 if said and not self._is_related(said):
                     self._member.send(name, self.own_state())
-        self._considers_at = min(self._considers_at, now)
+        self.due_at = min(self.due_at, now)
 
     def give_up(self, name: NodeName, now: float) -> None:
         """Take the vote from `name`, which will not come back according to an operator."""
         self._given_up.add(name)
-        self._considers_at = min(self._considers_at, now)
-
-    def next_deadline(self) -> float:
-        return self._considers_at
+        self.due_at = min(self.due_at, now)
 
     def consider(self, now: float) -> NextVoters | None:
         """Return the list that this member ought to propose now, if any."""
-        if now < self._considers_at:
+        if now < self.due_at:
             return None
         self._now = now
-        self._considers_at = now + CONSIDER_S
+        self.due_at = now + CONSIDER_S
         self._note_who_is_away(now)
         wanted = self._next(now)
         if wanted is None or self.number >= LISTS_MAX - 2 * LEAP:

@@ -5,7 +5,7 @@ This module owns the events and effects of `Agreement`, which is in
 
 `Agreement(name, records, state, rng, mode=...)` is one state machine for all keys of a node, with
 the same interface as the others: `receive(event, now)` and `handle_timer(now)` return effects, and
-`next_deadline()` returns when `handle_timer` has something to do, or None. `now` is the monotonic
+`next_deadline()` returns when `handle_timer` has something to do. `now` is the monotonic
 clock in seconds.
 
 The carrier follows these rules:

@@ -196,7 +196,7 @@ class Proposer:
         self._attempts: dict[ValueKey, _Attempt] = {}
         self._requests: dict[int, _Attempt] = {}
         self._last_request = 0
-        self._timers = KeyTimers[ValueKey]()
+        self.timers = KeyTimers[ValueKey]()
         self._owned: OrderedDict[ValueKey, Ballot] = OrderedDict()
         self.founders = NO_QUORUM
         """The members that decide on the next list of voters when the voters cannot."""
@@ -219,6 +219,12 @@ class Proposer:
 
     def is_busy(self, key: bytes) -> bool:
         return key in self._attempts
+
+    def awaits(self, told: RecordAnswer | Agreed) -> bool:
+        """Return whether `told` answers a request that is still open."""
+        if isinstance(told, Agreed):
+            return not self._requests.keys().isdisjoint(told.requests)
+        return told.request in self._requests
 
     def start(self, asked: ChangeAsked, now: float) -> None:
         """Queue a change behind the other changes of its key.
@@ -324,7 +330,7 @@ class Proposer:
         attempt.phase = BACKOFF
         longest_s = min(BACKOFF_S * (1 << min(attempt.backoffs, 16)), BACKOFF_S_MAX)
         attempt.backoffs += 1
-        self._timers.set(attempt.key, now + self._rng.uniform(longest_s / 4, longest_s))
+        self.timers.set(attempt.key, now + self._rng.uniform(longest_s / 4, longest_s))
 
     def _ask(
         self, attempt: _Attempt, phase: AttemptPhase, message: Prepare | Accept | Look, now: float
@@ -339,7 +345,7 @@ class Proposer:
             few = attempt.quorum.needed - is_asked
             attempt.asked = self.near[:few] if few <= len(self.near) else ()
         attempt.resend_at = now + (LOOK_PATIENCE_S if attempt.asked else RESEND_S)
-        self._timers.set(attempt.key, min(attempt.resend_at, attempt.waiting[0].deadline))
+        self.timers.set(attempt.key, min(attempt.resend_at, attempt.waiting[0].deadline))
         for name in attempt.asked or names:
             if name != self._name:
                 self._member.send(name, message, at_once=True)
@@ -414,7 +420,7 @@ class Proposer:
         elif len(attempt.answers) - len(done) > len(quorum.names) - quorum.needed:
             self._back_off(attempt, now)
         elif answer.vote is Vote.OUTBID:  # The others may stay silent.
-            self._timers.hasten(attempt.key, now + PATIENCE_S)
+            self.timers.hasten(attempt.key, now + PATIENCE_S)
 
     def _is_last_needed(self, attempt: _Attempt, done: int) -> bool:
         """Return whether this member's vote completes the majority that accepts a value."""
@@ -445,9 +451,9 @@ class Proposer:
             self._look_again(attempt, now)
         elif attempt.asked:
             self._resend(attempt, now)
-            self._timers.hasten(attempt.key, now + PATIENCE_S)
+            self.timers.hasten(attempt.key, now + PATIENCE_S)
         elif len(done) == quorum.needed:
-            self._timers.set(attempt.key, min(now + PATIENCE_S, attempt.waiting[0].deadline))
+            self.timers.set(attempt.key, min(now + PATIENCE_S, attempt.waiting[0].deadline))
 
     def _found(self, attempt: _Attempt, record: Record, now: float) -> None:
         """Answer with `record`, which a majority has accepted; nothing else is under way."""
@@ -485,7 +491,7 @@ class Proposer:
                 attempt.covered = len(attempt.waiting)
                 self._finish(attempt, ZERO, now)
         elif consent is None:
-            self._timers.set(attempt.key, min(leased_until, attempt.waiting[0].deadline))
+            self.timers.set(attempt.key, min(leased_until, attempt.waiting[0].deadline))
         else:
             self._back_off(attempt, now)
 
@@ -564,7 +570,7 @@ class Proposer:
             attempt.looks = attempt.backoffs = 0
             self._begin(attempt, now)
         else:
-            self._timers.clear(attempt.key)
+            self.timers.clear(attempt.key)
             del self._attempts[attempt.key]
 
     def _end(self, asked: ChangeAsked, error: ValuesError | None = None) -> None:
@@ -583,12 +589,9 @@ class Proposer:
 
     # Time and trouble --------------------------------------------------------------------
 
-    def next_deadline(self) -> float | None:
-        return self._timers.next()
-
     def handle_timer(self, now: float) -> None:
         """Ask again, continue after a back-off, or give up, whichever is due."""
-        while (key := self._timers.pop_due(now)) is not None:
+        while (key := self.timers.pop_due(now)) is not None:
             attempt = self._attempts[key]
             late = [asked for asked in attempt.waiting if asked.deadline <= now]
             if late:
@@ -627,7 +630,7 @@ class Proposer:
             self.near = [*(name for name in self.near if name not in silent), *silent]
         attempt.asked = ()
         attempt.resend_at = now + RESEND_S
-        self._timers.set(attempt.key, min(attempt.resend_at, attempt.waiting[0].deadline))
+        self.timers.set(attempt.key, min(attempt.resend_at, attempt.waiting[0].deadline))
 
     def ask_again(self, peer: NodeName) -> None:
         """Repeat open requests to `peer`: they may be lost, or it did not know the voters yet."""

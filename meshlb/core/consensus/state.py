@@ -6,7 +6,9 @@ everything else that the parts of the agreement share. It must not know how memb
 Spec: protocol/spec/values.md.
 """
 
+import dataclasses
 import enum
+import operator
 import random
 from collections.abc import Mapping
 from types import MappingProxyType
@@ -20,6 +22,7 @@ from meshlb.core.consensus.events import Effect, Send
 from meshlb.core.consensus.value import Ballot, Record, StateStore, Value
 from meshlb.model import NodeName
 from meshlb.records import dataclass
+from meshlb.wire.parts import cut, is_large
 from meshlb.wire.values import ValuesMessage, Voter
 
 STORE_BITS: Final = 63
@@ -102,6 +105,10 @@ class VoteState:
         )
 
 
+_contents: Final = operator.attrgetter(*(each.name for each in dataclasses.fields(VoteState)))
+"""Returns all attributes of a `VoteState`, to tell cheaply whether it has changed."""
+
+
 class Quorum(NamedTuple):
     """The members that are asked, and how many of them decide."""
 
@@ -141,7 +148,7 @@ class LocalMember:
         self._written = (-1, 0, 0)
         packed, new_store = store.load_state(), rng.getrandbits(STORE_BITS) | 1
         self.state = _unpack(packed) if packed else VoteState(new_store)
-        self._saved: tuple[Any, ...] = self.state.fields() if packed else ()
+        self._saved: tuple[Any, ...] = _contents(self.state) if packed else ()
         self._name_store(new_store)
 
     def _name_store(self, new_store: int) -> None:
@@ -166,14 +173,17 @@ class LocalMember:
         return self._written == needed
 
     def save(self) -> None:
-        fields = self.state.fields()
-        if fields != self._saved:
-            self._saved = fields
-            self._store.save_state(msgpack.packb(fields))
+        contents = _contents(self.state)
+        if contents != self._saved:
+            self._saved = contents
+            self._store.save_state(msgpack.packb(self.state.fields()))
 
     def send(self, peer: NodeName, message: ValuesMessage, at_once: bool = False) -> None:
-        """Queue `message` for `peer`; see `Send`."""
-        self.effects.append(Send(peer, message, at_once))
+        """Queue `message` for `peer`, in parts if it does not fit a frame; see `Send`."""
+        if is_large(message):
+            self.effects += [Send(peer, part, at_once) for part in cut(message)]
+        else:
+            self.effects.append(Send(peer, message, at_once))
 
     def send_to_voters(self, message: ValuesMessage, at_once: bool = False) -> None:
         """Queue `message` for all other voters."""

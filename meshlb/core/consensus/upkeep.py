@@ -71,7 +71,9 @@ class Upkeep:
         self._notes = member.notes
         self._clock = clock
         self._start = start
-        self._due_at = self._walk_at = 0.0
+        self.due_at = 0.0
+        """When to call `run`."""
+        self._walk_at = 0.0
         self._is_walking = False
         self._walked: bytes | None = None
         """The last key that the walk through all records has reached."""
@@ -82,9 +84,6 @@ class Upkeep:
         self._read_repairs: dict[int, bytes] = {}
         """Stale keys that are being read, by the token of the read."""
         self.deletions = Deletions(member, acceptor)
-
-    def next_deadline(self) -> float:
-        return self._due_at
 
     def run(
         self,
@@ -97,7 +96,7 @@ class Upkeep:
 
         `may_clear`: others have everything that this member may remove.
         """
-        self._due_at = now + STEP_S
+        self.due_at = now + STEP_S
         state, voters = self._member.state, self._member.quorum.names
         if not is_alone and self._notes.stale and voters and self._name not in voters:
             state.stray = state.stray or StrayState.STALE

@@ -23,6 +23,7 @@ new view.
 Spec: protocol/spec/pins.md, "Claims" and "Barrier".
 """
 
+import math
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
@@ -67,7 +68,7 @@ class Backup:
         self._node = node
         self._replica = replica
         self._unconfirmed = unconfirmed
-        self._held = PreparedPins()
+        self.held = PreparedPins()
         self._recent = RecentKeys()
 
     def prepare(self, sender: NodeName, asked: Replicate, now: float) -> None:
@@ -76,7 +77,7 @@ class Backup:
         pin = pin_from_record(asked.pin, now=now)
         verdict, known = self._judge(sender, key, pin, now)
         if verdict is Verdict.DONE:
-            self._announce(self._held.add(key, pin, primary=sender, now=now), now)
+            self._announce(self.held.add(key, pin, primary=sender, now=now), now)
         record = None if known is None else record_from_pin(key, known, now=now)
         self._node.send(sender, ReplicateAnswer(asked.request, verdict, record))
 
@@ -89,7 +90,7 @@ class Backup:
         if not is_acceptable(proposed):
             self._node.counters.refused += 1
             return Verdict.FENCED, None
-        held = self._held.get(key)
+        held = self.held.get(key)
         for known in (self._replica.stored(key), held):
             if known is None or not contradicts(known, proposed, now):
                 continue
@@ -104,9 +105,9 @@ class Backup:
 
     def log_received(self, teller: NodeName, records: Sequence[PinRecord], now: float) -> None:
         """Record that `teller` is announcing the pins in `records` to every member."""
-        if self._held:
+        if self.held:
             for record in records:
-                self._held.confirmed(record.key, teller, epoch=record.epoch, rank=record.rank)
+                self.held.confirmed(record.key, teller, epoch=record.epoch, rank=record.rank)
         self._recent.add(teller, [record.key for record in records], now)
 
     def answered(self, teller: NodeName, record: PinRecord, now: float) -> None:
@@ -116,7 +117,7 @@ class Backup:
 
     def hedged(self, key: SessionKey, now: float) -> None:
         """Announce the pin held for `key`, because a claimer finds the primary silent."""
-        self._announce(self._held.release(key), now)
+        self._announce(self.held.release(key), now)
 
     def view_changed(self, now: float) -> None:
         """Announce the pins that others may have missed, before the new marker is sent."""
@@ -127,19 +128,16 @@ class Backup:
         self._release(frozenset(), now)
 
     def _release(self, owners: frozenset[NodeName], now: float) -> None:
-        self._announce(self._held.release_all(), now)
+        self._announce(self.held.release_all(), now)
         for key in dict.fromkeys(self._recent.release(owners)):
             pin = self._replica.stored(key)
             if pin is not None:
                 self._node.counters.announced += 1
                 self._node.replicate(key, pin)
 
-    def next_deadline(self) -> float | None:
-        return self._held.next_deadline()
-
     def handle_timer(self, now: float) -> None:
         """Announce the pins that their primary has not announced in time."""
-        self._announce(self._held.overdue(now), now)
+        self._announce(self.held.overdue(now), now)
 
     def _announce(self, pins: HeldPins, now: float) -> None:
         for key, held in pins:
@@ -215,9 +213,9 @@ class PreparedPins:
         ):
             del self._held[key]
 
-    def next_deadline(self) -> float | None:
-        """Return when the oldest pin has been held for long enough, or None if no pin is held."""
-        return next(iter(self._held.values())).until if self._held else None
+    def next_deadline(self) -> float:
+        """Return when the oldest pin has been held for long enough; infinity if none is held."""
+        return next(iter(self._held.values())).until if self._held else math.inf
 
     def overdue(self, now: float) -> HeldPins:
         """Release the pins that their primary has not announced in time, and return them."""

@@ -11,6 +11,7 @@ as it does to others. `now` is table time in seconds throughout (see `pin`).
 Spec: protocol/spec/pins.md, "Claims", "Barrier" and "Time and leaving".
 """
 
+import math
 from collections.abc import Iterable
 
 from meshlb.core.membership.events import ViewChanged
@@ -116,12 +117,15 @@ class ClaimMachine:
 
     def next_deadline(self) -> float | None:
         """Return the table time at which `handle_timer` has work to do; None if there is none."""
-        earliest = self._claimer.next_deadline()
-        for part in (self._primary, self._backup, self._fallback):
-            at = part.next_deadline()
-            if at is not None and (earliest is None or at < earliest):
-                earliest = at
-        return earliest
+        earliest = min(
+            self._claimer.timers.due_at,
+            self._primary.timers.due_at,
+            self._backup.held.next_deadline(),
+        )
+        confirm_at = self._fallback.next_deadline()
+        if confirm_at is not None and confirm_at < earliest:
+            return confirm_at
+        return earliest if earliest < math.inf else None
 
     def handle_timer(self, now: float) -> list[Effect]:
         self._primary.handle_timer(now)

@@ -84,7 +84,7 @@ class Claimer:
         self._fallback = fallback
         self._attempts: dict[SessionKey, _Attempt] = {}
         self._by_request: dict[int, _Attempt] = {}
-        self._timers = KeyTimers[SessionKey]()
+        self.timers = KeyTimers[SessionKey]()
 
     def __len__(self) -> int:
         return len(self._attempts)
@@ -125,7 +125,7 @@ class Claimer:
             if backup is not None:
                 attempt.step = _Step.HEDGE
                 wait_s = self._node.patience_s(primary)
-        self._timers.set(attempt.proposal.key, min(now + wait_s, attempt.deadline))
+        self.timers.set(attempt.proposal.key, min(now + wait_s, attempt.deadline))
 
     def _busy_until(self, attempt: _Attempt) -> float:
         """Return the time until which the primary is considered busy, not silent."""
@@ -140,7 +140,7 @@ class Claimer:
             self._node.counters.hedged += 1
             self._node.send(backup, attempt.claim(is_hedged=True))
         attempt.step = _Step.ASK
-        self._timers.set(attempt.proposal.key, min(now + REPEAT_S, attempt.deadline))
+        self.timers.set(attempt.proposal.key, min(now + REPEAT_S, attempt.deadline))
 
     # Events of an attempt ----------------------------------------------------------------
 
@@ -151,7 +151,7 @@ class Claimer:
         key = attempt.proposal.key
         if answer.pin is None or answer.pin.key != key:
             attempt.step = _Step.ASK
-            self._timers.hasten(key, now + RETRY_S)
+            self.timers.hasten(key, now + RETRY_S)
             return
         pin = pin_from_record(answer.pin, now=now)
         if pin.rank > Rank.PROVISIONAL:
@@ -186,7 +186,7 @@ class Claimer:
         for key, attempt in self._attempts.items():
             primary = attempt.primary
             if primary is not None and primary in peers and attempt.step is _Step.HEDGE:
-                self._timers.hasten(key, now + self._node.patience_s(primary))
+                self.timers.hasten(key, now + self._node.patience_s(primary))
 
     def peer_caught_up(self, peer: NodeName, now: float) -> None:
         """Send the claims to `peer` again, because those on an earlier stream may be lost."""
@@ -195,18 +195,15 @@ class Claimer:
             if attempt.primary == peer:
                 self._ask(attempt, now)
 
-    def next_deadline(self) -> float | None:
-        return self._timers.next()
-
     def handle_timer(self, now: float) -> None:
         """Hedge, ask again or give up, whichever is due; claim provisional pins again."""
-        while (key := self._timers.pop_due(now)) is not None:
+        while (key := self.timers.pop_due(now)) is not None:
             attempt = self._attempts[key]
             if now >= attempt.deadline:
                 self._forget(attempt)
                 self._serve_alone(attempt.proposal, attempt.waiting, now)
             elif attempt.step is _Step.HEDGE and (until := self._busy_until(attempt)) > now:
-                self._timers.set(key, until)
+                self.timers.set(key, until)
             elif attempt.step is _Step.HEDGE:
                 self._hedge(attempt, now)
             else:
@@ -220,7 +217,7 @@ class Claimer:
     def _forget(self, attempt: _Attempt) -> None:
         del self._attempts[attempt.proposal.key]
         del self._by_request[attempt.request]
-        self._timers.clear(attempt.proposal.key)
+        self.timers.clear(attempt.proposal.key)
 
     def _finish(self, attempt: _Attempt, pin: Pin, now: float, *, is_made: bool) -> None:
         self._forget(attempt)

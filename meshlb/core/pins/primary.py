@@ -115,6 +115,7 @@ class Primary:
     """The pins that this node is making.
 
     Attributes:
+        timers: when to look at each pending pin again.
         queries: the queries to members that may hold an unconfirmed pin.
     """
 
@@ -126,6 +127,7 @@ class Primary:
         self._fallback = fallback
         self._unconfirmed = unconfirmed
         self._pending = PendingPins()
+        self.timers = self._pending.timers
         self.queries = HolderQueries(node, unconfirmed)
 
     def __len__(self) -> int:
@@ -212,7 +214,7 @@ class Primary:
                     self._propose(pending, pin, backup, now)
                 else:
                     self._prepare(pending, pin, backup, now)
-                    self._pending.timers.set(key, min(now + RETRY_S, deadline))
+                    self.timers.set(key, min(now + RETRY_S, deadline))
                     self.queries.ask(key, pin, now)
 
     def _chosen(self, key: SessionKey, known: Pin | None, waiter: Waiter, now: float) -> Pin:
@@ -273,7 +275,7 @@ class Primary:
             # The backup is alive, so the two views will agree soon.
             if now < pending.silent_at:
                 pending.silent_at = pending.deadline
-            self._pending.timers.set(key, min(now + RETRY_S, pending.deadline))
+            self.timers.set(key, min(now + RETRY_S, pending.deadline))
 
     def _adopt(self, key: SessionKey, record: PinRecord, backup: PeerRun, now: float) -> None:
         """Merge the other pin with which the backup has answered, or seek agreement on it."""
@@ -351,20 +353,17 @@ class Primary:
             if pending.request:
                 self._replicate(pending, now)
 
-    def next_deadline(self) -> float | None:
-        return self._pending.timers.next()
-
     def handle_timer(self, now: float) -> None:
         """Propose again, or answer without agreement, whichever is due."""
-        while (key := self._pending.timers.pop_due(now)) is not None:
+        while (key := self.timers.pop_due(now)) is not None:
             pending = self._pending.by_key[key]
             if now >= pending.deadline:
                 self._serve_alone(key, self._pending.end(pending), now)
             elif now >= pending.silent_at:
-                self._pending.timers.set(key, pending.deadline)
+                self.timers.set(key, pending.deadline)
                 self._serve_alone(key, self._pending.release(pending), now)
             else:
-                self._pending.timers.set(key, pending.silent_at)
+                self.timers.set(key, pending.silent_at)
                 self._replicate(pending, now)
 
     def _answer(self, waiter: Waiter, verdict: Verdict, pin: Pin | None, now: float) -> None:

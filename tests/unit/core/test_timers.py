@@ -1,3 +1,5 @@
+import math
+
 from meshlb.core.timers import KeyTimers
 from meshlb.model import SessionKey
 from tests.fakes.pins import a_key
@@ -9,7 +11,7 @@ def test_alarms_ring_in_the_order_of_their_times() -> None:
     timers = KeyTimers[SessionKey]()
     timers.set(ONE, 2.0)
     timers.set(TWO, 1.0)
-    assert timers.next() == 1.0
+    assert timers.due_at == 1.0
     assert timers.pop_due(0.9) is None
     assert [timers.pop_due(2.0), timers.pop_due(2.0), timers.pop_due(2.0)] == [TWO, ONE, None]
 
@@ -20,16 +22,16 @@ def test_a_key_rings_only_at_the_time_that_was_set_last() -> None:
     timers.set(ONE, 3.0)
     assert timers.pop_due(2.0) is None
     assert timers.pop_due(3.0) == ONE
-    assert timers.next() is None
+    assert timers.due_at == math.inf
 
 
 def test_hastening_never_delays() -> None:
     timers = KeyTimers[SessionKey]()
     timers.set(ONE, 2.0)
     timers.hasten(ONE, 3.0)
-    assert timers.next() == 2.0
+    assert timers.due_at == 2.0
     timers.hasten(ONE, 1.0)
-    assert timers.next() == 1.0
+    assert timers.due_at == 1.0
 
 
 def test_a_cleared_alarm_does_not_ring() -> None:
