@@ -51,6 +51,15 @@ PROBE_NOW_S: Final = 1
 This works for every client that has been silent for longer.
 """
 
+ANSWER_S: Final = 0.25
+"""How long clients have to answer these probes.
+
+Changes usually wait that long after a standstill. One that was being computed when the process
+stopped cannot wait, so the process blocks for the answer, at most once for each standstill.
+"""
+
+ANSWER_POLL_S: Final = 0.002
+
 _ESTABLISHED, _CLOSE_WAIT = 1, 8
 """States of a connection: both sides are open; the client has closed its side."""
 
@@ -102,11 +111,13 @@ class ClientLiveness:
         self._pulse.beat()
         try:
             signs = signs_of(self._sock)
+            while (is_too_late := self._pulse.is_too_late(signs)) and self._pulse.await_answers():
+                signs = signs_of(self._sock)
         except OSError:  # The connection was closed in the meantime.
             return self._has_given_up is False
         if signs.state != _ESTABLISHED and self._has_given_up is None:
             self._has_given_up = has_given_up(signs)
-        return not self._has_given_up and not self._pulse.is_too_late(signs)
+        return not self._has_given_up and not is_too_late
 
     def probe(self) -> None:
         """Have the kernel probe the client's machine now; `signs_of` shows the answer."""
@@ -158,6 +169,8 @@ class StallDetector:
         """How long the machine was suspended during the last standstill."""
         self._askers: WeakSet[ClientLiveness] = WeakSet()
         self._is_probing = False
+        self._answers_due_at = -math.inf
+        """When the time to answer the last probes ends, by `time.monotonic`."""
 
     def add(self, asker: ClientLiveness) -> None:
         """Register a client, to be probed as long as `asker` exists.
@@ -198,6 +211,14 @@ class StallDetector:
             self._is_probing = True
             for asker in self._askers:
                 asker.probe()
+            self._answers_due_at = time.monotonic() + ANSWER_S
+
+    def await_answers(self) -> bool:
+        """Block for a moment if answers to the probes may still come; return False if not."""
+        if time.monotonic() >= self._answers_due_at:
+            return False
+        time.sleep(ANSWER_POLL_S)
+        return True
 
     def is_too_late(self, signs: SocketSigns) -> bool:
         """Return whether a client's last request is from before the standstill, and too old.

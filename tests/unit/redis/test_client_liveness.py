@@ -6,6 +6,7 @@ from collections.abc import Iterator
 import pytest
 import trio
 
+from meshlb.redis import client_liveness
 from meshlb.redis.client_liveness import (
     GAVE_UP_S,
     KEEPALIVE_S,
@@ -98,6 +99,26 @@ async def test_a_client_that_is_there_is_heard_of_once_the_process_goes_on(
     clocks.go_on(1.5, 1.5)
     assert server.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == KEEPALIVE_S
     assert asker.is_waiting()
+
+
+@pytest.mark.parametrize("answers", [True, False])
+async def test_a_standstill_in_the_middle_of_a_change_leaves_the_client_time_to_answer(
+    pair: tuple[socket.socket, trio.socket.SocketType],
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    answers: bool,
+) -> None:
+    monkeypatch.setattr(client_liveness, "CHANGE_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(client_liveness, "ANSWER_S", 60.0 if answers else 0.01)
+    _client, server = pair
+    server.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, answers)
+    clocks = Clocks()
+    asker = ClientLiveness(server, clocks.pulse)
+    while signs_of(server).packet_s <= PROBE_NOW_S:  # noqa: ASYNC110 - the kernel's clock
+        await trio.sleep(0.01)
+    clocks.boot += 7.0  # Nothing has noticed this standstill before the question.
+    clocks.awake += 7.0
+    assert asker.is_waiting() is answers
 
 
 def test_what_came_long_before_a_process_went_on_is_too_late() -> None:
