@@ -19,13 +19,21 @@ CALLS = -1
 BELOW = os.environ.get("COUNTED_BELOW")
 """If set, only the function of this name counts, with all that it calls."""
 
+WITHOUT = os.environ.get("COUNTED_WITHOUT", "").split()
+"""Functions below it that do not count, with all that they call."""
+
 counts: Counts = Counter()
+
+
+def is_counted(frame: FrameType) -> bool:
+    name, caller = frame.f_code.co_qualname, frame.f_back
+    is_below = caller is not None and caller.f_trace is not None
+    return BELOW in (None, name) or (is_below and name not in WITHOUT)
 
 
 def count(frame: FrameType, event: str, argument: Any) -> Any:
     """What the interpreter calls when a function begins, and then for each instruction of it."""
-    is_called_from_below = frame.f_back is not None and frame.f_back.f_trace is not None
-    if event == "call" and not (BELOW in (None, frame.f_code.co_qualname) or is_called_from_below):
+    if event == "call" and not is_counted(frame):
         return None
     frame.f_trace_lines = False
     frame.f_trace_opcodes = True

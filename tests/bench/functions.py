@@ -4,8 +4,8 @@
 
 One client sends requests one after the other to the first of three nodes. `functions` is the number
 of different functions of meshlb that an average request runs: one that is called for every third
-request, as those of a primary are, counts as a third. Only what the reactor calls is counted, which
-leaves out the timers of other tasks. See also `bytecode`.
+request, as those of a primary are, counts as a third. Only what the reactor calls is counted, and
+no timers or probes of members, so a busy machine adds little. See also `bytecode`.
 """
 
 import socket
@@ -21,6 +21,9 @@ from tests.peers.harness.ports import free_port
 
 WARM_UP = 100
 
+PERIODIC = ("Dispatcher._receive", "Agreement.handle_timer", "RepairSchedule.handle_timer")
+"""Work of the reactor that depends on the time, and not on the number of requests."""
+
 SET = b"*3\r\n$3\r\nSET\r\n$8\r\n%08d\r\n$1\r\nx\r\n"
 GET = b"GET / HTTP/1.1\r\nHost: app.test\r\nX-Session: %08d\r\n\r\n"
 
@@ -32,7 +35,9 @@ def bench(root: Path, requests: int = 200, files: bool = False) -> None:
     mesh = Mesh(root, plan)
     node = mesh.nodes[0]
     node.run_as("tests.bench.counted_node")
-    node.set_environment(COUNTED=str(counted), COUNTED_BELOW="Reactor._serve")
+    node.set_environment(
+        COUNTED=str(counted), COUNTED_BELOW="Reactor._serve", COUNTED_WITHOUT=" ".join(PERIODIC)
+    )
     mesh.start()
     mesh.wait_for_votes()
     for title, address, request, expected in (
