@@ -118,7 +118,7 @@ class Dispatcher:
     ) -> None:
         """Store the dependencies; `now` reads monotonic seconds."""
         self._me = me
-        self._membership = membership
+        self._membership, self._is_witness = membership, membership.me.is_witness
         self._pins = pins
         self._port = port
         self.broadcasts = Broadcasts(
@@ -310,7 +310,7 @@ class Dispatcher:
 
     def _exchange_pins(self, peer: NodeName) -> bool:
         """Return whether this node and `peer` both keep pins; a witness does not."""
-        return not (self._membership.me.is_witness or self._membership.is_witness(peer))
+        return not (self._is_witness or self._membership.is_witness(peer))
 
     def link_closed(self, link: Link) -> None:
         """Notify all parts that `link` has closed, and that messages on it may be lost."""
@@ -403,7 +403,7 @@ class Dispatcher:
     def _synced(self, now: float) -> None:
         self._keys.serve()
         self._pins.catching_up.synced()
-        if not self._membership.me.is_witness:  # A witness has no pins on which others could rely.
+        if not self._is_witness:  # A witness has no pins on which others could rely.
             self._perform(self._membership.set_synced(now))
 
     # Secrets -----------------------------------------------------------------------------

@@ -247,7 +247,7 @@ class RealTimeLoop(MemberLoop):
     """The loop in a node: the reactor runs the rounds for events, and `run` those for deadlines."""
 
     def __init__(self, reactor: Reactor) -> None:
-        super().__init__(trio.current_time, reactor.call_after_batch)
+        super().__init__(trio.lowlevel.current_clock().current_time, reactor.call_after_batch)
         self._reactor = reactor
         self._sleep = trio.CancelScope()
 

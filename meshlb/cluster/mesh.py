@@ -422,7 +422,7 @@ class ClusterMember:
             counters=counters,
             refusals=refusals,
             join_attempts=_join_attempts(me, cluster, seeds),
-            now=trio.current_time,
+            now=mesh.loop.now,
             keys=self.keys,
         )
         self.links = Links(

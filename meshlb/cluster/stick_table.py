@@ -124,8 +124,9 @@ class TableClock:
     """
 
     def __init__(self) -> None:
-        self.ahead_s = time.time() - trio.current_time()
+        self._monotonic = trio.lowlevel.current_clock().current_time
+        self.ahead_s = time.time() - self._monotonic()
 
     def now(self) -> float:
         """Return the table time in seconds."""
-        return trio.current_time() + self.ahead_s
+        return self._monotonic() + self.ahead_s

@@ -33,7 +33,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 import structlog
 
-from meshlb.bounded import RecentCache
+from meshlb.bounded import RecentCache, cache_key
 from meshlb.core.consensus.ballots import next_of
 from meshlb.core.consensus.value import Ballot, Record, Value
 from meshlb.errors import SealError, StoreError, UnusableStoreError
@@ -64,6 +64,9 @@ _NOTHING: Final = object()
 
 RECENT_BYTES_MAX: Final = 32 * 1024 * 1024
 """The memory that cached records may take."""
+
+ABSENT_KEYS_MAX: Final = 4_096
+"""The cached keys without a record. With one more, all of them are forgotten."""
 
 RECORD_BYTES: Final = 512
 """The approximate memory that a record takes in addition to its value."""
@@ -227,6 +230,8 @@ class LmdbValues:
         self._aside: LmdbValues | None = None
         """The store for records that were set aside since this one was opened."""
         self._recent: RecentCache[bytes, Record] = RecentCache(RECENT_BYTES_MAX, _size_bytes)
+        self._absent: set[bytes] = set()
+        """Keys that are known to have no record, because a first write looks up its key often."""
         self._state: bytes | None = None
         self._is_open = True
         try:
@@ -318,13 +323,17 @@ class LmdbValues:
 
     def get(self, key: bytes) -> Record | None:
         """Return the record of `key`, if there is one."""
+        if key in self._absent:
+            return None
         record = self._recent.get(key)
         if record is not None or key in self._unwritten:
             return record or self._unwritten[key]
         packed = self.environment.read().get(key, db=self._records)
-        if packed is not None:
-            record = self._unpack(key, packed)
-            self._recent.put(key, record)
+        if packed is None:
+            cache_key(self._absent, key, ABSENT_KEYS_MAX)
+            return None
+        record = self._unpack(key, packed)
+        self._recent.put(key, record)
         return record
 
     def scan(self, after: bytes | None, limit: int) -> list[tuple[bytes, Record]]:
@@ -413,7 +422,8 @@ class LmdbValues:
         return True
 
     def _change(self, key: bytes, record: Record | None) -> None:
-        before = self._live_bytes(key)
+        before = 0 if key in self._absent else self._live_bytes(key)
+        self._absent.discard(key)
         value = None if record is None else record.value
         after = 0 if value is None else len(key) + len(value.data)
         self.keys += bool(after) - bool(before)

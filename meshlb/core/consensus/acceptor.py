@@ -102,7 +102,9 @@ class Acceptor:
         if is_outbid(asked.ballot, promised) or list_of(asked.ballot) != asked.voters:
             return _answer(asked.request, Vote.OUTBID, record._replace(promised=promised))
         if asked.ballot > promised:
-            self._put(asked.key, record._replace(promised=asked.ballot))
+            self._put(
+                asked.key, Record(asked.ballot, record.accepted, record.value, record.earlier)
+            )
         leased_s = self.leased_s(record, asked.ballot.proposer, now)
         if asked.key == FOUNDING_KEY and record.accepted == ZERO:
             following = self._member.state.following

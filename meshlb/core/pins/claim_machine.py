@@ -135,7 +135,8 @@ class ClaimMachine:
 
     def _drain(self, now: float) -> list[Effect]:
         """Process the messages to this node itself, and return the effects for others."""
-        name, for_others = self._node.name, list[Effect]()
+        name = self._node.name
+        for_others: list[Effect] = []
         for effect in self._node.effects:  # the list grows during the loop
             if isinstance(effect, Send) and effect.peer == name:
                 self._receive(name, effect.message, now)
