@@ -152,6 +152,17 @@ async def test_a_key_that_no_store_takes_is_refused(tmp_path: Path, key: bytes) 
             await values.change(key, read)
 
 
+async def test_a_change_sees_and_replaces_what_a_stored_value_stands_for(tmp_path: Path) -> None:
+    async with with_values(tmp_path) as (values, _store):
+        await values.change(b"alice", partial(put, b"claim"))
+        told: list[object] = []
+        for key in (b"alice", b"absent"):
+            values.change_soon(key, read, told.append, resolve=lambda stored: Value(b"basket"))
+        assert await values.change(b"alice", read) == b"basket"
+        assert await values.change(b"absent", read) is None
+        assert set(told) == {b"basket", None}
+
+
 async def test_a_command_that_fails_fails_alone(tmp_path: Path) -> None:
     def fail(value: Value | None) -> tuple[Value | None, None]:
         raise RuntimeError("a bug")

@@ -89,6 +89,19 @@ def test_a_first_change_takes_two_round_trips_and_each_further_one_takes_one() -
     assert [done.answer for done in pair.done] == [None, Value(b"1")]
 
 
+def test_an_answer_is_late_only_if_its_request_is_no_longer_open() -> None:
+    pair = Pair()
+    pair.put(b"1")
+    member = pair.members[A]
+    prepare, promise, _, agreed = pair.sent
+    asked = member.receive(ChangeAsked(2, b"k", lambda old: (Value(b"2"), old)), pair.now)
+    (request,) = (effect.message.request for effect in asked if isinstance(effect, Send))
+    assert member.are_late([promise, agreed])
+    assert not member.are_late([agreed, prepare])
+    assert not member.are_late([Agreed((*agreed.requests, request))])
+    assert not member.are_late([RecordAnswer(request, Vote.OUTBID, ZERO, ZERO, None, ())])
+
+
 def test_a_voter_that_is_only_slow_is_not_asked_again_for_a_while() -> None:
     pair = Pair()
     pair.put(b"1")
