@@ -24,8 +24,8 @@ async def test_clients_that_add_at_the_same_moment_lose_nothing() -> None:
 
 
 async def test_who_waits_is_woken_by_the_next_entry(autojump_clock: object) -> None:
-    client = RedisClient()
-    other = RedisClient(client.keyspace.values)
+    values = ValuesInMemory()
+    client, other = RedisClient(values), RedisClient(values)
     client.keyspace.listen()
 
     async def add() -> None:
