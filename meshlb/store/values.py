@@ -66,7 +66,7 @@ RECENT_BYTES_MAX: Final = 32 * 1024 * 1024
 """The memory that cached records may take."""
 
 ABSENT_KEYS_MAX: Final = 4_096
-"""The cached keys without a record. With one more, all of them are forgotten."""
+"""The cached keys without a record; one more empties the cache."""
 
 RECORD_BYTES: Final = 512
 """The approximate memory that a record takes in addition to its value."""

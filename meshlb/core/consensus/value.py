@@ -201,7 +201,7 @@ class SharedValues(Protocol):
         once, when the new value is on the disks of a majority, with the answer or with the
         exception that `change` raised; that may happen immediately. With `since`, it gets a
         `ChangedError` and nothing is done if the value has another version, even if the content is
-        the same again. With `resolve`, the change gets what that makes of the stored value.
+        the same again. The change sees the stored value through `resolve`, if that is given.
 
         A change does not start if nobody is waiting for it any longer (see `ASKER`), because others
         may have changed the key since.
