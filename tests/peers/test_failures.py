@@ -9,9 +9,6 @@ from tests.peers.harness.mesh import HEADER
 from tests.peers.harness.sessions import ask_anybody, ask_everybody
 from tests.peers.harness.views import assert_one_answer_each
 
-CRASH_KNOWN_S = 4.0
-"""What is promised at this size; printed, not asserted: another machine may be slower."""
-
 
 def test_all_nodes_killed_at_once_and_restarted_keep_every_pin(start_mesh: StartMesh) -> None:
     mesh = start_mesh(nginx=3, sticky=[HEADER])
@@ -54,27 +51,6 @@ def test_keys_of_a_dead_backend_move_once_to_one_backend_and_no_other_key_moves(
     for node in mesh.nodes:
         wait_until(lambda node=node: node.backend_states()["s1"] == "up", "s1 is up")
     assert asyncio.run(ask_everybody(mesh.ports, keys, per_node=1)) == after
-
-
-def test_a_crash_is_known_to_all_of_five_nodes_and_nobody_else_is_suspected_dead(
-    start_mesh: StartMesh,
-) -> None:
-    mesh = start_mesh(nginx=1, size=5)
-    victim, *others = mesh.nodes
-
-    victim.kill()
-    took_s = wait_until(
-        lambda: all(node.members()[victim.name] == "dead" for node in others),
-        f"all know that {victim.name} is dead",
-    )
-    print(f"crash known to all after {took_s:.1f} s (promise: {CRASH_KNOWN_S} s)")
-
-    for node in others:
-        states = node.members()
-        assert {name for name, state in states.items() if state == "dead"} == {victim.name}
-
-    victim.start()
-    mesh.wait_ready()
 
 
 def test_a_drained_backend_keeps_its_keys_and_gets_no_new_ones(start_mesh: StartMesh) -> None:

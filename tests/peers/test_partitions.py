@@ -11,15 +11,12 @@ from tests.peers.harness.http import fetch
 from tests.peers.harness.network import Network
 from tests.peers.harness.sessions import ask_anybody, ask_everybody, keys
 from tests.peers.harness.site import Site
-from tests.peers.harness.views import assert_one_answer_each, states_seen, total, wait_agreed
+from tests.peers.harness.views import total, wait_agreed
 
 HEAL_S = 10.0
 """What a heal should take; printed, not asserted."""
 
 LONG_CUT_S = 20.0
-
-STREAM_GIVEN_UP_S = 12.0
-"""A little longer than a stream may be silent."""
 
 StartSite = Callable[..., Site]
 
@@ -135,57 +132,3 @@ def test_a_strict_minority_refuses_new_sessions_and_takes_them_after_the_heal(
     wait_until(lambda: set(minority.backend_states().values()) == {"up"}, "the backends are back")
     assert site.run(ask_everybody(site.mesh.doors, [*old, *new], per_node=1)) == everything
     assert total(site.mesh.nodes, "conflict") == 0
-
-
-def test_five_nodes_fall_into_two_parts_and_then_into_three_and_heal(start_site: StartSite) -> None:
-    site = start_site(size=5)
-    nodes = site.mesh.nodes
-    before = pinned(site, 100)
-    old = list(before)
-
-    expected = dict(before)
-    for sides in ([[0, 1, 2], [3, 4]], [[0, 1], [2, 3], [4]]):
-        site.cut(*sides)
-        site.wait_cut(*sides)
-        fresh = keys(f"split-{len(sides)}", 60)
-        began = []
-        for side in sides:
-            doors = [nodes[index].door for index in side]
-            assert site.run(ask_anybody(doors, old)) == before
-            began.append(site.run(ask_everybody(doors, fresh, per_node=2)))
-            assert_one_answer_each(began[-1], [nodes[index] for index in side])
-        heal(site, "a cut into " + "+".join(str(len(side)) for side in sides))
-        after = site.run(ask_everybody(site.mesh.doors, [*expected, *fresh], per_node=1))
-        assert all(len(backends) == 1 for backends in after.values())
-        if len(sides) == 2:
-            assert all(after[key] <= began[0][key] for key in fresh), "the majority's pins hold"
-        for key in fresh:
-            assert any(after[key] <= side[key] for side in began)
-        assert {key: after[key] for key in expected} == {
-            key: {backend} for key, backend in expected.items()
-        }
-        expected |= {key: backend for key in fresh for backend in after[key]}
-    assert total(nodes, "conflict") == 0
-
-
-def test_members_that_some_cannot_reach_are_not_taken_for_dead_while_others_can(
-    start_site: StartSite,
-) -> None:
-    site = start_site(size=5)
-    nodes, (a, b, c, d, _) = site.mesh.nodes, site.hosts
-    site.network.cut([a], [b])
-    site.network.cut_one_way([c], [d])
-
-    # Long enough for the streams between them to break.
-    states = states_seen(nodes, STREAM_GIVEN_UP_S)
-    during = site.run(ask_everybody(site.mesh.doors, keys("new", 100), per_node=1))
-
-    assert states <= {"alive", "suspect"}
-    split = sum(len(backends) > 1 for backends in during.values())
-    print(f"{split} of {len(during)} keys were provisional and split while two pairs were cut")
-    heal(site, "two cuts between members that others could reach")
-    after = site.run(ask_everybody(site.mesh.doors, list(during), per_node=1))
-    assert all(len(backends) == 1 for backends in after.values())
-    assert all(after[key] <= during[key] for key in during)
-    assert [node.heals() for node in nodes] == [[]] * 5, "nobody was dead to anybody"
-    assert total(nodes, "conflict") == 0

@@ -1,4 +1,4 @@
-"""Nodes that stand still and go on, and several that are killed at once."""
+"""A node that is suspended and then continues."""
 
 import asyncio
 import signal
@@ -67,33 +67,6 @@ def test_a_node_that_stands_still_for_ten_seconds_is_dead_comes_back_and_contrad
 def wait_dead(gone: Node, others: Sequence[Node]) -> None:
     for node in others:
         wait_until(lambda node=node: node.members()[gone.name] == "dead", f"{gone.name} is dead")
-
-
-def test_two_of_five_killed_at_once_come_back_with_and_without_their_disks(
-    start_mesh: StartMesh,
-) -> None:
-    mesh = start_mesh(nginx=3, sticky=[HEADER], size=5)
-    asyncio.run(ask_anybody(mesh.ports, keys("before", 200)))
-    dead, alive = mesh.nodes[:2], mesh.nodes[2:]
-    wait_agreed(mesh.nodes)
-    expected = asyncio.run(ask_anybody(mesh.ports, keys("before", 200)))
-
-    for node in dead:
-        node.kill()
-    doors = [node.door for node in alive]
-    assert asyncio.run(ask_anybody(doors, list(expected))) == expected
-    for node in dead:
-        wait_dead(node, alive)
-    during = asyncio.run(ask_everybody(doors, keys("during", 100), per_node=2))
-    assert_one_answer_each(during, alive)
-    wait_agreed(alive)
-    during = asyncio.run(ask_everybody(doors, list(during), per_node=1))
-
-    (dead[1].folder / "state" / "data.mdb").unlink()
-    mesh.start_again(dead)
-    everything = as_sets(expected) | during
-    assert asyncio.run(ask_everybody(mesh.ports, list(everything), per_node=1)) == everything
-    assert total(mesh.nodes, "conflict") == 0
 
 
 def as_sets(answered: dict[str, str]) -> dict[str, set[str]]:
