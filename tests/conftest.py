@@ -21,6 +21,13 @@ settings.register_profile(
 settings.register_profile("search", settings.get_profile("meshlb"), derandomize=False)
 settings.load_profile("meshlb")
 
+# A failed assertion in shared code shows its values, as one in a test does.
+pytest.register_assert_rewrite(
+    *(f"tests.{name}" for name in ("browser", "fakes", "peers", "runtime", "scenarios", "sim"))
+)
+
+HEADLINE_CHARACTERS_MAX = 300
+
 HAS_FAILED = pytest.StashKey[bool]()
 
 WAITING = {Path(__file__).with_name(name) for name in ("browser", "peers")}
@@ -67,11 +74,25 @@ def pytest_pyfunc_call() -> Generator[None, object, object]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(
-    item: pytest.Item,
+    item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Start the report of a failure with one line that says what went wrong."""
     report = yield
-    item.stash[HAS_FAILED] = item.stash.get(HAS_FAILED, False) or report.failed
+    if report.failed:
+        item.stash[HAS_FAILED] = True
+        if call.excinfo is not None:
+            report.longrepr = f"{headline(call.excinfo.value)}\n\n{report.longreprtext}"
     return report
+
+
+def headline(error: BaseException) -> str:
+    """Return an assertion's message and comparison, or another error's type and message."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    lines = [line for line in str(error).splitlines() if line and not line[0].isspace()]
+    if not isinstance(error, AssertionError) or not lines:
+        lines.insert(0, type(error).__name__)
+    return ": ".join(lines)[:HEADLINE_CHARACTERS_MAX]
 
 
 @pytest.hookimpl(wrapper=True)

@@ -37,4 +37,5 @@ def apache(folder: Path, modules: Iterable[str], lines: str) -> Backend:
         text += "User www-data\nGroup www-data\n"
     config = folder / "apache.conf"
     config.write_text(text + lines)
-    return Backend("apache", [tool("apache2"), "-f", str(config), "-DFOREGROUND"], folder, port)
+    # -X: one process, because SIGKILL would leave its children running.
+    return Backend("apache", [tool("apache2"), "-X", "-f", str(config)], folder, port)
