@@ -37,7 +37,7 @@ async def test_what_was_begun_when_the_end_came_is_waited_for() -> None:
 
     def job() -> str:
         has_begun.set()
-        may_end.wait()
+        may_end.wait(60)  # Or a failed test would never end.
         return "done"
 
     thread.submit(job, results.append)

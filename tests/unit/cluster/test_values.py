@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import trio
 import trio.lowlevel
+import trio.testing
 
 from meshlb.cluster import values as values_module
 from meshlb.cluster.links import LinkStreams
@@ -75,7 +76,11 @@ async def with_values(
         nursery.start_soon(reactor.run)
         nursery.start_soon(loop.run)
         nursery.start_soon(values.run)
-        yield values, store
+        try:
+            yield values, store
+        except BaseException:
+            store.goes_on.set()  # A failed test must not wait for the disk for ever.
+            raise
         nursery.cancel_scope.cancel()
     values.stop()
     reactor.close()
@@ -225,11 +230,9 @@ async def test_a_write_is_answered_once_the_disk_has_it_and_the_next_flush_takes
 
 
 async def test_while_the_disk_writes_one_round_takes_what_comes_of_many_clients(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, mock_clock: trio.testing.MockClock
 ) -> None:
-    monkeypatch.setattr(values_module, "GATHER_S_MAX", 1e9)
-    monkeypatch.setattr(values_module, "GATHER_S", 1e9)
-
+    """Time stands still, so no timer starts a round."""
     async with with_values(tmp_path, is_durable=True) as (values, store):
         store.goes_on.clear()
         told: list[object] = []
@@ -252,11 +255,11 @@ async def test_while_the_disk_writes_one_round_takes_what_comes_of_many_clients(
             await trio.lowlevel.checkpoint()
         for number in range(GATHER_FROM, 20):
             ask(number)
-            await trio.sleep(0.001)
+            await trio.testing.wait_all_tasks_blocked()
         assert worked_out == first_ones
         store.goes_on.set()
-        while len(told) < 20:  # noqa: ASYNC110 - as clients wait
-            await trio.sleep(0.001)
+        while len(told) < 20:
+            await trio.testing.wait_all_tasks_blocked(0.001)
         assert worked_out == [*range(20)]
 
 

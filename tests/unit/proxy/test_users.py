@@ -61,7 +61,7 @@ async def test_equal_credentials_are_checked_once_and_beyond_the_limit_nobody_wa
     class Slow(Users):
         def _user_of(self, credentials: bytes) -> str:
             checked.append(credentials)
-            may_go_on.wait()
+            may_go_on.wait(60)  # Or a failed test would never end.
             return super()._user_of(credentials)
 
     monkeypatch.setattr(users, "WAITING_MAX", 1)

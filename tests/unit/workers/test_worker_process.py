@@ -13,7 +13,13 @@ import trio
 
 from meshlb.errors import WorkerError
 from meshlb.workers import worker_process as process_module
-from meshlb.workers.worker_process import Standby, how
+from meshlb.workers.worker_process import REAP_S, Standby, how
+
+
+@pytest.fixture(autouse=True)
+def _patience(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine a worker may need longer to exit than a member would wait."""
+    monkeypatch.setattr(process_module, "REAP_S", 60.0)
 
 
 def is_gone(pid: int) -> bool:
@@ -90,6 +96,7 @@ async def test_after_a_crash_workers_are_forked_from_another_process(monkeypatch
         while standby._template is before:
             worker = await standby.worker()
             assert await worker.reap() == "with status 0"
+            await trio.sleep(0.1)  # The next template needs the CPU.
         assert before is not None
         while before.is_alive:  # noqa: ASYNC110 - another task ends it
             await trio.sleep(0.01)
@@ -111,7 +118,8 @@ async def test_one_worker_is_there_before_it_is_needed(monkeypatch) -> None:
         await process.reap()
 
 
-async def test_a_worker_that_does_not_end_by_itself_is_killed() -> None:
+async def test_a_worker_that_does_not_end_by_itself_is_killed(monkeypatch) -> None:
+    monkeypatch.setattr(process_module, "REAP_S", REAP_S)
     async with standing_by() as standby:
         process = await standby.worker()
         os.kill(process.pid, signal.SIGSTOP)
