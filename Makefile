@@ -40,7 +40,7 @@ CHECK := $(BIN)/ruff check --quiet . && $(BIN)/ruff format --quiet --check . \
 PYTEST_ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help venv install-dependencies install-meshlb test check fmt demo bench sim beside model fuzz lock deb image dist clean
+.PHONY: help venv install-dependencies install-meshlb test quick check fmt demo bench sim beside model fuzz lock deb image dist clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-8s %s\n", $$1, $$2 }' Makefile
@@ -87,6 +87,9 @@ test: $(STAMP) ## run all tests, and the fast checks in parallel
 	test -e $(TESTS_COMPILED) || $(BIN)/python -m pytest --collect-only >/dev/null; touch $(TESTS_COMPILED); \
 	$(BIN)/python -m pytest --numprocesses $(JOBS) --dist worksteal $(PYTEST_ARGS); tests=$$?; \
 	wait $$checks && exit $$tests
+
+quick: ## the same without tests that start whole nodes or a browser: a third of the time
+	@$(MAKE) --no-print-directory test JOBS=$$(($$(nproc) + 1)) PYTEST_ARGS="-m 'not peers' $(PYTEST_ARGS)"
 
 check: $(STAMP) ## check lint, format, types and import contracts
 	$(CHECK)

@@ -30,8 +30,8 @@ HEADLINE_CHARACTERS_MAX = 300
 
 HAS_FAILED = pytest.StashKey[bool]()
 
-WAITING = {Path(__file__).with_name(name) for name in ("browser", "peers")}
-"""Folders of tests that mostly wait: for time-outs, and for other processes."""
+WITH_PEERS = {Path(__file__).with_name(name) for name in ("browser", "peers")}
+"""Folders of tests that start whole nodes, and wait much: for time-outs and other processes."""
 
 
 @pytest.hookimpl(wrapper=True)
@@ -45,6 +45,11 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if not WITH_PEERS.isdisjoint(item.path.parents):
+        item.add_marker(pytest.mark.peers)
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Spread the files that wait among those that compute, so that the CPU is always busy."""
     files = defaultdict(list)
@@ -52,7 +57,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         files[item.path].append(item)
     places = {}
     for waits in (True, False):
-        alike = [path for path in files if (not WAITING.isdisjoint(path.parents)) == waits]
+        alike = [path for path in files if (not WITH_PEERS.isdisjoint(path.parents)) == waits]
         places |= {path: (number + 0.5) / len(alike) for number, path in enumerate(alike)}
     items[:] = [item for path in sorted(files, key=places.__getitem__) for item in files[path]]
 

@@ -26,13 +26,6 @@ StartNode = Callable[..., Node]
 StartBackends = Callable[[str, int], list[Backend]]
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    here = f"{Path(__file__).parent}/"
-    for item in items:
-        if str(item.path).startswith(here):
-            item.add_marker(pytest.mark.peers)
-
-
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(
     item: pytest.Item,

@@ -17,8 +17,6 @@ import pytest
 
 from meshlb.native import is_compiled
 
-pytestmark = [pytest.mark.peers, pytest.mark.slow]
-
 REPOSITORY = Path(__file__).parents[2]
 SOURCE = Path("meshlb/proxy/native/module.c")
 SUFFIX = sysconfig.get_config_var("EXT_SUFFIX")
