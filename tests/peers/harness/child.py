@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, ClassVar
 
-from tests.peers.harness.loaded import Forked, Loader
+from tests.peers.harness.loaded import Forked, Loader, can_fork
 from tests.peers.harness.place import LOOPBACK, Place
 
 REPOSITORY = Path(__file__).parents[3]
@@ -34,7 +34,7 @@ class Child:
     """A process that dies with the test run, however that ends.
 
     `started` lists every child of the current test, so that a failure can show their logs.
-    `loaders` fork those that run this program, unless another one starts them. Neighbours have
+    `loaders` fork nodes and Python backends, unless another program starts them. Neighbours have
     different ones, so that they order what is hashed differently.
     """
 
@@ -75,7 +75,7 @@ class Child:
             Child.started.append(self)
 
     def _begin(self, output: IO[bytes]) -> "subprocess.Popen[bytes] | Forked":
-        is_usual = self._argv[:3] == [PYTHON, "-m", "meshlb"] and self.cwd == REPOSITORY
+        is_usual = can_fork(self._argv) and self.cwd == REPOSITORY
         if is_usual and self.loaders and not READ_AT_THE_START & self._env.keys():
             loader = self.loaders[sum(self.name.encode()) % len(self.loaders)]
             with self._namespaces() as namespaces, open(os.devnull, "rb") as nothing:

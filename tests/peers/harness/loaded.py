@@ -1,6 +1,6 @@
-"""Nodes that need not load Python and the program: a process that has done so forks for each.
+"""Forks nodes and Python backends from a process that has loaded their modules.
 
-To load them takes most of the CPU time of a start, and tests start many hundred nodes. `Loader` is
+Loading takes most of the CPU time of a start, and tests start many hundred processes. `Loader` is
 the side of the tests; as a program this is the process that forks.
 """
 
@@ -8,6 +8,7 @@ import ctypes
 import gc
 import json
 import os
+import runpy
 import signal
 import socket
 import subprocess
@@ -21,9 +22,18 @@ from typing import IO, Any, Final
 
 import trio
 
+from meshlb.records import constructors
+from meshlb.wire import codec
+from meshlb.wire.messages import TYPE_IDS
 from meshlb.workers.warm_up import warm_up
 
+BACKENDS: Final = "tests.peers.backends."
+
 MODULES: Final = (
+    "argparse",
+    "cryptography.hazmat.backends.openssl",
+    "encodings.idna",
+    "http.server",
     "meshlb.__main__",
     "meshlb.admin.serve",
     "meshlb.cli.commands",
@@ -33,14 +43,23 @@ MODULES: Final = (
     "meshlb.node.process",
     "meshlb.node.traffic",
     "meshlb.node.values",
+    "meshlb.proxy.static_files",
+    "websockets.asyncio.server",
 )
-"""What a node imports, now or later, with all that these import."""
+"""What nodes and backends import, now or later, with all that these import."""
 
 ORDER_BYTES_MAX: Final = 1 << 16
 LOOK_S_MIN, LOOK_S_MAX = 0.001, 0.05
 PR_SET_PDEATHSIG: Final = 1
 FILES_MAX: Final = 5
 """Input, output and errors, and the namespaces of the network and of mounts."""
+
+
+def can_fork(argv: Sequence[str]) -> bool:
+    """Return whether a `Loader` can run this command."""
+    return argv[:2] == [sys.executable, "-m"] and (
+        argv[2] == "meshlb" or argv[2].startswith(BACKENDS)
+    )
 
 
 class Loader:
@@ -180,11 +199,16 @@ def become(parent: int, streams: Sequence[int], namespaces: Sequence[int]) -> No
 
 
 def main() -> None:
-    """Load the program, fork for each node, and be that node."""
+    """Load the modules, fork for each command, and run it in the new process."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     gc.disable()
     for name in MODULES:
         import_module(name)
+    # A node generates these functions when it first needs them: a quarter of a short test's time.
+    for _ in constructors():
+        pass
+    for message in TYPE_IDS.values():
+        codec._reader(message), codec._writer(message)
     trio.run(warm_up)
     gc.collect()
     gc.freeze()
@@ -192,7 +216,11 @@ def main() -> None:
     # `python -m meshlb run FILE`: an upgrade starts the same again.
     sys.orig_argv[:] = argv
     sys.argv[:] = [sys.modules["meshlb.__main__"].__file__ or "", *argv[3:]]
-    sys.modules["meshlb.__main__"].main()
+    if argv[2] == "meshlb":
+        sys.modules["meshlb.__main__"].main()
+    else:
+        gc.enable()
+        runpy.run_module(argv[2], run_name="__main__", alter_sys=True)
 
 
 if __name__ == "__main__":
