@@ -302,12 +302,12 @@ def test_a_holder_that_never_lets_the_other_go_first_is_noticed() -> None:
 @pytest.mark.parametrize(
     ("part", "broken", "seed", "voters"),
     [
-        ("lender", ForgetfulLender, 366, None),
-        ("lender", SilentLender, 84, None),
+        ("lender", ForgetfulLender, 561, None),
+        ("lender", SilentLender, 87, None),
         ("holder", LateHolder, 2, None),
-        ("holder", GreedyHolder, 30, None),
-        ("holder", HeedlessHolder, 197, None),
-        ("holder", StubbornHolder, 15, 2),
+        ("holder", GreedyHolder, 34, None),
+        ("holder", HeedlessHolder, 205, None),
+        ("holder", StubbornHolder, 52, 2),
     ],
 )
 def test_a_broken_agreement_is_noticed(
