@@ -27,6 +27,7 @@ from meshlb.wire.messages import (
     Verdict,
     ViewMarker,
 )
+from tests.failures import the_only
 from tests.fakes.pins import NOW, DictStore, a_key
 
 ME, B, C = NodeName("me"), NodeName("node-b"), NodeName("node-c")
@@ -119,26 +120,25 @@ def sent(effects: list[Effect]) -> list[tuple[NodeName, PinMessage]]:
 
 def the_answer(effects: list[Effect]) -> tuple[NodeName, Verdict, PinRecord | None]:
     """The only answer to a claim or a replication among `effects`."""
-    (answer,) = [
+    answers = [
         (peer, message.verdict, message.pin)
         for peer, message in sent(effects)
         if isinstance(message, ClaimAnswer | ReplicateAnswer)
     ]
-    return answer
+    return the_only("answer", answers)
 
 
 def the_done(effects: list[Effect]) -> ClaimDone:
     """The only claim that has ended."""
-    (done,) = [effect for effect in effects if isinstance(effect, ClaimDone)]
-    return done
+    return the_only("ended claim", (each for each in effects if isinstance(each, ClaimDone)))
 
 
 def the_replicate(effects: list[Effect]) -> tuple[NodeName, Replicate]:
     """The only pin that a backup is asked to hold."""
-    (replicate,) = [
+    requests = [
         (peer, message) for peer, message in sent(effects) if isinstance(message, Replicate)
     ]
-    return replicate
+    return the_only("request to a backup", requests)
 
 
 def announced(effects: list[Effect]) -> list[tuple[SessionKey, str, int]]:

@@ -116,7 +116,7 @@ class World:
             due = min(member.turns.next_deadline() for member in self.members.values())
             self.now = min(max(self.now, due), end)
             self.settle()
-        assert seconds or until(), "it never came about"
+        assert seconds or until(), f"expected the condition within {SECONDS_OF_A_TEST:.0f} s"
 
     def are_alike(self) -> bool:
         tables = [

@@ -2,12 +2,16 @@
 
 from itertools import pairwise
 
+import trio
+
 from meshlb.redis.client import ClientState
 from meshlb.redis.commands.answering import answer, call_of
 from meshlb.redis.keyspace import Keyspace
 from meshlb.redis.multi_key_commit import Commits
 from meshlb.redis.pubsub.hub import Hub
 from tests.fakes.values import ValuesInMemory
+
+PATIENCE_S = 120
 
 
 def nobody() -> Hub:
@@ -33,7 +37,9 @@ class RedisClient:
 
     async def ask(self, *words: str | bytes | int) -> bytes:
         request = [word if isinstance(word, bytes) else str(word).encode() for word in words]
-        return await answer(self.client, call_of(self.client, request))
+        with trio.move_on_after(PATIENCE_S):
+            return await answer(self.client, call_of(self.client, request))
+        raise AssertionError(f"expected a reply to {request!r:.200}, got none in {PATIENCE_S} s")
 
     async def texts(self, *words: str | bytes | int) -> list[str]:
         """The byte strings within a reply, in order."""

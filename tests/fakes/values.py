@@ -17,7 +17,6 @@ from meshlb.core.consensus.value import (
     Value,
     VersionedAnswer,
 )
-from meshlb.errors import MeshlbError
 
 
 def resolving(change: Change[T], resolve: Resolve | None) -> Change[T]:
@@ -74,9 +73,10 @@ class ValuesInMemory(SharedValues):
     ) -> None:
         def answer() -> None:
             try:
-                take(self._do(key, resolving(change, resolve), since))
-            except MeshlbError as error:
-                take(error)
+                outcome: T | Exception = self._do(key, resolving(change, resolve), since)
+            except Exception as error:
+                outcome = error
+            take(outcome)
 
         trio.lowlevel.current_trio_token().run_sync_soon(answer)
 

@@ -4,7 +4,6 @@ from collections.abc import Iterable
 from typing import Any
 
 from meshlb.core.pins.events import (
-    ClaimDone,
     Effect,
     PeerLost,
     PinMessage,
@@ -135,8 +134,7 @@ class Member(claims.Stage):
             case "tells":
                 return [each.pin for each in self.effects if isinstance(each, Stored)]
             case "serves":
-                (done,) = [each for each in self.effects if isinstance(each, ClaimDone)]
-                return done.pin.backend
+                return claims.the_done(self.effects).pin.backend
             case "routed":
                 pin = self.machine.replica.look_up(self.key, self.now)
                 return pin.backend if pin is not None else ""

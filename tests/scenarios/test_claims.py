@@ -37,7 +37,7 @@ def test_member_a_does_what_the_scenario_says(scenario: Fields) -> None:
             if what not in step:
                 continue
             seen, wanted = member.seen(what), step[what]
-            where = f"step {number}, {what}: {seen}"
+            where = f"step {number}, {what}: expected {wanted}, got {seen}"
             if what == "sends":
                 assert [peer for peer, _ in seen] == [each["to"] for each in wanted], where
                 for (_, message), each in zip(seen, wanted, strict=True):

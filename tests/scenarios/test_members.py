@@ -53,7 +53,7 @@ def test_the_greatest_report_stays_in_any_order(scenario: Fields) -> None:
             known, _ = merge(known, update, 0.0)
             witnessed = reference.newer(witnessed, as_reference(update))
         assert known is not None
-        assert agrees(known, scenario["expect"])
+        assert agrees(known, scenario["expect"]), f"expected {scenario['expect']}, got {known}"
         assert witnessed == as_reference(known.update())
 
 
@@ -70,11 +70,11 @@ def test_who_hears_believes_and_answers_as_the_scenario_says(scenario: Fields) -
         effects = machine.receive(StreamReceived(NodeName(step["from"]), said), 1.0)
     believed = scenario["believes"]
     (held,) = [known for known in machine.members() if known.name == believed["name"]]
-    assert agrees(held, believed)
+    assert agrees(held, believed), f"expected the belief {believed}, got {held}"
     for expected in scenario.get("tells", ()):
         wanted = {name: value for name, value in expected.items() if name != "to"}
         said = [m for m in sent_to(effects, expected["to"]) if isinstance(m, MemberUpdate)]
-        assert any(agrees(update, wanted) for update in said), expected
+        assert any(agrees(update, wanted) for update in said), f"expected {expected}, got {said}"
     if scenario.get("quiet"):
         assert effects == []
     assert [refused.reason.value for refused in only(PeerRefused, effects)] == (

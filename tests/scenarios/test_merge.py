@@ -103,4 +103,5 @@ def test_a_table_holds_what_the_scenario_says(
             else:
                 member.receive(record(delivery, SessionKey(KEY)), at_ms)
         seen: dict[str, Any] = member.seen(look_at_ms)
-        assert {name: seen[name] for name in expected} == expected
+        got = {name: seen.get(name) for name in expected}
+        assert got == expected, f"expected {expected}, got {got} after {told}"
