@@ -153,8 +153,8 @@ def blocking_pop_of_first(command: Command, put_back: Mapping[bytes, PutBack]) -
         timeout, *request = arguments
         assert command.ordered is not None
         keys = [key for key, _ in command.ordered(request).steps]
-        word = request[1 + len(keys)].upper()
-        options = request[1 + len(keys) :]
+        options = request[1 + integer(request[0]) :]  # `keys` has a repeated key only once.
+        word = options[0].upper()
         give_back = _giving_back(keyspace, lambda key, taken: put_back[word](key, taken[0]))
 
         async def take_from(key: bytes) -> Reply:

@@ -334,7 +334,7 @@ def _add_fraction(arguments: Request) -> CommandPlan:
     key, amount = arguments[0], decimal(arguments[1])
 
     def add(text: bytes | None) -> tuple[bytes, Reply]:
-        total = summed(decimal(text or b"0"), amount)
+        total = summed(decimal(b"0" if text is None else text), amount)
         return total, total
 
     return _rewriting(key, add, "incrbyfloat")

@@ -82,7 +82,7 @@ def run(
 
 def check(script: Script) -> Steps[None]:
     """Raise a `CommandError` if `script` is not valid Lua."""
-    yield from _PROCESSES.run(script, [], lambda words: None)
+    _reply(*(yield from _PROCESSES.run(script, [], lambda words: None)))
 
 
 class _EndedError(Exception):

@@ -15,6 +15,7 @@ from tests.fakes.values import ValuesInMemory
         ("RPUSH jobs a b", "BLMOVE jobs busy LEFT LEFT 0", ["a"]),
         ("RPUSH jobs a b", "BRPOPLPUSH jobs busy 0", ["b"]),
         ("RPUSH jobs a b", "BLMPOP 0 2 none jobs RIGHT COUNT 5", ["jobs", "b", "a"]),
+        ("RPUSH jobs a b", "BLMPOP 0 2 jobs jobs LEFT", ["jobs", "a"]),
         ("ZADD jobs 5 a 3 b", "BZPOPMIN jobs 0", ["jobs", "b", "3"]),
         ("ZADD jobs 5 a 3 b", "BZPOPMAX none jobs 0", ["jobs", "a", "5"]),
         ("ZADD jobs 5 a 3 b", "BZMPOP 0 2 none jobs MIN COUNT 2", ["jobs", "b", "3", "a", "5"]),
@@ -48,6 +49,7 @@ async def test_an_item_without_a_text_is_taken_as_any_other() -> None:
         ("RPUSH jobs a b c", "BLPOP jobs 0", "LRANGE jobs 0 -1"),
         ("RPUSH jobs a b c", "BRPOP jobs 0", "LRANGE jobs 0 -1"),
         ("RPUSH jobs a b c", "BLMPOP 0 2 none jobs LEFT COUNT 2", "LRANGE jobs 0 -1"),
+        ("RPUSH jobs a b c", "BLMPOP 0 2 jobs jobs LEFT", "LRANGE jobs 0 -1"),
         ("RPUSH jobs a b c", "BLMPOP 0 1 jobs RIGHT COUNT 9", "LRANGE jobs 0 -1"),
         ("RPUSH jobs a b c", "BLMOVE jobs busy LEFT RIGHT 0", "LRANGE jobs 0 -1"),
         ("RPUSH jobs a b c", "BRPOPLPUSH jobs busy 0", "LRANGE jobs 0 -1"),
@@ -86,3 +88,29 @@ async def test_who_has_to_go_while_it_waits_gets_no_reply_and_takes_nothing() ->
 async def no_reply(client: RedisClient) -> None:
     with pytest.raises(NoReplyError):
         await client.ask("BLPOP", "jobs", 0)
+
+
+@pytest.mark.parametrize(
+    ("wait", "add"),
+    [
+        ("BLPOP jobs 0", "RPUSH jobs a"),
+        ("BLMOVE jobs busy LEFT LEFT 0", "RPUSH jobs a"),
+        ("BLMPOP 0 1 jobs LEFT", "RPUSH jobs a"),
+        ("BZPOPMIN jobs 0", "ZADD jobs 1 a"),
+        ("XREAD BLOCK 0 STREAMS jobs $", "XADD jobs * a 1"),
+    ],
+)
+async def test_a_client_goes_on_waiting_while_its_key_has_another_type(
+    wait: str, add: str, autojump_clock: object
+) -> None:
+    values = ValuesInMemory()
+    other = RedisClient(values)
+
+    async def meanwhile() -> None:
+        for request in ("RPUSH busy x", "SET jobs text", "DEL jobs", add):
+            await trio.sleep(2 * POLL_KEYS_S)
+            await other.ask(*request.split())
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(meanwhile)
+        assert b"$1\r\na\r\n" in await RedisClient(values).ask(*wait.split())

@@ -1,0 +1,57 @@
+"""Commands follow the rules of Redis: the same replies, and the same keyspace events."""
+
+import re
+
+import pytest
+import trio.testing
+
+from tests.fakes.redis_client import RedisClient, nobody
+from tests.fakes.values import ValuesInMemory
+from tests.unit.redis.commands.rule_files import FOLDER, Step, rules_of, written
+
+RULES = {
+    f"{path.stem}: {rule}": steps
+    for path in sorted(FOLDER.glob("*.txt"))
+    for rule, steps in rules_of(path).items()
+}
+HOUR_MS = 3_600_000
+EVENT = re.compile(rb"__keyevent@\d+__:(\w+)\r\n\$\d+\r\n(.*)\r\n")
+
+
+class ValuesAtOneMoment(ValuesInMemory):
+    """Commands see no time pass, so that TTL returns what was set."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._moment_ms = super().clock_ms() + HOUR_MS  # Nothing expires while a test runs.
+
+    def clock_ms(self) -> int:
+        return self._moment_ms
+
+
+async def outcome_of(step: Step, client: RedisClient, subscriber: RedisClient) -> str:
+    outcome = written(step.words[0], await client.ask(*step.words))
+    await trio.testing.wait_all_tasks_blocked()
+    events = {b" ".join(event).decode() for event in EVENT.findall(b"".join(subscriber.sent))}
+    subscriber.sent.clear()
+    return f"{outcome}  ! {', '.join(sorted(events))}" if events else outcome
+
+
+def agrees(outcome: str, expected: str) -> bool:
+    is_error = re.match("-[A-Z]", expected)
+    return outcome.startswith(expected) if is_error else outcome == expected
+
+
+@pytest.mark.parametrize("rule", RULES)
+async def test_the_rule_holds(rule: str) -> None:
+    values, hub = ValuesAtOneMoment(), nobody()
+    client, subscriber = RedisClient(values, hub), RedisClient(values, hub)
+    await subscriber.ask("PSUBSCRIBE", "__keyevent@*")
+    for step in RULES[rule]:
+        expected = f"{step.place}: {step.request}: expected {step.outcome}"
+        try:
+            outcome = await outcome_of(step, client, subscriber)
+        except Exception as error:
+            raise AssertionError(f"{expected}, got {error!r}") from error
+        if not agrees(outcome, step.outcome):
+            pytest.fail(f"{expected}, got {outcome}", pytrace=False)
