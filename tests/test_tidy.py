@@ -48,7 +48,6 @@ UNMIRRORED = {
     "meshlb/journal.py": "tests/unit/test_logs.py",
     "meshlb/cluster/options.py": "only declares settings",
     "meshlb/core/affinity/table.py": "only declares a protocol",
-    "meshlb/core/consensus/electorate.py": "tests/sim/values, which breaks its rules on purpose",
     "meshlb/core/sticky/pin.py": "one name",
     "meshlb/kubernetes/controller.py": "tests/peers, with a real API server",
     "meshlb/kubernetes/reports.py": "tests/peers, with a real API server",

@@ -204,6 +204,16 @@ def test_a_cookie_is_followed_and_its_pin_touched_only_when_it_is_worth_it():
     assert world.table.touched == [first.key]
 
 
+def test_a_cookie_in_use_is_sealed_again_so_that_it_outlives_its_ttl():
+    world = World(COOKIE)
+    field, due = cookie_field(world.ask()), NOW + COOKIE.reseal_s
+    assert world.ask(field, now=due).cookie is None, "expected no new cookie before it is due"
+    cookie = world.ask(field, now=due + 1).cookie
+    assert cookie is not None, "expected a cookie with the time of this request, got none"
+    opened = world.sealer.open(cookie)
+    assert (opened.backend, opened.made_at, opened.refreshed_at) == ("s1", NOW, due + 1)
+
+
 def test_what_is_under_way_keeps_its_pin_alive_and_brings_no_lost_one_back():
     world = World(COOKIE)
     decision = world.ask(cookie_field(world.ask()))

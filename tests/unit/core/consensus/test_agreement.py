@@ -6,9 +6,8 @@ from meshlb.core.consensus.ballots import COUNT_BITS, LISTS_MAX, ZERO, next_of
 from meshlb.core.consensus.events import (
     ChangeAsked,
     ChangeDone,
+    ChangeFailed,
     Effect,
-    Event,
-    MembersChanged,
     OwnVote,
     PeerConnected,
     PeerLost,
@@ -17,7 +16,7 @@ from meshlb.core.consensus.events import (
     Stored,
     WallClock,
 )
-from meshlb.core.consensus.proposer import RESEND_S
+from meshlb.core.consensus.proposer import BACKOFF_S, CHANGE_TIMEOUT_S, PATIENCE_S, RESEND_S
 from meshlb.core.consensus.value import Ballot, Value
 from meshlb.model import NodeName
 from meshlb.wire.values import (
@@ -35,45 +34,18 @@ from meshlb.wire.values import (
     Vote,
     VotersState,
 )
+from tests.failures import the_only
+from tests.fakes.voters import Cluster
 from tests.sim.values.disk import Disk
 
-A, B = NodeName("a"), NodeName("b")
-BOTH = MembersChanged(frozenset((A, B)), 2, may_found=True, has_majority=True)
+A, B, C = map(NodeName, "abc")
 
 
-class Pair:
+class Pair(Cluster):
     """Two members, and all that they have sent each other."""
 
     def __init__(self) -> None:
-        self.disks = {name: Disk() for name in (A, B)}
-        self.members = {
-            name: Agreement(name, disk, disk, random.Random(name))
-            for name, disk in self.disks.items()
-        }
-        self.sent: list[ValuesMessage] = []
-        self.done: list[ChangeDone] = []
-        self.now = 0.0
-        for name, other in ((A, B), (B, A)):
-            self.tell(name, BOTH)
-            self.tell(name, PeerConnected(other))
-        for _ in range(20):
-            self.now += 0.5
-            for name, member in self.members.items():
-                self.carry(name, member.handle_timer(self.now))
-        self.sent.clear()
-
-    def tell(self, name: NodeName, event: Event) -> None:
-        self.carry(name, self.members[name].receive(event, self.now))
-
-    def carry(self, name: NodeName, effects: list[Effect]) -> None:
-        for effect in effects:
-            if isinstance(effect, Send):
-                self.sent.append(effect.message)
-                self.tell(effect.peer, PeerMessages(name, (effect.message,)))
-            elif isinstance(effect, OwnVote):
-                self.tell(name, effect)
-            elif isinstance(effect, ChangeDone):
-                self.done.append(effect)
+        super().__init__("ab")
 
     def put(self, data: bytes) -> list[type]:
         """Change the value at A; the kinds of messages that this has taken."""
@@ -110,6 +82,46 @@ def test_a_voter_that_is_only_slow_is_not_asked_again_for_a_while() -> None:
     (accept,) = (effect for effect in asked if isinstance(effect, Send))
     assert not [*filter(_is_accept, member.handle_timer(pair.now + RESEND_S * 0.9))]
     assert [*filter(_is_accept, member.handle_timer(pair.now + RESEND_S))] == [accept]
+
+
+def test_a_proposer_that_is_outbid_backs_off_before_it_bids_higher() -> None:
+    """It waits a moment for the third voter, which stays silent."""
+    cluster = Cluster("abc")
+    member, now = cluster.members[A], cluster.now
+    higher = Ballot(1 << COUNT_BITS | 1_000, 77)
+    cluster.members[B].receive(PeerMessages(C, (Prepare(1, 1, ValueKey(b"k"), higher, ZERO),)), now)
+    asked = member.receive(ChangeAsked(1, b"k", lambda old: (Value(b"1"), old)), now)
+    cluster.carry(A, [each for each in asked if not isinstance(each, Send) or each.peer == B])
+    assert bids(member.handle_timer(now + PATIENCE_S)) == []
+    again = bids(member.handle_timer(now + PATIENCE_S + BACKOFF_S))
+    assert [ballot > higher for ballot in again] == [True, True], f"expected two above {higher}"
+
+
+def test_a_change_that_no_majority_answers_fails_and_says_that_nothing_was_changed() -> None:
+    pair = Pair()
+    member = pair.members[A]
+    member.receive(ChangeAsked(1, b"k", lambda old: (Value(b"1"), old)), pair.now)
+    effects: list[Effect] = []
+    for step in range(round(CHANGE_TIMEOUT_S / RESEND_S)):
+        effects += member.handle_timer(pair.now + (step + 1) * RESEND_S)
+    failed = the_only("failure", (each for each in effects if isinstance(each, ChangeFailed)))
+    assert str(failed.error) == "too few members answer; nothing was changed"
+
+
+def test_a_read_looks_twice_at_an_abandoned_change_and_then_finishes_it() -> None:
+    cluster = Cluster("abc")
+    cluster.stop("c")
+    left = Accept(1, 1, ValueKey(b"k"), Ballot(1 << COUNT_BITS | 1_000, 77), Value(b"1"), ())
+    cluster.members[B].receive(PeerMessages(C, (left,)), cluster.now)
+    cluster.tell(A, ChangeAsked(1, b"k", lambda old: (old, old)))
+    cluster.run(RESEND_S / 2, step_s=BACKOFF_S)
+    asked = [type(each) for each in cluster.sent if isinstance(each, Look | Prepare | Accept)]
+    assert asked == [Look, Look, Prepare, Accept]
+    assert [done.answer for done in cluster.done] == [Value(b"1")]
+
+
+def bids(effects: list[Effect]) -> list[Ballot]:
+    return [message.ballot for message in messages(effects) if isinstance(message, Prepare)]
 
 
 def messages(effects: list[Effect]) -> list[ValuesMessage]:

@@ -74,3 +74,26 @@ def test_a_list_that_is_too_long_leaves_the_tables_in_order():
     with pytest.raises(TooLongListError):
         decoder.decode(encoder.encode(long))
     assert decoder.decode(encoder.encode(long[:1])) == long[:1]
+
+
+@pytest.mark.parametrize(("table_bytes", "kept"), [(4_096, 4), (3_072, 3), (3_071, 2), (1_024, 1)])
+def test_a_full_table_forgets_its_oldest_entries(table_bytes, kept):
+    """Each entry here counts as 1,024 bytes."""
+    encoder, decoder = hpack.Encoder(), Decoder(list_bytes_max=1 << 20)
+    encoder.header_table_size = table_bytes
+    fields = [(b"%d" % number, b"x" * 991) for number in range(6)]
+    decoder.decode(encoder.encode(fields))
+    newest = 0x80 | len(STATIC_TABLE)
+    assert decoder.decode(bytes(range(newest, newest + kept))) == fields[::-1][:kept]
+    with pytest.raises(HpackError, match="index is out of range"):
+        decoder.decode(bytes([newest + kept]))
+
+
+def test_a_table_that_shrinks_forgets_at_once_also_for_a_block_that_was_seen_before():
+    decoder, field = Decoder(list_bytes_max=1_000), (b"x-own", b"a")
+    decoder.decode(hpack.Encoder().encode([field]))
+    newest, no_room = bytes([0x80 | len(STATIC_TABLE)]), b"\x20"
+    assert decoder.decode(newest) == [field]
+    decoder.decode(no_room)
+    with pytest.raises(HpackError, match="index is out of range"):
+        decoder.decode(newest)

@@ -311,6 +311,20 @@ def test_data_that_costs_its_stream_leaves_the_connections_window_to_others(stat
         server.session.acknowledge(made, used * 16_000)
 
 
+def test_a_body_ends_exactly_at_its_stated_length():
+    server, stream = Server.asked(POST)
+    stream.stated_bytes = 5
+    server.session.receive_data(frame(DATA, 0, 1, b"hello") + frame(DATA, 0, 1, b"!"))
+    assert stream.events[1:] == [b"hello", "body longer than Content-Length"]
+
+
+def test_data_for_a_stream_that_is_over_leaves_the_connections_window_to_others():
+    server, _ = Server.asked(RESET_POST)
+    server.session.receive_data(frame(DATA, 0, 1, bytes(WINDOW_BYTES // 10)) * 5)
+    grown = [(stream, payload) for kind, _, stream, payload in server.frames() if kind == WINDOW]
+    assert grown == [(0, number(WINDOW_BYTES // 2))]
+
+
 def test_a_client_that_ends_its_request_behind_the_response_hears_a_word():
     """Else curl 7 waits for ever, once it has given up an upload for its answer."""
     server, stream = Server.asked(POST)

@@ -80,6 +80,8 @@ NAMELESS = [
     binary(0x20, 0x11, BLOCK_V4),
     binary(0x21, 0x00),
     binary(0x21, 0x00, b"anything"),
+    binary(0x21, 0x01, BLOCK_V4),  # A transport without a family, and the other way round.
+    binary(0x21, 0x10, BLOCK_V4),
     binary(0x21, 0x31, bytes(216)),
     binary(0x21, 0x32, bytes(216) + tlv(4, b"")),
 ]

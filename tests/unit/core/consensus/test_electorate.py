@@ -1,0 +1,108 @@
+"""Which members vote, and when the list of voters changes; tests/sim/values adds faults."""
+
+import pytest
+
+from meshlb.core.consensus.electorate import REPLACED_AFTER_S, SPARED_S, VOTERS_MAX
+from meshlb.model import NodeName
+from tests.fakes.voters import Cluster
+
+SETTLE_S = 10.0
+"""Long enough for a few changes of the list, and shorter than `SPARED_S`."""
+
+
+@pytest.mark.parametrize("names", ["a", "ab", "abc", "abcdefgh"])
+def test_the_founders_vote_up_to_the_limit(names: str) -> None:
+    assert Cluster(names).lists == [names[:VOTERS_MAX]]
+
+
+def test_newcomers_get_their_votes_one_at_a_time() -> None:
+    cluster = Cluster("a")
+    cluster.start("bc")
+    cluster.run(SETTLE_S)
+    assert cluster.lists == ["a", "ab", "abc"]
+
+
+def test_a_voter_that_is_away_keeps_its_vote_while_nobody_can_replace_it() -> None:
+    cluster = Cluster("abc")
+    cluster.stop("c")
+    cluster.run(2 * SPARED_S)
+    assert cluster.lists == ["abc"]
+
+
+def test_a_newcomer_replaces_a_voter_that_is_away_for_longer_than_a_restart_takes() -> None:
+    cluster = Cluster("abc")
+    cluster.stop("c")
+    cluster.start("d")
+    cluster.run(REPLACED_AFTER_S)
+    assert cluster.lists == ["abc"]
+    cluster.run(SETTLE_S)
+    assert cluster.lists == ["abc", "ab", "abd"]
+
+
+def test_an_even_list_drops_a_voter_that_is_away_for_long() -> None:
+    cluster = Cluster("abcd")
+    cluster.stop("d")
+    cluster.run(SPARED_S)
+    assert cluster.lists == ["abcd"]
+    cluster.run(SETTLE_S)
+    assert cluster.lists == ["abcd", "abc"]
+
+
+def test_a_full_list_waits_longer_before_it_replaces_a_voter() -> None:
+    cluster = Cluster("abcdefgh")
+    cluster.stop("g")
+    cluster.run(SPARED_S)
+    assert cluster.lists == ["abcdefg"]
+    cluster.run(SETTLE_S)
+    assert cluster.lists == ["abcdefg", "abcdef", "abcdefh"]
+
+
+def test_a_voter_that_an_operator_gives_up_loses_its_vote_at_once() -> None:
+    cluster = Cluster("abc")
+    cluster.stop("c")
+    cluster.members[NodeName("a")].give_up(NodeName("c"), cluster.now)
+    cluster.run(SETTLE_S)
+    assert cluster.lists == ["abc", "ab"]
+
+
+def test_a_voter_that_is_back_without_its_disk_votes_again_as_a_new_one() -> None:
+    cluster = Cluster("abc")
+    cluster.stop("c")
+    del cluster.disks[NodeName("c")]
+    cluster.start("c")
+    cluster.run(SETTLE_S)
+    assert cluster.lists == ["abc", "ab", "abc"]
+
+
+def test_the_rest_start_a_new_list_once_most_voters_are_back_without_their_disks() -> None:
+    cluster = Cluster("abc")
+    for name in "bc":
+        cluster.stop(name)
+        del cluster.disks[NodeName(name)]
+    cluster.start("bc")
+    cluster.run(SETTLE_S)
+    assert cluster.lists == ["abc", "a", "ab", "abc"]
+
+
+def test_a_minority_changes_no_list() -> None:
+    cluster = Cluster("abc")
+    for name in "bc":
+        cluster.stop(name)
+    cluster.start("de")
+    cluster.run(2 * SPARED_S)
+    assert cluster.lists == ["abc"]
+
+
+def test_of_three_zones_none_keeps_half_of_the_votes() -> None:
+    cluster = Cluster("abcd", zones={"a": "east", "b": "east", "c": "west", "d": "north"})
+    assert cluster.lists == ["abcd", "acd"]
+
+
+def test_a_witness_gets_a_vote_only_next_to_two_other_members() -> None:
+    cluster = Cluster("a", witnesses="w")
+    cluster.start("w")
+    cluster.run(SETTLE_S)
+    assert cluster.lists == ["a"]
+    cluster.start("b")
+    cluster.run(SETTLE_S)
+    assert cluster.lists[-1] == "abw"
