@@ -1,21 +1,26 @@
-"""The collector is told what lasts, and comes seldom."""
+"""The garbage collector skips what a node was started with, and collects what comes later."""
 
 import gc
-
-import pytest
+import weakref
 
 from meshlb.node.upkeep import COLLECT_AFTER, freeze_gc
 
 
-@pytest.fixture
-def collector():
-    before = gc.get_threshold()
-    yield
-    gc.unfreeze()
-    gc.set_threshold(*before)
+class Cycle:
+    def __init__(self) -> None:
+        self.itself = self
 
 
-def test_what_is_alive_is_not_looked_at_again(collector: None) -> None:
-    freeze_gc()
-    assert gc.get_freeze_count() > 0
-    assert gc.get_threshold() == COLLECT_AFTER
+def test_only_later_garbage_is_collected_and_nobody_has_to_ask_for_that() -> None:
+    thresholds = gc.get_threshold()
+    gc.disable()  # A node starts without it.
+    try:
+        earlier = weakref.ref(Cycle())
+        freeze_gc()
+        later = weakref.ref(Cycle())
+        _kept = [Cycle() for _ in range(2 * COLLECT_AFTER[0])]
+        assert later() is None, "expected an automatic collection, and there was none"
+        assert earlier() is not None, "expected that earlier objects are not searched"
+    finally:
+        gc.set_threshold(*thresholds)
+        gc.enable()

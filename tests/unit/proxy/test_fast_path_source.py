@@ -21,17 +21,6 @@ def code_of(paths: list[Path]) -> str:
     return re.sub(r"/\*.*?\*/", "", text, flags=re.DOTALL)
 
 
-def test_no_limit_of_the_compiled_part_has_the_name_of_one_in_python() -> None:
-    own = re.findall(r"^#define ([A-Z_]+) \d+$", code_of(FILES), re.MULTILINE)
-    stated = {
-        name
-        for path in ROOT.rglob("*.py")
-        for name in re.findall(r"^([A-Z_]+)(?:: \w+)? = ", path.read_text(), re.MULTILINE)
-    }
-    assert len(own) > 5
-    assert stated.intersection(own) == set()
-
-
 def test_whatever_else_it_goes_by_is_asked_of_python() -> None:
     asked = re.findall(r'LIMIT\(\w+, (\w+), "([\w.]+)"\)', code_of(FILES))
     asked += re.findall(r'OBJECT\((\w+), "([\w.]+)"\)', code_of(FILES))

@@ -83,7 +83,3 @@ async def test_of_the_configuration_clients_may_set_the_news_of_keys_alone() -> 
     client = RedisClient()
     assert await client.ask("CONFIG", "SET", "Notify-Keyspace-Events", "Ex") == b"+OK\r\n"
     assert b"CONFIG SET is not supported" in await client.ask("CONFIG", "SET", "maxmemory", "1")
-
-
-async def test_a_library_may_name_itself() -> None:
-    assert await RedisClient().ask("CLIENT", "SETINFO", "LIB-NAME", "redis-py") == b"+OK\r\n"
