@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from meshlb.proxy.body_changes import BodyChange
 from meshlb.proxy.compression import to_gzip, to_zstd
+from tests.examples import examples
 
 LIBRARIES = ["zlib"] + ["isal.isal_zlib"] * (importlib.util.find_spec("isal") is not None)
 CODINGS: list[tuple[Callable[..., BodyChange], Callable[[], Any]]] = [
@@ -25,6 +26,7 @@ PIECES = st.lists(st.binary(max_size=300) | TEXT, max_size=12)
 
 
 @pytest.mark.parametrize(("make", "read"), CODINGS, ids=[*LIBRARIES, "zstd"])
+@examples(40, in_search=100)
 @given(PIECES)
 def test_a_body_comes_out_as_it_went_in(make, read, pieces: list[bytes]) -> None:
     for is_held in (True, False):

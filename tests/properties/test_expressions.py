@@ -16,10 +16,11 @@ from re import _constants as op
 from re import _parser as parser
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 import meshlb
+from tests.examples import examples
 
 NEVER_GO_BACK = (op.POSSESSIVE_REPEAT, op.ATOMIC_GROUP)
 
@@ -86,7 +87,7 @@ def test_no_possessive_quantifier_stands_around_a_group(name):
 
 
 @pytest.mark.parametrize("name", EXPRESSIONS)
-@settings(max_examples=25)
+@examples(10, in_search=25)
 @given(data=st.data())
 def test_what_never_goes_back_matches_the_same(name, data):
     expression = EXPRESSIONS[name]

@@ -10,7 +10,7 @@ not), and methods that llhttp does not know; neither is generated here.
 
 import contextlib
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.core.protocols.fields import find_head_end
@@ -18,6 +18,7 @@ from meshlb.core.protocols.framing import BodyError, ChunkedReader
 from meshlb.core.protocols.request import RequestHead, RequestParser
 from meshlb.core.protocols.response import ResponseParser
 from meshlb.errors import DownstreamError, UpstreamError
+from tests.examples import examples
 from tests.fakes.http_readers import (
     our_request,
     our_response,
@@ -117,19 +118,19 @@ def response_streams(draw: st.DrawFn) -> bytes:
     return draw(messages(start)) + b"HTTP/1.1 299 Next\r\nContent-Length: 0\r\n\r\n"
 
 
-@settings(max_examples=400, deadline=None)
+@examples(200, in_search=400)
 @given(request_streams(), st.integers(1, 8))
 def test_requests_are_read_and_passed_on_as_others_read_them(stream, step):
     check_request(stream, step, our_request)
 
 
-@settings(max_examples=400, deadline=None)
+@examples(200, in_search=400)
 @given(response_streams(), st.integers(1, 8))
 def test_responses_are_read_and_passed_on_as_others_read_them(stream, step):
     check_response(stream, step, our_response)
 
 
-@settings(max_examples=200, deadline=None)
+@examples(100, in_search=200)
 @given(st.binary(max_size=200) | request_streams() | response_streams())
 def test_arbitrary_bytes_raise_only_errors_of_ours(raw):
     with contextlib.suppress(DownstreamError):
@@ -142,7 +143,7 @@ def test_arbitrary_bytes_raise_only_errors_of_ours(raw):
         ChunkedReader().feed(raw)
 
 
-@settings(max_examples=200, deadline=None)
+@examples(40, in_search=200)
 @given(st.lists(request_streams(), min_size=2, max_size=6))
 def test_a_request_reads_the_same_whatever_was_read_before(streams):
     def read(parser: RequestParser, head: bytes) -> dict[str, object] | int:

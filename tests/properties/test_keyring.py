@@ -9,6 +9,7 @@ from meshlb.core.keyring import KeyBook
 from meshlb.model import ClusterSecret, NodeName
 from meshlb.wire.messages import KeyringState
 from meshlb.wire.seal import key_id_of
+from tests.examples import examples
 
 SECRETS = [ClusterSecret(bytes([number]) * 32) for number in range(4)]
 FIRST = ClusterSecret(b"f" * 32)
@@ -34,6 +35,7 @@ def states(draw: st.DrawFn) -> KeyringState:
     return book.state()
 
 
+@examples(50, in_search=100)
 @given(st.lists(states(), max_size=5), st.randoms(use_true_random=False))
 def test_any_order_and_any_repetition_of_what_is_heard_give_one_book(
     heard: list[KeyringState], rng: object
@@ -44,6 +46,7 @@ def test_any_order_and_any_repetition_of_what_is_heard_give_one_book(
     assert reduce(KeyBook.merge, heard, start) == reduce(KeyBook.merge, shuffled, start)
 
 
+@examples(50, in_search=100)
 @given(st.lists(states(), max_size=4))
 def test_what_is_passed_on_is_worth_what_was_heard(heard: list[KeyringState]) -> None:
     start = KeyBook.of((FIRST,))

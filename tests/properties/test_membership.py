@@ -2,7 +2,7 @@
 
 from random import Random
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.core.membership.events import (
@@ -15,6 +15,7 @@ from meshlb.core.membership.events import (
 from meshlb.core.membership.members import merge
 from meshlb.model import BootId, MemberState, NodeName
 from meshlb.wire.messages import Ack, Nack, Ping, PingRequest, PushPull
+from tests.examples import examples
 from tests.fakes.swim import ALIVE, address_of, membership, told
 
 NAMES = st.sampled_from("abcd").map(NodeName)
@@ -94,7 +95,7 @@ EVENTS = st.one_of(
 STEPS = st.lists(st.tuples(st.floats(0, 3), st.one_of(st.none(), EVENTS)), max_size=40)
 
 
-@settings(max_examples=200, deadline=None)
+@examples(60, in_search=200)
 @given(STEPS, st.integers(0, 9))
 def test_whatever_arrives_a_node_holds_itself_alive_and_only_raises_its_own_incarnation(
     steps, seed

@@ -1,6 +1,7 @@
 """The laws of the merge, and that replicas agree whatever the order of deliveries."""
 
 import itertools
+from string import ascii_lowercase, ascii_uppercase
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -96,8 +97,8 @@ def test_a_tombstone_beats_whatever_it_was_made_for(pin: Pin, stamp_ms: int) -> 
 
 
 @given(
-    st.sets(st.from_regex(r"[a-z]{1,8}", fullmatch=True), min_size=1, max_size=12),
-    st.from_regex(r"[A-Z]{1,8}", fullmatch=True),
+    st.sets(st.text(ascii_lowercase, min_size=1, max_size=8), min_size=1, max_size=12),
+    st.text(ascii_uppercase, min_size=1, max_size=8),
     st.integers(0, SLOTS - 1),
 )
 def test_one_change_of_the_owners_moves_a_slot_as_little_as_it_can(

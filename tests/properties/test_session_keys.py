@@ -1,16 +1,19 @@
 """Session keys are found where they are, whatever stands around them."""
 
 import re
+from string import ascii_letters, digits
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.core.affinity.cookie import CookieSealer, LbCookie
 from meshlb.core.affinity.session_key import KeyRule, extract
 from meshlb.core.protocols.request import RequestParser, find_cookie, split_lb_cookies
 from meshlb.model import BackendName, KeySource, PoolName, SessionKey
+from tests.examples import examples
 
 SECRET = b"s" * 32
+BASE64 = f"{ascii_letters}{digits}_-"
 
 words = st.text("abc.%-_", max_size=3)
 parameters = st.lists(st.tuples(words, words), max_size=6)
@@ -27,21 +30,21 @@ def first(pairs: list[tuple[str, str]], name: str) -> bytes | None:
     return next((value.encode() for key, value in pairs if key == name and value), None)
 
 
-@settings(max_examples=200, deadline=None)
+@examples(100, in_search=200)
 @given(parameters, names, words)
 def test_a_query_parameter_is_the_first_of_its_name(pairs, name, path):
     query = "&".join(f"{key}={value}" for key, value in pairs)
     assert find(KeySource.QUERY, name, f"/{path}?{query}") == first(pairs, name)
 
 
-@settings(max_examples=200, deadline=None)
+@examples(100, in_search=200)
 @given(parameters, names, words)
 def test_a_path_parameter_is_the_first_of_its_name(pairs, name, query):
     path = "".join(f";{key}={value}" for key, value in pairs)
     assert find(KeySource.PATH, name, f"/a{path}?;{name}={query}") == first(pairs, name)
 
 
-@settings(max_examples=200, deadline=None)
+@examples(100, in_search=200)
 @given(parameters, names)
 def test_an_application_cookie_is_the_first_of_its_name(pairs, name):
     cookie = "; ".join(f"{key}={value}" for key, value in pairs)
@@ -50,7 +53,7 @@ def test_an_application_cookie_is_the_first_of_its_name(pairs, name):
     assert found == stated
 
 
-@settings(max_examples=200, deadline=None)
+@examples(100, in_search=200)
 @given(st.lists(parameters, max_size=3), names)
 def test_taking_a_cookie_out_leaves_the_others_as_they_were(fields, name):
     values = ["; ".join(f"{k}={v}" for k, v in pairs).encode() for pairs in fields]
@@ -64,7 +67,7 @@ def test_taking_a_cookie_out_leaves_the_others_as_they_were(fields, name):
 contents = st.builds(
     LbCookie,
     key=st.binary(min_size=16, max_size=16).map(SessionKey),
-    backend=st.from_regex(r"\A[A-Za-z0-9._-]{1,63}\Z").map(BackendName),
+    backend=st.text(f"{BASE64}.", min_size=1, max_size=63).map(BackendName),
     epoch=st.integers(0, 2**32 - 1),
     made_at=st.integers(0, 2**32 - 1),
     refreshed_at=st.integers(0, 2**32 - 1),
@@ -75,7 +78,7 @@ def sealer(secret: bytes = SECRET) -> CookieSealer:
     return CookieSealer([secret], pool=PoolName("app"), name="LB")
 
 
-@settings(max_examples=100, deadline=None)
+@examples(50, in_search=100)
 @given(contents, st.binary(min_size=12, max_size=12))
 def test_a_sealed_cookie_opens_as_it_was(content, nonce):
     value = sealer().seal(content, nonce)
@@ -83,7 +86,7 @@ def test_a_sealed_cookie_opens_as_it_was(content, nonce):
     assert sealer(b"t" * 32).open(value) is None
 
 
-@settings(max_examples=200, deadline=None)
-@given(st.binary(max_size=120) | st.from_regex(rb"\A[A-Za-z0-9_-]{50,120}\Z"))
+@examples(50, in_search=200)
+@given(st.binary(max_size=120) | st.text(BASE64, min_size=50, max_size=120).map(str.encode))
 def test_what_was_not_sealed_does_not_open(value):
     assert sealer().open(value) is None

@@ -2,6 +2,7 @@
 
 import contextlib
 from enum import Enum
+from string import ascii_letters, digits
 from types import NoneType
 from typing import Any, get_args, get_origin, get_type_hints
 
@@ -48,9 +49,12 @@ from meshlb.wire.values import (
     RequestNumber,
     ValueKey,
 )
+from tests.examples import examples
 
 numbers = st.integers(0, 2**64 - 1)
-node_names = st.from_regex(rf"\A[A-Za-z0-9._-]{{1,{NAME_BYTES_MAX}}}\Z").map(NodeName)
+node_names = st.text(f"{ascii_letters}{digits}._-", min_size=1, max_size=NAME_BYTES_MAX).map(
+    NodeName
+)
 texts = st.text(st.characters(codec="utf-8"), max_size=NAME_BYTES_MAX // 4)
 scalars: dict[object, st.SearchStrategy[object]] = {
     int: numbers,
@@ -115,6 +119,7 @@ def test_arbitrary_bytes_decode_or_raise_a_wire_error(noise: bytes) -> None:
         decode(noise)
 
 
+@examples(50, in_search=100)
 @given(
     st.sampled_from(list(TYPE_IDS)),
     st.lists(loose_values, max_size=12),

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from meshlb.errors import WireError
@@ -20,6 +20,7 @@ from protocol.reference import copies, handshake, repair, sealing
 from protocol.reference.messages import SCHEMA, decode
 from protocol.reference.primitives import BASE_POINT, x25519
 from protocol.reference.unpack import Malformed
+from tests.examples import examples
 from tests.vectors.test_vectors import as_json
 
 PROTOCOL = Path(__file__).parents[2] / "protocol"
@@ -106,9 +107,9 @@ def spoilt_batches(draw: st.DrawFn) -> bytes:
     return bytes(batch)
 
 
+@examples(200, in_search=500)
 @given(encoded=st.one_of(spoilt_batches(), st.binary(max_size=64)))
 @example(encoded=bytes.fromhex("9193010193cb3ff0000000000000"))
-@settings(max_examples=500)
 def test_both_readers_agree_on_any_bytes(encoded: bytes) -> None:
     assert read_by_reference(encoded) == read_by_meshlb(encoded)
 

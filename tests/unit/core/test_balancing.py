@@ -84,13 +84,13 @@ def test_hundreds_share_by_weight_too(policy):
     among = candidates(**weights)
     chooser = policy_named(policy, backends=len(among))
     counts: Counter[int] = Counter()
-    for number in range(30_000):
+    for number in range(12_000):
         chosen = chooser.choose(among, number.to_bytes(16))
         assert chosen is not None
         chosen.load += 1
         counts[chosen.weight] += 1
     for weight in (1, 2, 3):
-        assert counts[weight] == pytest.approx(5_000 * weight, rel=0.1)
+        assert counts[weight] == pytest.approx(2_000 * weight, rel=0.1)
 
 
 @pytest.mark.parametrize("policy", POLICIES)

@@ -2,12 +2,13 @@
 
 import msgpack
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.core import limits
 from meshlb.core.limits import COUNT_MAX, KEY_BYTES_MAX, LATE_S, Limit, Limits
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
+from tests.examples import examples
 
 ID = b"a route "
 
@@ -189,7 +190,7 @@ def test_what_is_told_of_a_limit_that_is_not_known_changes_nothing() -> None:
 steps = st.tuples(st.floats(0.001, 2.0), st.integers(0, 2), st.integers(1, 8))
 
 
-@settings(max_examples=200, deadline=None)
+@examples(100, in_search=200)
 @given(st.lists(steps, max_size=40), st.floats(0.0, LATE_S - 0.21))
 def test_a_client_below_its_limit_is_refused_nowhere(
     offered: list[tuple[float, int, int]], delay_s: float

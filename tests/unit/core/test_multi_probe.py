@@ -16,16 +16,17 @@ def many(size: int = 100):
 
 def test_all_nodes_choose_alike_whatever_the_order():
     among = many()
+    one, other, backwards = MultiProbe(), MultiProbe(), among[::-1]
     for key in KEYS[:500]:
-        assert MultiProbe().choose(among, key) is MultiProbe().choose(among[::-1], key)
+        assert one.choose(among, key) is other.choose(backwards, key)
 
 
 def test_only_the_keys_of_lost_backends_move_and_they_spread():
     among = many()
-    before, after = MultiProbe(), MultiProbe()
+    before, after, left = MultiProbe(), MultiProbe(), among[10:]
     heirs: Counter[str] = Counter()
     for key in KEYS:
-        was, is_now = before.choose(among, key), after.choose(among[10:], key)
+        was, is_now = before.choose(among, key), after.choose(left, key)
         assert was is is_now or was in among[:10]
         if was is not is_now:
             heirs[is_now.name] += 1

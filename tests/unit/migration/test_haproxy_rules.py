@@ -18,6 +18,7 @@ from meshlb.migration.criteria import (
     one_of,
 )
 from meshlb.proxy.listener_pools import ListenerPools
+from meshlb.proxy.routes import RouteTable
 from tests.unit.migration.importing import imported
 from tests.unit.migration.test_haproxy_users import doors, listener_of, read
 
@@ -90,18 +91,18 @@ def test_the_first_rule_counts_that_takes_a_request(seed: int) -> None:
     found = imported(text)
     assert all("case" in note for note in found.notes.lines())
     (listener,) = parse(found.text, directory=Path()).listeners
+    pools: Any = {name: SimpleNamespace(name=name) for name in listener.pools}
+    routes = ListenerPools(listener, pools).routes
     for _ in range(60):
         asked = Asked(*map(rng.choice, (HOSTS, PATHS, ("GET", "POST", "PUT"), CLIENTS, FIELDS)))
         expected = next((name for takes, name in rules if takes(asked)), "b0")
-        assert answer(listener, asked) == expected, asked
+        assert answer(routes, asked) == expected, asked
 
 
-def answer(listener: Any, asked: Asked) -> str:
-    pools: Any = {name: SimpleNamespace(name=name) for name in listener.pools}
+def answer(routes: RouteTable, asked: Asked) -> str:
     head = f"{asked.method} {asked.path} HTTP/1.1\r\nHost: {asked.host}\r\n{asked.fields}\r\n"
     request = RequestParser().parse(head.encode())
     assert request is not None
-    routes = ListenerPools(listener, pools).routes
     route = routes.answering(request, client=asked.client.encode(), secure=False)
     return route.pool.name if route.pool is not None else str(route.status)
 

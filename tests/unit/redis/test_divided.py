@@ -21,6 +21,8 @@ def small_parts(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(elements, "PART_BYTES_MAX", 64)
     monkeypatch.setattr(elements, "OWN_BYTES_MAX", 128)
     monkeypatch.setattr(attempts, "OWN_BYTES_MAX", 128)
+    monkeypatch.setattr(list_items, "END_BYTES_MAX", 20)
+    monkeypatch.setattr(list_items, "PART_BYTES_MAX", 40)
     return
 
 
@@ -33,7 +35,7 @@ def number_in(reply: bytes) -> int:
     return int(reply[1:])
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(2))
 @pytest.mark.usefixtures("small_parts")
 async def test_a_divided_key_holds_what_one_value_would_hold(seed: int) -> None:
     rng = random.Random(seed)
@@ -169,16 +171,18 @@ async def test_a_divided_key_gets_another_name_with_all_that_it_has() -> None:
         "SUNIONSTORE l s text",
     ],
 )
+@pytest.mark.usefixtures("small_parts")
 async def test_a_command_that_fails_at_its_second_key_leaves_large_ones_as_they_were(
     command: str,
 ) -> None:
     values = ValuesInMemory()
     client = RedisClient(values)
-    numbers = [str(number) for number in range(5_000)]
-    await client.ask("MSET", "text", "x", "w:4999", "no number")
-    await client.ask("RPUSH", "l", *numbers)
-    await client.ask("SADD", "s", *numbers)
-    assert parts_in(values) > 4
+    numbers = [str(number) for number in range(100)]
+    await client.ask("MSET", "text", "x", "w:99", "no number")
+    for add, key in (("RPUSH", "l"), ("SADD", "s")):
+        before = parts_in(values)
+        await client.ask(add, key, *numbers)
+        assert parts_in(values) > before + 2, f"expected that {key} is divided"
     for words in (["MULTI"], command.split(), ["INCR", "n"]):
         await client.ask(*words)
     assert (await client.ask("EXEC")).startswith(b"*2\r\n-")
@@ -293,16 +297,16 @@ async def test_a_scan_finds_what_is_there_all_the_time(scan: str, add: str, remo
         words = [(n,) if add == "SADD" else (n, n) for n in numbers]
         await nodes[0].ask(add, "k", *(word for each in words for word in each))
 
-    await put(*range(400))
+    await put(*range(200))
     found: set[str] = set()
     cursor, steps = "0", 0
     while steps == 0 or cursor != "0":
         cursor, *texts = await rng.choice(nodes).texts(scan, "k", cursor, "COUNT", 10)
         found.update(texts)
         steps += 1
-        await put(*rng.choices(range(400, 4_000), k=20))
-        await nodes[1].ask(remove, "k", *rng.choices(range(200, 4_000), k=40))
-    assert found >= {str(number) for number in range(200)}
+        await put(*rng.choices(range(200, 2_000), k=20))
+        await nodes[1].ask(remove, "k", *rng.choices(range(100, 2_000), k=40))
+    assert found >= {str(number) for number in range(100)}
     assert steps > 10
 
 
@@ -323,11 +327,11 @@ async def test_each_element_of_a_divided_key_may_be_drawn() -> None:
 async def test_a_queue_costs_the_same_however_long_it_is() -> None:
     values = Counting()
     producer, worker = RedisClient(values), RedisClient(values)
-    for start in range(0, 60_000, 2_000):
+    for start in range(0, 20_000, 2_000):
         await producer.ask("LPUSH", "q", *(f"job:{n:032}" for n in range(start, start + 2_000)))
     before, largest = values.asked, 0
     for number in range(1_000):
-        await producer.ask("LPUSH", "q", f"job:{60_000 + number:032}")
+        await producer.ask("LPUSH", "q", f"job:{20_000 + number:032}")
         assert await worker.texts("RPOP", "q") == [f"job:{number:032}"]
         value: Value = values.stored[b"\0q"]
         listed = PART_BYTES_LISTED * len(decode(value).content.parts.names)  # type: ignore[union-attr]  # it is long

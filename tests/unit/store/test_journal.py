@@ -2,11 +2,12 @@ import os
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.errors import UnusableStoreError
 from meshlb.store.journal import JOURNAL, JOURNAL_BYTES_MAX, Journal, groups_in
+from tests.examples import examples
 
 FIRST, SECOND = b"1" * 8, b"2" * 8
 
@@ -56,7 +57,7 @@ def test_after_a_failure_it_takes_nothing_until_the_tables_have_all(tmp_path: Pa
     assert not journal.has_room(1)
 
 
-@settings(max_examples=200, deadline=None)
+@examples(100, in_search=200)
 @given(
     sizes=st.lists(st.integers(0, 40), min_size=1, max_size=5),
     at=st.integers(0, 400),

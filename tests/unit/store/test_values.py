@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.core.consensus.value import Record
@@ -22,6 +22,7 @@ from meshlb.store.values import (
     open_values,
 )
 from meshlb.wire.seal import Keyring
+from tests.examples import examples
 from tests.fakes.records import KEYRING, a_record
 from tests.peers.harness.history import RELEASED_PUSHES, extract
 
@@ -151,7 +152,7 @@ STEPS = st.lists(
 )
 
 
-@settings(max_examples=80, deadline=None)
+@examples(40, in_search=80)
 @given(steps=STEPS, has_journal=st.booleans())
 def test_it_is_a_sorted_dict_that_knows_its_size_and_survives_a_kill(
     tmp_path_factory: pytest.TempPathFactory,

@@ -3,7 +3,7 @@ import trio
 import trio.testing
 
 from meshlb.redis import attempts, turns
-from meshlb.redis.document import ELEMENTS_MAX
+from meshlb.redis.commands import scripting
 from meshlb.redis.scripts import library, runner
 from meshlb.redis.scripts.library import SCRIPT_BYTES_MAX
 from tests.fakes.redis_client import RedisClient, nobody
@@ -61,15 +61,31 @@ async def test_a_script_that_fails_has_changed_nothing() -> None:
     assert await client.ask("EXISTS", "a") == b":0\r\n"
 
 
-async def test_a_script_may_not_go_through_a_large_key_again_and_again() -> None:
+async def test_a_script_may_not_go_through_a_large_key_again_and_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    size = 4_096
+    monkeypatch.setattr(scripting, "ELEMENTS_CALLED_MAX", 8 * size)
     client = RedisClient()
-    await client.ask("SADD", "a", *range(ELEMENTS_MAX))
+    await client.ask("SADD", "a", *range(size))
     script = "for i = 1, {} do redis.call('smembers', KEYS[1]) end return 1"
     assert await client.ask("EVAL", script.format(8), 1, "a") == b":1\r\n"
     assert b"a key of this size" in await client.ask("EVAL", script.format(10), 1, "a")
-    await client.ask("ZADD", "z", *(word for n in range(ELEMENTS_MAX) for word in (n, n)))
+    await client.ask("ZADD", "z", *(word for n in range(size) for word in (n, n)))
     script = script.replace("'smembers', KEYS[1]", "'zrange', KEYS[1], 0, -1")
     assert b"a key of this size" in await client.ask("EVAL", script.format(10), 1, "z")
+
+
+async def test_a_script_may_use_exactly_as_many_elements_as_the_limit_says(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(scripting, "ELEMENTS_CALLED_MAX", 3)
+    client = RedisClient()
+    script = "return #redis.call('smembers', KEYS[1])"
+    await client.ask("SADD", "a", 1, 2, 3)
+    assert await client.ask("EVAL", script, 1, "a") == b":3\r\n"
+    await client.ask("SADD", "a", 4)
+    assert b"a key of this size" in await client.ask("EVAL", script, 1, "a")
 
 
 async def test_a_script_with_several_keys_changes_all_or_none() -> None:

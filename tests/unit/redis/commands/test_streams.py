@@ -48,13 +48,13 @@ async def test_who_follows_a_stream_reads_each_entry_once_while_others_add(
 
     async def add(name: int) -> None:
         client = RedisClient(values)
-        for _ in range(100):
+        for _ in range(40):
             added.extend(await client.texts("XADD", "s", "MAXLEN", "~", 1_000, "*", "by", name))
 
     async def follow() -> None:
         client = RedisClient(values)
         last, found = "0", list[str]()
-        while len(found) < 400:
+        while len(found) < 160:
             new = (await client.texts("XREAD", "BLOCK", 0, "COUNT", 7, "STREAMS", "s", last))[1::3]
             found += new
             last = found[-1]

@@ -3,7 +3,7 @@
 import pytest
 
 from meshlb.redis.scripts.errors import ScriptError
-from meshlb.redis.scripts.interpreter import CALLS_MAX, MEMORY_BYTES_MAX, Answer, Interpreter
+from meshlb.redis.scripts.interpreter import CALLS_MAX, Answer, Interpreter
 
 
 def run(interpreter: Interpreter, script: str, *, seed: int = 0) -> Answer:
@@ -13,8 +13,10 @@ def run(interpreter: Interpreter, script: str, *, seed: int = 0) -> Answer:
     return interpreter.run(name, [], [], seed, lambda request: request)
 
 
-def test_a_full_memory_is_an_error_wherever_it_is_noticed() -> None:
+def test_a_full_memory_is_an_error_wherever_it_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lua ends the process where nothing catches the error."""
+    room_bytes = 8 * 1024 * 1024
+    monkeypatch.setattr("meshlb.redis.scripts.interpreter.MEMORY_BYTES_MAX", room_bytes)
     kept = "local t = {} for i = 1, 1e9 do t[i] = ('x'):rep(30000) .. i "
     for script in (
         kept + "end",
@@ -26,10 +28,10 @@ def test_a_full_memory_is_an_error_wherever_it_is_noticed() -> None:
         with pytest.raises(ScriptError, match="too much memory"):
             run(Interpreter(), script)
     interpreter = Interpreter()
-    for number in range(2 * MEMORY_BYTES_MAX // 200_000):
+    for number in range(2 * room_bytes // 200_000):
         with pytest.raises(ScriptError):
             run(interpreter, f"error('{number} {'x' * 200_000}')")
-    assert interpreter.memory_bytes > MEMORY_BYTES_MAX / 2
+    assert interpreter.memory_bytes > room_bytes / 2
     assert run(Interpreter(), "return 7") == 7
 
 

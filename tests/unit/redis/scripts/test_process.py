@@ -1,5 +1,6 @@
 """What a process that runs scripts says to the node, message by message."""
 
+import signal
 import socket
 import subprocess
 import sys
@@ -15,11 +16,10 @@ from meshlb.redis.scripts.process import LUA_BYTES_MAX
 class Node:
     """The other end of the process."""
 
-    def __init__(self) -> None:
+    def __init__(self, *arguments: str) -> None:
         self.line, theirs = socket.socketpair()
         with theirs:
-            command = [sys.executable, "-m", "meshlb.redis.scripts.process"]
-            self.process = subprocess.Popen(command, stdin=theirs)
+            self.process = subprocess.Popen([sys.executable, *arguments], stdin=theirs)
         self._unpacker = msgpack.Unpacker()
 
     def say(self, *messages: Any) -> Any:
@@ -35,7 +35,7 @@ class Node:
 
 @pytest.fixture
 def node() -> Iterator[Node]:
-    node = Node()
+    node = Node("-m", "meshlb.redis.scripts.process")
     yield node
     node.line.close()
     assert node.process.wait(60) == 0, "it ends with the node"
@@ -68,3 +68,16 @@ def test_scripts_are_forgotten_before_the_memory_is_full(node: Node) -> None:
     assert node.say(b"return #('x'):rep(%d)" % LUA_BYTES_MAX) == {"reply": LUA_BYTES_MAX}
     assert node.say(small) is None
     assert node.say(b"return 1") == {"reply": 1}
+
+
+def test_the_kernel_ends_a_script_at_its_limit_of_cpu_time() -> None:
+    """Lua does not count its instructions within a search."""
+    hasty = "from meshlb.redis.scripts import process; process.CPU_S_MAX = 0.2; process.main()"
+    node = Node("-c", hasty)
+    with node.line:
+        for message in ([b"name", [], [], 0], b"return {('a'):rep(1e5):find('.-.-.-.-b')}"):
+            node.line.sendall(msgpack.packb(message))
+        try:
+            assert node.process.wait(60) == -signal.SIGPROF
+        finally:
+            node.process.kill()

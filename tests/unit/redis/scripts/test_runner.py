@@ -31,8 +31,18 @@ def processes() -> list[int]:
 
 
 def is_gone(pid: int) -> bool:
-    """Whether it has ended, and only waits for its parent to notice."""
-    return "State:\tZ" in Path(f"/proc/{pid}/status").read_text()
+    """Whether it has ended, even if its parent has not noticed that yet."""
+    try:
+        return "State:\tZ" in Path(f"/proc/{pid}/status").read_text()
+    except OSError:
+        return True
+
+
+async def end_processes(by: signal.Signals) -> None:
+    pids = processes()
+    for pid in pids:
+        os.kill(pid, by)
+    await until(lambda: all(map(is_gone, pids)))
 
 
 @pytest.mark.parametrize("keys", [["a"], ["a", "b"]])
@@ -51,6 +61,9 @@ async def test_a_script_without_an_end_holds_up_nobody(keys: list[str]) -> None:
         for _ in range(100):
             await other.ask("INCR", "n")
         assert replies == []
+        while len(replies) < 2:
+            await end_processes(signal.SIGPROF)  # The kernel does so at the limit of CPU time.
+            await trio.sleep(0.01)
     assert {*replies} == {b"-ERR the script takes too long\r\n"}
     assert await other.ask("EVAL", "return redis.call('incr', 'n')", 1, "n") == b":101\r\n"
 
@@ -58,9 +71,7 @@ async def test_a_script_without_an_end_holds_up_nobody(keys: list[str]) -> None:
 async def test_a_script_whose_process_is_killed_gets_an_error_and_the_next_one_runs() -> None:
     client = RedisClient()
     assert await client.ask("EVAL", "return 1", 0) == b":1\r\n"
-    for pid in processes():
-        os.kill(pid, signal.SIGKILL)
-    await until(lambda: all(is_gone(pid) for pid in processes()))
+    await end_processes(signal.SIGKILL)
     assert await client.ask("EVAL", "return 2", 0) == b":2\r\n"
     replies: list[bytes] = []
 
