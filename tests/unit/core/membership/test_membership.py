@@ -39,6 +39,16 @@ class TestJoining:
         assert only(Contact, machine.handle_timer(0.0)) == [Contact(address_of("b"))]
         assert len(only(Contact, run(machine, 600.0))) > 60
 
+    def test_a_member_is_dialled_only_while_no_stream_reaches_it(self):
+        machine = knowing("b")
+        open_stream(machine, "b")
+        machine.receive(StreamClosed(NodeName("b")), 0.0)
+        assert only(Contact, run(machine, 0.0)) == [Contact(address_of("b"))]
+        machine = knowing("b")
+        machine.receive(StreamClosed(NodeName("b")), 0.0)
+        open_stream(machine, "b")
+        assert only(Contact, run(machine, 0.0)) == []
+
     def test_seeds_may_change_at_any_time(self):
         machine = membership()
         machine.set_seeds([address_of("c")], 5.0)
