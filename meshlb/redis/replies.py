@@ -3,7 +3,7 @@
 This module owns the types of replies. A long reply is encoded in turns. It must not know commands.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Final, TypeAlias
 
@@ -126,12 +126,9 @@ def _parts(reply: Reply, dialect: ReplyDialect) -> Iterator[bytes]:
         case _NoArray():
             yield dialect.null_array
         case Mapping():
-            yield dialect.mapping_head(len(reply))
-            for key, value in reply.items():
-                yield resp.bulk(key)
-                yield from _parts(value, dialect)
+            yield from _map_parts(reply.items(), dialect)
         case ByKey() if dialect is not RESP2:
-            yield from _parts(dict(reply), dialect)
+            yield from _map_parts(reply, dialect)
         case MapReply() if dialect is RESP2:
             yield from _parts([each for pair in reply for each in pair], dialect)
         case _:
@@ -143,3 +140,10 @@ def _parts(reply: Reply, dialect: ReplyDialect) -> Iterator[bytes]:
                 else:
                     for each in part:
                         yield from _parts(each, dialect)
+
+
+def _map_parts(pairs: Collection[tuple[bytes, Reply]], dialect: ReplyDialect) -> Iterator[bytes]:
+    yield dialect.mapping_head(len(pairs))
+    for key, value in pairs:
+        yield resp.bulk(key)
+        yield from _parts(value, dialect)

@@ -243,8 +243,8 @@ COMMANDS.plan("XREVRANGE", 3, 5)(_listing(is_reversed=True))
 class _Read(NamedTuple):
     """The options of XREAD."""
 
-    after: dict[bytes, bytes]
-    """The last id that the client has seen, or `$`, by key."""
+    after: list[tuple[bytes, bytes]]
+    """Each key with the last id that the client has seen, or `$`; a key may be repeated."""
     most: int | None
     block_s: float | None
 
@@ -267,7 +267,7 @@ def _read_options(arguments: Request) -> _Read:
                         "ERR Unbalanced 'xread' list of streams: for each stream key an ID or '$'"
                         " must be specified."
                     )
-                after = dict(zip(places[:half], places[half:], strict=True))
+                after = list(zip(places[:half], places[half:], strict=True))
                 return _Read(after, count if count and count > 0 else None, block_s)
             case _:
                 raise CommandError(SYNTAX)
@@ -288,10 +288,10 @@ def _reading(asked: _Read) -> CommandPlan:
         return answer
 
     def reply(replies: Sequence[Reply]) -> Reply:
-        found = ByKey(pair for pair in zip(asked.after, replies, strict=True) if pair[1])
-        return found or NO_ARRAY
+        keys = (key for key, _ in asked.after)
+        return ByKey(pair for pair in zip(keys, replies, strict=True) if pair[1]) or NO_ARRAY
 
-    steps = [step for key, text in asked.after.items() for step in _asking(key, find(text)).steps]
+    steps = [step for key, text in asked.after for step in _asking(key, find(text)).steps]
     return CommandPlan(steps, reply, may_overlap=True)
 
 
@@ -300,20 +300,23 @@ async def _read(client: ClientState, keyspace: Keyspace, arguments: Request) -> 
     asked = _read_options(arguments)
     if asked.block_s is None:
         return await keyspace.carry_out(_reading(asked))
-    for key, text in asked.after.items():
+    for place, (key, text) in enumerate(asked.after):
         if text == b"$":
             last = await keyspace.carry_out(_asking(key, lambda stream: str(stream.last).encode()))
             assert isinstance(last, bytes)
-            asked.after[key] = last
+            asked.after[place] = key, last
+    awaited: dict[bytes, bytes] = {}
+    for key, text in asked.after:
+        awaited.setdefault(key, text)  # Redis, too, waits with the first id of a repeated key.
 
     async def look_at(key: bytes) -> Reply:
-        return await keyspace.carry_out(_reading(asked._replace(after={key: asked.after[key]})))
+        return await keyspace.carry_out(_reading(asked._replace(after=[(key, awaited[key])])))
 
     async def look(has_waited: bool) -> Reply:
         if has_waited:
-            return await find_in(asked.after, look_at)
+            return await find_in(awaited, look_at)
         found = await keyspace.carry_out(_reading(asked))
         return None if found is NO_ARRAY else found
 
-    found = await until_found(client, keyspace, asked.after, look, asked.block_s)
+    found = await until_found(client, keyspace, awaited, look, asked.block_s)
     return NO_ARRAY if found is None else found
