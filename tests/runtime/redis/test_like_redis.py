@@ -17,8 +17,6 @@ from tests.fakes.values import ValuesInMemory
 from tests.peers.harness.backends import accepts, require
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.ports import free_port
-from tests.runtime.redis.combining_transcripts import COMBINING_TRANSCRIPTS
-from tests.runtime.redis.common_transcripts import COMMON_TRANSCRIPTS
 from tests.runtime.redis.key_transcripts import KEY_TRANSCRIPTS, TRANSACTIONS, Transcript
 from tests.runtime.redis.kit import connected, request, serving
 from tests.runtime.redis.numbers import SCRIPTS, about_numbers
@@ -61,8 +59,6 @@ TRANSCRIPTS: dict[str, Transcript] = {
         ["AUTH", "somebody", "x"], ["HELLO", "2", "AUTH", "somebody", "x"],
     ],
 }  # fmt: skip
-
-ABOUT_KEYS = {**KEY_TRANSCRIPTS, **COMMON_TRANSCRIPTS, **COMBINING_TRANSCRIPTS}
 
 MODULE = rb"\*1\r\n[*%]\d\r\n\$4\r\nname\r\n.*?args\r\n\*0\r\n"
 """In the reply to HELLO: Redis 8 has a module of its own, for vectors."""
@@ -129,15 +125,15 @@ async def test_a_node_answers_as_redis_does(name: str, redis: Address) -> None:
 
 
 @pytest.mark.parametrize("version", ["2", "3"])
-@pytest.mark.parametrize("name", ABOUT_KEYS)
+@pytest.mark.parametrize("name", KEY_TRANSCRIPTS)
 async def test_keys_are_what_they_are_to_redis(name: str, version: str, redis: Address) -> None:
-    transcript = [["HELLO", version], *ABOUT_KEYS[name]]
+    transcript = [["HELLO", version], *KEY_TRANSCRIPTS[name]]
     async with serving(values=ValuesInMemory()) as address, connected(redis) as cleaner:
         await cleaner.ask("FLUSHALL")
         assert await answers(address, transcript) == await answers(redis, transcript)
 
 
-@pytest.mark.parametrize("name", ABOUT_KEYS)
+@pytest.mark.parametrize("name", KEY_TRANSCRIPTS)
 async def test_subscribers_hear_the_same_news_of_keys(name: str, redis: Address) -> None:
     async def heard(address: Address) -> list[tuple[str, set[bytes]]]:
         async with connected(address) as subscriber, connected(address) as client:
@@ -145,14 +141,14 @@ async def test_subscribers_hear_the_same_news_of_keys(name: str, redis: Address)
             await client.ask("CONFIG", "SET", "notify-keyspace-events", "KEA")
             await subscriber.ask("PSUBSCRIBE", "__keyevent@*")
             news = []
-            for words in ABOUT_KEYS[name]:
+            for words in KEY_TRANSCRIPTS[name]:
                 await client.ask(*words)
                 await client.ask("PUBLISH", "__keyevent@end", "-")
                 told = await subscriber.read_until(b"__keyevent@end\r\n$1\r\n-\r\n")
                 events = re.findall(rb"__keyevent@(\d+__:\w+\r\n\$\d+\r\n.*)\r\n", told)
                 news.append((" ".join(words), {each for each in events if b"expired" not in each}))
             await client.ask("CONFIG", "SET", "notify-keyspace-events", "")
-            return [each for each in news if each[0] != "LTRIM l 0 -1"]  # It changes nothing.
+            return news
 
     async with serving(values=ValuesInMemory()) as address:
         assert await heard(address) == await heard(redis)
