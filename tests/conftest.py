@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.failures import difference
+
 # A busy machine makes an example slow, not wrong: times decide nothing here. Each run has the same
 # examples, so that a change fails by what it changes; `--hypothesis-profile=search` draws others.
 settings.register_profile(
@@ -23,7 +25,7 @@ settings.load_profile("meshlb")
 
 # A failed assertion in shared code shows its values, as one in a test does.
 pytest.register_assert_rewrite(
-    *(f"tests.{name}" for name in ("browser", "fakes", "peers", "runtime", "scenarios", "sim"))
+    *(f"tests.{each.name}" for each in Path(__file__).parent.iterdir() if each.is_dir())
 )
 
 HEADLINE_CHARACTERS_MAX = 300
@@ -88,6 +90,18 @@ def pytest_runtest_makereport(
         if call.excinfo is not None:
             report.longrepr = f"{headline(call.excinfo.value)}\n\n{report.longreprtext}"
     return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_assertrepr_compare(
+    op: str, left: object, right: object
+) -> Generator[None, list[list[str]], list[list[str]]]:
+    """Name the difference where pytest would cut it out of the first line of `got == expected`."""
+    explanations = yield
+    for lines in explanations:
+        if op == "==" and lines and "..." in lines[0]:
+            lines[0] = f"equal: {difference(left, right)}"
+    return explanations
 
 
 def headline(error: BaseException) -> str:
