@@ -4,6 +4,7 @@ A class stands for one of its five features. Each has a namespace of its own and
 at the end, because a default backend would answer the requests that others expect 404 for.
 """
 
+import itertools
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -34,6 +35,8 @@ pytestmark = pytest.mark.usefixtures("cluster")
 ADDRESS = "192.0.2.7"
 PORT = 8080
 
+_namespaces = itertools.count(1)
+
 
 @pytest.fixture(scope="module")
 def nodes(shared_cluster: Cluster) -> IngressNodes:
@@ -47,11 +50,12 @@ def nodes(shared_cluster: Cluster) -> IngressNodes:
 def exposed(
     nodes: IngressNodes, name: str, apps: list[str], *, probe: tuple[str, str], **spec: object
 ) -> Iterator[list[App]]:
-    """Create an Ingress and its applications in the namespace `name`; its status gets an address.
+    """Create an Ingress and its applications in a new namespace; its status gets an address.
 
     `probe` is the host and the target of a request that the Ingress serves.
     """
-    cluster = nodes.cluster
+    # A process may return to the tests of a class, and this cluster never deletes a namespace.
+    cluster, name = nodes.cluster, f"{name}-{next(_namespaces)}"
     cluster.create(namespace(name))
     started = [App(cluster, f"{name}/{app}", port=PORT) for app in apps]
     if "tls" in spec:
@@ -238,6 +242,6 @@ class TestLoadBalancing:
         ):
             app.scale(10)
             pods = app.wait_settled()
-            nodes.wait_for_pods("balance_echo_", up=pods)
+            nodes.wait_for_pods(f"{app.namespace}_echo_", up=pods)
             for entrance in nodes.entrances:
                 assert {entrance.get("any").backend for _ in range(100)} == pods
