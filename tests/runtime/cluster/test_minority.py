@@ -85,7 +85,12 @@ async def test_a_strict_node_refuses_what_the_cluster_does_not_agree_on_in_time(
         # Nobody has noticed yet that the others are gone: the claim finds out by silence.
         await b.stop()
         await c.stop()
-        for number in range(3):
+
+        async def is_refused(number: int) -> None:
             with pytest.raises(NoQuorumError):
                 await a.mesh.table.claim(proposal(key_of(number), "s1"))
             assert a.look_up(key_of(number)) is None, "the provisional pin is not followed"
+
+        async with trio.open_nursery() as claims:  # At once, so they end before it is a minority.
+            for number in range(3):
+                claims.start_soon(is_refused, number)
