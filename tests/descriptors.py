@@ -5,19 +5,26 @@ import resource
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+IN_USE_MIN = 64
+"""A node reserves a share of its limit; with fewer descriptors that would be next to none."""
+
 
 @contextmanager
 def descriptors_left(count: int) -> Iterator[None]:
     """Let this process open `count` more descriptors, whichever earlier tests have left open."""
-    free = [os.dup(0) for _ in range(count + 1)]
-    for descriptor in free:
-        os.close(descriptor)
+    # A node judges by the numbers of descriptors, so no gap may stay below the ones that are left.
+    highest = max(IN_USE_MIN, *map(int, os.listdir("/proc/self/fd")))
+    fillers = [os.dup(0)]
+    while fillers[-1] < highest:
+        fillers.append(os.dup(0))
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (free[-1], hard))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (fillers[-1] + 1 + count, hard))
     try:
         yield
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+        for descriptor in fillers:
+            os.close(descriptor)
 
 
 def open_descriptors() -> int:
