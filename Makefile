@@ -88,7 +88,7 @@ test: $(STAMP) ## run all tests, and the fast checks in parallel
 	$(BIN)/python -m pytest --numprocesses $(JOBS) --dist worksteal $(PYTEST_ARGS); tests=$$?; \
 	wait $$checks && exit $$tests
 
-quick: ## the same without tests that start whole nodes or a browser: less than half the time
+quick: ## the same without tests that start whole nodes or a browser: about half the time
 	@$(MAKE) --no-print-directory test JOBS=$$(($$(nproc) + 1)) PYTEST_ARGS="-m 'not peers' $(PYTEST_ARGS)"
 
 check: $(STAMP) ## check lint, format, types and import contracts
