@@ -142,8 +142,8 @@ class Mesh:
         self.overrides = Overrides(name, overrides_file(data_dir, label))
         self._streams, self.value_streams = LinkStreams(), LinkStreams()
         self.loop = RealTimeLoop(reactor)
-        self.pins = self._new_pins(store, last_contact)
         is_strict = cluster is not None and cluster.is_strict
+        self.pins = self._new_pins(store, last_contact, is_strict=is_strict)
         self.table = MemberTable(
             self.pins, self.clock, is_strict=is_strict, is_quorate=lambda: self.is_quorate
         )
@@ -160,13 +160,16 @@ class Mesh:
             self.best_effort = member.dispatcher.best_effort
             self._streams.links = self.value_streams.links = member.links
 
-    def _new_pins(self, store: TableStore, last_contact: float | None) -> ReplicatedPins:
+    def _new_pins(
+        self, store: TableStore, last_contact: float | None, *, is_strict: bool
+    ) -> ReplicatedPins:
         pins = ReplicatedPins(
             LocalTable(self.name, store, self._streams, self.counters),
             log=ReplicationLog(self.boot_id),
             loop=self.loop,
             now=self.clock.now,
             ahead_s=self.clock.ahead_s,
+            is_strict=is_strict,
         )
         pins.catching_up.came_back(last_contact, self.clock.now())
         return pins

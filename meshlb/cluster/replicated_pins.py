@@ -117,6 +117,7 @@ class ReplicatedPins(Machine[Effect]):
         loop: MemberLoop,
         now: Callable[[], float],
         ahead_s: float = 0.0,
+        is_strict: bool = False,
     ) -> None:
         """Start without peers.
 
@@ -126,9 +127,10 @@ class ReplicatedPins(Machine[Effect]):
             loop: the loop of the member.
             now: reads table time, in seconds.
             ahead_s: how far table time is ahead of the loop's clock.
+            is_strict: whether `mode = "strict"`.
         """
         self.buckets = table.store.buckets
-        self.claims = ClaimMachine(table.name, table.store)
+        self.claims = ClaimMachine(table.name, table.store, is_strict=is_strict)
         self.history = History()
         self.replication = Replication(table, log, self.claims.stamps)
         self.replication.on_stale = self._drop_stale

@@ -58,10 +58,11 @@ class Stage:
         peers: Iterable[NodeName] = (B, C),
         owners: Iterable[NodeName] = OWNERS,
         has_markers: bool = True,
+        is_strict: bool = False,
     ) -> None:
         self.now = NOW
         self.store = DictStore()
-        self.machine = ClaimMachine(name, self.store)
+        self.machine = ClaimMachine(name, self.store, is_strict=is_strict)
         for peer in peers:
             self.connect(peer)
         self.enter(owners, has_markers=has_markers)

@@ -39,7 +39,13 @@ class Member(claims.Stage):
 
     def __init__(self, scenario: Fields, keys: dict[str, str]) -> None:
         owners = scenario.get("owners", ["a", "b", "c"])
-        super().__init__(name=ME, peers=PEERS, owners=map(NodeName, owners), has_markers=False)
+        super().__init__(
+            name=ME,
+            peers=PEERS,
+            owners=map(NodeName, owners),
+            has_markers=False,
+            is_strict=scenario.get("strict", False),
+        )
         self.key = key_of(keys[scenario["key"]])
         self.effects: list[Effect] = []
         self._view_id = claims.VIEW_ID

@@ -60,9 +60,9 @@ class ClaimMachine:
         stamps: the clock that orders pins.
     """
 
-    def __init__(self, name: NodeName, store: PinStore) -> None:
+    def __init__(self, name: NodeName, store: PinStore, *, is_strict: bool = False) -> None:
         """Create the machine of the node `name`, with the pins that `store` already has."""
-        self._node = node = LocalNode(name)
+        self._node = node = LocalNode(name, is_strict)
         self.stamps, self.counters = node.stamps, node.counters
         self.replica = replica = Replica(store, node)
         self._fallback = fallback = Fallback(node, replica)

@@ -13,7 +13,7 @@ A claim is decided as follows:
     proposed to the backup ── DONE ──▶ stored, announced, DONE to the first, EXISTS to others
       │  ╲── EXISTS: the backup's pin is adopted ──▶ (again; as after FENCED if nothing changes)
       │   ╲─ FENCED, NOT_READY ── RETRY_S ──▶ proposed
-      │ silence
+      │ silence; or at once in a strict minority, which agrees on nothing
       ▼
     answered without agreement (`Fallback`), and agreed on later
 
@@ -200,7 +200,7 @@ class Primary:
         is_elsewhere = primary is not None and not is_primary and self._node.is_linked(primary)
         if is_elsewhere or not self._node.barrier.is_complete:
             self._pending.begin(key, unanswered, deadline)
-        elif not is_primary or is_in_last_epoch(
+        elif not (is_primary and self._node.may_agree) or is_in_last_epoch(
             self._replica.stored(key), unanswered[0].proposal, now
         ):
             self._serve_alone(key, unanswered, now)

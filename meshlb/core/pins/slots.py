@@ -188,6 +188,8 @@ class LocalNode:
     """
 
     name: NodeName
+    is_strict: bool = False
+    """Whether `mode = "strict"` forbids this node to agree on pins in a minority."""
     barrier: Barrier = field(default_factory=Barrier)
     slots: SlotMap = field(default_factory=lambda: SlotMap(()))
     view_id: int = 0
@@ -207,6 +209,11 @@ class LocalNode:
     def rank(self) -> Rank:
         """The rank of pins that are agreed on in the current view."""
         return Rank.QUORATE if self.quorate else Rank.MINORITY
+
+    @property
+    def may_agree(self) -> bool:
+        """Whether a primary may agree with its backup on pins in the current view."""
+        return self.quorate or not self.is_strict
 
     def patience_s(self, peer: NodeName) -> float:
         is_suspected = peer in self.suspects or not self.is_linked(peer)

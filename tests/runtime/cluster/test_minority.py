@@ -85,12 +85,10 @@ async def test_a_strict_node_refuses_what_the_cluster_does_not_agree_on_in_time(
         # Nobody has noticed yet that the others are gone: the claim finds out by silence.
         await b.stop()
         await c.stop()
-
-        async def is_refused(number: int) -> None:
+        number = 0
+        while a.mesh.is_quorate:  # One after the other, so the last one ends in the minority.
+            number += 1
             with pytest.raises(NoQuorumError):
                 await a.mesh.table.claim(proposal(key_of(number), "s1"))
-            assert a.look_up(key_of(number)) is None, "the provisional pin is not followed"
-
-        async with trio.open_nursery() as claims:  # At once, so they end before it is a minority.
-            for number in range(3):
-                claims.start_soon(is_refused, number)
+            assert a.look_up(key_of(number)) is None, "a refused claim leaves no pin to follow"
+        assert number
