@@ -16,6 +16,7 @@ from meshlb.core.consensus.events import (
     Stored,
     WallClock,
 )
+from meshlb.core.consensus.leases import LEASE_S
 from meshlb.core.consensus.proposer import BACKOFF_S, CHANGE_TIMEOUT_S, PATIENCE_S, RESEND_S
 from meshlb.core.consensus.value import Ballot, Value
 from meshlb.model import NodeName
@@ -267,6 +268,21 @@ def test_the_end_of_a_lease_follows_the_answers_that_it_takes_back() -> None:
     effects = pair.members[B].receive_all(events, pair.now)
     told = [effect.message for effect in effects if type(effect) is Send and effect.peer == A]
     assert told == [Agreed((RequestNumber(9),)), Lease(1), LeaseEnd(ValueKey(b"k")), Lease(2)]
+
+
+def test_a_write_waits_for_the_lease_of_a_silent_member_and_no_longer() -> None:
+    cluster = Cluster("abc")
+    cluster.tell(C, ChangeAsked(1, b"k", lambda old: (Value(b"1"), old)))
+    cluster.tell(B, PeerMessages(C, (LeaseAsk(9, 1),)))
+    del cluster.members[C]
+    cluster.done.clear()
+    cluster.sent.clear()
+    cluster.tell(A, ChangeAsked(2, b"k", lambda old: (Value(b"2"), old)))
+    cluster.run(0.9 * LEASE_S, step_s=0.01)
+    assert cluster.done == []
+    cluster.run(0.2 * LEASE_S, step_s=0.01)
+    assert [done.answer for done in cluster.done] == [Value(b"1")]
+    assert sum(isinstance(message, Prepare) for message in cluster.sent) == 1
 
 
 def test_who_was_cut_off_has_all_keys_once_it_has_compared_them() -> None:
