@@ -20,6 +20,8 @@ from starlette.datastructures import Headers
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from meshlb.host_port import split_port
+
 OPEN_PATHS: Final = frozenset({"/healthz", "/readyz", "/", "/v1/invitation"})
 """Paths that need no token: those that a supervisor polls, a page that is empty until it gets a
 token, and a response that is encrypted for an invited node."""
@@ -121,8 +123,7 @@ def _is_bearer(authorization: str, token: str) -> bool:
 
 def _is_address(host: str) -> bool:
     """Return whether a Host field is an IP address or `localhost`, which DNS cannot redirect."""
-    name = host.rsplit(":", 1)[0] if not host.endswith("]") else host
-    name = name.strip("[]")
+    name, _ = split_port(host)
     if name in ("", "localhost"):
         return True
     try:
