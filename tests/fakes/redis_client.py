@@ -15,8 +15,10 @@ PATIENCE_S = 120
 
 
 def nobody() -> Hub:
-    """The hub of a node that stands alone."""
-    return Hub(lambda topic, *payloads, to=None: None)
+    """The hub of a node that stands alone; until the test ends, it continues its long work."""
+    hub = Hub(lambda topic, *payloads, to=None: None)
+    trio.lowlevel.spawn_system_task(hub.turns.run)
+    return hub
 
 
 class RedisClient:
@@ -26,6 +28,7 @@ class RedisClient:
         hub = hub or nobody()
         keyspace = Keyspace(Commits(values or ValuesInMemory()), hub)
         keyspace.listen()
+        self._turns = hub.turns
         self.sent: list[bytes] = []
         self.client = ClientState(hub, keyspace, number=1, password=None, send=self.sent.append)
 
@@ -38,7 +41,10 @@ class RedisClient:
     async def ask(self, *words: str | bytes | int) -> bytes:
         request = [word if isinstance(word, bytes) else str(word).encode() for word in words]
         with trio.move_on_after(PATIENCE_S):
-            return await answer(self.client, call_of(self.client, request))
+            reply = await answer(self.client, call_of(self.client, request))
+            while not self._turns.is_idle:  # Subscribers get their messages before a test looks.
+                await trio.lowlevel.checkpoint()
+            return reply
         raise AssertionError(f"expected a reply to {request!r:.200}, got none in {PATIENCE_S} s")
 
     async def texts(self, *words: str | bytes | int) -> list[str]:

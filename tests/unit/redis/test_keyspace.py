@@ -1,5 +1,4 @@
 import pytest
-import trio
 
 from meshlb.core.consensus.value import Ballot, Change, T
 from meshlb.errors import NoMajorityError
@@ -52,14 +51,11 @@ async def test_subscribers_hear_what_happens_to_keys(database: int) -> None:
         await client.ask(*words)
         return [tuple(message.decode().split("\r\n")[6:9:2]) for message in listener.sent]
 
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(hub.turns.run)
-        space, event = f"__keyspace@{database}__:a", f"__keyevent@{database}__"
-        assert await heard("SET", "a", "1") == [(space, "set"), (f"{event}:set", "a")]
-        assert await heard("GET", "a") == []
-        assert await heard("EXPIRE", "a", "9") == [(space, "expire"), (f"{event}:expire", "a")]
-        assert await heard("DEL", "a") == [(space, "del"), (f"{event}:del", "a")]
-        listener.sent.clear()
-        client.keyspace.values.on_expired(bytes([database]) + b"a")
-        assert b"expired" in listener.sent[0]
-        nursery.cancel_scope.cancel()
+    space, event = f"__keyspace@{database}__:a", f"__keyevent@{database}__"
+    assert await heard("SET", "a", "1") == [(space, "set"), (f"{event}:set", "a")]
+    assert await heard("GET", "a") == []
+    assert await heard("EXPIRE", "a", "9") == [(space, "expire"), (f"{event}:expire", "a")]
+    assert await heard("DEL", "a") == [(space, "del"), (f"{event}:del", "a")]
+    listener.sent.clear()
+    client.keyspace.values.on_expired(bytes([database]) + b"a")
+    assert b"expired" in listener.sent[0]

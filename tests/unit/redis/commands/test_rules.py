@@ -43,9 +43,8 @@ def agrees(outcome: str, expected: str) -> bool:
 
 
 @pytest.mark.parametrize("rule", RULES)
-async def test_the_rule_holds(rule: str, nursery: trio.Nursery) -> None:
+async def test_the_rule_holds(rule: str) -> None:
     values, hub = ValuesAtOneMoment(), nobody()
-    nursery.start_soon(hub.turns.run)  # It delivers what does not fit into one turn.
     client, subscriber = RedisClient(values, hub), RedisClient(values, hub)
     await subscriber.ask("PSUBSCRIBE", "__keyevent@*")
     for step in RULES[rule]:

@@ -18,7 +18,7 @@ def runs_at_once(client: ClientState, request: str) -> bool:
     ("request_", "expected"),
     [("PUBLISH a 1", True), ("PING", True), ("GET a", False), ("AUTH x", False)],
 )
-def test_a_command_runs_at_once_unless_it_needs_keys_or_may_log_in(
+async def test_a_command_runs_at_once_unless_it_needs_keys_or_may_log_in(
     request_: str, expected: bool
 ) -> None:
     assert runs_at_once(RedisClient().client, request_) is expected
