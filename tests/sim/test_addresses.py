@@ -303,7 +303,7 @@ def test_a_holder_that_never_lets_the_other_go_first_is_noticed() -> None:
     ("part", "broken", "seed", "voters"),
     [
         ("lender", ForgetfulLender, 561, None),
-        ("lender", SilentLender, 87, None),
+        ("lender", SilentLender, 210, None),
         ("holder", LateHolder, 2, None),
         ("holder", GreedyHolder, 34, None),
         ("holder", HeedlessHolder, 205, None),

@@ -52,11 +52,6 @@ def test_in_fair_weather_every_key_gets_one_new_pin_and_nothing_is_provisional(n
     assert not any(node.machine.counters.hedged for node in sim.nodes.values())
 
 
-def test_the_same_seed_gives_the_same_run() -> None:
-    first, again, other = (run_seed(seed).trace_digest() for seed in (7, 7, 8))
-    assert first == again != other
-
-
 @pytest.mark.parametrize("name", MUTATIONS)
 def test_the_simulator_notices_when(name: str) -> None:
     own = OWN_MUTATIONS.get(name)

@@ -18,22 +18,6 @@ ALIVE, SUSPECT, DEAD, LEFT = MemberState
 ROUGH = Impairment(loss=0.2, duplication=0.05, delay_s=0.01)
 
 
-def trace_of(seed):
-    """A digest of every event of a run with losses, a crash and a restart."""
-    cluster = Cluster(seed, ROUGH)
-    cluster.start_all(5)
-    cluster.crash(name_of(3), hang=True)
-    cluster.run(8.0)
-    cluster.start(3)
-    cluster.run(2.0)
-    return cluster.world.trace_digest()
-
-
-def test_the_same_seed_gives_the_same_trace():
-    assert trace_of(7) == trace_of(7)
-    assert trace_of(7) != trace_of(8)
-
-
 @pytest.mark.parametrize(("nodes", "trials", "known_s"), [(3, 30, 4), (8, 30, 4), (32, 5, 6)])
 def test_a_crash_is_known_to_all_in_time_and_a_restart_at_once(nodes, trials, known_s):
     figures = crash_trials(

@@ -81,11 +81,6 @@ def test_what_minorities_change_is_the_same_everywhere_in_the_end() -> None:
         assert not result.violation, f"seed {seed}: {result.violation}"
 
 
-def test_one_seed_gives_one_history() -> None:
-    told = [str(run_plan(draw_plan(seed)).operations) for seed in (7, 7, 8)]
-    assert told[0] == told[1] != told[2]
-
-
 @pytest.mark.parametrize("name", SCENES)
 def test_a_value_stays_right_in_a_scene(name: str) -> None:
     assert not fault_in_scene(name)

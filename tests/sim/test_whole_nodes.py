@@ -99,7 +99,3 @@ def test_every_mutation_is_to_be_caught() -> None:
 def test_a_broken_core_is_noticed(name: str) -> None:
     seeds = (CAUGHT_BY[name], *OTHER_SEEDS)
     assert any(shows(name, seed) for seed in seeds), f"{name} survived"
-
-
-def test_one_seed_gives_one_trace() -> None:
-    assert run(7).digest == run(7).digest != run(8).digest

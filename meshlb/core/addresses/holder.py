@@ -402,7 +402,7 @@ class Holder:
     ) -> tuple[str, ...]:
         needed = len(asked.voters.names) // 2 + 1
         renewed = []
-        for address in leased:
+        for address in sorted(leased):  # The order of a set would differ from process to process.
             answers = asked.answers.setdefault(address, set())
             is_enough = len(answers) >= needed
             answers.add(voter)
@@ -415,7 +415,7 @@ class Holder:
                     self._moved_at = now
                     self.history[address] = Acquired(now, self._why_free(address, now))
                 renewed.append(address)
-        return tuple(sorted(renewed))
+        return tuple(renewed)
 
     def _why_free(self, address: str, now: float) -> str:
         latest = self._latest.pop(address, None)
