@@ -48,7 +48,7 @@ class Pair(Cluster):
     def __init__(self) -> None:
         super().__init__("ab")
 
-    def put(self, data: bytes) -> list[type]:
+    def write(self, data: bytes) -> list[type]:
         """Change the value at A; the kinds of messages that this has taken."""
         self.sent.clear()
         self.tell(A, ChangeAsked(1, b"k", lambda old: (Value(data), old)))
@@ -57,14 +57,14 @@ class Pair(Cluster):
 
 def test_a_first_change_takes_two_round_trips_and_each_further_one_takes_one() -> None:
     pair = Pair()
-    assert pair.put(b"1") == [Prepare, RecordAnswer, Accept, Agreed]
-    assert pair.put(b"2") == [Accept, Agreed]
-    assert [done.answer for done in pair.done] == [None, Value(b"1")]
+    assert pair.write(b"1") == [Prepare, RecordAnswer, Accept, Agreed]
+    assert pair.write(b"2") == [Accept, Agreed]
+    assert [done.answer for done in pair.all(ChangeDone)] == [None, Value(b"1")]
 
 
 def test_an_answer_is_late_only_if_its_request_is_no_longer_open() -> None:
     pair = Pair()
-    pair.put(b"1")
+    pair.write(b"1")
     member = pair.members[A]
     prepare, promise, _, agreed = pair.sent
     asked = member.receive(ChangeAsked(2, b"k", lambda old: (Value(b"2"), old)), pair.now)
@@ -77,7 +77,7 @@ def test_an_answer_is_late_only_if_its_request_is_no_longer_open() -> None:
 
 def test_a_voter_that_is_only_slow_is_not_asked_again_for_a_while() -> None:
     pair = Pair()
-    pair.put(b"1")
+    pair.write(b"1")
     member = pair.members[A]
     asked = member.receive(ChangeAsked(2, b"k", lambda old: (Value(b"2"), old)), pair.now)
     (accept,) = (effect for effect in asked if isinstance(effect, Send))
@@ -118,7 +118,7 @@ def test_a_read_looks_twice_at_an_abandoned_change_and_then_finishes_it() -> Non
     cluster.run(RESEND_S / 2, step_s=BACKOFF_S)
     asked = [type(each) for each in cluster.sent if isinstance(each, Look | Prepare | Accept)]
     assert asked == [Look, Look, Prepare, Accept]
-    assert [done.answer for done in cluster.done] == [Value(b"1")]
+    assert [done.answer for done in cluster.all(ChangeDone)] == [Value(b"1")]
 
 
 def bids(effects: list[Effect]) -> list[Ballot]:
@@ -135,7 +135,7 @@ def _is_accept(effect: Effect) -> bool:
 
 def test_questions_leave_at_once_and_votes_count_once_they_are_on_the_disk() -> None:
     pair = Pair()
-    pair.put(b"1")
+    pair.write(b"1")
     for disk in pair.disks.values():
         disk.commit()
     member, other = pair.members[A], pair.members[B]
@@ -172,18 +172,18 @@ def test_a_question_waits_for_the_disk_while_that_lacks_the_ballots_it_uses() ->
 
 def test_a_read_takes_one_round_trip_and_no_value_travels() -> None:
     pair = Pair()
-    pair.put(b"1")
+    pair.write(b"1")
     pair.sent.clear()
     pair.tell(B, ChangeAsked(2, b"k", lambda old: (old, old)))
     asked, answer = pair.sent
     assert isinstance(asked, Look)
     assert isinstance(answer, Agreed)
-    assert pair.done[-1].answer == Value(b"1")
+    assert pair.all(ChangeDone)[-1].answer == Value(b"1")
 
 
 def test_requests_that_came_together_are_answered_together() -> None:
     pair = Pair()
-    pair.put(b"1")
+    pair.write(b"1")
     looks = [Look(number, 1, ValueKey(b"%d" % number), ZERO) for number in (7, 8)]
     other = Look(9, 1, ValueKey(b"k"), ZERO)
     asked = PeerMessages(A, (looks[0], other, looks[1]))
@@ -203,8 +203,8 @@ def test_changes_that_wait_for_one_key_are_done_together() -> None:
     for token in range(5):
         out += member.receive(ChangeAsked(token, b"k", append), pair.now)
     pair.carry(A, out)
-    assert [done.token for done in pair.done] == list(range(5))
-    assert pair.done[-1].answer == Value(b"xxxx")
+    assert [done.token for done in pair.all(ChangeDone)] == list(range(5))
+    assert pair.all(ChangeDone)[-1].answer == Value(b"xxxx")
     assert [type(message) for message in pair.sent].count(Accept) == 1
 
 
@@ -215,14 +215,14 @@ def test_what_has_expired_as_it_is_written_is_gone_for_the_next_change() -> None
     out = member.receive(ChangeAsked(1, b"k", lambda old: (Value(b"v", 999_999), old)), pair.now)
     out += member.receive(ChangeAsked(2, b"k", lambda old: (old, old)), pair.now)
     pair.carry(A, out)
-    assert [done.answer for done in pair.done] == [None, None]
+    assert [done.answer for done in pair.all(ChangeDone)] == [None, None]
 
 
 def test_a_large_value_travels_in_parts() -> None:
     pair = Pair()
-    pair.put(bytes(1024 * 1024))
+    pair.write(bytes(1024 * 1024))
     pair.tell(B, ChangeAsked(2, b"k", lambda old: (old, old)))
-    assert pair.done[-1].answer == Value(bytes(1024 * 1024))
+    assert pair.all(ChangeDone)[-1].answer == Value(bytes(1024 * 1024))
 
 
 def test_who_counts_by_another_list_is_told_this_one_first() -> None:
@@ -256,7 +256,7 @@ def test_who_is_not_on_the_list_does_not_vote() -> None:
 
 def test_the_end_of_a_lease_follows_the_answers_that_it_takes_back() -> None:
     pair = Pair()
-    pair.put(b"1")
+    pair.write(b"1")
     accept = next(message for message in pair.sent if isinstance(message, Accept))
     again = replace(accept, request=9, ballot=next_of(accept.ballot))
     other = Prepare(1, 1, ValueKey(b"k"), Ballot(accept.ballot.counter + 9, 5), ZERO)
@@ -275,13 +275,13 @@ def test_a_write_waits_for_the_lease_of_a_silent_member_and_no_longer() -> None:
     cluster.tell(C, ChangeAsked(1, b"k", lambda old: (Value(b"1"), old)))
     cluster.tell(B, PeerMessages(C, (LeaseAsk(9, 1),)))
     del cluster.members[C]
-    cluster.done.clear()
+    cluster.effects.clear()
     cluster.sent.clear()
     cluster.tell(A, ChangeAsked(2, b"k", lambda old: (Value(b"2"), old)))
     cluster.run(0.9 * LEASE_S, step_s=0.01)
-    assert cluster.done == []
+    assert cluster.all(ChangeDone) == []
     cluster.run(0.2 * LEASE_S, step_s=0.01)
-    assert [done.answer for done in cluster.done] == [Value(b"1")]
+    assert [done.answer for done in cluster.all(ChangeDone)] == [Value(b"1")]
     assert sum(isinstance(message, Prepare) for message in cluster.sent) == 1
 
 

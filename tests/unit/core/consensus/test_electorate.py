@@ -2,7 +2,15 @@
 
 import pytest
 
-from meshlb.core.consensus.electorate import REPLACED_AFTER_S, SPARED_S, VOTERS_MAX
+from meshlb.core.consensus.electorate import (
+    GIVES_UP_AFTER_S,
+    REPLACED_AFTER_S,
+    SPARED_S,
+    VOTERS_MAX,
+    are_unrelated,
+)
+from meshlb.core.consensus.events import MembersChanged
+from meshlb.core.consensus.value import Value
 from meshlb.model import NodeName
 from tests.fakes.voters import Cluster
 
@@ -106,3 +114,47 @@ def test_a_witness_gets_a_vote_only_next_to_two_other_members() -> None:
     cluster.start("b")
     cluster.run(SETTLE_S)
     assert cluster.lists[-1] == "abw"
+
+
+def test_voters_that_all_have_other_names_keep_their_values() -> None:
+    cluster = Cluster("xyz")
+    cluster.put("x", b"k", Value(b"1"))
+    cluster.cut_off("abcxyz")  # Until the voters have their new names, nobody is in a majority.
+    for old, new in zip("xyz", "abc", strict=True):
+        cluster.stop(old)
+        cluster.disks[NodeName(new)] = cluster.disks.pop(NodeName(old))
+    cluster.start("abc")
+    cluster.run(SETTLE_S)
+    cluster.heal()
+    cluster.run(SETTLE_S)
+    assert (cluster.lists, cluster.read("b", b"k")) == (["abc"], Value(b"1"))
+
+
+def test_members_are_unrelated_only_if_neither_cluster_descends_from_the_other() -> None:
+    assert are_unrelated((1, 3), (2, 3))
+    for mine, theirs in (((1,), (1,)), ((2, 1), (1,)), ((1,), (2, 1)), ((), (1,)), ((1,), ())):
+        assert not are_unrelated(mine, theirs), (mine, theirs)
+
+
+def test_a_member_would_join_any_cluster_once_it_has_long_been_without_its_own() -> None:
+    cluster = Cluster("abc")
+    member = cluster.members[NodeName("c")]
+    cluster.cut_off("c")
+    assert member.clusters == cluster.members[NodeName("a")].clusters != ()
+    cluster.run(GIVES_UP_AFTER_S)
+    assert member.clusters == ()
+    assert Cluster("a").members[NodeName("a")].clusters == (), "so would the only voter"
+
+
+def test_a_member_that_has_given_up_its_cluster_joins_one_that_it_is_connected_to() -> None:
+    lost, cluster = Cluster("xy"), Cluster("a")
+    cluster.start("bc")
+    cluster.run(SETTLE_S)
+    lost.stop("x")
+    cluster.disks[NodeName("x")] = lost.disks[NodeName("x")]
+    cluster.start("x")
+    cluster.tell(NodeName("x"), MembersChanged(frozenset(cluster.members), 2, False, False))
+    cluster.run(GIVES_UP_AFTER_S - 1)
+    assert "a" not in cluster.members[NodeName("x")].voters_list.names
+    cluster.run(2.0)
+    assert cluster.members[NodeName("x")].voters_list.names[:3] == ("a", "b", "c")

@@ -1,15 +1,23 @@
 import random
 from typing import Any
 
+import pytest
+
 from meshlb.core.consensus.acceptor import Acceptor
-from meshlb.core.consensus.events import ChangeAsked, StraysOffered
+from meshlb.core.consensus.changes import EXPIRED_KEPT_MS
+from meshlb.core.consensus.events import Expired, MessagesMissed, StraysOffered
 from meshlb.core.consensus.proposer import Completed, WallClockEstimate
 from meshlb.core.consensus.state import LocalMember, Quorum, StrayState
-from meshlb.core.consensus.upkeep import Upkeep
+from meshlb.core.consensus.upkeep import (
+    CHECK_EVERY_S,
+    FORGET_AFTER_S,
+    KEYS_PER_STEP,
+    TURN_MS,
+    Upkeep,
+)
 from meshlb.core.consensus.value import Ballot, Record, Value
 from meshlb.model import NodeName
 from meshlb.wire.values import ValueKey
-from tests.failures import the_only
 from tests.fakes.voters import Cluster
 from tests.sim.values.disk import Disk
 
@@ -70,41 +78,115 @@ def test_a_stray_record_is_offered_until_the_voters_answer_and_only_then_removed
     assert (alone.run(), alone.started) == (True, [b"k", b"k"])
 
 
-def put(cluster: Cluster, name: str, key: bytes, data: bytes) -> None:
-    cluster.tell(NodeName(name), ChangeAsked(1, key, lambda old: (Value(data), old)))
-
-
-def read(cluster: Cluster, name: str, key: bytes) -> Value | None:
-    cluster.done.clear()
-    cluster.tell(NodeName(name), ChangeAsked(1, key, lambda old: (old, old)))
-    cluster.run(1.0)
-    return the_only("answer", cluster.done).answer
-
-
 def test_a_voter_that_was_replaced_removes_its_old_records_and_then_votes_again() -> None:
     cluster = Cluster("abc")
-    put(cluster, "a", b"k", b"old")
+    cluster.put("a", b"k", Value(b"old"))
     cluster.stop("c")
     cluster.start("d")
     cluster.run(10.0)
-    put(cluster, "a", b"k", b"new")
+    cluster.put("a", b"k", Value(b"new"))
     cluster.start("c")
     cluster.run(10.0)
     assert cluster.lists == ["abc", "ab", "abd", "abcd"]
-    assert read(cluster, "c", b"k") == Value(b"new")
+    assert cluster.read("c", b"k") == Value(b"new")
 
 
 def test_a_member_that_was_on_its_own_brings_the_values_that_the_cluster_lacks() -> None:
     cluster, alone = Cluster("abc"), Cluster("x")
-    put(cluster, "a", b"both", b"of the cluster")
+    cluster.put("a", b"both", Value(b"of the cluster"))
     for key in (b"both", b"own", b"more"):
-        put(alone, "x", key, b"of x")
+        alone.put("x", key, Value(b"of x"))
     alone.stop("x")
     cluster.disks |= alone.disks
     cluster.start("x")
     cluster.run(20.0)
     assert cluster.lists[-1] == "abcx"
-    assert cluster.offers == [StraysOffered(taken=2, refused=1)]
+    assert cluster.all(StraysOffered) == [StraysOffered(taken=2, refused=1)]
     assert list(cluster.disks[NodeName("x")].aside) == [b"both"]
-    assert read(cluster, "a", b"own") == Value(b"of x")
-    assert read(cluster, "x", b"both") == Value(b"of the cluster")
+    assert cluster.read("a", b"own") == Value(b"of x")
+    assert cluster.read("x", b"both") == Value(b"of the cluster")
+
+
+def expiring(cluster: Cluster) -> None:
+    """Store a value, and let time pass until just before its deletion is due."""
+    cluster.put("a", b"k", Value(b"1", cluster.wall_ms + 1_000))
+    cluster.run(0.8 + EXPIRED_KEPT_MS / 1_000, step_s=0.1)
+    assert cluster.all(Expired) == []
+
+
+@pytest.mark.parametrize("names", ["a", "abc"])
+def test_an_expired_value_is_deleted_and_reported_once(names: str) -> None:
+    cluster = Cluster(names)
+    expiring(cluster)
+    cluster.run(0.5, step_s=0.1)
+    assert cluster.stored(b"k") == dict.fromkeys(names)
+    cluster.run(3 * TURN_MS / 1_000)
+    assert cluster.all(Expired) == [Expired(b"k", at_once=True)]
+
+
+def test_each_voter_waits_a_turn_longer_before_it_deletes_an_expired_value() -> None:
+    reporters = []
+    for stopped in ("", "a", "b", "c"):
+        cluster = Cluster("abc")
+        expiring(cluster)
+        if stopped:
+            cluster.stop(stopped)
+        cluster.run(TURN_MS / 1_000, step_s=0.1)
+        is_first_turn = bool(cluster.all(Expired))
+        cluster.run(0.5, step_s=0.1)
+        (name,) = (name for name, effect in cluster.effects if isinstance(effect, Expired))
+        reporters.append((name, is_first_turn))
+    (first, _), *others = reporters
+    assert [is_first_turn for _, is_first_turn in others] == [name != first for name in "abc"]
+
+
+def test_a_value_whose_expiry_was_postponed_is_deleted_at_the_later_time() -> None:
+    cluster = Cluster("abc")
+    for lasts_ms in (1_000, 20_000):
+        cluster.put("a", b"k", Value(b"1", cluster.wall_ms + lasts_ms))
+    cluster.run(20.0)
+    assert cluster.all(Expired) == []
+    cluster.run(1.0)
+    assert cluster.stored(b"k") == dict.fromkeys("abc")
+
+
+def test_a_value_from_before_a_restart_expires_too() -> None:
+    cluster = Cluster("a")
+    for number in range(2 * KEYS_PER_STEP + 1):
+        cluster.put("a", b"%d" % number, Value(b"1", cluster.wall_ms + 5_000))
+    cluster.stop("a")
+    cluster.start("a")
+    cluster.run(6.0, step_s=0.1)
+    assert len(cluster.all(Expired)) == 2 * KEYS_PER_STEP + 1
+
+
+@pytest.mark.parametrize("names", ["a", "abc"])
+def test_a_deletion_is_remembered_for_a_while_and_then_forgotten_by_all(names: str) -> None:
+    cluster = Cluster(names)
+    cluster.put("a", b"k", Value(b"1"))
+    cluster.put("a", b"k", None)
+    cluster.run(FORGET_AFTER_S)
+    assert cluster.stored(b"k") == dict.fromkeys(names)
+    cluster.run(FORGET_AFTER_S + CHECK_EVERY_S)
+    assert cluster.stored(b"k") == {}
+
+
+@pytest.mark.parametrize("is_stopped", [True, False], ids=["stopped", "silent"])
+def test_a_deletion_is_not_forgotten_while_a_voter_may_still_have_the_value(
+    is_stopped: bool,
+) -> None:
+    cluster = Cluster("abc")
+    cluster.put("a", b"k", Value(b"1"))
+    if is_stopped:
+        cluster.stop("c")
+    cluster.deaf = "c"
+    cluster.put("a", b"k", None)
+    cluster.run(5 * FORGET_AFTER_S)
+    assert cluster.stored(b"k") == {"a": None, "b": None, "c": Value(b"1")}
+    cluster.deaf = ""
+    if is_stopped:
+        cluster.start("c")
+    else:
+        cluster.tell(NodeName("c"), MessagesMissed(NodeName("a")))
+    cluster.run(5 * FORGET_AFTER_S)
+    assert cluster.stored(b"k") == {}
