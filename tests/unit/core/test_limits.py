@@ -225,3 +225,18 @@ def test_a_client_below_its_limit_is_refused_nowhere(
             if level + 1 <= burst:
                 level += 1
                 assert counters[where].admit(b"c", now)
+
+
+def test_a_planned_limit_keeps_its_counts_and_gets_its_terms_only_once_the_plan_is_applied() -> (
+    None
+):
+    owner = Limits()
+    used = owner.of(b"used", requests_per_s=0.001, burst=2)
+    plan = limits.LimitPlan(owner, contested=[b"shared"])
+    assert plan.of(b"used", requests_per_s=0.001, burst=5) is used
+    new = plan.of(b"new", requests_per_s=0.001, burst=1)
+    assert plan.of(b"new", requests_per_s=0.001, burst=1) is new
+    assert (let_in(used, 9, 1.0), owner.known_by(b"new")) == (2, None)
+    plan.apply()
+    assert (let_in(used, 9, 1.0, b"other"), let_in(new, 9, 1.0)) == (5, 1)
+    assert (owner.known_by(b"new"), owner.contested) == (new, [b"shared"])

@@ -130,3 +130,10 @@ def test_a_session_is_as_old_as_its_cookie_even_if_its_pin_is_new():
     came = world.sealer.open(world.ask(now=NOW - 60).cookie)
     pin, moved = (replace(pin_of("s1", epoch=n), stamp_ms=int(NOW * 1000)) for n in (0, 1))
     assert [pinned_at(pin, came), pinned_at(moved, came)] == [NOW - 59, NOW]
+
+
+def test_a_backend_that_was_chosen_in_vain_keeps_its_turn():
+    world = World(COOKIE)
+    unused = world.router.begin_unrecorded(NOW)
+    world.router.put_back(unused.backend)
+    assert [name(world.ask()) for _ in range(3)] == ["s1", "s2", "s3"]

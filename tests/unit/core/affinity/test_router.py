@@ -568,3 +568,39 @@ def test_a_client_that_leaves_for_a_login_gets_a_young_cookie_once(later_s, same
     decision = world.ask(cookie_field(world.ask()), now=now)
     assert decision.cookie is None
     assert (world.router.refreshed(decision, now).cookie is not None) is is_renewed
+
+
+def test_the_body_is_needed_only_if_no_rule_before_the_one_for_soap_finds_a_key():
+    soap = KeyRule(by=KeySource.SOAP, name="Session", ttl_s=1_200)
+
+    def needs_body(rules: tuple[KeyRule, ...], *fields: bytes) -> bool:
+        world = World(*rules)
+        head = b"\r\n".join((b"POST / HTTP/1.1", b"Host: shop", *fields)) + b"\r\n\r\n"
+        return world.router.needs_body(world.parser.parse(head), b"192.0.2.1")
+
+    assert needs_body((COOKIE, HEADER, soap))
+    assert not needs_body((COOKIE, HEADER, soap), b"Cookie: MESHLB=x")
+    assert not needs_body((COOKIE, HEADER, soap), b"X-Key: k")
+    assert not needs_body((COOKIE, HEADER))
+
+
+def test_a_cookie_without_a_pin_describes_its_session_until_that_has_ended():
+    world = World(HEADER, replace(COOKIE, max_age_s=600))
+    first = world.ask()
+    proposal, cookie = world.router.unrecorded(first.cookie, NOW + 599)
+    assert (proposal.key, proposal.backend, cookie.made_at) == (first.key, "s1", NOW)
+    assert world.router.unrecorded(first.cookie, NOW + 601) is None
+    assert world.router.unrecorded(b"forged", NOW) is None
+    assert World(HEADER).router.unrecorded(first.cookie, NOW) is None
+    assert World(COOKIE).router.unrecorded(first.cookie, NOW + 86_400) is None
+
+
+def test_only_another_backend_of_the_same_precedence_is_an_alternative():
+    world = World(COOKIE)
+    s1, s2, s3 = world.backends.values()
+    s3.precedence = (1, False)
+    assert world.router.has_alternative(s1)
+    assert not world.router.has_alternative(s1, failed=[s2.name])
+    s2.takes_new = False
+    assert not world.router.has_alternative(s1)
+    assert world.router.has_alternative(s3)

@@ -249,3 +249,10 @@ class TestLag:
 def test_messages_of_other_machines_are_only_signs_of_life():
     machine = knowing("b")
     assert machine.receive(StreamReceived(NodeName("b"), (ViewMarker(1),)), 1.0) == []
+
+
+def test_a_cluster_is_whole_only_while_no_member_is_dead():
+    machine = knowing("b", "c")
+    assert machine.is_whole
+    run(machine, 60.0)
+    assert (state_of(machine, "b"), machine.is_whole) == (DEAD, False)

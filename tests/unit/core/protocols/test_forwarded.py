@@ -291,3 +291,30 @@ def test_whatever_stands_in_front_does_not_change_the_last_element(
 )
 def test_one_client_has_one_text_however_its_address_is_written(written: bytes, text: str) -> None:
     assert str(parse_address(written)) == text
+
+
+def test_the_lines_of_a_stranger_always_begin_alike_and_those_of_a_proxy_need_not():
+    assert trusting().opening(STRANGER, secure=False) + b"shop.example:8080\r\n" == OWN
+    assert trusting().opening(PROXY, secure=False) == b""
+
+
+def test_only_a_trusted_proxy_may_give_a_request_its_id():
+    named = request("X-Request-ID: 7")
+    assert [trusting().request_id(client, named) for client in (PROXY, STRANGER)] == [b"7", b""]
+    assert trusting().request_id(PROXY, request()) == b""
+
+
+def test_a_proxy_that_has_sent_each_field_alone_is_believed_in_neither_if_they_differ():
+    listed, element = "X-Forwarded-For: 192.0.2.1", "Forwarded: for=192.0.2.2"
+    writer, origins = trusting(), []
+    for alone in (listed, listed, element):
+        writer.origin(PROXY, request(alone))
+        origins.append(writer.origin(PROXY, request(listed, element)))
+    assert origins == [b"192.0.2.1", b"192.0.2.1", PROXY]
+
+
+def test_a_service_that_relies_on_the_client_address_finds_it_in_forwarded_too():
+    lines = OWN + b"Forwarded: for=192.0.2.66\r\n"
+    told = forwarding.with_client_address(lines, STRANGER)
+    assert b'Forwarded: for=203.0.113.7;host="shop.example:8080";proto=http\r\n' in told
+    assert b"192.0.2.66" not in told

@@ -210,3 +210,14 @@ def test_trailers_are_limited_and_a_response_may_have_more(is_response, fields_m
         assert reader.trailers == fits
     for more in (b"A: b\r\n" * (fields_max + 1), b"B" + longest, b"A" * (bytes_max + 1)):
         assert refuses(b"0\r\n" + more + b"\r\n", is_response=is_response)
+
+
+@pytest.mark.parametrize("rest", [b"", b"\r\n", b"lo\r\n"])
+def test_a_reader_continues_a_body_in_the_middle_of_a_chunk(rest):
+    reader, raw = ChunkedReader(), rest + b"1\r\n!\r\n0\r\n\r\n"
+    reader.resume(len(rest))
+    assert reader.feed(raw + b"GET /") == (len(raw), True)
+
+
+def test_a_trailer_of_a_response_that_cannot_be_repaired_is_refused():
+    assert refuses(b"0\r\nX-Sum: 1\r2\r\n\r\n", is_response=True)

@@ -178,6 +178,13 @@ FAULTS = {
             frame(HEADERS, 0, 1, ASK) + frame(CONTINUATION, 0, 1) * 17,
         ),
         "PRIORITY of a wrong size": (6, frame(PRIORITY, 0, 1, bytes(4))),
+        "PRIORITY of a stream that depends on itself": (1, frame(PRIORITY, 0, 1, number(1) + b"1")),
+        "a first window that makes that of a stream too large": (
+            3,
+            POST
+            + frame(WINDOW, 0, 1, number(1))
+            + frame(SETTINGS, 0, 0, setting(4, (1 << 31) - 1)),
+        ),
         "PRIORITY without a stream": (1, frame(PRIORITY, 0, 0, bytes(5))),
         "RST_STREAM of a wrong size": (6, POST + frame(RST, 0, 1, bytes(3))),
         "RST_STREAM without a stream": (1, frame(RST, 0, 0, bytes(4))),
@@ -535,3 +542,27 @@ def test_a_connection_is_left_when_its_numbers_are_used_up(monkeypatch: pytest.M
         client.session.send_request(Stream(), ASK, ended=True)
     client.session.send_request(Stream(), ASK, ended=True)
     assert client.session.has_received_goaway
+
+
+@pytest.mark.parametrize(
+    ("received", "is_amid_head"),
+    [
+        (b"", False),
+        (GET, False),
+        (GET[:3], True),
+        (GET[:-1], True),
+        (frame(HEADERS, END_STREAM, 1, ASK), True),
+        (POST + frame(DATA, 0, 1, b"body")[:-1], False),
+        (POST + frame(DATA, 0, 3, b"body")[:-1], True),
+        (POST + frame(WINDOW, 0, 1, number(1))[:-1], True),
+    ],
+)
+def test_only_the_body_of_an_open_stream_may_take_its_time(received, is_amid_head):
+    session = Server().session
+    session.receive_data(received)
+    assert session.is_amid_head == is_amid_head
+
+
+def test_a_session_knows_whether_it_has_had_streams():
+    assert not Server().session.has_had_streams
+    assert Server.asked(GET)[0].session.has_had_streams

@@ -349,3 +349,34 @@ def test_an_own_answer_has_no_body_after_head_but_its_length():
     response, body = read_as_client(answer(502, at=NOW, close=False, head_only=True), method="HEAD")
     assert body == b""
     assert dict(response.headers)[b"content-length"] == b"16"
+
+
+def test_a_response_with_another_body_states_the_framing_of_that_one():
+    response = parse("Server: x", "Content-Length: 9")
+    shorter, chunked = (response.with_body(b"A: b\r\n", length) for length in (5, -1))
+    assert (shorter.forward, shorter.body) == (b"A: b\r\n" + LENGTH_5, BYTES_5)
+    assert (chunked.forward, chunked.body) == (b"A: b\r\n" + CODING, CHUNKED_BODY)
+    assert response.with_body(b"", 0).body == Body(BodyKind.LENGTH, 0)
+
+
+def test_a_body_that_ends_with_the_connection_can_be_sent_in_chunks():
+    response = parse("Server: x").in_chunks
+    assert (response.forward, response.body) == (b"Server: x\r\n" + CODING, CHUNKED_BODY)
+
+
+def test_a_page_can_become_a_redirect_that_keeps_its_fields():
+    redirect = parse("Content-Length: 5", start="HTTP/1.1 401 No").leading_to(b"/login")
+    assert (redirect.status, redirect.line) == (302, b"HTTP/1.1 302 Found\r\n")
+    assert redirect.forward == b"Location: /login\r\n" + LENGTH_5
+
+
+def test_only_a_426_keeps_the_protocols_that_it_asks_for():
+    lines = "Upgrade: TLS/1.2", "Content-Length: 0"
+    required = parse(*lines, start="HTTP/1.1 426 Upgrade Required")
+    assert b"Upgrade: TLS/1.2\r\nConnection: Upgrade\r\n" in required.forward
+    assert b"Upgrade" not in parse(*lines).forward
+
+
+def test_an_own_answer_has_the_fields_that_its_status_needs():
+    assert b"\r\nProxy-Authenticate: Basic realm=" in answer(407, at=0, close=False)
+    assert b"\r\nLocation: /new\r\n" in answer(301, at=0, close=False, location=b"/new")
