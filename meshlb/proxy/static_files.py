@@ -340,6 +340,7 @@ class FileServer:
         """Run a task in `nursery` for each connection."""
         self._folder = folder
         self._nursery = nursery
+        self._throttle = LogThrottle(LOG_EVERY_S)
 
     async def has(self, target: bytes) -> bool:
         """Return whether there is a file for `target`; see `FileFolder.has`."""
@@ -371,7 +372,8 @@ class FileServer:
                 await send_all(sock, reply.head)
                 await _send_file(sock, reply)
         except (OSError, RuntimeError) as error:  # RuntimeError: no thread can start.
-            if not isinstance(error, (BrokenPipeError, ConnectionResetError)):
+            has_left = isinstance(error, (BrokenPipeError, ConnectionResetError))
+            if not has_left and self._throttle.due(time.monotonic()):
                 log.warning("cannot send a static file to a client", reason=str(error))
         finally:
             if reply is not None:
