@@ -43,6 +43,7 @@ from meshlb.redis.pubsub.payloads import Publication
 from meshlb.redis.pubsub.subscriptions import SubscriptionKind
 from meshlb.redis.replies import OK, Reply, StatusReply
 from meshlb.redis.resp import Request
+from meshlb.redis.scripts.errors import DOES_NOT_COMPILE
 from meshlb.redis.scripts.library import Library, Script, script_of
 from meshlb.redis.scripts.runner import UncaughtError, check, run
 from meshlb.redis.turns import Pending, in_turns
@@ -116,9 +117,14 @@ class _Run(NamedTuple):
     """
 
     def begin(self, calls: "_Calls") -> Generator[Pending | None, None, Reply]:
-        """Start the script; see `runner.run`."""
+        """Run the script in steps; see `runner.run`."""
         call = partial(calls.do, is_reading=self.is_reading)
-        return run(self.script, self.keys, self.arguments, self.seed, call)
+        try:
+            return (yield from run(self.script, self.keys, self.arguments, self.seed, call))
+        except CommandError as error:
+            if str(error).startswith(DOES_NOT_COMPILE):
+                _SCRIPTS.reject(self.script.name)
+            raise
 
 
 def _asked(arguments: Request, *, is_known: bool, is_reading: bool) -> _Run:

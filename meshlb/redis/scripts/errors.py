@@ -3,7 +3,12 @@
 This module imports little, because the process that runs scripts loads it.
 """
 
+from typing import Final
+
 from meshlb.errors import MeshlbError
+
+DOES_NOT_COMPILE: Final = "ERR Error compiling script"
+"""The start of the reply to a script that is not valid Lua."""
 
 
 class ScriptError(MeshlbError):

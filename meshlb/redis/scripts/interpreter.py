@@ -14,7 +14,7 @@ from typing import Any, Final, TypeAlias
 from lupa import lua51
 
 from meshlb.redis.scripts import bits
-from meshlb.redis.scripts.errors import ScriptAbortedError, ScriptError
+from meshlb.redis.scripts.errors import DOES_NOT_COMPILE, ScriptAbortedError, ScriptError
 from meshlb.redis.scripts.formats import DEPTH_MAX, Formats
 
 STEPS_MAX: Final = 5_000_000
@@ -111,7 +111,7 @@ class Interpreter:
             raise ScriptError("ERR a script must be source text, not bytecode")
         found = self._within_limits(self._compile, text)
         if isinstance(found, tuple):
-            raise ScriptError(f"ERR Error compiling script (new function): {_shown(found[1])}")
+            raise ScriptError(f"{DOES_NOT_COMPILE} (new function): {_shown(found[1])}")
         self._scripts[name] = found
 
     def run(

@@ -91,9 +91,16 @@ class Library:
         self.roaming.clear()
         self._size_bytes = 0
 
+    def reject(self, name: bytes) -> None:
+        """Drop a script of EVAL that does not compile; SCRIPT LOAD has checked its own."""
+        if name in self._scripts and name not in self._loaded:
+            self._forget(name)
+
     def _forget_one(self) -> None:
         others = (name for name in self._scripts if name not in self._loaded)
-        name = next(others, None) or next(iter(self._scripts))
+        self._forget(next(others, None) or next(iter(self._scripts)))
+
+    def _forget(self, name: bytes) -> None:
         self._size_bytes -= len(self._scripts.pop(name).text)
         self._loaded.discard(name)
         self.roaming.discard(name)
