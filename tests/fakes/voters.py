@@ -166,9 +166,11 @@ class Cluster:
         return START_MS + round(1_000 * self.now)
 
     def run(self, seconds: float, *, step_s: float = 0.5) -> None:
+        """Let time pass, in which disks write and timers fire."""
         for _ in range(round(seconds / step_s)):
             self.now += step_s
             for name, member in self.members.items():
+                self.disks[name].commit()
                 if member.next_deadline() <= self.now:
                     self.carry(name, member.handle_timer(self.now))
 

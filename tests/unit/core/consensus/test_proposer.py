@@ -7,6 +7,7 @@ import pytest
 from meshlb.core.consensus.ballots import COUNT_BITS, ZERO
 from meshlb.core.consensus.events import (
     ChangeDone,
+    Event,
     Expired,
     MessagesMissed,
     PeerMessages,
@@ -15,14 +16,16 @@ from meshlb.core.consensus.events import (
 )
 from meshlb.core.consensus.leases import LEASE_S
 from meshlb.core.consensus.proposer import (
+    BACKOFF_S,
     CHANGE_TIMEOUT_S,
     LOOK_PATIENCE_S,
+    PATIENCE_S,
     RESEND_S,
     WAITING_PER_KEY_MAX,
 )
 from meshlb.core.consensus.value import VALUE_BYTES_MAX, Ballot, ChangedError, Value
 from meshlb.model import NodeName
-from meshlb.wire.values import Accept, Look, Prepare, ValueKey
+from meshlb.wire.values import Accept, Agreed, LeaseEnd, Look, Prepare, ValueKey
 from tests.fakes.voters import PENDING, Cluster
 
 A, B, C = map(NodeName, "abc")
@@ -45,6 +48,22 @@ def look(old: Value | None) -> tuple[Value | None, Any]:
 
 def append(old: Value | None) -> tuple[Value | None, Any]:
     return Value((old.data if old else b"") + b"+"), old
+
+
+def promise(cluster: Cluster, voters: str) -> None:
+    """Let `voters` promise a high ballot of `k` to a proposer that then does nothing."""
+    abandoned = Prepare(1, 1, ValueKey(b"k"), Ballot(1 << COUNT_BITS | 1_000, 77), ZERO)
+    for name in map(NodeName, voters):
+        cluster.tell(name, PeerMessages(NodeName("x"), (abandoned,)))
+
+
+def lease(cluster: Cluster) -> None:
+    """Let a read `k` until it has a lease."""
+    for _ in range(2):
+        cluster.read("a", b"k")
+        cluster.run(0.1, step_s=0.1)
+    assert cluster.members[A].leased(b"k", cluster.now) == ONE
+    cluster.sent.clear()
 
 
 # Reads
@@ -74,27 +93,109 @@ def test_a_read_repairs_the_record_of_a_voter_that_has_missed_a_change(cluster: 
 def test_a_read_of_an_unknown_key_writes_nothing_even_behind_an_abandoned_change() -> None:
     cluster = Cluster("abc")
     cluster.stop("c")
-    abandoned = Prepare(1, 1, ValueKey(b"k"), Ballot(1 << COUNT_BITS | 1_000, 77), ZERO)
-    cluster.tell(B, PeerMessages(C, (abandoned,)))
+    promise(cluster, "b")
     token = cluster.begin("a", b"k", look)
     cluster.run(0.2, step_s=0.01)
     assert (cluster.answer(token), cluster.all(Accept)) == (None, [])
 
 
+@pytest.mark.parametrize("deaf", ["", "c"])
+def test_a_read_behind_an_abandoned_change_ends_soon(cluster: Cluster, deaf: str) -> None:
+    promise(cluster, "bc")
+    cluster.deaf = deaf
+    token = cluster.begin("a", b"k", look)
+    cluster.run(LOOK_PATIENCE_S, step_s=0.001)
+    assert cluster.answer(token) == ONE
+
+
+def test_a_read_makes_the_voters_agree_on_what_they_have_changed_without_a_majority() -> None:
+    cluster = Cluster("abc")
+    cluster.cut_off("abc")
+    cluster.put("a", b"k", ONE)
+    cluster.heal()
+    assert cluster.read("b", b"k") == ONE
+    assert [disk.get(b"k").accepted.stamp for disk in cluster.disks.values()] == [0, 0, 0]
+
+
+# Leases
+
+
 def test_the_last_writer_reads_from_its_lease_until_another_member_writes(cluster: Cluster) -> None:
-    for _ in range(2):
-        cluster.read("a", b"k")
-        cluster.run(0.1, step_s=0.1)
-    cluster.sent.clear()
+    lease(cluster)
     assert (cluster.read("a", b"k"), cluster.sent) == (ONE, [])
-    assert cluster.members[A].leased(b"k", cluster.now) == ONE
     assert cluster.members[A].leased(b"k", cluster.now + LEASE_S) is None
     cluster.deaf = "c"
     assert cluster.put("b", b"k", TWO) == ONE
     assert cluster.members[A].leased(b"k", cluster.now) is None
 
 
+def test_a_lease_ends_when_a_voter_says_that_another_member_will_write(cluster: Cluster) -> None:
+    lease(cluster)
+    cluster.tell(A, PeerMessages(B, (LeaseEnd(ValueKey(b"k")),)))
+    assert cluster.members[A].leased(b"k", cluster.now) is None
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "leased"),
+    [
+        (PeerMessages(C, ()), Value(b"1+")),
+        (PeerMessages(C, (LeaseEnd(ValueKey(b"k")),)), None),
+        (MessagesMissed(C), None),
+    ],
+    ids=["nothing", "its end", "missed messages"],
+)
+def test_a_lease_covers_a_new_value_unless_it_may_have_ended_meanwhile(
+    cluster: Cluster, meanwhile: Event, leased: Value | None
+) -> None:
+    lease(cluster)
+    cluster.deaf = "ac"
+    token = cluster.begin("a", b"k", append)
+    assert cluster.members[A].leased(b"k", cluster.now) is None, "its own change is under way"
+    cluster.tell(A, meanwhile)
+    cluster.tell(A, PeerMessages(B, tuple(cluster.all(Agreed))))
+    assert (cluster.answer(token), cluster.members[A].leased(b"k", cluster.now)) == (ONE, leased)
+
+
+def test_a_writer_that_the_lease_holder_outbids_does_not_wait_for_the_lease_to_run_out(
+    cluster: Cluster,
+) -> None:
+    lease(cluster)
+    promise(cluster, "a")
+    token = cluster.begin("b", b"k", append)
+    cluster.run(2 * BACKOFF_S, step_s=BACKOFF_S)
+    assert cluster.answer(token) == ONE
+
+
 # Changes
+
+
+def test_a_proposer_that_all_others_outbid_waits_for_no_further_answer(cluster: Cluster) -> None:
+    promise(cluster, "bc")
+    token = cluster.begin("a", b"k", append)
+    cluster.run(0.9 * PATIENCE_S, step_s=0.001)
+    assert cluster.answer(token) == ONE
+
+
+def test_a_change_that_comes_while_another_one_is_proposed_follows_it(cluster: Cluster) -> None:
+    cluster.deaf = "a"
+    tokens = [cluster.begin("a", b"k", append) for _ in range(2)]
+    cluster.deaf = ""
+    cluster.tell(A, MessagesMissed(B))
+    assert [cluster.answer(token) for token in tokens] == [ONE, Value(b"1+")]
+
+
+def test_the_end_of_a_value_is_reported_once_although_the_answers_were_lost(
+    cluster: Cluster,
+) -> None:
+    cluster.put("a", b"k", Value(b"1", cluster.wall_ms + 10))
+    cluster.now += 0.01
+    cluster.deaf = "a"
+    cluster.begin("a", b"k", append)
+    cluster.put("b", b"k", TWO)
+    cluster.deaf = ""
+    cluster.tell(A, MessagesMissed(B))
+    cluster.run(0.1, step_s=0.01)
+    assert cluster.all(Expired) == [Expired(b"k", at_once=True)]
 
 
 def test_the_only_voter_changes_a_value_without_any_message() -> None:
@@ -159,13 +260,15 @@ def test_a_member_asks_again_at_once_when_it_has_dropped_messages(cluster: Clust
 
 
 def test_the_time_in_which_a_member_stood_still_does_not_count(cluster: Cluster) -> None:
-    cluster.deaf = "a"
+    cluster.deaf = "bc"
     token = cluster.begin("a", b"k", append)
     cluster.now += 60
+    cluster.deaf = "a"
+    cluster.put("b", b"k", TWO)
     cluster.deaf = ""
     cluster.tell(A, ProcessPaused(60))
-    cluster.run(RESEND_S)
-    assert (cluster.answer(token), cluster.read("c", b"k")) == (ONE, Value(b"1+"))
+    cluster.run(0.1, step_s=0.01)
+    assert (cluster.answer(token), cluster.read("c", b"k")) == (TWO, Value(b"2+"))
 
 
 def test_a_change_that_is_under_way_continues_under_the_next_voters() -> None:
