@@ -5,7 +5,6 @@ not know what a good configuration is: `meshlb.config` does. Everything that a n
 imported when the node runs, so that `check` stays quick.
 """
 
-import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -15,6 +14,7 @@ import click
 
 from meshlb.cli.exit_codes import NodeRefusedError, echo, print_error
 from meshlb.errors import ConfigError, MeshlbError, first_of
+from meshlb.lean_imports import load_structlog
 
 if TYPE_CHECKING:
     from meshlb.config import Settings
@@ -32,8 +32,7 @@ FORMATS: Final = ("auto", "text", "json")
 @click.option("--log-format", type=click.Choice(FORMATS), default="auto", show_default=True)
 def run(config: Path, log_level: str, log_format: str) -> None:
     """Run a node with the file CONFIG, until SIGTERM or Ctrl-C."""
-    if log_format == "json" or (log_format == "auto" and not sys.stderr.isatty()):
-        _load_structlog_without_rich()
+    load_structlog()
     import structlog
 
     from meshlb import logs
@@ -78,16 +77,6 @@ def run_node(
         if ours is None or others is not None:
             raise
         raise NodeRefusedError(str(first_of(ours))) from None
-
-
-def _load_structlog_without_rich() -> None:
-    """Import structlog without rich, which would take a tenth of the start-up time."""
-    if "rich" in sys.modules:
-        return
-    sys.modules["rich"] = None  # type: ignore[assignment]  # makes its import fail
-    import structlog  # noqa: F401 - imported only to load it now
-
-    del sys.modules["rich"]
 
 
 @click.command()

@@ -5,10 +5,10 @@ runs health checks, answers the admin API and holds the listening sockets. Its *
 clients on these sockets and move the bytes. They read the stick table directly from the member's
 store, and ask the member for everything else over a Unix socket, in batches.
 
-`supervisor`, `worker_slot`, `worker_process` and `table_server` are the member's side, `worker` and
-`table` a worker's. `health` has both ends of the messages about backends. Between the two sides are
-`messages`, `channel`, and the `scoreboard`, a piece of shared memory. `control` carries out notices
-and commands in each data plane, including the member's own.
+`supervisor`, `worker_slot`, `worker_process` and `table_server` are the member's side; `template`,
+`worker` and `table` are a worker's. `health` has both ends of the messages about backends. Between
+the two sides are `messages`, `channel`, and the `scoreboard`, a piece of shared memory. `control`
+carries out notices and commands in each data plane, including the member's own.
 
 After an upgrade, a process that still has clients becomes an `earlier_process`, and reports to the
 node's current process over an `earlier_line`.

@@ -1,97 +1,13 @@
-"""The worker program; a member runs `python -m meshlb.workers FD PID LEVEL FORMAT`.
-
-That process does not itself become a worker. It imports everything, and is forked for each socket
-that arrives over `FD`: the new process is the worker on that socket. So the cost of importing is
-paid once, and workers share the memory of the imported modules. Before a fork the process has no
-thread, no event loop, no store, no secret, and no client connection; its copies of other workers'
-sockets are closed at once.
-"""
+"""The worker program; a member runs `python -m meshlb.workers FD PID LEVEL FORMAT`."""
 
 import gc
-import os
-import signal
-import socket
-import struct
 import sys
-import time
-from typing import Final
 
-import trio
-
-from meshlb import logs
-from meshlb.records import constructors
-from meshlb.workers.warm_up import warm_up
-from meshlb.workers.worker import serve
-from meshlb.workers.worker_process import end_with_parent
-
-_LOOK_S: Final = 0.0002
-
-
-def main(fd: str, member: str, level: str, form: str) -> None:
-    """Fork workers until the process `member` ends, or its end of the socket `fd` closes."""
-    for name in ("SIGTERM", "SIGINT", "SIGHUP", "SIGUSR1", "SIGUSR2"):
-        signal.signal(getattr(signal, name), signal.SIG_IGN)
-    _die_with(int(member))
-    for _ in constructors():
-        pass
-    trio.run(warm_up)
-    gc.collect()
-    gc.freeze()
-    with socket.socket(fileno=int(fd)) as orders:
-        sock = _next_worker(orders)
-    if sock is not None:
-        _work(sock, int(member), level, form)
-
-
-def _next_worker(orders: socket.socket) -> socket.socket | None:
-    """Return, in a new process, the socket of its worker; None if no more workers are wanted."""
-    try:
-        orders.send(b"loaded")
-        while True:
-            _, fds, _, _ = socket.recv_fds(orders, 1, 1)
-            if not fds:
-                return None
-            if _fork():
-                return socket.socket(fileno=fds[0])
-            os.close(fds[0])
-    except ConnectionError:
-        return None
-
-
-def _fork() -> bool:
-    """Fork; return True in the new process, whose parent is the member, as it adopts orphans."""
-    try:
-        between = os.fork()
-    except OSError:
-        return False  # The member notices that the socket has closed.
-    if between:
-        os.waitpid(between, 0)
-        return False
-    between = os.getpid()
-    try:
-        if os.fork():
-            os._exit(0)
-    except OSError:
-        os._exit(1)
-    while os.getppid() == between:
-        time.sleep(_LOOK_S)
-    return True
-
-
-def _work(sock: socket.socket, member: int, level: str, form: str) -> None:
-    _die_with(member)
-    sock.send(struct.pack("=i", os.getpid()))
-    logs.unblock()
-    logs.configure(level=level, form=form)
-    trio.run(serve, sock)
-
-
-def _die_with(member: int) -> None:
-    """Make the kernel kill this process when `member` ends, even if it is stopped."""
-    end_with_parent(True)
-    if os.getppid() != member:
-        sys.exit(1)  # The member had already ended.
-
+from meshlb.lean_imports import load_structlog
 
 if __name__ == "__main__":
+    gc.disable()  # Until all is imported: `main` enables it.
+    load_structlog()
+    from meshlb.workers.template import main
+
     main(*sys.argv[1:])

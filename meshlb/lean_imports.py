@@ -1,0 +1,19 @@
+"""Imports libraries without optional parts that no process of a node uses.
+
+Call these functions before anything else imports the library.
+"""
+
+import sys
+
+
+def load_structlog() -> None:
+    """Import structlog without rich, which would take a tenth of the start-up time.
+
+    It uses rich only for tracebacks, and `meshlb.logs` writes those as plain text.
+    """
+    if "rich" in sys.modules:
+        return
+    sys.modules["rich"] = None  # type: ignore[assignment]  # makes its import fail
+    import structlog  # noqa: F401 - imported only to load it now
+
+    del sys.modules["rich"]

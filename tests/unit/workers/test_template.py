@@ -1,0 +1,16 @@
+"""The process from which workers are forked; `test_worker_process` has those that it forks."""
+
+import os
+import socket
+import subprocess
+import sys
+
+
+def test_it_says_when_it_is_loaded_and_ends_when_its_member_wants_no_more_workers() -> None:
+    orders, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    arguments = [str(theirs.fileno()), str(os.getpid()), "info", "json"]
+    command = [sys.executable, "-m", "meshlb.workers", *arguments]
+    with subprocess.Popen(command, pass_fds=[theirs.fileno()]) as template, orders:
+        theirs.close()
+        assert orders.recv(16) == b"loaded"
+    assert template.returncode == 0
