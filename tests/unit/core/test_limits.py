@@ -227,9 +227,7 @@ def test_a_client_below_its_limit_is_refused_nowhere(
                 assert counters[where].admit(b"c", now)
 
 
-def test_a_planned_limit_keeps_its_counts_and_gets_its_terms_only_once_the_plan_is_applied() -> (
-    None
-):
+def test_a_planned_limit_gets_its_terms_only_once_the_plan_is_applied() -> None:
     owner = Limits()
     used = owner.of(b"used", requests_per_s=0.001, burst=2)
     plan = limits.LimitPlan(owner, contested=[b"shared"])
@@ -240,3 +238,52 @@ def test_a_planned_limit_keeps_its_counts_and_gets_its_terms_only_once_the_plan_
     plan.apply()
     assert (let_in(used, 9, 1.0, b"other"), let_in(new, 9, 1.0)) == (5, 1)
     assert (owner.known_by(b"new"), owner.contested) == (new, [b"shared"])
+
+
+def one_of_two() -> Limit:
+    """A limit of 10 a second and a burst of 20 that two processes share."""
+    owner = Limits()
+    owner.share(part=1.0, processes=2)
+    return limit_of(owner, burst=20)
+
+
+def test_each_request_is_reported_once_and_none_that_was_taken_back() -> None:
+    limit = one_of_two()
+    let_in(limit, 8, 1.0)
+    assert [limit.drain_news(), limit.drain_news()] == [{b"c": 8}, {}]
+    let_in(limit, 3, 1.0)
+    limit.take_back(b"c")
+    assert limit.drain_news() == {b"c": 2}
+
+
+def test_a_client_is_reported_from_half_of_its_share_of_the_burst_on() -> None:
+    limit = one_of_two()
+    let_in(limit, 5, 1.0)
+    assert limit.drain_news() == {}
+    limit.add(b"busy elsewhere", 5, 1.0)
+    for key in (b"c", b"busy elsewhere"):
+        let_in(limit, 1, 1.0, key)
+    assert limit.drain_news() == {b"c": 6, b"busy elsewhere": 1}
+
+
+def test_requests_that_have_leaked_are_reported_only_if_they_were_due_before() -> None:
+    limit = one_of_two()
+    let_in(limit, 4, 1.0, b"calm")
+    let_in(limit, 8, 1.0, b"due")
+    for key in (b"calm", b"due"):
+        let_in(limit, 6, 9.0, key)
+    assert limit.drain_news() == {b"calm": 6, b"due": 14}
+
+
+def test_a_late_report_does_not_count_what_has_leaked_since_but_only_once() -> None:
+    limit, leaked = one_of_two(), int(10 * LATE_S)
+    limit.add(b"c", 20, 1.0)
+    for _ in range(2):
+        limit.add(b"c", leaked, 60.0)
+    assert let_in(limit, 99, 60.0) == 20 - leaked
+
+
+def test_the_time_to_wait_shrinks_as_time_passes() -> None:
+    limit = limit_of(requests_per_s=0.5, burst=2)
+    let_in(limit, 2, 1.0)
+    assert limit.wait_s(b"c", 2.5) == pytest.approx(0.5, abs=0.01)

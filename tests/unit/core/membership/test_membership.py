@@ -1,12 +1,16 @@
+import pytest
+
 from meshlb.core.membership.events import (
     Contact,
     Lagged,
     MemberChanged,
     PeerRefused,
+    SendDatagram,
     SendStream,
     StreamClosed,
     StreamReceived,
 )
+from meshlb.core.membership.founding import VACANT_S
 from meshlb.core.membership.members import MEMBERS_MAX
 from meshlb.core.membership.timings import LAN
 from meshlb.model import Address, BootId, NodeName
@@ -256,3 +260,70 @@ def test_a_cluster_is_whole_only_while_no_member_is_dead():
     assert machine.is_whole
     run(machine, 60.0)
     assert (state_of(machine, "b"), machine.is_whole) == (DEAD, False)
+
+
+def pinged(effects) -> list[str]:
+    return [each.peer for each in only(SendDatagram, effects) if isinstance(each.messages[0], Ping)]
+
+
+@pytest.mark.parametrize("peer", "bcd")
+def test_a_member_whose_stream_has_closed_is_probed_next(peer):
+    machine = knowing("b", "c", "d")
+    machine.receive(StreamClosed(NodeName(peer)), 0.0)
+    assert pinged(run(machine, LAN.probe_interval_s))[0] == peer
+
+
+@pytest.mark.parametrize("state", [SUSPECT, LEFT])
+def test_what_a_member_hears_of_another_one_it_passes_on(state):
+    machine = knowing("b", "c", "d")
+    report = told("b", state, reporter=NodeName("c"))
+    tell(machine, "c", report)
+    assert report in sent_to(tell(machine, "d", Ping(7, NodeName("a"))), "d")
+
+
+def test_a_second_accuser_is_passed_on_too():
+    machine = knowing("b", "c", "d", "e")
+    first, second = (told("b", SUSPECT, reporter=NodeName(name)) for name in "cd")
+    tell(machine, "c", first, second)
+    assert second in sent_to(tell(machine, "e", Ping(7, NodeName("a"))), "e")
+
+
+def test_a_stranger_that_has_left_is_not_passed_on():
+    machine = knowing("b", "c")
+    report = told("z", LEFT)
+    tell(machine, "b", report)
+    assert report not in sent_to(tell(machine, "c", Ping(7, NodeName("a"))), "c")
+
+
+def test_the_whole_view_is_sent_only_to_a_peer_that_asks_for_it_on_a_stream():
+    machine = knowing("b")
+    open_stream(machine, "b")
+    by_datagram = tell(machine, "b", PushPull((), True))
+    unasked, asked = (
+        machine.receive(StreamReceived(NodeName("b"), (PushPull((), wants),)), 0.0)
+        for wants in (False, True)
+    )
+    assert (by_datagram, unasked, len(sent_to(asked, "b"))) == ([], [], 1)
+
+
+def test_a_member_that_has_left_is_forgotten_after_a_while():
+    machine = knowing("b")
+    tell(machine, "b", told("b", LEFT))
+    run(machine, 2 * LAN.left_kept_s)
+    assert state_of(machine, "b") is None
+
+
+def test_an_address_stops_counting_once_its_machine_has_long_said_that_nobody_listens():
+    machine = knowing("b", seeds=[ELSEWHERE, address_of("b")])
+    machine.seed_met(address_of("b"), 0.0)
+    for now, is_vacant in ((0.0, True), (1.0, False), (VACANT_S, True)):
+        machine.seed_sought(ELSEWHERE, now, is_vacant=is_vacant)
+    assert machine.unmet == {ELSEWHERE}, "a silence in between starts the time again"
+    machine.seed_sought(ELSEWHERE, 2 * VACANT_S, is_vacant=True)
+    assert not machine.unmet
+
+
+def test_addresses_stop_counting_once_a_member_says_that_it_is_in_a_majority():
+    machine = knowing("b", seeds=[ELSEWHERE])
+    machine.receive(StreamReceived(NodeName("b"), (PushPull((), False, is_quorate=True),)), 0.0)
+    assert not machine.unmet

@@ -11,6 +11,7 @@ from meshlb.core.protocols.fields import (
     client_fault,
     field_value,
     find_head_end,
+    find_response_end,
     list_items,
     weights_of,
     without_fields,
@@ -136,3 +137,9 @@ def test_a_malformed_weight_is_zero_and_items_beyond_the_limit_are_ignored():
     stated = b"A, b;v=1 ; Q=0.5,c;q=.2,d;q=nan,e;q=9,f;q="
     assert weights_of(stated) == {b"a": 1, b"b": 0.5, b"c": 0.2, b"d": 0, b"e": 0, b"f": 0}
     assert weights_of(b"a," * WEIGHTS_MAX + b"b") == {b"a": 1}
+
+
+def test_bytes_that_begin_no_response_are_refused_before_the_head_has_ended():
+    assert [find_response_end(begun) for begun in (b"", b"HT", b"HTTP/1.1 2")] == [-1] * 3
+    with pytest.raises(UpstreamError, match="does not begin with HTTP/"):
+        find_response_end(b"SSH-2.0")

@@ -109,3 +109,8 @@ def test_the_ending_of_a_name_says_what_a_file_is() -> None:
     assert media_type(b"a.HTML") == b"text/html; charset=utf-8"
     assert media_type(b"a.b.woff2") == b"font/woff2"
     assert media_type(b"README") == media_type(b"a.\xff") == b"application/octet-stream"
+
+
+def test_a_part_states_its_first_and_its_last_byte():
+    response = respond(b"\nRange: bytes=2-4\r\n", b"a.html", FileMetadata(10, 0))
+    assert b"Content-Range: bytes 2-4/10\r\n" in response.lines

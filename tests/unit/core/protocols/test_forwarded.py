@@ -318,3 +318,14 @@ def test_a_service_that_relies_on_the_client_address_finds_it_in_forwarded_too()
     told = forwarding.with_client_address(lines, STRANGER)
     assert b'Forwarded: for=203.0.113.7;host="shop.example:8080";proto=http\r\n' in told
     assert b"192.0.2.66" not in told
+
+
+def test_a_stranger_cannot_name_another_origin():
+    forged = request("X-Forwarded-For: 192.0.2.1")
+    assert [each.origin(STRANGER, forged) for each in (Forwarding(), trusting())] == [STRANGER] * 2
+
+
+def test_a_service_that_relies_on_the_client_address_finds_it_once_in_each_field():
+    lines = b"X-Real-IP: 192.0.2.66\r\nX-Forwarded-For: 192.0.2.66\r\n"
+    told = forwarding.with_client_address(lines, STRANGER)
+    assert told == b"X-Real-IP: 203.0.113.7\r\nX-Forwarded-For: 203.0.113.7\r\n"

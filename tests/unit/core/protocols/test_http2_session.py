@@ -124,6 +124,11 @@ FAULTS = {
             0,
             frame(HEADERS, BOTH | PADDED | HAS_PRIORITY, 1, b"\x02" + bytes(5) + ASK + b"xx"),
         ),
+        "a priority alone, then the header list": (
+            0,
+            frame(HEADERS, END_STREAM | HAS_PRIORITY, 1, bytes(5))
+            + frame(CONTINUATION, END_HEADERS, 1, ASK),
+        ),
         "a header list in pieces": (
             0,
             frame(HEADERS, END_STREAM, 1, ASK[:2]) + frame(CONTINUATION, END_HEADERS, 1, ASK[2:]),
@@ -163,6 +168,10 @@ FAULTS = {
         "the padding is longer than the frame": (
             1,
             frame(HEADERS, BOTH | PADDED, 1, b"\x09" + ASK[:3]),
+        ),
+        "HEADERS without room for their priority": (
+            6,
+            frame(HEADERS, BOTH | HAS_PRIORITY, 1, bytes(4)),
         ),
         "HEADERS that depend on themselves": (
             1,
@@ -566,3 +575,83 @@ def test_only_the_body_of_an_open_stream_may_take_its_time(received, is_amid_hea
 def test_a_session_knows_whether_it_has_had_streams():
     assert not Server().session.has_had_streams
     assert Server.asked(GET)[0].session.has_had_streams
+
+
+def test_a_server_begins_with_its_settings_and_a_window_for_all_streams():
+    settings = setting(4, WINDOW_BYTES) + setting(6, 1_000) + setting(3, 3) + setting(8, 1)
+    more = number(4 * WINDOW_BYTES - FIRST_WINDOW)
+    assert Server(greeted=False).frames() == [(SETTINGS, 0, 0, settings), (WINDOW, 0, 0, more)]
+
+
+def test_a_client_forbids_pushes_and_follows_the_limits_of_its_server():
+    client = Client()
+    client.talk()
+    assert client.server.remote_settings.enable_push == 0
+    client.session.receive_data(frame(SETTINGS, 0, 0, setting(3, 7) + setting(6, 900)))
+    assert (client.session.streams_max, client.session.fields_bytes_max) == (7, 900)
+
+
+def test_a_ping_is_answered_with_its_payload():
+    server = Server()
+    server.session.receive_data(frame(PING, 0, 0, b"12345678"))
+    assert server.frames() == [(PING, ACK, 0, b"12345678")]
+
+
+def test_a_stream_hears_why_its_client_has_reset_it():
+    server, stream = Server.asked(POST)
+    assert not server.session.is_idle
+    server.session.receive_data(frame(RST, 0, 1, number(ErrorCode.CANCEL)))
+    assert stream.events[1:] == [ErrorCode.CANCEL]
+    assert (stream.has_sent_end, stream.has_received_end, server.session.is_idle) == (True,) * 3
+
+
+def test_what_was_on_its_way_to_a_stream_that_the_server_has_reset_is_ignored():
+    server, stream = Server.asked(POST)
+    server.session.reset(stream, ErrorCode.CANCEL)
+    server.session.receive_data(frame(DATA, 0, 1, b"x") + frame(HEADERS, BOTH, 1, b""))
+    assert server.frames() == [(RST, 0, 1, number(ErrorCode.CANCEL))]
+    assert (stream.has_sent_end, stream.has_received_end) == (True, True)
+
+
+def test_a_stream_whose_body_has_ended_takes_no_more():
+    ended = POST + frame(DATA, END_STREAM, 1, b"x")
+    assert outcome(ended + frame(DATA, 0, 1, b"y")) == (STREAM, ErrorCode.STREAM_CLOSED)
+
+
+def test_more_than_the_window_of_the_connection_ends_it():
+    session = Http2Session(Stream, list_bytes_max=1_000, streams_max=1, window_bytes=40_000)
+    session.receive_data(PREFACE + frame(SETTINGS))
+    for stream in (1, 3):  # A stream that is reset keeps what its owner has not acknowledged.
+        session.receive_data(frame(HEADERS, END_HEADERS, stream, ASK))
+        session.receive_data(frame(DATA, 0, stream, bytes(10_000)) * 4)
+        session.receive_data(frame(RST, 0, stream, number(ErrorCode.CANCEL)))
+    with pytest.raises(SessionError, match="connection window"):
+        session.receive_data(frame(HEADERS, END_HEADERS, 5, ASK) + frame(DATA, 0, 5, b"x"))
+
+
+def test_empty_data_and_refused_streams_count_against_a_client():
+    server, _ = Server.asked(POST)
+    before = server.session.useless_frames
+    server.session.receive_data(frame(DATA, 0, 1) + frame(DATA, 0, 1, b"x"))
+    server.session.receive_data(frame(DATA, END_STREAM, 1))
+    server.session.receive_data(b"".join(frame(HEADERS, BOTH, n, ASK) for n in (3, 5, 7)))
+    assert (server.session.useless_frames - before, server.session.resets) == (1, 1)
+
+
+def test_a_leaving_server_names_the_last_request_that_it_has_taken():
+    server, _ = Server.asked(frame(HEADERS, BOTH, 5, ASK))
+    server.session.announce_goaway()
+    server.session.send_goaway(before=5)
+    announced, ping, final = server.frames()
+    assert announced == (GOAWAY, 0, 0, number((1 << 31) - 1) + number(0))
+    assert (ping[:3], final) == ((PING, 0, 0), (GOAWAY, 0, 0, number(3) + number(0)))
+
+
+def test_only_whole_frames_and_whole_header_lists_are_progress():
+    session = Server().session
+    progress = [session.completed]
+    begun, rest = frame(HEADERS, END_STREAM, 1, ASK), frame(CONTINUATION, END_HEADERS, 1)
+    for chunk in (begun[:5], begun[5:], rest):
+        session.receive_data(chunk)
+        progress.append(session.completed)
+    assert progress == [1, 1, 1, 2]

@@ -195,3 +195,14 @@ def test_arbitrary_bytes_raise_only_the_error_of_a_header(start: bytes, rest: by
     except ProxyHeaderError:
         return
     assert found is None or found.size_bytes <= len(start + rest)
+
+
+def test_each_version_is_written_in_its_own_form() -> None:
+    assert write_header(ProxyVersion.V1, V4).startswith(b"PROXY TCP4 ")
+    assert write_header(ProxyVersion.V2, V4).startswith(SIGNATURE)
+
+
+@pytest.mark.parametrize("checksums", [tlv(3, bytes(3)), tlv(3, bytes(5))])
+def test_a_checksum_of_another_size_is_refused(checksums: bytes) -> None:
+    with pytest.raises(ProxyHeaderError, match="malformed"):
+        read_header(binary(0x21, 0x11, BLOCK_V4 + checksums))

@@ -477,3 +477,12 @@ def test_a_field_is_found_whatever_its_case_and_joined_where_it_is_repeated():
     assert request.field(b"host") == b"a"
     for _ in range(2):  # The second time from memory.
         assert request.field(b"x-other") is None
+
+
+def test_only_a_request_without_effects_and_without_a_body_can_be_sent_again():
+    requests = parse(), parse("Content-Length: 1"), parse(start="POST / HTTP/1.1")
+    assert [request.is_repeatable for request in requests] == [True, False, False]
+
+
+def test_a_request_knows_its_version():
+    assert [parse(start=f"GET / HTTP/1.{minor}").minor for minor in (0, 1)] == [0, 1]

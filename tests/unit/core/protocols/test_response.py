@@ -380,3 +380,19 @@ def test_only_a_426_keeps_the_protocols_that_it_asks_for():
 def test_an_own_answer_has_the_fields_that_its_status_needs():
     assert b"\r\nProxy-Authenticate: Basic realm=" in answer(407, at=0, close=False)
     assert b"\r\nLocation: /new\r\n" in answer(301, at=0, close=False, location=b"/new")
+
+
+def test_a_response_says_what_the_proxy_has_to_add_or_watch():
+    plain = parse("Content-Length: 0")
+    assert (plain.is_dated, plain.may_begin_login, plain.begins_tunnel) == (False,) * 3
+    assert parse("Date: Fri, 25 Dec 2026 10:00:00 GMT").is_dated
+    assert parse("SET-COOKIE: a=b").may_begin_login
+    assert parse(start="HTTP/1.1 302 Found").may_begin_login
+    assert parse(start="HTTP/1.1 101 Switching Protocols").begins_tunnel
+
+
+@pytest.mark.parametrize(
+    ("status", "begins"), [(199, False), (200, True), (299, True), (300, False)]
+)
+def test_only_a_success_of_connect_begins_a_tunnel(status, begins):
+    assert parse(start=f"HTTP/1.1 {status} X", method=b"CONNECT").begins_tunnel == begins

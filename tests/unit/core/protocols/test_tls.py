@@ -260,3 +260,8 @@ def test_the_first_secret_seals_an_older_one_opens_and_a_removed_one_does_not() 
     assert ring.opening(sealed.name, NOW) == sealed
     ring.replace_secrets((NEW,))
     assert ring.opening(sealed.name, NOW) is None
+
+
+def test_another_first_message_is_refused_at_its_first_byte() -> None:
+    with pytest.raises(ClientHelloError, match="not a ClientHello"):
+        ClientHelloReader().feed(record(b"\x02"))
