@@ -21,6 +21,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from typing import Final, Self
 
 from meshlb.core.protocols.forwarded import Ip, as_ip, unmapped
+from meshlb.digits import whole_number
 from meshlb.model import Address
 from meshlb.records import dataclass
 
@@ -113,9 +114,10 @@ def _read_host(host: str) -> tuple[str, IPv4Network | IPv6Network | None]:
 
 
 def _read_port(text: str) -> int:
-    if not (text.isascii() and text.isdigit() and 1 <= int(text[:6]) <= PORT_MAX):
+    port = whole_number(text, at_least=1, at_most=PORT_MAX)
+    if port is None:
         raise ValueError(f"{text!r} is not a port")
-    return int(text)
+    return port
 
 
 class AllowList:
@@ -161,9 +163,7 @@ def destination_of(authority: bytes, *, default_port: int | None = None) -> Addr
     if not colon or port.endswith("]"):
         host, port = text, ""
     if port:
-        if not (port.isascii() and port.isdigit() and 1 <= int(port[:6]) <= PORT_MAX):
-            return None
-        default_port = int(port)
+        default_port = whole_number(port, at_least=1, at_most=PORT_MAX)
     if default_port is None:
         return None
     if host.startswith("["):

@@ -32,6 +32,7 @@ from meshlb.admin.guard import error_response
 from meshlb.admin.view import AdminError, unknown_backend, unknown_pool
 from meshlb.config.value_kinds import SECRET
 from meshlb.core.common_file import FILE_BYTES_MAX
+from meshlb.digits import whole_number
 from meshlb.model import (
     CLUSTER_SECRET_BYTES,
     KEY_ID_BYTES,
@@ -201,14 +202,15 @@ async def _pins(node: LiveNode, request: Request) -> Response:
     if backend is not None and pool is None:
         raise _bad_request("`backend` requires `pool`")
     text = given.get("limit", str(PINS_LIMIT_DEFAULT))
-    if not text.isascii() or not text.isdigit() or not 1 <= int(text[:9]) <= PINS_LIMIT_MAX:
+    limit = whole_number(text, at_least=1, at_most=PINS_LIMIT_MAX)
+    if limit is None:
         raise _bad_request(f"`limit` must be a number from 1 to {PINS_LIMIT_MAX}")
     if pool is not None:
         _check(node, pool, backend)
     pins = await node.pins(
         None if pool is None else PoolName(pool),
         None if backend is None else BackendName(backend),
-        int(text),
+        limit,
     )
     return await _json({"pins": pins})
 

@@ -9,8 +9,9 @@ from abc import ABC, abstractmethod
 from typing import Final, Protocol
 
 from meshlb.core.protocols.fields import FieldReader, Found, backend_fault, by_name
-from meshlb.core.protocols.framing import CLOSE, NONE
+from meshlb.core.protocols.framing import CLOSE, LENGTH_MAX, NONE
 from meshlb.core.protocols.response import ResponseHead
+from meshlb.digits import whole_number
 
 _OF_BODY: Final = (
     b"accept-ranges",
@@ -95,11 +96,11 @@ class ChangedBody(ABC):
         It has the fields that the response to GET would have, but for the length of a changed body,
         which nobody knows.
         """
-        length = response.field(b"content-length")
-        if response.status in _BODILESS or length is None or not length.isdigit():
+        length = whole_number(response.field(b"content-length") or b"", at_most=LENGTH_MAX)
+        if response.status in _BODILESS or length is None:
             return response
         noted, lines = _fields.split(b"\n%b\r\n" % response.forward)
-        whole = response.with_body(response.forward, int(length))
+        whole = response.with_body(response.forward, length)
         added, change = self._look_at(whole, by_name(noted))
         if change is None and not added:
             return response

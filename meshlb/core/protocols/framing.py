@@ -47,6 +47,9 @@ LENGTH_DIGITS_MAX = 18
 """The maximum number of digits in Content-Length. It keeps the value below 2**63, which every
 implementation can represent."""
 
+LENGTH_MAX = int("9" * LENGTH_DIGITS_MAX)
+"""The largest Content-Length."""
+
 
 class BodyKind(enum.IntEnum):
     """How the end of a body is determined."""

@@ -44,12 +44,13 @@ from meshlb.core.protocols.framing import (
     CLOSE,
     CLOSE_BODY,
     LENGTH,
-    LENGTH_DIGITS_MAX,
+    LENGTH_MAX,
     NO_BODY,
     Body,
 )
 from meshlb.core.protocols.response_repair import mended_head, shown
 from meshlb.core.protocols.websocket import accepts_websocket
+from meshlb.digits import whole_number
 from meshlb.errors import MeshlbError, UpstreamError
 from meshlb.records import dataclass
 
@@ -364,10 +365,10 @@ def _stated_length(found: Found) -> int | None:
         return None
     lengths = set()
     for item in b",".join(values).split(b","):
-        digits = item.strip(b" \t")
-        if not digits.isdigit() or len(digits.lstrip(b"0")) > LENGTH_DIGITS_MAX:
+        length = whole_number(item.strip(b" \t"), at_most=LENGTH_MAX)
+        if length is None:
             raise _fault("Content-Length is not a number")
-        lengths.add(int(digits))
+        lengths.add(length)
     if len(lengths) > 1:
         raise _fault("Content-Length has conflicting values")
     return lengths.pop()

@@ -53,6 +53,7 @@ def test_an_entry_takes_what_it_names(entry: str, taken: list[str], others: list
         "control.example:0",
         "control.example:65536",
         "control.example:443443443",
+        "control.example:00000165979",
         "*control.example:443",
         "a.*.example:443",
         "**:443",
@@ -155,6 +156,9 @@ def test_a_name_leads_elsewhere_where_the_address_is_allowed_at_this_port() -> N
         (b"user@control.example:443", None),
         (b"control.example:0", None),
         (b"control.example:65536", None),
+        (b"control.example:00000165979", None),
+        (b"control.example:0000000443", Address("control.example", 443)),
+        pytest.param(b"control.example:000001" + b"0" * 5_000, None, id="5,000 digits"),
         (b":443", None),
         (b"", None),
         # Resolvers take these for 127.0.0.1.

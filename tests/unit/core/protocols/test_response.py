@@ -396,3 +396,7 @@ def test_a_response_says_what_the_proxy_has_to_add_or_watch():
 )
 def test_only_a_success_of_connect_begins_a_tunnel(status, begins):
     assert parse(start=f"HTTP/1.1 {status} X", method=b"CONNECT").begins_tunnel == begins
+
+
+def test_a_length_may_have_any_number_of_leading_zeros():
+    assert parse(f"Content-Length: {'0' * 5_000}5").body == BYTES_5
