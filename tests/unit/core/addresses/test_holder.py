@@ -143,3 +143,18 @@ def test_two_members_that_seek_one_address_do_not_keep_it_from_each_other():
         rounds.append(bool(question.sought))
     assert False in rounds, "it pauses, so that the other one may have it"
     assert True in rounds[rounds.index(False) :], "and seeks it again"
+
+
+def test_a_report_that_a_later_one_has_overtaken_is_ignored():
+    member = holder()
+    member.receive("b", LeaseRequest(2, (1, 7), 2, (X,), (), (X, Y)), 10.0)
+    assert not member.receive("b", LeaseRequest(1, (1, 7), 2, (), (), (X, Y)), 10.0)
+    assert member.holders(10.0)[X].name == "b"
+
+
+def test_a_member_is_not_the_last_holder_once_another_one_has_the_address():
+    member = holder(present=[X])
+    member.release([X], 1.0)
+    assert member.had_last == {X}
+    member.receive("b", LeaseRequest(1, (1, 7), 2, (X,), (), (X, Y)), 2.0)
+    assert member.had_last == set()

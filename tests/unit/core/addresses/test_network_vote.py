@@ -11,6 +11,7 @@ from meshlb.core.addresses.network_vote import (
     SILENCE_S,
     SILENCES_MIN,
     YIELD_S,
+    NetworkVote,
 )
 from meshlb.core.consensus.value import VotersList
 
@@ -270,3 +271,14 @@ def test_an_address_without_any_answer_is_lost():
     member = Member()
     member.agree()
     assert member.step(LEASE_S).question.held == ()
+
+
+def test_an_address_that_was_taken_again_without_proof_is_yielded_until_there_is_one():
+    vote = NetworkVote((), 0.0)
+    for _ in range(SILENCES_MIN):
+        vote.is_silent(X, is_here=False, is_proven=False, was_here=True)
+    for _ in range(SILENCES_MIN):
+        assert vote.is_yielded(X, 1.0, to_first=False)
+        assert vote.yielded_to_voter({X: False}, 1.0) == [X]
+        vote.is_silent(X, is_here=True, is_proven=True)
+    assert not vote.is_yielded(X, 1.0, to_first=False)

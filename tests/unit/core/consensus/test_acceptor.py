@@ -3,7 +3,7 @@ import random
 from meshlb.core.consensus.acceptor import FOUNDING_KEY, LIST_KEY, Acceptor
 from meshlb.core.consensus.ballots import COUNT_BITS, ZERO, next_of
 from meshlb.core.consensus.state import LocalMember
-from meshlb.core.consensus.value import Ballot, Value
+from meshlb.core.consensus.value import Ballot, Record, Value
 from meshlb.wire.values import Accept, KeyBallot, KeyRecord, Look, Prepare, ValueKey, Vote
 from tests.sim.values.disk import Disk
 
@@ -134,3 +134,28 @@ def test_who_has_accepted_a_next_list_says_so_where_the_voters_cannot_decide() -
     assert accept(acceptor, ballot(9), b"next list", FOUNDING_KEY) is Vote.DONE
     later = acceptor.prepare(Prepare(2, 1, FOUNDING_KEY, ballot(12), ZERO), 0.0)
     assert later.accepted == ballot(9)
+
+
+def test_a_repeated_request_is_refused_once_a_greater_attempt_has_a_promise() -> None:
+    acceptor = an_acceptor()
+    accept(acceptor, ballot(5), b"1")
+    prepare(acceptor, ballot(9, 9))
+    assert accept(acceptor, ballot(5), b"1") is Vote.OUTBID
+
+
+def test_a_deletion_is_known_only_by_its_own_ballot() -> None:
+    acceptor = an_acceptor()
+    accept(acceptor, ballot(5), None)
+    assert [acceptor.knows_deletion(KeyBallot(K, ballot(n))) for n in (5, 9)] == [True, False]
+
+
+def test_a_read_does_not_bring_back_a_record_whose_deletion_may_have_been_forgotten() -> None:
+    acceptor = an_acceptor()
+    acceptor.repair(K, Record(ZERO, ballot(5), Value(b"old"), ()))
+    assert acceptor.known(K).value is None
+
+
+def test_a_value_that_is_learned_is_reported_as_stored() -> None:
+    acceptor = an_acceptor()
+    acceptor.learn(KeyRecord(K, ballot(5), Value(b"1"), ()))
+    assert acceptor.stored == [K]

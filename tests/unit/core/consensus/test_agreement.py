@@ -8,10 +8,12 @@ from meshlb.core.consensus.events import (
     ChangeDone,
     ChangeFailed,
     Effect,
+    MessagesMissed,
     OwnVote,
     PeerConnected,
     PeerLost,
     PeerMessages,
+    RangeAsked,
     Send,
     Stored,
     WallClock,
@@ -313,3 +315,23 @@ def test_who_was_cut_off_has_all_keys_once_it_has_compared_them() -> None:
     wait(0.2)
     wait(0.2)
     assert member.has_all
+
+
+def test_a_member_says_what_it_lacks_before_others_may_rely_on_it() -> None:
+    cluster = Cluster("abc")
+    cluster.start("d")
+    newcomer, member = cluster.members[NodeName("d")], cluster.members[A]
+    assert (member.lacks, newcomer.lacks) == ("", "waiting to become a voter")
+    assert (member.voters_list.may_lease, newcomer.voters_list.may_lease) == (True, False)
+    cluster.run(10.0)
+    cluster.tell(A, MessagesMissed(B))
+    assert (member.lacks, newcomer.lacks) == ("fetching missing values", "")
+
+
+def test_a_member_knows_all_keys_of_a_range_before_it_lists_them() -> None:
+    cluster = Cluster("abc")
+    cluster.deaf = "c"
+    cluster.put("a", b"k", Value(b"1"))
+    cluster.deaf = ""
+    cluster.tell(C, RangeAsked(1, None, 10))
+    assert (cluster.answer(1), cluster.stored(b"k")["c"]) == (None, Value(b"1"))

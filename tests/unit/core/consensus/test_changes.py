@@ -100,3 +100,8 @@ def test_who_asks_for_the_version_of_an_expired_value_gets_that_of_its_deletion(
     asked = ChangeAsked(1, b"k", lambda present: (present, present), is_versioned=True)
     made = applied(record(b"a", expires_at_ms=1_000), asked, wall_ms=1_100.0)
     assert (made.record.value, made.is_end) == (None, True)
+
+
+def test_a_record_names_only_the_attempts_of_other_members_as_its_origin() -> None:
+    before = record(b"a", ballot(19, MINE), ballot(18), ZERO)
+    assert applied(before, append(b"b")).record.earlier == (ballot(20), ballot(18))

@@ -3,13 +3,15 @@
 import pytest
 
 from meshlb.core.consensus.electorate import (
+    ALONE_AT_START_S,
     GIVES_UP_AFTER_S,
+    LEAP,
     REPLACED_AFTER_S,
     SPARED_S,
     VOTERS_MAX,
     are_unrelated,
 )
-from meshlb.core.consensus.events import MembersChanged
+from meshlb.core.consensus.events import MembersChanged, ProcessPaused, VotersChanged, VotersProven
 from meshlb.core.consensus.value import Value
 from meshlb.model import NodeName
 from tests.fakes.voters import Cluster
@@ -158,3 +160,45 @@ def test_a_member_that_has_given_up_its_cluster_joins_one_that_it_is_connected_t
     assert "a" not in cluster.members[NodeName("x")].voters_list.names
     cluster.run(2.0)
     assert cluster.members[NodeName("x")].voters_list.names[:3] == ("a", "b", "c")
+
+
+def test_only_voters_that_are_connected_with_their_stores_are_proven() -> None:
+    cluster = Cluster("abc")
+
+    def proven() -> str:
+        *_, last = (e for name, e in cluster.effects if name == "a" and type(e) is VotersProven)
+        assert last == cluster.members[NodeName("a")].voters
+        return "".join(sorted(last.proven))
+
+    assert proven() == "abc"
+    cluster.stop("c")
+    assert proven() == "ab"
+    cluster.start("c")
+    assert proven() == "abc"
+    cluster.stop("c")
+    del cluster.disks[NodeName("c")]
+    cluster.start("c")
+    assert proven() == "ab"
+
+
+@pytest.mark.parametrize(("names", "lost", "may_lose"), [("ab", "b", False), ("abc", "bc", True)])
+def test_values_may_be_lost_only_if_the_lost_voters_were_a_majority(
+    names: str, lost: str, may_lose: bool
+) -> None:
+    cluster = Cluster(names)
+    for name in lost:
+        cluster.stop(name)
+        cluster.members[NodeName("a")].give_up(NodeName(name), cluster.now)
+    cluster.run(SETTLE_S)
+    last = cluster.all(VotersChanged)[-1]
+    assert (cluster.lists[-1], last.is_loss_possible, last.is_left_out) == ("a", may_lose, False)
+    assert last.number == LEAP
+
+
+def test_a_member_that_stood_still_waits_longer_before_it_considers_itself_alone() -> None:
+    cluster, c = Cluster("abc"), NodeName("c")
+    cluster.tell(c, ProcessPaused(1.5))
+    cluster.cut_off("c")
+    assert not cluster.members[c].is_alone
+    cluster.run(ALONE_AT_START_S)
+    assert cluster.members[c].is_alone

@@ -10,6 +10,7 @@ from meshlb.core.consensus.events import (
     Event,
     Expired,
     MessagesMissed,
+    PeerConnected,
     PeerMessages,
     ProcessPaused,
     RangeAsked,
@@ -25,7 +26,7 @@ from meshlb.core.consensus.proposer import (
 )
 from meshlb.core.consensus.value import VALUE_BYTES_MAX, Ballot, ChangedError, Value
 from meshlb.model import NodeName
-from meshlb.wire.values import Accept, Agreed, LeaseEnd, Look, Prepare, ValueKey
+from meshlb.wire.values import Accept, Agreed, Lease, LeaseAsk, LeaseEnd, Look, Prepare, ValueKey
 from tests.fakes.voters import PENDING, Cluster
 
 A, B, C = map(NodeName, "abc")
@@ -156,6 +157,51 @@ def test_a_lease_covers_a_new_value_unless_it_may_have_ended_meanwhile(
     assert (cluster.answer(token), cluster.members[A].leased(b"k", cluster.now)) == (ONE, leased)
 
 
+@pytest.mark.parametrize("event", [PeerConnected, MessagesMissed])
+def test_a_lease_ends_if_the_message_of_its_end_may_be_lost(cluster: Cluster, event: type) -> None:
+    lease(cluster)
+    for voter in (B, C):
+        cluster.tell(A, event(voter))
+    assert cluster.members[A].leased(b"k", cluster.now) is None
+
+
+def test_a_lease_is_renewed_for_as_long_as_clients_read(cluster: Cluster) -> None:
+    lease(cluster)
+    for _ in range(20):
+        cluster.run(0.1, step_s=0.1)
+        assert cluster.members[A].leased(b"k", cluster.now) == ONE
+    cluster.run(3 * LEASE_S, step_s=0.1)
+    assert cluster.members[A].leased(b"k", cluster.now) is None
+
+
+def test_a_voter_that_has_restarted_assumes_leases_that_it_has_forgotten(cluster: Cluster) -> None:
+    cluster.stop("b")
+    cluster.start("b")
+    cluster.deaf = "a"
+    token = cluster.begin("c", b"k", append)
+    cluster.run(0.9 * LEASE_S, step_s=0.01)
+    assert cluster.answer(token) == PENDING
+    cluster.run(0.2 * LEASE_S, step_s=0.01)
+    assert cluster.answer(token) == ONE
+
+
+def test_new_voters_end_leases_and_assume_those_of_their_predecessors(cluster: Cluster) -> None:
+    cluster.start("d")
+    while len(cluster.lists) == 1:
+        cluster.read("a", b"k")
+        cluster.run(0.1, step_s=0.1)
+    assert cluster.members[A].leased(b"k", cluster.now) is None
+    cluster.deaf = "a"
+    assert cluster.put("b", b"k", TWO) == PENDING
+
+
+def test_a_voter_grants_no_lease_under_another_list(cluster: Cluster) -> None:
+    cluster.tell(B, PeerMessages(A, (LeaseAsk(1, 2),)))
+    assert cluster.sent == []
+    cluster.tell(B, PeerMessages(A, (LeaseAsk(1, 1),)))
+    assert cluster.sent == [Lease(1)]
+
+
 def test_a_writer_that_the_lease_holder_outbids_does_not_wait_for_the_lease_to_run_out(
     cluster: Cluster,
 ) -> None:
@@ -251,11 +297,12 @@ def test_a_change_is_made_once_although_its_answers_are_lost(cluster: Cluster) -
     assert (cluster.answer(token), cluster.read("c", b"k")) == (ONE, Value(b"1+b"))
 
 
-def test_a_member_asks_again_at_once_when_it_has_dropped_messages(cluster: Cluster) -> None:
+@pytest.mark.parametrize("event", [PeerConnected, MessagesMissed])
+def test_a_member_asks_again_at_once_if_answers_may_be_lost(cluster: Cluster, event: type) -> None:
     cluster.deaf = "a"
     token = cluster.begin("a", b"k", append)
     cluster.deaf = ""
-    cluster.tell(A, MessagesMissed(B))
+    cluster.tell(A, event(B))
     assert cluster.answer(token) == ONE
 
 

@@ -4,8 +4,15 @@ from typing import Any
 import pytest
 
 from meshlb.core.consensus.acceptor import Acceptor
+from meshlb.core.consensus.ballots import COUNT_BITS, ZERO
 from meshlb.core.consensus.changes import EXPIRED_KEPT_MS
-from meshlb.core.consensus.events import Expired, MessagesMissed, StraysOffered
+from meshlb.core.consensus.events import (
+    Expired,
+    MessagesMissed,
+    PeerMessages,
+    ProcessPaused,
+    StraysOffered,
+)
 from meshlb.core.consensus.proposer import Completed, WallClockEstimate
 from meshlb.core.consensus.state import LocalMember, Quorum, StrayState
 from meshlb.core.consensus.upkeep import (
@@ -17,7 +24,7 @@ from meshlb.core.consensus.upkeep import (
 )
 from meshlb.core.consensus.value import Ballot, Record, Value
 from meshlb.model import NodeName
-from meshlb.wire.values import ValueKey
+from meshlb.wire.values import Prepare, ValueKey
 from tests.fakes.voters import Cluster
 from tests.sim.values.disk import Disk
 
@@ -190,3 +197,23 @@ def test_a_deletion_is_not_forgotten_while_a_voter_may_still_have_the_value(
         cluster.tell(NodeName("c"), MessagesMissed(NodeName("a")))
     cluster.run(5 * FORGET_AFTER_S)
     assert cluster.stored(b"k") == {}
+
+
+def test_a_member_that_stood_still_keeps_deletions_that_may_tell_of_its_changes() -> None:
+    cluster = Cluster("abc")
+    cluster.put("a", b"k", Value(b"1"))
+    cluster.put("a", b"k", None)
+    for _ in range(10):
+        cluster.tell(NodeName("c"), ProcessPaused(2.0))
+        cluster.run(CHECK_EVERY_S)
+    assert cluster.stored(b"k") == dict.fromkeys("abc")
+
+
+def test_a_voter_that_has_refused_a_value_reads_it_later() -> None:
+    cluster = Cluster("abc")
+    higher = Prepare(1, 1, ValueKey(b"k"), Ballot(1 << COUNT_BITS | 1_000, 77), ZERO)
+    cluster.tell(NodeName("c"), PeerMessages(NodeName("x"), (higher,)))
+    cluster.put("a", b"k", Value(b"1"))
+    assert cluster.stored(b"k")["c"] is None
+    cluster.run(1.0, step_s=0.1)
+    assert cluster.stored(b"k")["c"] == Value(b"1")
