@@ -116,15 +116,13 @@ beside: $(STAMP) ## compare imported configurations with HAProxy and nginx: PROX
 model: $(STAMP) ## check the models of the protocol with Spin
 	$(BIN)/python protocol/model/check.py
 
-fuzz: $(STAMP) ## fuzz with atheris: TARGET=codec, fast_http2, fast_path, http, imports, members, names, pins, redis, scripts, sealing, turns, merges (default: all), SECONDS=600 each
+fuzz: $(STAMP) ## fuzz with atheris: TARGET=codec, fast_http2, fast_path, http, imports, members, names, pins, redis, scripts, sealing, turns, merges (default: all, one on each core), SECONDS=600 each
 	@$(BIN)/python -c 'import atheris' 2>/dev/null || $(BIN)/pip install --quiet --disable-pip-version-check \
 			--only-binary=atheris 'atheris>=3' \
 		|| { echo "fuzz: nothing is fuzzed, as there is no atheris for $$($(BIN)/python --version)" >&2; exit; }; \
-	failed=; \
-	for target in $(or $(TARGET),codec fast_http2 fast_path http imports members names pins redis scripts sealing turns merges); do \
-		$(BIN)/python -m tests.fuzz $$target --seconds $(or $(SECONDS),600) || failed="$$failed $$target"; \
-	done; \
-	[ -z "$$failed" ] || { echo "fuzz: found faults in$$failed; the inputs are in tests/fuzz/found" >&2; exit 1; }
+	printf '%s\n' $(or $(TARGET),codec fast_http2 fast_path http imports members names pins redis scripts sealing turns merges) \
+		| xargs --max-procs=$$(nproc) -I{} sh -c '$(BIN)/python -m tests.fuzz {} --seconds $(or $(SECONDS),600) \
+			|| { echo "fuzz: found a fault in {}; its input is in tests/fuzz/found" >&2; exit 1; }'
 
 lock: $(STAMP) ## update the pinned dependencies (versions only: no hashes, no addresses)
 	$(BIN)/pip install --quiet --disable-pip-version-check pip-tools
