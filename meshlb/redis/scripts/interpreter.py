@@ -108,7 +108,7 @@ class Interpreter:
         if text.startswith(b"#!"):
             text = b"--" + text
         if text.startswith(b"\x1b"):
-            raise ScriptError("ERR a script must be source text, not bytecode")
+            raise ScriptError(f"{DOES_NOT_COMPILE}: it must be source text, not bytecode")
         found = self._within_limits(self._compile, text)
         if isinstance(found, tuple):
             raise ScriptError(f"{DOES_NOT_COMPILE} (new function): {_shown(found[1])}")
