@@ -1,6 +1,6 @@
-"""Imports libraries without optional parts that no process of a node uses.
+"""Loads structlog for a member or a worker, without the optional parts that neither uses.
 
-Call these functions before anything else imports the library.
+This is not in `meshlb.logs`, because it has to run before any module imports structlog.
 """
 
 import sys

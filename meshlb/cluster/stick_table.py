@@ -9,6 +9,8 @@ log. It owns the strict mode. With `mode = "strict"`, only agreed pins start or 
 * a minted key is claimed like any other: until this node notices that the others are gone, no other
   node could refuse it.
 
+A claim that is under way when the majority is lost ends in a provisional pin: `core.pins.primary`.
+
 Must not know streams, members or the proxy. `meshlb.store.expiry` knows which pins have expired.
 
 Spec: protocol/spec/pins.md.

@@ -9,6 +9,7 @@ docs/steering.md, "Admin API", describes the API for its users.
 import dataclasses
 import json
 import re
+import sys
 from base64 import b64decode, b64encode
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import aclosing
@@ -346,10 +347,10 @@ async def _leave(node: LiveNode, request: Request) -> Response:
 
 
 async def _invitation(node: LiveNode, request: Request) -> Response:
-    until = request.query_params.get("until", "")
-    if not until.isascii() or not until.isdigit():
+    until = whole_number(request.query_params.get("until", ""), at_most=sys.maxsize)
+    if until is None:
         raise _bad_request("`until` must be a time in seconds since 1970")
-    sealed = await trio.to_thread.run_sync(node.invitation, int(until[:12]))
+    sealed = await trio.to_thread.run_sync(node.invitation, until)
     return await _json({"sealed": b64encode(sealed).decode()})
 
 

@@ -160,7 +160,7 @@ async def test_leave_is_accepted(client: httpx.AsyncClient, node: FakeNode) -> N
 
 
 async def test_files_are_given_to_those_who_were_invited(client: httpx.AsyncClient) -> None:
-    answer = await client.get("/v1/invitation", params={"until": "7"})
+    answer = await client.get("/v1/invitation", params={"until": "0" * 12 + "7"})
     assert (answer.status_code, answer.json()) == (200, {"sealed": "c2VhbGVkIDc="})
     assert (await client.get("/v1/invitation", params={"until": "-7"})).status_code == 400
 
