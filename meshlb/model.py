@@ -18,6 +18,9 @@ BackendName = NewType("BackendName", str)
 BackendId = tuple[PoolName, BackendName]
 """Names a backend among those of all pools."""
 
+WEIGHT_MAX = 1_000
+"""The highest weight of a backend; it allows shares as small as a thousandth."""
+
 SessionKey = NewType("SessionKey", bytes)
 """16 bytes: the keyed BLAKE2b hash of (pool, kind of key, name, value). Never the value itself."""
 

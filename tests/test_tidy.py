@@ -45,6 +45,7 @@ EXPLAINED = re.compile(
 UNMIRRORED = {
     "meshlb/_revision.py": "tests/unit/test_version.py",
     "meshlb/cli/steer/rebalancing.py": "tests/peers/test_rebalance.py",
+    "meshlb/cli/steer/weights.py": "tests/peers/test_weights.py",
     "meshlb/node/admin/rebalance.py": "tests/peers/test_rebalance.py",
     "meshlb/tunnel/surplus_closing.py": "tests/runtime/proxy/tunnels/test_surplus_closing.py",
     "meshlb/cluster/options.py": "only declares settings",

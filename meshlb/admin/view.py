@@ -46,6 +46,12 @@ def unknown_backend(pool: str, name: str, known: Iterable[str]) -> AdminError:
     return AdminError(404, "unknown_backend", message)
 
 
+def too_old(names: Iterable[str], what: str) -> AdminError:
+    """Return the error for a change that the releases of these nodes would ignore."""
+    message = f"all nodes must support {what}, but these run an older release: {', '.join(names)}"
+    return AdminError(409, "node_too_old", f"{message}. Upgrade them first; nothing was changed")
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncView:
     """The latest comparison of this node's table with that of a peer."""
@@ -382,6 +388,15 @@ class OverrideView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class WeightOverrideView:
+    """The weight that an operator has set for a backend, in place of the configured one."""
+
+    weight: int
+    by: str
+    at: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class BackendView:
     """A backend as this node sees it; `reserve` says why its new sessions begin elsewhere."""
 
@@ -397,6 +412,8 @@ class BackendView:
     reason: str
     reserve: str = ""
     order: OverrideView | None = None
+    configured_weight: int = 1
+    weight_override: WeightOverrideView | None = None
     endpoints: tuple[str, ...] = ()
     requests: int = 0
     errors: int = 0

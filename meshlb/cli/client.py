@@ -164,6 +164,8 @@ class AdminClient:
         except (ValueError, KeyError, TypeError):
             message = f"not a meshlb admin API (status {status})"
             raise NodeRefusedError(f"{self.address}: {message}") from None
+        if code == "not_found" and not self._base:
+            message = f"{self.address}: the node's release is too old for this command; upgrade it"
         raise NodeRefusedError(
             "".join([message, *(f"\nmeshlb: {fault}" for fault in faults)]), code=code
         )

@@ -28,6 +28,7 @@ MODULES: Final = (
     ("inspect.top", ("top",)),
     ("drill.command", ("drill",)),
     ("steer.change_commands", ("unpin", "drain", "ready", "maintenance")),
+    ("steer.weights", ("weight",)),
     ("steer.rebalancing", ("rebalance",)),
     ("steer.keys", ("keys",)),
     ("inspect.doctor", ("doctor", "report")),

@@ -47,8 +47,10 @@ from meshlb.wire.messages import (
     KeyringState,
     MemberUpdate,
     Message,
+    Override,
     Ping,
     PushPull,
+    SettingOverride,
 )
 from meshlb.wire.refusal import Refusal
 from meshlb.wire.values import ValuesMessage
@@ -112,7 +114,7 @@ class Dispatcher:
         pins: ReplicatedPins,
         port: DatagramPort,
         overrides: Overrides,
-        on_override: Callable[[BackendOverride], None],
+        on_override: Callable[[Override], None],
         counters: MeshCounters,
         refusals: RefusalLog,
         join_attempts: JoinAttempts,
@@ -471,7 +473,7 @@ class SignsOfLife:
 SWIM_MESSAGES: Final[frozenset[type]] = frozenset({Ping, Ack, MemberUpdate, PushPull})
 
 OPERATOR_MESSAGES: Final[frozenset[type]] = frozenset(
-    {BackendOverride, Broadcast, BroadcastAck, KeyringState}
+    {BackendOverride, SettingOverride, Broadcast, BroadcastAck, KeyringState}
 )
 """Overrides, the cluster's secrets, broadcasts and their acknowledgements."""
 

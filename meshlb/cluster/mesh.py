@@ -25,7 +25,7 @@ from typing import Final, TypeVar
 
 import trio
 
-from meshlb.cluster.backends.overrides import Overrides
+from meshlb.cluster.backends.overrides import Overrides, Setting
 from meshlb.cluster.dispatcher import Dispatcher
 from meshlb.cluster.member_loop import RealTimeLoop
 from meshlb.cluster.membership.known_members import KnownMembers
@@ -64,10 +64,10 @@ from meshlb.model import (
 from meshlb.net.reactor import Reactor
 from meshlb.store.files import NO_CLUSTER, keyring_file, members_file, overrides_file
 from meshlb.wire.handshake import Identity
-from meshlb.wire.messages import POSTED, BackendOverride, Broadcast
+from meshlb.wire.messages import POSTED, Broadcast, Override
 from meshlb.wire.seal import DatagramOpener, DatagramSealer, cluster_label
 from meshlb.wire.topics import Topic
-from meshlb.wire.versions import OURS, WITNESS
+from meshlb.wire.versions import OURS, WITNESS, Feature
 
 T = TypeVar("T")
 
@@ -95,7 +95,7 @@ class Mesh:
         clock, table: the stick table, for the proxy, and its time.
         loop: runs the rounds of membership, pins and values.
         pins: the agreement on pins; what it has repaired, and what moved after partitions.
-        overrides: the latest override of each backend by an operator.
+        overrides: operators' latest overrides of backend states and settings.
         value_streams: the streams to the other members, for the agreement on values.
     """
 
@@ -113,7 +113,7 @@ class Mesh:
         last_count: int = 0,
         met: Mapping[NodeName, float] = MappingProxyType({}),
         ports: Sequence[socket.socket] = (),
-        on_override: Callable[[BackendOverride], None] = lambda override: None,
+        on_override: Callable[[Override], None] = lambda override: None,
         on_keys: Callable[[], None] = lambda: None,
     ) -> None:
         """Bind the cluster port, if there is a cluster.
@@ -253,6 +253,14 @@ class Mesh:
         """
         return {member.name: member.boot_id for member in self.members()[1:] if member.is_live}
 
+    def lacking(self, feature: Feature) -> list[NodeName]:
+        """Return the live members that serve clients, and whose release lacks `feature`."""
+        return sorted(
+            member.name
+            for member in self.proxies()
+            if member.is_live and feature not in member.versions.features
+        )
+
     def holders(self, key: SessionKey) -> tuple[NodeName | None, NodeName | None]:
         """Return the primary and the backup of `key`, as far as there are owners."""
         owners = self.membership.ownership.owners
@@ -304,14 +312,24 @@ class Mesh:
         Returns:
             The members that have the overrides, and those that have not acknowledged them in time.
         """
-        overrides = self.overrides.make(pool, backends, state, wall_ms=wall_ms())
+        return await self._spread(self.overrides.make(pool, backends, state, wall_ms=wall_ms()))
+
+    async def override_setting(
+        self, setting: Setting[T], scope: str, name: str, value: T | None
+    ) -> Receipt:
+        """Override a setting, cluster-wide; see `Overrides.make_setting`."""
+        override = self.overrides.make_setting(setting, scope, name, value, wall_ms=wall_ms())
+        return await self._spread([override])
+
+    async def _spread(self, overrides: Sequence[Override]) -> Receipt:
+        """Apply this node's new overrides, and send them to all members."""
         for override in overrides:
             self._on_override(override)
         if self._member is None:
             return EMPTY_RECEIPT
         gossip, receipts = self._member.dispatcher.override_gossip, list[Receipt]()
 
-        async def tell(override: BackendOverride) -> None:
+        async def tell(override: Override) -> None:
             receipts.append(await gossip.broadcast(override))
 
         async with trio.open_nursery() as nursery:
@@ -390,7 +408,7 @@ class ClusterMember:
         data_dir: Path | None,
         ports: Sequence[socket.socket],
         reactor: Reactor,
-        on_override: Callable[[BackendOverride], None],
+        on_override: Callable[[Override], None],
         on_keys: Callable[[], None],
         size_before: int,
         met: Mapping[NodeName, float],

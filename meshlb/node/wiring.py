@@ -13,7 +13,6 @@ import signal
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import field
-from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -47,6 +46,7 @@ from meshlb.node.config.reloading import Reloader, ReloadFailure
 from meshlb.node.config.warnings import advise, watch_dates
 from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import ListeningSockets
+from meshlb.node.overrides import AppliedOverrides
 from meshlb.node.rate_limits import ClusterLimits
 from meshlb.node.readiness import why_closed, why_not_ready
 from meshlb.node.redis_service import RedisService
@@ -69,9 +69,7 @@ from meshlb.records import dataclass
 from meshlb.store import LmdbPins
 from meshlb.store.directory import StoreDirectory
 from meshlb.store.files import own_secret
-from meshlb.upstream.backend import Backend
-from meshlb.upstream.pool import Pool
-from meshlb.wire.messages import BackendOverride, Payload
+from meshlb.wire.messages import Payload
 from meshlb.wire.seal import Keyring, cluster_label
 from meshlb.workers.supervisor import Supervisor
 from meshlb.workers.worker_process import Standby
@@ -164,7 +162,7 @@ class Node:
             last_count=store.last_count(),
             met=parts.state.members_by(trio.current_time()),
             ports=[sock.dup() for sock in parts.listening.cluster],
-            on_override=self._apply,
+            on_override=lambda override: self._overrides.apply(override),
             on_keys=self._update_secrets,
         )
         store.on_expiring_tombstone = self.mesh.prolong
@@ -178,9 +176,7 @@ class Node:
         cookie_secrets, key_secret = self._secrets()
         self.serving.use_secrets(cookie_secrets=cookie_secrets, key_secret=key_secret)
         self.mesh.table.why_unusable = self._why_unusable
-        for override in self.mesh.overrides.all():
-            self._apply(override)
-        self.serving.on_found = self._apply_overrides
+        self._overrides: AppliedOverrides = self._apply_overrides()
         self._share_listed_backends()
         self._backend_loads = self._new_backend_loads()
         self._limits = ClusterLimits(self.mesh, self.serving)
@@ -208,13 +204,21 @@ class Node:
         self._reloads_before_upgrade = 0
         """How many reloads had succeeded when the next process was started."""
 
+    def _apply_overrides(self) -> AppliedOverrides:
+        """Apply the stored overrides, and from now on also to backends that are discovered."""
+        applied = AppliedOverrides(self.mesh.overrides, self.serving)
+        for override in self.mesh.overrides.all():
+            applied.apply(override)
+        self.serving.on_found = applied.apply_to_found
+        return applied
+
     def _new_reloader(self) -> Reloader:
         reloader = Reloader(
             self.parts.config.load,
             self.settings,
             mesh=self.mesh,
             serving=self.serving,
-            apply=self._apply,
+            overrides=self._overrides,
             complete=self.parts.kubernetes.complete,
         )
         reloader.on_change, reloader.loaded_at = self._follow_settings, self.parts.loaded_at
@@ -682,30 +686,3 @@ class Node:
         if known.state is BackendState.DOWN:
             return f"{backend} is down" + (f", {known.reason}" if known.reason else "")
         return f"{backend} could not be reached"
-
-    def _apply_overrides(self, pool: Pool, new: Sequence[Backend]) -> None:
-        """Apply overrides to backends that were not known yet when operators made them."""
-        for backend in new:
-            override = self.mesh.overrides.latest(pool.name, backend.name)
-            if override is not None:
-                backend.set_admin_state(override.state)
-
-    def _apply(self, override: BackendOverride) -> None:
-        """Apply an operator's override of a backend state, from this node or another one."""
-        backend = self.serving.backend(override.pool, override.backend)
-        if backend is None:
-            log.info(
-                "ignored a state that an operator set for a backend that this node does not have",
-                pool=override.pool,
-                backend=override.backend,
-            )
-            return
-        log.info(
-            "applied a backend state that an operator set via node `by` at time `at`",
-            pool=override.pool,
-            backend=override.backend,
-            state=override.state,
-            by=override.by,
-            at=datetime.fromtimestamp(override.stamp_ms / 1_000, UTC).isoformat("T", "seconds"),
-        )
-        backend.set_admin_state(override.state)

@@ -1,7 +1,7 @@
 """Small files next to the store: secrets, the overrides of operators, and the last members.
 
 Only this user can read them, and each is replaced as a whole or not at all. The keyring, the
-overrides of backend states and the members belong to one cluster. Their files begin with its label,
+overrides of operators and the members belong to one cluster. Their files begin with its label,
 because a node that moves to another cluster must not take them along; if it moves back, it uses
 them again. A node without a cluster has a secret of its own, `cookie.secret`.
 
@@ -20,7 +20,7 @@ import structlog
 from meshlb.errors import StoreError, WireError
 from meshlb.model import CLUSTER_SECRET_BYTES
 from meshlb.wire.codec import decode, encode, record_codec
-from meshlb.wire.messages import BackendOverride, KeyringState, MemberUpdate
+from meshlb.wire.messages import KeyringState, MemberUpdate, Message, Override
 from meshlb.wire.seal import CLUSTER_LABEL_BYTES, ClusterLabel
 
 
@@ -213,38 +213,42 @@ def keyring_file(data_dir: Path | None, label: ClusterLabel) -> KeyringFile:
 OVERRIDES_FILE: Final = "overrides"
 MEMBERS_FILE: Final = "members"
 
-M = TypeVar("M", BackendOverride, MemberUpdate)
+M = TypeVar("M", Override, MemberUpdate)
 
 
 def _messages_file(
     data_dir: Path | None,
     name: str,
     label: ClusterLabel,
-    kind: type[M],
+    pick: Callable[[Iterable[Message]], Iterable[M]],
     *,
     remedy: str,
     is_durable: bool = True,
 ) -> ClusterFile[Iterable[M]]:
-    """Return a file for messages of one kind, at most one batch."""
+    """Return a file for one batch of messages; `pick` returns those of the expected kinds."""
     return ClusterFile(
         data_dir,
         name,
         label,
         pack=encode,
-        unpack=lambda content: [m for m in decode(content) if isinstance(m, kind)],
+        unpack=lambda content: pick(decode(content)),
         remedy=remedy,
         is_durable=is_durable,
     )
 
 
-def overrides_file(
-    data_dir: Path | None, label: ClusterLabel
-) -> ClusterFile[Iterable[BackendOverride]]:
-    """Return the file for the overrides of backend states in `data_dir`."""
+def overrides_file(data_dir: Path | None, label: ClusterLabel) -> ClusterFile[Iterable[Override]]:
+    """Return the file for operators' overrides of backend states and settings in `data_dir`."""
     remedy = (
         "move it away: the other nodes still have the overrides of operators, and send them again"
     )
-    return _messages_file(data_dir, OVERRIDES_FILE, label, BackendOverride, remedy=remedy)
+    return _messages_file(
+        data_dir,
+        OVERRIDES_FILE,
+        label,
+        lambda batch: [m for m in batch if isinstance(m, Override)],
+        remedy=remedy,
+    )
 
 
 def members_file(data_dir: Path | None, label: ClusterLabel) -> ClusterFile[Iterable[MemberUpdate]]:
@@ -255,5 +259,10 @@ def members_file(data_dir: Path | None, label: ClusterLabel) -> ClusterFile[Iter
     """
     remedy = "remove it: the node finds the other members through `join`"
     return _messages_file(
-        data_dir, MEMBERS_FILE, label, MemberUpdate, remedy=remedy, is_durable=False
+        data_dir,
+        MEMBERS_FILE,
+        label,
+        lambda batch: [m for m in batch if isinstance(m, MemberUpdate)],
+        remedy=remedy,
+        is_durable=False,
     )

@@ -95,6 +95,9 @@ class Backend:
         waiting_elsewhere: requests of other nodes that wait for it, as far as they are known.
         occupancy: the count shared by several processes of a node; None if there is one process.
         shared_count: its `own`, which each visit changes.
+        weight: the weight in force: `weight_override` if there is one, else `configured_weight`.
+        configured_weight: the weight from the configuration, or from discovery.
+        weight_override: the weight that an operator has set for the whole cluster, or None.
         takes_new: whether a new pin, or a request without one, may be sent here.
         takes_pinned: whether a request that is pinned here may be sent here.
         precedence: the `backup` number, and whether the backend is in another zone than this node;
@@ -133,6 +136,7 @@ class Backend:
         "address",
         "announces",
         "capacity",
+        "configured_weight",
         "connections",
         "elsewhere",
         "endpoints",
@@ -159,6 +163,7 @@ class Backend:
         "turn",
         "waiting_elsewhere",
         "weight",
+        "weight_override",
         "whole",
     )
 
@@ -172,7 +177,8 @@ class Backend:
         """Create a backend, assumed healthy; `on_change` is called when its state changes."""
         self.name = BackendName(settings.name)
         self.address: Address = settings.address
-        self.weight: int = settings.weight
+        self.weight = self.configured_weight = settings.weight
+        self.weight_override: int | None = None
         self.precedence = int(settings.backup), False
         self.is_sticky: bool = settings.sticky
         self.announces: ProxyVersion | None = settings.proxy_protocol
@@ -262,9 +268,15 @@ class Backend:
         """Apply the settings that decide about new sessions, on a node in `zone`."""
         self.is_sticky = settings.sticky
         precedence = settings.backup, zone is not None and settings.zone not in (None, zone)
-        if (settings.weight, precedence) != (self.weight, self.precedence):
-            self.weight, self.precedence = settings.weight, precedence
+        if precedence != self.precedence:
+            self.precedence = precedence
             self.on_share()
+        self.configured_weight = settings.weight
+        self._derive()
+
+    def override_weight(self, weight: int | None) -> None:
+        """Apply the weight that an operator has set; with None, use the configured one again."""
+        self.weight_override = weight
         self._derive()
 
     def retire(self) -> None:
@@ -275,12 +287,14 @@ class Backend:
         self._derive()
 
     def _derive(self) -> None:
-        state, took_new = self.state, self.takes_new
+        state, before = self.state, (self.takes_new, self.weight)
+        override = self.weight_override
+        self.weight = self.configured_weight if override is None else override
         self.takes_new = state is BackendState.UP and self.weight > 0 and not self._retired
         self.takes_pinned = state in (BackendState.UP, BackendState.DRAINING) and not self._retired
         if not self.takes_pinned:
             self.close_idle()
-        if self.takes_new is not took_new:
+        if (self.takes_new, self.weight) != before:
             self.on_share()
         if self.capacity is not None:
             self.capacity.wake_next()

@@ -373,6 +373,10 @@ class BucketPins:
 # Overrides ---------------------------------------------------------------------------------
 
 
+Payload = NewType("Payload", bytes)
+"""At most 16 KiB, which only the code of a topic or of a setting understands."""
+
+
 @dataclass(frozen=True, slots=True)
 class BackendOverride:
     """An operator's override of a backend state, cluster-wide; the greatest (stamp_ms, by) wins."""
@@ -382,6 +386,23 @@ class BackendOverride:
     state: BackendState
     stamp_ms: int
     by: NodeName
+
+
+@dataclass(frozen=True, slots=True)
+class SettingOverride:
+    """An operator's override of a setting, cluster-wide; the greatest (stamp_ms, by) wins."""
+
+    setting: str
+    scope: str
+    name: str
+    """With `scope`, whose setting it is: for a weight, the pool and the backend."""
+    value: Payload
+    """The packed value; empty if the configuration applies again."""
+    stamp_ms: int
+    by: NodeName
+
+
+Override = BackendOverride | SettingOverride
 
 
 # The secrets of the cluster ----------------------------------------------------------------
@@ -431,9 +452,6 @@ class KeyringState:
 TopicName = NewType("TopicName", str)
 """The subject of a broadcast; each topic has a handler."""
 
-Payload = NewType("Payload", bytes)
-"""At most 16 KiB, which only the handler of the topic understands."""
-
 POSTED: Final = 0
 """The number of a broadcast that nobody acknowledges."""
 
@@ -480,6 +498,7 @@ TYPE_IDS: dict[int, type] = {
     25: BackendOverride,
     26: KeyringState,
     27: TableRun,
+    28: SettingOverride,
     32: Digest,
     33: BucketHashes,
     34: BucketsDiffering,
@@ -525,6 +544,7 @@ Message = (
     | TableRun
     | ViewMarker
     | BackendOverride
+    | SettingOverride
     | KeyringState
     | Digest
     | BucketHashes

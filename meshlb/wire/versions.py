@@ -14,7 +14,7 @@ from functools import cache
 from typing import Final
 
 from meshlb.records import dataclass
-from meshlb.wire.messages import TYPE_IDS, MemberUpdate
+from meshlb.wire.messages import TYPE_IDS, MemberUpdate, SettingOverride
 from meshlb.wire.values import ValuesMessage
 
 VERSION_MIN: Final = 2
@@ -38,6 +38,8 @@ class Feature(enum.IntFlag):
     """This member votes, but keeps no pins and serves no clients. A common dialect never has it."""
     REBALANCE = 64
     """This member reports its WebSockets, and closes some of them on request."""
+    SETTINGS = 128
+    """This member applies and passes on operators' overrides of settings, such as weights."""
 
 
 ALL_FEATURES: Final = (
@@ -47,10 +49,14 @@ ALL_FEATURES: Final = (
     | Feature.DIVIDED
     | Feature.FILES
     | Feature.REBALANCE
+    | Feature.SETTINGS
 )
 NO_FEATURES: Final = Feature(0)
 
-FEATURE_OF: Final = dict.fromkeys(typing.get_args(ValuesMessage), Feature.VALUES)
+FEATURE_OF: Final = {
+    **dict.fromkeys(typing.get_args(ValuesMessage), Feature.VALUES),
+    SettingOverride: Feature.SETTINGS,
+}
 """The feature to which a message belongs; all others belong to the version."""
 
 

@@ -88,7 +88,9 @@ class HealthFeed:
         for pool in self._plane.pools.values():
             for backend in pool.backends.values():
                 id_, endpoints = (pool.name, backend.name), endpoint_states(backend)
-                yield BackendSeen(id_, backend.healthy, backend.admin_state, endpoints)
+                yield BackendSeen(
+                    id_, backend.healthy, backend.admin_state, endpoints, backend.weight_override
+                )
 
     def _send_changes(self) -> None:
         now = {seen.id: seen for seen in self._states()}

@@ -61,6 +61,7 @@ class BackendSeen(NamedTuple):
     healthy: bool
     admin_state: BackendState
     endpoints: tuple[EndpointState, ...]
+    weight_override: int | None = None
 
 
 class States(NamedTuple):

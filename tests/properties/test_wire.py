@@ -70,6 +70,7 @@ scalars: dict[object, st.SearchStrategy[object]] = {
     NodeName: node_names,
     PoolName: texts.filter(bool),
     BackendName: texts,
+    str: texts,
     SessionKey: st.binary(min_size=16, max_size=16),
     KeyId: st.binary(min_size=4, max_size=4),
     ClusterSecret: st.binary(min_size=32, max_size=32),

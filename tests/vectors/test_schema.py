@@ -72,6 +72,7 @@ WIRE_TYPES: dict[object, str] = {
     NodeName: "node-name",
     PoolName: "name",
     BackendName: "name-or-empty",
+    str: "name-or-empty",
     SessionKey: "session-key",
     KeyId: "key-id",
     ClusterSecret: "secret",

@@ -19,10 +19,7 @@ from meshlb.config.values.kinds import (
     whole,
 )
 from meshlb.core.protocols.proxy_protocol import ProxyVersion
-from meshlb.model import Address, BackendName, KeySource
-
-WEIGHT_MAX: Final = 1_000
-"""The highest `weight`; it allows shares as small as a thousandth."""
+from meshlb.model import WEIGHT_MAX, Address, BackendName, KeySource
 
 BACKUPS_MAX: Final = 100
 """The highest `backup`; nobody needs more tiers."""

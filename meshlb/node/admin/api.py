@@ -37,6 +37,7 @@ from meshlb.core.rebalancing import RATE_MAX
 from meshlb.model import (
     CLUSTER_SECRET_BYTES,
     KEY_ID_BYTES,
+    WEIGHT_MAX,
     BackendName,
     BackendState,
     ClusterSecret,
@@ -120,6 +121,7 @@ def build_app(node: LiveNode) -> Starlette:
             route("/v1/routes", _routes),
             route("/v1/traffic", _reading(lambda: {"traffic": node.traffic.points()})),
             route("/v1/pools/{pool}/backends/{backend}/state", _set_state, "PUT"),
+            route("/v1/pools/{pool}/backends/{backend}/weight", _set_weight, "PUT", "DELETE"),
             route("/v1/pools/{pool}/state", _set_pool_state, "PUT"),
             route("/v1/keys", _keys, "GET", "POST"),
             route("/v1/keys/{key}", _key, "PUT", "DELETE"),
@@ -266,6 +268,22 @@ async def _wanted_state(request: Request) -> BackendState:
         words = ", ".join(f'"{state}"' for state in SETTABLE_STATES)
         raise _bad_request(f"`state` must be one of {words}")
     return BackendState(wanted)
+
+
+async def _set_weight(node: LiveNode, request: Request) -> Response:
+    pool, backend = request.path_params["pool"], request.path_params["backend"]
+    weight = await _wanted_weight(request) if request.method == "PUT" else None
+    _check(node, pool, backend)
+    configured, receipt = await node.set_weight(PoolName(pool), BackendName(backend), weight)
+    weights = {"weight": configured if weight is None else weight, "configured_weight": configured}
+    return await _json({"pool": pool, "backend": backend, **weights, **dataclasses.asdict(receipt)})
+
+
+async def _wanted_weight(request: Request) -> int:
+    wanted = (await _body(request)).get("weight")
+    if type(wanted) is not int or not 0 <= wanted <= WEIGHT_MAX:
+        raise _bad_request(f"`weight` must be a whole number from 0 to {WEIGHT_MAX}")
+    return wanted
 
 
 async def _keys(node: LiveNode, request: Request) -> Response:

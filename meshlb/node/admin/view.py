@@ -10,7 +10,7 @@ import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import structlog
 import trio
@@ -46,10 +46,13 @@ from meshlb.admin.view import (
     StoreView,
     SyncView,
     UpgradeView,
+    WeightOverrideView,
+    too_old,
     unknown_backend,
     unknown_member,
     unknown_pool,
 )
+from meshlb.cluster.backends.overrides import WEIGHT, OverrideLimitError, Setting
 from meshlb.cluster.membership.member_changes import cost_of_leaving, why_minority
 from meshlb.cluster.transport.broadcasts import Receipt
 from meshlb.config.values.kinds import ServicePort
@@ -87,7 +90,7 @@ from meshlb.node.readiness import why_not_ready
 from meshlb.node.upgrade.upgrading import UpgradeError
 from meshlb.upstream.backend import Backend, DnsPresence, is_endpoint
 from meshlb.upstream.pool import Pool
-from meshlb.wire.versions import ALL_FEATURES, common_of
+from meshlb.wire.versions import ALL_FEATURES, Feature, common_of
 
 if TYPE_CHECKING:
     from meshlb.node.wiring import Node
@@ -105,6 +108,9 @@ _is_hash = re.compile(r"(?:[0-9a-fA-F]{2}){8,16}").fullmatch
 """Returns whether a text may be a session key, or enough of its beginning to be unique."""
 
 log = structlog.get_logger()
+
+
+T = TypeVar("T")
 
 
 class LiveNode:
@@ -347,6 +353,8 @@ class LiveNode:
                     reason=_reason(pool, backend),
                     reserve=reserve.get(backend.name, ""),
                     order=self._override(pool.name, backend.name),
+                    configured_weight=backend.configured_weight,
+                    weight_override=self._weight_override(pool.name, backend.name),
                     endpoints=tuple(endpoint.ip for endpoint in backend.endpoints),
                     **_answers(lately.get((pool.name, backend.name))),
                 )
@@ -371,7 +379,7 @@ class LiveNode:
             pool
             for pool in self._serving.plane.pools.values()
             if pool.settings.max_connections is not None
-            or all(backend.state is not BackendState.UP for backend in pool.backends.values())
+            or not any(backend.takes_new for backend in pool.backends.values())
         ]
         views = self._views_of(suspects) if suspects else ()
         return {view.name: view.unserved for view in views if view.unserved}
@@ -402,6 +410,12 @@ class LiveNode:
         if override is None:
             return None
         return OverrideView(state=override.state, by=override.by, at=_iso(override.stamp_ms / 1000))
+
+    def _weight_override(self, pool: PoolName, backend: BackendName) -> WeightOverrideView | None:
+        override = self._mesh.overrides.setting(WEIGHT, pool, backend)
+        if override is None or (weight := WEIGHT.value_of(override)) is None:
+            return None
+        return WeightOverrideView(weight=weight, by=override.by, at=_iso(override.stamp_ms / 1000))
 
     async def pins(
         self, pool: PoolName | None, backend: BackendName | None, limit: int
@@ -509,6 +523,26 @@ class LiveNode:
     async def set_pool_state(self, pool: PoolName, state: BackendState) -> Receipt:
         """Set the state of every backend that the pool has now; see `set_backend_state`."""
         receipt = await self._mesh.set_backend_states(pool, list(self._pool(pool).backends), state)
+        await self._serving.caught_up()
+        return receipt
+
+    async def set_weight(
+        self, pool: PoolName, backend: BackendName, weight: int | None
+    ) -> tuple[int, Receipt]:
+        """Set a backend's weight, cluster-wide, or reset it; also return the configured one."""
+        configured = self._pool(pool).backends[backend].configured_weight
+        return configured, await self.override_setting(WEIGHT, pool, backend, weight)
+
+    async def override_setting(
+        self, setting: Setting[T], scope: str, name: str, value: T | None
+    ) -> Receipt:
+        """Override a setting, cluster-wide; with None, the configuration applies again."""
+        if value is not None and (older := self._mesh.lacking(Feature.SETTINGS)):
+            raise too_old(older, f"`meshlb {setting.name}`")
+        try:
+            receipt = await self._mesh.override_setting(setting, scope, name, value)
+        except OverrideLimitError as error:
+            raise AdminError(409, "too_many", str(error)) from None
         await self._serving.caught_up()
         return receipt
 

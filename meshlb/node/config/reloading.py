@@ -7,7 +7,7 @@ whole, so that a node never applies half of a file.
 """
 
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 
 import structlog
 import trio
@@ -19,14 +19,12 @@ from meshlb.config.advice import shown_certificates
 from meshlb.config.certificates.dates import utc_now
 from meshlb.config.changes import Difference, differences
 from meshlb.errors import ConfigError, ListenError
-from meshlb.model import BackendState
 from meshlb.node.config.warnings import CertificateDates, advise
 from meshlb.node.credentials import NodeSecrets
+from meshlb.node.overrides import AppliedOverrides
 from meshlb.node.serving import Serving
 from meshlb.proxy.factory import PreparedChange
 from meshlb.records import dataclass
-from meshlb.upstream.backend import Backend
-from meshlb.wire.messages import BackendOverride
 
 WAITING_MAX = 8
 """The number of reloads that may wait for the one under way; further ones are refused."""
@@ -57,8 +55,8 @@ class Reloader:
         dates: when the certificates in use expire.
         loaded_at: when the settings were applied, in seconds of the wall clock.
         last_failure: the latest failure; None once a reload has succeeded.
-        overrides_met: earlier overrides that apply to backends added by the last reload, and keep
-            clients away from them.
+        overrides_met: a line for each earlier override that applies in place of a backend or a
+            weight that the last reload has brought.
         on_change: called with new settings once they are in force.
         succeeded: the number of successful reloads.
         failed: the number of failed reloads.
@@ -71,7 +69,7 @@ class Reloader:
         *,
         mesh: Mesh,
         serving: Serving,
-        apply: Callable[[BackendOverride], None],
+        overrides: AppliedOverrides,
         complete: Callable[[Settings], Settings] = lambda settings: settings,
     ) -> None:
         """Store the dependencies, and read the credentials.
@@ -79,9 +77,9 @@ class Reloader:
         Args:
             load: reads and checks the file; it may block, and raises `ConfigError`.
             settings: the settings with which the node was started.
-            mesh: the mesh of this node, which knows the overrides.
+            mesh: the mesh of this node.
             serving: the part of this node that serves clients.
-            apply: puts an operator's override in force.
+            overrides: puts operators' overrides in force.
             complete: adds the routes and pools that do not come from the file; see `refresh`.
 
         Raises:
@@ -93,7 +91,7 @@ class Reloader:
             raise ListenError(str(error)) from error
         self._load = load
         self._mesh, self._serving = mesh, serving
-        self._apply, self._complete = apply, complete
+        self._overrides, self._complete = overrides, complete
         self._turn = trio.Lock()
         self._waiting = 0
         self._may_begin = trio.Event()
@@ -185,10 +183,10 @@ class Reloader:
                 self.dates = await trio.to_thread.run_sync(CertificateDates, change.settings)
 
     def _commit(self, change: PreparedChange) -> tuple[str, ...]:
-        """Apply a change; return the overrides that keep clients away from its new backends."""
-        known = {backend for _, backend in self._serving.backends()}
+        """Apply a change; return a line for each override that applies in place of it."""
+        weights = {backend: backend.configured_weight for _, backend in self._serving.backends()}
         self._serving.commit(change)
-        return tuple(self._override_new(known))
+        return tuple(self._overrides.apply_after_reload(weights))
 
     async def settle(self) -> None:
         """Move listeners to their configured addresses, after an upgrade that has changed these.
@@ -262,24 +260,6 @@ class Reloader:
             raise ConfigError(["the node is leaving and cannot change its configuration"])
         if self._serving.is_paused:
             raise ConfigError(["another process is about to take over; reload after the upgrade"])
-
-    def _override_new(self, known: set[Backend]) -> Iterator[str]:
-        """Apply existing overrides to backends that were added after operators had made them.
-
-        An operator may have meant another machine of the same name. Only the operator can decide
-        that, for all nodes, as some of them may still have the old machine.
-        """
-        for override in self._mesh.overrides.all():
-            backend = self._serving.backend(override.pool, override.backend)
-            if backend is not None and backend not in known:
-                self._apply(override)
-                if override.state is not BackendState.UP:
-                    place = f"pool.{override.pool}.backend.{override.backend}"
-                    yield (
-                        f"{place}: {override.state}, as set earlier at {override.by}; `meshlb"
-                        f" ready {override.backend} --pool {override.pool}` undoes that on all"
-                        " nodes"
-                    )
 
     def _read(
         self, load: Callable[[], Settings]

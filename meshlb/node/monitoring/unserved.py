@@ -29,6 +29,12 @@ def why_pool(
     The protocols of the `listeners` that use the pool decide what its clients notice.
     """
     up = [backend for backend in backends if backend.state is BackendState.UP]
+    if up and not any(backend.weight for backend in up):
+        return (
+            f"All backends of pool {name} that are up have the weight 0, so new clients"
+            f" {_effect_on_clients(name, listeners)}; `meshlb weight` changes that"
+        )
+    up = [backend for backend in up if backend.weight]
     if up:
         waiting = sum(backend.waiting + backend.waiting_elsewhere for backend in backends)
         taken = [backend.connections + backend.connections_elsewhere for backend in up]

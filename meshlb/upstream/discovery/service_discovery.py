@@ -34,11 +34,10 @@ import structlog
 import trio
 
 from meshlb.config.schema import BackendSettings
-from meshlb.config.schema.pool import WEIGHT_MAX
 from meshlb.config.schema.table import shortened
 from meshlb.config.values.kinds import BackendSource, ServicePort
 from meshlb.errors import NameServerError
-from meshlb.model import Address, BackendName, PoolName
+from meshlb.model import WEIGHT_MAX, Address, BackendName, PoolName
 from meshlb.net import own_time
 from meshlb.net.dns.host_names import ONLY_LOOPBACK, ResolvedAddress, is_loopback
 from meshlb.records import dataclass

@@ -11,7 +11,7 @@ from meshlb.cluster.transport.link import Link
 from meshlb.model import BackendName, BackendState, BootId, NodeName, PoolName
 from meshlb.store.files import ClusterFile
 from meshlb.wire.codec import encode
-from meshlb.wire.messages import BackendOverride, Broadcast, Message, Payload
+from meshlb.wire.messages import BackendOverride, Broadcast, Message, Payload, SettingOverride
 
 ME, B, C = NodeName("me"), NodeName("b"), NodeName("c")
 OVERRIDE = BackendOverride(PoolName("app"), BackendName("s1"), BackendState.DRAINING, 7, B)
@@ -86,3 +86,12 @@ def test_a_malformed_broadcast_changes_nothing() -> None:
         member.broadcast(b"\xc1")
     assert [line["log_level"] for line in lines] == ["warning"]
     assert (member.news, member.saved) == ([], [])
+
+
+def test_a_setting_travels_like_a_state_even_if_it_is_unknown() -> None:
+    member, outbox = Member(), Outbox()
+    override = SettingOverride("of-a-later-release", "app", "", Payload(b"\x01"), 7, B)
+    member.broadcast(encode([override]))
+    member.gossip.send_all(cast("Link", outbox))
+    assert member.news == outbox.sent == [override]
+    assert (member.told, member.saved) == ([(override, B)], [(override,)])

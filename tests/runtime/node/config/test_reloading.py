@@ -9,6 +9,7 @@ import trio
 import trio.testing
 from structlog.testing import capture_logs
 
+from meshlb.cluster.backends.overrides import WEIGHT
 from meshlb.cluster.mesh import Mesh
 from meshlb.config.loader import load
 from meshlb.core.keyring import first_hash_key
@@ -16,9 +17,9 @@ from meshlb.errors import ConfigError
 from meshlb.model import BackendName, BackendState, NodeName, PoolName
 from meshlb.net.reactor import Reactor
 from meshlb.node.config.reloading import WAITING_MAX, Reloader
+from meshlb.node.overrides import AppliedOverrides
 from meshlb.node.serving import Serving
 from meshlb.proxy.plane import DataPlane
-from meshlb.wire.messages import BackendOverride
 from meshlb.workers.supervisor import Supervisor
 from meshlb.workers.worker_process import Standby
 from tests.fakes.certificates import DAY, Authority
@@ -72,20 +73,18 @@ class Scene:
             standby=Standby(),
         )
         self.reads = 0
+        serving = Serving(self.plane, workers)
         self.reloader = Reloader(
             self._load,
             settings,
             mesh=self.mesh,
-            serving=Serving(self.plane, workers),
-            apply=self._apply,
+            serving=serving,
+            overrides=AppliedOverrides(self.mesh.overrides, serving),
         )
 
     def _load(self):  # type: ignore[no-untyped-def]  # what `load` gives
         self.reads += 1
         return load(self.path)
-
-    def _apply(self, override: BackendOverride) -> None:
-        self.plane.pools[override.pool].backends[override.backend].set_admin_state(override.state)
 
     def states(self) -> dict[str, BackendState]:
         return {name: backend.state for name, backend in self.plane.pools[APP].backends.items()}
@@ -194,6 +193,19 @@ async def test_what_was_said_of_a_backend_counts_once_it_is_there(tmp_path: Path
         scene.path.write_text(FILE + SECOND.replace("127.0.0.1:2", "127.0.0.1:3"))
         await scene.reloader.reload()
         assert scene.states()["s2"] is BackendState.MAINTENANCE
+
+
+async def test_a_reload_keeps_a_weight_override_and_says_when_it_hides_a_change(
+    tmp_path: Path,
+) -> None:
+    async with running(tmp_path) as scene:
+        scene.reloader.begin()
+        await scene.mesh.override_setting(WEIGHT, APP, "s2", 7)
+        for added, is_mentioned in (("", True), ("", False), ("weight = 2\n", True)):
+            scene.path.write_text(FILE + SECOND + added)
+            await scene.reloader.reload()
+            assert scene.plane.pools[APP].backends[BackendName("s2")].weight == 7
+            assert ("weight s2 --reset" in "".join(scene.reloader.overrides_met)) == is_mentioned
 
 
 async def test_a_reload_waits_for_the_start_and_for_the_one_before_it(tmp_path: Path) -> None:

@@ -1,13 +1,22 @@
 from collections.abc import Iterable
 
+import pytest
 from structlog.testing import capture_logs
 
 from meshlb.cluster.backends import overrides as backend_states
-from meshlb.cluster.backends.overrides import OVERRIDES_MAX, Overrides
+from meshlb.cluster.backends.overrides import (
+    OVERRIDES_MAX,
+    VALUE_BYTES_MAX,
+    WEIGHT,
+    OverrideLimitError,
+    Overrides,
+    Setting,
+)
 from meshlb.errors import StoreError
 from meshlb.model import BackendName, BackendState, NodeName, PoolName
 from meshlb.store.files import ClusterFile
-from meshlb.wire.messages import BackendOverride
+from meshlb.wire.messages import BackendOverride, Payload, SettingOverride
+from meshlb.wire.topics import pack
 
 APP, S1 = PoolName("app"), BackendName("s1")
 A, B = NodeName("a"), NodeName("b")
@@ -112,3 +121,29 @@ def test_an_override_applies_despite_a_full_disk_and_is_saved_later() -> None:
     kept.is_full = False
     known.save()
     assert kept.overrides == (said,)
+
+
+def test_the_latest_value_of_a_setting_wins_and_a_reset_outlasts_older_values() -> None:
+    kept = Kept()
+    known = Overrides(A, kept)
+    [state] = known.make(APP, [S1], BackendState.DRAINING, wall_ms=9)
+    weight = known.make_setting(WEIGHT, APP, S1, 0, wall_ms=5)
+    assert WEIGHT.value_of(Overrides(A, kept).setting(WEIGHT, APP, S1)) == 0
+    reset = known.make_setting(WEIGHT, APP, S1, None, wall_ms=5)
+    restarted = Overrides(A, kept)
+    assert not restarted.apply(weight)
+    assert restarted.all() == (state, reset)
+    assert restarted.settings(WEIGHT) == [reset]
+    assert WEIGHT.value_of(reset) is None
+
+
+@pytest.mark.parametrize("value", [pack(1_001), pack(-1), pack(1.5), pack(True), b"\xc1", b"\x92"])
+def test_a_malformed_weight_leaves_the_configured_one(value: bytes) -> None:
+    assert WEIGHT.value_of(SettingOverride("weight", APP, S1, Payload(value), 1, B)) is None
+
+
+def test_a_value_that_is_too_long_is_refused() -> None:
+    known = Overrides(A, Kept())
+    with pytest.raises(OverrideLimitError, match="2,048 bytes"):
+        known.make_setting(Setting("long", bytes), APP, S1, bytes(VALUE_BYTES_MAX), wall_ms=5)
+    assert known.all() == ()

@@ -1,0 +1,66 @@
+"""`meshlb weight`, which changes a backend's share of the new sessions on all nodes.
+
+Owns its options and its output. Must not know how requests reach the node (see `client`).
+"""
+
+from typing import Any
+
+import click
+
+from meshlb.cli.client import AdminClient, in_path, show_json
+from meshlb.cli.exit_codes import CommandUsageError
+from meshlb.cli.identifiers import the_backend
+from meshlb.cli.inspect import show
+from meshlb.cli.options import admin_options, pool_option
+from meshlb.model import WEIGHT_MAX
+from meshlb.text.digits import whole_number
+
+
+@click.command()
+@admin_options
+@pool_option
+@click.option("--reset", "is_reset", is_flag=True, help="Use the configured weight again.")
+@click.argument("backend")
+@click.argument("given", metavar="[WEIGHT]", required=False)
+def weight(
+    client: AdminClient,
+    as_json: bool,
+    pool: str | None,
+    is_reset: bool,
+    backend: str,
+    given: str | None,
+) -> None:
+    """Set the WEIGHT of BACKEND, on all nodes.
+
+    WEIGHT is its share of the new sessions, relative to the other backends of the pool: 0 to 1000.
+    Existing sessions stay where they are. It lasts through reloads and restarts, until --reset.
+    """
+    if is_reset == (given is not None):
+        raise CommandUsageError("give either a WEIGHT or --reset")
+    body = None if given is None else {"weight": _weight_in(given)}
+    pool, backend = the_backend(client, pool, backend)
+    path = f"/v1/pools/{in_path(pool)}/backends/{in_path(backend)}/weight"
+    answer = client.send("DELETE" if is_reset else "PUT", path, body=body)
+    if as_json:
+        show_json(answer)
+        return
+    source = "as configured" if is_reset else f"configured: {answer['configured_weight']}"
+    waiting_for = ", ".join(answer["waiting_for"])
+    but = f"; not acknowledged yet by {waiting_for}" if waiting_for else ""
+    show.line(f"{backend} of pool {pool}: weight {answer['weight']} ({source}){but}")
+    known = {each["name"]: each for each in client.ask("/v1/pools")["pools"]}.get(pool, {})
+    if not any(map(_takes_new, known.get("backends", ()))):
+        show.line(f"no backend of pool {pool} accepts new sessions now: new clients are refused")
+
+
+def _weight_in(text: str) -> int:
+    number = whole_number(text, at_most=WEIGHT_MAX)
+    if number is None:
+        raise CommandUsageError(
+            f"WEIGHT must be a whole number from 0 to {WEIGHT_MAX}, not {text!r}"
+        )
+    return number
+
+
+def _takes_new(backend: dict[str, Any]) -> bool:
+    return bool(backend["state"] == "up" and backend["weight"])

@@ -1,0 +1,108 @@
+"""Puts operators' overrides in force on this node: the states and the weights of its backends.
+
+Owns what each kind of override changes, and what the log and a reload say about it. Must not know
+how overrides reach this node, nor which of several is the latest: see `cluster.backends.overrides`.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import UTC, datetime
+
+import structlog
+
+from meshlb.cluster.backends.overrides import WEIGHT, Overrides
+from meshlb.model import BackendName, BackendState, PoolName
+from meshlb.node.serving import Serving
+from meshlb.upstream.backend import Backend
+from meshlb.upstream.pool import Pool
+from meshlb.wire.messages import BackendOverride, Override, SettingOverride
+
+log = structlog.get_logger()
+
+
+class AppliedOverrides:
+    """Applies the overrides that a node knows to the parts that serve its clients."""
+
+    def __init__(self, known: Overrides, serving: Serving) -> None:
+        self._known, self._serving = known, serving
+
+    def apply(self, override: Override) -> None:
+        """Apply an override from this node or another one; ignore settings of later releases."""
+        if isinstance(override, BackendOverride):
+            self._apply_state(override)
+        elif override.setting == WEIGHT.name:
+            self._apply_weight(override)
+
+    def apply_to_found(self, pool: Pool, new: Iterable[Backend]) -> None:
+        """Apply overrides to backends that were not discovered yet when operators made them."""
+        for backend in new:
+            if (override := self._known.latest(pool.name, backend.name)) is not None:
+                backend.set_admin_state(override.state)
+            weight = self._known.setting(WEIGHT, pool.name, backend.name)
+            backend.override_weight(WEIGHT.value_of(weight))
+
+    def apply_after_reload(self, weights_before: Mapping[Backend, int]) -> Iterator[str]:
+        """Apply overrides to the backends that a reload has added, and yield a line for each.
+
+        An operator may have meant another machine of the same name. Only the operator can decide
+        that, for all nodes, as some of them may still have the old machine.
+
+        Args:
+            weights_before: the configured weight of each backend before the reload. A changed one
+                that stays overridden gets a line too.
+        """
+        for (pool, name), backend in self._serving.backends():
+            state = self._known.latest(pool, name)
+            if state is not None and backend not in weights_before:
+                self._apply_state(state)
+                if state.state is not BackendState.UP:
+                    yield _reminder(pool, name, state.state, state, f"ready {name}")
+            weight = self._known.setting(WEIGHT, pool, name)
+            if weight is not None and weights_before.get(backend) != backend.configured_weight:
+                self._apply_weight(weight)
+                if backend.weight_override is not None:
+                    in_force = f"weight {backend.weight}"
+                    yield _reminder(pool, name, in_force, weight, f"weight {name} --reset")
+
+    def _apply_state(self, override: BackendOverride) -> None:
+        backend = self._serving.backend(override.pool, override.backend)
+        if backend is None:
+            log.info(
+                "ignored a state that an operator set for a backend that this node does not have",
+                pool=override.pool,
+                backend=override.backend,
+            )
+            return
+        log.info(
+            "applied a backend state that an operator set via node `by` at time `at`",
+            pool=override.pool,
+            backend=override.backend,
+            state=override.state,
+            by=override.by,
+            at=_time_of(override),
+        )
+        backend.set_admin_state(override.state)
+
+    def _apply_weight(self, override: SettingOverride) -> None:
+        backend = self._serving.backend(PoolName(override.scope), BackendName(override.name))
+        if backend is None:
+            return
+        backend.override_weight(WEIGHT.value_of(override))
+        log.info(
+            "applied a backend weight that an operator set via node `by` at time `at`",
+            pool=override.scope,
+            backend=override.name,
+            weight=backend.weight_override,
+            by=override.by,
+            at=_time_of(override),
+        )
+
+
+def _reminder(pool: str, backend: str, in_force: str, override: Override, undo: str) -> str:
+    return (
+        f"pool.{pool}.backend.{backend}: {in_force}, as set earlier at {override.by};"
+        f" `meshlb {undo} --pool {pool}` undoes that on all nodes"
+    )
+
+
+def _time_of(override: Override) -> str:
+    return datetime.fromtimestamp(override.stamp_ms / 1_000, UTC).isoformat("T", "seconds")
