@@ -77,7 +77,7 @@ class Ration:
         self._reactor = reactor
         self._waiting: list[deque[Step]] = [deque() for _ in Stage]
         self._passed_over = [0 for _ in Stage]
-        self._batch, self._left_s, self._steps_left = -1, 0.0, 0
+        self._batch, self._spent_s, self._steps_left = -1, 0.0, 0
         self._busy_since = 0.0
         self._hang_ups = select.epoll()
         self._on_hang_up: dict[int, Callable[[int], None]] = {}
@@ -91,13 +91,18 @@ class Ration:
     def try_now(self, step: Step, stage: Stage) -> bool:
         """Call `step`, unless this batch has had its ration or other work comes first.
 
+        Work that has begun has a larger ration: it would be the first of the next round anyway.
+
         Returns:
             Whether it was called.
         """
         if self._batch != self._reactor.batch:
             self._batch = self._reactor.batch
-            self._left_s, self._steps_left = ROUND_S_MIN, STEPS_MAX
-        if self._left_s <= 0 or not self._steps_left:
+            self._spent_s, self._steps_left = 0.0, STEPS_MAX
+        if stage is Stage.BEGUN:
+            if self._spent_s >= ROUND_S_MAX:
+                return False
+        elif self._spent_s >= ROUND_S_MIN or self._steps_left <= 0:
             return False
         if not self.is_idle and any(self._waiting[: stage + 1]):
             return False
@@ -106,7 +111,7 @@ class Ration:
         try:
             step()
         finally:
-            self._left_s -= perf_counter() - began_at
+            self._spent_s += perf_counter() - began_at
         return True
 
     def enqueue(self, step: Step, stage: Stage) -> None:
@@ -177,12 +182,14 @@ class Ration:
 
     def _take_step(self) -> bool:
         """Call the step whose turn it is; return False if there is none."""
-        stages = [stage for stage, steps in enumerate(self._waiting) if steps]
-        if not stages:
+        chosen = None
+        for stage, steps in enumerate(self._waiting):
+            if steps and (chosen is None or self._passed_over[stage] > PASSED_OVER_MAX):
+                chosen = stage
+        if chosen is None:
             return False
-        stage = next((s for s in stages if self._passed_over[s] > PASSED_OVER_MAX), stages[0])
-        self._passed_over[stage] = 0
-        step = self._waiting[stage].popleft()
+        self._passed_over[chosen] = 0
+        step = self._waiting[chosen].popleft()
         try:
             step()
         except Exception:

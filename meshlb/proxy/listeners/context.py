@@ -20,7 +20,7 @@ from meshlb.core.protocols.http.forwarded import Forwarding
 from meshlb.core.protocols.http.request import ForwardRequestParser, RequestHead, RequestParser
 from meshlb.core.protocols.http.response import ResponseParser
 from meshlb.counters import ListenerCounters, ProxyCounters
-from meshlb.model import Address, SessionKey
+from meshlb.model import Address, KeySource, SessionKey
 from meshlb.native import is_compiled
 from meshlb.net.dns.host_names import ResolvedAddress
 from meshlb.net.reactor import Reactor
@@ -54,6 +54,7 @@ class ListenerContext:
     Attributes:
         nursery: runs the tasks of clients that wait for a decision.
         newcomers: the new clients that wait for their turn.
+        session_cookies: the names of the cookies that sticky rules read.
         table: the stick table, which is paused in an upgrade.
         table_ahead_s: by how much table time is ahead of trio's clock.
         draining: each response is the last one of its connection.
@@ -119,6 +120,7 @@ class ListenerContext:
         "resumed",
         "routes",
         "served",
+        "session_cookies",
         "settings",
         "switched",
         "table",
@@ -193,6 +195,10 @@ class ListenerContext:
         self.head_bytes_max = settings.max_head_bytes
         self.aborts_on_close = settings.abort_on_close
         self._cookies = sorted({p.cookie_name.encode() for p in pools.every if p.cookie_name})
+        rules = (rule for pool in pools.every for rule in pool.rules)
+        self.session_cookies = frozenset(
+            [*self._cookies, *(rule.token for rule in rules if rule.by is KeySource.APP_COOKIE)]
+        )
         make_parser = partial(
             ForwardRequestParser if settings.protocol == "forward" else RequestParser,
             head_bytes_max=settings.max_head_bytes,

@@ -9,6 +9,7 @@ A client has `timeouts.idle` for each step. Only the client's own time counts: t
 the node has not read what the client has sent, because thousands may arrive at once.
 """
 
+import re
 import socket
 from abc import abstractmethod
 from collections.abc import Callable
@@ -74,6 +75,8 @@ PEEKED_BYTES: Final = 4 << 10
 """How many bytes are peeked at. A PROXY header without a certificate is shorter."""
 
 _HANDSHAKE_RECORD: Final = b"\x16"
+
+_COOKIE_NAME: Final = re.compile(rb"[:;] ?([^\s:;=]+)=")
 
 
 Result = TypeVar("Result")
@@ -155,8 +158,19 @@ class WaitingClient(ReactorStream):
         super().__init__(context.reactor, sock)
         self._context = context
         self._done = done
-        context.newcomers.join(self)
+        context.newcomers.join(self, resumes=self._has_session())
         context.enter(self)
+
+    def _has_session(self) -> bool:
+        """Return whether the request has a sticky rule's cookie. This is a hint, not a check."""
+        names = self._context.session_cookies
+        if not names:
+            return False
+        try:
+            begun = self._sock.recv(PEEKED_BYTES, socket.MSG_PEEK)
+        except OSError:
+            return False
+        return not names.isdisjoint(_COOKIE_NAME.findall(begun))
 
     def take_turn(self) -> None:
         """Leave the socket to the first step."""
@@ -309,14 +323,16 @@ class TlsHandshake(Handshake[TlsChannel | DownstreamError]):
         tls: ServerTls,
         others: TlsHandshakes,
     ) -> None:
-        """Own `sock`, which joins the reactor immediately; `others` belong to the same listener."""
+        """Own `sock`, a new connection; `others` belong to the same listener."""
         super().__init__(context, sock, done)
         self._awaits_request = self._is_waiting = self._has_waited = False
         self._channel: TlsChannel | None = None
         self._others = others
         self._tls = tls
         others.enter(self)
-        self.open()
+        # In a crowd, the ClientHello is here already, and the reactor would only report that.
+        if self._reactor.ration.is_idle or not self._join_newcomers():
+            self.open()
 
     @property
     def is_stalled(self) -> bool:
@@ -349,17 +365,21 @@ class TlsHandshake(Handshake[TlsChannel | DownstreamError]):
         if not is_new:
             self._begin_waiting()
             ration.enqueue(self.take_turn, Stage.BEGUN)
-            return
+        elif not self._join_newcomers():
+            self._step()  # It ends without a handshake.
+
+    def _join_newcomers(self) -> bool:
+        """Wait for the first turn if a ClientHello has arrived; return whether one has."""
         try:
             hello = self._plain.recv(PEEKED_BYTES, socket.MSG_PEEK)
         except OSError:
-            hello = b""
-        if hello.startswith(_HANDSHAKE_RECORD):
-            self._begin_waiting()
-            self._has_waited = True
-            self._context.newcomers.join(self, resumes=offers_ticket(hello))
-        else:
-            self._step()  # It ends without a handshake.
+            return False
+        if not hello.startswith(_HANDSHAKE_RECORD):
+            return False
+        self._begin_waiting()
+        self._has_waited = True
+        self._context.newcomers.join(self, resumes=offers_ticket(hello))
+        return True
 
     def _begin_waiting(self) -> None:
         self._is_waiting = True
@@ -371,7 +391,7 @@ class TlsHandshake(Handshake[TlsChannel | DownstreamError]):
             self._is_waiting = False
             self._due_at += self._reactor.now - self.progress_at
             self.progress_at = self._reactor.now
-            self.open(self._interest)
+            self.open(self._interest or READ)
             self._step()
 
     def on_left(self, event: int) -> None:
@@ -401,7 +421,7 @@ class TlsHandshake(Handshake[TlsChannel | DownstreamError]):
 
     def _begin(self) -> bool:
         """Peek at the first byte. Return False unless a client that is still there begins TLS."""
-        first = self._plain.recv(1, socket.MSG_PEEK)
+        first = _HANDSHAKE_RECORD if self._has_waited else self._plain.recv(1, socket.MSG_PEEK)
         if not first:
             self.close()
         elif first == _HANDSHAKE_RECORD:

@@ -52,8 +52,12 @@ class Newcomers:
         """Return the number of clients that wait."""
         return len(self._queue)
 
-    def join(self, client: Newcomer, *, resumes: bool = False) -> None:
-        """Add a client, whose descriptor is not in the reactor; `resumes`: it has a TLS ticket."""
+    def join(self, client: Newcomer, *, resumes: bool) -> None:
+        """Add a client, whose descriptor is not in the reactor.
+
+        Args:
+            resumes: it has a TLS ticket, or the cookie of a session.
+        """
         self._ration.watch_hang_up(client.fd, client.on_left)
         self._queue.join(client, self._reactor.now, is_preferred=resumes)
         self._counters.waiting += 1

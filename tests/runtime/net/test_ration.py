@@ -40,6 +40,12 @@ async def test_work_is_done_on_the_spot_until_the_batch_has_had_its_time(reactor
     assert not reactor.ration.try_now(pytest.fail, Stage.BEGUN)
 
 
+async def test_a_handshake_that_has_begun_needs_no_turn_after_many_new_ones(reactor: Reactor):
+    while reactor.ration.try_now(lambda: None, Stage.NEW):
+        pass
+    assert reactor.ration.try_now(lambda: None, Stage.BEGUN)
+
+
 async def test_work_that_has_come_further_goes_first(reactor: Reactor):
     order: list[Stage] = []
     for stage in reversed(Stage):

@@ -56,6 +56,9 @@ _SESSION_TICKET: Final = 35
 
 _PRE_SHARED_KEY: Final = 41
 
+_EXTENSION_HEADER: Final = struct.Struct("!HH")
+"""The type and the length of an extension."""
+
 _EXTENSIONS_MAX: Final = 64
 """How many extensions are searched for a ticket; browsers send about twenty."""
 
@@ -191,11 +194,11 @@ def offers_ticket(record: bytes) -> bool:
         at += 2 + (record[at] << 8 | record[at + 1])  # cipher suites
         at += 1 + record[at] + 2  # compression methods, and the length of the extensions
         for _ in range(_EXTENSIONS_MAX):
-            kind, size = record[at] << 8 | record[at + 1], record[at + 2] << 8 | record[at + 3]
+            kind, size = _EXTENSION_HEADER.unpack_from(record, at)
             if size and kind in (_SESSION_TICKET, _PRE_SHARED_KEY):
                 return True
             at += 4 + size
-    except IndexError:
+    except (IndexError, struct.error):
         pass
     return False
 
