@@ -22,7 +22,7 @@ run, or to Redis. `frame` says what a bench is.
   in 1 s. A pin takes 120 bytes, and the event loop never lags by more than 20 ms.
 - Redis clients: reads and writes a second 0.3; the time of an Express request with its session 1.3.
 
-These goals are missed: all of `storm`; in `https`, all new connections and WebSocket messages; in
+These goals are missed: all of `storm`; in `https`, new TLS connections and WebSocket messages; in
 `deployed`, compression and HTTP/2 to backends on Debian 12, and 100,000 addresses; in `options`,
 mapped URLs and cookies, and SOAP; the CPU of requests in Python; CPU and memory of WebSockets; rate
 and delay of new pins; memory after upgrades; and in some runs p50 under half of the load.
@@ -40,7 +40,6 @@ The figures are those of these commands, on a quiet machine, with Debian's Pytho
     make bench BENCH=crowds BENCH_ARGS="--rounds 6"
     make bench BENCH=start BENCH_ARGS="--beside release=/path/to/its/python"
     make bench BENCH=claims BENCH_ARGS=--haproxy
-    make bench BENCH=size BENCH_ARGS="--seconds 6"
     make bench BENCH=values BENCH_ARGS="--seconds 3"
     make bench BENCH=express BENCH_ARGS="--rounds 3 --seconds 4"            # and --rate 100
 """
