@@ -414,6 +414,7 @@ class BackendView:
     order: OverrideView | None = None
     configured_weight: int = 1
     weight_override: WeightOverrideView | None = None
+    warmth: float = 1.0
     endpoints: tuple[str, ...] = ()
     requests: int = 0
     errors: int = 0
@@ -432,6 +433,7 @@ class PoolView:
     discovery: DiscoveryView | None = None
     unserved: str = ""
     cookie_ttl_s: float | None = None
+    slow_start_s: float | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,6 +20,8 @@ policy only weighs them.
   several; the backend that follows one of them most closely, relative to its weight, wins. Method:
   Appleton and O'Reilly, "Multi-probe consistent hashing" (2015), whose 21 probes give the busiest
   backend 5 % more than its share.
+
+During a slow start a backend is *cold*, and every policy uses `shares_of` in place of the weights.
 """
 
 import hashlib
@@ -27,6 +29,7 @@ import heapq
 import math
 import struct
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, Protocol, TypeVar
@@ -45,6 +48,10 @@ class Candidate(Protocol):
     @property
     def weight(self) -> int:
         """The backend's share of new sessions, relative to the others; with 0 it gets none."""
+
+    @property
+    def warmth(self) -> float:
+        """The part of its full share that the backend gets: above 0, and 1 after a slow start."""
 
     @property
     def load(self) -> int:
@@ -104,8 +111,38 @@ class Policy(Protocol):
         """Undo the latest choice that is not undone yet; it had no key."""
 
 
+def shares_of(candidates: Sequence[Candidate]) -> Sequence[float]:
+    """Return the weights of `candidates`, lowered for those that are colder than the warmest.
+
+    With a tenth of its weight, one of three backends would get 14 % of its full share, because the
+    sum shrinks too. So the weight `w` of a sum `t` becomes the one that yields exactly `part * w /
+    t` next to the unchanged others.
+    """
+    weights = [candidate.weight for candidate in candidates]
+    warmths = {candidate.warmth for candidate in candidates if candidate.weight > 0}
+    if len(warmths) < 2:
+        return weights
+    total, warmest = sum(weights), max(warmths)
+    parts = (candidate.warmth / warmest for candidate in candidates)
+    return [
+        part * weight * (total - weight) / (total - part * weight)
+        for part, weight in zip(parts, weights, strict=True)
+    ]
+
+
 BACKENDS_MAX = 4_096
 """The most backend names remembered; only many reloads exceed it, and then all are forgotten."""
+
+OWED_MAX: Final = 2
+"""The most sessions that a backend may be owed, or be ahead by, when the candidates change.
+
+A backend that goes takes its credit with it. Without this limit the credits of those that stay
+would drift away from that of a newcomer, which would then get all sessions for a while, or none.
+"""
+
+
+GRAIN: Final = 1 << 16
+"""The units into which round robin divides a weight of 1, so that all credits are integers."""
 
 
 class _Equals:
@@ -143,14 +180,16 @@ class RoundRobin:
     """Smooth weighted round robin; implements `Policy`.
 
     If the same list of candidates is passed again, a choice only looks at one candidate of each
-    weight.
+    weight. A session costs the sum of all weights, so each credit is stored with that sum: when
+    weights or candidates change, a backend is still owed the same part of a session.
     """
 
     def __init__(self, find_place: FindPlace = first_place) -> None:
         """Enter the round at the place that `find_place` returns at the first choice."""
         self._find_place: FindPlace | None = find_place
-        self._credit: dict[BackendName, int] = {}
-        self._seen: Sequence[Any] | None = None
+        self._credit: dict[BackendName, tuple[int, int]] = {}
+        self._seen: Sequence[Any] = ()
+        self._shares: Sequence[int] = ()
         self._equals: list[_Equals] = []
         self._total = 0
         self._unused: list[Any] = []
@@ -168,21 +207,22 @@ class RoundRobin:
         if self._unused:
             self._refund_unused()
         self._seen = candidates
+        self._shares = [round(GRAIN * share) for share in shares_of(candidates)]
+        total = self._total = sum(self._shares)
         credit = self._credit
         empty_if_over(credit, BACKENDS_MAX)
-        total = 0
         best: C | None = None
-        best_credit = 0
-        for candidate in candidates:
-            weight = candidate.weight
-            if weight <= 0:
+        best_credit, most = 0, OWED_MAX * total
+        for candidate, share in zip(candidates, self._shares, strict=True):
+            if share <= 0:
                 continue
-            total += weight
-            gained = credit[candidate.name] = credit.get(candidate.name, 0) + weight
+            had, price = credit.get(candidate.name, (0, total))
+            gained = share + max(-most, min(had * total // price, most))
+            credit[candidate.name] = gained, total
             if best is None or gained > best_credit:
                 best, best_credit = candidate, gained
         if best is not None:
-            credit[best.name] = best_credit - total
+            credit[best.name] = best_credit - total, total
         return best
 
     def put_back(self, chosen: Candidate) -> None:
@@ -190,15 +230,14 @@ class RoundRobin:
         self._unused.append(chosen)
 
     def _refund_unused(self) -> None:
-        credit, unused, total = self._credit, self._unused, 0
-        for candidate in self._seen or ():
-            if candidate.weight > 0:
-                total += candidate.weight
-                gained = len(unused) * candidate.weight
-                credit[candidate.name] = credit.get(candidate.name, 0) - gained
-        while unused:
-            name = unused.pop().name
-            credit[name] = credit.get(name, 0) + total
+        """Undo the unused choices by the shares that they were made with."""
+        unused = Counter(candidate.name for candidate in self._unused)
+        count, total = len(self._unused), self._total
+        for candidate, share in zip(self._seen, self._shares, strict=True):
+            if share > 0:
+                refund = unused[candidate.name] * total - count * share
+                self._credit[candidate.name] = self._credit[candidate.name][0] + refund, total
+        self._unused.clear()
 
     def _skip_turns(self, candidates: Sequence[C]) -> None:
         """Leave the first turns to the processes that come before this one."""
@@ -230,16 +269,13 @@ class RoundRobin:
 
     def _put_together(self, candidates: Sequence[C]) -> None:
         by_weight: dict[int, _Equals] = {}
-        self._total = 0
-        for place, candidate in enumerate(candidates):
-            weight = candidate.weight
+        for place, (candidate, weight) in enumerate(zip(candidates, self._shares, strict=True)):
             if weight <= 0:
                 continue
-            self._total += weight
             equals = by_weight.get(weight)
             if equals is None:
                 equals = by_weight[weight] = _Equals(weight)
-            equals.heap.append((-self._credit.get(candidate.name, 0), place, candidate))
+            equals.heap.append((-self._credit[candidate.name][0], place, candidate))
         self._equals = list(by_weight.values())
         for equals in self._equals:
             heapq.heapify(equals.heap)
@@ -248,7 +284,7 @@ class RoundRobin:
         """Store the credit that each candidate has now by its name."""
         for equals in self._equals:
             for paid, _, candidate in equals.heap:
-                self._credit[candidate.name] = equals.gained - paid
+                self._credit[candidate.name] = equals.gained - paid, self._total
         self._equals = []
 
 
@@ -261,7 +297,11 @@ among them before that is repeated.
 
 
 class LeastConnections:
-    """Weighted least connections; implements `Policy`."""
+    """Weighted least connections; implements `Policy`.
+
+    A cold backend has the fewest connections whatever its weight, and with short requests it stays
+    that way. So it only gets its turns of a round robin, and none while it is the busier one.
+    """
 
     def __init__(self, find_place: FindPlace = first_place) -> None:
         """Let equals take turns; for `find_place`, see `RoundRobin`."""
@@ -271,9 +311,23 @@ class LeastConnections:
         self._left = 0
         self._looks = 0
         self._was_idlest: dict[BackendName, int] = {}
+        self._turns = RoundRobin(find_place)
+        self._turn: Candidate | None = None
+        self._all: Sequence[Any] = ()
+        self._warm: Sequence[Any] = ()
 
     def choose(self, candidates: Sequence[C], key: bytes = b"") -> C | None:
         """Return the backend with the fewest connections for its weight; `key` is ignored."""
+        if candidates is not self._all:
+            self._all, self._warm = candidates, _warmest_of(candidates)
+        warm = self._warm
+        turn = self._turn = None if warm is candidates else self._turns.choose(candidates)
+        if turn is None or turn.warmth == warm[0].warmth:
+            return self._least_busy(warm)
+        is_busier = any(turn.load * other.weight > other.load * turn.weight for other in warm)
+        return self._least_busy(warm) if is_busier else turn
+
+    def _least_busy(self, candidates: Sequence[C]) -> C | None:
         if len(candidates) > LOOKED_AT_MAX:
             candidates = self._idlest_of(candidates)
         idlest: list[C] = []
@@ -292,7 +346,11 @@ class LeastConnections:
         return self._among_equals.choose(idlest)
 
     def put_back(self, chosen: Candidate) -> None:
-        self._among_equals.put_back(chosen)
+        turn, self._turn = self._turn, None
+        if turn is not None:
+            self._turns.put_back(turn)
+        if turn is None or chosen.warmth == self._warm[0].warmth:
+            self._among_equals.put_back(chosen)
 
     def _idlest_of(self, candidates: Sequence[C]) -> list[C]:
         """Return the candidates with the fewest connections; of equals, those taken longest ago."""
@@ -314,6 +372,15 @@ class LeastConnections:
         return self._idlest
 
 
+def _warmest_of(candidates: Sequence[C]) -> Sequence[C]:
+    """Return the warmest of those with a weight; `candidates` itself if all are equally warm."""
+    warmths = {candidate.warmth for candidate in candidates if candidate.weight > 0}
+    if len(warmths) < 2:
+        return candidates
+    warmest = max(warmths)
+    return [each for each in candidates if each.weight > 0 and each.warmth == warmest]
+
+
 HASH_BYTES = 8
 
 
@@ -328,17 +395,18 @@ class Rendezvous:
         """Return the backend with the best score for `key`, or the next in turn without a key."""
         if not key:
             return self._without_key.choose(candidates)
-        return max(
-            (candidate for candidate in candidates if candidate.weight > 0),
-            key=lambda candidate: (score(key, candidate.name, candidate.weight), candidate.name),
-            default=None,
-        )
+        scores = [
+            (score(key, candidate.name, share), candidate.name, candidate)
+            for candidate, share in zip(candidates, shares_of(candidates), strict=True)
+            if share > 0
+        ]
+        return max(scores)[2] if scores else None
 
     def put_back(self, chosen: Candidate) -> None:
         self._without_key.put_back(chosen)
 
 
-def score(key: bytes, name: str, weight: int) -> float:
+def score(key: bytes, name: str, weight: float) -> float:
     """Return the score of the backend `name` for `key`; it is positive for a positive weight."""
     digest = hashlib.blake2b(name.encode(), digest_size=HASH_BYTES, key=key[:64]).digest()
     drawn = (int.from_bytes(digest) + 0.5) / 2 ** (8 * HASH_BYTES)
@@ -394,12 +462,13 @@ class MultiProbe:
         """Give each candidate its places on the ring, and each place its part of the weight.
 
         A place only reaches as far as the next one, so a candidate that is heavier than most has
-        several.
+        several. A slow start changes no places.
         """
         weights = [candidate.weight for candidate in candidates if candidate.weight > 0]
         # A power of two, so that a change of other weights seldom affects it.
         unit = 1 << ((sum(weights) // len(weights)).bit_length() - 1) if weights else 1
         ring: list[tuple[int, str, float, int]] = []
+        shares = shares_of(candidates)
         for number, candidate in enumerate(candidates):
             weight = candidate.weight
             if weight <= 0:
@@ -408,7 +477,7 @@ class MultiProbe:
             name = candidate.name.encode()
             digest = hashlib.shake_128(name).digest(count * PLACE_BYTES)
             for place in struct.unpack(f"<{count}I", digest):
-                ring.append((place, candidate.name, weight / count, number))
+                ring.append((place, candidate.name, shares[number] / count, number))
         ring.sort()
         self._places = [place for place, _, _, _ in ring]
         self._owners = [(candidates[number], weight) for _, _, weight, number in ring]

@@ -24,6 +24,7 @@ from meshlb.cluster.addresses.floating_addresses import FloatingAddresses
 from meshlb.cluster.addresses.lost_clients import LostClients
 from meshlb.cluster.backends.loads import CONNECTIONS, WAITING, BackendLoads
 from meshlb.cluster.backends.lookup import BackendLookup
+from meshlb.cluster.backends.observations import SharedObservations
 from meshlb.cluster.membership.member_changes import cost_of_leaving
 from meshlb.cluster.membership.tags import PROGRAM, ZONE, Tag
 from meshlb.cluster.membership.wall_clocks import WallClocks
@@ -178,6 +179,7 @@ class Node:
         self.mesh.table.why_unusable = self._why_unusable
         self._overrides: AppliedOverrides = self._apply_overrides()
         self._share_listed_backends()
+        self._share_slow_start()
         self._backend_loads = self._new_backend_loads()
         self._limits = ClusterLimits(self.mesh, self.serving)
         self.programs, self.zones = self._new_tags()
@@ -246,6 +248,14 @@ class Node:
             since_ms=lambda: round(1_000 * self.reloader.loaded_at),
         )
         self.serving.plane.backend_watch.discoverer.find_listed = whereabouts.find
+
+    def _share_slow_start(self) -> None:
+        """Exchange with the other nodes since when backends have served."""
+        own, mesh = self.serving.plane.backend_watch.slow_start, self.mesh
+        shared = SharedObservations(
+            mesh.broadcasts, mesh.best_effort, here=own.observations, on_change=own.review
+        )
+        own.elsewhere, own.on_change = shared.elsewhere, shared.send_changes
 
     def _listed_at(self, pool: PoolName, backend: BackendName) -> Address | None:
         """Return the address of a backend in this node's configuration, or None."""

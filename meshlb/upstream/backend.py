@@ -98,6 +98,7 @@ class Backend:
         weight: the weight in force: `weight_override` if there is one, else `configured_weight`.
         configured_weight: the weight from the configuration, or from discovery.
         weight_override: the weight that an operator has set for the whole cluster, or None.
+        warmth: the part of its full share of new sessions that it gets; see `slow_start`.
         takes_new: whether a new pin, or a request without one, may be sent here.
         takes_pinned: whether a request that is pinned here may be sent here.
         precedence: the `backup` number, and whether the backend is in another zone than this node;
@@ -120,6 +121,7 @@ class Backend:
         whole: for an endpoint, the backend that it belongs to; else the backend itself.
         capacity: the queue before the backend; None if connections are not limited.
         on_share: called when its share of new sessions has changed, or `takes_new` or `spreads`.
+        on_update: called with this backend after each probe and each change of its state.
         failures: how many visits in a row have failed, not counting those without a verdict.
         patience: `on_failure` is called after this many failures in a row, and after each further
             multiple of it; 0: never.
@@ -149,6 +151,7 @@ class Backend:
         "occupancy",
         "on_failure",
         "on_share",
+        "on_update",
         "outage",
         "patience",
         "place",
@@ -162,6 +165,7 @@ class Backend:
         "takes_pinned",
         "turn",
         "waiting_elsewhere",
+        "warmth",
         "weight",
         "weight_override",
         "whole",
@@ -179,6 +183,7 @@ class Backend:
         self.address: Address = settings.address
         self.weight = self.configured_weight = settings.weight
         self.weight_override: int | None = None
+        self.warmth = 1.0
         self.precedence = int(settings.backup), False
         self.is_sticky: bool = settings.sticky
         self.announces: ProxyVersion | None = settings.proxy_protocol
@@ -204,6 +209,7 @@ class Backend:
         self._retired = False
         self.takes_new = False
         self.on_share: Callable[[], None] = lambda: None
+        self.on_update: Callable[[Backend], None] = lambda backend: None
         self.failures = self.patience = 0
         self.outage = Outage()
         self.on_failure: Callable[[Backend], None] = lambda backend: None
@@ -279,6 +285,13 @@ class Backend:
         self.weight_override = weight
         self._derive()
 
+    def set_warmth(self, warmth: float) -> None:
+        """Give the backend this part of its full share of new sessions."""
+        if warmth != self.warmth:
+            self.warmth = warmth
+            self.on_share()
+            self._on_change()
+
     def retire(self) -> None:
         """Begin nothing new, as the backend is no longer configured; finish what is in progress."""
         self._retired = True
@@ -296,6 +309,7 @@ class Backend:
             self.close_idle()
         if (self.takes_new, self.weight) != before:
             self.on_share()
+        self.on_update(self)
         if self.capacity is not None:
             self.capacity.wake_next()
         self._on_change()

@@ -15,6 +15,7 @@ from meshlb.upstream.discovery.host_names import BackendResolver
 from meshlb.upstream.discovery.service_discovery import Discoverer
 from meshlb.upstream.health.prober import HealthSource, Prober
 from meshlb.upstream.pool import Pool
+from meshlb.upstream.slow_start import SlowStart
 from meshlb.upstream.upgrade import pack_backends, restore_backends
 
 NEW_PROBES_S_MAX: Final = 0.1
@@ -28,6 +29,7 @@ class BackendWatch:
         health: probes the backends, or gets the results from the process that does.
         resolver: resolves the host names of backends.
         discoverer: resolves the service names of pools.
+        slow_start: warms up backends that are new or have returned.
     """
 
     def __init__(
@@ -51,12 +53,14 @@ class BackendWatch:
         self.health = health
         self.resolver = BackendResolver(self.follow_backends)
         self.discoverer = Discoverer(pools, self._follow_found, table_now)
+        self.slow_start = SlowStart(pools)
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         """Probe the backends and resolve their names, until `stop`."""
         with self._running:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.health.run)
+                nursery.start_soon(self.slow_start.run)
                 await nursery.start(self.resolver.run)
                 await nursery.start(self.discoverer.run)
                 task_status.started()
@@ -64,6 +68,7 @@ class BackendWatch:
     def stop(self) -> None:
         """End `run`; the backends keep their last state."""
         self._running.cancel()
+        self.slow_start.stand_alone()
 
     # Backends that are new
 
@@ -110,12 +115,14 @@ class BackendWatch:
     def follow_backends(self) -> None:
         """Probe the current backends and addresses of the pools from now on."""
         self.health.follow(self._pools().values())
+        self.slow_start.follow()
 
     # An upgrade
 
     def pack(self) -> dict[str, Any]:
         """Return the addresses and the health of the backends, for the node's next process."""
-        return pack_backends(self._pools().values(), self._prober)
+        packed = pack_backends(self._pools().values(), self._prober)
+        return {**packed, "serving": self.slow_start.pack()}
 
     def inherit(self) -> Collection[PoolName]:
         """Continue where the previous process has stopped; return the pools with known names."""
@@ -125,9 +132,11 @@ class BackendWatch:
 
     def end_upgrade(self) -> None:
         """Stop waiting for the first probes, because clients are accepted from now on."""
-        if self._inherited is not None:
-            self._inherited = None
+        inherited, self._inherited = self._inherited, None
+        if inherited is not None:
             self._prober.stop_waiting()
+        if self._resolves:
+            self.slow_start.begin(None if inherited is None else inherited.get("serving"))
 
     @property
     def _prober(self) -> Prober:

@@ -89,7 +89,12 @@ class HealthFeed:
             for backend in pool.backends.values():
                 id_, endpoints = (pool.name, backend.name), endpoint_states(backend)
                 yield BackendSeen(
-                    id_, backend.healthy, backend.admin_state, endpoints, backend.weight_override
+                    id_,
+                    backend.healthy,
+                    backend.admin_state,
+                    endpoints,
+                    backend.weight_override,
+                    backend.warmth,
                 )
 
     def _send_changes(self) -> None:

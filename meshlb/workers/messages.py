@@ -62,6 +62,7 @@ class BackendSeen(NamedTuple):
     admin_state: BackendState
     endpoints: tuple[EndpointState, ...]
     weight_override: int | None = None
+    warmth: float = 1.0
 
 
 class States(NamedTuple):

@@ -289,7 +289,7 @@ class Worker:
                 )
 
     def _apply_states(self, backends: Iterable[messages.BackendSeen]) -> None:
-        for (pool, name), healthy, admin_state, states, weight in backends:
+        for (pool, name), healthy, admin_state, states, weight, warmth in backends:
             known = self._plane.pools.get(pool)
             backend = known.backends.get(name) if known is not None else None
             if backend is not None:
@@ -297,6 +297,7 @@ class Worker:
                 backend.set_healthy(healthy)
                 backend.set_admin_state(admin_state)
                 backend.override_weight(weight)
+                backend.set_warmth(warmth)
 
     async def _reload(self, change: messages.Reload) -> None:
         sockets = map(_socket_of, self._channel.take_fds(len(change.listeners)))

@@ -10,6 +10,7 @@ class FakeCandidate:
     name: BackendName
     weight: int = 1
     load: int = 0
+    warmth: float = 1.0
 
 
 def candidates(**weights: int) -> list[FakeCandidate]:

@@ -1,13 +1,16 @@
 """Weights that operators set, and slow start, at real nodes."""
 
+import asyncio
 from collections import Counter
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
 from tests.peers.conftest import StartBackends
+from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.mesh import COOKIE, Mesh, Node, Plan, new_secret, replace_in_file
+from tests.peers.harness.upgrades import upgraded
 
 WEIGHT_OF_S1 = "/v1/pools/app/backends/s1/weight"
 
@@ -68,3 +71,27 @@ def test_a_weight_applies_on_all_nodes_until_it_is_reset(
     assert "weight 1 (as configured)" in meshlb(second, "weight", "s1", "--reset").stdout
     assert all(19 <= sessions_at_s1(node) <= 21 for node in mesh.nodes)
     assert of_backends(first, "weight_override") == [None, None]
+
+
+def test_a_slow_start_is_alike_on_all_nodes_also_after_a_restart_or_an_upgrade(
+    start_backends: StartBackends, tmp_path: Path
+) -> None:
+    mesh = two_nodes(tmp_path, start_backends, 'slow_start = "1h"')
+    first, second = mesh.nodes
+    mesh.start()
+    assert [of_backends(node, "warmth") for node in mesh.nodes] == [[1, 1]] * 2
+    cookie = next(cookie for name, cookie in iter(lambda: visit(first), None) if name == "s1")
+    for state in ("draining", "up"):
+        second.ask("/v1/pools/app/backends/s1/state", method="PUT", body={"state": state})
+
+    def is_only_s1_cold(node: Node) -> bool:
+        of_s1, of_s2 = of_backends(node, "warmth")
+        return of_s1 < 0.2 and of_s2 == 1 and sessions_at_s1(node) < 6
+
+    assert all(map(is_only_s1_cold, mesh.nodes))
+    assert visit(second, cookie)[0] == "s1", "a session stays at a cold backend"
+    second.kill()
+    mesh.start_again([second])
+    wait_until(lambda: is_only_s1_cold(second), "the restarted node has joined the slow start")
+    asyncio.run(upgraded(first))
+    assert is_only_s1_cold(first), "only this node has seen the backend start"

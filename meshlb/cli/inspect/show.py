@@ -238,6 +238,8 @@ def _latency(seconds: float | None) -> str:
 def _why(backend: Fields) -> str:
     """Explain a backend's state by its override, its last probe, and why it is in reserve."""
     reasons = [each for each in (backend["reason"], backend.get("reserve")) if each]
+    if (warmth := backend.get("warmth", 1)) < 1:
+        reasons.append(f"slow start: {100 * warmth:.0f} % of its share")
     if (weight := backend.get("weight_override")) is not None:
         origin = f"set by an operator at {weight['by']}, {moment(weight['at'])}"
         reasons.append(f"weight {origin} (configured: {backend['configured_weight']})")

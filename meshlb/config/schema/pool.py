@@ -210,7 +210,8 @@ class BackendSettings(Table):
     """
 
     weight: Annotated[int, whole(1, WEIGHT_MAX)] = 1
-    """The backend's share of the new sessions, relative to the other backends of the pool."""
+    """The backend's share of the new sessions, relative to the other backends of the pool.
+    [`meshlb weight`](stickiness.md#weights-and-slow-start) overrides it."""
 
     zone: Annotated[str, LABEL] | None = unset("local to all nodes")
     """The site where the backend runs, such as `"east"`. Nodes with the same `node.zone` prefer it
@@ -245,6 +246,11 @@ class PoolSettings(Table):
     takes each backend in turn, and each node starts at a different one. `"least-connections"` takes
     the one with the fewest connections. `"rendezvous"` hashes the session key, so even nodes that
     cannot reach each other choose the same backend."""
+
+    slow_start_s: Annotated[float, duration("0s", "1h")] = Field(default=0.0, alias="slow_start")
+    """How long it takes until a backend that is new, up again or back from `meshlb drain` gets its
+    full share of the new sessions. The share grows evenly, with every `balance`, and existing
+    sessions stay where they are. See [slow start](stickiness.md#weights-and-slow-start)."""
 
     protocol: Literal["http/1.1", "h2"] = "http/1.1"
     """The HTTP version to use with the backends, by its ALPN name. Clients may use HTTP/1.1 either

@@ -354,6 +354,7 @@ class LiveNode:
                     reserve=reserve.get(backend.name, ""),
                     order=self._override(pool.name, backend.name),
                     configured_weight=backend.configured_weight,
+                    warmth=backend.warmth,
                     weight_override=self._weight_override(pool.name, backend.name),
                     endpoints=tuple(endpoint.ip for endpoint in backend.endpoints),
                     **_answers(lately.get((pool.name, backend.name))),
@@ -364,6 +365,7 @@ class LiveNode:
             return PoolView(
                 name=pool.name,
                 balance=pool.settings.balance,
+                slow_start_s=pool.settings.slow_start_s or None,
                 backends=backends,
                 max_connections=pool.settings.max_connections,
                 discovery=discovery,

@@ -51,6 +51,7 @@ class SimBackend:
     precedence: tuple[int, bool] = (0, False)
     is_sticky: bool = True
     spreads: bool = False
+    warmth: float = 1.0
 
     @property
     def takes_new(self) -> bool:

@@ -1,5 +1,6 @@
 """What every policy does, whatever else it does."""
 
+import random
 from collections import Counter
 
 import pytest
@@ -13,6 +14,7 @@ class Watched:
     """A candidate that counts how often anybody looks at it or its like."""
 
     looks = 0
+    warmth = 1.0
 
     def __init__(self, name: str) -> None:
         self.name = BackendName(name)
@@ -115,3 +117,81 @@ def test_the_first_sessions_of_several_processes_spread_by_weight(policy, first)
         assert chosen is not None
         begun[chosen.name] += 1
     assert begun == {"a": 2, "b": 1, "c": 1}
+
+
+def next_sessions(chooser, among: list[FakeCandidate], count: int) -> Counter[str]:
+    """Choose among a new list, as after any change of the backends."""
+    changed = list(among)
+    return Counter(chooser.choose(changed, b"").name for _ in range(count))
+
+
+@pytest.mark.parametrize("policy", POLICIES)
+class TestChanges:
+    @pytest.mark.parametrize("unused", [0, 1])
+    def test_new_weights_apply_at_once_at_any_place_of_the_round(self, policy, unused):
+        for before in range(100, 120):
+            chooser, among = policy_named(policy), candidates(old=950, new=50)
+            next_sessions(chooser, among, before)
+            for _ in range(unused):
+                chooser.put_back(chooser.choose(among, b""))
+            among[0].weight = among[1].weight = 1
+            assert 9 <= next_sessions(chooser, among, 20)["new"] <= 11
+
+    def test_light_backends_share_evenly_once_a_heavy_one_is_gone(self, policy):
+        for before in range(0, 1_000, 97):
+            chooser, among = policy_named(policy), candidates(heavy=1_000, a=1, b=1)
+            next_sessions(chooser, among, before)
+            assert 9 <= next_sessions(chooser, among[1:], 20)["a"] <= 11
+
+    def test_a_backend_that_returns_under_other_weights_gets_its_share(self, policy):
+        chooser, among = policy_named(policy), candidates(a=900, b=100)
+        next_sessions(chooser, among, 4)
+        among[0].weight = among[1].weight = 1
+        next_sessions(chooser, among[:1], 5)
+        assert 9 <= next_sessions(chooser, among, 20)["b"] <= 11
+
+    def test_a_newcomer_gets_its_share_after_many_others_have_come_and_gone(self, policy):
+        chooser, among, draw = policy_named(policy), candidates(a=1, b=1), random.Random(1)
+        for number in range(500):
+            newcomer = FakeCandidate(BackendName(f"pod-{number}"))
+            next_sessions(chooser, [newcomer, *among], draw.randrange(1, 3))
+        assert 8 <= next_sessions(chooser, [*among, *candidates(last=1)], 30)["last"] <= 12
+
+
+@pytest.mark.parametrize("policy", POLICIES)
+class TestSlowStart:
+    @pytest.mark.parametrize("warmth", [0.1, 0.5])
+    @pytest.mark.parametrize(("count", "load"), [(2, 0), (3, 10), (70, 10)])
+    def test_a_cold_backend_gets_that_part_of_its_share(self, policy, warmth, count, load):
+        warm = [FakeCandidate(BackendName(f"s{n}"), load=load) for n in range(1, count)]
+        cold = FakeCandidate(BackendName("cold"), weight=1 + count // 2, warmth=warmth)
+        chooser, among = policy_named(policy, backends=count), [cold, *warm]
+        got = sum(chooser.choose(among, key) is cold for key in KEYS)
+        full = len(KEYS) * cold.weight / (cold.weight + len(warm))
+        assert got / full == pytest.approx(warmth, rel=0.2)
+
+    def test_equally_cold_backends_share_by_weight(self, policy):
+        among = candidates(a=3, b=1)
+        among[0].warmth = among[1].warmth = 0.01
+        assert shares(policy, among, KEYS) == shares(policy, candidates(a=3, b=1), KEYS)
+
+    def test_the_share_grows_even_if_each_step_has_only_one_session(self, policy):
+        chooser, among, got = policy_named(policy), candidates(cold=1, a=1, b=1), 0
+        for step in range(1, 101):
+            among[0].warmth = step / 100
+            got += next_sessions(chooser, among, 1)["cold"]
+        assert got == pytest.approx(100 / 3 / 2, abs=2)
+
+    def test_choices_that_are_put_back_do_not_change_the_share(self, policy):
+        chooser, among, got = policy_named(policy), candidates(cold=1, a=1, b=1), 0
+        among[0].warmth = 0.5
+        for _ in range(120):
+            chooser.put_back(chooser.choose(among, b""))
+            got += chooser.choose(among, b"") is among[0]
+        assert got == pytest.approx(20, abs=1)
+
+
+def test_least_connections_skips_a_cold_backend_that_is_the_busier_one():
+    among = candidates(cold=1, warm=1)
+    among[0].warmth, among[0].load = 0.5, 1
+    assert shares("least-connections", among, KEYS[:50]) == {"warm": 50}

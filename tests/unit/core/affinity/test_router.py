@@ -39,6 +39,7 @@ class Backend:
     spreads: bool = False
     weight: int = 1
     load: int = 0
+    warmth: float = 1.0
 
 
 class Table:

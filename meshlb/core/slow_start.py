@@ -1,0 +1,46 @@
+"""Decides how warm a backend is, from what all nodes have observed of it.
+
+A slow start begins when a node sees the backend start to take new sessions. But it begins no later
+than the time since which some node has used the backend without a failed probe: then the first node
+was merely cut off, or got its configuration late. A node that starts has seen no backend start, and
+so makes none cold. All nodes combine the same observations, and reach the same result.
+
+Must not know how the warmth becomes a share: see `balancing`.
+
+Spec: protocol/spec/broadcast.md, B29.
+"""
+
+from collections.abc import Collection
+from typing import Final, NamedTuple
+
+STEPS: Final = 100
+"""The number of steps from cold to warm; a backend begins with the first one."""
+
+
+class Observation(NamedTuple):
+    """What one node has seen of a backend that takes its new sessions."""
+
+    started_at: float | None
+    """When it began to take them; None if it already did when the node started."""
+    steady_since: float
+    """Since when it has taken them without a failed probe."""
+
+    def ages(self, now: float) -> tuple[int | None, int]:
+        """Return both times as milliseconds before `now`, for a reader with another clock."""
+        started_ms = None if self.started_at is None else round(1_000 * (now - self.started_at))
+        return started_ms, round(1_000 * (now - self.steady_since))
+
+    @classmethod
+    def of_ages(cls, started_ms: int | None, steady_ms: int, *, now: float) -> "Observation":
+        """Return the observation whose `ages` these are."""
+        started_at = None if started_ms is None else now - started_ms / 1_000
+        return cls(started_at, now - steady_ms / 1_000)
+
+
+def warmth_at(now: float, seen: Collection[Observation], *, duration_s: float) -> float:
+    """Return the part of its full share that a backend gets: above 0, and at most 1."""
+    starts = [each.started_at for each in seen if each.started_at is not None]
+    if not starts:
+        return 1.0
+    began_at = min(max(starts), *(each.steady_since for each in seen))
+    return min(max(round(STEPS * (now - began_at) / duration_s), 1), STEPS) / STEPS
