@@ -13,6 +13,7 @@ from meshlb.config.paths import Place
 from meshlb.config.redaction import redact
 from meshlb.config.schema import BackendSettings, ListenerSettings, Settings, Table
 from meshlb.config.values.kinds import ValueKind
+from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.records import dataclass
 
 CHANGEABLE: Final[tuple[Place, ...]] = (
@@ -159,6 +160,8 @@ def _shown(name: str, value: Any) -> str:
             return "nothing"
         case bool():
             return str(value).lower()
+        case PoolWeights():
+            return str(value)
         case tuple():
             return f"[{', '.join(_shown(name, item) for item in value)}]"
         case Table():

@@ -17,6 +17,7 @@ from meshlb.config import paths
 from meshlb.config.faults.wording import nearest, show_value
 from meshlb.config.paths import Place
 from meshlb.config.schema import ADMIN_ADDRESS, Settings
+from meshlb.config.schema.pool import StickySettings
 from meshlb.core.affinity.session_key import SOURCES
 from meshlb.core.protocols.http.path_patterns import is_pattern
 from meshlb.core.protocols.http.placeholders import USER
@@ -90,9 +91,40 @@ def _listeners_know_their_pool(document: Document) -> Iterator[str]:
     for pattern in ("listener.*.pool", "listener.*.routes.*.pool", "listener.*.routes.*.auth.pool"):
         for place, name in paths.find(document, pattern):
             if isinstance(name, str) and name not in pools:
-                near = nearest(name, pools)
-                hint = f'did you mean "{near}"?' if near else f"define it as [pool.{name}]"
-                yield f'{paths.show(place)} = "{name}": there is no such pool; {hint}'
+                yield f'{paths.show(place)} = "{name}": {_no_such_pool(name, pools)}'
+
+
+def _no_such_pool(name: str, pools: list[str]) -> str:
+    near = nearest(name, pools)
+    hint = f'did you mean "{near}"?' if near else f"define it as [pool.{name}]"
+    return f"there is no such pool; {hint}"
+
+
+def _splits(document: Document) -> Iterator[str]:
+    """Check that the pools of each split exist, and recognize the same clients."""
+    pools = _keys(document.get("pool"))
+    for place, split in paths.find(document, "listener.*.routes.*.split"):
+        rules = {name: _recognized_by(pools[name]) for name in _keys(split) if name in pools}
+        first = next(iter(rules), "")
+        for name in _keys(split):
+            if name not in rules:
+                yield f"{paths.show(place, name)}: {_no_such_pool(name, [*pools])}"
+            elif rules[name] != rules[first]:
+                yield (
+                    f"{paths.show(place, name)}: expected the same `sticky` rules as in pool"
+                    f" {first} ({rules[first]}), but found {rules[name]}; otherwise sessions would"
+                    " not stay with their pool"
+                )
+
+
+def _recognized_by(pool: object) -> str:
+    """Return the `by` and `name` of a pool's sticky rules, in a form that can be compared."""
+    described = []
+    for rule in map(_keys, _list(_keys(pool).get("sticky"))):
+        by = _value(("pool", "any", "sticky", 0, "by"), rule.get("by"))
+        name = str(StickySettings.model_construct(by=by, name=rule.get("name")).key_name)
+        described.append(f"{by} {name.lower() if by == 'header' else name}".strip())
+    return ", ".join(described) or "none"
 
 
 def _routes(document: Document) -> Iterator[str]:
@@ -180,13 +212,16 @@ def _places_around(host: str, path: str) -> Iterator[tuple[str, str]]:
             yield from ((host, text[:end]), ("", text[:end]))
 
 
+_TARGETS: Final = ("pool", "split", "files")
+"""The options with which a route passes its requests on."""
+
 REQUIRES: Final = {
     "exact": ("path",),
     "redirect_status": ("redirect",),
     "map_cookies": ("strip_prefix",),
-    "strip_prefix": ("pool", "files"),
-    "limit": ("pool", "files"),
-    "max_body": ("pool", "files"),
+    "strip_prefix": _TARGETS,
+    "limit": _TARGETS,
+    "max_body": _TARGETS,
     "realm": ("users_file",),
     "pass_password": ("users_file",),
 }
@@ -194,9 +229,9 @@ REQUIRES: Final = {
 
 
 def _route(place: Place, route: Mapping[str, Any]) -> Iterator[str]:
-    kinds = ("pool", "files", "answer", "status_page", "redirect", "refuse")
+    kinds = (*_TARGETS, "answer", "status_page", "redirect", "refuse")
     answers = [f"`{key}`" for key in kinds if key in route]
-    if len(answers) != 1 and answers != ["`pool`", "`files`"]:
+    if len(answers) != 1 and answers not in (["`pool`", "`files`"], ["`split`", "`files`"]):
         expected = f"expected one of {', '.join(f'`{key}`' for key in kinds)}"
         yield f"{paths.show(place)}: {expected}, but found {' and '.join(answers) or 'none'}"
     yield from _empty_conditions(place, route, ("from", "method"))
@@ -204,7 +239,7 @@ def _route(place: Place, route: Mapping[str, Any]) -> Iterator[str]:
         yield f"{paths.show(place, 'map_locations')}: `false` requires `strip_prefix`"
     for option, others in REQUIRES.items():
         if option in route and route.keys().isdisjoint(others):
-            expected = " or ".join(f"`{other}`" for other in others)
+            expected = " or ".join(f"`{other}`" for other in others if other != "split")
             yield f"{paths.show(place, option)}: requires {expected}"
     if "status_page" in route and route.keys().isdisjoint(("users_file", "auth", "from")):
         shown = paths.show(place, "status_page")
@@ -212,7 +247,7 @@ def _route(place: Place, route: Mapping[str, Any]) -> Iterator[str]:
     if "ending" in route and "files" not in route:
         yield f"{paths.show(place, 'ending')}: requires `files`"
     for option in ("fallback", "listing"):
-        if option in route and ("files" not in route or "pool" in route):
+        if option in route and route.keys() & _TARGETS != {"files"}:
             yield f"{paths.show(place, option)}: requires `files`, and a route without `pool`"
     yield from _stars(place, route)
     answer = _keys(route.get("answer"))
@@ -224,7 +259,7 @@ def _route(place: Place, route: Mapping[str, Any]) -> Iterator[str]:
         yield f'{shown}: required with `by = "header"`, and not allowed otherwise'
     yield from _login(place, route)
     prefix, path = route.get("strip_prefix"), str(route.get("path", ""))
-    if isinstance(prefix, str) and route.keys() & {"pool", "files"}:
+    if isinstance(prefix, str) and route.keys() & _TARGETS:
         begun = f"{path.partition('*')[0].rstrip('/')}/"
         if not begun.startswith(prefix.rstrip("/") + "/"):
             shown = f'{paths.show(place, "strip_prefix")} = "{prefix}"'
@@ -239,7 +274,7 @@ def _stars(place: Place, route: Mapping[str, Any]) -> Iterator[str]:
         if named and max(named) > stars:
             shown = paths.show(place, option)
             yield f"{shown}: uses {{{max(named)}}}, but `path` has {stars or 'no'} `*`"
-    if "rewrite" in route and ("strip_prefix" in route or not route.keys() & {"pool", "files"}):
+    if "rewrite" in route and ("strip_prefix" in route or not route.keys() & _TARGETS):
         shown = paths.show(place, "rewrite")
         yield f"{shown}: requires `pool` or `files`, and cannot be combined with `strip_prefix`"
 
@@ -498,11 +533,12 @@ def _pools_reached_by_tcp(document: Document) -> frozenset[str]:
 
 def _pools_of(listener: Any) -> frozenset[str]:
     """Return the names of the pools that serve the clients of `listener`."""
+    splits = (_keys(split) for _, split in paths.find(listener, "routes.*.split"))
     return frozenset(
         str(name)
         for pattern in ("pool", "sni.*.pool", "routes.*.pool", "routes.*.auth.pool")
         for _, name in paths.find(listener, pattern)
-    )
+    ).union(*splits)
 
 
 def _udp_listeners(document: Document) -> Iterator[str]:
@@ -574,6 +610,7 @@ CHECKS: Final[tuple[Callable[[Document], Iterator[str]], ...]] = (
     _floating_addresses,
     _listeners_know_their_pool,
     _routes,
+    _splits,
     _status_pages,
     _options_fit_the_protocol,
     _forward_proxies,

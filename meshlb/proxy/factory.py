@@ -198,7 +198,10 @@ class DataPlaneFactory(PoolContext):
                 **uses,
             )
         for each in made.values():
-            each.side, each.zone = self.side, settings.node.zone
+            each.side, each.zone, each.router.splits = self.side, settings.node.zone, ()
+        for split, weights in settings.splits.items():
+            for name in weights.pools:
+                made[name].router.splits = (*made[name].router.splits, split)
         return made
 
     def forward(

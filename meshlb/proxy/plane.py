@@ -17,6 +17,7 @@ import trio
 
 from meshlb.config.schema import BackendSettings, ListenerSettings, RouteSettings, Settings
 from meshlb.core.acme_schedule import IssuedCertificates
+from meshlb.core.affinity.split import SplitOverride, Splits
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.protocols.http.error_pages import ErrorPages
 from meshlb.core.rate_limits import LimitPlan, Limits
@@ -64,6 +65,7 @@ class DataPlane:
         relay_choice: whether tunnels are relayed in the kernel; known once `run` has begun.
         surplus: closes WebSockets for a rebalance.
         limits: count clients' requests for routes with a rate limit.
+        splits: the overrides and turns of the routes that split their sessions.
         place: the rank of this node's first process among all processes of the cluster; see
             `core.balancing.RoundRobin`.
     """
@@ -116,6 +118,7 @@ class DataPlane:
             side=lambda: self.limits.side,
             find_place=lambda: self.place + role.number,
         )
+        self.splits = Splits(self.table, self._factory.find_place)
         self.pools: Mapping[PoolName, Pool] = self._factory.first_pools(settings)
         self._tls: Mapping[str, ServerTls] = self._factory.tls(settings.listeners, {})
         self._forward: Mapping[str, ForwardRoutes] = self._factory.forward(settings, before={})
@@ -290,6 +293,7 @@ class DataPlane:
         self.listeners.place(change.settings.listeners, partial(self._set_up_frontend, change))
         if change.issued is not made.issued:
             self.use_issued(made.issued)
+        self.splits.keep_only(change.settings.splits)
         self._review(guards)
 
     def _guards(self) -> dict[str, tuple[object, ...]]:
@@ -375,6 +379,7 @@ class DataPlane:
                 change.limits,
                 change.users,
                 change.settings.admin,
+                self.splits,
             )
             for listener in change.settings.listeners
         }
@@ -404,6 +409,7 @@ class DataPlane:
             limits or self.limits,
             self._users,
             self._settings.admin,
+            self.splits,
         )
         made.routes.secure = self._routes_by_tls
         return made
@@ -455,6 +461,15 @@ class DataPlane:
         for tls in self._tls.values():
             tls.use_secrets(cookie_secrets)
         self._forget_destinations()
+
+    def override_splits(self, overrides: Mapping[str, SplitOverride]) -> None:
+        """Use these weights, by the names of splits, in place of those in the settings."""
+        for frontend in self.frontends:
+            for split in frontend.pools.splits.values():
+                split.take_back_turns()
+            if any(override.moves_sessions for override in overrides.values()):
+                frontend.context.forget_sessions()
+        self.splits.overrides = overrides
 
     def use_issued(self, issued: IssuedCertificates) -> None:
         """Use these certificates, which the cluster has obtained automatically, from now on.

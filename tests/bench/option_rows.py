@@ -106,6 +106,13 @@ def routes(*each: str) -> str:
     return "".join(f"[[listener.routes]]\nrefuse = 403\n{lines}\n" for lines in each)
 
 
+def splitting(sticky: str, load: Load) -> Row:
+    """Return a row whose route gives half of the sessions to a second pool."""
+    canary = 'backend = [{ name = "s1", address = "127.0.0.1:$plain_1" }]'
+    more = f"[pool.canary]\nsticky = [{sticky}]\n{canary}"
+    return Row(action="split = { app = 1, canary = 1 }", sticky=sticky, more=more, load=load)
+
+
 def to_backend(value: str, action: str = "set_request", *, shows: str) -> Row:
     return Row(route=f'headers.{action} = {{ X-Note = "{value}" }}', shows=f"note={shows};")
 
@@ -320,6 +327,9 @@ POOL_ROWS = {
     "sticky-second-rule": Row(
         sticky='{ by = "header", name = "X-Tenant" }, { by = "cookie", name = "LB" }', shows="LB="
     ),
+    "split-cookie": splitting('{ by = "cookie", name = "LB" }', BROWSERS),
+    "split-header": splitting('{ by = "header", name = "X-Session" }', MANY),
+    "split-without-sessions": splitting("", BROWSERS),
     "balance-round-robin": Row(sticky=""),
     "balance-least-connections": Row(sticky="", pool='balance = "least-connections"'),
     "balance-rendezvous": Row(sticky="", pool='balance = "rendezvous"'),

@@ -34,6 +34,7 @@ from meshlb.config.schema.tls import (
     PoolTlsSettings,
     TlsSettings,
 )
+from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.model import Address, PoolName
 
 __all__ = [
@@ -84,6 +85,12 @@ class Settings(Table):
         """Return whether `address` is a floating address, which this node holds only at times."""
         floating = () if self.cluster is None else self.cluster.addresses
         return any(str(each.ip) == address.host for each in floating)
+
+    @property
+    def splits(self) -> dict[str, PoolWeights]:
+        """The splits of all routes by their names, with the weights of the last route of each."""
+        routes = (route for listener in self.listeners for route in listener.routes)
+        return {route.split.name: route.split for route in routes if route.split is not None}
 
     @property
     def redis_clients(self) -> RedisSettings | PubsubSettings | None:

@@ -256,7 +256,7 @@ class ListenerSettings(Table):
         names = (
             self.pool,
             *(sni.pool for sni in self.sni),
-            *(route.pool for route in self.routes),
+            *(pool for route in self.routes for pool in route.pools),
             *(route.auth.pool for route in self.routes if route.auth is not None),
         )
         return tuple(dict.fromkeys(name for name in names if name is not None))
@@ -264,6 +264,6 @@ class ListenerSettings(Table):
     @property
     def login_pools(self) -> frozenset[PoolName]:
         """The pools that only authorize requests for other pools, and log clients in."""
-        guarded = {route.pool for route in self.routes if route.auth is not None}
+        guarded = {pool for route in self.routes if route.auth is not None for pool in route.pools}
         asked = {route.auth.pool for route in self.routes if route.auth is not None}
         return frozenset(asked - guarded)

@@ -28,6 +28,7 @@ from meshlb.config.values.kinds import (
     text,
     whole,
 )
+from meshlb.config.values.pool_weights import POOL_WEIGHTS, PoolWeights
 from meshlb.config.values.status_fields import NO_FIELDS, StatusFields, by_status
 from meshlb.core.protocols.http.error_pages import ErrorPages
 from meshlb.model import PoolName
@@ -292,13 +293,23 @@ class RouteSettings(Table):
     """Exceptions: requests that this route does not match."""
 
     pool: Annotated[PoolName, LABEL] | None = None
-    """The pool that serves the requests. Each route needs one of `pool`, `files`, `answer`,
-    `status_page`, `redirect` and `refuse`.
+    """The pool that serves the requests. Each route needs one of `pool`, `split`, `files`,
+    `answer`, `status_page`, `redirect` and `refuse`.
 
-    Only `pool` and `files` can be combined. The pool then gets the requests for which there is no
-    file, and all methods other than GET and HEAD. The lookup is cheap if the kernel remembers that
-    the file, or a folder above it, is missing. It does not on tmpfs, and the node cannot ask it
-    under systemd's `RestrictSUIDSGID`; there, give paths that never have a file their own route.
+    Only `files` can be combined, with `pool` or `split`. The pool then gets the requests for which
+    there is no file, and all methods other than GET and HEAD. The lookup is cheap if the kernel
+    remembers that the file, or a folder above it, is missing. It does not on tmpfs, and the node
+    cannot ask it under systemd's `RestrictSUIDSGID`; there, give paths that never have a file their
+    own route.
+    """
+
+    split: Annotated[PoolWeights, POOL_WEIGHTS] | None = None
+    """Several pools in place of `pool`, each with its share of the new sessions: `{ stable = 95,
+    canary = 5 }`. A session stays with its pool when the weights change, also if its weight becomes
+    0. The pools need the same `sticky` rules; without any, each request is a new session.
+
+    `meshlb split` changes the weights on all nodes. See [versions of an
+    application](stickiness.md#versions-of-an-application).
     """
 
     files: Annotated[Path, FILE_PATH] | None = None
@@ -435,3 +446,10 @@ class RouteSettings(Table):
     error_pages: Annotated[ErrorPages, ERROR_PAGES] = NO_PAGES
     """Like the listener's `error_pages`, but only for this route. Errors without a page here use
     the listener's page."""
+
+    @property
+    def pools(self) -> tuple[PoolName, ...]:
+        """The names of the pools that may serve the requests."""
+        if self.split is not None:
+            return self.split.pools
+        return () if self.pool is None else (self.pool,)

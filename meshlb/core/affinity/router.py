@@ -34,6 +34,7 @@ from meshlb.core.affinity.session_key import (
     hash_key,
 )
 from meshlb.core.affinity.table import StickTable, moves_of
+from meshlb.core.affinity.version_pins import first_version_pin, pool_named_by
 from meshlb.core.balancing import Policy, Routable
 from meshlb.core.pins.pin import MS_PER_S, NO_BACKEND, Pin, Proposal, endpoint_key, same_pin
 from meshlb.core.protocols.http.fields import field_value
@@ -113,6 +114,21 @@ class IssuedId(NamedTuple):
     pin: Pin
 
 
+class FoundSession(NamedTuple):
+    """The key that a request has in one pool, and where its session is; see `split`."""
+
+    order: tuple[int, float, int]
+    """The place of the rule, when the session began, and the place of its cookie in the request."""
+    rule: KeyRule
+    value: bytes
+    """The key as the client sends it; for a load-balancer cookie, the key in it."""
+    key: SessionKey
+    backend: BackendName = NO_BACKEND
+    """The backend in its pin or cookie; empty if the session has not begun, or has expired."""
+    epoch: int = 0
+    pinned_at: float = 0.0
+
+
 class Router(Generic[B]):
     """The rules, backends and policy of one pool.
 
@@ -126,6 +142,7 @@ class Router(Generic[B]):
         lent_turns: puts back the turns that its owner has taken ahead of time; see `put_back`.
         knows_handed_out: whether clients come back with a session id that a server issued; see
             `issued_session_ids`.
+        splits: the names of the splits that the pool is in.
         is_notified: whether the owner calls `backends_changed` each time a backend starts or stops
             taking new sessions, or a share of them; if not, each choice looks at all backends.
     """
@@ -173,6 +190,7 @@ class Router(Generic[B]):
         self._meets_tls = meets_tls
         self._find_unknown = find_unknown
         self._near: B | None = None
+        self.splits: Sequence[str] = ()
         self.lent_turns: Callable[[], None] | None = None
         self._may_choose = True
         self.is_notified = self.may_wait = False
@@ -252,15 +270,26 @@ class Router(Generic[B]):
         The client may be quicker than the pin, which has been agreed on at another node. The claim
         then fetches it. Otherwise it leaves a short-lived pin that outranks no cookie.
         """
-        for rule, key in self._ids_in(request):
-            if (
-                (rule in self._id_fields or looks_issued(rule.name, request.method, request.target))
-                and self._table.look_up(key, now) is None
-                and (chosen := self._choose(b"")) is not None
-            ):
+        for rule, value in self.ids_to_ask_about(request):
+            key = self.hash(rule, value)
+            if self._table.look_up(key, now) is None and (chosen := self._choose(b"")) is not None:
                 self.put_back(chosen)
                 return Proposal(key, self._pool, chosen.name, _COOKIE, UNKNOWN_ID_TTL_S, None)
         return None
+
+    def ids_to_ask_about(self, request: RequestHead) -> list[tuple[KeyRule, bytes]]:
+        """Return those of `ids_in` that are used as their protocol does."""
+        ids = self.ids_in(request)
+        return ids and [
+            (rule, value)
+            for rule, value in ids
+            if rule in self._id_fields or looks_issued(rule.name, request.method, request.target)
+        ]
+
+    def has_issued(self, rule: KeyRule, value: bytes, now: float) -> bool:
+        """Return whether a backend of this pool has issued one of the `ids_in` a request."""
+        pin = self._table.look_up(self.hash(rule, value), now)
+        return pin is not None and pin.by is rule.by
 
     def may_have_issued_id(self, request: RequestHead, now: float) -> bool:
         """Return whether a session id in `request` may outrank its cookies."""
@@ -271,34 +300,35 @@ class Router(Generic[B]):
 
     def may_have_issued_id_in(self, method: bytes, target: bytes, now: float) -> bool:
         """Do as `may_have_issued_id`, for an id in the query."""
-        for rule, key in self._ids_in_query(target):
-            pin = self._table.look_up(key, now)
+        for rule, value in self._ids_in_query(target):
+            pin = self._table.look_up(self.hash(rule, value), now)
             if looks_issued(rule.name, method, target) if pin is None else pin.by is rule.by:
                 return True
         return False
 
     def _issued_id(self, request: RequestHead, now: float) -> IssuedId | None:
         """Return the session id in `request` that takes precedence over its cookies, or None."""
-        for rule, key in self._ids_in(request):
+        for rule, value in self.ids_in(request):
+            key = self.hash(rule, value)
             pin = self._table.look_up(key, now)
             # A pin of another source comes from a request, not from a backend's response.
             if pin is not None and pin.by is rule.by:
                 return IssuedId(rule, key, pin)
         return None
 
-    def _ids_in(self, request: RequestHead) -> list[tuple[KeyRule, SessionKey]]:
-        """Return the keys of all values in places where clients send issued ids."""
+    def ids_in(self, request: RequestHead) -> list[tuple[KeyRule, bytes]]:
+        """Return all values in places where clients send issued ids."""
         ids = self._ids_in_query(request.target)
         for rule in self._id_fields:
             if value := request.field(rule.token):
-                ids.insert(0, (rule, self.hash(rule, value)))
+                ids.insert(0, (rule, value))
         return ids
 
-    def _ids_in_query(self, target: bytes) -> list[tuple[KeyRule, SessionKey]]:
+    def _ids_in_query(self, target: bytes) -> list[tuple[KeyRule, bytes]]:
         if not (self._id_parameters and has_id_parameter(target)):
             return []
         return [
-            (rule, self.hash(rule, match[1]))
+            (rule, match[1])
             for rule in self._id_parameters
             if rule.token in target and (match := rule.pattern.match(target))
         ]
@@ -366,6 +396,73 @@ class Router(Generic[B]):
         """Return the session key of a value that a rule found."""
         return hash_key(self._key_secret, self._pool, rule.by, rule.name, value)
 
+    def hash_in(self, split: str, rule: KeyRule, value: bytes) -> SessionKey:
+        """Return the key of a value's version pin, which all pools of `split` share."""
+        return hash_key(self._key_secret, PoolName(f"+{split}"), rule.by, rule.name, value)
+
+    def find_session(self, request: RequestHead, client: bytes, now: float) -> FoundSession | None:
+        """Return the session that `route` would follow or begin, apart from issued ids.
+
+        Nothing changes. Return None if the request has no key.
+        """
+        for place, rule in enumerate(self.rules_asked):
+            if rule.by is _COOKIE:
+                if (found := self._session_of_cookie(place, rule, request, now)) is not None:
+                    return found
+            elif (value := extract(rule, request, client)) is not None:
+                return self._session_of_value(place, rule, value, request, now)
+        return None
+
+    def _session_of_cookie(
+        self, place: int, rule: KeyRule, request: RequestHead, now: float
+    ) -> FoundSession | None:
+        for position, value in enumerate(request.lb_cookies):
+            if self._sealer is None or (cookie := self._sealer.open(value)) is None:
+                continue
+            if rule.max_age_s is not None and now > cookie.made_at + rule.max_age_s:
+                return None
+            found = (place, cookie.made_at, position), rule, cookie.key, cookie.key
+            if (pin := self._renewable_pin(rule, cookie.key, now)) is not None:
+                return FoundSession(*found, pin.backend, pin.epoch, pinned_at(pin, cookie))
+            if _is_over(rule, cookie, now):
+                return FoundSession(*found)
+            return FoundSession(*found, cookie.backend, cookie.epoch, cookie.refreshed_at)
+        return None
+
+    def _session_of_value(
+        self, place: int, rule: KeyRule, value: bytes, request: RequestHead, now: float
+    ) -> FoundSession:
+        others = _further_cookies(rule, request, value) if rule.by is _APP_COOKIE else ()
+        for position, each in enumerate((value, *others)):
+            key = self.hash(rule, each)
+            if (pin := self._renewable_pin(rule, key, now)) is not None:
+                at = pinned_at(pin, None)
+                order = place, at, position
+                return FoundSession(order, rule, each, key, pin.backend, pin.epoch, at)
+        return FoundSession((place, now, 0), rule, value, self.hash(rule, value))
+
+    def _renewable_pin(self, rule: KeyRule, key: SessionKey, now: float) -> Pin | None:
+        """Return the pin of `key`, even in its grace period, in which a claim would renew it."""
+        pin = self._table.look_up(key, now - (rule.ttl_s - rule.quiet_s))
+        return pin if pin is not None and now < pin.ends_at else None
+
+    def can_keep(self, session: FoundSession) -> bool:
+        """Return whether the backend of `session`, or else another one, can serve it."""
+        if self.takes_sessions:
+            return True
+        backend = self._backends.get(session.backend)
+        if backend is None:
+            backend = self._find_unknown(session.backend, session.pinned_at)
+        return backend is not None and backend.takes_pinned
+
+    @property
+    def takes_sessions(self) -> bool:
+        """Whether a new session can begin in this pool; a "sorry" page begins none."""
+        candidates = self._candidates
+        if candidates is None or not self.is_notified:
+            candidates = self._find_candidates(())
+        return any(backend.is_sticky for backend in candidates)
+
     def known_key(self, request: RequestHead, client: bytes, now: float) -> SessionKey | None:
         """Return the key of the session of `request`, or None if it has not started.
 
@@ -418,7 +515,7 @@ class Router(Generic[B]):
         decision.proposal = None
         decision.pin, decision.moves = pin, 0
         backend = self._backends.get(pin.backend)
-        if backend is None:
+        if backend is None and not pool_named_by(pin.backend):
             backend = self._find_unknown(pin.backend, pinned_at(pin, decision.client_cookie))
         decision.backend = backend if backend is not None and backend.takes_pinned else None
         if decision.rule is not None and decision.rule.by is _COOKIE:
@@ -503,6 +600,10 @@ class Router(Generic[B]):
                 key = self.hash(rule, value)
                 if self._table.look_up(key, now) is None:
                     proposals.append(self._propose(rule, key, backend.name))
+                    # The client may reach another node before that pin does.
+                    for split in self.splits:
+                        in_split = self.hash_in(split, rule, value)
+                        proposals.append(first_version_pin(in_split, self._pool, rule))
         return proposals
 
     def with_issued(self, decision: Decision[B], said: Mapping[str, bytes]) -> Decision[B]:
@@ -656,15 +757,8 @@ class Router(Generic[B]):
     def _by_further_cookies(
         self, rule: KeyRule, request: RequestHead, key: SessionKey, now: float
     ) -> Decision[B]:
-        """Try the client's other cookies, because no pin of `key` is known.
-
-        An old cookie may come before the cookie of the session. Or client and application disagree
-        on quotes, which are part of the value by RFC 6265, but surround it by RFC 2109.
-        """
-        first = extract(rule, request, b"") or b""
-        bare = first.strip(b'"')
-        in_other_form = b'"%b"' % bare if bare == first else bare
-        for value in (in_other_form, *find_further_cookies(request.cookies, rule.token)):
+        """Try the client's other cookies, because no pin of `key` is known."""
+        for value in _further_cookies(rule, request, extract(rule, request, b"") or b""):
             other = self.hash(rule, value)
             pin = self._table.look_up(other, now)
             if pin is not None:
@@ -745,7 +839,7 @@ class Router(Generic[B]):
                 self._table.touch(key, pin, rule.ttl_s)
                 moves = 0
             return Decision(backend, rule, key, pin, moves=moves)
-        if backend is None:
+        if backend is None and not pool_named_by(pin.backend):
             unknown = self._find_unknown(pin.backend, pinned_at(pin, came))
             if unknown is not None and unknown.takes_pinned:
                 return Decision(unknown, rule, key, pin)
@@ -913,6 +1007,17 @@ class Router(Generic[B]):
     def first(self) -> tuple[int, bool]:
         """The precedence of the backends where new sessions start unless they are full."""
         return _first_of(b for b in self._backends.values() if b.takes_new)
+
+
+def _further_cookies(rule: KeyRule, request: RequestHead, first: bytes) -> tuple[bytes, ...]:
+    """Return the other values that an application's cookie may have been pinned under.
+
+    An old cookie may come before the cookie of the session. Or client and application disagree on
+    quotes, which are part of the value by RFC 6265, but surround it by RFC 2109.
+    """
+    bare = first.strip(b'"')
+    in_other_form = b'"%b"' % bare if bare == first else bare
+    return (in_other_form, *find_further_cookies(request.cookies, rule.token))
 
 
 def _first_of(candidates: Iterable[Routable]) -> tuple[int, bool]:

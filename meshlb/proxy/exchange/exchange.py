@@ -4,7 +4,8 @@
     1. arrival     nothing: finds the route, applies its limits
     2. login       a password check, or a login service         `LoginRequest`
     3. file        whether the route has a file for the request
-    4. pin         the cluster's decision on a new session      the `Proposal` of its `Decision`
+    4. pin         the cluster's decision on a new session:     the `Proposal` of its `Decision`
+                   on its pool if the route splits, and on its backend
     5. connection  a backend with room that accepts it          `QueuedRequest`, task `_obtain`
     6. response    the backend; a second attempt goes back to 5 `upstream`, `ChangedBody`, `Retries`
     7. upload      the rest of a body whose response is complete
@@ -13,8 +14,8 @@
 The class has one part for each phase, in this order. A request begins with `serve`, and a phase
 ends by calling the method that begins the next one, such as `_await_pin`. A request passes a phase
 at once if it has nothing to await there: one with a known cookie goes from 1 to 5, and waits only
-in 6. Only 2, 3, an unknown session id in 4 and a handshake or failure in 5 cost a task. The
-data of a phase exists only while it is needed.
+in 6. Only 2, 3, an unknown session id or a claim of a pool in 4, and a handshake or failure in 5
+cost a task. The data of a phase exists only while it is needed.
 
 An `Exchange` belongs to one client connection, which reuses it for each request. The connection
 owns the client's wire protocol; the exchange only uses the interface `ClientConnection`. The facts
@@ -31,13 +32,14 @@ import trio
 
 from meshlb.core.affinity.issued_session_ids import has_id_place
 from meshlb.core.affinity.router import Decision
+from meshlb.core.affinity.split import Split
 from meshlb.core.pins.pin import Proposal
 from meshlb.core.protocols.http.framing import NONE, may_be_request_trailer
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import CONTINUE, ResponseHead
 from meshlb.core.protocols.http.soap import Envelope
 from meshlb.core.protocols.http.websocket import agreed_protocols
-from meshlb.errors import DownstreamError, UpstreamError
+from meshlb.errors import DownstreamError, NoQuorumError, UpstreamError
 from meshlb.net.reactor import end_failed
 from meshlb.proxy.exchange.client_connection import ClientConnection
 from meshlb.proxy.exchange.kept_connection import KeptConnection
@@ -56,7 +58,7 @@ from meshlb.proxy.exchange.request_state import (
 )
 from meshlb.proxy.exchange.retries import Retries
 from meshlb.proxy.fast_path.begun_exchange import BegunExchange
-from meshlb.proxy.fast_path.decisions import Decisions
+from meshlb.proxy.fast_path.decisions import Decisions, KnownSession
 from meshlb.proxy.limits.rate_and_body_size import (
     FRAMING_SHARE,
     TOO_MANY,
@@ -66,6 +68,7 @@ from meshlb.proxy.limits.rate_and_body_size import (
 from meshlb.proxy.listeners.context import ListenerContext
 from meshlb.proxy.logins.route_login import LoginDecision, RouteLogin
 from meshlb.proxy.rewriting.body_changes import ChangedBody
+from meshlb.proxy.routing.route import Route
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import ResponseReceiver, Upstream
 from meshlb.upstream.connections.reuse import ANNOUNCED_MAX, ClientKey, release, take_kept
@@ -150,7 +153,8 @@ class Exchange(ResponseReceiver):
         # A decision made under one configuration is not carried out under another.
         route = state.route = state.find_route(request)
         if route.is_guarded:
-            refusal = context.refusal_of(route, request, state.client_of(request).address)
+            guarded = next(iter(route.versions.values()), route)
+            refusal = context.refusal_of(guarded, request, state.client_of(request).address)
             if refusal is not None:
                 self._refuse_by_limit(refusal)
                 return
@@ -214,17 +218,80 @@ class Exchange(ResponseReceiver):
     def _await_pin(self, request: RequestHead, *, has_inquired: bool = False) -> None:
         """Let the session router choose a backend, and claim a pin if the session is new."""
         context, state = self._context, self.state
-        pool = state.route.pool
-        if pool is None:
+        route = state.route
+        if not route.pools:
             answer_by_route(context, self._connection, state, request)
             return
         client = state.client_of(request).address if request.forwarded else self._client
-        self._connector, self._decisions = pool.connector, None
-        if pool.rules and (known := self._recall(pool, request, client)) is not None:
+        self._decisions = None
+        if route.pools[0].rules and (known := self._recall(route, request, client)) is not None:
             context.counters.pins_hit += 1
-            state.decision = known
-            self._await_connection(known, request)
-        elif not context.table.is_paused:
+            if route.split is not None:
+                state.route = route.versions[known.connector]
+            self._connector, state.decision = known.connector, known.decision
+            self._await_connection(known.decision, request)
+        elif route.split is not None:
+            self._await_version(route.split, request, client)
+        else:
+            self._decide(route.pools[0], request, client, has_inquired=has_inquired)
+
+    def _await_version(self, split: Split[Pool], request: RequestHead, client: bytes) -> None:
+        """Let `split` choose the pool, at once unless the cluster has to be asked."""
+        context, choice = self._context, None
+        if not context.table.is_paused and split.inquiry(request, context.table_now) is None:
+            choice = pool, proposal = self._choose_version(split, request, client)
+            if proposal is None:
+                self._use_version(pool, request, client)
+                return
+        self._wait_in_task(AWAITING_PIN, partial(self._ask_version, split, choice, request, client))
+
+    def _choose_version(
+        self, split: Split[Pool], request: RequestHead, client: bytes
+    ) -> tuple[Pool, Proposal | None]:
+        near = None if self.kept is None else self.kept.pool_among(split.pools)
+        now, failed = self._context.table_now, self.state.failed_pools
+        return split.choose(request, client, now, near=near, failed=failed)
+
+    async def _ask_version(
+        self,
+        split: Split[Pool],
+        choice: tuple[Pool, Proposal | None] | None,
+        request: RequestHead,
+        client: bytes,
+    ) -> None:
+        """Agree with the cluster on the pool; `choice` is None if even that needs its answers."""
+        context, table = self._context, self._context.table
+        if choice is None:
+            inquiry = await table.decide(partial(split.inquiry, request, context.table_now))
+            if inquiry is not None:
+                await split.pools[0].connector.inquire(inquiry)
+            choice = await table.decide(partial(self._choose_version, split, request, client))
+        (pool, proposal), refusal = choice, ""
+        if proposal is not None:
+            try:
+                pool = split.agreed(await table.claim(proposal), pool, self.state.failed_pools)
+            except NoQuorumError as error:
+                refusal = str(error)
+        context.reactor.catch_up()
+        if self.closed:
+            return
+        if refusal:
+            self.state.log_failure(UpstreamError(503, refusal))
+            self.refuse(503)
+        else:
+            self._use_version(pool, request, client)
+
+    def _use_version(self, pool: Pool, request: RequestHead, client: bytes) -> None:
+        """Continue on the route to `pool`, which the split has chosen."""
+        self.state.route = self.state.route.versions[pool.connector]
+        self._decide(pool, request, client, has_inquired=False)
+
+    def _decide(
+        self, pool: Pool, request: RequestHead, client: bytes, *, has_inquired: bool
+    ) -> None:
+        """Let the router of `pool` decide on a request for which nothing is remembered."""
+        context, self._connector = self._context, pool.connector
+        if not context.table.is_paused:
             if has_inquired or (inquiry := pool.router.inquiry(request, context.table_now)) is None:
                 self._follow(self._route(pool, request, client), request)
             else:
@@ -234,16 +301,16 @@ class Exchange(ResponseReceiver):
         else:
             self._wait_in_task(AWAITING_PIN, partial(self._route_in_upgrade, pool, request, client))
 
-    def _recall(self, pool: Pool, request: RequestHead, client: bytes) -> Decision[Backend] | None:
+    def _recall(self, route: Route, request: RequestHead, client: bytes) -> KnownSession | None:
         """Return the decision for the same session keys, or note where to remember the next one."""
         decisions = self._context.decisions
-        key = decisions.facts[pool].key_of(request, client)
+        key = decisions.facts[route.split or route.pools[0]].key_of(request, client)
         if not key or request.upgrade or self.kept:
             return None
-        if has_id_place(request) and pool.connector.has_issued_id(request):
+        if has_id_place(request) and any(p.connector.has_issued_id(request) for p in route.pools):
             return None
         if session := decisions.recall(key, self._context.reactor.now):
-            return session.decision
+            return session
         self._decisions, self._session_key = decisions, key
         return None
 
@@ -410,12 +477,30 @@ class Exchange(ResponseReceiver):
             self._await_response(upstream, request)
 
     def _fail_unserved(self, error: UpstreamError, request: RequestHead) -> None:
-        """Report that no backend is available, or serve again if new settings change the route."""
-        if not self.state.find_route(request).leads_to(self.state.route.pool):
+        """Report that no backend is available, unless new settings or a split offer another."""
+        state = self.state
+        route, pool = state.find_route(request), state.route.pool
+        if not route.leads_to(pool):
             self.serve(request)
+        elif route.split is not None and self._leaves_version(route.split, error):
+            state.route, state.decision, self._decisions = route, None, None
+            self._await_version(route.split, request, state.client_of(request).address)
         else:
-            self.state.log_failure(error)
+            state.log_failure(error)
             self.refuse(error.status)
+
+    def _leaves_version(self, split: Split[Pool], error: UpstreamError) -> bool:
+        """Note that the request's pool has failed, and return True, if another one can take over.
+
+        A pool that is only full has not failed, nor has it if this node is to blame.
+        """
+        state, pool = self.state, self.state.route.pool
+        if pool is None or pool in state.failed_pools:
+            return False
+        if error.status == 503 and any(each.takes_pinned for each in pool.backends.values()):
+            return False
+        state.failed_pools += (pool,)
+        return bool(split.open_pools(state.failed_pools))
 
     def give_back(self) -> bool:
         """Forget the current request if it is only waiting for a backend. Return whether it was."""

@@ -4,6 +4,7 @@ Owns what such a connection means for the choice of a backend. Must not know why
 whether it can still be used: `upstream.connections.reuse` decides both.
 """
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from meshlb.core.affinity.router import Decision
@@ -24,6 +25,11 @@ class KeptConnection(NamedTuple):
         """The backend, or its address, at which the client is logged in; None once it is closed."""
         upstream = self.upstream
         return None if upstream.closed else upstream.backend
+
+    def pool_among(self, pools: Iterable[Pool]) -> Pool | None:
+        """Return the pool that has the backend of this connection."""
+        backend = self.upstream.backend.whole
+        return next((pool for pool in pools if pool.backends.get(backend.name) is backend), None)
 
     def decide_as_before(self, pool: Pool) -> Decision[Backend] | None:
         """Decide on the same backend without a stick table; None if `pool` lacks that backend."""

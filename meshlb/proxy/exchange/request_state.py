@@ -90,6 +90,7 @@ class RequestState:
         decision: the choice of a backend; None: this node answers itself.
         known_variables: the result of `variables`, once it has been called.
         failed_backend, reason: see `AccessLine`.
+        failed_pools: the pools of a split that could not serve the request.
         retries: the data for sending the request again; None until there is some.
         asked_at, answered_at: when the request, and the head of its response, arrived.
         received_bytes, sent_bytes: the sizes of the request's body and the response's.
@@ -105,6 +106,7 @@ class RequestState:
         "asked_at",
         "decision",
         "failed_backend",
+        "failed_pools",
         "known_variables",
         "phase",
         "reason",
@@ -136,6 +138,7 @@ class RequestState:
         self.route = NOWHERE
         self.known_variables = NO_VARIABLES
         self.failed_backend = self.reason = ""
+        self.failed_pools: tuple[Pool, ...] = ()
         self._described: RequestHead | None = None
 
     def take_over(

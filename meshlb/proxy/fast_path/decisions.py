@@ -12,6 +12,7 @@ from random import randrange
 from typing import Any, Final, NamedTuple, TypeVar
 
 from meshlb.core.affinity.router import Decision
+from meshlb.core.affinity.split import Split
 from meshlb.core.affinity.table import place_of_moves
 from meshlb.core.protocols.http.request import RequestHead, plain_name
 from meshlb.proxy.fast_path.facts import READERS, Fact, Piece, fact_of_rule, key_template
@@ -87,7 +88,7 @@ class Remembered(dict[bytes, T]):
 
 
 class SessionFacts:
-    """The facts that decide on the sessions of one pool, whichever route leads there.
+    """The facts that decide on the sessions of one pool or split, whichever route leads there.
 
     Attributes:
         pieces: one fact for each rule; None: a rule needs more than the head of a request.
@@ -96,15 +97,18 @@ class SessionFacts:
 
     __slots__ = ("_is_by_cookie", "_name", "_readers", "pieces", "template")
 
-    def __init__(self, pool: Pool) -> None:
-        found = [fact_of_rule(rule) for rule in pool.router.rules_asked]
+    def __init__(self, target: Pool | Split[Pool]) -> None:
+        name, pools = target.name.encode(), pools_of(target)
+        # The rules are the same, but a pool that also takes connections does not ask the last one.
+        rules = max((pool.router.rules_asked for pool in pools), key=len)
+        found = [fact_of_rule(rule) for rule in rules]
         known: list[Piece] = [piece for piece in found if piece is not None]
         is_complete = len(known) == len(found)
-        self._name = pool.name.encode() + b"\n"
+        self._name = name + b"\n"
         self._readers = [(READERS[piece.fact], piece.argument) for piece in known if is_complete]
         self._is_by_cookie = found == [Piece(Fact.LB_COOKIES)]
         self.pieces = known if is_complete else None
-        self.template = key_template(pool.name.encode(), known) if is_complete else None
+        self.template = key_template(name, known) if is_complete else None
 
     def key_of(self, request: RequestHead, address: bytes) -> bytes:
         """Fill in `template`; return nothing if no rule can find a session key in `request`."""
@@ -119,9 +123,14 @@ class SessionFacts:
         return key if has_value else b""
 
 
-class _FactsByPool(dict[Pool, SessionFacts]):
-    def __missing__(self, pool: Pool) -> SessionFacts:
-        return self.setdefault(pool, SessionFacts(pool))
+def pools_of(target: Pool | Split[Pool]) -> tuple[Pool, ...]:
+    """Return the pools of a split, or the one pool."""
+    return target.pools if isinstance(target, Split) else (target,)
+
+
+class _FactsByPool(dict[Pool | Split[Pool], SessionFacts]):
+    def __missing__(self, target: Pool | Split[Pool]) -> SessionFacts:
+        return self.setdefault(target, SessionFacts(target))
 
 
 class Decisions:
@@ -129,7 +138,7 @@ class Decisions:
 
     Attributes:
         sessions: the decisions on sessions, by `SessionFacts.template`.
-        facts: the facts that these depend on, by pool.
+        facts: the facts that these depend on, by pool or split.
         answers: all other decisions by `Question.key`, each behind the time until which it holds.
         moves: see `StickTable.moves`.
         counts: by `Count`, since `take_counts`.

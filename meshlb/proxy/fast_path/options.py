@@ -71,6 +71,7 @@ _ROUTE: Final[Mapping[str, Entry]] = {
     **dict.fromkeys(("from_", "not_from", "scheme", *_FIELD_CONDITIONS), Without.CONDITION),
     "unless": dict.fromkeys(("host", "path", "exact", *_FIELD_CONDITIONS), Without.CONDITION),
     "pool": (Do.SEND,),
+    "split": (Do.SPLIT, Do.SEND),
     **dict.fromkeys(("files", "fallback", "ending", "listing"), (Do.LOOK_FOR_FILE,)),
     "strip_prefix": (Do.SET_TARGET, Do.ADD, Do.ASK_IF_FIELD),
     "rewrite": (Do.SET_TARGET,),

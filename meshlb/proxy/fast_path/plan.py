@@ -7,7 +7,7 @@ has no step here becomes `ASK` or `LEAVE`, so that Python does it.
 
 import itertools
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -26,6 +26,7 @@ from meshlb.proxy.fast_path import questions
 from meshlb.proxy.fast_path.facts import Fact, Piece, Template, key_template, template
 from meshlb.proxy.fast_path.options import has_unlisted_option, obstacle_in
 from meshlb.proxy.fast_path.steps import Count, Do, Plan, Question, Step
+from meshlb.proxy.fast_path.turns import Turns
 from meshlb.proxy.listeners.context import ListenerContext
 from meshlb.proxy.logs.access_line import TEMPLATES
 from meshlb.proxy.rewriting.headers import HeaderEdits, StatusEdits
@@ -67,11 +68,14 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
     if obstacle := _obstacle(context, route):
         leave = Step(Do.LEAVE, Count.OPTION)
         return Plan(conditions=conditions, request=(leave,), obstacle=obstacle)
-    if pool is None:
+    if not route.pools:
         return Plan(conditions=conditions, request=(*_admit(route), *_answer(route)), log=log)
+    request = (*_admit(route), *_change_request(route), *_send(context, route))
+    if pool is None:  # The response follows the plan of one of the split's versions.
+        return Plan(conditions=conditions, request=request, log=log)
     return Plan(
         conditions=conditions,
-        request=(*_admit(route), *_change_request(route), *_send(context, route, pool)),
+        request=request,
         response=(*_look_at_response(route, pool), *_edit(route.response_edits, is_request=False)),
         switch=tuple(_look_at_fields(route, pool)),
         log=log,
@@ -82,22 +86,22 @@ def _without_plan(context: ListenerContext, route: Route) -> Count | None:
     """Return the reason if `route` is for files, or is one that this node has added itself."""
     if route.settings is None:
         return None if route is context.routes.nowhere else Count.OWN_ANSWER
-    return Count.FILE if route.settings.files and route.settings.pool is None else None
+    return Count.FILE if route.settings.files and not route.settings.pools else None
 
 
 def _obstacle(context: ListenerContext, route: Route) -> str:
     """Return the option because of which Python carries all requests of `route`, or nothing."""
-    pool = route.pool
-    levels = {
-        "listener": context.settings,
-        "listener.routes": route.settings,
-        "pool": None if pool is None else pool.settings,
-    }
-    for level, settings in levels.items():
+    levels = [
+        ("listener", context.settings),
+        ("listener.routes", route.settings),
+        *(("pool", pool.settings) for pool in route.pools),
+    ]
+    for level, settings in levels:
         if settings is not None and (option := obstacle_in(settings)):
             return f"{level}.{option}"
-    if pool and (context.decisions.facts[pool].template is None or pool.router.soap_names):
-        return "pool.sticky.by"
+    for pool in route.pools:
+        if context.decisions.facts[pool].template is None or pool.router.soap_names:
+            return "pool.sticky.by"
     return ""
 
 
@@ -155,7 +159,7 @@ def _admit(route: Route) -> Iterator[Step]:
         )
     if route.files is not None:
         yield Step(Do.LOOK_FOR_FILE)
-    if route.pool is not None and route.pool.router.knows_handed_out:
+    if any(pool.router.knows_handed_out for pool in route.pools):
         yield Step(Do.LEAVE_IF_LINE_HAS, HINTS, Count.ISSUED_ID)
     if route.maps_bodies:
         yield Step(Do.LEAVE_IF_LINE_HAS, tuple(b"%b /" % each for each in METHODS), Count.RESPONSE)
@@ -200,8 +204,9 @@ def _facts_of_answer(route: Route) -> list[Piece]:
     return [Piece(Fact.METHOD), *([Piece(Fact.FIELD, b"accept")] if route.error_pages else ())]
 
 
-def _send(context: ListenerContext, route: Route, pool: Pool) -> Iterator[Step]:
-    facts, rate_limit = context.decisions.facts[pool], route.rate_limit
+def _send(context: ListenerContext, route: Route) -> Iterator[Step]:
+    target = route.split or route.pools[0]
+    facts, rate_limit = context.decisions.facts[target], route.rate_limit
     if rate_limit is not None:
         by = {
             "client": [],
@@ -212,9 +217,19 @@ def _send(context: ListenerContext, route: Route, pool: Pool) -> Iterator[Step]:
         refusal = _question(of_key and of_key + _facts_of_answer(route), questions.refusal)
         which_key = _question(of_key, questions.which_limit_key)
         yield Step(Do.LIMIT_RATE, which_key, (rate_limit.limit, refusal))
-    if pool.router.ids_outrank_cookies:
-        yield Step(Do.SKIP_SESSION_IF_ID, pool.connector.has_issued_id_in)
-    yield Step(Do.SEND, facts.template, context.turns_of(pool))
+    if route.pools[0].router.ids_outrank_cookies:
+        yield Step(Do.SKIP_SESSION_IF_ID, _has_issued_id_in(route.pools))
+    if route.split is None:
+        yield Step(Do.SEND, facts.template, context.turns_of(route.pools[0]))
+    else:
+        yield Step(Do.SPLIT, route.versions)
+        yield Step(Do.SEND, facts.template, Turns(route.split, lambda: context.table_ahead_s))
+
+
+def _has_issued_id_in(pools: Sequence[Pool]) -> Callable[[bytes], bool]:
+    if len(pools) == 1:
+        return pools[0].connector.has_issued_id_in
+    return lambda line: any(pool.connector.has_issued_id_in(line) for pool in pools)
 
 
 # The steps for a response

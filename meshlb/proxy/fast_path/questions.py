@@ -124,16 +124,15 @@ def which_limit_key(
     context: ListenerContext, route: Route, request: RequestHead, client: ClientFacts
 ) -> Answer:
     """Decide under which key the rate limit of `route` counts a request."""
-    rate_limit, pool = route.rate_limit, route.pool
+    rate_limit, pool = route.rate_limit, route.pools[0]
     assert rate_limit is not None
-    assert pool is not None
-    key = rate_limit.key_of(pool, request, client.address, context.table_now)
+    key = rate_limit.key_of(route.pools, request, client.address, context.table_now)
     if rate_limit.by != "session":
         return ALWAYS, key
     if key != key_of_address(client.address):
         return context.reactor.now + min(rule.reseal_s for rule in pool.rules), key
     # A session key counts from the moment at which it has a pin.
-    has_key = context.decisions.facts[pool].key_of(request, client.address)
+    has_key = context.decisions.facts[route.split or pool].key_of(request, client.address)
     return ONCE if has_key else ALWAYS, key
 
 
@@ -223,8 +222,11 @@ def which_session(
     """
     pool, now = route.pool, context.table_now
     request = UnparsedHead(context.parser, head, lb_cookies)
-    assert pool is not None
-    if context.table.is_paused or (key is None and pool.router.inquiry(request, now) is not None):
+    if context.table.is_paused:
+        return None
+    if (split := route.split) is not None and (key or split.inquiry(request, now) is None):
+        pool = split.follow(request, client, now)
+    if pool is None or (key is None and pool.router.inquiry(request, now) is not None):
         return None
     decision = pool.router.follow(request, client, now)
     backend = None if decision is None else decision.backend

@@ -61,6 +61,8 @@ class Do(IntEnum):
     """Count the request, or refuse it (question for its key, `Limit` and question for `ANSWER`)."""
     SKIP_SESSION_IF_ID = auto()
     """Use no remembered decision if a session id outranks the cookies (function)."""
+    SPLIT = auto()
+    """Let the request continue on the route of the pool that `SEND` finds (routes by connector)."""
     SEND = auto()
     """Send the request to the backend of its session, or to the next one (template, `Turns`)."""
     ANSWER = auto()

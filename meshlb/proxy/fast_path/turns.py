@@ -10,7 +10,8 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from meshlb.proxy.fast_path.decisions import KnownSession
+from meshlb.core.affinity.split import Split
+from meshlb.proxy.fast_path.decisions import KnownSession, pools_of
 from meshlb.proxy.fast_path.steps import Count
 from meshlb.upstream.pool import Pool
 
@@ -25,7 +26,7 @@ _UNPINNED: Final = Count.UNPINNED
 
 
 class Turns:
-    """The next backends of one pool, for one listener.
+    """The next backends of one pool or split, for one listener.
 
     Attributes:
         prepared: the decisions for one request each. The C code takes them from the end.
@@ -33,27 +34,51 @@ class Turns:
         secure: their cookies are for clients that use TLS.
     """
 
-    __slots__ = ("_count", "_count_max", "_pool", "_table_ahead_s", "prepared", "secure", "until")
+    __slots__ = (
+        "_count",
+        "_count_max",
+        "_routers",
+        "_table_ahead_s",
+        "_target",
+        "prepared",
+        "secure",
+        "until",
+    )
 
-    def __init__(self, pool: Pool, table_ahead_s: Callable[[], float]) -> None:
-        """Choose among the backends of `pool`; table time is ahead of the reactor's clock."""
+    def __init__(self, target: Pool | Split[Pool], table_ahead_s: Callable[[], float]) -> None:
+        """Choose among the backends of `target`; table time is ahead of the reactor's clock."""
         self.prepared: list[KnownSession] = []
         self.until = -math.inf
         self.secure = False
-        self._pool = pool
+        self._target, pools = target, pools_of(target)
+        self._routers = {pool.connector: pool.router for pool in pools}
         self._table_ahead_s = table_ahead_s
         self._count = 1
-        follows_load = pool.router.may_wait or pool.settings.balance == "least-connections"
+        follows_load = any(
+            pool.router.may_wait or pool.settings.balance == "least-connections" for pool in pools
+        )
         self._count_max = 1 if follows_load else PREPARED_MAX
 
     def prepare(self, now: float, secure: bool) -> None:
         """Replace the prepared decisions; none are left if Python has to carry the request."""
         were_used = not self.prepared and now < self.until
         self._count = min(2 * self._count, self._count_max) if were_used else 1
-        router, connector, prepared = self._pool.router, self._pool.connector, self.prepared
-        router.take_back_turns()
-        table_now = now + self._table_ahead_s()
-        for _ in range(self._count):
+        target, table_now = self._target, now + self._table_ahead_s()
+        if isinstance(target, Split):
+            self._choose(target.draw(self._count), now, table_now, secure)
+            target.put_back(self._count - len(self.prepared))
+        else:
+            target.router.take_back_turns()
+            self._choose([target] * self._count, now, table_now, secure)
+        self.until, self.secure = now + PREPARED_S, secure
+        for router in self._routers.values():
+            router.lent_turns = self.put_back
+
+    def _choose(self, pools: list[Pool], now: float, table_now: float, secure: bool) -> None:
+        """Prepare a decision in each of `pools`, up to the first one that needs Python."""
+        prepared = self.prepared
+        for pool in pools:
+            router, connector = pool.router, pool.connector
             decision = router.begin_unrecorded(table_now)
             if decision is None or (whole := decision.backend) is None:
                 break
@@ -69,8 +94,6 @@ class Turns:
             # This takes a third of the time of `KnownSession(*fields)`.
             prepared.append(tuple.__new__(KnownSession, (*fields, now, 0, 0, False)))
         prepared.reverse()
-        self.until, self.secure = now + PREPARED_S, secure
-        router.lent_turns = self.put_back
 
     def put_back(self, *unused: KnownSession) -> None:
         """Drop the prepared decisions and an `unused` one, and give their backends the next turns.
@@ -80,9 +103,11 @@ class Turns:
         self.prepared += unused
         for session in self.prepared:
             whole = session.backend.whole
-            self._pool.router.put_back(whole)
+            self._routers[session.connector].put_back(whole)
             if not session.key:
-                self._pool.connector.endpoints.put_back(whole)
+                session.connector.endpoints.put_back(whole)
         if self.prepared:
+            if isinstance(self._target, Split):
+                self._target.put_back(len(self.prepared))
             self.prepared.clear()
             self.until = -math.inf

@@ -391,7 +391,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         Args:
             begun: all received bytes, from the start of this request's head.
         """
-        pool = self.exchange.state.find_route(request).pool
+        pool = next(iter(self.exchange.state.find_route(request).pools), None)
         if pool is None or not pool.router.needs_body(request, self.client):
             return False
         envelope = open_envelope(request, pool.router.soap_names)

@@ -6,7 +6,7 @@ counts the requests. Must not know connections.
 
 import math
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 from socket import AF_INET, AF_INET6
 from typing import Final, NamedTuple
@@ -70,29 +70,35 @@ class RateLimit:
         field_name: the lower-case name of the field that does; empty if none does.
     """
 
-    __slots__ = ("_header", "by", "field_name", "limit")
+    __slots__ = ("_header", "by", "field_name", "limit", "pools")
 
     def __init__(self, limit: Limit, settings: LimitSettings) -> None:
         """Count requests with `limit`, and identify clients as `settings` say."""
         self.limit = limit
+        self.pools: Sequence[Pool] = ()
         self.by: str = settings.by
         self._header = (
             KeyRule(KeySource.HEADER, settings.name or "", 0.0) if settings.by == "header" else None
         )
         self.field_name = b"" if self._header is None else self._header.token
 
-    def key_of(self, pool: Pool, request: RequestHead, client: bytes, table_now: float) -> bytes:
+    def key_of(
+        self, pools: Sequence[Pool] | Pool, request: RequestHead, client: bytes, table_now: float
+    ) -> bytes:
         """Return the key of the client that sends `request`; it reveals neither session nor header.
 
         Args:
+            pools: those of the route.
             client: the client's own address, as text.
         """
         key: bytes | None = None
+        pools = pools if isinstance(pools, Sequence) else self.pools or (pools,)
         if self._header is not None:
             value = request.field(self._header.token)
-            key = pool.router.hash(self._header, value) if value else None
+            key = pools[0].router.hash(self._header, value) if value else None
         elif self.by == "session":
-            key = pool.router.known_key(request, client, table_now)
+            for pool in pools:
+                key = key or pool.router.known_key(request, client, table_now)
         return key_of_address(client) if key is None else key
 
 

@@ -20,7 +20,10 @@ from meshlb.config.schema import (
     RouteSettings,
 )
 from meshlb.config.schema.route import OWN_PLACES, UnlessSettings
+from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.core.acme_schedule import ChallengeResponse
+from meshlb.core.affinity.split import Split, Splits
+from meshlb.core.affinity.table import ClosedTable
 from meshlb.core.protocols.http import path_patterns
 from meshlb.core.protocols.http.error_pages import ErrorPages
 from meshlb.core.protocols.http.paths import plain_beginning, plain_path, plain_pattern
@@ -60,11 +63,12 @@ class ListenerPools:
         by_server_name: the pools to which TLS is passed through, by the name in the ClientHello.
         routes: the pools for HTTP requests, by host and path.
         every: all of these pools.
+        splits: the splits of the routes; those with the same weights share one.
         own: the routes of a forward proxy, which has no pools; otherwise None.
         limit: limits the rate at which each client opens connections; None: there is no limit.
     """
 
-    __slots__ = ("_main", "by_server_name", "every", "limit", "own", "routes")
+    __slots__ = ("_main", "by_server_name", "every", "limit", "own", "routes", "splits")
 
     def __init__(
         self,
@@ -76,6 +80,7 @@ class ListenerPools:
         limits: Limits | LimitPlan | None = None,
         users: Mapping[Path, Users] = MappingProxyType({}),
         admin: AdminSettings | None = None,
+        splits: Splits | None = None,
     ) -> None:
         """Find the pools that `settings` name.
 
@@ -85,6 +90,7 @@ class ListenerPools:
             make_own: see `MakeOwn`; None: these routes have no pool.
             limits: the limits of this process; None: the listener has limits of its own.
             admin: the settings of the admin API, which has the dashboard.
+            splits: the state of this process's splits; None: the listener serves nobody.
         """
         self.own = own
         self.limit = connection_limit_of(settings, limits) if limits is not None else None
@@ -99,8 +105,13 @@ class ListenerPools:
         common = settings.headers
         limits = limits or Limits()
         edits = _Edits(settings)
+        shared = splits or Splits(ClosedTable())
+        self.splits = {
+            weights: Split(weights.name, dict(weights), pools, shared)
+            for weights in dict.fromkeys(route.split for route in routes if route.split)
+        }
         made = [
-            _route(route, n, settings, edits, pools, make_own, limits, users)
+            _route(route, n, settings, edits, pools, self.splits, make_own, limits, users)
             for n, route in enumerate(routes)
         ]
         made = _clearing(made, set(map(id, pools.values())))
@@ -151,8 +162,8 @@ class _Edits:
 
     def for_backends(self, route: RouteSettings) -> HeaderEdits | None:
         """Return the changes to requests; see `edits_with_login`."""
-        is_service = route.pool in self._login_pools
-        if route.files and route.pool is None and (self._has_pages or route.error_pages):
+        is_service = not self._login_pools.isdisjoint(route.pools)
+        if route.files and not route.pools and (self._has_pages or route.error_pages):
             # Error pages show the number of the request, which is not for clients to choose.
             numbered = (_REQUEST_ID, *route.headers.set_request)
             headers = route.headers.model_copy(update={"set_request": numbered})
@@ -171,6 +182,7 @@ def _route(
     listener: ListenerSettings,
     edits: "_Edits",
     pools: Mapping[PoolName, Pool],
+    splits: Mapping[PoolWeights, Split[Pool]],
     make_own: MakeOwn | None,
     limits: Limits | LimitPlan,
     users: Mapping[Path, Users],
@@ -181,7 +193,7 @@ def _route(
     files = None
     if (settings.files or settings.status_page) and make_own is not None:
         made = make_own(settings, pages)
-        pool, files = (made, None) if pool is None else (pool, made)
+        pool, files = (pool, made) if settings.pools else (made, None)
     strips = settings.strip_prefix is not None
     maps = strips if settings.map_locations is None else settings.map_locations
     has_own_cookies = strips and maps is True
@@ -190,6 +202,7 @@ def _route(
         **_place_of(settings),
         id=b"%d\n" % number if number else b"",  # Cookies have no line feed.
         pool=pool,
+        split=None if settings.split is None else splits[settings.split],
         files=files,
         file_edits=edits.for_clients(own, from_files),
         settings=settings,
@@ -300,8 +313,8 @@ def _clearing(routes: Sequence[Route], pools: Collection[int]) -> list[Route]:
 
     A route may delete cookies of the whole site only if no other of `pools` sets any.
     """
-    others = {id(r.pool) for r in routes if not r.maps_cookies} & set(pools)
-    clears_site = [r.maps_cookies and others <= {id(r.pool)} for r in routes]
+    others = {id(pool) for r in routes if not r.maps_cookies for pool in r.pools} & set(pools)
+    clears_site = [r.maps_cookies and others <= {*map(id, r.pools)} for r in routes]
     return [
         replace(route, clears_site=clears) if clears else route
         for route, clears in zip(routes, clears_site, strict=True)

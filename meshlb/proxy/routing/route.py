@@ -5,14 +5,16 @@ Owns how a route changes heads and responses. `routes` decides which route takes
 
 import re
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import field, replace
 from functools import partial
 from hashlib import sha256
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, cast
 
 from meshlb.config.schema import RouteSettings
 from meshlb.core.acme_schedule import ChallengeResponse
+from meshlb.core.affinity.split import Split
 from meshlb.core.protocols.http import path_patterns
 from meshlb.core.protocols.http.error_pages import ErrorPages, find_page
 from meshlb.core.protocols.http.fields import filter_fields, without_fields
@@ -33,6 +35,7 @@ from meshlb.proxy.rewriting.multistatus import METHODS, Hrefs, PlacedAnswer
 from meshlb.proxy.rewriting.url_mapping import SiteMap, destined, stated_prefix
 from meshlb.proxy.routing.conditions import RouteConditions
 from meshlb.records import dataclass
+from meshlb.upstream.connections.connector import Connector
 from meshlb.upstream.pool import Pool
 
 if TYPE_CHECKING:  # Only nodes that serve files load this module.
@@ -45,6 +48,8 @@ WHOLE_SITE: Final = b"*"
 
 _USUAL: Final = frozenset((b"GET", b"HEAD", b"POST"))
 """Methods whose requests refer to a place at their backend only by the path."""
+
+_NO_VERSIONS: Final[Mapping[Connector, "Route"]] = MappingProxyType({})
 
 _has_path = re.compile(rb"/(?!/)|https?://[^/]+/").match
 _is_html = re.compile(rb"(?i)(?:text/html|application/xhtml\+xml)\b").match
@@ -65,7 +70,9 @@ class Route:
         is_exact: `path` is the whole path.
         is_beginning: `path` may end within a segment.
         is_pattern: `path` is the whole path, with `*` for any characters.
-        pool: answers the requests; None: this node does.
+        pool: answers the requests; None: this node does, unless there is a `split`.
+        split: chooses a pool for each request, which then continues on one of the `versions`.
+        pools: all that may answer, apart from `files`.
         files: stands for a folder; if it has the requested file, it answers instead of `pool`.
         file_edits: replace `response_edits` for these files.
         settings: its options; None if this node has added the route.
@@ -96,6 +103,7 @@ class Route:
         max_body_bytes: the largest body of a request; 0: any.
         compresses: clients that accept it get compressed bodies.
         changes_body: clients may get another body than the backend sends.
+        versions: this route with each pool of its `split` as `pool`, by the pool's connector.
         is_guarded: the route limits the request rate or the size of bodies.
         rewrites: backends may get another head than the client has sent, or clients another one.
         prefix_line: the line that tells a backend about `strip`, with its CRLF; empty: none.
@@ -111,6 +119,7 @@ class Route:
     is_beginning: bool = False
     is_pattern: bool = False
     pool: Pool | None = None
+    split: Split[Pool] | None = None
     files: Pool | None = None
     file_edits: HeaderEdits | None = None
     settings: RouteSettings | None = field(default=None, compare=False)
@@ -138,6 +147,8 @@ class Route:
     rate_limit: RateLimit | None = None
     max_body_bytes: int = 0
     compresses: bool = False
+    pools: tuple[Pool, ...] = field(init=False)
+    versions: "Mapping[Connector, Route]" = field(init=False, compare=False, repr=False)
     is_guarded: bool = field(init=False)
     maps_places: bool = field(init=False)
     edits_answers: bool = field(init=False)
@@ -162,6 +173,15 @@ class Route:
         object.__setattr__(self, "is_final", is_final)
         object.__setattr__(self, "changes_body", bool(self.strip) or self.compresses)
         object.__setattr__(self, "plan", None)
+        pools: tuple[Pool, ...] = () if self.pool is None else (self.pool,)
+        versions = _NO_VERSIONS
+        if self.split is not None:
+            pools = self.split.pools
+            if self.rate_limit is not None:
+                self.rate_limit.pools = pools
+            versions = {pool.connector: replace(self, split=None, pool=pool) for pool in pools}
+        object.__setattr__(self, "pools", pools)
+        object.__setattr__(self, "versions", versions)
 
     @property
     def place(self) -> tuple[object, ...]:
@@ -188,7 +208,7 @@ class Route:
 
     def leads_to(self, pool: Pool | None) -> bool:
         """Return whether `pool` may answer requests for this route."""
-        return pool is self.pool or (pool is not None and pool is self.files)
+        return not self.pools if pool is None else pool in self.pools or pool is self.files
 
     def lacks_file(self, method: bytes, target: bytes) -> bool:
         """Return whether it is certain, without waiting for a disk, that `pool` answers.
@@ -204,13 +224,14 @@ class Route:
         files = self.files
         if files is None or not await _server_of(files).has(self._backend_target(request.target)):
             return self
-        return replace(self, files=None, pool=files, response_edits=self.file_edits)
+        return replace(self, files=None, split=None, pool=files, response_edits=self.file_edits)
 
     def answered_by(self, pool: Pool) -> "Route":
         """Return the route for a response of a login service, which `pool` stands for."""
         edits = self.answer_edits
         return replace(
             self,
+            split=None,
             pool=pool,
             strip=b"",
             maps_locations=False,

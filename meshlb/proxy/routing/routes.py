@@ -162,10 +162,10 @@ class RouteTable:
             # TLS.
             for table in self.secure():
                 followed = table.answering(request, client=client, secure=True)
-                if followed.pool is not None:
+                if followed.pools:
                     return replace(followed, id=b"tls %b" % followed.id, settings=None)
             path = compared_path(request.target)
-            behind = (route for route in _at_place_of(found) if route.pool and takes(route, path))
+            behind = (route for route in _at_place_of(found) if route.pools and takes(route, path))
             return next(behind, found)
         return found
 
@@ -278,7 +278,7 @@ class RouteTable:
 
 
 def _leads_to(route: Route, pool: str) -> bool:
-    return any(each is not None and each.name == pool for each in (route.pool, route.files))
+    return any(each is not None and each.name == pool for each in (*route.pools, route.files))
 
 
 def is_host_pattern(host: bytes) -> bool:

@@ -159,6 +159,7 @@ class EndpointChooser:
         return [
             Proposal(endpoint_key(p.key), p.pool, backend.code, p.by, p.ttl_s, p.max_age_s)
             for p in proposals
+            if p.backend == backend.whole.name  # A version pin has no endpoint.
         ]
 
     def _proposal(self, decision: Decision[Backend], chosen: Endpoint, pin: Pin | None) -> Proposal:

@@ -18,8 +18,8 @@ ROUTE = MINIMAL + '[[listener.routes]]\npath = "/a"\n'
 UDP_TOO = '[[listener]]\nname = "too"\nbind = "127.0.0.1:8080"\npool = "app"\n'
 
 ONE_OF = (
-    "listener[0].routes[0]: expected one of `pool`, `files`, `answer`, `status_page`, `redirect`, "
-    "`refuse`"
+    "listener[0].routes[0]: expected one of `pool`, `split`, `files`, `answer`, `status_page`, "
+    "`redirect`, `refuse`"
 )
 
 REFUSED = {
@@ -180,16 +180,16 @@ refuse = 403; limit = { requests = 5 }
 redirect = "/b"; max_body = "1MiB"
     .max_body: requires `pool` or `files`
 host = "a"
-    : expected one of `pool`, `files`, `answer`, `status_page`, `redirect`, `refuse`, but found
-    none
+    : expected one of `pool`, `split`, `files`, `answer`, `status_page`, `redirect`, `refuse`,
+    but found none
 pool = "app"; from = []
     .from: is empty; to match everything, remove it
 refuse = 403; pool = "app"
-    : expected one of `pool`, `files`, `answer`, `status_page`, `redirect`, `refuse`, but found
-    `pool` and `refuse`
+    : expected one of `pool`, `split`, `files`, `answer`, `status_page`, `redirect`, `refuse`,
+    but found `pool` and `refuse`
 refuse = 403; redirect = "https://a.example"
-    : expected one of `pool`, `files`, `answer`, `status_page`, `redirect`, `refuse`, but found
-    `redirect` and `refuse`
+    : expected one of `pool`, `split`, `files`, `answer`, `status_page`, `redirect`, `refuse`,
+    but found `redirect` and `refuse`
 refuse = 403; strip_prefix = "/a"
     .strip_prefix: requires `pool` or `files`
 refuse = 403; auth = { pool = "app" }

@@ -7,6 +7,7 @@ typedef struct {
     Facts *facts;
     Head head;
     PyObject *limit, *limit_key; /* Set once a rate limit has counted the request. */
+    PyObject *versions;          /* See `Route.versions`; NULL: the route does not split. */
     int has_issued_id, is_answered;
 } Passage;
 
@@ -113,6 +114,19 @@ complete_request(FastPath *self, Passage *passage)
     return 1;
 }
 
+/* Lets a request of a split continue on the route for the pool of `session`; -1 with an exception.
+ */
+static int
+use_version(Passage *passage, PyObject *session)
+{
+    if (passage->versions == NULL)
+        return 0;
+    PyObject *route = PyObject_GetItem(passage->versions, PyTuple_GET_ITEM(session, CONNECTOR));
+    int done = route == NULL || use_route(passage->facts, route) == NULL ? -1 : 0;
+    Py_XDECREF(route);
+    return done;
+}
+
 /* Sends the request to the backend of its session, whose key `template` makes; without a key, to
  * the next one of `turns`. */
 static int
@@ -133,7 +147,8 @@ choose_and_send(FastPath *self, Passage *passage, PyObject *template, PyObject *
     int done = 0;
     if (session == Py_None)
         count(facts, passage->has_issued_id ? COUNT_ISSUED_ID : COUNT_NEW_PIN);
-    else if (!has_key && drop_last(GET(turns, prepared, turns)) < 0)
+    else if ((!has_key && drop_last(GET(turns, prepared, turns)) < 0) ||
+             use_version(passage, session) < 0)
         done = -1;
     else if ((done = send_to_backend(self, passage->client, session, passage->outgoing)) >= 0)
         count(facts, done ? (Count)integer_at(session, COUNTED) : COUNT_BACKEND);
@@ -174,6 +189,9 @@ take_request_step(FastPath *self, Passage *passage, PyObject *step)
         return limit_rate(self, passage, first, second);
     case DO_SKIP_SESSION_IF_ID:
         return look_for_id(passage, first);
+    case DO_SPLIT:
+        passage->versions = first;
+        return 1;
     case DO_SEND:
         done = complete_request(self, passage);
         return done <= 0 ? done : choose_and_send(self, passage, first, second);
@@ -209,13 +227,14 @@ follow_plan(FastPath *self, Passage *passage)
     PyObject *plan = find_plan(self, passage->facts, authority);
     if (plan == NULL)
         return -1;
-    PyObject *steps = GET(plan, request, plan);
+    PyObject *steps = Py_NewRef(GET(plan, request, plan)); /* A split changes the route. */
     for (Py_ssize_t i = 0; done > 0 && !passage->is_answered && i < PyTuple_GET_SIZE(steps); i++)
         done = take_request_step(self, passage, PyTuple_GET_ITEM(steps, i));
     if (done > 0 && !passage->is_answered && passage->outgoing->request.drops_upgrade)
-        return succeeded(decide(self, passage->facts, LOG_UPGRADE_OBJECT)) < 0 ? -1 : 1;
-    if (done == 0 && passage->limit != NULL)
-        return Py_MIN(call_limit(passage->limit, TAKE_BACK_OBJECT, passage->limit_key, NULL), 0);
+        done = succeeded(decide(self, passage->facts, LOG_UPGRADE_OBJECT)) < 0 ? -1 : 1;
+    else if (done == 0 && passage->limit != NULL)
+        done = Py_MIN(call_limit(passage->limit, TAKE_BACK_OBJECT, passage->limit_key, NULL), 0);
+    Py_DECREF(steps);
     return done;
 }
 

@@ -77,6 +77,7 @@ VALUES: Mapping[str, tuple[Any, ...]] = {
     r".*\.(weight|backup|failures)": (1, 2),
     r".*\.zone": ("east", "west"),
     r".*\.pool": POOLS,
+    r".*\.split": tuple(dict(zip(POOLS, each, strict=True)) for each in ((1, 1), (3, 7), (0, 1))),
     r".*\.access_log": (ACCESS_LOG,),
     r".*\.trusted_proxies": ("127.0.0.2", "127.0.0.0/30", "10.0.0.0/8"),
     r".*\.(from|not_from)": _NETWORKS,
@@ -121,7 +122,7 @@ CHANCES = {
     r".*\.(routes|http2|path)": 0.65,
     r".*\.(headers|trusted_proxies|access_log_format|set_request|failures)|pool\.protocol": 0.4,
     r".*\.(limit|auth|answer|unless|certificates)\.\w+|.*\.(map_cookies|realm|pass_password)": 0.4,
-    r".*\.(tls|compress|strip_prefix|set_response|balance|same_site)": 0.25,
+    r".*\.(tls|compress|strip_prefix|set_response|balance|same_site|split)": 0.25,
     r".*\.routes\.(answer|redirect|refuse|files|auth|unless)|listener\.(limit|protocol)": 0.07,
 }
 """How often an option is set. Timeouts always are, because a slow machine must not reach them."""
@@ -230,6 +231,9 @@ def draw_documents(number: int, folder: Path) -> tuple[Document, Document]:
     edited |= {key: value for key, value in other.items() if key in RELOADED}
     if listener.get("protocol") == "tcp":
         edited = listener  # The loader would remove other options of the pools.
+    if any("split" in route for each in (listener, edited) for route in each.get("routes", ())):
+        rules = {"sticky": pools[0]["sticky"]} if "sticky" in pools[0] else {}
+        pools[1] = {key: each for key, each in pools[1].items() if key != "sticky"} | rules
     return _document(listener, pools, folder), _document(edited, pools, folder)
 
 
@@ -247,10 +251,13 @@ def _complete(document: Document) -> None:
     listener |= {"name": LISTENER, "bind": "127.0.0.1:0"}
     for route in listener.get("routes", ()):
         for other in [key for key in ("answer", "redirect", "refuse") if key in route][:1]:
-            for key in {"pool", "files", "answer", "redirect", "refuse"} - {other}:
+            for key in {"pool", "split", "files", "answer", "redirect", "refuse"} - {other}:
                 route.pop(key, None)
+        if "split" in route:
+            route.pop("pool", None)
         if route.keys() & {"fallback", "listing"} and "files" in route:
             route.pop("pool", None)
+            route.pop("split", None)
         if "strip_prefix" in route and not route.get("path", "").startswith("/api"):
             route["path"] = "/api"
     for pool in document["pool"].values():

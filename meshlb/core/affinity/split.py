@@ -1,0 +1,284 @@
+"""Splits: which version of an application gets a request, if each version is a pool.
+
+Owns the choice of the pool; the router of that pool then chooses the backend. A session belongs to
+the pool that has its pin or has sealed its cookie. So it needs no record of its own, and stays
+where it is when a route begins or ends to split. Only a new session is drawn by weight.
+
+Pools share no keys, so their claims cannot keep two nodes from choosing two versions. A *version
+pin* does that. It names a pool in place of a backend, and is claimed first:
+
+- for a new key, under a key of the split. It lasts until all nodes have the session's own pin.
+- for a session that leaves its version, in place of its pin there. That pin therefore cannot take
+  the session back, and the decisions that are remembered for it end at all nodes.
+
+Like the router, a split never waits. Must not know routes, sockets or tasks.
+
+Decision: docs/adr/0061-a-session-belongs-to-the-pool-that-has-its-pin.md.
+"""
+
+import math
+from bisect import bisect
+from collections.abc import Collection, Mapping, Sequence
+from itertools import accumulate
+from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
+
+from meshlb.core.affinity.router import UNKNOWN_ID_TTL_S, FoundSession, Router
+from meshlb.core.affinity.table import StickTable
+from meshlb.core.affinity.version_pins import first_version_pin, pool_named_by, version_name
+from meshlb.core.balancing import FindPlace, first_place
+from meshlb.core.pins.pin import Pin, Proposal
+from meshlb.core.protocols.http.request import RequestHead
+from meshlb.model import BackendName, KeySource, PoolName
+
+_GOLDEN_RATIO: Final = (math.sqrt(5) - 1) / 2
+"""The fractions of its multiples are spread evenly over 0 to 1, in any run of them. So shares are
+exact to a few sessions from the moment at which weights change, and a turn is only a number."""
+
+
+class Version(Protocol):
+    """A pool as a split sees it."""
+
+    @property
+    def name(self) -> PoolName: ...
+
+    @property
+    def router(self) -> Router[Any]: ...
+
+
+V = TypeVar("V", bound=Version)
+
+
+class SplitOverride(NamedTuple):
+    """The weights that an operator has set in place of those in the configuration."""
+
+    weights: dict[PoolName, int]
+    moves_sessions: bool = False
+    """Whether the pools with weight 0 lose their sessions, too."""
+
+
+class Splits:
+    """The state of all splits of a process, by their names; it outlasts reloads.
+
+    Attributes:
+        turns: the number of the next draw.
+    """
+
+    def __init__(self, table: StickTable, find_place: FindPlace = first_place) -> None:
+        """Start without overrides; for `find_place`, see `balancing.RoundRobin`."""
+        self.table = table
+        self.overrides: Mapping[str, SplitOverride] = {}
+        self.turns: dict[str, int] = {}
+        self._find_place = find_place
+
+    def take_turns(self, name: str, count: int) -> range:
+        """Return the numbers of the next draws of a split."""
+        first = self.turns[name] if name in self.turns else self._find_place()
+        self.turns[name] = first + count
+        return range(first, first + count)
+
+    def keep_only(self, names: Collection[str]) -> None:
+        """Forget the turns of all other splits."""
+        self.turns = {name: turn for name, turn in self.turns.items() if name in names}
+
+
+class Split(Generic[V]):
+    """The pools of one route, with their weights. All of them have the same sticky rules.
+
+    Attributes:
+        name: the same for all routes with these pools.
+        configured: the weights in the configuration.
+    """
+
+    __slots__ = ("_by_name", "_shared", "configured", "name", "pools")
+
+    def __init__(
+        self,
+        name: str,
+        weights: Mapping[PoolName, int],
+        pools: Mapping[PoolName, V],
+        shared: Splits,
+    ) -> None:
+        """Split between those of `pools` that `weights` name."""
+        self.name = name
+        self.configured = weights
+        self.pools = tuple(pools[pool] for pool in weights)
+        self._by_name = {pool.name: pool for pool in self.pools}
+        self._shared = shared
+
+    # Weights
+
+    @property
+    def weights(self) -> Mapping[PoolName, int]:
+        """The weights in force."""
+        override = self._shared.overrides.get(self.name)
+        return self.configured if override is None else override.weights
+
+    def loses_sessions(self, pool: V) -> bool:
+        """Return whether an operator has ordered the sessions of `pool` to move."""
+        override = self._shared.overrides.get(self.name)
+        return override is not None and override.moves_sessions and not override.weights[pool.name]
+
+    def open_pools(self, failed: Collection[V] = ()) -> dict[V, int]:
+        """Return the pools in which new sessions can begin now, with their weights."""
+        weights = self.weights
+        return {
+            pool: weights[pool.name]
+            for pool in self.pools
+            if weights[pool.name] and pool.router.takes_sessions and pool not in failed
+        }
+
+    @property
+    def shares(self) -> dict[PoolName, float]:
+        """The part of the new sessions that each pool gets now; all 0 if none is open."""
+        weights = self.open_pools()
+        total = sum(weights.values()) or 1
+        return {pool.name: weights.get(pool, 0) / total for pool in self.pools}
+
+    def draw(self, count: int, failed: Collection[V] = ()) -> list[V]:
+        """Return the pools of the next `count` new sessions.
+
+        If no pool is open, all with a weight take turns: each has its own way to refuse clients.
+        """
+        self.take_back_turns()
+        weights = self.open_pools(failed) or {pool: self.weights[pool.name] for pool in self.pools}
+        pools, bounds = list(weights), list(accumulate(weights.values()))
+        total, turns = bounds[-1], self._shared.take_turns(self.name, count)
+        return [pools[bisect(bounds, turn * _GOLDEN_RATIO % 1 * total)] for turn in turns]
+
+    def put_back(self, count: int) -> None:
+        """Undo the latest `count` draws, which nobody has used."""
+        self._shared.take_turns(self.name, -count)
+
+    def take_back_turns(self) -> None:
+        """Get back the draws that were made ahead of time; see `Router.lent_turns`."""
+        for pool in self.pools:
+            pool.router.take_back_turns()
+
+    # Requests
+
+    def inquiry(self, request: RequestHead, now: float) -> Proposal | None:
+        """Return a claim to await before `choose`; see `Router.inquiry`."""
+        first, look_up = self.pools[0], self._shared.table.look_up
+        for rule, value in first.router.ids_to_ask_about(request):
+            key = first.router.hash_in(self.name, rule, value)
+            keys = (key, *(pool.router.hash(rule, value) for pool in self.pools))
+            if all(look_up(each, now) is None for each in keys):
+                name = version_name(first.name)
+                return Proposal(key, first.name, name, KeySource.COOKIE, UNKNOWN_ID_TTL_S, None)
+        return None
+
+    def follow(self, request: RequestHead, client: bytes, now: float) -> V | None:
+        """Return the pool of a session that stays where it is; None: `choose` has to decide."""
+        issuer = self._issuer(request, now, ())
+        if issuer is not None:
+            return issuer
+        begun = _begun(self._sessions(request, client, now))
+        return begun[0][1] if begun and self._keeps(*begun[0], ()) else None
+
+    def choose(
+        self,
+        request: RequestHead,
+        client: bytes,
+        now: float,
+        *,
+        near: V | None = None,
+        failed: Collection[V] = (),
+    ) -> tuple[V, Proposal | None]:
+        """Return the pool for `request`, and the claim that has to confirm it; see `agreed`.
+
+        Nothing changes before the last look-up.
+
+        Args:
+            near: a pool that knows the client, and is used if the choice is free.
+            failed: the pools whose backends this request could not reach.
+        """
+        issuer = self._issuer(request, now, failed)
+        if issuer is not None:
+            return issuer, None
+        sessions = self._sessions(request, client, now)
+        if begun := _begun(sessions):
+            (session, pool), *others = begun
+            if self._keeps(session, pool, failed) or not self.open_pools(failed):
+                return pool, None
+            kept = (other for known, other in others if self._keeps(known, other, failed))
+            return self._move(session, pool, next(kept, None) or self.draw(1, failed)[0])
+        if left := [each for each in sessions if each[0].backend]:
+            session, pool = max(left, key=lambda each: each[0].pinned_at)
+            if (target := self._named_by(session.backend, failed)) is not None:
+                return target, None
+            return self._move(session, pool, self.draw(1, failed)[0])
+        if near is not None and (near in failed or self.loses_sessions(near)):
+            near = None
+        if not sessions:
+            return near or self.draw(1, failed)[0], None
+        return self._begin(sessions[0][0], now, near, failed)
+
+    def agreed(self, pin: Pin, proposed: V, failed: Collection[V] = ()) -> V:
+        """Return the pool for a request whose claim has ended with `pin`.
+
+        If that is no version pin, another node has found the session a backend in its own pool.
+        """
+        name = pin.backend if pool_named_by(pin.backend) else version_name(pin.pool)
+        return self._named_by(name, failed) or proposed
+
+    def _sessions(
+        self, request: RequestHead, client: bytes, now: float
+    ) -> list[tuple[FoundSession, V]]:
+        """Return what each pool knows of the client, by the order of the rules and then by age.
+
+        A client has sessions in several pools if other routes lead to them.
+        """
+        found = [
+            (session, pool)
+            for pool in self.pools
+            if (session := pool.router.find_session(request, client, now)) is not None
+        ]
+        return sorted(found, key=lambda each: each[0].order) if len(found) > 1 else found
+
+    def _issuer(self, request: RequestHead, now: float, failed: Collection[V]) -> V | None:
+        """Return the pool that has issued a session id in `request`, if it can still be used."""
+        first = self.pools[0].router
+        for rule, value in first.ids_in(request):
+            for pool in self.pools:
+                if pool.router.has_issued(rule, value, now):
+                    return None if pool in failed or self.loses_sessions(pool) else pool
+            pin = self._shared.table.look_up(first.hash_in(self.name, rule, value), now)
+            if pin is not None and pin.by is rule.by:
+                return self._named_by(pin.backend, failed)
+        return None
+
+    def _keeps(self, session: FoundSession, pool: V, failed: Collection[V]) -> bool:
+        return not (pool in failed or self.loses_sessions(pool)) and pool.router.can_keep(session)
+
+    def _named_by(self, name: BackendName, failed: Collection[V]) -> V | None:
+        """Return the pool that a version pin names, if a session can begin there."""
+        pool = self._by_name.get(pool_named_by(name))
+        if pool is None or pool in failed or self.loses_sessions(pool):
+            return None
+        return pool if pool.router.takes_sessions else None
+
+    def _begin(
+        self, session: FoundSession, now: float, near: V | None, failed: Collection[V]
+    ) -> tuple[V, Proposal | None]:
+        """Choose for a key that has no pin in any pool."""
+        key = self.pools[0].router.hash_in(self.name, session.rule, session.value)
+        pin = self._shared.table.look_up(key, now)
+        if pin is not None and (pool := self._named_by(pin.backend, failed)) is not None:
+            return pool, None
+        pool = near or self.draw(1, failed)[0]
+        if not pool.router.takes_sessions:
+            return pool, None
+        return pool, first_version_pin(key, pool.name, session.rule, in_place_of=pin)
+
+    def _move(self, session: FoundSession, pool: V, target: V) -> tuple[V, Proposal]:
+        """Propose to replace the session's pin in `pool` by one that outlasts its cookie."""
+        rule, name = session.rule, version_name(target.name)
+        ttl_s = rule.ttl_s + rule.reseal_s
+        return target, Proposal(
+            session.key, pool.name, name, rule.by, ttl_s, None, session.backend, session.epoch
+        )
+
+
+def _begun(sessions: Sequence[tuple[FoundSession, V]]) -> list[tuple[FoundSession, V]]:
+    """Return the sessions that are at a backend."""
+    return [each for each in sessions if each[0].backend and not pool_named_by(each[0].backend)]

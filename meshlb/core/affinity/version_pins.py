@@ -1,0 +1,38 @@
+"""Version pins, which name a pool in place of a backend; `split` says what they are for.
+
+Owns that name, and the lifetime of the version pin of a new session.
+
+Spec: protocol/spec/pins.md, "Version pins".
+"""
+
+from typing import Final
+
+from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.pins.pin import NO_BACKEND, Pin, Proposal
+from meshlb.model import BackendName, PoolName, SessionKey
+
+FIRST_TTL_S: Final = 60.0
+"""How long the version pin of a new session lasts. By then the session's own pin has reached all
+nodes, even if the node that should have sent it has died."""
+
+_PREFIX: Final = "@pool:"
+"""No backend has such a name, and lists and counts of pins leave out all that begin with `@`."""
+
+
+def version_name(pool: PoolName) -> BackendName:
+    """Return the `backend` of a version pin that leads to `pool`."""
+    return BackendName(_PREFIX + pool)
+
+
+def pool_named_by(backend: BackendName) -> PoolName:
+    """Return the pool to which a pin with this `backend` leads; empty if it is no version pin."""
+    return PoolName(backend[len(_PREFIX) :] if backend.startswith(_PREFIX) else "")
+
+
+def first_version_pin(
+    key: SessionKey, pool: PoolName, rule: KeyRule, *, in_place_of: Pin | None = None
+) -> Proposal:
+    """Return the proposal that a new session begins in `pool`; `key` is that of the split."""
+    left, epoch = (in_place_of.backend, in_place_of.epoch) if in_place_of else (NO_BACKEND, 0)
+    ttl_s = min(FIRST_TTL_S, rule.ttl_s)
+    return Proposal(key, pool, version_name(pool), rule.by, ttl_s, None, left, epoch)

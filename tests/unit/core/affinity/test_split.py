@@ -1,0 +1,297 @@
+"""Which pool of a split gets a request, at nodes that share a stick table; no I/O at all."""
+
+from collections import Counter
+from dataclasses import dataclass
+from random import Random
+
+import pytest
+
+from meshlb.core.affinity.cookie import CookieSealer
+from meshlb.core.affinity.router import Decision, Router
+from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.split import Split, SplitOverride, Splits
+from meshlb.core.affinity.version_pins import FIRST_TTL_S
+from meshlb.core.balancing import policy_named
+from meshlb.core.pins.pin import Pin, Proposal, new_pin
+from meshlb.core.protocols.http.request import RequestHead, RequestParser
+from meshlb.model import BackendName, KeySource, NodeName, PoolName
+from meshlb.wire.messages import Rank
+from tests.unit.core.affinity.test_router import (
+    ADDRESS,
+    COOKIE,
+    HEADER,
+    NOW,
+    SECRET,
+    Backend,
+    Table,
+)
+
+NAME = "canary+stable"
+JSESSIONID = KeyRule(by=KeySource.APP_COOKIE, name="JSESSIONID", ttl_s=1_200)
+QUERY = KeyRule(by=KeySource.QUERY, name="key", ttl_s=1_200)
+PATH = KeyRule(by=KeySource.PATH, name="key", ttl_s=1_200)
+RULES = {
+    **{rule.by.value: (rule,) for rule in (COOKIE, HEADER, ADDRESS, JSESSIONID, QUERY, PATH)},
+    "cookie, then header": (COOKIE, HEADER),
+}
+each_rule = pytest.mark.parametrize("rules", RULES.values(), ids=RULES)
+
+_parse = RequestParser(drop_cookies=[b"MESHLB"]).parse
+_random = Random(0)
+
+
+class Cluster(Table):
+    """The stick table as the primaries have it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.now = NOW
+
+    def agree(self, proposal: Proposal, epoch: int = 0) -> Pin:
+        known = self.pins.get(proposal.key)
+        if known is None or not known.is_live(self.now) or proposal.rejects(known):
+            self.pins[proposal.key] = new_pin(
+                proposal,
+                epoch=proposal.moved_from_epoch + 1 if proposal.moved_from else epoch,
+                rank=Rank.QUORATE,
+                stamp_ms=int(self.now * 1_000),
+                claimer=NodeName("n1"),
+                now=self.now,
+            )
+        return self.pins[proposal.key]
+
+    def create_unclaimed(self, proposal: Proposal, *, epoch: int | None = None) -> Pin:
+        return self.agree(proposal, epoch or 0)
+
+
+@dataclass(eq=False)
+class Pool:
+    name: PoolName
+    router: Router[Backend]
+    backend: Backend
+
+
+class Client:
+    """Has a key for every rule, and keeps the cookies that it gets."""
+
+    def __init__(self, name: str, target: str = "") -> None:
+        self.name = name.encode()
+        self.target = target.encode() or b"/;key=%b?key=%b" % (self.name, self.name)
+        self.cookies = {b"JSESSIONID": self.name}
+
+    @property
+    def request(self) -> RequestHead:
+        cookies = b"; ".join(b"%b=%b" % each for each in self.cookies.items())
+        fields = b"Host: shop\r\nX-Key: %b\r\nCookie: %b\r\n" % (self.name, cookies)
+        return _parse(b"GET %b HTTP/1.1\r\n%b\r\n" % (self.target, fields))
+
+
+class Node:
+    """A node with the pools stable and canary; with a `replica` of its own, it gets no pins."""
+
+    def __init__(
+        self, cluster: Cluster, rules: tuple[KeyRule, ...], replica: Table | None = None
+    ) -> None:
+        self.cluster, table = cluster, replica or cluster
+        self.pools = {name: _pool(name, rules, table) for name in map(PoolName, NAME.split("+"))}
+        self.shared = Splits(table)
+        self.split = Split(NAME, dict.fromkeys(self.pools, 1), self.pools, self.shared)
+
+    def weigh(self, *, moves_sessions: bool = False, **weights: int) -> "Node":
+        self.shared.overrides = {NAME: SplitOverride(weights, moves_sessions)}
+        return self
+
+    def set_up(self, pool: str, is_up: bool) -> None:
+        backend = self.pools[pool].backend
+        backend.takes_new = backend.takes_pinned = is_up
+
+    def visit(self, client: Client, *, forced: str = "") -> str:
+        """Return the pool that serves `client`; `forced` is that of a route without a split."""
+        request, now = client.request, self.cluster.now
+        pool = self.pools[forced] if forced else self._choose(request, client.name)
+        decision = pool.router.route(request, client.name, now)
+        if decision.proposal is not None:
+            pool.router.apply_pin(decision, self.cluster.agree(decision.proposal), now)
+        _keep_cookie(client, pool, decision)
+        return pool.name if decision.backend else "nobody"
+
+    def _choose(self, request: RequestHead, address: bytes) -> Pool:
+        now = self.cluster.now
+        if (inquiry := self.split.inquiry(request, now)) is not None:
+            self.shared.table.pins[inquiry.key] = self.cluster.agree(inquiry)
+        followed = self.split.follow(request, address, now)
+        pool, proposal = self.split.choose(request, address, now)
+        assert followed is None or (followed, None) == (pool, proposal)
+        return pool if proposal is None else self.split.agreed(self.cluster.agree(proposal), pool)
+
+    def issue(self, pool: str, lines: bytes, **said: bytes) -> None:
+        """Let the backend of `pool` begin a session in a response."""
+        there = self.pools[pool]
+        for proposal in there.router.learn(lines, there.backend, self.cluster.now, said):
+            self.cluster.agree(proposal)
+
+
+def _pool(name: PoolName, rules: tuple[KeyRule, ...], table: Table) -> Pool:
+    backend = Backend(BackendName("s1"))
+    router = Router(
+        name,
+        rules=rules,
+        backends={backend.name: backend},
+        policy=policy_named("round-robin"),
+        table=table,
+        sealer=CookieSealer([SECRET], pool=name, name="MESHLB"),
+        key_secret=SECRET,
+        draw=_random.randbytes,
+    )
+    router.splits = (NAME,)
+    return Pool(name, router, backend)
+
+
+def _keep_cookie(client: Client, pool: Pool, decision: Decision[Backend]) -> None:
+    for line in pool.router.cookie_lines(decision, client.request, secure=False).splitlines():
+        name, _, value = line.removeprefix(b"Set-Cookie: ").partition(b";")[0].partition(b"=")
+        client.cookies[name] = value
+
+
+def on_canary(rules: tuple[KeyRule, ...]) -> tuple[Node, Client]:
+    """Return a client whose session has begun at the canary, and has only its own pin left."""
+    node, client = Node(Cluster(), rules).weigh(stable=0, canary=1), Client("ann")
+    assert node.visit(client) == "canary"
+    node.cluster.now += FIRST_TTL_S + 1
+    return node, client
+
+
+@each_rule
+def test_new_sessions_follow_the_weights_and_old_ones_stay(rules: tuple[KeyRule, ...]) -> None:
+    node, begun = Node(Cluster(), rules), {}
+    for share in (5, 50, 100, 0):
+        node.weigh(stable=100 - share, canary=share)
+        new = {
+            client: node.visit(client) for client in (Client(f"{share}-{n}") for n in range(100))
+        }
+        assert abs(Counter(new.values())["canary"] - share) <= (2 if 0 < share < 100 else 0)
+        node.cluster.now += FIRST_TTL_S + 1
+        assert {client: node.visit(client) for client in begun} == begun
+        begun |= new
+
+
+@pytest.mark.parametrize("rule", [HEADER, ADDRESS, JSESSIONID, QUERY, PATH])
+def test_nodes_with_opposite_weights_agree_on_a_new_key(rule: KeyRule) -> None:
+    cluster, client = Cluster(), Client("ann")
+    one = Node(cluster, (rule,), Table()).weigh(stable=0, canary=1)
+    other = Node(cluster, (rule,), Table()).weigh(stable=1, canary=0)
+    assert [one.visit(client), other.visit(client)] == ["canary", "canary"]
+
+
+def test_a_node_that_lacks_the_pin_of_a_learned_key_asks_for_its_pool() -> None:
+    cluster = Cluster()
+    Node(cluster, (JSESSIONID,)).issue("canary", b"Set-Cookie: JSESSIONID=ann\r\n")
+    behind = Node(cluster, (JSESSIONID,), Table()).weigh(stable=1, canary=0)
+    assert behind.visit(Client("ann")) == "canary"
+
+
+@pytest.mark.parametrize("replica", [None, Table()], ids=["with its pin", "without"])
+def test_an_issued_id_leads_to_its_pool_whatever_the_cookie(replica: Table | None) -> None:
+    cluster, client = Cluster(), Client("ann")
+    node = Node(cluster, (COOKIE,), replica).weigh(stable=1, canary=0)
+    assert node.visit(client) == "stable"
+    Node(cluster, (COOKIE,)).issue("canary", b"", sid=b"abc")
+    client.target = b"/socket.io/?EIO=4&sid=abc"
+    assert node.visit(client) == "canary"
+
+
+def test_an_id_that_nobody_has_issued_leaves_each_client_with_its_cookie() -> None:
+    node, ann, bob = Node(Cluster(), (COOKIE,)), Client("ann"), Client("bob")
+    node.weigh(stable=1, canary=0).visit(ann)
+    node.weigh(stable=0, canary=1).visit(bob)
+    ann.target = bob.target = b"/product?id=" + b"a" * 22
+    assert [node.visit(each) for each in (ann, bob, ann)] == ["stable", "canary", "stable"]
+
+
+@each_rule
+def test_a_session_stays_when_its_route_begins_and_ends_to_split(
+    rules: tuple[KeyRule, ...],
+) -> None:
+    node, old = Node(Cluster(), rules), Client("bob")
+    node.visit(old, forced="stable")
+    assert node.weigh(stable=0, canary=1).visit(old) == "stable"
+    node, client = on_canary(rules)
+    assert node.pools["canary"].router.follow(client.request, client.name, node.cluster.now)
+
+
+@each_rule
+def test_a_visit_to_another_pool_by_another_route_changes_nothing(
+    rules: tuple[KeyRule, ...],
+) -> None:
+    node, client = on_canary(rules)
+    node.visit(client, forced="stable")
+    assert node.weigh(stable=1, canary=0).visit(client) == "canary"
+
+
+@each_rule
+def test_a_session_that_a_rollback_has_moved_does_not_return(rules: tuple[KeyRule, ...]) -> None:
+    node, client = on_canary(rules)
+    assert node.weigh(stable=1, canary=0, moves_sessions=True).visit(client) == "stable"
+    node.weigh(stable=0, canary=1)
+    for _ in range(3):
+        assert node.visit(client) == "stable"
+        node.cluster.now += 100
+
+
+@each_rule
+def test_a_session_leaves_a_pool_without_backends_each_time(rules: tuple[KeyRule, ...]) -> None:
+    node, client = on_canary(rules)
+    node.weigh(stable=1, canary=1)
+    for down, other in [("canary", "stable"), ("stable", "canary")] * 2:
+        node.cluster.now += 1
+        node.set_up(down, False)
+        assert [node.visit(client), node.visit(Client(f"{node.cluster.now}"))] == [other, other]
+        node.set_up(down, True)
+        assert node.visit(client) == other
+
+
+@each_rule
+def test_weight_0_takes_no_sessions_even_from_a_pool_that_is_down(
+    rules: tuple[KeyRule, ...],
+) -> None:
+    node, client = on_canary(rules)
+    node.set_up("canary", False)
+    assert [node.visit(client), node.visit(Client("bob"))] == ["nobody", "nobody"]
+    node.set_up("canary", True)
+    assert node.weigh(stable=1, canary=0).visit(client) == "canary"
+
+
+def test_a_draining_pool_keeps_its_sessions_and_gets_no_new_ones() -> None:
+    node, client = on_canary((HEADER,))
+    node.weigh(stable=1, canary=1_000).pools["canary"].backend.takes_new = False
+    assert [node.visit(client), node.visit(Client("bob"))] == ["canary", "stable"]
+    assert node.split.shares == {"stable": 1.0, "canary": 0.0}
+
+
+def test_a_sorry_page_serves_only_if_no_pool_can_begin_a_session() -> None:
+    node = Node(Cluster(), (HEADER,)).weigh(stable=1, canary=1_000)
+    node.pools["canary"].backend.is_sticky = False
+    assert node.visit(Client("ann")) == "stable"
+    node.set_up("stable", False)
+    assert node.visit(Client("bob")) == "canary"
+
+
+def test_a_pin_in_its_grace_period_still_decides_and_an_older_one_does_not() -> None:
+    node, client = on_canary((HEADER,))
+    node.weigh(stable=1, canary=0)
+    assert node.split.follow(client.request, b"", NOW + HEADER.ttl_s + 1).name == "canary"
+    assert node.split.follow(client.request, b"", NOW + 2 * HEADER.ttl_s) is None
+
+
+def test_an_expired_cookie_begins_a_new_session() -> None:
+    node, client = on_canary((COOKIE,))
+    node.cluster.now += 2 * COOKIE.ttl_s
+    assert node.weigh(stable=1, canary=0).visit(client) == "stable"
+    assert node.weigh(stable=0, canary=1).visit(client) == "stable"
+
+
+def test_draws_that_are_put_back_are_made_again() -> None:
+    split = Node(Cluster(), ()).split
+    drawn = split.draw(20)
+    split.put_back(15)
+    assert split.draw(15) == drawn[5:]
