@@ -97,15 +97,14 @@ async def test_the_request_of_a_client_that_has_left_the_queue_reaches_no_backen
 @pytest.mark.parametrize("cookies", [b"JSESSIONID=1", b"theme=dark; lb=1"])
 async def test_a_plain_client_with_the_cookie_of_a_session_goes_first(tmp_path, busy, cookies):
     rules = '[{ by = "app-cookie", name = "JSESSIONID" }, { by = "cookie", name = "lb" }]'
-    async with scripted(tmp_path, sticky=f"sticky = {rules}") as rig:
-        async with busy(rig):
-            for path, sent in (b"/new", b"theme=lb"), (b"/known", cookies):
-                client = rig.connect_now()
-                client.stream.socket._sock.sendall(get(path, b"Cookie: " + sent))
-            await eventually(lambda: rig.tally.waiting == 2)
-            rig.plane.frontends[0].context.newcomers._serve_next()
-            backend = await rig.accept()
-            await backend.hear(b"GET /known")
+    async with scripted(tmp_path, sticky=f"sticky = {rules}") as rig, busy(rig):
+        for path, sent in (b"/new", b"theme=lb"), (b"/known", cookies):
+            client = rig.connect_now()
+            client.stream.socket._sock.sendall(get(path, b"Cookie: " + sent))
+        await eventually(lambda: rig.tally.waiting == 2)
+        rig.plane.frontends[0].context.newcomers._serve_next()
+        backend = await rig.accept()
+        await backend.hear(b"GET /known")
 
 
 async def test_a_tcp_client_that_has_only_finished_sending_keeps_its_place(tmp_path, busy):
