@@ -234,8 +234,8 @@ _FAILURES: Final = (
 SERVER, SERVER_WITH_VALUE = _with_values(
     """
     addr= alpn= backup ca-file= check check-ssl cookie= crl-file= crt= disabled enabled fall=
-    force-tlsv13 inter= maxconn= non-stick npn= port= proto= rise= send-proxy send-proxy-v2 sni= ssl
-    ssl-min-ver= verify= verifyhost= weight=
+    force-tlsv13 inter= maxconn= non-stick npn= port= proto= rise= send-proxy send-proxy-v2
+    slowstart= sni= ssl ssl-min-ver= verify= verifyhost= weight=
     """,
     {
         "agent-check": "run `meshlb drain` when the agent would report `drain`",
@@ -257,7 +257,6 @@ SERVER, SERVER_WITH_VALUE = _with_values(
         "on-marked-up=": "sessions stay on their backends when another one comes up",
         "proxy-v2-options= set-proxy-v2-tlv-fmt=": _PROXY_HEADER,
         "redir=": "meshlb does not redirect clients to servers",
-        "slowstart=": "a backend gets its full share of requests as soon as it is up",
         "tcp-md5sig=": "connections to backends have no TCP signature",
         "track=": "each pool probes its own backends",
     },

@@ -35,7 +35,7 @@ from meshlb.migration.haproxy.syntax import (
     seconds_of,
 )
 from meshlb.migration.notes import KNOWN_BY, Notes
-from meshlb.migration.routing.limits import limit_connections
+from meshlb.migration.routing.limits import limit_connections, start_slowly
 from meshlb.model import UnixAddress
 from meshlb.records import dataclass
 
@@ -224,6 +224,7 @@ class _Reader:
             if instead and not (word == "resolvers" and "resolvers" in self.pool.options):
                 self.notes.add(line.place, f"{word} of a server", instead)
         limit_connections(self.notes, self.pool, line.place, given.get("maxconn", ""))
+        start_slowly(self.notes, self.pool, line.place, seconds_of(given.get("slowstart", "0")))
         self._read_transport(line, given)
         health = self.pool.options.setdefault("health", {})
         if (seconds := seconds_of(given.get("inter", ""))) is not None:

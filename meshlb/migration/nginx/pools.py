@@ -25,11 +25,11 @@ from meshlb.migration.nginx.conditions import ADDRESSES, Variables
 from meshlb.migration.nginx.syntax import Directive, Scope
 from meshlb.migration.no_effect import has_no_effect
 from meshlb.migration.notes import KNOWN_BY, NO_COUNTERPART, RESOLVER, Notes
-from meshlb.migration.routing.limits import limit_connections, zones_of
+from meshlb.migration.routing.limits import limit_connections, start_slowly, zones_of
 from meshlb.migration.source import SourceKind, SourceLine
 from meshlb.model import Address, UnixAddress
 
-_SERVER_FLAGS: Final = frozenset(("backup", "max_conns", "route", "weight"))
+_SERVER_FLAGS: Final = frozenset(("backup", "max_conns", "route", "slow_start", "weight"))
 """The flags of a `server` that are carried over; pins replace `route`."""
 
 _FLAGS: Final = frozenset(("cookie", "httponly", "no_fallback", "secure"))
@@ -154,6 +154,7 @@ def _add_server(draft: Draft, pool: PoolDraft, server: Directive) -> None:
         options["weight"] = weight
     pool.add_backend(server.place, address, name=_name_of(address), **options)
     limit_connections(draft.notes, pool, server.place, given.get("max_conns", ""))
+    start_slowly(draft.notes, pool, server.place, seconds_of(given.get("slow_start", "0")))
     if "max_connections" in pool.options:
         pool.options.setdefault("queue_timeout", 0.0)
 

@@ -44,6 +44,18 @@ def limit_connections(notes: Notes, pool: PoolDraft, place: SourceLine, text: st
         notes.add(place, f"{text} connections of a server", instead)
 
 
+def start_slowly(notes: Notes, pool: PoolDraft, place: SourceLine, seconds: float | None) -> None:
+    """Give `pool` a slow start; `seconds` is that of one server, or None if it is not a time."""
+    if seconds is None:
+        notes.add(place, "the slow start of a server", "is not a valid time; left out")
+    elif seconds:
+        known = pool.options.setdefault("slow_start", seconds)
+        if known != seconds:
+            pool.options["slow_start"] = max(known, seconds)
+            instead = "all backends of a pool have the same `slow_start`: the longest one is used"
+            notes.add(place, "the slow start of a server", instead)
+
+
 def zones_of(http: Directive) -> dict[str, Options]:
     """Return the limits that `limit_req` refers to, by zone, except those with unsupported keys."""
     found: dict[str, Options] = {}

@@ -78,7 +78,7 @@ def annotated(annotation: str) -> str:
     ("text", "note"),
     [
         (NGINX % ("mail { }", "", ""), "mail"),
-        (NGINX % ("", "slow_start=30s", ""), "slow_start of a server"),
+        (NGINX % ("", "drain", ""), "drain of a server"),
         (in_server("listen 443 quic;"), "HTTP/3"),
         (in_server("ssl_verify_client optional;"), "a certificate that is optional"),
         (in_server("ssl_protocols TLSv1 TLSv1.2;"), "at least TLS 1.2"),

@@ -70,11 +70,11 @@ quic-cc-algo; quic-force-retry; quic-socket; ssl; transparent; ciphers; no-tls-t
 [bind silent]
 alpn; backlog; ca-file; id; mode; no-sslv3; ssl-min-ver; v6only; verify
 [server carried]
-backup; inter; maxconn; rise; send-proxy; send-proxy-v2; weight; check-ssl
+backup; inter; maxconn; rise; send-proxy; send-proxy-v2; slowstart; weight; check-ssl
 [server noted]
 addr; agent-check; check-via-socks4; disabled; force-sslv3; force-tlsv10;
 force-tlsv11; healthcheck; namespace; observe; on-error; on-marked-down;
-on-marked-up; redir; proxy-v2-options; slowstart; source; ssl; socks4; tcp-md5sig; track;
+on-marked-up; redir; proxy-v2-options; source; ssl; socks4; tcp-md5sig; track;
 ciphers; minconn; maxqueue; resolvers; send-proxy-v2-ssl
 [server silent]
 agent-port; alpn; ca-file; check; cookie; crl-file; crt; enabled; fall; id;

@@ -150,3 +150,9 @@ def test_a_socket_is_where_haproxy_has_looked_for_it(lines: str, address: str, n
     (backend,) = tomllib.loads(found.text)["pool"]["www"]["backend"]
     assert backend["address"] == address
     assert len(found.notes) == notes
+
+
+def test_the_longest_slow_start_of_the_servers_becomes_that_of_the_pool() -> None:
+    assert pool("web", "default-server slowstart 30000")["slow_start"] == "30s"
+    assert pool("web", "server s2 10.0.0.2:80 slowstart 1m", "slowstart 5s")["slow_start"] == "1m"
+    assert "slow_start" not in pool("web", server="slowstart 0")

@@ -131,3 +131,8 @@ def test_an_untranslatable_refusal_is_flagged_open_only_if_a_backend_is_reachabl
     )
     found = imported(text)
     assert bool(list(found.notes.warnings())) == is_open
+
+
+def test_the_slow_start_of_a_server_becomes_that_of_the_pool() -> None:
+    assert tomllib.loads(read(" slow_start=30").text)["pool"]["app"]["slow_start"] == "30s"
+    assert "slow_start" not in tomllib.loads(read(" slow_start=0").text)["pool"]["app"]
