@@ -153,8 +153,7 @@ class Exchange(ResponseReceiver):
         # A decision made under one configuration is not carried out under another.
         route = state.route = state.find_route(request)
         if route.is_guarded:
-            guarded = next(iter(route.versions.values()), route)
-            refusal = context.refusal_of(guarded, request, state.client_of(request).address)
+            refusal = context.refusal_of(route, request, state.client_of(request).address)
             if refusal is not None:
                 self._refuse_by_limit(refusal)
                 return

@@ -26,7 +26,6 @@ from meshlb.proxy.fast_path import questions
 from meshlb.proxy.fast_path.facts import Fact, Piece, Template, key_template, template
 from meshlb.proxy.fast_path.options import has_unlisted_option, obstacle_in
 from meshlb.proxy.fast_path.steps import Count, Do, Plan, Question, Step
-from meshlb.proxy.fast_path.turns import Turns
 from meshlb.proxy.listeners.context import ListenerContext
 from meshlb.proxy.logs.access_line import TEMPLATES
 from meshlb.proxy.rewriting.headers import HeaderEdits, StatusEdits
@@ -219,11 +218,9 @@ def _send(context: ListenerContext, route: Route) -> Iterator[Step]:
         yield Step(Do.LIMIT_RATE, which_key, (rate_limit.limit, refusal))
     if route.pools[0].router.ids_outrank_cookies:
         yield Step(Do.SKIP_SESSION_IF_ID, _has_issued_id_in(route.pools))
-    if route.split is None:
-        yield Step(Do.SEND, facts.template, context.turns_of(route.pools[0]))
-    else:
+    if route.split is not None:
         yield Step(Do.SPLIT, route.versions)
-        yield Step(Do.SEND, facts.template, Turns(route.split, lambda: context.table_ahead_s))
+    yield Step(Do.SEND, facts.template, context.turns_of(target))
 
 
 def _has_issued_id_in(pools: Sequence[Pool]) -> Callable[[bytes], bool]:

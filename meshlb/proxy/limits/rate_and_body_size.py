@@ -70,12 +70,11 @@ class RateLimit:
         field_name: the lower-case name of the field that does; empty if none does.
     """
 
-    __slots__ = ("_header", "by", "field_name", "limit", "pools")
+    __slots__ = ("_header", "by", "field_name", "limit")
 
     def __init__(self, limit: Limit, settings: LimitSettings) -> None:
         """Count requests with `limit`, and identify clients as `settings` say."""
         self.limit = limit
-        self.pools: Sequence[Pool] = ()
         self.by: str = settings.by
         self._header = (
             KeyRule(KeySource.HEADER, settings.name or "", 0.0) if settings.by == "header" else None
@@ -83,7 +82,7 @@ class RateLimit:
         self.field_name = b"" if self._header is None else self._header.token
 
     def key_of(
-        self, pools: Sequence[Pool] | Pool, request: RequestHead, client: bytes, table_now: float
+        self, pools: Sequence[Pool], request: RequestHead, client: bytes, table_now: float
     ) -> bytes:
         """Return the key of the client that sends `request`; it reveals neither session nor header.
 
@@ -92,7 +91,6 @@ class RateLimit:
             client: the client's own address, as text.
         """
         key: bytes | None = None
-        pools = pools if isinstance(pools, Sequence) else self.pools or (pools,)
         if self._header is not None:
             value = request.field(self._header.token)
             key = pools[0].router.hash(self._header, value) if value else None

@@ -16,6 +16,7 @@ import trio
 from meshlb.bounded import Memo
 from meshlb.config.schema import ListenerSettings
 from meshlb.core.affinity.router import Decision
+from meshlb.core.affinity.split import Split
 from meshlb.core.protocols.http.forwarded import Forwarding
 from meshlb.core.protocols.http.request import ForwardRequestParser, RequestHead, RequestParser
 from meshlb.core.protocols.http.response import ResponseParser
@@ -179,7 +180,7 @@ class ListenerContext:
     ) -> None:
         """Use other settings from now on; exchanges in progress keep the old ones."""
         self._leave_fast_path()
-        self._turns: dict[Pool, Turns] = {}
+        self._turns: dict[Pool | Split[Pool], Turns] = {}
         self.settings = settings
         self._pools = pools
         self.has_tls = has_tls
@@ -246,11 +247,11 @@ class ListenerContext:
             key, pool, decision, backend, now=self.reactor.now, table_ahead_s=self.table_ahead_s
         )
 
-    def turns_of(self, pool: Pool) -> Turns:
-        """Return the next backends of `pool`, which all routes to it share."""
-        if pool not in self._turns:
-            self._turns[pool] = Turns(pool, lambda: self.table_ahead_s)
-        return self._turns[pool]
+    def turns_of(self, target: Pool | Split[Pool]) -> Turns:
+        """Return the next backends of a pool or a split, which all routes to it share."""
+        if target not in self._turns:
+            self._turns[target] = Turns(target, lambda: self.table_ahead_s)
+        return self._turns[target]
 
     def _count_carried(self) -> None:
         """Count the pins that the C code has used, and why Python has carried requests."""
@@ -286,10 +287,10 @@ class ListenerContext:
         if request.body.length > route.max_body_bytes > 0:
             return too_large(route.name)
         rate_limit = route.rate_limit
-        if rate_limit is None or route.pool is None:
+        if rate_limit is None or not route.pools:
             return None
         now = self.reactor.now
-        key = rate_limit.key_of(route.pool, request, client, self.table_now)
+        key = rate_limit.key_of(route.pools, request, client, self.table_now)
         if rate_limit.limit.admit(key, now):
             return None
         return too_many(route.name, rate_limit.limit.wait_s(key, now))

@@ -177,8 +177,6 @@ class Route:
         versions = _NO_VERSIONS
         if self.split is not None:
             pools = self.split.pools
-            if self.rate_limit is not None:
-                self.rate_limit.pools = pools
             versions = {pool.connector: replace(self, split=None, pool=pool) for pool in pools}
         object.__setattr__(self, "pools", pools)
         object.__setattr__(self, "versions", versions)
