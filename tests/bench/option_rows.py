@@ -364,6 +364,7 @@ POOL_ROWS = {
     "backend-name-several": Row(address="several.test:${plain_#}"),
     "backend-closes": Row(load=asking("/closing/{page}")),
     "pool-timeouts": Row(pool='connect_timeout = "1s"\nresponse_timeout = "30s"'),
+    "slow-start": Row(pool='slow_start = "30s"'),
     "max-connections": Row(pool="max_connections = 1000"),
     "max-connections-queue": Row(pool='max_connections = 16\nqueue_timeout = "30s"'),
     "health": Row(
