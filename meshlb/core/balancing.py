@@ -111,23 +111,31 @@ class Policy(Protocol):
         """Undo the latest choice that is not undone yet; it had no key."""
 
 
-def shares_of(candidates: Sequence[Candidate]) -> Sequence[float]:
-    """Return the weights of `candidates`, lowered for those that are colder than the warmest.
+GRAIN: Final = 1 << 16
+"""The share that a weight of 1 gives. Shares are integers, so that equal credits stay equal.
+
+It is a power of two, which leaves the scores of keys in the same order as plain weights do.
+"""
+
+
+def shares_of(candidates: Sequence[Candidate]) -> list[int]:
+    """Return the weights of `candidates` in `GRAIN`, lowered for those colder than the warmest.
 
     With a tenth of its weight, one of three backends would get 14 % of its full share, because the
     sum shrinks too. So the weight `w` of a sum `t` becomes the one that yields exactly `part * w /
     t` next to the unchanged others.
     """
-    weights = [candidate.weight for candidate in candidates]
-    warmths = {candidate.warmth for candidate in candidates if candidate.weight > 0}
-    if len(warmths) < 2:
-        return weights
-    total, warmest = sum(weights), max(warmths)
-    parts = (candidate.warmth / warmest for candidate in candidates)
-    return [
-        part * weight * (total - weight) / (total - part * weight)
-        for part, weight in zip(parts, weights, strict=True)
-    ]
+    shares = [GRAIN * candidate.weight for candidate in candidates if candidate.warmth == 1]
+    if len(shares) == len(candidates):
+        return shares
+    shares = [GRAIN * candidate.weight for candidate in candidates]
+    total = sum(shares)
+    warmest = max((each.warmth for each in candidates if each.weight > 0), default=0)
+    for place, candidate in enumerate(candidates):
+        if candidate.warmth < warmest:
+            part, share = candidate.warmth / warmest, shares[place]
+            shares[place] = math.ceil(part * share * (total - share) / (total - part * share))
+    return shares
 
 
 BACKENDS_MAX = 4_096
@@ -139,10 +147,6 @@ OWED_MAX: Final = 2
 A backend that goes takes its credit with it. Without this limit the credits of those that stay
 would drift away from that of a newcomer, which would then get all sessions for a while, or none.
 """
-
-
-GRAIN: Final = 1 << 16
-"""The units into which round robin divides a weight of 1, so that all credits are integers."""
 
 
 class _Equals:
@@ -207,17 +211,19 @@ class RoundRobin:
         if self._unused:
             self._refund_unused()
         self._seen = candidates
-        self._shares = [round(GRAIN * share) for share in shares_of(candidates)]
-        total = self._total = sum(self._shares)
+        shares = self._shares = shares_of(candidates)
+        total = self._total = sum(shares)
         credit = self._credit
         empty_if_over(credit, BACKENDS_MAX)
         best: C | None = None
         best_credit, most = 0, OWED_MAX * total
-        for candidate, share in zip(candidates, self._shares, strict=True):
+        for candidate, share in zip(candidates, shares, strict=True):
             if share <= 0:
                 continue
-            had, price = credit.get(candidate.name, (0, total))
-            gained = share + max(-most, min(had * total // price, most))
+            had, price = credit.get(candidate.name) or (0, total)
+            if price != total or not -most <= had <= most:
+                had = max(-most, min(had * total // price, most))
+            gained = had + share
             credit[candidate.name] = gained, total
             if best is None or gained > best_credit:
                 best, best_credit = candidate, gained
@@ -315,11 +321,12 @@ class LeastConnections:
         self._turn: Candidate | None = None
         self._all: Sequence[Any] = ()
         self._warm: Sequence[Any] = ()
+        self._equals: list[Any] = []
 
     def choose(self, candidates: Sequence[C], key: bytes = b"") -> C | None:
         """Return the backend with the fewest connections for its weight; `key` is ignored."""
         if candidates is not self._all:
-            self._all, self._warm = candidates, _warmest_of(candidates)
+            self._all, self._warm, self._equals = candidates, _warmest_of(candidates), []
         warm = self._warm
         turn = self._turn = None if warm is candidates else self._turns.choose(candidates)
         if turn is None or turn.warmth == warm[0].warmth:
@@ -343,7 +350,10 @@ class LeastConnections:
                 if load < least:
                     idlest.clear()
             idlest.append(candidate)
-        return self._among_equals.choose(idlest)
+        if idlest != self._equals:  # With the same list, round robin takes a shortcut.
+            self._equals = idlest
+        chosen: C | None = self._among_equals.choose(self._equals)
+        return chosen
 
     def put_back(self, chosen: Candidate) -> None:
         turn, self._turn = self._turn, None
@@ -406,7 +416,7 @@ class Rendezvous:
         self._without_key.put_back(chosen)
 
 
-def score(key: bytes, name: str, weight: float) -> float:
+def score(key: bytes, name: str, weight: int) -> float:
     """Return the score of the backend `name` for `key`; it is positive for a positive weight."""
     digest = hashlib.blake2b(name.encode(), digest_size=HASH_BYTES, key=key[:64]).digest()
     drawn = (int.from_bytes(digest) + 0.5) / 2 ** (8 * HASH_BYTES)

@@ -30,6 +30,8 @@ class Backend:
     healthy: bool = True
     admin_state: BackendState = BackendState.UP
     endpoints: tuple[()] = ()
+    weight_override: int | None = None
+    warmth: float = 1.0
 
 
 @dataclass
