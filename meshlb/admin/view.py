@@ -7,6 +7,7 @@ missing there.
 
 from collections.abc import Iterable, Mapping
 from dataclasses import field
+from typing import Any
 
 from meshlb.errors import MeshlbError
 from meshlb.model import BackendState
@@ -314,6 +315,30 @@ class LimitView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class FindingView:
+    """One thing that is wrong; see `meshlb.admin.findings`."""
+
+    severity: str
+    kind: str
+    text: str
+    detail: str
+    since: str
+    stands_for: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EventView:
+    """A recent event: a sentence for people, and the text and the fields that it has in the log."""
+
+    at: str
+    level: str
+    subject: str
+    text: str
+    event: str
+    fields: Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class StatusView:
     """The state of this node at a glance."""
 
@@ -323,7 +348,9 @@ class StatusView:
     cluster: str | None
     zone: str | None = None
     uptime_s: float
+    findings: tuple[FindingView, ...] = ()
     members: Mapping[str, int]
+    backends: Mapping[str, int] = field(default_factory=dict)
     pins: int
     in_sync: bool
     ready: bool
@@ -403,6 +430,7 @@ class BackendView:
     name: str
     address: str
     state: BackendState
+    for_s: float = 0.0
     weight: int
     connections: int
     connections_elsewhere: int
@@ -434,6 +462,39 @@ class PoolView:
     unserved: str = ""
     cookie_ttl_s: float | None = None
     slow_start_s: float | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConfiguredRouteView:
+    """A route as the configuration, or an Ingress object, has it."""
+
+    host: str
+    path: str
+    target: str
+    conditions: tuple[str, ...]
+    options: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ListenerView:
+    """A listener of this node; `matching` also counts the routes beyond the limit."""
+
+    name: str
+    address: str
+    protocol: str
+    tls: bool
+    connections: int
+    routes: tuple[ConfiguredRouteView, ...]
+    matching: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CertificateFileView:
+    """A certificate from a file, which the node presents to clients, backends or members."""
+
+    file: str
+    names: tuple[str, ...]
+    ends: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

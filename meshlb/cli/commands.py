@@ -25,6 +25,7 @@ MODULES: Final = (
     ("setup.keygen", ("keygen",)),
     ("setup.joining", ("init", "invite", "join")),
     ("inspect.read_commands", ("status", "members", "pools", "pins", "explain", "heals")),
+    ("inspect.health", ("events",)),
     ("inspect.top", ("top",)),
     ("drill.command", ("drill",)),
     ("steer.change_commands", ("unpin", "drain", "ready", "maintenance")),

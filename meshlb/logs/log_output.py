@@ -22,6 +22,7 @@ from typing import Final, TextIO
 import structlog
 
 from meshlb.logs import journald
+from meshlb.logs.recent_events import recent
 from meshlb.logs.throttle import LogThrottle
 from meshlb.text.terminal import legible, legible_lines
 
@@ -187,12 +188,14 @@ def dropped() -> int:
 def configure(*, level: str, form: str) -> None:
     """Configure structlog for this process; `level` and `form` are the options of `meshlb run`."""
     chosen.update(level=level, form=form)
+    least = logging.getLevelName(level.upper())
     in_colour = sys.stderr.isatty()
     as_text = form == "text" or (form == "auto" and in_colour)
     shared: list[structlog.typing.Processor] = [
         _RepeatedErrors(),
         structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
+        _keep_and_filter(least),
         structlog.processors.TimeStamper(fmt="iso", utc=True),
     ]
     render: structlog.typing.Processor
@@ -207,12 +210,29 @@ def configure(*, level: str, form: str) -> None:
     shared.append(_for_the_journal(render) if journald.is_stderr() else render)
     structlog.configure(
         processors=shared,
-        wrapper_class=structlog.make_filtering_bound_logger(logging.getLevelName(level.upper())),
+        wrapper_class=structlog.make_filtering_bound_logger(min(least, logging.INFO)),
         logger_factory=structlog.WriteLoggerFactory(file=sys.stderr),
         cache_logger_on_first_use=False,
     )
     accepting = logging.getLogger("trio.serve_listeners")
     accepting.handlers, accepting.propagate = [_AcceptFailures()], False
+
+
+def _keep_and_filter(least: int) -> structlog.typing.Processor:
+    """Return a processor that adds to the recent events, and drops those below the level `least`.
+
+    So the list of recent events is the same at every level of the log.
+    """
+
+    def process(
+        logger: object, method: str, fields: structlog.typing.EventDict
+    ) -> structlog.typing.EventDict:
+        recent.add(fields["level"], fields["event"], fields)
+        if logging.getLevelName(fields["level"].upper()) < least:
+            raise structlog.DropEvent
+        return fields
+
+    return process
 
 
 ERROR_LOG_EVERY_S: Final = 10.0

@@ -19,6 +19,7 @@ from meshlb.config import Settings
 from meshlb.config.changes import differences
 from meshlb.config.file import ConfigFile
 from meshlb.errors import ConfigError, HandOverError, first_of
+from meshlb.logs.recent_events import recent
 from meshlb.net import descriptors
 from meshlb.net.dns.host_names import use_own_threads
 from meshlb.net.fd_passing import Parcel
@@ -108,6 +109,7 @@ async def _run(
             await warm_up()
             inherited = await inheritance.claim(settings)
             settings = _latest(settings, config, NodeState.of(inherited))
+            recent.inherit(NodeState.of(inherited).events)
         elif not await wait_for_addresses(settings):
             return
         directory = StoreDirectory(settings.node.data_dir, inherited=directory_in(inherited))

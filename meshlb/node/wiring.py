@@ -37,6 +37,7 @@ from meshlb.config.schema.cluster import RebalanceSettings
 from meshlb.core.consensus.value import NO_VOTERS
 from meshlb.core.keyring import first_hash_key
 from meshlb.errors import ConfigError
+from meshlb.logs.recent_events import recent
 from meshlb.model import Address, BackendName, BackendState, MemberState, PoolName
 from meshlb.native import is_compiled
 from meshlb.net.reactor import Reactor
@@ -132,6 +133,8 @@ class ProcessParts:
     """The failed reload that the previous membership has reported last, if any."""
     state: NodeState = field(default_factory=NodeState)
     """What the previous membership has left, in this process or in the one before."""
+    onsets: dict[str, str] = field(default_factory=dict)
+    """When each finding was first seen; see `meshlb.admin.findings.Onsets`."""
 
 
 class Node:
@@ -516,6 +519,7 @@ class Node:
         self._inherit_rate_limits()
         self._may_listen.set()
         await self.serving.wait_accepting()
+        self._inherit_times()
         self.serving.resume()
         self.pubsub.open(parts.state.redis)
         self.pubsub.adopt(parts.redis_clients)
@@ -538,10 +542,19 @@ class Node:
             for payload in self.parts.state.admitted:
                 self.serving.receive_admitted(Payload(payload))
 
+    def _inherit_times(self) -> None:
+        """Date findings, and unchanged states of backends, as the previous process did."""
+        self.parts.onsets.update(self.parts.state.onsets)
+        for pool, name, state, since in self.parts.state.backends_since:
+            backend = self.serving.backend(pool, name)
+            if backend is not None and backend.state.value == state:
+                backend.state_since = since
+
     async def _inherit(self, inheritance: NodeHandoff) -> None:
         """Take over from the previous process, and then move the listeners to their addresses."""
         parts = self.parts
         await inheritance.take(self.serving, self.pubsub, parts.directory, parts.supervision)
+        log.info("upgrade: this process has taken over", version=__version__)
         self._has_all.set()
         self._settle()
         await self.reloader.settle()
@@ -626,6 +639,12 @@ class Node:
             claims=dict(self.mesh.counters.claims),
             was_reloaded=self.reloader.succeeded > self._reloads_before_upgrade,
             is_reload_due=self._reloads_due > 0,
+            events=recent.all(),
+            onsets=dict(self.parts.onsets),
+            backends_since=[
+                (*name, backend.state.value, backend.state_since)
+                for name, backend in self.serving.backends()
+            ],
         )
 
     async def _reload(self) -> None:

@@ -20,6 +20,7 @@ Satisfies `meshlb.core.balancing.Candidate`.
 import enum
 import hashlib
 import math
+import time
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from ipaddress import ip_address
 from typing import Final, NamedTuple, Protocol
@@ -104,6 +105,7 @@ class Backend:
         precedence: the `backup` number, and whether the backend is in another zone than this node;
             the backends with the lowest precedence take new sessions.
         is_sticky: whether sessions are pinned here.
+        state_since: when `state` last changed, in seconds of the monotonic clock.
         reason: the fault that the last probe has found; empty if there was none.
         idle: keep-alive connections that wait for a request; the most recently used one is last.
         reserved: the HTTP/2 connections in use, by the client that may send more requests there.
@@ -132,6 +134,7 @@ class Backend:
 
     __slots__ = (
         "_admin_state",
+        "_dated_state",
         "_healthy",
         "_on_change",
         "_retired",
@@ -161,6 +164,7 @@ class Backend:
         "reserved",
         "shared_count",
         "spreads",
+        "state_since",
         "takes_new",
         "takes_pinned",
         "turn",
@@ -207,6 +211,7 @@ class Backend:
         self._admin_state = BackendState.UP
         self.presence = DnsPresence.PRESENT
         self._retired = False
+        self._dated_state, self.state_since = BackendState.UP, time.monotonic()
         self.takes_new = False
         self.on_share: Callable[[], None] = lambda: None
         self.on_update: Callable[[Backend], None] = lambda backend: None
@@ -305,6 +310,8 @@ class Backend:
         self.weight = self.configured_weight if override is None else override
         self.takes_new = state is BackendState.UP and self.weight > 0 and not self._retired
         self.takes_pinned = state in (BackendState.UP, BackendState.DRAINING) and not self._retired
+        if state is not self._dated_state:
+            self._dated_state, self.state_since = state, time.monotonic()
         if not self.takes_pinned:
             self.close_idle()
         if (self.takes_new, self.weight) != before:

@@ -295,6 +295,14 @@ class CounterReport(NamedTuple):
     counts: dict[str, Any]
 
 
+class Logged(NamedTuple):
+    """An event of the worker's log, for the node's list of recent events."""
+
+    level: str
+    event: str
+    fields: dict[str, Any]
+
+
 Message = (
     Setup
     | ClaimResult
@@ -329,6 +337,7 @@ Message = (
     | Done
     | Admitted
     | CounterReport
+    | Logged
 )
 
 News = Accepting | Admitted | ConnectFailed | IdentifyBackend

@@ -35,6 +35,7 @@ from meshlb.config.schema import BackendSettings, ListenerSettings
 from meshlb.counters import WorkerCounters
 from meshlb.errors import ListenError, StoreError, WorkerError, WorkerGoneError
 from meshlb.logs import log_output
+from meshlb.logs.recent_events import recent
 from meshlb.model import PoolName
 from meshlb.net.dns.host_names import use_own_threads
 from meshlb.net.fd_passing import ParcelService
@@ -364,6 +365,8 @@ class Worker:
             )
             for payload in self._plane.limits.news():
                 self._channel.put(messages.Admitted(payload))
+            for logged in recent.take():
+                self._channel.put(messages.Logged(logged.level, logged.event, logged.fields))
             counts, now = self._counters.pack(), trio.current_time()
             if counts != told or now >= told_at + REPORT_ANYWAY_S:
                 told, told_at = counts, now

@@ -15,6 +15,7 @@ import trio
 from meshlb.core.affinity.table import StickTable
 from meshlb.counters import WorkerCounters
 from meshlb.errors import WorkerError, WorkerGoneError
+from meshlb.logs.recent_events import recent
 from meshlb.workers import messages
 from meshlb.workers.channel import Channel
 from meshlb.workers.table_server import TableServer
@@ -138,6 +139,8 @@ class WorkerSlot:
                 table_server.handle(message)
             case messages.CounterReport(counts):
                 self.counters = WorkerCounters.unpack(counts)
+            case messages.Logged(level, event, fields):
+                recent.add(level, event, fields)
             case messages.Applied(serial):
                 self.seen = serial
             case messages.Done(fault):

@@ -11,12 +11,13 @@ from threading import Thread
 
 import pytest
 
+from meshlb.admin import dashboard
 from meshlb.admin.view import FloatingAddressView
 from tests.browser.chromium import Browser, Page
 from tests.fakes.admin import served
 from tests.fakes.node import FakeNode
 from tests.peers.harness.backends import accepts
-from tests.peers.harness.child import PYTHON, REPOSITORY, Child, wait_until
+from tests.peers.harness.child import PYTHON, Child, wait_until
 from tests.peers.harness.ports import free_port
 
 TOKEN = "open-sesame"
@@ -79,12 +80,22 @@ def test_the_dashboard_asks_for_the_token_says_what_is_wrong_and_drains_a_backen
         page.wait_for("document.getElementById('ask-token').hidden")
         page.wait_for(f"{shown('members')}.includes('lb-1 (this node)')")
         page.wait_for(f"{shown('pools')}.includes('connection refused')")
-        page.wait_for(
-            f"{shown('trouble')}.includes('pool app is up, so clients get 503: s1 is down')"
-        )
+        page.wait_for(f"{shown('verdict')}.includes('pool app is up, so clients get 503 since')")
+        page.wait_for(f"{shown('trouble')}.includes('s1 is down (127.0.0.1:9: connection refused')")
+        page.wait_for(f"{shown('listeners')}.includes('any host and path pool app')")
 
         button = "order/app/s1"
-        page.wait_for("document.querySelectorAll('#traffic svg polyline').length >= 2")
+        page.command(
+            "Emulation.setDeviceMetricsOverride",
+            width=360,
+            height=740,
+            deviceScaleFactor=1,
+            mobile=True,
+        )
+        assert page.evaluate("document.documentElement.scrollWidth") == 360
+        box = page.evaluate(f"document.getElementById('{button}').getBoundingClientRect().toJSON()")
+        assert box["right"] <= 360
+        assert box["bottom"] <= 740
         page.click(button)
         page.wait_for("document.getElementById('order').open")
         assert "Drain s1 of pool app on all nodes?" in page.evaluate(shown("order-text"))
@@ -96,6 +107,7 @@ def test_the_dashboard_asks_for_the_token_says_what_is_wrong_and_drains_a_backen
         page.click("order-yes")
         page.wait_for(f"{shown('pools')}.includes('set by an operator at lb-1')")
         page.wait_for(f"{shown(button)} === 'Serve again'")
+        page.wait_for(f"{shown('events')}.includes('An operator at lb-1 drained backend s1')")
         page.screenshot(Path(os.environ.get("MESHLB_SCREENSHOT", tmp_path / "dashboard.png")))
 
         page.click(button)
@@ -107,6 +119,12 @@ def test_the_dashboard_asks_for_the_token_says_what_is_wrong_and_drains_a_backen
             settings.write("wait = 1\n")
         os.kill(node.pid, signal.SIGHUP)
         page.wait_for(f"{shown('trouble')}.includes('pool.app.backend[0].wait')")
+
+        page.click("filter")
+        page.type_line("nothing")
+        page.wait_for(f"{shown('pools')}.includes('No pool or backend matches')")
+        page.wait_for(f"{shown('listeners')}.includes('No listener or route matches')")
+        page.wait_for(f"{shown('events')}.includes('No event matches')")
 
 
 VISIBLE = "(document.body?.innerText ?? '')"
@@ -152,13 +170,12 @@ def test_the_dashboard_says_as_of_when_it_is_once_the_node_is_silent(
 @contextmanager
 def answering(status: int, body: str, *, page_class: str = "") -> Iterator[str]:
     """A server that has the page, and this answer to all that the page asks; its address."""
-    dashboard = (REPOSITORY / "meshlb/admin/dashboard.html").read_text()
-    dashboard = dashboard.replace("<body>", f'<body class="{page_class}">')
+    html = dashboard.page(is_read_only=page_class == "reader")
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             is_page = self.path == "/"
-            content = (dashboard if is_page else body).encode()
+            content = (html if is_page else body).encode()
             self.send_response(200 if is_page else status)
             self.send_header("Content-Type", "text/html")
             self.send_header("Content-Length", str(len(content)))
@@ -213,14 +230,17 @@ def test_charts_begin_with_the_time_that_there_is(tmp_path: Path) -> None:
         assert "shed" not in page.evaluate(shown("traffic"))
         overloaded = "{requests_per_s: 1, errors_per_s: 0, wait_p95_s: 2.5, shed_per_s: 40}"
         drawn = page.evaluate(f"showTraffic([{overloaded}]), {shown('traffic')}")
-        assert "Wait of queued clients95 % below 2.5 s" in drawn
-        assert "Clients shed per secondnow 40" in drawn
+        assert "Wait of queued clients peak 2.5 s95 % below 2.5 s" in drawn
+        assert "Clients shed per second peak 40now 40" in drawn
 
 
 def test_the_dashboard_shows_who_has_each_floating_address_and_takes_no_text_for_markup(
     tmp_path: Path,
 ) -> None:
     node = FakeNode()
+    node.backends_down = {"<b>app</b>": ("s1",)}
+    node.names_elsewhere = ('"><b>x1</b>',)
+    node.logged.add("info", "node started", {"node": "<b>lb-1</b>"})
     node.addresses = {
         "10.0.0.101": FloatingAddressView(
             holder="lb-2", since="2026-01-02T03:04:05+00:00", why_not="<b>no</b> such network"
@@ -230,7 +250,9 @@ def test_the_dashboard_shows_who_has_each_floating_address_and_takes_no_text_for
     }
     with served(node) as address, Browser(tmp_path) as browser, browser.open(address) as page:
         page.wait_for("document.getElementById('floating')?.hidden === false")
-        page.wait_for(f"{shown('addresses')}.includes('10.0.0.101lb-202/01/2026')")
+        page.wait_for(f"{shown('addresses')}.includes('10.0.0.101lb-22 Jan 2026')")
         page.wait_for(f"{shown('addresses')}.includes('<b>no</b> such network')")
         page.wait_for(f"{shown('addresses')}.includes('10.0.0.102none')")
         page.wait_for(f"{shown('addresses')}.includes('another machine: 02:00:00:00:00:09')")
+        assert all("<b>" in page.evaluate(shown(each)) for each in ("trouble", "pools", "events"))
+        assert page.evaluate("document.querySelector('b')") is None

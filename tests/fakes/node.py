@@ -2,23 +2,28 @@
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 from prometheus_client.core import Metric
 
 from meshlb.admin.exposition import collect
+from meshlb.admin.findings import Evidence, Onsets, findings_of
 from meshlb.admin.view import (
     AdminError,
     BackendView,
+    CertificateFileView,
     CertificateView,
     ConfigView,
+    EventView,
     Explanation,
+    FindingView,
     FloatingAddressView,
     HealedPartitionView,
     KeyStep,
     KeyView,
+    ListenerView,
     MemberView,
     MoveView,
     NextProcess,
@@ -51,11 +56,14 @@ from meshlb.counters import (
     QueueCounters,
     WorkerCounters,
 )
+from meshlb.logs.recent_events import RecentEvents
 from meshlb.model import BackendName, BackendState, ClusterSecret, KeyId, PoolName
+from meshlb.node.monitoring.events import event_views
 from meshlb.node.monitoring.metrics import FAMILIES, numbers
 from meshlb.wire.seal import key_id_of
 
 POOL = PoolName("app")
+NOW = 1_767_330_000.0  # 2026-01-02 05:00:00 UTC
 SYNC = {"lb-2": SyncView(age_s=3.0, differing_keys=0)}
 
 
@@ -136,8 +144,24 @@ class FakeNode:
     addresses: dict[str, FloatingAddressView] = field(default_factory=dict)
     silent: bool = False
     """A live member does not acknowledge orders about secrets."""
+    logged: RecentEvents = field(default_factory=RecentEvents, compare=False)
 
     def status(self) -> StatusView:
+        facts = self._facts()
+        found = findings_of(Evidence(asdict(facts), [asdict(m) for m in self.members()]), NOW)
+        views = (FindingView(**each._asdict()) for each in Onsets({}).dated(found, NOW))
+        return replace(facts, findings=tuple(views))
+
+    def events(self, match: str, limit: int) -> list[EventView]:
+        return event_views(self.logged.all(), match, limit)
+
+    def listeners(self, match: str, limit: int | None) -> list[ListenerView]:
+        return []
+
+    def certificate_files(self) -> list[CertificateFileView]:
+        return []
+
+    def _facts(self) -> StatusView:
         if self.broken:
             raise RuntimeError("a bug")
         return StatusView(
@@ -147,6 +171,7 @@ class FakeNode:
             cluster="shop",
             uptime_s=12.5,
             members={"alive": 2, "suspect": 0, "dead": 1, "left": 0},
+            backends={"up": 2 + len(self.names_elsewhere), "down": 0},
             pins=len(self.pinned),
             in_sync=not self.unready,
             ready=not self.unready,
@@ -231,6 +256,10 @@ class FakeNode:
         elsewhere = tuple(map(make_backend, self.names_elsewhere))
         other = PoolView(name="other", balance="rendezvous", backends=elsewhere)
         return PoolView(name=POOL, balance="round-robin", backends=backends), other
+
+    def some_pools(self, match: str, limit: int | None) -> tuple[tuple[PoolView, ...], int]:
+        pools = self.pools()
+        return pools[:limit], len(pools)
 
     def _override(self, backend: str) -> OverrideView | None:
         state = self.states.get(backend)

@@ -13,11 +13,11 @@ import click
 from meshlb.cli.client import AdminClient, show_json, the_pool_for
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.identifiers import the_backend, the_pool_of_key
-from meshlb.cli.inspect import show
+from meshlb.cli.inspect import health, show
 from meshlb.cli.options import admin_options, pool_option, secret_argument
 
 NAMES_SHOWN: Final = 3
-"""The most names shown for a certificate, or of down backends; `--json` has all."""
+"""The most names shown for a certificate; `--json` has all."""
 NO_PIN_HINT: Final = (
     "A `key` in the access log has none until its cookie comes back. If this is a request id,"
     " search the access log for it"
@@ -32,7 +32,7 @@ RANKS: Final = {
 @click.command()
 @admin_options
 def status(client: AdminClient, as_json: bool) -> int:
-    """Show the state of the node at a glance.
+    """Show whether all is well, and the state of the node at a glance.
 
     The exit code is 1 while the node is not ready, except with --json.
     """
@@ -47,15 +47,12 @@ def status(client: AdminClient, as_json: bool) -> int:
         {
             "node": f"{answer['node']} (pid {answer['pid']}, meshlb {answer['version']}"
             + (", compiled)" if answer.get("compiled") else ", pure Python)"),
-            "not served": "\n".join(_unserved(answer)),
-            "backends down": _down(answer.get("backends_down", {})),
-            "limits reached": "\n".join(map(show.limit, answer.get("limits", ()))),
+            **health.finding_rows(health.findings(client, answer)),
             "cluster": answer["cluster"] or "none (standalone node)",
             "zone": answer.get("zone"),
             "members": f"{alive} alive" + (f", {rest}" if rest else ""),
-            "pins": f"{answer['pins']:,}",
+            "pins": f"{answer['pins']:,}" + (" in the cluster" if answer["cluster"] else ""),
             "stick table": show.table_of(answer),
-            "majority": None if answer["quorate"] else _minority(answer),
             "voters": ", ".join(
                 f"{name} (witness)" if name in answer.get("witnesses", ()) else name
                 for name in answer.get("voters", ())
@@ -63,13 +60,10 @@ def status(client: AdminClient, as_json: bool) -> int:
             **_addresses(answer.get("addresses", {})),
             "dns": _names(answer.get("dns")),
             "do not stop": answer.get("cost_of_leaving") or None,
-            "disk": None if answer["store"]["written"] else _unwritten(answer["store"]),
-            **_configuration(answer["config"]),
+            "configuration": _configuration(answer["config"]),
             **_discovery(answer.get("discovery", {})),
             **_kubernetes(answer.get("kubernetes")),
             **_certificates(answer.get("certificates", ())),
-            "reload failed": "; ".join(answer["config"].get("faults", ())),
-            "upgrade failed": _failure(answer["upgrade"]),
             **_earlier(answer["upgrade"].get("earlier", ())),
             "workers": _workers(answer["workers"]),
             "tunnels": _kernel_relay(answer["kernel_relay"]),
@@ -83,35 +77,12 @@ def status(client: AdminClient, as_json: bool) -> int:
     return 0 if answer["ready"] else 1
 
 
-def _unserved(status: dict[str, Any]) -> list[str]:
-    """Return which clients are not served, and why; older nodes do not report it."""
-    return [*status.get("unserved", ()), *status.get("unserved_pools", {}).values()]
-
-
-def _down(pools: dict[str, list[str]]) -> str:
-    """List the down backends of pools that still have one that is up."""
-    told = []
-    for pool, names in pools.items():
-        more = f" and {len(names) - NAMES_SHOWN:,} more" if len(names) > NAMES_SHOWN else ""
-        told.append(f"{', '.join(names[:NAMES_SHOWN])}{more} of pool {pool}")
-    return "; ".join(told) + "; see `meshlb pools`" if told else ""
-
-
-def _configuration(config: dict[str, Any]) -> dict[str, str]:
-    """Describe when it was applied, who pushed it, and which nodes use another file."""
+def _configuration(config: dict[str, Any]) -> str:
+    """Describe when it was applied, and who pushed it."""
     told, pushed = f"in force since {show.moment(config['loaded_at'])}", config.get("pushed")
     if pushed is None:
-        return {"configuration": told}
-    told += f"; push {pushed['number']} was by {pushed['by']}, {show.moment(pushed['at'])}"
-    others = "; ".join(f"{node}: {why}" for node, why in config["differing"].items())
-    others += "; `meshlb push` gives all nodes the same file" if others else ""
-    return {"configuration": told, "other files": others}
-
-
-def _minority(status: dict[str, Any]) -> str:
-    unmet = ", ".join(status.get("unmet", ()))
-    reason = status.get("minority") or (f"no node answered at {unmet}" if unmet else "")
-    return "no: this node is in a minority" + (f"; {reason}" if reason else "")
+        return told
+    return f"{told}; push {pushed['number']} was by {pushed['by']}, {show.moment(pushed['at'])}"
 
 
 def _addresses(addresses: dict[str, Any]) -> dict[str, str]:
@@ -132,12 +103,6 @@ def _names(dns: dict[str, Any] | None) -> str | None:
         return None
     answers = ", ".join(dns["answers"]) or "no address, because no node is serving"
     return f"{', '.join(dns['names'])}: {answers}"
-
-
-def _failure(upgrade: dict[str, Any]) -> str | None:
-    """Describe the last failed upgrade, if any."""
-    failed_at = upgrade["failed_at"]
-    return failed_at and f"{show.moment(failed_at)}: {upgrade['reason']}"
 
 
 def _discovery(pools: dict[str, Any]) -> dict[str, str]:
@@ -219,7 +184,7 @@ def _pubsub(pubsub: dict[str, Any] | None) -> str | None:
     if pubsub is None:
         return None
     counts = f"{pubsub['clients']} clients with {pubsub['subscriptions']} subscriptions"
-    return f"{pubsub['address']}, {counts}"
+    return f"{pubsub['address']}, {counts} at this node"
 
 
 def _values(values: dict[str, Any] | None) -> str | None:
@@ -228,17 +193,10 @@ def _values(values: dict[str, Any] | None) -> str | None:
         return None
     room = f"{show.size(values['size_bytes'])} of {show.size(values['room_bytes'])}"
     voters = ", ".join(values["voters"]) or "none yet"
-    told = f"{values['keys']:,}, {room}; voters: {voters}"
+    told = f"{values['keys']:,} in the cluster, {room}; voters: {voters}"
     if not values["written"]:
         return f"{told}; cannot be saved, so clients are refused: {values['reason']}"
     return told if values["in_sync"] else f"{told}; catching up"
-
-
-def _unwritten(store: dict[str, Any]) -> str:
-    return (
-        f"the stick table cannot be saved ({store['reason']}):"
-        f" {store['waiting']:,} records are only in memory"
-    )
 
 
 @click.command()

@@ -45,7 +45,7 @@ def line(text: str) -> None:
     show(Text(legible(text)))
 
 
-def facts(named: Mapping[str, str | None]) -> None:
+def facts(named: Mapping[str, str | Text | None]) -> None:
     """Print a name and its value on each line, skipping values that are None or empty."""
     table = TextTable("", "~", has_header=False)
     for name, value in named.items():
@@ -224,12 +224,13 @@ def _recent_requests(backend: Fields) -> tuple[str | Text, ...]:
     return (
         f"{backend['requests']:,}",
         Text(errors, "bold red") if backend["errors"] else errors,
-        _latency(backend["median_s"]),
-        _latency(backend["p95_s"]),
+        latency(backend["median_s"]),
+        latency(backend["p95_s"]),
     )
 
 
-def _latency(seconds: float | None) -> str:
+def latency(seconds: float | None) -> str:
+    """Format a response time; empty if there is none."""
     if seconds is None:
         return ""
     return f"{seconds:.1f} s" if seconds >= 1 else f"{seconds * 1_000:.0f} ms"

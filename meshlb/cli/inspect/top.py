@@ -1,78 +1,109 @@
-"""`meshlb top`: a node, its members and its pools, live in the terminal.
+"""`meshlb top`: the health, traffic, members, backends and events of a node, live in the terminal.
 
-Owns the title line and the redrawing; the tables are those of `show`.
+Owns the layout, which fits 80 x 24 and uses more room if there is any, and the keyboard.
 """
 
+import contextlib
+import os
+import sys
+import termios
+import threading
 import time
-from typing import TYPE_CHECKING, Final
+import tty
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final
 
 import click
+from rich.console import Console, ConsoleOptions, RenderResult
+from rich.live import Live
+from rich.text import Text
 
 from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.console import console
 from meshlb.cli.exit_codes import NodeRefusedError
-from meshlb.cli.inspect import show
+from meshlb.cli.inspect import health, show
+from meshlb.cli.inspect.show import Fields
 from meshlb.cli.options import admin_options
 
-if TYPE_CHECKING:
-    from rich.console import RenderableType
-
 FRAMES_PER_SECOND: Final = 4
+EVENTS_SHOWN: Final = 3
+BARS: Final = "▁▂▃▄▅▆▇█"
+CAPTION_WIDTH: Final = 24
+URGENCY: Final = {"down": 0, "draining": 1, "maintenance": 1}
+HEADINGS: Final = (
+    *("backend", "state", "for", "weight", "conns", "pins", "requests", "errors", "95 %"),
+)
 
 
 @click.command()
 @admin_options
 @click.option("--interval", default=1.0, show_default=True, type=click.FloatRange(0.1, 60.0))
 def top(client: AdminClient, as_json: bool, interval: float) -> None:
-    """Show a live view of the node, until Ctrl-C.
+    """Show a live view of the node, until `q` or Ctrl-C.
 
-    If the output is not a terminal, prints it once.
+    If the output is not a terminal, prints it once, with all backends.
     """
     if as_json:
-        show_json({part: client.ask(f"/v1/{part}") for part in ("status", "members", "pools")})
-        return
-    from rich.live import Live
-    from rich.text import Text
+        parts = (show.state(state) + f": {', '.join(each)}" for state, each in names.items())
+        return Text.assemble(("members  ", "bold"), Text(" · ").join(parts))
 
-    screen = console()
-    if not screen.is_terminal:
-        screen.print(_picture(client))
-        return
-    with Live(
-        _picture(client), console=screen, screen=True, refresh_per_second=FRAMES_PER_SECOND
-    ) as live:
-        while True:
-            time.sleep(interval)
-            try:
-                live.update(_picture(client))
-            except NodeRefusedError as error:
-                live.update(Text(f"{error.format_message()}; retrying", style="bold red"))
+    def _scope(self) -> Text:
+        missing = ", ".join(self._pools.get("nodes", {}).get("missing", ()))
+        whose = f"all nodes but {missing}" if missing else "all nodes"
+        return Text(f"states of this node, figures of {whose}", "dim")
+
+    def _backends(self, width: int, room: int | None) -> list[Text]:
+        """Return at most `room` lines: the headings, and the backends that are not up first."""
+        listed = [(pool, each) for pool in self._pools["pools"] for each in pool["backends"]]
+        listed.sort(key=lambda both: URGENCY.get(both[1]["state"], len(URGENCY)))
+        total = sum(self._status.get("backends", {}).values()) or len(listed)
+        if room is not None and total > room - 1:
+            del listed[max(0, room - 2) :]
+        is_minimum = bool(self._pools.get("nodes", {}).get("missing"))
+        rows = [[Text(heading, "bold") for heading in HEADINGS]]
+        rows += [_cells(pool, backend, is_minimum=is_minimum) for pool, backend in listed]
+        lines = _aligned(rows, width)
+        if total > len(listed):
+            lines.append(Text(f"and {total - len(listed):,} more; see `meshlb pools`", "dim"))
+        return lines
 
 
-def _picture(client: AdminClient) -> "RenderableType":
-    """Return the whole screen, problems first, as a short terminal cuts off the end."""
-    from rich.console import Group
-    from rich.text import Text
+def _cells(pool: Fields, backend: Fields, *, is_minimum: bool) -> list[Text]:
+    """Return a backend's cells for `HEADINGS`; older nodes lack `cluster` and `for_s`."""
+    connections = backend["connections"] + backend["connections_elsewhere"]
+    connections = (backend.get("cluster") or {}).get("connections", connections)
+    for_s = backend.get("for_s")
+    return [
+        Text(f"{pool['name']}/{backend['name']}"),
+        show.state(backend["state"]),
+        Text("" if for_s is None else " ".join(show.duration(for_s).split()[:2])),
+        Text(str(backend["weight"])),
+        Text(f"{connections:,}{'+' * is_minimum}"),
+        Text(f"{backend['pins']:,}"),
+        Text(f"{backend['requests']:,}"),
+        Text(f"{backend['errors']:,}", "bold red" if backend["errors"] else ""),
+        Text(show.latency(backend["p95_s"])),
+    ]
 
-    status = client.ask("/v1/status")
-    title = Text(f"{status['node']}  ", style="bold")
-    title.append(
-        f"{status['cluster'] or 'alone'} · {status['pins']:,} pins · "
-        f"{'in sync' if status['in_sync'] else 'behind'} · up {show.duration(status['uptime_s'])}",
-        style="dim",
+
+def _aligned(rows: Sequence[Sequence[Text]], width: int) -> list[Text]:
+    """Return a line for each row; if they are too wide, the names in front are shortened."""
+    widths = [max(cell.cell_len for cell in column) for column in zip(*rows, strict=True)]
+    others = sum(each + 2 for each in widths[1:])
+    widths[0] = max(len(HEADINGS[0]), min(widths[0], width - others))
+    for name, state, *numbers in rows:
+        if name.cell_len > widths[0]:  # The end is what tells the backends of a pool apart.
+            name.plain = "…" + name.plain[1 - widths[0] :]
+        name.align("left", widths[0])
+        state.align("left", widths[1])
+        for cell, cell_width in zip(numbers, widths[2:], strict=True):
+            cell.align("right", cell_width)
+    return [Text("  ").join(row) for row in rows]
+
+
+def _bars(values: Sequence[Any]) -> str:
+    """Return a bar for each value, by its share of the highest; a gap for None."""
+    highest = max((value or 0 for value in values), default=0) or 1
+    return "".join(
+        " " if value is None else BARS[round((len(BARS) - 1) * value / highest)] for value in values
     )
-    if not status["quorate"]:
-        title.append(" · in a minority", style="bold red")
-    members = client.ask("/v1/members")["members"]
-    pools = client.ask("/v1/pools")["pools"]
-    if dead := [member["name"] for member in members if member["state"] == "dead"]:
-        title.append(f" · dead: {', '.join(dead)}", style="bold red")
-    if down := [
-        f"{backend['name']} of {pool['name']}"
-        for pool in pools
-        for backend in pool["backends"]
-        if backend["state"] == "down"
-    ]:
-        title.append(f" · down: {', '.join(down)}", style="bold red")
-    gap = Text()
-    return Group(title, gap, show.members_table(members), gap, *map(show.pool_table, pools))

@@ -23,6 +23,7 @@ class Lifetime:
     path: Path
     begins: datetime
     ends: datetime
+    names: tuple[str, ...] = ()
 
     def fault(self, now: datetime) -> str | None:
         """Return why the certificate is not valid at `now`, or None if it is."""
@@ -50,11 +51,12 @@ def out_of_date(path: Path, now: datetime) -> Iterator[str]:
 def lifetimes(paths: Iterable[Path]) -> Iterator[Lifetime]:
     """Yield the lifetime of the first certificate in each file; unreadable files are left out."""
     for path in paths:
-        from meshlb.config.certificates.loading import read_certificates
+        from meshlb.config.certificates.loading import read_certificates, served_names
 
         with contextlib.suppress(ValueError):
             first = read_certificates(path)[0]
-            yield Lifetime(path, first.not_valid_before_utc, first.not_valid_after_utc)
+            names = tuple(served_names(first))
+            yield Lifetime(path, first.not_valid_before_utc, first.not_valid_after_utc, names)
 
 
 def utc_now() -> datetime:

@@ -14,7 +14,6 @@ from base64 import b64decode, b64encode
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import aclosing
 from functools import partial
-from importlib.resources import files
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import parse_qs
@@ -28,6 +27,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import HTMLResponse, Response
 from starlette.routing import Route
 
+from meshlb.admin import dashboard
 from meshlb.admin.exposition import exposition, make_registry
 from meshlb.admin.guard import error_response
 from meshlb.admin.view import AdminError, unknown_backend, unknown_pool
@@ -49,12 +49,12 @@ from meshlb.node.admin.view import LiveNode
 from meshlb.proxy.content.status_page import READER
 from meshlb.text.digits import whole_number
 
-PINS_LIMIT_DEFAULT: Final = 100
-PINS_LIMIT_MAX: Final = 1_000
+LIMIT_DEFAULT: Final = 100
+LIMIT_MAX: Final = 1_000
 KEY_CHARACTERS_MAX: Final = 4_096
 BY_CHARACTERS_MAX: Final = 100
 BODY_BYTES_MAX: Final = 4_096
-"""Limits of a request: the number of pins to list, and the lengths of a key, a name and a body."""
+"""Limits of a request: the number of items to list, and the lengths of a key, a name and a body."""
 
 PUSHED_BYTES_MAX: Final = 3 * FILE_BYTES_MAX
 """The largest body that pushes a configuration and its files, encoded in base64."""
@@ -74,12 +74,6 @@ CODES: Final = {404: "not_found", 405: "method_not_allowed"}
 
 OWN_STATES: Final = ("up", "draining")
 """The states that an operator can set for the node itself."""
-
-DASHBOARD_POLICY: Final = (
-    "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; "
-    "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; "
-    "frame-ancestors 'none'"
-)
 
 PLAIN: Final = frozenset((str, int, float, bool, type(None), BackendState))
 
@@ -115,7 +109,9 @@ def build_app(node: LiveNode) -> Starlette:
             route("/v1/members", _reading(lambda: {"members": node.members()})),
             route("/v1/members/{member}", _member, "DELETE"),
             route("/v1/heals", _reading(lambda: {"heals": node.healed_partitions()})),
-            route("/v1/pools", _reading(lambda: {"pools": node.pools()})),
+            route("/v1/pools", _pools),
+            route("/v1/listeners", _listeners),
+            route("/v1/events", _events),
             route("/v1/pins", _pins, "GET", "DELETE"),
             route("/v1/explain", _explain),
             route("/v1/routes", _routes),
@@ -175,10 +171,8 @@ def _reading(read: Callable[[], object]) -> Handler:
 
 
 async def _dashboard(node: LiveNode, request: Request) -> Response:
-    page = files("meshlb.admin").joinpath("dashboard.html").read_text(encoding="utf-8")
-    if READER in request.headers:
-        page = page.replace("<body>", '<body class="reader">', 1)
-    headers = {"Content-Security-Policy": DASHBOARD_POLICY, "X-Content-Type-Options": "nosniff"}
+    page = dashboard.page(is_read_only=READER in request.headers)
+    headers = {"Content-Security-Policy": dashboard.POLICY, "X-Content-Type-Options": "nosniff"}
     return HTMLResponse(page, headers=headers)
 
 
@@ -199,6 +193,34 @@ async def _member(node: LiveNode, request: Request) -> Response:
     return await _json({"forgotten": member})
 
 
+async def _pools(node: LiveNode, request: Request) -> Response:
+    pools, matching = node.some_pools(_match(request), _limit(request))
+    return await _json({"pools": pools, "matching": matching})
+
+
+async def _listeners(node: LiveNode, request: Request) -> Response:
+    listeners = node.listeners(_match(request), _limit(request))
+    return await _json({"listeners": listeners, "certificate_files": node.certificate_files()})
+
+
+async def _events(node: LiveNode, request: Request) -> Response:
+    return await _json({"events": node.events(_match(request), _limit(request) or LIMIT_DEFAULT)})
+
+
+def _match(request: Request) -> str:
+    """Return the text, in lower case, that the items of a list have to contain."""
+    return request.query_params.get("match", "").lower()
+
+
+def _limit(request: Request) -> int | None:
+    """Return how many items of a list are wanted; None if the request does not say."""
+    text = request.query_params.get("limit")
+    limit = None if text is None else whole_number(text, at_least=1, at_most=LIMIT_MAX)
+    if text is not None and limit is None:
+        raise _bad_request(f"`limit` must be a number from 1 to {LIMIT_MAX}")
+    return limit
+
+
 async def _pins(node: LiveNode, request: Request) -> Response:
     if request.method == "DELETE":
         return await _unpin(node, request)
@@ -206,10 +228,7 @@ async def _pins(node: LiveNode, request: Request) -> Response:
     pool, backend = given.get("pool"), given.get("backend")
     if backend is not None and pool is None:
         raise _bad_request("`backend` requires `pool`")
-    text = given.get("limit", str(PINS_LIMIT_DEFAULT))
-    limit = whole_number(text, at_least=1, at_most=PINS_LIMIT_MAX)
-    if limit is None:
-        raise _bad_request(f"`limit` must be a number from 1 to {PINS_LIMIT_MAX}")
+    limit = _limit(request) or LIMIT_DEFAULT
     if pool is not None:
         _check(node, pool, backend)
     pins = await node.pins(

@@ -7,7 +7,9 @@ HTTP. Queries are local and change nothing; commands go to the part that carries
 import os
 import re
 import time
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import islice
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -22,15 +24,18 @@ from meshlb.admin.view import (
     RANK_OF_COOKIES,
     AdminError,
     BackendView,
+    CertificateFileView,
     CertificateView,
     ConfigView,
     DiscoveryView,
     EarlierProcessView,
+    EventView,
     Explanation,
     FloatingAddressView,
     HealedPartitionView,
     KernelRelayView,
     KubernetesView,
+    ListenerView,
     MemberView,
     MoveView,
     NextProcess,
@@ -61,6 +66,7 @@ from meshlb.core.affinity.cookie import LbCookie
 from meshlb.core.membership.members import Member
 from meshlb.core.pins.pin import Pin, Proposal, endpoint_key, new_lifetime
 from meshlb.errors import ConfigError
+from meshlb.logs.recent_events import recent
 from meshlb.model import (
     SESSION_KEY_BYTES,
     Address,
@@ -78,9 +84,13 @@ from meshlb.net.tls.openssl import why_unavailable
 from meshlb.node.addresses.address_watch import watch
 from meshlb.node.admin.invitations import VALID_S, files_beside, key_of, seal
 from meshlb.node.admin.keys import KeyCommands
+from meshlb.node.admin.listeners import listener_view
+from meshlb.node.admin.pool_filter import first_pools, matching_pools
 from meshlb.node.admin.rebalance import RebalanceCommands
 from meshlb.node.admin.route_lookup import routes_for
 from meshlb.node.config.pushing import ConfigPusher
+from meshlb.node.monitoring.events import event_views
+from meshlb.node.monitoring.health import Health
 from meshlb.node.monitoring.metrics import FAMILIES, members_by_state, numbers
 from meshlb.node.monitoring.reached_limits import ReachedLimits
 from meshlb.node.monitoring.response_statistics import ClusterResponseStatistics, ResponseStatistics
@@ -100,6 +110,9 @@ SCAN_PINS = 500
 millisecond."""
 SEARCHED_PINS = 2_000
 """The number of pins read at a time when few of them match."""
+
+HEALTH_EVERY_S = 10.0
+"""The precision of `since` for findings that have no time of their own."""
 
 CLOCKS_APART_S = 300
 """How far the clock of the machine that created a token may be ahead."""
@@ -134,6 +147,7 @@ class LiveNode:
             node.serving.counters, ClusterResponseStatistics(node.mesh, node.serving.counters)
         )
         self.limits = ReachedLimits(node)
+        self._health = Health(node, self.traffic)
         self._address_watch = watch(node.addresses, node.mesh, node.serving)
 
     async def run(self) -> None:
@@ -142,9 +156,49 @@ class LiveNode:
             nursery.start_soon(self._address_watch.run)
             nursery.start_soon(self.traffic.run)
             nursery.start_soon(self.limits.run)
+            nursery.start_soon(self._watch_health)
+
+    async def _watch_health(self) -> None:
+        """Look for findings while nobody asks, so that it is known since when they exist."""
+        while True:
+            await trio.sleep(HEALTH_EVERY_S)
+            self.status()
 
     def status(self) -> StatusView:
-        """Return an overview of the node."""
+        """Return an overview of the node, with what is wrong."""
+        facts = self._facts()
+        return replace(facts, findings=self._health.findings(facts, self.members()))
+
+    def events(self, match: str, limit: int) -> list[EventView]:
+        """Return the latest `limit` events that contain `match`, oldest first."""
+        return event_views(recent.all(), match, limit)
+
+    def listeners(self, match: str, limit: int | None) -> list[ListenerView]:
+        """Return the listeners with their routes; see `listener_view`."""
+        plane, counted = self._serving.plane, self._serving.counters().proxy.listeners
+        views = (
+            listener_view(
+                each,
+                address=str(plane.addresses.get(each.name, each.bind)),
+                connections=counted[each.name].connections if each.name in counted else 0,
+                match=match,
+                limit=limit,
+            )
+            for each in plane.settings.listeners
+        )
+        return [view for view in views if view is not None]
+
+    def certificate_files(self) -> list[CertificateFileView]:
+        """Return the certificates that come from files."""
+        return [
+            CertificateFileView(
+                file=str(each.path), names=each.names, ends=_iso(each.ends.timestamp())
+            )
+            for each in self.node.reloader.dates.lifetimes
+        ]
+
+    def _facts(self) -> StatusView:
+        states = Counter(backend.state for _, backend in self._serving.backends())
         ready, reason = self.ready()
         cluster, addresses = self.node.settings.cluster, self._address_watch.view()
         return StatusView(
@@ -155,6 +209,7 @@ class LiveNode:
             zone=self.node.settings.node.zone,
             uptime_s=time.monotonic() - self.node.parts.started_at,
             members=members_by_state(self._mesh.members()),
+            backends={state.value: states[state] for state in BackendState},
             pins=len(self.node.store)
             - sum(n for (_, name), n in self.node.store.counts().items() if is_endpoint(name)),
             in_sync=self._mesh.readiness()[0],
@@ -332,6 +387,11 @@ class LiveNode:
         """Return all pools, in the order of the configuration."""
         return self._views_of(self._serving.plane.pools.values())
 
+    def some_pools(self, match: str, limit: int | None) -> tuple[tuple[PoolView, ...], int]:
+        """Return at most `limit` of the pools that contain `match`, and the number of all these."""
+        matching = matching_pools(self._serving.plane.pools.values(), match)
+        return self._views_of(first_pools(matching, limit)), len(matching)
+
     def _views_of(self, pools: Iterable[Pool]) -> tuple[PoolView, ...]:
         counts = self.node.store.counts()
         lately, waiting = self.traffic.answers.everywhere(), self._serving.waiting()
@@ -344,6 +404,7 @@ class LiveNode:
                     name=backend.name,
                     address=_place(backend.address),
                     state=backend.state,
+                    for_s=time.monotonic() - backend.state_since,
                     weight=backend.weight,
                     connections=backend.in_use,
                     connections_elsewhere=backend.elsewhere,

@@ -32,17 +32,17 @@ class CertificateDates:
         cluster = settings.cluster
         self._members = None if cluster is None or cluster.tls is None else cluster.tls.cert
         shown = advice.shown_certificates(settings)
-        self._lifetimes = tuple(lifetimes(shown))
+        self.lifetimes = tuple(lifetimes(shown))
         self._said_at: dict[str, datetime] = {}
 
     @property
     def ends(self) -> dict[str, float]:
         """When each certificate expires, in seconds of the wall clock, by its path."""
-        return {str(each.path): each.ends.timestamp() for each in self._lifetimes}
+        return {str(each.path): each.ends.timestamp() for each in self.lifetimes}
 
     def warn(self, now: datetime) -> None:
         """Log each certificate that clients or peers reject, or soon will."""
-        for each in self._lifetimes:
+        for each in self.lifetimes:
             warning = each.warning(now)
             if warning is None:
                 continue
@@ -61,7 +61,7 @@ class CertificateDates:
     def next_check_s(self, now: datetime) -> float:
         """The seconds until the next `warn`: when a certificate expires, or `CHECK_EVERY_S`."""
         # A certificate is still valid in its last second.
-        left_s = [(each.ends - now).total_seconds() + 1 for each in self._lifetimes]
+        left_s = [(each.ends - now).total_seconds() + 1 for each in self.lifetimes]
         return min([CHECK_EVERY_S, *(one_s for one_s in left_s if one_s > 0)])
 
 

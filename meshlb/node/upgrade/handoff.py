@@ -40,6 +40,12 @@ class NodeState(NamedTuple):
     """Whether a reload has succeeded since the next process was started."""
     is_reload_due: bool = False
     """Whether a signal has asked for a reload that has not taken place."""
+    events: Sequence[Sequence[Any]] = ()
+    """The recent events, with times of the wall clock; see `logs.recent_events`."""
+    onsets: Mapping[str, str] = MappingProxyType({})
+    """When each finding was first seen; see `admin.findings.Onsets`."""
+    backends_since: Sequence[Sequence[Any]] = ()
+    """The pool, name and state of each backend, and since when it has been in that state."""
 
     def members_by(self, now: float) -> dict[NodeName, float]:
         """Return the times of members converted to another clock, which now shows `now`."""
@@ -48,7 +54,7 @@ class NodeState(NamedTuple):
 
     def pack(self) -> dict[str, Any]:
         """Return the facts for the message `sockets`."""
-        state = self._asdict()
+        state = self._asdict() | {"onsets": dict(self.onsets)}
         # Earlier releases expect these two in a list of their own.
         known = [dict(state.pop("members")), dict(state.pop("addresses"))]
         return {"known": known, "state": state}

@@ -18,6 +18,7 @@ READER: Final = "Meshlb-Reader"
 
 _SHOWN: Final = (
     *("/", "/v1/status", "/v1/members", "/v1/pools", "/v1/pins", "/v1/traffic", "/v1/explain"),
+    *("/v1/events", "/v1/listeners"),
 )
 _OF_BROWSERS: Final = ("Cookie", "Origin", "Sec-Fetch-Site")
 """Fields by which the API recognises requests from other sites, which it refuses.

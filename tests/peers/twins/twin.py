@@ -22,6 +22,7 @@ INCOMPARABLE = re.compile(
         [
             r"status (config\.digest|workers\.\d+\.(connections|tunnels))",
             r"status (pid|pins|uptime_s|config\.loaded_at|workers\.\d+\.pid)",
+            r"status findings\..*|pool .*\.for_s",
             r"pool .*\.(order\.at|median_s|p95_s)",
             r"metric (process_|python_|meshlb_loop_lag|\w+_created\b|\w+_seconds_(bucket|sum)).*",
             r'metric meshlb_(backend_connects_total|connections\{kind="upstream"\})',

@@ -48,11 +48,11 @@ AT_LB_2 = FloatingAddressView(
     ("name", "value", "said"),
     [
         ("unready", "waiting for the table", "no: waiting for the table"),
-        ("unmet", ("10.0.0.3:7946",), "in a minority; no node answered at 10.0.0.3:7946"),
-        ("disk_trouble", "full", "cannot be saved (full): 1,234 records are only in memory"),
+        ("unmet", ("10.0.0.3:7946",), "in a minority: no node answered at 10.0.0.3:7946"),
+        ("disk_trouble", "full", "cannot be saved: full; 1,234 records are only in memory"),
         ("workers", WORKERS, "1 of 2 accepting; clients per worker: 5, 0; restarts: 4"),
         ("pubsub", PubsubView(address="a:1", clients=2, subscriptions=4), "a:1, 2 clients with 4"),
-        ("values", VALUES, "1,234, 13 MiB of 256 MiB; voters: lb-1, lb-2"),
+        ("values", VALUES, "1,234 in the cluster, 13 MiB of 256 MiB; voters: lb-1, lb-2"),
         ("values", replace(VALUES, in_sync=False, size_bytes=700), "700 B of 256 MiB; voters"),
         ("values", replace(VALUES, in_sync=False), "lb-2; catching up"),
         ("values", replace(VALUES, written=False, reason="full"), "clients are refused: full"),
@@ -70,11 +70,11 @@ AT_LB_2 = FloatingAddressView(
             "at lb-2 since 2026-01-02 03:04:05 UTC; this node cannot take it: no such",
         ),
         ("addresses", {"a": FloatingAddressView(holder=None, why_not="")}, "at no node"),
-        ("unserved_pools", {"app": "Nobody is served"}, "not served Nobody is served cluster"),
+        ("unserved_pools", {"app": "Nobody is served"}, "not served Nobody is served; since"),
         (
             "backends_down",
             {"app": ("s1", "s2", "s3", "s4"), "api": ("a1",)},
-            "s1, s2, s3 and 1 more of pool app; a1 of pool api; see `meshlb pools`",
+            "backends down Backends s1, s2, s3 and 1 more of pool app are down",
         ),
     ],
 )

@@ -1,5 +1,14 @@
 import json
+import os
+import pty
+import subprocess
+import sys
+import termios
 
+from rich.console import Console
+
+from meshlb.cli.client import AdminClient
+from meshlb.cli.inspect.top import Picture
 from meshlb.model import BackendState
 from tests.fakes.node import FakeNode
 from tests.unit.cli.conftest import Invoke
@@ -13,10 +22,9 @@ def test_top_prints_one_picture_outside_a_terminal(ask: Invoke) -> None:
 
 
 def test_top_begins_with_what_is_dead_or_down(ask: Invoke, node: FakeNode) -> None:
-    node.states["s2"] = BackendState.DOWN
+    node.backends_down = {"app": ("s2",)}
     first = ask("top").stdout.splitlines()[0]
-    assert "dead: lb-3" in first
-    assert "down: s2 of app" in first
+    assert first == "Member lb-3 is dead · Backend s2 of pool app is down"
 
 
 def test_top_says_that_the_node_is_with_a_minority(ask: Invoke, node: FakeNode) -> None:
@@ -25,5 +33,48 @@ def test_top_says_that_the_node_is_with_a_minority(ask: Invoke, node: FakeNode) 
     assert "in a minority" in ask("top").stdout
 
 
-def test_top_json_has_status_members_and_pools(ask: Invoke) -> None:
-    assert set(json.loads(ask("top", "--json").stdout)) == {"status", "members", "pools"}
+def test_top_json_has_status_members_pools_and_traffic(ask: Invoke) -> None:
+    parts = json.loads(ask("top", "--json").stdout)
+    assert set(parts) == {"status", "members", "pools", "traffic"}
+
+
+def test_top_fits_80_by_24_with_traffic_and_the_backend_that_is_down(
+    admin: str, node: FakeNode
+) -> None:
+    node.names_elsewhere = tuple(f"{'long-' * 12}{number}" for number in range(50))
+    node.states["s2"] = BackendState.DOWN
+    node.logged.add("info", "node started", {"node": "lb-1"})
+    screen = Console(width=80, height=24)
+    picture = Picture(AdminClient(admin, token=None), pools_max=24)
+    with screen.capture() as drawn:
+        screen.print(picture, height=24)
+    lines = drawn.get().splitlines()
+    assert len(lines) == 24
+    assert lines[4].split() == ["requests/s", "12.5", "▁█"]
+    assert lines[12].split()[:2] == ["app/s2", "down"]
+    assert "-long-0  up" in lines[14]
+    assert lines[-3].startswith("and 43 more")
+    assert lines[-1].endswith("Node lb-1 started")
+
+
+def test_q_ends_top_and_leaves_the_terminal_as_it_was(admin: str) -> None:
+    keyboard, terminal = pty.openpty()
+    before = termios.tcgetattr(terminal)
+    argv = [sys.executable, "-m", "meshlb", "top", "--admin", admin, "--interval", "0.1"]
+    environment = os.environ | {"TERM": "xterm"}
+    with (
+        open(keyboard, "r+b", buffering=0) as user,
+        open(terminal, "r+b", buffering=0) as line,
+        subprocess.Popen(argv, stdin=line, stdout=line, env=environment) as top,
+    ):
+        try:
+            drawn = b""
+            while b"q quits" not in drawn:
+                drawn += user.read(65_536)
+            user.write(b"q")
+            while b"\x1b[?1049l" not in drawn:  # It leaves the alternate screen.
+                drawn += user.read(65_536)
+            assert top.wait() == 0
+        finally:
+            top.kill()
+        assert termios.tcgetattr(line) == before

@@ -169,6 +169,6 @@ def test_status_shows_a_failed_upgrade_or_reload(ask: Invoke, node: FakeNode) ->
     assert " failed" not in ask("status").stdout
     node.upgrade_fails = "the new process ended with status 1: the address is in use"
     ask("upgrade")
-    assert "2026-01-02 05:00:00 UTC: the new process ended" in ask("status").stdout
+    assert "the address is in use; since 2026-01-02 05:00:00 UTC" in ask("status").stdout
     node.faults = FAULTS
     assert "reload failed" in ask("status").stdout

@@ -68,4 +68,4 @@ def test_status_names_members_whose_file_differs_from_the_push(ask: Invoke, node
     node.last_push = PushedView(number=7, digest="00", by="root@lb-1", at=at)
     told = " ".join(ask("status").stdout.split())
     assert "push 7 was by root@lb-1, 2026-01-02 03:04:05 UTC" in told
-    assert "other files lb-2: its file was edited after push 7" in told
+    assert "other files Member lb-2 uses another configuration: its file was edited" in told

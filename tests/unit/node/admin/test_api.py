@@ -6,7 +6,7 @@ import httpx
 import pytest
 
 from meshlb.model import BackendState
-from meshlb.node.admin.api import KEY_CHARACTERS_MAX, PINS_LIMIT_MAX, build_app
+from meshlb.node.admin.api import KEY_CHARACTERS_MAX, LIMIT_MAX, build_app
 from tests.fakes.node import FakeNode
 
 
@@ -187,9 +187,9 @@ REFUSED = [
     ("GET", "/v1/explain?pool=app&key=" + "k" * (KEY_CHARACTERS_MAX + 1), {}, 400, "bad_request"),
     ("DELETE", "/v1/pins?pool=none&key=alice", {}, 404, "unknown_pool"),
     ("DELETE", "/v1/pins", {}, 400, "bad_request"),
-    ("GET", f"/v1/pins?limit=000000001{PINS_LIMIT_MAX}", {}, 400, "bad_request"),
+    ("GET", f"/v1/pins?limit=000000001{LIMIT_MAX}", {}, 400, "bad_request"),
     ("GET", "/v1/pins?limit=0", {}, 400, "bad_request"),
-    ("GET", f"/v1/pins?limit={PINS_LIMIT_MAX + 1}", {}, 400, "bad_request"),
+    ("GET", f"/v1/pins?limit={LIMIT_MAX + 1}", {}, 400, "bad_request"),
     ("GET", "/v1/pins?limit=" + "9" * 5_000, {}, 400, "bad_request"),
     ("GET", "/v1/pins?limit=ten", {}, 400, "bad_request"),
     ("GET", "/v1/pins?limit=%C2%B2", {}, 400, "bad_request"),

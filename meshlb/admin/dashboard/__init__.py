@@ -1,0 +1,35 @@
+"""The dashboard: one page, which is put together from the files of this folder.
+
+The page needs nothing from elsewhere, so it is a single response that works below any path. Must
+not know who may see it.
+"""
+
+from functools import cache
+from importlib.resources import files
+from typing import Final
+
+SCRIPTS: Final = ("elements", "api", "overview", "traffic", "pools", "routes", "sessions", "main")
+"""The scripts in the order in which they run; they share one scope."""
+
+POLICY: Final = (
+    "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; "
+    "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; "
+    "frame-ancestors 'none'"
+)
+"""The Content-Security-Policy of the page."""
+
+
+@cache
+def page(*, is_read_only: bool) -> str:
+    """Return the HTML of the page; a read-only one has no buttons that change anything."""
+
+    def read(name: str) -> str:
+        return files(__name__).joinpath(name).read_text(encoding="utf-8")
+
+    script = "\n".join(['"use strict";', *(read(f"{name}.js") for name in SCRIPTS)])
+    return (
+        read("page.html")
+        .replace("<body>", '<body class="reader">' if is_read_only else "<body>")
+        .replace("<style></style>", f"<style>\n{read('style.css')}</style>")
+        .replace("<script></script>", f"<script>\n{script}</script>")
+    )

@@ -1,0 +1,87 @@
+// The building blocks of all sections: elements, tables, numbers and times.
+
+const byId = (id) => document.getElementById(id);
+
+// Strings become text nodes, so a name can never become markup. Children that are false are left out.
+function element(tag, attributes = {}, ...children) {
+  const node = document.createElement(tag);
+  for (const [name, value] of Object.entries(attributes)) {
+    if (value) node.setAttribute(name, value);
+  }
+  node.append(...children.filter(Boolean));
+  return node;
+}
+
+// Changes only what differs, so that focus, selected text and a click in progress outlast a refresh.
+function update(parent, ...children) {
+  const before = [...parent.childNodes];
+  const after = children.filter(Boolean).map((each) => each instanceof Node ? each : new Text(each));
+  after.forEach((node, index) => {
+    const old = before[index];
+    if (!old) parent.append(node);
+    else if (!old.cloneNode().isEqualNode(node.cloneNode())) old.replaceWith(node);
+    else if (!old.isEqualNode(node)) update(old, ...node.childNodes);
+  });
+  before.slice(after.length).forEach((node) => node.remove());
+}
+
+const state = (word) => element("span", { class: `state ${word}` }, word);
+const toned = (tone, text) => element("strong", { class: `toned ${tone}` }, text);
+const tag = (text) => element("span", { class: "tag" }, text);
+const code = (text) => element("code", {}, text);
+const small = (...parts) => element("small", {}, ...parts);
+const empty = (text) => element("p", { class: "empty" }, text);
+const spaced = (...parts) => element("span", {}, ...parts.filter(Boolean).flatMap((part) => [part, " "]));
+
+// The lists that the reader has asked to see more of; `main.js` adds to them.
+const unfolded = new Set();
+const unfoldButton = (list, text) =>
+  element("button", { type: "button", class: "link", "data-unfold": list }, text);
+
+// A column is a title and a class. On a phone, `labelled` cells have the title in front.
+function row(columns, cells) {
+  return element("tr", {}, ...cells.map((cell, index) => {
+    const [title, kind = ""] = columns[index];
+    const label = /number|labelled/.test(kind) && title.toLowerCase();
+    return element(index ? "td" : "th", { class: kind, scope: !index && "row", "data-label": label }, cell);
+  }));
+}
+
+const noteRow = (columns, tone, content) =>
+  element("tr", { class: `why ${tone}` }, element("td", { colspan: columns.length }, content));
+
+// Rows below a heading of their own, such as the backends of a pool.
+function group(columns, heading, rows) {
+  const title = element("th", { colspan: columns.length, scope: "rowgroup" }, heading);
+  return element("tbody", { class: "grouped" }, element("tr", { class: "group" }, title), ...rows);
+}
+
+function groupedTable(columns, groups) {
+  const titles = columns.map(([title, kind]) => element("th", { class: kind, scope: "col" }, title));
+  return element("table", {}, element("thead", {}, element("tr", {}, ...titles)), ...groups);
+}
+
+const table = (columns, rows) =>
+  groupedTable(columns, [element("tbody", {}, ...rows.map((cells) => row(columns, cells)))]);
+
+const number = new Intl.NumberFormat("en").format;
+const short = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 }).format;
+const percent = (share) => `${short(100 * share)} %`;
+const latency = (seconds) => seconds < 1 ? `${short(1000 * seconds)} ms` : `${short(seconds)} s`;
+const counted = (count, thing) => `${number(count)} ${thing}${count === 1 ? "" : "s"}`;
+const sum = (values) => values.reduce((total, value) => total + value, 0);
+
+function duration(seconds) {
+  const units = [["d", 86400], ["h", 3600], ["min", 60], ["s", 1]];
+  const [unit, size] = units.find(([, size]) => seconds >= size) ?? units[3];
+  return `${Math.floor(Math.max(0, seconds) / size)} ${unit}`;
+}
+
+// Times are in the browser's zone.
+const timeFormat = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
+const dayFormat = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium" });
+const timeOf = (at) => timeFormat.format(new Date(at));
+const dayOf = (at) => dayFormat.format(new Date(at));
+const isToday = (at) => dayOf(at) === dayOf(Date.now());
+const moment = (at) => isToday(at) ? timeOf(at) : `${dayOf(at)}, ${timeOf(at)}`;
+const since = (at) => `since ${moment(at)} (${duration((Date.now() - new Date(at)) / 1000)})`;

@@ -1,0 +1,123 @@
+// What an operator reads first: the verdict, the findings, a few figures, members and events.
+
+const FINDINGS_IN_VERDICT = 2;
+const FINDINGS_SHOWN = 4;
+const EVENTS_SHOWN = 14;
+
+function showVerdict(tone, text, when = "") {
+  byId("verdict").hidden = !text;
+  byId("verdict").className = tone;
+  update(byId("verdict-text"), text);
+  update(byId("verdict-since"), when);
+}
+
+// The node decides what is wrong, and sends the most severe finding first.
+function showFindings({ node, findings }) {
+  const count = sum(findings.map((each) => each.stands_for));
+  document.title = `${count ? `(${count}) ` : ""}${node} · meshlb`;
+  byId("findings").hidden = findings.length === 0;
+  if (findings.length === 0) {
+    showVerdict("good", "All is well");
+    return;
+  }
+  const texts = findings.slice(0, FINDINGS_IN_VERDICT).map(({ text }) => text);
+  if (count > texts.length) texts.push(`and ${number(count - texts.length)} more`);
+  const { severity } = findings[0];
+  const times = findings.filter((each) => each.severity === severity).map((each) => each.since);
+  showVerdict(severity, texts.join(" · "), since(times.sort()[0]));
+  const shown = unfolded.has("findings") ? findings : findings.slice(0, FINDINGS_SHOWN);
+  update(byId("trouble"),
+    ...shown.map((each) => element("li", {},
+      element("p", {}, toned(each.severity, each.text), ` ${each.detail}`), small(since(each.since)))),
+    shown.length < findings.length
+      && element("li", {}, unfoldButton("findings", "Show more findings")));
+}
+
+function showFigures(status, points) {
+  update(byId("summary"), status.cluster
+    ? `Node ${status.node} of cluster ${status.cluster}, meshlb ${status.version}`
+    : `Node ${status.node}, standalone, meshlb ${status.version}`);
+  const { members, backends, values } = status;
+  const outOf = (part, whole) => part === whole ? number(part) : `${number(part)} of ${number(whole)}`;
+  const expected = members.alive + members.suspect + members.dead;
+  const figures = [
+    ["Members alive", "cluster", outOf(members.alive, expected), members.dead && "error"],
+    ["Backends up", "this node", outOf(backends.up, sum(Object.values(backends))), backends.down && "error"],
+    ["Requests/s", "this node", points.length ? short(points.at(-1).requests_per_s) : "–"],
+    ["Pins", "cluster", number(status.pins) + (status.in_sync ? "" : ", behind"), !status.in_sync && "warning"],
+    values && ["Values", "cluster", number(values.keys)],
+    values && ["Value storage", "this node", percent(values.size_bytes / values.room_bytes)],
+  ];
+  update(byId("figures"), ...figures.filter(Boolean).map(([term, scope, value, tone]) =>
+    element("div", {}, element("dt", {}, `${term} `, small(scope)), element("dd", { class: tone }, value))));
+}
+
+// What the member says of its table, and what this node has found out by comparing.
+function stickTable({ state, synced, sync, witness }) {
+  if (state === "dead" || state === "left") return "";
+  if (witness) return "witness";
+  if (!synced) return "behind";
+  return sync?.differing_keys ? `${counted(sync.differing_keys, "key")} differed` : "in sync";
+}
+
+function showMembers(members, status) {
+  const details = (member) => [
+    member.address, member.zone, member.version !== status.version && member.version, stickTable(member),
+  ];
+  const missingFirst = (one, other) => (one.state === "alive") - (other.state === "alive");
+  update(byId("members"), ...members.sort(missingFirst).map((member) => element("li", {},
+    element("span", {}, element("strong", {}, member.name), member.is_self && small(" (this node)")),
+    state(member.state),
+    small(details(member).filter(Boolean).join(" · ")),
+    small(`for ${duration(member.for_s)}`))));
+}
+
+function showAddresses(addresses) {
+  const rows = Object.entries(addresses);
+  byId("floating").hidden = rows.length === 0;
+  update(byId("addresses"), table(
+    [["Address"], ["Node"], ["Since", "labelled"], ["Because", "labelled"], ["Why this node cannot take it", "labelled"]],
+    rows.map(([address, { holder, since, why, why_not, also_at }]) => [
+      address,
+      also_at ? `${holder}, and another machine: ${also_at}` : holder ?? state("none"),
+      since && moment(since),
+      why,
+      why_not,
+    ])));
+}
+
+// Groups successive events of one kind, such as all backends of a machine going down.
+function runsOf(events) {
+  const runs = [];
+  for (const event of events) {
+    const latest = runs.at(-1)?.[0];
+    const isAlike = latest?.event === event.event && event.subject !== "member" && dayOf(latest.at) === dayOf(event.at);
+    if (isAlike) runs.at(-1).push(event);
+    else runs.push([event]);
+  }
+  return runs.flatMap((run) => run.length > 3 && !unfolded.has(`run/${run.at(-1).at}`) ? [run] : run.map((each) => [each]));
+}
+
+function eventItem([event, ...alike]) {
+  return element("li", { class: event.level },
+    element("time", { datetime: event.at }, timeOf(event.at)),
+    element("i", { title: event.level }),
+    element("span", {}, event.text,
+      alike.length && unfoldButton(`run/${alike.at(-1).at}`, `and ${number(alike.length)} more like it`)));
+}
+
+function showEvents(events, filter) {
+  const runs = runsOf(events.reverse());
+  const shown = unfolded.has("events") ? runs : runs.slice(0, EVENTS_SHOWN);
+  const days = new Map();
+  for (const run of shown) {
+    const day = isToday(run[0].at) ? "Today" : dayOf(run[0].at);
+    if (!days.has(day)) days.set(day, element("ol"));
+    days.get(day).append(eventItem(run));
+  }
+  const hasMore = shown.length < runs.length || events.length === limitOf("events");
+  update(byId("events"),
+    ...[...days].flatMap(([day, list]) => [element("h3", {}, day), list]),
+    !runs.length && empty(filter ? "No event matches the filter." : "None yet."),
+    hasMore && !unfolded.has("events") && element("p", { class: "more" }, unfoldButton("events", "Show earlier events")));
+}

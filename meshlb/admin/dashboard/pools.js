@@ -1,0 +1,124 @@
+// Pools with their backends, and the buttons that drain a backend.
+
+const BACKENDS_SHOWN = 12;
+const BACKEND_COLUMNS = [
+  ["Backend"], ["State", "whole"], ["Weight", "number"], ["Connections", "number"], ["Requests", "number"],
+  ["Errors", "number"], ["Median / 95 %", "number"], ["Pins", "number"], ["", "action"],
+];
+const URGENCY = { down: 0, draining: 1, maintenance: 1, up: 2 };
+
+function orderButton(pool, backend) {
+  const isServing = backend.order === null || backend.order.state === "up";
+  const text = isServing ? "Drain" : "Serve again";
+  return element("button", {
+    type: "button", class: "order", id: `order/${pool.name}/${backend.name}`, "aria-label": `${text}: ${backend.name}`,
+    "data-pool": pool.name, "data-backend": backend.name, "data-state": isServing ? "draining" : "up",
+  }, text);
+}
+
+function confirmOrder(button) {
+  const { pool, backend, state } = button.dataset;
+  update(byId("order-text"), state === "draining"
+    ? `Drain ${backend} of pool ${pool} on all nodes? It keeps its sessions and gets no new ones.`
+    : `Let ${backend} of pool ${pool} serve again, on all nodes? Health checks then decide whether it is up.`);
+  update(byId("order-yes"), button.textContent);
+  byId("order-yes").onclick = () => sendOrder(pool, backend, state);
+  byId("order").showModal();
+}
+
+async function sendOrder(pool, backend, state) {
+  byId("order").close();
+  const path = `/v1/pools/${encodeURIComponent(pool)}/backends/${encodeURIComponent(backend)}/state`;
+  let fault = "";
+  try {
+    const { waiting_for } = await ask(path, {}, { method: "PUT", body: JSON.stringify({ state }) });
+    if (waiting_for.length) fault = `not confirmed yet by ${waiting_for.join(", ")}`;
+  } catch (error) {
+    fault = error.message || "the token is missing";
+  }
+  update(byId("order-fault"), fault && `${backend}: ${fault}`);
+  if (fault) byId("order-fault").scrollIntoView({ block: "nearest" });
+  refresh();
+}
+
+// Why a backend is in its state, has its weight, or gets fewer new sessions than the others.
+function reasons({ order, reason, reserve, weight_override, configured_weight, warmth }) {
+  const by = (override) => `by an operator at ${override.by}, ${moment(override.at)}`;
+  return [
+    order !== null && order.state !== "up" && `set ${by(order)}`,
+    reason,
+    reserve,
+    weight_override && `weight changed from ${configured_weight} ${by(weight_override)}`,
+    warmth < 1 && `slow start: at ${Math.round(100 * warmth)} % of its share`,
+  ].filter(Boolean).join("; ");
+}
+
+// A plus marks a minimum: some node is not counted.
+function connections(pool, backend, isMinimum) {
+  const { connections, waiting } = backend.cluster ?? {
+    connections: backend.connections + backend.connections_elsewhere,
+    waiting: backend.waiting + backend.waiting_elsewhere,
+  };
+  return `${number(connections)}${isMinimum ? "+" : ""}`
+    + (pool.max_connections ? ` of ${number(pool.max_connections)}` : "")
+    + (waiting ? `, ${number(waiting)} waiting` : "");
+}
+
+function backendRows(pool, backend, isMinimum) {
+  const { requests, errors } = backend;
+  const why = reasons(backend);
+  return [
+    row(BACKEND_COLUMNS, [
+      spaced(backend.name, backend.name !== backend.address && code(backend.address)),
+      spaced(state(backend.state), small(`for ${duration(backend.for_s)}`)),
+      number(backend.weight),
+      connections(pool, backend, isMinimum),
+      requests && number(requests),
+      requests && (errors ? toned("error", number(errors)) : "0"),
+      backend.median_s !== null && `${latency(backend.median_s)} / ${latency(backend.p95_s)}`,
+      number(backend.pins),
+      !isReader && orderButton(pool, backend),
+    ]),
+    why && noteRow(BACKEND_COLUMNS, backend.state === "down" ? "error" : "", why),
+  ];
+}
+
+function poolGroup(pool, filter, isMinimum) {
+  const matches = (...texts) => texts.some((text) => text.toLowerCase().includes(filter));
+  const up = pool.backends.filter((backend) => backend.state === "up").length;
+  const heading = spaced(
+    element("strong", {}, pool.name),
+    small([
+      `${number(up)} of ${number(pool.backends.length)} up`, pool.balance,
+      pool.discovery && `from ${pool.discovery.source}`,
+    ].filter(Boolean).join(" · ")),
+    pool.unserved && element("span", { class: "state error" }, "not served"));
+  const backends = pool.backends.filter((each) => matches(pool.name, each.name, each.address, each.state));
+  // A short list keeps its order, so that a button does not move when a state changes.
+  if (backends.length > BACKENDS_SHOWN) backends.sort((one, other) => URGENCY[one.state] - URGENCY[other.state]);
+  const list = `pool/${pool.name}`;
+  const shown = unfolded.has(list) ? backends : backends.slice(0, BACKENDS_SHOWN);
+  return group(BACKEND_COLUMNS, heading, [
+    ...shown.flatMap((backend) => backendRows(pool, backend, isMinimum)),
+    shown.length < backends.length
+      && noteRow(BACKEND_COLUMNS, "", unfoldButton(list, `Show all ${number(backends.length)} backends`)),
+  ]);
+}
+
+// Says how much of a list the node has left out.
+function remainder(list, shown, matching, thing) {
+  return shown < matching && element("p", { class: "more" },
+    `${number(shown)} of ${counted(matching, thing)}. Use the filter to find the others. `,
+    !unfolded.has(list) && unfoldButton(list, "Show more"));
+}
+
+function showPools({ pools, matching, nodes }, filter) {
+  const missing = Object.keys(nodes?.missing ?? {});
+  const whose = missing.length ? `all nodes but ${missing.join(", ")}` : "all nodes";
+  update(byId("pools-scope"), `states of this node · figures of ${whose} · requests of the last 5 to 10 min`);
+  update(byId("pools"),
+    pools.length
+      ? groupedTable(BACKEND_COLUMNS, pools.map((pool) => poolGroup(pool, filter, missing.length > 0)))
+      : empty(filter ? "No pool or backend matches the filter." : "This node has no pools."),
+    remainder("pools", pools.length, matching, "pool"));
+}

@@ -1,0 +1,131 @@
+"""The latest events of this process's log, kept in memory for operators.
+
+Owns which events are kept, how many, and how much of each. Must not know how they are worded or
+shown; see `meshlb.node.monitoring.events`.
+"""
+
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain, islice
+from typing import Any, Final, NamedTuple
+
+from meshlb.text.terminal import legible
+
+EVENTS_MAX: Final = 1_000
+"""The most events that are kept. Beyond it the oldest of the most frequent kind is forgotten, so
+that a flapping backend does not displace the only upgrade of the night."""
+
+FIELDS_MAX: Final = 12
+ITEMS_MAX: Final = 8
+CHARACTERS_MAX: Final = 400
+"""The most fields of an event, items of a list, and characters of a text; the log has the rest."""
+
+LEVELS: Final = ("info", "warning", "error")
+
+ROUTINE: Final = frozenset(
+    {
+        # Anybody on the network can cause these.
+        "TLS handshake failed",
+        "missing or invalid PROXY header",
+        "refused a DNS question for a name that is not in `dns.names`",
+        "request forwarded without its Upgrade header; logged at most once a minute",
+        "request refused; logged at most once a minute",
+        # These are steps or symptoms of something that has its own event.
+        "a new process has taken over this node",
+        "backend refuses connections; it may be restarting",
+        "cannot connect to a backend",
+        "connections handed over",
+        "kernel relay unavailable: WebSockets and TCP work, but cost more CPU",
+        "link to a peer closed",
+        "node ready",
+        "this node is in sync with the cluster",
+        "upgrade: the new process is serving",
+    }
+)
+"""The log events that are not kept."""
+
+_NOT_FIELDS: Final = frozenset({"event", "level", "exc_info"})
+
+
+class LoggedEvent(NamedTuple):
+    """An event of the log; its values are those that JSON and msgpack can carry."""
+
+    at: float
+    """The time in seconds of the wall clock."""
+    level: str
+    event: str
+    fields: dict[str, Any]
+
+
+class RecentEvents:
+    """A bounded list of events, to which any thread may add."""
+
+    def __init__(self) -> None:
+        self._by_kind: dict[str, deque[LoggedEvent]] = {}
+        self._lock = threading.RLock()  # A destructor may log while an event is added.
+
+    def add(self, level: str, event: str, fields: Mapping[str, Any]) -> None:
+        """Keep an event that has just happened, unless it is routine or only for debugging."""
+        if level in LEVELS and event not in ROUTINE:
+            own = islice((name for name in fields if name not in _NOT_FIELDS), FIELDS_MAX)
+            kept = {_text(name): _plain(fields[name]) for name in own}
+            self._keep(LoggedEvent(time.time(), level, _text(event), kept))
+
+    def _keep(self, event: LoggedEvent) -> None:
+        with self._lock:
+            self._by_kind.setdefault(event.event, deque()).append(event)
+            kinds = list(self._by_kind.values())
+            if sum(map(len, kinds)) > EVENTS_MAX:
+                frequent = max(kinds, key=len)
+                oldest = frequent.popleft()
+                if not frequent:
+                    del self._by_kind[oldest.event]
+
+    def all(self) -> list[LoggedEvent]:
+        """Return the events, oldest first."""
+        with self._lock:
+            events = list(chain.from_iterable(self._by_kind.values()))
+        return sorted(events, key=lambda event: event.at)
+
+    def take(self) -> list[LoggedEvent]:
+        """Return the events, oldest first, and forget them."""
+        with self._lock:
+            events = self.all()
+            self._by_kind = {}
+        return events
+
+    def inherit(self, earlier: Iterable[Sequence[Any]]) -> None:
+        """Add the events of the previous process, which may be of a release with more columns."""
+        inherited = [LoggedEvent(*each[: len(LoggedEvent._fields)]) for each in earlier]
+        with self._lock:
+            for event in sorted([*inherited, *self.take()], key=lambda event: event.at):
+                self._keep(event)
+
+
+recent: Final = RecentEvents()
+"""The events of this process; those of a node's main process include the events of its workers."""
+
+
+def _plain(value: object) -> object:
+    if value is None or isinstance(value, bool):
+        return value
+    if type(value) is int and value.bit_length() < 64:
+        return value
+    if type(value) is float and math.isfinite(value):
+        return value
+    if isinstance(value, Mapping):
+        value = [f"{name}: {item}" for name, item in value.items()]
+    if isinstance(value, list | tuple | set | frozenset):
+        if len(value) <= ITEMS_MAX:
+            return [_text(item) for item in value]
+        shown = ITEMS_MAX - 1
+        return [*map(_text, islice(value, shown)), f"and {len(value) - shown:,} more"]
+    return _text(value)
+
+
+def _text(value: object) -> str:
+    text = legible(str(value)[: CHARACTERS_MAX + 1])
+    return text if len(text) <= CHARACTERS_MAX else text[: CHARACTERS_MAX - 1] + "…"

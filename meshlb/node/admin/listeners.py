@@ -1,0 +1,90 @@
+"""The listeners of a node with their routes, as the admin API lists them.
+
+Owns which options of a route are shown. Conditions and options are only named, as their values may
+be secret. Must not know HTTP.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from meshlb.admin.view import ConfiguredRouteView, ListenerView
+from meshlb.config.schema import ListenerSettings, RouteSettings
+from meshlb.config.schema.route import METRICS
+
+CONDITIONS: Final = (
+    *("exact", "from_", "not_from", "scheme", "method", "header", "cookie", "query", "unless"),
+)
+OPTIONS: Final = (
+    *("users_file", "auth", "limit", "max_body_bytes", "strip_prefix", "rewrite", "compress"),
+    *("headers", "error_pages"),
+)
+
+
+def listener_view(
+    settings: ListenerSettings, *, address: str, connections: int, match: str, limit: int | None
+) -> ListenerView | None:
+    """Return a listener with its first `limit` routes that contain `match`; None if none does.
+
+    All routes match if the listener's own name or address does.
+    """
+    is_wanted = match in f"{settings.name}\n{address}".lower()
+    matching = [
+        (host, path, target, route)
+        for host, path, target, route in _routes(settings)
+        if is_wanted or match in f"{host}{path}\n{target}".lower()
+    ]
+    if not (is_wanted or matching):
+        return None
+    return ListenerView(
+        name=settings.name,
+        address=address,
+        protocol=settings.protocol,
+        tls=settings.tls is not None,
+        connections=connections,
+        routes=tuple(
+            ConfiguredRouteView(
+                host=host,
+                path=path,
+                target=target,
+                conditions=_given(route, CONDITIONS),
+                options=_given(route, OPTIONS),
+            )
+            for host, path, target, route in matching[:limit]
+        ),
+        matching=len(matching),
+    )
+
+
+def _routes(listener: ListenerSettings) -> Iterator[tuple[str, str, str, RouteSettings | None]]:
+    """Yield the host, path, target and settings of each way through `listener`."""
+    for route in listener.routes:
+        yield route.host or "", route.path or "", _target(route), route
+    for sni in listener.sni:
+        yield ", ".join(sni.names), "", f"pool {sni.pool}", None
+    if listener.pool is not None:
+        yield "", "", f"pool {listener.pool}", None
+
+
+def _target(route: RouteSettings) -> str:
+    if route.redirect is not None:
+        return f"redirect to {route.redirect}"
+    if route.refuse is not None:
+        return f"refusal with {route.refuse}"
+    if route.answer is not None:
+        return f"answer with {route.answer.status}"
+    if route.status_page:
+        return "metrics" if route.status_page == METRICS else "dashboard"
+    files = [f"files in {route.files}"] if route.files is not None else []
+    pools = [f"pool {route.pool}"] if route.pool is not None else []
+    return ", then ".join(files + pools)
+
+
+def _given(route: RouteSettings | None, names: tuple[str, ...]) -> tuple[str, ...]:
+    """Return those of the options `names` that the route uses, spelt as in the file."""
+    if route is None:
+        return ()
+    return tuple(
+        RouteSettings.model_fields[name].alias or name
+        for name in names
+        if name in route.model_fields_set and getattr(route, name)
+    )

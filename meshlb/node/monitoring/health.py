@@ -1,0 +1,56 @@
+"""The findings of a running node.
+
+Owns the evidence that the status lacks, and since when each finding exists. Must not know what
+counts as a finding; see `meshlb.admin.findings`.
+"""
+
+import time
+from collections.abc import Iterable
+from dataclasses import asdict
+from typing import TYPE_CHECKING
+
+from meshlb.admin.findings import DownBackend, Evidence, Onsets, findings_of
+from meshlb.admin.view import FindingView, MemberView, StatusView
+from meshlb.config.certificates.dates import utc_now
+from meshlb.model import BackendState, PoolName
+from meshlb.node.monitoring.traffic import Traffic
+
+if TYPE_CHECKING:
+    from meshlb.node.wiring import Node
+
+
+class Health:
+    """Finds out what is wrong with one node."""
+
+    def __init__(self, node: "Node", traffic: Traffic) -> None:
+        self._node, self._traffic = node, traffic
+        self._onsets = Onsets(node.parts.onsets)
+
+    def findings(
+        self, status: StatusView, members: Iterable[MemberView]
+    ) -> tuple[FindingView, ...]:
+        """Return the findings, the most severe first."""
+        now, today, points = time.time(), utc_now(), self._traffic.points()
+        evidence = Evidence(
+            status=asdict(status),
+            members=[asdict(member) for member in members if member.state != "alive"],
+            down_backends=self._down_backends,
+            certificates=[
+                (warning, each.fault(today) is not None)
+                for each in self._node.reloader.dates.lifetimes
+                if (warning := each.warning(today)) is not None
+            ],
+            traffic=asdict(points[-1]) if points else None,
+        )
+        dated = self._onsets.dated(findings_of(evidence, now), now)
+        return tuple(FindingView(**each._asdict()) for each in dated)
+
+    def _down_backends(self, pool: str) -> list[DownBackend]:
+        """Return the backends that are down; if the pool has none that is up, all of them."""
+        backends = self._node.serving.plane.pools[PoolName(pool)].backends.values()
+        is_served = any(backend.state is BackendState.UP for backend in backends)
+        return [
+            DownBackend(backend.reason, time.monotonic() - backend.state_since)
+            for backend in backends
+            if backend.state is BackendState.DOWN or not is_served
+        ]

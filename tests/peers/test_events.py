@@ -1,0 +1,42 @@
+"""What a real node says about a bad night: its findings, and its list of recent events."""
+
+import asyncio
+from datetime import datetime
+from typing import Any
+
+from tests.peers.conftest import StartMesh
+from tests.peers.harness.child import wait_until
+from tests.peers.harness.http import fetch
+from tests.peers.harness.mesh import Node
+from tests.peers.harness.upgrades import upgraded
+
+
+def events(node: Node, match: str = "") -> list[dict[str, Any]]:
+    return list(node.ask(f"/v1/events?match={match}")[1]["events"])
+
+
+def findings(node: Node) -> dict[str, float]:
+    listed = node.status()["findings"]
+    return {each["kind"]: datetime.fromisoformat(each["since"]).timestamp() for each in listed}
+
+
+def test_events_include_those_of_workers_and_survive_an_upgrade_as_do_the_times_of_findings(
+    start_mesh: StartMesh,
+) -> None:
+    mesh = start_mesh(size=1, plain=1, workers=2)
+    (node,), (backend,) = mesh.nodes, mesh.plan.backends
+    assert findings(node) == {}
+    backend.kill()
+    wait_until(lambda: "not_served" in findings(node), "the pool has no backend")
+    node.ask("/v1/state", method="PUT", body={"state": "draining"})
+    assert asyncio.run(fetch(node.port, "/", {})).status == 503
+    wait_until(lambda: any("worker" in each["fields"] for each in events(node)), "a worker reports")
+    before, since = events(node), findings(node)
+    assert "Backend s1 of pool app is down" in str(before)
+
+    node.ask("/v1/state", method="PUT", body={"state": "up"})
+    asyncio.run(upgraded(node))
+    wait_until(lambda: len(events(node, "upgrade")) >= 2, "the upgrade is listed")
+    assert events(node)[: len(before)] == before
+    began = datetime.fromisoformat(events(node, "upgrade")[0]["at"]).timestamp()
+    assert max(findings(node)["not_served"], since["not_served"]) < began

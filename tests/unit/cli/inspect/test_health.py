@@ -1,0 +1,39 @@
+"""Findings and recent events in the terminal."""
+
+import json
+from dataclasses import asdict
+
+from meshlb.cli.client import AdminClient
+from meshlb.cli.inspect import health
+from tests.fakes.node import FakeNode
+from tests.unit.cli.conftest import Invoke
+
+
+def test_status_says_what_is_wrong_and_since_when(ask: Invoke) -> None:
+    second = ask("status").stdout.splitlines()[1]
+    assert "Member lb-3 is dead; since 2026-01-02 04:58:30 UTC" in second
+
+
+def test_without_findings_all_is_well() -> None:
+    assert health.finding_rows([])["health"].plain == "All is well"
+
+
+def test_the_findings_of_an_older_node_are_worked_out_from_its_answers(
+    admin: str, node: FakeNode
+) -> None:
+    node.backends_down = {"app": ("s1",)}
+    status = asdict(node.status())
+    sent = [each["text"] for each in status.pop("findings")]
+    assert len(sent) == 2
+    assert [each.text for each in health.findings(AdminClient(admin, token=None), status)] == sent
+
+
+def test_events_are_listed_a_line_each_and_can_be_filtered(ask: Invoke, node: FakeNode) -> None:
+    assert ask("events").stdout == "no events yet\n"
+    node.logged.add("info", "backend is up", {"pool": "[red]app", "backend": "s1"})
+    node.logged.add("info", "node started", {"node": "lb-1"})
+    first, second = ask("events").stdout.splitlines()
+    assert first.endswith("UTC  Backend s1 of pool [red]app is up")
+    assert ask("events", "S1").stdout.splitlines() == [first]
+    assert ask("events", "--limit", "1").stdout.splitlines() == [second]
+    assert json.loads(ask("events", "--json").stdout)["events"][1]["fields"] == {"node": "lb-1"}

@@ -1,0 +1,24 @@
+"""The evidence that a running node adds to its status."""
+
+from datetime import timedelta
+from pathlib import Path
+from types import SimpleNamespace
+
+from meshlb.config.certificates.dates import Lifetime, utc_now
+from meshlb.node.monitoring.health import Health
+from tests.fakes.node import FakeNode
+
+
+def test_findings_include_certificate_files_that_have_expired_or_soon_will() -> None:
+    now, day, fake = utc_now(), timedelta(days=1), FakeNode()
+    lifetimes = [Lifetime(Path(f"{n}.pem"), now - 99 * day, now + n * day) for n in (90, 3, -1)]
+    node = SimpleNamespace(
+        parts=SimpleNamespace(onsets={}),
+        reloader=SimpleNamespace(dates=SimpleNamespace(lifetimes=lifetimes)),
+    )
+    found = Health(node, fake.traffic).findings(fake.status(), fake.members())
+    assert [(each.severity, each.text) for each in found] == [
+        ("error", "Member lb-3 is dead"),
+        ("error", "The certificate -1.pem is not valid"),
+        ("warning", "The certificate 3.pem expires soon"),
+    ]
