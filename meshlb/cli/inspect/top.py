@@ -44,6 +44,115 @@ def top(client: AdminClient, as_json: bool, interval: float) -> None:
     If the output is not a terminal, prints it once, with all backends.
     """
     if as_json:
+        parts = ("status", "members", "pools", "traffic")
+        show_json({part: client.ask(f"/v1/{part}") for part in parts})
+        return
+    screen = console()
+    if not screen.is_terminal:
+        screen.print(Picture(client, pools_max=None))
+        return
+    first = Picture(client, pools_max=screen.height)
+
+    def follow(live: Live) -> None:
+        picture = first
+        while True:
+            time.sleep(interval)
+            try:
+                picture = Picture(client, pools_max=screen.height)
+            except NodeRefusedError as error:
+                picture.failure = f"{error.format_message()}; retrying"
+            live.update(picture)
+
+    with (
+        _single_keys(),
+        Live(first, console=screen, screen=True, refresh_per_second=FRAMES_PER_SECOND) as live,
+    ):
+        # In a thread, so that `q` also works while a frozen node keeps a request waiting.
+        follower = threading.Thread(target=follow, args=(live,), daemon=True)
+        follower.start()
+        if not sys.stdin.isatty():
+            follower.join()
+        while os.read(sys.stdin.fileno(), 1) not in (b"q", b"Q", b""):
+            pass
+
+
+@contextlib.contextmanager
+def _single_keys() -> Iterator[None]:
+    """Make the terminal pass on each key at once, without echo."""
+    if not sys.stdin.isatty():
+        yield
+        return
+    before = termios.tcgetattr(sys.stdin)
+    try:
+        tty.setcbreak(sys.stdin)
+        yield
+    finally:
+        with contextlib.suppress(termios.error):  # The terminal is gone.
+            termios.tcsetattr(sys.stdin, termios.TCSAFLUSH, before)
+
+
+class Picture:
+    """One screen, which is laid out for the terminal's size whenever it is drawn.
+
+    Attributes:
+        failure: why the picture is outdated; empty if it is not.
+    """
+
+    def __init__(self, client: AdminClient, *, pools_max: int | None) -> None:
+        """Ask the node; with `pools_max`, only for that many pools, those with trouble first."""
+        self.failure = ""
+        self._status = client.ask("/v1/status")
+        self._findings = health.findings(client, self._status)
+        self._members = client.ask("/v1/members")["members"]
+        self._traffic = client.ask("/v1/traffic")["traffic"]
+        limit = {} if pools_max is None else {"limit": str(pools_max)}
+        self._pools = client.ask("/v1/pools", **limit)
+        self._events = health.recent_events(client, limit=EVENTS_SHOWN) or []
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        """Yield the lines; the backends get the room that the other parts leave."""
+        width = options.max_width
+        above = [*self._head(), Text(), *self._charts(width), Text(), self._membership()]
+        above += [Text(), self._scope()]
+        below = [Text(), *map(health.event_line, self._events)] if self._events else []
+        room = None if options.height is None else options.height - len(above) - len(below)
+        if room is not None and room < 2 + EVENTS_SHOWN:
+            room, below = room + len(below), []
+        for line in (*above, *self._backends(width, room), *below):
+            if options.height is not None:
+                line.truncate(width, overflow="ellipsis")
+            yield line
+
+    def _head(self) -> Iterator[Text]:
+        status = self._status
+        yield Text(self.failure, "bold red") if self.failure else health.verdict(self._findings)
+        facts = [
+            f"cluster {status['cluster']}" if status["cluster"] else "standalone",
+            f"{status['pins']:,} pins" + ("" if status["in_sync"] else ", behind"),
+            f"up {show.duration(status['uptime_s'])}",
+            "q quits",
+        ]
+        yield Text.assemble((status["node"], "bold"), (f" · {' · '.join(facts)}", "dim"))
+
+    def _charts(self, width: int) -> Iterator[Text]:
+        points = self._traffic[-max(1, width - CAPTION_WIDTH - 1) :]
+        yield Text("traffic of this node, a bar for every 10 s", "dim")
+        charts: list[tuple[str, str, Callable[[float], str], str]] = [
+            ("requests/s", "requests_per_s", "{:,.1f}".format, "cyan"),
+            ("errors/s", "errors_per_s", "{:,.1f}".format, "red"),
+            ("95 % below", "p95_s", show.latency, "blue"),
+        ]
+        for name, field, unit, colour in charts:
+            values = [point[field] for point in points]
+            latest = unit(values[-1]) if values and values[-1] is not None else "-"
+            caption = f"{name}{latest:>{CAPTION_WIDTH - len(name)}} "
+            yield Text.assemble(caption, (_bars(values), colour if any(values) else "dim"))
+
+    def _membership(self) -> Text:
+        """Return the members by state on one line, those that are alive last."""
+        names: dict[str, list[str]] = {}
+        for member in sorted(self._members, key=lambda each: each["state"] == "alive"):
+            names.setdefault(member["state"], []).append(member["name"])
         parts = (show.state(state) + f": {', '.join(each)}" for state, each in names.items())
         return Text.assemble(("members  ", "bold"), Text(" · ").join(parts))
 
