@@ -1,12 +1,14 @@
-"""Decides whether a session reached the right backend, for `meshlb drill` and the demo. Pure.
+"""Decides whether a session was served as promised, for `meshlb drill` and the demo. Pure.
 
 A session may leave its backend only for a reason: an outage of that backend, as reported by any
-node. Times are passed in, as seconds of one clock. Must not know how sessions connect, nor where
-the reports come from.
+node. Whatever the reason, its user must notice neither a worse response nor a long wait. Times are
+passed in, as seconds of one clock. Must not know how sessions connect, nor where the reports come
+from.
 """
 
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping
+from enum import Enum, auto
 from typing import Any, Final
 
 from meshlb.records import dataclass
@@ -129,6 +131,10 @@ class SessionRecord:
         failures: how many requests and WebSockets have failed.
         changes: the occasions on which the session was found at another backend.
         interruptions_s: how long it took each time until the session was served again.
+        longest_wait_s: the longest time that it has waited for a good response, failures included.
+        best_status: the first status of the best class that it has got; 0 before any.
+        worse: how many of its responses were worse than that, or server errors.
+        first_worse: a description of the first of them.
     """
 
     def __init__(self) -> None:
@@ -139,7 +145,11 @@ class SessionRecord:
         self.failures = 0
         self.changes: deque[BackendChange] = deque(maxlen=CHANGES_MAX)
         self.interruptions_s: deque[float] = deque(maxlen=CHANGES_MAX)
-        self._failing_since: float | None = None
+        self.longest_wait_s = 0.0
+        self.best_status = 0
+        self.worse = 0
+        self.first_worse = ""
+        self.failing_since: float | None = None
         self._answered_at = 0.0
         self._answered_by = ""
 
@@ -156,14 +166,45 @@ class SessionRecord:
     @property
     def failing(self) -> bool:
         """Whether the last request has failed."""
-        return self._failing_since is not None
+        return self.failing_since is not None
+
+    def accepts(self, status: int) -> bool:
+        """Record the status of a response; return False if the user would have noticed it.
+
+        That is any server error, and a class that is worse than the session has had: an application
+        that has lost a session answers with a redirect to its login, or with 401.
+        """
+        best_class = self.best_status // 100 or 5
+        if status < 500 and status // 100 <= best_class:
+            if status // 100 < best_class:
+                self.best_status = status
+            return True
+        before = f" after {self.best_status}" if self.best_status else ""
+        self.reject(f"status {status}{before}")
+        return False
+
+    def reject(self, response: str) -> None:
+        """Record a response that the user would have noticed."""
+        self.worse += 1
+        self.first_worse = self.first_worse or response
+
+    def waited(self, sent_at: float, now: float, *, idle_s: float = 0.0) -> tuple[float, float]:
+        """Record the wait for the request of `sent_at`; return its beginning and its length.
+
+        The wait began with the first of the failures before that request, if there were any.
+        `idle_s` is a part of it in which the session could have been served, but did not ask.
+        """
+        since = sent_at if self.failing_since is None else self.failing_since
+        wait_s = now - since - idle_s
+        self.longest_wait_s = max(self.longest_wait_s, wait_s)
+        return since, wait_s
 
     def failed(self, sent_at: float) -> None:
         """Record a request sent at `sent_at` that has failed, or a WebSocket that was lost then."""
         self.failures += 1
         self.settled = False
-        if self._failing_since is None:
-            self._failing_since = sent_at
+        if self.failing_since is None:
+            self.failing_since = sent_at
 
     def answered(
         self,
@@ -172,8 +213,10 @@ class SessionRecord:
         pins: Iterable[ReportedPin] | None,
         *,
         answered_by: str = "",
+        idle_s: float = 0.0,
+        has_new_key: bool = False,
     ) -> None:
-        """Record a response.
+        """Record a good response.
 
         Args:
             sent_at: when the request was sent.
@@ -181,28 +224,40 @@ class SessionRecord:
             pins: the session's pin after the response, from each node that knows one; None if no
                 node could be asked.
             answered_by: the name that the backend gives in its response, if any.
+            idle_s: as for `waited`.
+            has_new_key: whether the response has replaced the session's key.
         """
         former, known = self.pin, list(pins or ())
-        changes = [change for pin in known if pin.agreed and (change := self._follow(pin, now))]
+        changes = self.found_at(known, now, has_new_key=has_new_key)
         if self.pin == former and former and answered_by and self._answered_by:
             if answered_by != self._answered_by:
                 what = f"answered by {answered_by}, and before that by {self._answered_by}"
                 changes.append(BackendChange(former.backend, self._answered_at, now, what))
+                self.changes.append(changes[-1])
             self._answered_by = answered_by
         else:
             # The pin may have moved between the request and the query for the pin.
             self._answered_by = answered_by if self.pin == former else ""
-        self.changes += changes
-        if self._failing_since is not None:
-            self.interruptions_s.append(now - self._failing_since)
-        elif changes:
-            self.interruptions_s.append(now - sent_at)
-        self._failing_since = None
+        _, wait_s = self.waited(sent_at, now, idle_s=idle_s)
+        if self.failing or changes:
+            self.interruptions_s.append(wait_s)
+        self.failing_since = None
         self._answered_at = now
         self.settled = bool(known)
         self.checked = pins is not None
 
-    def _follow(self, pin: ReportedPin, now: float) -> BackendChange | None:
+    def found_at(
+        self, pins: Iterable[ReportedPin], now: float, *, has_new_key: bool = False
+    ) -> list[BackendChange]:
+        """Record the session's pins after any response; return the changes of its backend."""
+        followed = [self._follow(pin, now, has_new_key) for pin in pins if pin.agreed]
+        changes = [change for change in followed if change is not None]
+        self.changes += changes
+        if changes:
+            self._answered_by = ""
+        return changes
+
+    def _follow(self, pin: ReportedPin, now: float, has_new_key: bool) -> BackendChange | None:
         """Adopt `pin`, unless it is older than the known one; return a change of backend."""
         former = self.pin
         if former is not None and pin.epoch < former.epoch:
@@ -214,6 +269,8 @@ class SessionRecord:
             return None
         if pin.epoch == former.epoch:
             what = f"pinned to {former.backend} and to {pin.backend} at the same time"
+            if has_new_key:
+                what = f"lost its session at {former.backend}, and got a new one from {pin.backend}"
             return BackendChange(former.backend, self._answered_at, now, what, excusable=False)
         what = f"moved from {former.backend} to {pin.backend}"
         return BackendChange(former.backend, self._answered_at, now, what)
@@ -230,16 +287,43 @@ class Violation:
     what: str
 
 
-def judge(number: int, record: SessionRecord, outages: Outages) -> Violation | None:
-    """Return the first violation in the history of a session; None if there is none."""
-    for change in record.changes:
-        if fault := outages.fault(change):
-            return Violation(number, fault)
-    if record.failing:
-        return Violation(number, "not served again")
-    if record.checked and not record.settled:
-        return Violation(number, "no node knows its pin any more")
-    return None
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Limits:
+    """How much users may notice of a fault."""
+
+    max_gap_s: float = 10.0
+    """The longest wait for a good response. The default covers one attempt that times out at a
+    frozen node, and the move of a floating address."""
+    max_errors: int = 0
+    """The most responses, of all sessions together, that may be worse than before."""
+
+
+class Promise(Enum):
+    """What a session may expect, the most important first."""
+
+    BACKEND = auto()
+    SERVED = auto()
+    RESPONSES = auto()
+    WAIT = auto()
+
+
+def broken_promises(
+    record: SessionRecord, outages: Outages, *, max_gap_s: float, tolerates_errors: bool = False
+) -> dict[Promise, str]:
+    """Return what has happened to a session against each promise that was broken, in order."""
+    is_forgotten = record.checked and not record.settled and not record.failing
+    found = {
+        Promise.BACKEND: next(filter(None, map(outages.fault, record.changes)), "")
+        or ("no node knows its pin any more" if is_forgotten else ""),
+        Promise.SERVED: "not served again" if record.failing else "",
+        Promise.RESPONSES: f"got {record.first_worse}"
+        if record.worse and not tolerates_errors
+        else "",
+        Promise.WAIT: f"waited more than {max_gap_s:g} s for a good response"
+        if record.longest_wait_s > max_gap_s
+        else "",
+    }
+    return {promise: what for promise, what in found.items() if what}
 
 
 def may_clear(record: SessionRecord, outages: Outages, now: float) -> bool:

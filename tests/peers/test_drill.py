@@ -13,7 +13,7 @@ from tests.peers.harness.mesh import COOKIE, HEADER, Mesh, Node, new_secret
 SESSIONS = 12
 PACE = ("--sessions", str(SESSIONS), "--rate", "20")
 """Few enough for a busy machine: a drill whose sessions wait for the CPU finds them unserved."""
-PATIENT = ("--timeout", "60")
+PATIENT = ("--timeout=60", "--max-gap=600")
 
 
 class Drill(Child):
@@ -78,6 +78,20 @@ def test_the_sessions_of_a_backend_fare_as_promised_and_the_order_ends_with_the_
     assert drill.wait() == 0
     for node in mesh.nodes:
         wait_until(lambda node=node: node.backend_states()["s1"] == "up", "the order is over")
+
+
+def test_a_freeze_of_all_nodes_that_outlasts_the_limit_fails_the_drill(
+    start_mesh: StartMesh, tmp_path: Path
+) -> None:
+    (node,) = start_mesh(plain=1, sticky=[COOKIE], size=1, workers=0).nodes
+    commands = f"--fault=kill -STOP {node.pid}", f"--repair=kill -CONT {node.pid}"
+    drill = Drill(tmp_path, [node], *commands, "--hold=2", "--timeout=60", "--max-gap=1.5")
+
+    report = drill.report()
+    assert [check["name"] for check in report["checks"] if not check["passed"]] == ["wait"]
+    assert report["errors"] == {}
+    assert report["cluster"]["members"][0]["version"] == node.status()["version"]
+    assert drill.wait() == 1
 
 
 def test_nodes_that_are_not_of_one_cluster_fail_the_drill(

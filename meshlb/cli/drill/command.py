@@ -5,10 +5,12 @@ runs, so that `--help` stays quick; the options are named like the fields of `Dr
 """
 
 import math
-from collections.abc import Sequence
-from dataclasses import asdict
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, replace
+from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -17,10 +19,30 @@ from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
 from meshlb.cli.identifiers import is_name, the_backend
 from meshlb.cli.inspect import show
 from meshlb.cli.options import admins_options, pool_option
+from meshlb.records import dataclass
 from meshlb.text.host_port import in_ascii
 
 if TYPE_CHECKING:
     from meshlb.cli.drill.report import Report
+
+DOCUMENT: Final = click.Path(dir_okay=False, readable=False, path_type=Path)
+
+OPTIONS_OF_MACHINE: Final = ("sessions", "rate", "hold_s", "timeout_s", "max_gap_s", "max_errors")
+"""The options that the scenario `machine` uses."""
+
+
+def _shell_command(ctx: click.Context, param: click.Parameter, given: str | None) -> str:
+    """Refuse an empty command, which a script passes when its variable is not set."""
+    if given is not None and not given.strip():
+        raise click.BadParameter("expected a shell command, but it is empty")
+    return given or ""
+
+
+def _number(ctx: click.Context, param: click.Parameter, given: float) -> float:
+    """Refuse `nan`, which is within every range and would never be exceeded."""
+    if math.isnan(given):
+        raise click.BadParameter("expected a number of seconds, not nan")
+    return given
 
 
 @click.command()
@@ -54,7 +76,7 @@ if TYPE_CHECKING:
     default=10.0,
     show_default=True,
     type=click.FloatRange(1.0, 3_600.0),
-    help="Seconds for which the backend, or the machine, stays out of service.",
+    help="Seconds for which the fault lasts.",
 )
 @click.option(
     "--timeout",
@@ -64,6 +86,46 @@ if TYPE_CHECKING:
     type=click.FloatRange(0.1, 600.0),
     help="Seconds that a session waits for an answer.",
 )
+@click.option(
+    "--max-gap",
+    "max_gap_s",
+    default=10.0,
+    show_default=True,
+    type=click.FloatRange(0.01, 86_400.0),
+    callback=_number,
+    help="Fail if a session waits more seconds than this for a good response.",
+)
+@click.option(
+    "--max-errors",
+    default=0,
+    show_default=True,
+    type=click.IntRange(0),
+    help="Fail if more responses than this are server errors, or worse than before the fault.",
+)
+@click.option(
+    "--fault",
+    metavar="COMMAND",
+    callback=_shell_command,
+    help="A shell command that causes the fault, such as 'ssh lb-2 systemctl kill meshlb'.",
+)
+@click.option(
+    "--repair",
+    metavar="COMMAND",
+    callback=_shell_command,
+    help="A shell command that undoes the fault. It runs after --hold, or however the drill ends.",
+)
+@click.option(
+    "--command-timeout",
+    "command_timeout_s",
+    default=60.0,
+    show_default=True,
+    type=click.FloatRange(0.1, 86_400.0),
+    callback=_number,
+    help="Seconds after which either command is stopped, and the drill fails.",
+)
+@click.option("--report", "html", type=DOCUMENT, help="Write a report as one HTML page to FILE.")
+@click.option("--junit", type=DOCUMENT, help="Write the checks as JUnit XML to FILE.")
+@click.option("--title", default="", help="The heading of the reports.")
 @click.option(
     "--websocket",
     metavar="PATH",
@@ -103,23 +165,94 @@ def drill(
     pool: str | None,
     urls: Sequence[str],
     path: str,
+    html: Path | None,
+    junit: Path | None,
+    title: str,
     **options: Any,
 ) -> None:
-    """Prove that clients come back to their backend.
+    """Prove that users would not notice a fault.
 
     Opens test sessions, sends their requests through random nodes, and reports the results.
 
-    The scenario `watch` changes nothing: kill nodes or pull cables while it runs. `drain` and
-    `maintenance` do to BACKEND what the commands of that name do, and always undo it afterwards.
+    The scenario `watch` runs your commands --fault and --repair; without them it changes nothing,
+    and you kill nodes or pull cables meanwhile. `drain` and `maintenance` do to BACKEND what the
+    commands of that name do, and always undo it afterwards.
     `machine` touches neither the running nodes nor the network: it reads the configuration FILE,
     starts three nodes with the floating addresses in network namespaces, and cuts one of them off.
 
-    Exits with 0 only if no session lost its backend without cause.
+    Exits with 0 only if no session lost its backend without cause, got a worse response than
+    before, or waited too long.
     """
-    if options["scenario"] == "machine":
-        _lose_a_machine(pool, as_json=as_json, **options)
+    from meshlb.cli.drill.documents import Documents
+    from meshlb.cli.drill.report import concluded, not_begun, scenario_name
+    from meshlb.testbed.judgement import Limits
+
+    _check_commands(options["scenario"], options["fault"], options["repair"])
+    documents = Documents(html, junit, admins=[client.address for client in clients])
+    blank = not_begun(
+        scenario=scenario_name(options["scenario"], options["backend"], options["fault"]),
+        pool=pool or "",
+        title=title,
+        started_at=datetime.now(UTC).isoformat(timespec="milliseconds"),
+        limits=Limits(max_gap_s=options["max_gap_s"], max_errors=options["max_errors"]),
+    )
+    try:
+        if options["scenario"] == "machine":
+            run = _prepare_machine(pool, options)
+        else:
+            run = _prepare(clients, pool, urls, path, options)
+        documents.urls = run.urls
+        # So a path that cannot be written stops the drill before its fault, and a drill that is
+        # killed does not leave the report of an earlier one.
+        documents.reserve(concluded(blank, "the drill has not finished"))
+        found, problem = run.conduct()
+        if found is None and not problem:
+            raise click.Abort
+        if found is None:
+            raise NodeRefusedError(problem)
+    except NodeRefusedError as error:
+        documents.write(concluded(blank, error.format_message()))
+        raise
+    warnings = [*run.remarks, *filter(None, [run.untested]), *found.warnings]
+    report = concluded(replace(found, title=title, warnings=warnings), problem)
+    try:
+        documents.write(report)
+    finally:
+        _print(report, run, as_json=as_json)
+    if problem:
+        raise NodeRefusedError(problem)
+    raise click.exceptions.Exit(0 if report.passed else 1)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PreparedDrill:
+    """A drill whose options have been checked against the nodes, or against the file."""
+
+    conduct: Callable[[], "tuple[Report | None, str]"]
+    urls: Sequence[str] = ()
+    remarks: Sequence[str] = ()
+    """Notes on how a simulated cluster differs from the configuration."""
+    untested: str = ""
+    """A warning if the sessions reach only some of the nodes."""
+
+
+def _check_commands(scenario: str, fault: str, repair: str) -> None:
+    if repair and not fault:
+        raise click.UsageError("--repair undoes a fault: give --fault too")
+    if fault and scenario != "watch":
+        raise click.UsageError(f"the scenario {scenario!r} causes its own fault: leave out --fault")
+
+
+def _prepare(
+    clients: Sequence[AdminClient],
+    pool: str | None,
+    urls: Sequence[str],
+    path: str,
+    options: dict[str, Any],
+) -> PreparedDrill:
+    """Prepare a drill of the running cluster."""
     from meshlb.cli.drill.nodes import listener_urls, parse_urls, site, with_path
-    from meshlb.cli.drill.report import lines, partial_trial
+    from meshlb.cli.drill.report import partial_trial
     from meshlb.cli.drill.scenarios import DrillOptions, conduct
 
     if not is_name(options["backend"]):
@@ -132,52 +265,36 @@ def drill(
             if not plan.backend:
                 raise
             pool = the_pool(clients[0], None, backend=plan.backend)
-    members = _members(clients[0], plan.urls)
-    if not urls and (missing := partial_trial(len(plan.urls), members)):
-        echo(f"meshlb: {missing}", err=True)
-    found, problem = conduct(plan, clients, the_pool(clients[0], pool))
-    if found is None and not problem:
-        raise click.Abort
-    output = [] if found is None else lines(found, members=members)
-    _end(found, problem, output, as_json=as_json)
+    untested = partial_trial(len(plan.urls), _members(clients[0], plan.urls))
+    if untested and not urls:
+        echo(f"meshlb: {untested}", err=True)
+    return PreparedDrill(
+        conduct=partial(conduct, plan, clients, the_pool(clients[0], pool)),
+        urls=[str(url) for url in plan.urls],
+        untested=untested,
+    )
 
 
-def _end(found: "Report | None", problem: str, output: Sequence[str], *, as_json: bool) -> NoReturn:
-    """Print the results, as JSON or as the lines `output`, and exit."""
-    if found is not None and as_json:
-        show_json(asdict(found))
-    elif found is not None:
-        for line in output:
-            show.line(line)
-    if found is None or problem:
-        raise NodeRefusedError(problem)
-    raise click.exceptions.Exit(1 if found.violations else 0)
-
-
-def _lose_a_machine(
-    pool: str | None,
-    *,
-    as_json: bool,
-    backend: str,
-    sessions: int,
-    rate: float,
-    hold_s: float,
-    timeout_s: float,
-    **_: Any,
-) -> NoReturn:
-    """Run the scenario `machine`, which ignores the other options."""
+def _prepare_machine(pool: str | None, options: dict[str, Any]) -> PreparedDrill:
+    """Prepare the scenario `machine`, whose argument is a file."""
     from meshlb.cli.drill.machine_loss import conduct, read
+    from meshlb.cli.drill.scenarios import DrillOptions
+
+    if not options["backend"]:
+        raise click.UsageError("the scenario 'machine' needs the configuration FILE of a node")
+    trial = read(Path(options["backend"]), pool)
+    plan = partial(DrillOptions, **{name: options[name] for name in OPTIONS_OF_MACHINE})
+    return PreparedDrill(conduct=partial(conduct, trial, plan), remarks=trial.remarks)
+
+
+def _print(report: "Report", run: PreparedDrill, *, as_json: bool) -> None:
     from meshlb.cli.drill.report import lines
 
-    if not backend:
-        raise click.UsageError("the scenario 'machine' needs the configuration FILE of a node")
-    trial = read(Path(backend), pool)
-    found, problem = conduct(
-        trial, sessions=sessions, rate=rate, hold_s=hold_s, timeout_s=timeout_s
-    )
-    if found is None:
-        raise NodeRefusedError(problem or "ended before all sessions were open")
-    _end(found, problem, [*trial.remarks, *lines(found)], as_json=as_json)
+    if as_json:
+        show_json(asdict(report))
+        return
+    for line in lines(report, untested=run.untested):
+        show.line(line)
 
 
 def _members(client: AdminClient, urls: Sequence[Any]) -> int:

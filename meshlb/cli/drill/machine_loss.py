@@ -94,10 +94,10 @@ def _pool(settings: Settings, name: str | None) -> tuple[str, PoolSettings]:
     return name, known[name]
 
 
-def conduct(
-    trial: DrilledConfig, *, sessions: int, rate: float, hold_s: float, timeout_s: float
-) -> tuple[Report | None, str]:
+def conduct(trial: DrilledConfig, plan: "partial[DrillOptions]") -> tuple[Report | None, str]:
     """Run the drill; returns what `meshlb.cli.drill.scenarios.conduct` does.
+
+    `plan` has the options of the command line, and lacks those that describe the machines.
 
     Raises:
         NodeRefusedError: the network namespaces cannot be set up here.
@@ -109,7 +109,6 @@ def conduct(
             f"cannot create a network namespace: {error.strerror}. Run the drill as root, or"
             " allow unprivileged user namespaces; a container needs CAP_SYS_ADMIN"
         ) from None
-    plan = partial(DrillOptions, sessions=sessions, rate=rate, hold_s=hold_s, timeout_s=timeout_s)
     with tempfile.TemporaryDirectory(prefix="meshlb-drill-") as folder:
         try:
             return trio.run(_run, trial, Path(folder), plan)
@@ -142,10 +141,12 @@ async def _drill(
     silent_s: dict[str, float | None] = {}
 
     async def disruption() -> None:
+        drill.recorder.begin_fault(trio.current_time())
         machines.lose(lost)
         theirs = [address for address, name in holders.items() if name == lost.node.name]
         silent_s.update(await machines.silent_s(theirs))
         await trio.sleep(options.hold_s)
+        drill.recorder.end_fault(trio.current_time())
         machines.bring_back(lost)
         await trio.sleep(options.round_s)
 

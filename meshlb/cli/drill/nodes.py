@@ -3,8 +3,10 @@
 Owns the choice of the node to ask, since any of them may be killed, and the promise that the drill
 leaves no trace: however it ends, its override is undone. Only SIGKILL can break that promise; then
 `meshlb pools` shows the override, and `meshlb ready` undoes it. Must not know the sessions.
+What the nodes notice is found by comparing their responses, which works with every release.
 """
 
+import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -15,6 +17,8 @@ import trio
 
 from meshlb.admin.view import RANK_OF_COOKIES
 from meshlb.cli.client import AdminClient, state_path
+from meshlb.cli.drill.report import DrilledCluster, DrilledMember
+from meshlb.cli.drill.timeline import TimelineRecorder, states_reported
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.model import Address
 from meshlb.testbed.judgement import Outages, ReportedPin
@@ -38,8 +42,12 @@ class DrillNode:
         self.address = client.address
         self.answers = True
         """False once a request got no answer; `DrillNodes.run` finds out when the node is back."""
+        self.name = ""
+        """The node's name; empty until it has answered."""
+        self.was_polled = False
         self._client = client
-        self._limit = trio.CapacityLimiter(ASKED_AT_ONCE)
+        self.turns = trio.CapacityLimiter(ASKED_AT_ONCE)
+        """The sessions' turns to ask for their pins."""
 
     async def ask(
         self, method: str, path: str, *, timeout_s: float = ASK_S_MAX, **arguments: Any
@@ -50,7 +58,7 @@ class DrillNode:
             return self._client.send(method, path, timeout_s=timeout_s, **arguments)
 
         try:
-            answer = await trio.to_thread.run_sync(send, limiter=self._limit)
+            answer = await trio.to_thread.run_sync(send)
         except NodeRefusedError as error:
             self.answers = bool(error.code)
             raise
@@ -59,25 +67,64 @@ class DrillNode:
 
 
 class DrillNodes:
-    """All nodes that can be asked, about one pool."""
+    """All nodes that can be asked, about one pool.
 
-    def __init__(self, clients: Sequence[AdminClient], pool: str, outages: Outages) -> None:
-        """Record in `outages` what the nodes report about their backends."""
+    Attributes:
+        cluster: the cluster as the first node to answer has described it.
+    """
+
+    def __init__(
+        self,
+        clients: Sequence[AdminClient],
+        pool: str,
+        outages: Outages,
+        recorder: TimelineRecorder,
+    ) -> None:
+        """Record the nodes' reports on their backends in `outages`, and all in `recorder`."""
         self.pool = pool
+        self.cluster = DrilledCluster()
+        self._recorder = recorder
         self._nodes = [DrillNode(client) for client in clients]
         self._outages = outages
 
+    @property
+    def were_polled(self) -> bool:
+        """Whether each node has been asked once, so that later changes are noticed."""
+        return all(node.was_polled for node in self._nodes)
+
     async def run(self) -> None:
-        """Poll the state of the backends at every node."""
+        """Poll every node for its own state, and for those of the members and the backends."""
         async with trio.open_nursery() as nursery:
             for node in self._nodes:
                 nursery.start_soon(self._follow, node)
 
     async def _follow(self, node: DrillNode) -> None:
         while True:
-            with suppress(NodeRefusedError):  # This may be the node that was killed.
-                await self.backends(node)
+            asked_at = trio.current_time()
+            try:
+                await self._poll(node)
+            except NodeRefusedError as error:
+                if not error.code:
+                    self._recorder.silent(node.name, asked_at, trio.current_time())
+            node.was_polled = True
             await trio.sleep(POLL_S)
+
+    async def _poll(self, node: DrillNode) -> None:
+        backends = await self.backends(node)
+        status = await node.ask("GET", "/v1/status")
+        members = (await node.ask("GET", "/v1/members"))["members"]
+        node.name = status["node"]
+        states = states_reported(status, members, backends)
+        self._recorder.reported(node.name, states, trio.current_time())
+        if not self.cluster.members:
+            self.cluster = DrilledCluster(
+                name=status["cluster"],
+                members=[
+                    DrilledMember(each["name"], each["address"], each["version"], each["state"])
+                    for each in members
+                ],
+                backends={name: backend["address"] for name, backend in backends.items()},
+            )
 
     async def backends(self, node: DrillNode) -> dict[str, Any]:
         """Return the pool's backends by their names, as a node sees them now.
@@ -103,7 +150,10 @@ class DrillNodes:
 
         async def ask(node: DrillNode) -> None:
             with suppress(NodeRefusedError):
-                answer = await node.ask("GET", "/v1/explain", pool=self.pool, key=key)
+                async with node.turns:
+                    if not node.answers:  # Or each session would wait for its own time-out.
+                        return
+                    answer = await node.ask("GET", "/v1/explain", pool=self.pool, key=key)
                 if answer["rank"] == RANK_OF_COOKIES and not or_cookie:
                     return
                 found.append(
@@ -232,6 +282,11 @@ def parse_urls(texts: Sequence[str]) -> list[httpx.URL]:
             raise click.UsageError(f"--url {text}: expected http://HOST:PORT or https://HOST:PORT")
         urls.append(url)
     return urls
+
+
+def public(address: str) -> str:
+    """Return a URL or an admin address without its login, parameters and query."""
+    return re.split("[;?#]", re.sub(r"^(\w+://)?[^/?#]*@", r"\1", address))[0]
 
 
 def with_path(urls: Sequence[httpx.URL], path: str) -> list[httpx.URL]:

@@ -1,18 +1,92 @@
-"""What a drill has found, for people and for programs. Pure.
+"""What a drill has found, with its verdict, as JSON and as text. Pure.
 
 How each session fared is judged in `meshlb.testbed.judgement`.
 """
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import field
+from dataclasses import field, replace
 from typing import Any, Final
 
+from meshlb import __version__
+from meshlb.cli.drill.timeline import DrillEvent, Timeline
 from meshlb.records import dataclass
-from meshlb.testbed.judgement import Outages, SessionRecord, Violation, judge
+from meshlb.testbed.judgement import (
+    Limits,
+    Outages,
+    Promise,
+    SessionRecord,
+    Violation,
+    broken_promises,
+)
 
 SHOWN_MAX: Final = 10
-"""The most violations, and kinds of errors, that are printed; `--json` has all."""
+"""The most violations, events, and kinds of errors that are printed; `--json` has all."""
+
+CHECKS: Final = {
+    "backend": "Sessions keep their backend",
+    "served": "Every session is served in the end",
+    "responses": "No response is worse than before",
+    "wait": "No session waits too long",
+    "effect": "The fault has an effect",
+    "steps": "The drill completes its steps",
+}
+"""The name of each check in the JSON, and its title."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DrillCheck:
+    """One of the conditions that a drill must meet."""
+
+    name: str
+    passed: bool
+    limit: str
+    found: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CommandResult:
+    """How the command of `--fault` or `--repair` has ended."""
+
+    role: str
+    program: str
+    """The name of its program, or nothing. Its arguments and its output may hold secrets."""
+    at_s: float
+    seconds: float
+    exit_code: int | None
+    """None if the drill had to stop it."""
+    outcome: str
+
+
+@dataclass(frozen=True, slots=True)
+class DrilledMember:
+    """A member of the cluster when the drill started."""
+
+    name: str
+    address: str
+    version: str | None
+    state: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DrilledCluster:
+    """The cluster when the drill started."""
+
+    name: str | None = None
+    members: Sequence[DrilledMember] = ()
+    backends: Mapping[str, str] = field(default_factory=dict)
+    """The address of each backend of the pool."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DrillLoad:
+    """What the sessions have sent."""
+
+    urls: Sequence[str] = ()
+    """The URLs without their logins and queries."""
+    websocket: bool = False
+    rate: float = 0.0
+    timeout_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,6 +118,42 @@ class Report:
     """At most one per session."""
     addresses_silent_s: Mapping[str, float] = field(default_factory=dict)
     """How long each floating address of the lost machine did not answer."""
+    passed: bool = False
+    """Whether all checks have passed, so that the exit code is 0."""
+    checks: Sequence[DrillCheck] = ()
+    warnings: Sequence[str] = ()
+    """What limits the worth of the drill, or needs attention after it."""
+    title: str = ""
+    started_at: str = ""
+    version: str = __version__
+    """The version of the command; the nodes' versions are in `cluster`."""
+    limits: Limits = field(default_factory=Limits)
+    moved: int = 0
+    """Sessions that are with another backend, whether it serves them or not."""
+    worse_responses: int = 0
+    longest_wait_s: float = 0.0
+    load: DrillLoad = field(default_factory=DrillLoad)
+    cluster: DrilledCluster = field(default_factory=DrilledCluster)
+    commands: Sequence[CommandResult] = ()
+    timeline: Timeline = field(default_factory=Timeline)
+
+    @property
+    def heading(self) -> str:
+        """What the drill was, in a few words."""
+        pool = f", pool {self.pool}" if self.pool else ""
+        return self.title or f"{self.scenario}{pool}"
+
+
+def scenario_name(scenario: str, backend: str, fault: str) -> str:
+    """Return the `scenario` of a report, from the command line."""
+    if fault:
+        return "fault"
+    return scenario if scenario == "machine" else f"{scenario} {backend}".rstrip()
+
+
+def not_begun(**facts: Any) -> Report:
+    """Return the report of a drill without sessions; `facts` are its scenario and the like."""
+    return build([], Outages(), nodes=0, seconds=0.0, requests=0, errors={}, **facts)
 
 
 def percentile(values: Sequence[float], percent: float) -> float:
@@ -51,14 +161,22 @@ def percentile(values: Sequence[float], percent: float) -> float:
     return sorted(values)[max(0, math.ceil(len(values) * percent / 100) - 1)]
 
 
-def build(records: Sequence[SessionRecord], outages: Outages, **facts: Any) -> Report:
+def build(
+    records: Sequence[SessionRecord], outages: Outages, limits: Limits, **facts: Any
+) -> Report:
     """Return the report on all sessions; `facts` are the fields that no record has."""
     affected = [record for record in records if record.affected]
     unserved = sum(record.failing for record in affected)
     rehomed = sum(record.rehomed and not record.failing for record in affected)
     waits_s = [wait_s for record in records for wait_s in record.interruptions_s]
-    judged = (judge(number, record, outages) for number, record in enumerate(records, start=1))
-    return Report(
+    worse = sum(record.worse for record in records)
+    broken = [
+        broken_promises(
+            record, outages, max_gap_s=limits.max_gap_s, tolerates_errors=worse <= limits.max_errors
+        )
+        for record in records
+    ]
+    report = Report(
         sessions=len(records),
         affected=len(affected),
         returned=len(affected) - rehomed - unserved,
@@ -72,15 +190,107 @@ def build(records: Sequence[SessionRecord], outages: Outages, **facts: Any) -> R
         }
         if waits_s
         else {},
-        violations=[violation for violation in judged if violation is not None],
+        violations=[
+            Violation(number, next(iter(promises.values())))
+            for number, promises in enumerate(broken, start=1)
+            if promises
+        ],
+        limits=limits,
+        moved=sum(record.rehomed for record in records),
+        worse_responses=worse,
+        longest_wait_s=round(max((record.longest_wait_s for record in records), default=0.0), 3),
         **facts,
+    )
+    checks = [
+        _check(report, promise, [each[promise] for each in broken if promise in each])
+        for promise in Promise
+    ]
+    return _with_checks(report, *checks) if records else report
+
+
+def _check(report: Report, promise: Promise, violations: Sequence[str]) -> DrillCheck:
+    """Return the check of one promise, given what happened to each session against it."""
+    some = f"{len(violations):,} of {report.sessions:,} sessions"
+    match promise:
+        case Promise.BACKEND if violations:
+            limit, found = "no move without cause", f"{some} lost their backend ({violations[0]})"
+        case Promise.BACKEND:
+            limit = "no move without cause"
+            found = f"{report.moved:,} moved with cause" if report.moved else "all kept it"
+        case Promise.SERVED:
+            limit, found = (
+                "all sessions",
+                f"{some} were not served again" if violations else "all were",
+            )
+        case Promise.RESPONSES:
+            limit = f"at most {report.limits.max_errors:,}"
+            found = (
+                f"{report.worse_responses:,} of {report.requests:,} requests got a worse response"
+            )
+            found += f" ({violations[0].removeprefix('got ')})" if violations else ""
+        case Promise.WAIT:
+            limit = f"at most {report.limits.max_gap_s:g} s"
+            found = f"the longest wait was {report.longest_wait_s:.2f} s"
+            found += f"; {some} waited too long" if violations else ""
+    return DrillCheck(name=promise.name.lower(), passed=not violations, limit=limit, found=found)
+
+
+def _with_checks(report: Report, *more: DrillCheck) -> Report:
+    checks = [*report.checks, *more]
+    return replace(report, checks=checks, passed=all(check.passed for check in checks))
+
+
+def with_effect(report: Report, effect: str) -> Report:
+    """Add the check of a fault command; `effect` is its first sign, empty if there was none."""
+    found = effect or (
+        "the fault had no effect on the cluster: no node noticed a change, and no request failed or"
+        " was slow. Check the command, or give it more time with --hold"
+    )
+    limit = "nodes or sessions notice it"
+    return _with_checks(
+        report, DrillCheck(name="effect", passed=bool(effect), limit=limit, found=found)
     )
 
 
-def lines(report: Report, *, members: int = 0) -> list[str]:
+def concluded(report: Report, problem: str) -> Report:
+    """Add the last check; `problem` is what the drill failed to do or to undo, if anything."""
+    found = problem or "none failed"
+    return _with_checks(
+        report, DrillCheck(name="steps", passed=not problem, limit="no step fails", found=found)
+    )
+
+
+def grouped(events: Sequence[DrillEvent]) -> list[tuple[DrillEvent, list[str]]]:
+    """Return each event once, at its first report, with all nodes that have reported it."""
+    groups: list[tuple[DrillEvent, list[str]]] = []
+    latest: dict[tuple[str, str, str], list[str]] = {}
+    for event in events:
+        seen_by, same = event.seen_by or "the drill", (event.kind, event.name, event.state)
+        if same not in latest or seen_by in latest[same]:
+            latest[same] = []
+            groups.append((event, latest[same]))
+        latest[same].append(seen_by)
+    return groups
+
+
+def course(report: Report) -> list[tuple[float, str, str]]:
+    """Return the drill's own steps and the nodes' events in order: when, what, and who saw it."""
+    timeline = report.timeline
+    steps = [(event.at_s, event.text, ", ".join(by)) for event, by in grouped(timeline.events)]
+    for command in report.commands:
+        program = f" ({command.program})" if command.program else ""
+        ending = f"{command.outcome} after {command.seconds:.2f} s"
+        steps.append((command.at_s, f"the {command.role} command{program} {ending}", ""))
+    if not report.commands and timeline.fault_from_s is not None:
+        steps.append((timeline.fault_from_s, f"the drill began its fault: {report.scenario}", ""))
+        steps.append((timeline.fault_until_s or 0.0, "the drill began to undo its fault", ""))
+    return sorted(steps)
+
+
+def lines(report: Report, *, untested: str = "") -> list[str]:
     """Return the report as lines of text; the last ones are the verdict.
 
-    `members`: how many nodes the cluster has; 0 if it is unknown which of them were tested.
+    `untested` is the result of `partial_trial`, which qualifies a good verdict.
     """
     failed = sum(report.errors.values())
     rows = [
@@ -100,13 +310,24 @@ def lines(report: Report, *, members: int = 0) -> list[str]:
     if report.served_again_s:
         waits = [f"{name} {wait_s:.2f} s" for name, wait_s in report.served_again_s.items()]
         told.append(f"{'served again after':<23}{', '.join(waits)}")
+    limit_s = report.limits.max_gap_s
+    told.append(f"{'longest wait':<23}{report.longest_wait_s:.2f} s, limit {limit_s:g} s")
     told += [
         f"{address} answered again after {silent_s:.1f} s, at another node"
         for address, silent_s in report.addresses_silent_s.items()
     ]
     through = f"{report.nodes} node{'' if report.nodes == 1 else 's'}"
     title = f"{report.scenario}, pool {report.pool}: {report.seconds:.0f} s through {through}"
-    return [title, "", *told, "", *_verdict(report, members)]
+    warnings = [f"warning: {warning}" for warning in report.warnings if warning != untested]
+    return [title, "", *told, "", *_course(report), *warnings, *_verdict(report, untested)]
+
+
+def _course(report: Report) -> list[str]:
+    steps = course(report)
+    told = [f"{at_s:6.1f} s  {what}" for at_s, what, _ in steps[:SHOWN_MAX]]
+    if len(steps) > SHOWN_MAX:
+        told.append(f"{'':10}and {len(steps) - SHOWN_MAX:,} more events")
+    return [*told, ""] if told else []
 
 
 def partial_trial(tried: int, members: int) -> str:
@@ -120,14 +341,22 @@ def partial_trial(tried: int, members: int) -> str:
     )
 
 
-def _verdict(report: Report, members: int) -> list[str]:
+def _verdict(report: Report, untested: str) -> list[str]:
     violations = report.violations
-    if not violations and (missing := partial_trial(report.nodes, members)):
-        return [f"no violations, but {missing}"]
-    if not violations:
+    if report.passed and untested:
+        return [f"no violations, but {untested}"]
+    if report.passed:
         return ["no violations: no session lost its backend without cause"]
+    failed = [
+        f"FAILED  {CHECKS[check.name]}: {check.found}"
+        for check in report.checks
+        if not check.passed
+    ]
+    if not violations:
+        return failed
     more = len(violations) - SHOWN_MAX
     return [
+        *failed,
         f"{len(violations):,} VIOLATION{'' if len(violations) == 1 else 'S'}",
         *(f"  session {found.session}: {found.what}" for found in violations[:SHOWN_MAX]),
         *([f"  and {more:,} more"] if more > 0 else []),

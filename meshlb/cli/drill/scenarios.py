@@ -11,7 +11,9 @@ import ssl
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from dataclasses import replace
+from datetime import UTC, datetime
 from functools import partial
 from http.cookiejar import CookieJar, DefaultCookiePolicy
 from typing import Any, Final
@@ -25,14 +27,16 @@ from rich.text import Text
 from trio_websocket import ConnectionClosed, ConnectionRejected
 
 from meshlb.cli.client import AdminClient
-from meshlb.cli.drill.nodes import DrillNodes, Override
-from meshlb.cli.drill.report import Report, build, progress
+from meshlb.cli.drill.fault import CommandedFault
+from meshlb.cli.drill.nodes import DrillNodes, Override, public
+from meshlb.cli.drill.report import DrillLoad, Report, build, progress, scenario_name, with_effect
+from meshlb.cli.drill.timeline import TimelineRecorder
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.errors import MeshlbError, first_of
 from meshlb.net.websocket_client import answered
 from meshlb.records import dataclass
-from meshlb.testbed.clients import CONNECTION_ERRORS, ClientSession, RequestPacer, another
-from meshlb.testbed.judgement import Outages, SessionRecord, may_clear
+from meshlb.testbed.clients import CONNECTION_ERRORS, ClientSession, RequestPacer
+from meshlb.testbed.judgement import Limits, Outages, ReportedPin, SessionRecord, may_clear
 from meshlb.text.host_port import split_port
 from meshlb.text.terminal import legible
 
@@ -40,7 +44,10 @@ STATES: Final = {"drain": "draining", "maintenance": "maintenance"}
 """The state that a scenario gives its backend. Each can be undone, unlike `leave`."""
 
 RETRY_S: Final = 0.25
-"""A session's pause after its second failure in a row."""
+"""A session's pause after all attempts of its turn have failed."""
+
+ATTEMPTS_MAX: Final = 4
+"""The most nodes that a session tries in one turn, which bounds the load during an outage."""
 
 POLL_S: Final = 0.1
 FRAMES_PER_SECOND: Final = 4
@@ -49,15 +56,20 @@ ERRORS_MAX: Final = 100
 
 USER_AGENT: Final = "meshlb-drill"
 
-UNSERVED: Final = (502, 503, 504)
-"""The statuses with which a node says that no backend has answered."""
+
+class WorseResponseError(MeshlbError):
+    """The response is a server error, or worse than those that the session has got before."""
 
 
-class UnservedError(MeshlbError):
-    """The node responded, but no backend served the request."""
+class PingTimeoutError(MeshlbError):
+    """An open WebSocket did not answer a ping in time."""
+
+    def __init__(self, sent_at: float) -> None:
+        super().__init__("no answer in time")
+        self.sent_at = sent_at
 
 
-FAILURES: Final = (*CONNECTION_ERRORS, UnservedError)
+FAILURES: Final = (*CONNECTION_ERRORS, WorseResponseError, PingTimeoutError)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,6 +97,13 @@ class DrillOptions:
     cookie: str = ""
     """The cookie that carries the session key; empty: the one that the pool pins by."""
     backend_header: str = ""
+    max_gap_s: float = Limits().max_gap_s
+    max_errors: int = Limits().max_errors
+    fault: str = ""
+    repair: str = ""
+    command_timeout_s: float = 60.0
+    recovery_s: float = 15.0
+    """How long nodes and backends may take after a repair to be as healthy as before."""
 
     def __post_init__(self) -> None:
         if self.websocket and not self.websocket.startswith("/"):
@@ -92,7 +111,7 @@ class DrillOptions:
         if (self.scenario in STATES) != bool(self.backend):
             wanted = "needs a" if self.scenario in STATES else "takes no"
             raise click.UsageError(f"the scenario {self.scenario!r} {wanted} BACKEND")
-        if self.backend and self.hold_s < self.round_s:
+        if (self.backend or self.fault) and self.hold_s < self.round_s:
             raise click.UsageError(
                 f"--hold {self.hold_s:g} is too short: {self.sessions} sessions at --rate"
                 f" {self.rate:g} need {self.round_s:g} s to send one request each"
@@ -134,6 +153,7 @@ def conduct(
 class SessionResponse:
     """What a session gets from a node."""
 
+    status: int
     backend: str
     """What the backend calls itself; empty where it does not say so."""
     stay: Callable[[float], Awaitable[None]]
@@ -169,11 +189,9 @@ async def _get(
         headers["Host"] = plan.host
         extensions["sni_hostname"] = split_port(plan.host)[0]
     response = await http.get(url, headers=headers, extensions=extensions)
-    if response.status_code in UNSERVED:
-        raise UnservedError(f"status {response.status_code}")
     session.jar.keep(response.headers.get_list("set-cookie"), time.time())
     names = response.headers.get_list(plan.backend_header) if plan.backend_header else []
-    yield SessionResponse("".join(names[:1]), trio.sleep)
+    yield SessionResponse(response.status_code, "".join(names[:1]), trio.sleep)
 
 
 @asynccontextmanager
@@ -190,7 +208,7 @@ async def _open_websocket(
         tls=trust if is_secure else None,
     ) as socket:
         names = answered(socket, plan.backend_header.lower()) if plan.backend_header else []
-        yield SessionResponse("".join(names[:1]), partial(_listen, socket, plan.timeout_s))
+        yield SessionResponse(101, "".join(names[:1]), partial(_listen, socket, plan.timeout_s))
 
 
 async def _listen(socket: Any, timeout_s: float, seconds: float) -> None:
@@ -203,8 +221,11 @@ async def _listen(socket: Any, timeout_s: float, seconds: float) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(take_messages)
         await trio.sleep(seconds)
-        with trio.fail_after(timeout_s):
+        sent_at = trio.current_time()
+        with trio.move_on_after(timeout_s) as waiting:
             await socket.ping()
+        if waiting.cancelled_caught:
+            raise PingTimeoutError(sent_at)
         nursery.cancel_scope.cancel()
 
 
@@ -228,7 +249,7 @@ def reason_of(failure: BaseException) -> str:
             return "cannot connect"
         case httpx.HTTPError() | trio.BrokenResourceError():
             return "the connection was lost"
-        case UnservedError():
+        case WorseResponseError() | PingTimeoutError():
             return str(failure)
     return type(failure).__name__
 
@@ -249,7 +270,8 @@ async def draw(report: Callable[[], Report]) -> None:
     console = Console(stderr=True, highlight=False)
     if not console.is_terminal:
         return
-    with Live(console=console, transient=True, auto_refresh=False) as live:
+    # The drill outlives a terminal that is closed, to repair its fault and to write its reports.
+    with suppress(OSError), Live(console=console, transient=True, auto_refresh=False) as live:
         while True:
             text = Text(legible(progress(report())), no_wrap=True, overflow="ellipsis")
             live.update(text, refresh=True)
@@ -261,6 +283,7 @@ class Drill:
 
     Attributes:
         problem: what the drill failed to do or to undo; empty if nothing failed.
+        recorder: collects the timeline.
     """
 
     def __init__(
@@ -276,7 +299,13 @@ class Drill:
         self.problem = ""
         self._plan, self._disruption = plan, disruption
         self._outages = Outages()
-        self._nodes = DrillNodes(clients, pool, self._outages)
+        self._started_at = datetime.now(UTC).isoformat(timespec="milliseconds")
+        self.recorder = TimelineRecorder(trio.current_time())
+        self._nodes = DrillNodes(clients, pool, self._outages, self.recorder)
+        self._fault = CommandedFault(
+            plan.fault, plan.repair, self.recorder, timeout_s=plan.command_timeout_s
+        )
+        self._warnings: list[str] = []
         self._visit = visit
         self._override = None
         if plan.backend:
@@ -285,6 +314,10 @@ class Drill:
         self._pace = RequestPacer(plan.rate)
         self._records = {_new_session(plan.header): SessionRecord() for _ in range(plan.sessions)}
         self._requests = 0
+        self._in_flight: dict[SessionRecord, float] = {}
+        """When each session has sent the request that it is waiting for."""
+        self._serving_since = math.inf
+        """When a session was first served after the last turn that had failed altogether."""
         self._errors: Counter[str] = Counter()
         self._began_at: float | None = None
         self._ended_at: float | None = None
@@ -308,7 +341,7 @@ class Drill:
                 self._phase = trio.CancelScope()
                 with self._phase, trio.move_on_after(self._plan.patience_s):
                     await until(self._is_settled)
-            found = self.report()
+            found = self._final_report()
             nursery.cancel_scope.cancel()
         if self._began_at is None:
             return None
@@ -325,7 +358,8 @@ class Drill:
         return build(
             [record for record in self._records.values() if record.pin],
             self._outages,
-            scenario=f"{self._plan.scenario} {self._plan.backend}".rstrip(),
+            Limits(max_gap_s=self._plan.max_gap_s, max_errors=self._plan.max_errors),
+            scenario=scenario_name(self._plan.scenario, self._plan.backend, self._plan.fault),
             pool=self._nodes.pool,
             nodes=len(self._plan.urls),
             seconds=0.0 if self._began_at is None else round(now - self._began_at, 1),
@@ -333,7 +367,40 @@ class Drill:
             errors=dict(self._errors),
         )
 
+    def _final_report(self) -> Report:
+        """Return the results, with the waits that have not ended and all that documents show."""
+        now, plan = trio.current_time(), self._plan
+        for record in self._records.values():
+            if record.failing or record in self._in_flight:
+                self.recorder.waited(*record.waited(self._in_flight.get(record, now), now))
+        if (status := min(record.best_status for record in self._records.values())) >= 400:
+            self._warnings.append(
+                f"the best response was status {status}, which proves little about the application;"
+                " name one of its pages with --path"
+            )
+        if plan.fault and (unrecovered := self.recorder.unrecovered()):
+            self._warnings.append(f"the cluster has not recovered yet: {', '.join(unrecovered)}")
+        found = replace(
+            self.report(),
+            warnings=self._warnings,
+            started_at=self._started_at,
+            load=DrillLoad(
+                urls=[public(str(url)) for url in plan.urls],
+                websocket=bool(plan.websocket),
+                rate=plan.rate,
+                timeout_s=plan.timeout_s,
+            ),
+            cluster=self._nodes.cluster,
+            commands=self._fault.results,
+            timeline=self.recorder.timeline(now),
+        )
+        has_run = bool(self._fault.results) and self._fault.results[0].exit_code == 0
+        return with_effect(found, self.recorder.effect()) if has_run else found
+
     def _is_settled(self) -> bool:
+        assert self._ended_at is not None
+        if any(sent_at < self._ended_at for sent_at in self._in_flight.values()):
+            return False
         now = trio.current_time()
         return not any(may_clear(record, self._outages, now) for record in self._records.values())
 
@@ -361,26 +428,59 @@ class Drill:
             await until(lambda: all(record.pin for record in self._records.values()))
             self._began_at = trio.current_time()
         if self._began_at is None:
+            failed = "".join(f"; {kind}" for kind, _ in self._errors.most_common(1))
             raise NodeRefusedError(
-                "the nodes have not agreed on a backend for every session in time"
+                f"the nodes have not agreed on a backend for every session in time{failed}"
             )
 
     async def _run_scenario(self) -> None:
+        if self._plan.fault:
+            await self._run_commands()
+            return
+        await until(lambda: self._nodes.were_polled)
         with trio.move_on_after(self._plan.seconds):
             if self._override is None:
                 await self._disruption()
                 return
+            self.recorder.begin_fault(trio.current_time())
             try:
                 await self._override.hold(self._plan.hold_s)
             finally:
+                self.recorder.end_fault(trio.current_time())
                 self.problem = self._override.problem
             await trio.sleep(self._plan.round_s)
+
+    async def _run_commands(self) -> None:
+        """Cause the operator's fault in a cluster that serves well, and watch it recover."""
+        plan = self._plan
+        self.problem = "the drill was stopped before its fault"
+        await until(lambda: self._nodes.were_polled)
+        await trio.sleep(plan.round_s)
+        if failed := [check for check in self.report().checks if not check.passed]:
+            self.problem = (
+                f"the fault was not caused, as the drill fails without it: {failed[0].found}"
+            )
+            return
+        with trio.move_on_after(plan.seconds):
+            try:
+                await self._fault.hold(plan.hold_s)
+            except trio.Cancelled:
+                self._warnings.append("the drill was stopped before --hold was over")
+                raise
+            finally:
+                self.problem = self._fault.problem
+            # The first round also gives the nodes time to notice a repair that restarts something.
+            await trio.sleep(plan.round_s)
+            if self.recorder.unrecovered():
+                with trio.move_on_after(plan.recovery_s):
+                    await until(lambda: not self.recorder.unrecovered())
+                    await trio.sleep(plan.round_s)
 
     async def _find_cookie(self, url: httpx.URL) -> None:
         """Send the first session to a node, and find out which cookie is its session key."""
         session = next(iter(self._records))
-        if reason := await self._ask(session, url):
-            raise NodeRefusedError(f"{url}: {reason}")
+        if failure := await self._ask(session, url):
+            raise NodeRefusedError(f"{url}: {reason_of(failure)}")
         known: list[str] = []
         with trio.move_on_after(self._plan.patience_s):
             while not known:
@@ -400,40 +500,90 @@ class Drill:
 
     async def _run_session(self, session: ClientSession) -> None:
         """Send the requests of one session through random nodes, until cancelled."""
-        failed_at, tries_again = None, False
+        record, urls = self._records[session], list(self._plan.urls)
         while True:
-            # After a failure a session tries another node at once and out of turn, as browsers do.
-            # So there are never more than twice as many requests as the plan says.
-            if not tries_again:
-                await self._pace.turn()
-            url = another(self._plan.urls, failed_at)
-            failed = await self._ask(session, url, stay_s=self._plan.round_s)
-            failed_at = url if failed else None
-            tries_again = bool(failed) and not tries_again
-            if failed and not tries_again:
+            await self._pace.turn()
+            # A user would not have waited for a turn while others were served again.
+            idle_s = max(0.0, trio.current_time() - self._serving_since) if record.failing else 0.0
+            failing_since = record.failing_since
+            # Without a response a session tries the other nodes at once, as browsers do. A single
+            # URL is tried twice, because its name may lead to several nodes.
+            random.shuffle(urls)
+            for url in (urls if len(urls) > 1 else 2 * urls)[:ATTEMPTS_MAX]:
+                failure = await self._ask(session, url, stay_s=self._plan.round_s, idle_s=idle_s)
+                if failure is None or _is_response(failure):
+                    break
+                if record.failing_since != failing_since:  # It was served, and lost its WebSocket.
+                    idle_s = 0.0
+            if failure is not None:
+                self._serving_since = math.inf
                 await trio.sleep(RETRY_S)
 
-    async def _ask(self, session: ClientSession, url: httpx.URL, *, stay_s: float = 0.0) -> str:
-        """Send one request of a session and record the outcome; return why it failed, if it did."""
+    async def _ask(
+        self, session: ClientSession, url: httpx.URL, *, stay_s: float = 0.0, idle_s: float = 0.0
+    ) -> BaseException | None:
+        """Send one request of a session and record the outcome; return its failure, if any."""
         self._requests += 1
-        record = self._records[session]
-        reason, since, answered_at = "", trio.current_time(), None
+        record, failure = self._records[session], None
+        former_key, former_pin = session.key(self._cookie), record.pin
+        self._in_flight[record] = sent_at = trio.current_time()
         try:
             async with self._visit(url, session) as answer:
-                answered_at = trio.current_time()
-                key = session.key(self._cookie)
-                pins = await self._nodes.pins(key) if key else []
-                record.answered(since, answered_at, pins, answered_by=answer.backend)
+                if not record.accepts(answer.status):
+                    raise WorseResponseError(f"status {answer.status}")
+                now = self._served(record, idle_s=idle_s)
+                record.answered(
+                    sent_at,
+                    now,
+                    await self._pins(session),
+                    answered_by=answer.backend,
+                    idle_s=idle_s,
+                    has_new_key=session.key(self._cookie) != former_key,
+                )
+                if former_pin and record.pin and former_pin.backend != record.pin.backend:
+                    self.recorder.count("moved", sent_at, now)
                 await answer.stay(stay_s)
         except* FAILURES as failures:
-            reason = reason_of(failures)
-        if reason:
-            # A WebSocket that was open until now has served until now.
-            record.failed(since if answered_at is None else trio.current_time())
-            kind = f"{url}: {reason}"
-            if kind in self._errors or len(self._errors) < ERRORS_MAX:
-                self._errors[kind] += 1
-        return reason
+            failure = first_of(failures)
+        if failure is not None:
+            was_open = self._in_flight.pop(record, None) is None
+            self._failed(record, url, failure, trio.current_time() if was_open else sent_at)
+            if _is_response(failure):
+                pins, is_new = await self._pins(session), session.key(self._cookie) != former_key
+                record.found_at(pins or (), trio.current_time(), has_new_key=is_new)
+        return failure
+
+    async def _pins(self, session: ClientSession) -> list[ReportedPin] | None:
+        key = session.key(self._cookie)
+        return await self._nodes.pins(key) if key else []
+
+    def _served(self, record: SessionRecord, *, idle_s: float) -> float:
+        """Record that a session's request has got a good response; return the time."""
+        sent_at, now = self._in_flight.pop(record), trio.current_time()
+        self._serving_since = min(self._serving_since, now)
+        self.recorder.served(sent_at, now)
+        self.recorder.waited(*record.waited(sent_at, now, idle_s=idle_s))
+        return now
+
+    def _failed(
+        self, record: SessionRecord, url: httpx.URL, failure: BaseException, since: float
+    ) -> None:
+        """Record that a session has been without service `since` then."""
+        if isinstance(failure, PingTimeoutError):
+            since = failure.sent_at
+        if isinstance(failure, ConnectionRejected):
+            record.reject(f"status {failure.status_code} instead of a WebSocket")
+        record.failed(since)
+        outcome = "worse" if _is_response(failure) else "unanswered"
+        self.recorder.count(outcome, since, trio.current_time())
+        kind = f"{url}: {reason_of(failure)}"
+        if kind in self._errors or len(self._errors) < ERRORS_MAX:
+            self._errors[kind] += 1
+
+
+def _is_response(failure: BaseException) -> bool:
+    """Return whether a failure is a response, which a browser shows instead of trying again."""
+    return isinstance(failure, WorseResponseError | ConnectionRejected)
 
 
 def _new_session(header: str) -> ClientSession:

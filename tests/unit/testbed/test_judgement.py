@@ -2,7 +2,15 @@ from typing import Any
 
 import pytest
 
-from meshlb.testbed.judgement import NEAR_S, Outages, ReportedPin, SessionRecord, judge, may_clear
+from meshlb.testbed.judgement import (
+    NEAR_S,
+    Outages,
+    Promise,
+    ReportedPin,
+    SessionRecord,
+    broken_promises,
+    may_clear,
+)
 
 # Outages of backends -----------------------------------------------------------------------
 
@@ -163,27 +171,75 @@ def out_of_service(name: str) -> Outages:
     return outages
 
 
+def judge(record: SessionRecord, outages: Outages | None = None) -> dict[Promise, str]:
+    return broken_promises(record, outages or Outages(), max_gap_s=10.0)
+
+
 def test_a_move_is_a_violation_unless_its_backend_was_out_of_service() -> None:
-    assert judge(1, moved(), out_of_service("s1")) is None
-    found = judge(1, moved(), out_of_service("s2"))
-    assert found is not None
-    assert found.what == "moved from s1 to s2, though s1 was in service"
+    assert judge(moved(), out_of_service("s1")) == {}
+    assert judge(moved(), out_of_service("s2")) == {
+        Promise.BACKEND: "moved from s1 to s2, though s1 was in service"
+    }
 
 
 def test_a_pin_to_two_backends_is_a_violation_even_during_an_outage() -> None:
     record = stayed()
     record.answered(5.0, 5.1, [ReportedPin("s2")])
-    assert judge(1, record, out_of_service("s1")) is not None
+    assert list(judge(record, out_of_service("s1"))) == [Promise.BACKEND]
+
+
+def test_a_session_that_its_new_backend_replaces_is_a_violation_even_during_an_outage() -> None:
+    record = stayed()
+    record.answered(5.0, 5.1, [ReportedPin("s2")], has_new_key=True)
+    assert judge(record, out_of_service("s1")) == {
+        Promise.BACKEND: "lost its session at s1, and got a new one from s2"
+    }
 
 
 def test_an_unserved_or_forgotten_session_is_a_violation() -> None:
     forgotten = stayed()
     forgotten.answered(5.0, 5.1, [])
-    found = [judge(1, record, Outages()) for record in (lost(), forgotten)]
-    assert [violation and violation.what for violation in found] == [
-        "not served again",
-        "no node knows its pin any more",
-    ]
+    assert judge(lost()) == {Promise.SERVED: "not served again"}
+    assert judge(forgotten) == {Promise.BACKEND: "no node knows its pin any more"}
+
+
+@pytest.mark.parametrize(
+    ("statuses", "violation"),
+    [
+        ([200, 204, 200], None),
+        ([302, 200], None),
+        ([401, 401, 404], None),
+        ([200, 500, 200], "got status 500 after 200"),
+        ([200, 503], "got status 503 after 200"),
+        ([200, 401], "got status 401 after 200"),
+        ([200, 302], "got status 302 after 200"),
+        ([302, 200, 302], "got status 302 after 200"),
+        ([302, 404], "got status 404 after 302"),
+        ([500, 500], "got status 500"),
+    ],
+)
+def test_a_server_error_or_a_worse_class_of_status_is_a_violation(
+    statuses: list[int], violation: str | None
+) -> None:
+    record = stayed()
+    accepted = [record.accepts(status) for status in statuses]
+    assert all(accepted) == (violation is None)
+    assert judge(record).get(Promise.RESPONSES) == violation
+
+
+def test_a_long_wait_is_a_violation_with_or_without_failed_attempts() -> None:
+    slow, refused = stayed(), lost()
+    slow.answered(5.0, 20.0, [ReportedPin("s1")])
+    refused.answered(19.9, 20.0, [ReportedPin("s1")])
+    assert (
+        judge(slow) == judge(refused) == {Promise.WAIT: "waited more than 10 s for a good response"}
+    )
+
+
+def test_the_time_in_which_a_session_waited_only_for_its_turn_does_not_count() -> None:
+    record = lost()
+    record.answered(49.5, 50.0, [ReportedPin("s1")], idle_s=43.0)
+    assert (judge(record), record.longest_wait_s) == ({}, 2.0)
 
 
 def test_a_session_may_be_cleared_only_while_a_cause_can_still_be_reported() -> None:

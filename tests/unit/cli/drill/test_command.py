@@ -2,6 +2,7 @@ import json
 import os
 import re
 import signal
+from pathlib import Path
 
 import pytest
 
@@ -10,7 +11,7 @@ from tests.fakes.node import FakeNode
 from tests.unit.cli.conftest import Invoke, one_line
 from tests.unit.cli.drill.conftest import Door
 
-FEW = ("--pool", "app", "--sessions", "4", "--rate", "30", "--timeout", "60")
+FEW = ("--pool", "app", "--sessions", "4", "--rate", "30", "--timeout=60", "--max-gap=600")
 
 
 def test_a_drill_without_violations_is_exit_0_and_names_itself(ask: Invoke, door: Door) -> None:
@@ -80,11 +81,62 @@ def test_a_backend_that_is_out_of_service_or_not_there_is_left_alone(
     assert door.requests == 0
 
 
-def test_a_node_that_does_not_serve_is_exit_1(ask: Invoke, door: Door) -> None:
-    door.status = 503
-    result = ask("drill", *FEW, "--url", door.url)
+@pytest.mark.parametrize("status", [500, 503])
+def test_a_node_that_does_not_serve_is_exit_1_with_a_failed_report(
+    ask: Invoke, door: Door, tmp_path: Path, status: int
+) -> None:
+    door.status = status
+    result = ask("drill", *FEW, "--url", door.url, f"--report={tmp_path}/drill.html")
     assert result.exit_code == 1
-    assert one_line(result) == f"meshlb: {door.url}: status 503"
+    assert one_line(result) == f"meshlb: {door.url}: status {status}"
+    assert "<strong>Failed</strong>" in (tmp_path / "drill.html").read_text()
+    assert f"status {status}" in (tmp_path / "drill.html").read_text()
+
+
+def test_a_fault_after_which_sessions_are_sent_to_the_login_fails_and_no_report_has_a_secret(
+    ask: Invoke, door: Door, tmp_path: Path
+) -> None:
+    fault = tmp_path / "fault"
+    door.on_request = lambda count: setattr(door, "status", 302 if fault.exists() else 200)
+    commands = f"--fault=touch {fault} && echo hunter2", f"--repair=rm {fault}", "--hold=1"
+    files = f"--report={tmp_path}/drill.html", f"--junit={tmp_path}/drill.xml"
+    url = door.url.replace("://", "://ann:hunter2@") + "/?key=hunter2"
+    result = ask("drill", *FEW, "--url", url, *commands, *files, "--json")
+    assert result.exit_code == 1, result.stderr
+    told = json.loads(result.stdout)
+    assert [check["name"] for check in told["checks"] if not check["passed"]] == ["responses"]
+    assert {each["what"] for each in told["violations"]} == {"got status 302 after 200"}
+    assert not fault.exists()
+    for name in ("drill.html", "drill.xml"):
+        assert "got status 302 after 200" in (tmp_path / name).read_text()
+        assert not re.search(r"hunter2|session-\d", (tmp_path / name).read_text())
+
+
+@pytest.mark.parametrize("name", ["INT", "TERM", "HUP"])
+def test_a_signal_ends_the_fault_with_its_repair_and_a_fault_without_effect_fails(
+    ask: Invoke, door: Door, tmp_path: Path, name: str
+) -> None:
+    commands = f"--fault=kill -{name} $PPID", f"--repair=touch {tmp_path}/repaired", "--hold=3600"
+    result = ask("drill", *FEW, "--url", door.url, *commands)
+    assert (tmp_path / "repaired").exists()
+    assert result.exit_code == 1, result.stderr
+    assert "the drill was stopped before --hold was over" in result.stdout
+    assert "the fault had no effect on the cluster" in result.stdout
+    assert "no violations" not in result.stdout
+
+
+def test_no_fault_is_caused_if_the_drill_fails_without_it_or_cannot_write_its_report(
+    ask: Invoke, door: Door, tmp_path: Path
+) -> None:
+    arguments = "drill", *FEW, "--url", door.url, f"--fault=touch {tmp_path}/fault"
+    unwritable = ask(*arguments, f"--junit={tmp_path}/missing/drill.xml")
+    assert (unwritable.exit_code, door.requests) == (2, 0)
+    assert "cannot write the report" in one_line(unwritable)
+    door.on_request = lambda count: setattr(door, "status", 500 if count == 2 else 200)
+    failing = ask(*arguments)
+    assert failing.exit_code == 1
+    assert "the fault was not caused" in failing.stderr
+    assert not (tmp_path / "fault").exists()
 
 
 @pytest.mark.parametrize(
@@ -97,6 +149,12 @@ def test_a_node_that_does_not_serve_is_exit_1(ask: Invoke, door: Door) -> None:
         ["--rate", "0"],
         ["--sessions", "100000"],
         ["drain", "s1", "--hold", "1"],
+        ["--fault", "true", "--hold", "1"],
+        ["--repair", "true"],
+        ["--fault", " "],
+        ["drain", "s1", "--fault", "true"],
+        ["--max-gap", "nan"],
+        ["--report", "same", "--junit", "./same"],
     ],
 )
 def test_wrong_usage_is_exit_2(ask: Invoke, arguments: list[str]) -> None:
@@ -106,7 +164,7 @@ def test_wrong_usage_is_exit_2(ask: Invoke, arguments: list[str]) -> None:
 
 
 def test_the_pool_is_that_of_the_host_and_path_which_are_asked_for(ask: Invoke, door: Door) -> None:
-    few = ("--sessions", "4", "--rate", "30", "--timeout", "60", "--url", door.url)
+    few = ("--sessions", "4", "--rate", "30", "--timeout=60", "--max-gap=600", "--url", door.url)
     result = ask("drill", *few, "--seconds", "1", "--path", "/a", "--host", "shop.example")
     assert result.exit_code == 0, result.stderr
     assert "pool app" in result.stdout

@@ -4,7 +4,7 @@ from typing import Any
 import pytest
 
 from meshlb.cli.drill.report import Report, build, lines, percentile, progress
-from meshlb.testbed.judgement import Outages, SessionRecord
+from meshlb.testbed.judgement import Limits, Outages, SessionRecord
 from tests.unit.testbed.test_judgement import lost, moved, out_of_service, returned, stayed
 
 FACTS: dict[str, Any] = {
@@ -17,8 +17,19 @@ FACTS: dict[str, Any] = {
 }
 
 
-def report(*records: SessionRecord, outages: Outages) -> Report:
-    return build(records, outages, **FACTS)
+def report(*records: SessionRecord, outages: Outages, **limits: Any) -> Report:
+    return build(records, outages, Limits(**limits), **FACTS)
+
+
+@pytest.mark.parametrize(("max_errors", "violations"), [(0, 2), (1, 2), (2, 0)])
+def test_the_limit_of_worse_responses_is_for_all_sessions_together(
+    max_errors: int, violations: int
+) -> None:
+    records = [stayed(), stayed()]
+    for record in records:
+        record.accepts(502)
+    found = report(*records, outages=Outages(), max_errors=max_errors)
+    assert (len(found.violations), found.passed) == (violations, not violations)
 
 
 def test_a_session_that_could_not_be_checked_is_not_a_violation() -> None:
@@ -57,6 +68,7 @@ requests       1,234   7 failed
                    5   http://10.0.0.2: status 503
                    2   http://10.0.0.2: no answer in time
 served again after     p50 0.10 s, p99 2.00 s, max 2.00 s
+longest wait           2.00 s, limit 10 s
 
 no violations: no session lost its backend without cause"""
     )

@@ -1,6 +1,7 @@
 import os
 import signal
 import ssl
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from meshlb.cli.client import AdminClient
 from meshlb.cli.drill.nodes import parse_urls
 from meshlb.cli.drill.scenarios import FAILURES, DrillOptions, conduct, draw, reason_of, visits
 from meshlb.cli.exit_codes import NodeRefusedError
+from meshlb.model import BackendState
 from meshlb.testbed.clients import ClientSession
 from meshlb.testbed.judgement import Outages
 from tests.fakes.backends import backends
@@ -38,7 +40,9 @@ class Mortal(AdminClient):
 
 def plan(door: Door, **more: Any) -> DrillOptions:
     few: dict[str, Any] = {"sessions": 3, "rate": 30, "seconds": 4.0, "settle_s": 0.1}
-    return DrillOptions(urls=parse_urls([door.url]), **{**few, "timeout_s": 60, **more})
+    return DrillOptions(
+        urls=parse_urls([door.url]), **{**few, "timeout_s": 60, "max_gap_s": 600, **more}
+    )
 
 
 def test_a_session_that_moves_while_its_backend_serves_is_a_violation(
@@ -58,16 +62,48 @@ def test_a_session_that_moves_while_its_backend_serves_is_a_violation(
     assert violation.what == "moved from s1 to s2, though s1 was in service"
 
 
-def test_a_session_that_is_refused_for_a_moment_is_served_again(admin: str, door: Door) -> None:
+def test_errors_within_the_limit_are_counted_but_are_no_violation(admin: str, door: Door) -> None:
     def refuse(count: int) -> None:
         door.status = 503 if count in (9, 10, 11) else 200
 
     door.on_request = refuse
     client = AdminClient(admin, token=None)
-    found, _ = conduct(plan(door), [client], "app")
+    found, _ = conduct(plan(door, max_errors=3), [client], "app")
     assert found is not None
     assert found.errors == {f"{door.url}: status 503": 3}
     assert (found.violations, found.returned) == ([], found.affected)
+
+
+def test_a_session_that_gets_only_errors_from_its_new_backend_has_moved_and_is_not_served(
+    admin: str, node: FakeNode, door: Door
+) -> None:
+    def move(count: int) -> None:
+        if count == 30:
+            node.states["s1"], node.epoch, door.status = BackendState.DOWN, 2, 500
+            node.pinned = dict.fromkeys(node.pinned, "s2")
+        if count in (42, 51):  # The second signal ends the wait for the sessions.
+            os.kill(os.getpid(), signal.SIGINT)
+
+    door.on_request = move
+    found, _ = conduct(plan(door, seconds=3600), [AdminClient(admin, token=None)], "app")
+    assert found is not None
+    assert (found.moved, found.unserved, found.passed) == (3, 3, False)
+
+
+def test_a_request_that_is_in_flight_when_the_drill_ends_still_counts(
+    admin: str, door: Door
+) -> None:
+    def hang(count: int) -> None:
+        if count == 30:
+            os.kill(os.getpid(), signal.SIGINT)
+            time.sleep(0.6)
+
+    door.on_request = hang
+    found, _ = conduct(
+        plan(door, seconds=3600, max_gap_s=0.5), [AdminClient(admin, token=None)], "app"
+    )
+    assert found is not None
+    assert [check.name for check in found.checks if not check.passed] == ["wait"]
 
 
 def test_a_session_with_two_cookie_names_is_not_a_violation(admin: str, door: Door) -> None:

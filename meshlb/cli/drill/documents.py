@@ -1,0 +1,120 @@
+"""The files that a drill leaves: a page for people, and JUnit XML for CI.
+
+Owns the promise that they hold no secret. A report has no cookies, tokens, arguments of commands or
+output of commands; this module removes the logins and queries of the addresses in its errors.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from xml.etree import ElementTree
+
+from meshlb.cli.drill.markup import tag
+from meshlb.cli.drill.nodes import public
+from meshlb.cli.drill.page import page
+from meshlb.cli.drill.report import CHECKS, Report, lines
+from meshlb.cli.exit_codes import CommandUsageError
+
+
+class Documents:
+    """The files of `--report` and `--junit`.
+
+    Attributes:
+        urls: the URLs of the drill as they are in its errors, once they are known.
+    """
+
+    def __init__(self, html: Path | None, junit: Path | None, *, admins: Sequence[str]) -> None:
+        """Write nothing yet; `admins` are the addresses of `--admin`.
+
+        Raises:
+            CommandUsageError: both options name the same file.
+        """
+        if html and junit and html.resolve() == junit.resolve():
+            raise CommandUsageError(
+                f"--report and --junit both name {html}; give each its own file"
+            )
+        self.urls: Sequence[str] = ()
+        self._admins = admins
+        self._files = [(path, form) for path, form in ((html, page), (junit, junit_xml)) if path]
+
+    def reserve(self, placeholder: Report) -> None:
+        """Write a report for the real one to replace, except to a pipe, which would get both."""
+        self._write(placeholder, only_to_files=True)
+
+    def write(self, report: Report) -> None:
+        """Write all files that can be written.
+
+        Raises:
+            CommandUsageError: one of them cannot.
+        """
+        self._write(report, only_to_files=False)
+
+    def _write(self, report: Report, *, only_to_files: bool) -> None:
+        report, failures = without_secrets(report, [*self.urls, *self._admins]), []
+        for path, form in self._files:
+            try:
+                if not only_to_files or path.is_file() or not path.exists():
+                    path.write_text(form(report), encoding="utf-8")
+            except OSError as error:
+                failures.append(f"cannot write the report {path}: {error.strerror}")
+        if failures:
+            raise CommandUsageError("; ".join(failures))
+
+
+def without_secrets(report: Report, addresses: Sequence[str]) -> Report:
+    """Return the report with only the public part of each of `addresses`."""
+
+    def redact(text: str) -> str:
+        for address in sorted(addresses, key=len, reverse=True):
+            text = text.replace(address, public(address))
+        return text
+
+    errors: dict[str, int] = {}
+    for kind, count in report.errors.items():
+        errors[redact(kind)] = errors.get(redact(kind), 0) + count
+    checks = [replace(check, found=redact(check.found)) for check in report.checks]
+    return replace(report, errors=errors, checks=checks)
+
+
+def junit_xml(report: Report) -> str:
+    """Return a test suite with a test case for each check."""
+    cases = []
+    for check in report.checks:
+        details = f"expected: {check.limit}\nfound: {check.found}"
+        outcome = (
+            tag("system-out", details)
+            if check.passed
+            else tag("failure", details, message=check.found, type=check.name)
+        )
+        suite = f"meshlb drill: {report.heading}"
+        cases.append(tag("testcase", outcome, name=CHECKS[check.name], classname=suite, time=0))
+    facts = {
+        "version": report.version,
+        "cluster": report.cluster.name or "",
+        "pool": report.pool,
+        "max_gap_s": report.limits.max_gap_s,
+        "max_errors": report.limits.max_errors,
+    }
+    totals = {
+        "tests": len(cases),
+        "failures": sum(not check.passed for check in report.checks),
+        "errors": 0,
+        "time": report.timeline.seconds,
+    }
+    suites = tag(
+        "testsuites",
+        tag(
+            "testsuite",
+            tag("properties", *(tag("property", name=n, value=v) for n, v in facts.items())),
+            *cases,
+            tag("system-out", "\n".join(lines(report)) if report.sessions else ""),
+            name=report.heading,
+            timestamp=report.started_at[: len("2000-01-01T00:00:00")],
+            skipped=0,
+            **totals,
+        ),
+        name="meshlb drill",
+        **totals,
+    )
+    ElementTree.indent(suites)
+    return f'<?xml version="1.0" encoding="utf-8"?>\n{ElementTree.tostring(suites, "unicode")}\n'

@@ -1,0 +1,190 @@
+"""The operator's own commands, with which a drill causes a fault and repairs it.
+
+Owns their processes, and the promise that the repair runs however the drill ends. Must not know the
+sessions, nor ask the nodes.
+"""
+
+import os
+import re
+import signal
+import subprocess
+import tempfile
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from meshlb.cli.drill.report import CommandResult
+from meshlb.cli.drill.timeline import TimelineRecorder
+from meshlb.cli.exit_codes import NodeRefusedError, echo
+from meshlb.testbed.child import POLL_S
+
+GRACE_S: Final = 2.0
+"""How long an interrupted command may go on, and how long it may take to end after SIGTERM."""
+
+OUTPUT_BYTES_MAX: Final = 2_000
+"""How much of a failed command's output is printed, from its end."""
+
+WAITING_SHELL: Final = """
+trap '' HUP INT TERM
+read -r _
+trap - HUP INT TERM
+command=$MESHLB_DRILL_COMMAND
+unset MESHLB_DRILL_COMMAND
+exec /bin/sh -c "$command" </dev/null
+"""
+"""Runs a command when its stdin is closed, which the kernel does even if the drill is killed.
+
+The command is not among the arguments, where a fault such as `pkill -f` would find it.
+"""
+
+_PROGRAM: Final = re.compile(r"\s*(?:[\w./-]*/)?([\w.-]+)(?:\s|$)")
+
+
+def program_of(command: str) -> str:
+    """Return the name of a command's program, if that is obvious; the rest may hold secrets."""
+    found = _PROGRAM.match(command)
+    return found[1] if found else ""
+
+
+class ShellCommand:
+    """A command that waits in a process of its own until `release`, or until the drill dies.
+
+    The process has no terminal, so that neither Ctrl-C nor a hang-up reaches it. Its output goes to
+    a file, because a pipe would break under a server that the command leaves running.
+    """
+
+    def __init__(self, role: str, command: str) -> None:
+        """Start the waiting process.
+
+        Raises:
+            NodeRefusedError: no process can be started.
+        """
+        self.role, self.command = role, command
+        try:
+            self._output = tempfile.TemporaryFile()  # noqa: SIM115 - `close` closes it
+            self._process = subprocess.Popen(
+                ["/bin/sh", "-c", WAITING_SHELL],
+                env={**os.environ, "MESHLB_DRILL_COMMAND": command},
+                stdin=subprocess.PIPE,
+                stdout=self._output,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,
+            )
+        except OSError as error:
+            raise NodeRefusedError(f"cannot start the {role} command: {error.strerror}") from None
+
+    @property
+    def status(self) -> int | None:
+        """The exit status, negative for a signal; None while the process waits or runs."""
+        return self._process.poll()
+
+    def release(self) -> None:
+        """Let the command run."""
+        assert self._process.stdin is not None
+        self._process.stdin.close()
+
+    async def wait(self, timeout_s: float) -> None:
+        """Wait until the command has ended, but no longer than `timeout_s`."""
+        with trio.move_on_after(timeout_s):
+            while self.status is None:  # noqa: ASYNC110 - see POLL_S
+                await trio.sleep(POLL_S)
+
+    async def stop(self) -> None:
+        """End the command and all that it has started."""
+        for number in (signal.SIGTERM, signal.SIGKILL):
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(self._process.pid, number)
+            await self.wait(GRACE_S)
+
+    def close(self) -> str:
+        """Release the pipe and the file; return the end of the output."""
+        self.release()
+        with self._output as output:
+            start = max(0, os.fstat(output.fileno()).st_size - OUTPUT_BYTES_MAX)
+            return os.pread(output.fileno(), OUTPUT_BYTES_MAX, start).decode(errors="replace")
+
+
+class CommandedFault:
+    """The commands of `--fault` and `--repair`.
+
+    Attributes:
+        results: how each command that has run has ended.
+    """
+
+    def __init__(
+        self, fault: str, repair: str, recorder: TimelineRecorder, *, timeout_s: float
+    ) -> None:
+        """Run nothing yet; `repair` may be empty, and each command gets `timeout_s`."""
+        self.results: list[CommandResult] = []
+        self._fault, self._repair = fault, repair
+        self._recorder, self._timeout_s = recorder, timeout_s
+
+    @property
+    def problem(self) -> str:
+        """Which commands have failed, and how; empty if none has."""
+        advice = {"fault": "", "repair": ", so the fault may still be there: repair it by hand"}
+        return "; ".join(
+            f"the {result.role} command {result.outcome}{advice[result.role]}"
+            for result in self.results
+            if result.exit_code != 0
+        )
+
+    async def hold(self, seconds: float) -> None:
+        """Cause the fault, wait, and repair it, whatever happens meanwhile.
+
+        A fault command that fails is repaired at once, because it may have done half of its work.
+
+        Raises:
+            NodeRefusedError: a command cannot be started.
+        """
+        repair = ShellCommand("repair", self._repair) if self._repair else None
+        try:
+            self._recorder.begin_fault(trio.current_time())
+            await self._run(ShellCommand("fault", self._fault))
+            if not self.problem:
+                await trio.sleep(seconds)
+        finally:
+            self._recorder.end_fault(trio.current_time())
+            if repair is not None:
+                if repair.status is not None:  # The fault has killed the waiting process too.
+                    repair.close()
+                    repair = ShellCommand("repair", self._repair)
+                with trio.CancelScope(shield=True):
+                    await self._run(repair)
+
+    async def _run(self, command: ShellCommand) -> None:
+        """Run a command to its end, or stop it, and record the result."""
+        began_at, unfinished = trio.current_time(), "was stopped with the drill"
+        command.release()
+        try:
+            await command.wait(self._timeout_s)
+            unfinished = f"did not end within --command-timeout {self._timeout_s:g} and was stopped"
+        except trio.Cancelled:
+            # A fault that is on its way to another machine must not arrive after its repair.
+            with trio.CancelScope(shield=True):
+                await command.wait(GRACE_S)
+            raise
+        finally:
+            status, ended_at = command.status, trio.current_time()
+            if status is None:
+                with trio.CancelScope(shield=True):
+                    await command.stop()
+            self.results.append(
+                CommandResult(
+                    role=command.role,
+                    program=program_of(command.command),
+                    at_s=self._recorder.since_start(began_at),
+                    seconds=round(ended_at - began_at, 3),
+                    exit_code=status,
+                    outcome=unfinished if status is None else _ending(status),
+                )
+            )
+            output = command.close().strip()
+            if status != 0 and output:
+                with suppress(OSError):  # The terminal may be gone.
+                    echo(f"meshlb: the {command.role} command printed:\n{output}", err=True)
+
+
+def _ending(status: int) -> str:
+    return f"was killed by signal {-status}" if status < 0 else f"exited with {status}"

@@ -1,0 +1,33 @@
+"""Builds the HTML, SVG and XML of a drill's documents, so that text in them stays text. Pure."""
+
+from xml.etree.ElementTree import Element
+
+from meshlb.text.terminal import legible_lines
+
+
+def tag(name: str, /, *children: Element | str, **attributes: object) -> Element:
+    """Return an element. In the names of `attributes`, `_` stands for `-`, and may end `class_`.
+
+    XML has no way to write most control characters, so they are spelled out.
+    """
+    element = Element(name)
+    for attribute, value in attributes.items():
+        text = f"{round(value, 3):g}" if isinstance(value, float) else legible_lines(str(value))
+        element.set(attribute.rstrip("_").replace("_", "-"), text)
+    for child in children:
+        if not isinstance(child, str):
+            element.append(child)
+        elif len(element):
+            element[-1].tail = (element[-1].tail or "") + legible_lines(child)
+        else:
+            element.text = (element.text or "") + legible_lines(child)
+    return element
+
+
+def duration(seconds: float | None) -> str:
+    """Return a time in the unit that suits it; a dash if there is none."""
+    if seconds is None:
+        return "–"
+    if seconds < 0.9995:
+        return f"{seconds * 1000:.3g} ms"
+    return f"{seconds:.3g} s" if seconds < 100 else f"{seconds:,.0f} s"

@@ -1,0 +1,238 @@
+"""The report of a drill as one HTML page, for a reader who was not there.
+
+The page has no script and loads nothing, so it can be mailed, archived and printed.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import datetime, timedelta
+from importlib.resources import files
+from typing import Final
+from xml.etree.ElementTree import Element, tostring
+
+from meshlb.cli.drill.chart import chart
+from meshlb.cli.drill.markup import duration, tag
+from meshlb.cli.drill.report import CHECKS, Report, course
+
+ROWS_MAX: Final = 100
+"""The most rows of a table; a last row counts the others, which are in the JSON."""
+VIOLATIONS_MAX: Final = 10
+"""The most kinds of violations that are listed."""
+
+POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'; img-src data:"
+
+Cell = Element | str
+
+
+def page(report: Report) -> str:
+    """Return the page."""
+    verdict = "Passed" if report.passed else "Failed"
+    head = tag(
+        "head",
+        tag("meta", charset="utf-8"),
+        tag("meta", name="viewport", content="width=device-width, initial-scale=1"),
+        tag("meta", http_equiv="Content-Security-Policy", content=POLICY),
+        tag("title", f"{verdict}: {report.heading} – meshlb drill, {report.started_at[:10]}"),
+        tag("link", rel="icon", href="data:,"),
+        tag("style", files(__package__).joinpath("page.css").read_text(encoding="utf-8")),
+    )
+    header = tag(
+        "header",
+        tag("p", "meshlb failover drill", class_="kind"),
+        tag("h1", report.heading),
+        tag("p", " · ".join(_circumstances(report)), class_="soft"),
+    )
+    outcome = tag(
+        "div",
+        tag("strong", verdict),
+        tag("div", *(tag("p", sentence) for sentence in _summary(report))),
+        id="verdict",
+        class_=verdict.lower(),
+    )
+    warnings = [tag("p", tag("b", "Warning: "), each, class_="warning") for each in report.warnings]
+    sections = _sections(report) if report.sessions else [_checks(report), _setup(report)]
+    body = tag("body", tag("main", header, outcome, *warnings, *sections))
+    html = tostring(tag("html", head, body, lang="en"), encoding="unicode", method="html")
+    return f"<!doctype html>\n{html}\n"
+
+
+def _sections(report: Report) -> Iterator[Element]:
+    yield _figures(report)
+    drawn = chart(report.timeline, max_gap_s=report.limits.max_gap_s)
+    note = (
+        "A node or backend is drawn in the worst state that any node reported. A request is drawn"
+        " where it ended. A wait includes a session's failed attempts, and is drawn where it began."
+    )
+    yield _section("Timeline", tag("figure", drawn), tag("p", note, class_="note"))
+    yield _checks(report)
+    if report.violations:
+        yield _violations(report)
+    yield _events(report)
+    if report.timeline.phases or report.errors:
+        yield _section("Requests", *_requests(report))
+    yield _setup(report)
+    yield _cluster(report)
+
+
+def _circumstances(report: Report) -> Iterator[str]:
+    yield f"{datetime.fromisoformat(report.started_at):%Y-%m-%d %H:%M:%S} UTC"
+    if report.cluster.name:
+        yield f"cluster {report.cluster.name}"
+    if report.pool:
+        yield f"pool {report.pool}"
+    yield f"meshlb {report.version}"
+
+
+def _summary(report: Report) -> list[str]:
+    """Return the reasons for the verdict, as sentences."""
+    if not report.passed:
+        failed = [check.found for check in report.checks if not check.passed]
+        return [f"{found[0].upper()}{found[1:]}." for found in failed]
+    worse = report.worse_responses
+    responses = f"{worse:,} responses were" if worse > 1 else f"{worse or 'No'} response was"
+    return [
+        f"All {report.sessions:,} sessions were served, and none lost its backend without cause.",
+        f"{responses} worse than before, and the longest wait was"
+        f" {duration(report.longest_wait_s)}.",
+    ]
+
+
+def _figures(report: Report) -> Element:
+    failed = {check.name for check in report.checks if not check.passed}
+    figures = [
+        ("sessions", f"{report.sessions:,}", ""),
+        ("sessions moved", f"{report.moved:,}", "backend"),
+        ("requests", f"{report.requests:,}", ""),
+        ("worse responses", f"{report.worse_responses:,}", "responses"),
+        ("longest wait", duration(report.longest_wait_s), "wait"),
+    ]
+    tiles = [
+        tag("div", tag("dt", name), tag("dd", value), class_="bad" if check in failed else "fine")
+        for name, value, check in figures
+    ]
+    return tag("dl", *tiles, class_="figures")
+
+
+def _checks(report: Report) -> Element:
+    rows: list[Sequence[Cell]] = [
+        (
+            tag("b", "✓ passed", class_="good")
+            if check.passed
+            else tag("b", "✗ failed", class_="bad"),
+            CHECKS[check.name],
+            check.limit,
+            check.found,
+        )
+        for check in report.checks
+    ]
+    return _section("Checks", _table(("Result", "Check", "Limit", "Found"), rows, kind="checks"))
+
+
+def _violations(report: Report) -> Element:
+    sessions: dict[str, list[int]] = {}
+    for violation in report.violations:
+        sessions.setdefault(violation.what, []).append(violation.session)
+    kinds = sorted(sessions.items(), key=lambda kind: -len(kind[1]))
+    rows = [(what, f"{len(numbers):,}") for what, numbers in kinds]
+    table = _table(("What happened", "#Sessions"), rows, rows_max=VIOLATIONS_MAX)
+    return _section("Violations", table)
+
+
+def _events(report: Report) -> Element:
+    started_at = datetime.fromisoformat(report.started_at)
+    rows: list[Sequence[Cell]] = [
+        (
+            f"{at_s:.1f} s",
+            f"{started_at + timedelta(seconds=at_s):%H:%M:%S}",
+            what if seen_by else tag("b", what),
+            seen_by,
+        )
+        for at_s, what, seen_by in course(report)
+    ]
+    if not rows:
+        return _section("Events", tag("p", "No node reported a change."))
+    headings = ("#After", "UTC", "Event", "Reported by")
+    table = _table(headings, rows, kind="events", left_out=report.timeline.events_left_out)
+    return _section("Events", table)
+
+
+def _requests(report: Report) -> Iterator[Element]:
+    if report.timeline.phases:
+        counts = ("#Served", "#No response", "#Worse")
+        headings = ("Phase", *counts, "#Median", "#99th percentile", "#Longest wait")
+        rows = [
+            (
+                f"{phase} the fault",
+                *(f"{count:,}" for count in (each.served, each.unanswered, each.worse)),
+                *map(duration, (each.p50_s, each.p99_s, each.longest_wait_s or None)),
+            )
+            for phase, each in report.timeline.phases.items()
+        ]
+        yield _table(headings, rows)
+    if report.errors:
+        most = sorted(report.errors.items(), key=lambda error: -error[1])
+        yield _table(("Failure", "#Requests"), [(what, f"{count:,}") for what, count in most])
+
+
+def _setup(report: Report) -> Element:
+    load, limits = report.load, report.limits
+    facts = {"Scenario": report.scenario}
+    if report.sessions:
+        sent = "WebSockets" if load.websocket else "HTTP requests"
+        facts["Duration"] = duration(report.timeline.seconds)
+        facts["Load"] = f"{report.sessions:,} sessions, together {load.rate:g} {sent} per second"
+        facts["Sent to"] = ", ".join(load.urls)
+        facts["Time-out"] = f"{load.timeout_s:g} s, after which a session tries another node"
+    facts["--max-gap"] = f"{limits.max_gap_s:g} s until a good response, with all attempts"
+    facts["--max-errors"] = (
+        f"{limits.max_errors:,} server errors, or statuses of a worse class than the session had"
+    )
+    for address, silent_s in report.addresses_silent_s.items():
+        facts[address] = f"answered again after {silent_s:.1f} s, at another node"
+    return _section("Method", _facts(facts))
+
+
+def _cluster(report: Report) -> Element:
+    members = [
+        (member.name, member.address, member.version or "unknown", member.state)
+        for member in report.cluster.members
+    ]
+    backends = [
+        (name, address, next((c.state for c in report.timeline.backends.get(name, ())), "unknown"))
+        for name, address in report.cluster.backends.items()
+    ]
+    return _section(
+        "Cluster at the start",
+        _table(("Node", "Address", "Version", "State"), members),
+        _table(("Backend", "Address", "State"), backends),
+    )
+
+
+def _section(title: str, *content: Element) -> Element:
+    return tag("section", tag("h2", title), *content)
+
+
+def _facts(facts: Mapping[str, str]) -> Element:
+    pairs = ((tag("dt", name), tag("dd", value)) for name, value in facts.items())
+    return tag("dl", *(each for pair in pairs for each in pair), class_="facts")
+
+
+def _table(
+    headings: Sequence[str],
+    rows: Sequence[Sequence[Cell]],
+    *,
+    kind: str = "plain",
+    rows_max: int = ROWS_MAX,
+    left_out: int = 0,
+) -> Element:
+    """Return a table; a heading that begins with `#` has numbers below it."""
+    kinds = ["number" if heading.startswith("#") else "text" for heading in headings]
+
+    def row(name: str, cells: Iterable[Cell]) -> Element:
+        pairs = zip(cells, kinds, strict=True)
+        return tag("tr", *(tag(name, cell, class_=kind) for cell, kind in pairs))
+
+    body = [row("td", cells) for cells in rows[:rows_max]]
+    if more := left_out + len(rows[rows_max:]):
+        body.append(tag("tr", tag("td", f"and {more:,} more", colspan=len(kinds), class_="soft")))
+    head = tag("thead", row("th", (heading.lstrip("#") for heading in headings)))
+    return tag("div", tag("table", head, tag("tbody", *body), class_=kind), class_="scrolls")

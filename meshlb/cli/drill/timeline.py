@@ -1,0 +1,334 @@
+"""What happened when during a drill: its fault, its requests, and what the nodes noticed. Pure.
+
+Times are passed in as seconds of one clock, and come out as seconds since the drill started. Must
+not know how nodes are asked, nor judge what happened.
+"""
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import field
+from itertools import accumulate
+from typing import Any, Final
+
+from meshlb.records import dataclass
+
+INTERVAL_S: Final = 0.5
+INTERVALS_MAX: Final = 200
+"""The most bars of a chart. When a drill outlasts them, each interval becomes twice as long."""
+
+EVENTS_MAX: Final = 1_000
+"""The most events, and changes of state, that are kept. Later events are only counted."""
+
+SLOWER_BY_S: Final = 0.25
+"""How much a fault must add to twice the slowest response before it, to count as an effect."""
+SLOW_RESPONSES_MIN: Final = 5
+
+STATES: Final = (
+    *("unknown", "alive", "up"),
+    *("draining", "not ready", "in a minority", "failing", "silent", "suspect"),
+    *("maintenance", "removed", "left", "down", "dead"),
+)
+"""The states of nodes and backends, from best to worst. Where nodes disagree, the worst counts."""
+HEALTHY: Final = ("alive", "up")
+
+WORDING: Final = {
+    "member": "{name} is {state}",
+    "node": "{name} is {state}",
+    "backend": "backend {name} is {state}",
+    "address": "{name} is at {state}",
+    "process": "{name} runs in a new process",
+    "worker": "{name} has replaced a worker",
+    "configuration": "{name} has reloaded its configuration",
+}
+"""The kinds of events, and the sentence for each."""
+
+Subject = tuple[str, str]
+"""A kind of event, and the name of the node, backend or address that it is about."""
+
+
+# The result --------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RequestFigures:
+    """The requests of one period. An interval has those that ended in it."""
+
+    served: int
+    unanswered: int
+    worse: int
+    moved: int
+    """Responses after which the session was at another backend."""
+    p50_s: float | None
+    p99_s: float | None
+    longest_wait_s: float
+    """The longest wait that began in it, with all failed attempts of that session."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DrillEvent:
+    """A change that a node has reported. If a node is `silent`, the drill has seen that itself."""
+
+    at_s: float
+    seen_by: str
+    kind: str
+    name: str
+    state: str
+
+    @property
+    def text(self) -> str:
+        """The event as a sentence."""
+        if self.state == "silent":
+            return f"the admin API of {self.name} does not answer"
+        if (self.kind, self.state) == ("node", "alive"):
+            return f"{self.name} is ready"
+        if self.state == "left":
+            return f"{self.name} has left"
+        state = "in maintenance" if self.state == "maintenance" else self.state
+        return WORDING[self.kind].format(name=self.name, state=state)
+
+
+@dataclass(frozen=True, slots=True)
+class StateChange:
+    """The moment from which a node or a backend was in a state."""
+
+    at_s: float
+    state: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Timeline:
+    """The course of a drill; `timeline` in its JSON."""
+
+    seconds: float = 0.0
+    fault_from_s: float | None = None
+    fault_until_s: float | None = None
+    interval_s: float = INTERVAL_S
+    intervals: Sequence[RequestFigures] = ()
+    phases: Mapping[str, RequestFigures] = field(default_factory=dict)
+    """The requests `before`, `during` and `after` the fault; empty if the drill caused none."""
+    events: Sequence[DrillEvent] = ()
+    events_left_out: int = 0
+    nodes: Mapping[str, Sequence[StateChange]] = field(default_factory=dict)
+    backends: Mapping[str, Sequence[StateChange]] = field(default_factory=dict)
+
+
+# Recording ---------------------------------------------------------------------------------
+
+
+class RequestTally:
+    """Counts the requests of one period, in bounded memory."""
+
+    def __init__(self) -> None:
+        self.outcomes: Counter[str] = Counter()
+        self.latencies_s: Counter[float] = Counter()
+        """The served requests by their latency, to two significant digits."""
+        self.longest_wait_s = 0.0
+
+    def absorb(self, other: "RequestTally") -> None:
+        """Add the requests of `other`."""
+        self.outcomes += other.outcomes
+        self.latencies_s += other.latencies_s
+        self.longest_wait_s = max(self.longest_wait_s, other.longest_wait_s)
+
+    def latency_s(self, percent: float) -> float | None:
+        """Return a percentile by the nearest rank; None if no request was served."""
+        values = sorted(self.latencies_s)
+        ranks = accumulate(self.latencies_s[value] for value in values)
+        wanted = math.ceil(self.latencies_s.total() * percent / 100)
+        return next(
+            (each for each, rank in zip(values, ranks, strict=True) if rank >= wanted), None
+        )
+
+    def figures(self) -> RequestFigures:
+        """Return the counts so far."""
+        return RequestFigures(
+            served=self.latencies_s.total(),
+            unanswered=self.outcomes["unanswered"],
+            worse=self.outcomes["worse"],
+            moved=self.outcomes["moved"],
+            p50_s=self.latency_s(50),
+            p99_s=self.latency_s(99),
+            longest_wait_s=round(self.longest_wait_s, 3),
+        )
+
+
+def states_reported(
+    status: Mapping[str, Any], members: Sequence[Mapping[str, Any]], backends: Mapping[str, Any]
+) -> dict[Subject, str]:
+    """Return all that a fault may change, from three responses of one node's admin API."""
+    node = status["node"]
+    states = {("member", member["name"]): member["state"] for member in members}
+    states |= {("process", member["name"]): member["boot_id"] for member in members}
+    states["process", node] = str(status["pid"])
+    states["node", node] = (
+        "not ready" if not status["ready"] else "alive" if status["quorate"] else "in a minority"
+    )
+    states["worker", node] = str(sum(worker["restarts"] for worker in status["workers"]))
+    states["configuration", node] = status["config"]["loaded_at"]
+    for address, floating in status.get("addresses", {}).items():
+        states["address", address] = floating["holder"] or "no node"
+    for name, backend in backends.items():
+        is_failing = backend["state"] == "up" and backend["reason"]
+        states["backend", name] = "failing" if is_failing else backend["state"]
+    return states
+
+
+class TimelineRecorder:
+    """Collects a `Timeline` while the drill runs."""
+
+    def __init__(self, started_at: float) -> None:
+        self._started_at = started_at
+        self._fault_from_s = self._fault_until_s = math.inf
+        self._interval_s = INTERVAL_S
+        self._intervals: list[RequestTally] = []
+        self._phases = {phase: RequestTally() for phase in ("before", "during", "after")}
+        self._events: list[DrillEvent] = []
+        self._events_left_out = 0
+        self._first_effect = ""
+        self._reported: dict[str, Mapping[Subject, str]] = {}
+        """The latest report of each node."""
+        self._silent: set[str] = set()
+        self._worst: dict[Subject, str] = {}
+        self._worst_before_fault: dict[Subject, str] = {}
+        self._changes: dict[Subject, list[StateChange]] = defaultdict(list)
+
+    def since_start(self, now: float) -> float:
+        """Return a reading of the clock as a time of the timeline."""
+        return round(max(0.0, now - self._started_at), 3)
+
+    def begin_fault(self, now: float) -> None:
+        """Record that the drill causes its fault now."""
+        self._fault_from_s = self.since_start(now)
+        self._worst_before_fault = dict(self._worst)
+
+    def end_fault(self, now: float) -> None:
+        """Record that the drill begins to undo its fault now."""
+        self._fault_until_s = self.since_start(now)
+
+    def served(self, sent_at: float, now: float) -> None:
+        """Record a good response."""
+        for tally in self._interval(now), self._phases[self._phase(sent_at, now)]:
+            tally.latencies_s[float(f"{now - sent_at:.2g}")] += 1
+
+    def count(self, outcome: str, sent_at: float, now: float) -> None:
+        """Record a request that was `unanswered` or `worse`, or whose session has `moved`."""
+        for tally in self._interval(now), self._phases[self._phase(sent_at, now)]:
+            tally.outcomes[outcome] += 1
+
+    def waited(self, since: float, wait_s: float) -> None:
+        """Record how long a session has waited for a good response."""
+        for tally in self._interval(since), self._phases[self._phase(since, since + wait_s)]:
+            tally.longest_wait_s = max(tally.longest_wait_s, wait_s)
+
+    def _interval(self, at: float) -> RequestTally:
+        at_s = self.since_start(at)
+        while at_s >= INTERVALS_MAX * self._interval_s:
+            for first, second in zip(self._intervals[::2], self._intervals[1::2], strict=False):
+                first.absorb(second)
+            self._intervals = self._intervals[::2]
+            self._interval_s *= 2
+        index = int(at_s / self._interval_s)
+        self._intervals += [RequestTally() for _ in range(len(self._intervals), index + 1)]
+        return self._intervals[index]
+
+    def _phase(self, since: float, until: float) -> str:
+        """Return the phase of a period; it is `during` the fault if the two overlap."""
+        if self.since_start(until) < self._fault_from_s:
+            return "before"
+        return "during" if self.since_start(since) < self._fault_until_s else "after"
+
+    def reported(self, node: str, states: Mapping[Subject, str], now: float) -> None:
+        """Record the result of `states_reported`; each difference from the last one is an event."""
+        former = dict(self._reported.get(node, states))
+        if node in self._silent:
+            self._silent.remove(node)
+            former["node", node] = "silent"
+        if former["process", node] != states["process", node]:
+            # A new process has read its configuration and started its workers; that is no news.
+            former |= {(kind, node): states[kind, node] for kind in ("configuration", "worker")}
+        removed = {subject: "removed" for subject in former if subject[0] == "backend"}
+        self._reported[node] = states = {**removed, **states}
+        for (kind, name), state in states.items():
+            is_new_member = kind == "process" and (kind, name) not in former
+            if state != former.get((kind, name)) and not is_new_member:
+                self._add_event(node, kind, name, state, now)
+        self._update_worst(now)
+
+    def silent(self, node: str, asked_at: float, now: float) -> None:
+        """Record that a node which has reported before did not answer."""
+        if node in self._reported and node not in self._silent:
+            self._silent.add(node)
+            since = asked_at
+            if self._phase(asked_at, now) == "during":  # The question may be older than the fault.
+                since = max(asked_at, self._started_at + self._fault_from_s + 0.001)
+            self._add_event("", "node", node, "silent", since)
+            self._update_worst(since)
+
+    def _add_event(self, seen_by: str, kind: str, name: str, state: str, now: float) -> None:
+        state = state if "{state}" in WORDING[kind] else "changed"
+        at_s = self.since_start(now)
+        event = DrillEvent(at_s=at_s, seen_by=seen_by, kind=kind, name=name, state=state)
+        if self._phase(now, now) == "during" and state not in HEALTHY:
+            self._first_effect = self._first_effect or event.text
+        if len(self._events) < EVENTS_MAX:
+            self._events.append(event)
+        else:
+            self._events_left_out += 1
+
+    def _update_worst(self, now: float) -> None:
+        worst = dict.fromkeys(self._worst, "unknown")
+        for node, states in self._reported.items():
+            current = {("node", node): "silent"} if node in self._silent else states
+            for (kind, name), state in current.items():
+                subject = ("node" if kind == "member" else kind, name)
+                if subject[0] in ("node", "backend") and state in STATES:
+                    worst[subject] = max(state, worst.get(subject, state), key=STATES.index)
+        for subject, state in worst.items():
+            changes = self._changes[subject]
+            if state != self._worst.get(subject) and len(changes) < EVENTS_MAX:
+                # A silence is dated back to the question, which may be before the last change.
+                at_s = max([self.since_start(now), *(change.at_s for change in changes[-1:])])
+                changes.append(StateChange(at_s, state))
+        self._worst = worst
+
+    def effect(self) -> str:
+        """Return the first sign that the fault has reached the cluster; empty if there is none."""
+        before, during = self._phases["before"], self._phases["during"]
+        if self._first_effect:
+            return self._first_effect
+        if during.outcomes["unanswered"] or during.outcomes["worse"]:
+            return "requests failed"
+        if during.outcomes["moved"]:
+            return "sessions moved to another backend"
+        usual_s = 2 * (before.latency_s(100) or 0.0) + SLOWER_BY_S
+        slow = sum(count for latency_s, count in during.latencies_s.items() if latency_s > usual_s)
+        # A few slow responses may be chance.
+        if slow >= max(SLOW_RESPONSES_MIN, during.latencies_s.total() / 10):
+            return "responses became slower"
+        return ""
+
+    def unrecovered(self) -> list[str]:
+        """Describe each node and backend that was healthy before the fault, and is not now."""
+        return [
+            f"{kind} {name} is {self._worst[kind, name]}"
+            for (kind, name), state in self._worst_before_fault.items()
+            if state in HEALTHY and self._worst[kind, name] not in HEALTHY
+        ]
+
+    def timeline(self, now: float) -> Timeline:
+        """Return all that was recorded until `now`."""
+        seconds, has_fault = self.since_start(now), self._fault_from_s < math.inf
+        changes = sorted(self._changes.items())
+        return Timeline(
+            seconds=seconds,
+            fault_from_s=self._fault_from_s if has_fault else None,
+            fault_until_s=min(self._fault_until_s, seconds) if has_fault else None,
+            interval_s=self._interval_s,
+            intervals=[tally.figures() for tally in self._intervals],
+            phases={name: tally.figures() for name, tally in self._phases.items() if has_fault},
+            events=sorted(self._events, key=lambda event: event.at_s),
+            events_left_out=self._events_left_out,
+            nodes={name: list(each) for (kind, name), each in changes if kind == "node"},
+            backends={name: list(each) for (kind, name), each in changes if kind == "backend"},
+        )
