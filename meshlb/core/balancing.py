@@ -141,13 +141,6 @@ def shares_of(candidates: Sequence[Candidate]) -> list[int]:
 BACKENDS_MAX = 4_096
 """The most backend names remembered; only many reloads exceed it, and then all are forgotten."""
 
-OWED_MAX: Final = 2
-"""The most sessions that a backend may be owed, or be ahead by, when the candidates change.
-
-A backend that goes takes its credit with it. Without this limit the credits of those that stay
-would drift away from that of a newcomer, which would then get all sessions for a while, or none.
-"""
-
 
 class _Equals:
     """The candidates of one weight.
@@ -216,14 +209,12 @@ class RoundRobin:
         credit = self._credit
         empty_if_over(credit, BACKENDS_MAX)
         best: C | None = None
-        best_credit, most = 0, OWED_MAX * total
+        best_credit = 0
         for candidate, share in zip(candidates, shares, strict=True):
             if share <= 0:
                 continue
             had, price = credit.get(candidate.name) or (0, total)
-            if price != total or not -most <= had <= most:
-                had = max(-most, min(had * total // price, most))
-            gained = had + share
+            gained = share + (had if price == total else had * total // price)
             credit[candidate.name] = gained, total
             if best is None or gained > best_credit:
                 best, best_credit = candidate, gained

@@ -150,12 +150,14 @@ class TestChanges:
         next_sessions(chooser, among[:1], 5)
         assert 9 <= next_sessions(chooser, among, 20)["b"] <= 11
 
-    def test_a_newcomer_gets_its_share_after_many_others_have_come_and_gone(self, policy):
+    def test_shares_are_right_at_once_after_any_series_of_changes(self, policy):
         chooser, among, draw = policy_named(policy), candidates(a=1, b=1), random.Random(1)
-        for number in range(500):
-            newcomer = FakeCandidate(BackendName(f"pod-{number}"))
-            next_sessions(chooser, [newcomer, *among], draw.randrange(1, 3))
-        assert 8 <= next_sessions(chooser, [*among, *candidates(last=1)], 30)["last"] <= 12
+        for number in range(300):
+            among = [*draw.sample(among, min(len(among), 4)), *candidates(**{f"pod{number}": 1})]
+            draw.choice(among).weight = draw.choice([1, 5, 1_000])
+            count, total = draw.randrange(1, 30), sum(each.weight for each in among)
+            got = next_sessions(chooser, among, count)
+            assert all(abs(got[each.name] - count * each.weight / total) < 2 for each in among)
 
 
 @pytest.mark.parametrize("policy", POLICIES)

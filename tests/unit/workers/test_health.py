@@ -6,7 +6,7 @@ import trio
 from meshlb.model import BackendState
 from meshlb.workers import health as feed_module
 from meshlb.workers.health import HealthFeed
-from meshlb.workers.messages import States
+from meshlb.workers.messages import BackendSeen, States
 
 
 @dataclass
@@ -60,7 +60,7 @@ async def test_only_changed_states_are_sent_to_every_worker() -> None:
     await member.health_feed.caught_up()
     for worker in workers:
         (states,) = worker.told
-        assert states.backends == ((("app", "s2"), False, BackendState.UP, ()),)
+        assert states.backends == (BackendSeen(("app", "s2"), False, BackendState.UP, ()),)
     await member.health_feed.caught_up()
     assert len(workers[0].told) == 1, "nothing has changed since"
 
@@ -74,7 +74,7 @@ async def test_a_change_is_sent_automatically(nursery: trio.Nursery) -> None:
     member.health_feed.notice_change()
     await trio.testing.wait_all_tasks_blocked()
     (states,) = worker.told
-    assert states.backends == ((("app", "s1"), True, BackendState.DRAINING, ()),)
+    assert states.backends == (BackendSeen(("app", "s1"), True, BackendState.DRAINING, ()),)
 
 
 async def test_a_late_worker_gets_all_states_with_the_current_serial() -> None:
