@@ -24,6 +24,7 @@ from typing import Final
 from meshlb.core.affinity.cookie import LbCookie
 from meshlb.core.affinity.router import Decision, pinned_at
 from meshlb.core.affinity.table import StickTable
+from meshlb.core.affinity.version_pins import pool_named_by
 from meshlb.core.balancing import FindPlace, first_place, score
 from meshlb.core.pins.pin import MS_PER_S, NO_BACKEND, Pin, Proposal, endpoint_key
 from meshlb.errors import NoQuorumError
@@ -159,7 +160,7 @@ class EndpointChooser:
         return [
             Proposal(endpoint_key(p.key), p.pool, backend.code, p.by, p.ttl_s, p.max_age_s)
             for p in proposals
-            if p.backend == backend.whole.name  # A version pin has no endpoint.
+            if not pool_named_by(p.backend)
         ]
 
     def _proposal(self, decision: Decision[Backend], chosen: Endpoint, pin: Pin | None) -> Proposal:
