@@ -30,7 +30,7 @@ sys.path.insert(0, str(ROOT))
 
 from meshlb.version import revision, version_at  # noqa: E402 - the path comes first
 
-SOURCES = (".py", ".c", ".h", ".html", ".css")
+SOURCES = (".py", ".c", ".h", ".html", ".css", ".js")
 
 
 def hash_of_sources():
