@@ -168,6 +168,8 @@ class WorkerCounters:
     """Tunnels open now."""
     websockets: int = 0
     """The open tunnels that are WebSockets."""
+    tunnels_at: Counter[str] = field(default_factory=Counter)
+    """The open tunnels by `pool/backend`, as a worker reports them."""
     idle_upstreams: int = 0
     """Idle connections to backends."""
     claims_refused: int = 0
@@ -179,6 +181,7 @@ class WorkerCounters:
     def retire(self, ended: "WorkerCounters") -> None:
         """Add the counters of a worker that has ended; its connections are gone."""
         ended.tunnels = ended.websockets = ended.idle_upstreams = 0
+        ended.tunnels_at.clear()
         for listener in ended.proxy.listeners.values():
             listener.connections = listener.full_by_limit = listener.full_by_descriptors = 0
             listener.waiting = 0

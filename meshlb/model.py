@@ -26,6 +26,15 @@ SessionKey = NewType("SessionKey", bytes)
 
 SESSION_KEY_BYTES = 16
 
+POSITIONS = 1 << 16
+"""The number of positions of session keys, by which a backend's sessions move a part at a time."""
+
+
+def position_of(key: SessionKey) -> int:
+    """Return the position of a key, which is its first two bytes."""
+    return int.from_bytes(key[:2])
+
+
 KeyId = NewType("KeyId", bytes)
 """4 bytes that name a cluster secret without telling it."""
 

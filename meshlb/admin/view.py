@@ -424,6 +424,68 @@ class WeightOverrideView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ClusterLoadView:
+    """The load of all counted nodes on a backend; `connections` are requests and tunnels."""
+
+    connections: int = 0
+    in_flight: int = 0
+    tunnels: int = 0
+    waiting: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CountedNodesView:
+    """The nodes whose load is in the figures of the cluster, and those whose load is not."""
+
+    this: str
+    counted: tuple[str, ...]
+    missing: Mapping[str, str]
+    older: tuple[str, ...]
+    """Nodes that do not say which of their connections are tunnels."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeRemainderView:
+    """What one node has of a backend; `state` is None if it does not know the backend."""
+
+    name: str
+    state: str | None
+    drained: bool
+    in_flight: int
+    tunnels: int
+    waiting: int
+    pins: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RemainderView:
+    """What is left of a backend at all nodes, which have just been asked."""
+
+    pool: str
+    backend: str
+    order: BackendState
+    empty: bool
+    in_flight: int
+    tunnels: int
+    waiting: int
+    pins: int
+    returning_s: float
+    """For how long clients without a live pin may still come back."""
+    nodes: tuple[NodeRemainderView, ...]
+    missing: Mapping[str, str]
+    older: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MovedView:
+    """How many pins one step of a move has taken to other backends."""
+
+    pool: str
+    backend: str
+    moved: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class BackendView:
     """A backend as this node sees it; `reserve` says why its new sessions begin elsewhere."""
 
@@ -436,6 +498,7 @@ class BackendView:
     connections_elsewhere: int
     waiting: int = 0
     waiting_elsewhere: int = 0
+    cluster: ClusterLoadView = ClusterLoadView()
     pins: int
     reason: str
     reserve: str = ""

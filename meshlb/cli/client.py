@@ -234,9 +234,14 @@ def in_path(name: str) -> str:
     return quote(name, safe="", errors="surrogateescape")
 
 
+def backend_path(pool: str, backend: str) -> str:
+    """Return the beginning of the paths of the admin API for a backend."""
+    return f"/v1/pools/{in_path(pool)}/backends/{in_path(backend)}"
+
+
 def state_path(pool: str, backend: str) -> str:
     """Return the path of the admin API for the state of a backend."""
-    return f"/v1/pools/{in_path(pool)}/backends/{in_path(backend)}/state"
+    return f"{backend_path(pool, backend)}/state"
 
 
 def _refusal(answer: Any) -> list[str]:

@@ -3,6 +3,7 @@
 Owns these forms. The admin API takes a backend by its pool and name, and a key with its pool.
 """
 
+from collections.abc import Sequence
 from typing import Any
 
 from meshlb.cli.client import AdminClient, the_pool
@@ -33,6 +34,17 @@ def the_backend(client: AdminClient, pool: str | None, given: str) -> tuple[str,
         names = ", ".join(f"{name}/{backend}" for name, backend in found)
         raise CommandUsageError(f"several backends are at {given}; name one of them: {names}")
     return found[0] if found else (the_pool(client, pool, backend=given), given)
+
+
+def the_backends(
+    client: AdminClient, pool: str | None, given: Sequence[str]
+) -> list[tuple[str, str]]:
+    """Return each backend once, like `the_backend`; a typo among several changes none of them."""
+    found = list(dict.fromkeys(the_backend(client, pool, each) for each in given))
+    if len(found) > 1:
+        for in_pool, name in found:  # The node refuses this for a backend that it does not have.
+            client.ask("/v1/pins", pool=in_pool, backend=name, limit="1")
+    return found
 
 
 def the_member(client: AdminClient, given: str) -> str:

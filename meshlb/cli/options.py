@@ -37,6 +37,20 @@ pool_option = click.option(
 )
 
 
+def duration_option(*names: str, meaning: str) -> Callable[[Callable[..., R]], Callable[..., R]]:
+    """Add an option that is a duration as in the configuration; the command gets its seconds."""
+
+    def seconds(ctx: click.Context, param: click.Parameter, given: str | None) -> float | None:
+        from meshlb.config.values.kinds import parse_duration  # Slow, and few commands need it.
+
+        try:
+            return None if given is None else parse_duration(given)
+        except ValueError as error:
+            raise click.BadParameter(str(error)) from None
+
+    return click.option(*names, metavar="DURATION", callback=seconds, help=meaning)
+
+
 def admin_options(function: Callable[..., R]) -> Callable[..., R]:
     """Add `--admin`, `--token-file` and `--json`; the command gets a `client` and `as_json`."""
     return _with_admin_options(function, are_several=False)

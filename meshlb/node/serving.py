@@ -27,6 +27,7 @@ from meshlb.proxy.factory import PreparedChange
 from meshlb.proxy.listeners.address_draining import wait_for_long_requests
 from meshlb.proxy.plane import DataPlane
 from meshlb.proxy.upgrade import handover
+from meshlb.proxy.upgrade.lingering import BackendPlace
 from meshlb.store import LmdbPins
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
@@ -37,6 +38,7 @@ from meshlb.workers.messages import (
     Certificates,
     CloseAfterResponse,
     CloseSurplus,
+    CloseTunnels,
     DrainAddresses,
     EarlierConnections,
     FindLongRequests,
@@ -97,6 +99,8 @@ class Serving:
         self.earlier.on_connections = lambda counts: self._order(EarlierConnections(counts))
         self._tell_nodes: Callable[[Sequence[Payload]], None] = lambda payloads: None
         self._shares: ShareLimits | None = None
+        self._replaced: list[tuple[BackendId, Backend]] = []
+        """Backends that a reload has replaced or removed while they had connections."""
         # Random, so that a single node that is restarted often does not always start at one
         # backend.
         self.share_limits(part=1.0, nodes=1, owed_s=0.0, place=random.randrange(PLACES))
@@ -167,7 +171,24 @@ class Serving:
 
     def connections(self) -> dict[BackendId, int]:
         """Return the number of this node's requests and tunnels at each backend."""
-        return {name: backend.in_use for name, backend in self.backends()}
+        found = {name: backend.in_use for name, backend in self.backends()}
+        self._replaced = [(name, former) for name, former in self._replaced if former.connections]
+        for name, former in self._replaced:
+            backend = self.backend(*name)
+            # With workers, the scoreboard counts them under the name.
+            if backend and backend.address == former.address and backend.occupancy is None:
+                found[name] += former.connections
+        return found
+
+    def tunnels(self) -> dict[BackendId, int]:
+        """Return how many of the `connections` are tunnels, for each backend that has any."""
+        counts = self.plane.tunnels.counts(self.plane.pools.values())
+        for slot in self._workers.slots:
+            counts.update(slot.counters.tunnels_at)
+        for process in self.earlier.all:
+            counts.update(process.tunnels)
+        names = (name for name, _ in self.backends()) if counts else ()
+        return {name: count for name in names if (count := counts["/".join(name)])}
 
     def set_elsewhere(self, backend: BackendId, connections: int) -> None:
         """Set the number of connections that the other nodes have to a backend."""
@@ -239,7 +260,9 @@ class Serving:
 
     def commit(self, change: PreparedChange) -> None:
         """Apply a prepared change, see `DataPlane.commit`; `caught_up` waits for all processes."""
+        in_use = [(name, backend) for name, backend in self.backends() if backend.connections]
         self.plane.commit(change)
+        self._replaced += [(name, was) for name, was in in_use if self.backend(*name) is not was]
         self._workers.reload()
         self.earlier.follow_settings()
 
@@ -276,6 +299,13 @@ class Serving:
             drawn = random.sample(closers, min(websockets, sum(counts)), counts=counts)
             for close, share in Counter(drawn).items():
                 close(share)
+
+    def close_tunnels(self, name: BackendId, upto: int) -> None:
+        """Close tunnels to a backend in all processes, if it is drained; see `BackendClosing`."""
+        backend = self.backend(*name)
+        if backend and backend.admin_state is not BackendState.UP and not self.is_paused:
+            self._order(CloseTunnels(name, upto))
+            self.earlier.close_tunnels(BackendPlace(*name, str(backend.address)), upto)
 
     # Request limits ----------------------------------------------------------------------
 

@@ -22,7 +22,6 @@ import trio
 from meshlb import __version__
 from meshlb.cluster.addresses.floating_addresses import FloatingAddresses
 from meshlb.cluster.addresses.lost_clients import LostClients
-from meshlb.cluster.backends.loads import CONNECTIONS, WAITING, BackendLoads
 from meshlb.cluster.backends.lookup import BackendLookup
 from meshlb.cluster.backends.observations import SharedObservations
 from meshlb.cluster.membership.member_changes import cost_of_leaving
@@ -44,6 +43,7 @@ from meshlb.net.reactor import Reactor
 from meshlb.node.acme.certificates import NodeCertificates
 from meshlb.node.addresses.delegated_names import DelegatedNames
 from meshlb.node.addresses.floating_addresses import client_ports, floating_addresses
+from meshlb.node.backend_usage import BackendUsage
 from meshlb.node.config.reloading import Reloader, ReloadFailure
 from meshlb.node.config.warnings import advise, watch_dates
 from meshlb.node.kubernetes import NodeKubernetes
@@ -183,7 +183,7 @@ class Node:
         self._overrides: AppliedOverrides = self._apply_overrides()
         self._share_listed_backends()
         self._share_slow_start()
-        self._backend_loads = self._new_backend_loads()
+        self.usage = self._new_usage()
         self._limits = ClusterLimits(self.mesh, self.serving)
         self.programs, self.zones = self._new_tags()
         self.wall_clocks = WallClocks(self.mesh, time.time)
@@ -412,22 +412,9 @@ class Node:
             known_backends=self.parts.state.backends,
         )
 
-    def _new_backend_loads(self) -> tuple[BackendLoads, BackendLoads]:
-        serving = self.serving
-        return (
-            BackendLoads(
-                self.mesh,
-                CONNECTIONS,
-                here=serving.connections,
-                on_change=serving.set_elsewhere,
-                urgent=serving.limited_connections,
-            ),
-            BackendLoads(
-                self.mesh,
-                WAITING,
-                here=serving.waiting,
-                on_change=serving.set_waiting_elsewhere,
-            ),
+    def _new_usage(self) -> BackendUsage:
+        return BackendUsage(
+            self.mesh, self.serving, self.store, is_taking_over=lambda: self.is_taking_over
         )
 
     async def run(self) -> Successor | None:
@@ -454,7 +441,7 @@ class Node:
                 for part in (self.programs, self.zones, self.wall_clocks, self.addresses):
                     nursery.start_soon(part.run)
             if cluster is not None and not cluster.witness:
-                for each in (*self._backend_loads, self._limits, self.lost_clients):
+                for each in (self.usage, self._limits, self.lost_clients):
                     nursery.start_soon(each.run)
             if self.pushing is not None:
                 nursery.start_soon(self.pushing.common.run)
@@ -714,4 +701,6 @@ class Node:
             return f"{backend} is in maintenance"
         if known.state is BackendState.DOWN:
             return f"{backend} is down" + (f", {known.reason}" if known.reason else "")
+        if known.state is BackendState.DRAINING:
+            return f"{backend} is draining, and was emptied by an operator or could not be reached"
         return f"{backend} could not be reached"

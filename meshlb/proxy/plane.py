@@ -39,6 +39,7 @@ from meshlb.proxy.logs.access_log import AccessLogs, try_out
 from meshlb.proxy.routing.listener_pools import ListenerPools
 from meshlb.proxy.routing.routes import RouteTable
 from meshlb.proxy.upgrade.plane_table import PlaneTable
+from meshlb.tunnel.backend_closing import BackendClosing
 from meshlb.tunnel.kernel_relay import PAIRS_MAX, RelayChoice, open_relay
 from meshlb.tunnel.registry import Tunnels
 from meshlb.tunnel.surplus_closing import SurplusClosing
@@ -64,6 +65,7 @@ class DataPlane:
         table: the stick table, for all parts.
         relay_choice: whether tunnels are relayed in the kernel; known once `run` has begun.
         surplus: closes WebSockets for a rebalance.
+        backend_closing: closes the tunnels to a drained backend.
         limits: count clients' requests for routes with a rate limit.
         splits: the overrides and turns of the routes that split their sessions.
         place: the rank of this node's first process among all processes of the cluster; see
@@ -137,6 +139,7 @@ class DataPlane:
             inherited=known_backends,
         )
         self.surplus = SurplusClosing(self._reactor, self.tunnels)
+        self.backend_closing = BackendClosing(self._reactor, self.tunnels)
         self._idle_reaper = IdleReaper(self._reactor, self._backends)
         accepts = bool(self._role.accepts_max)
         self.listeners = ListenerSet(self._reactor, self._counters, accepts=accepts)
@@ -202,6 +205,7 @@ class DataPlane:
                 limits.apply()
                 self._nursery.start_soon(self.tunnels.relays.run)
                 self._nursery.start_soon(self.surplus.run)
+                self._nursery.start_soon(self.backend_closing.run)
                 resolved = self.backend_watch.inherit()
                 await self._nursery.start(self.backend_watch.run)
                 self._nursery.start_soon(self._access_logs.run)

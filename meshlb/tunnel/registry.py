@@ -4,7 +4,8 @@ Owns which tunnels are open. Must not know how a tunnel moves its bytes (`tunnel
 relay it belongs to (`relays`).
 """
 
-from collections.abc import Callable, Hashable, Iterator
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache
 
@@ -21,6 +22,7 @@ from meshlb.tunnel.relays import KernelRelays
 from meshlb.tunnel.tunnel import Tunnel, TunnelEnd, TunnelHost, TunnelState, TunnelTerms
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.outcome import BackendVerdict
+from meshlb.upstream.pool import Pool
 
 RENEWALS_PER_TTL = 4
 """How often an open tunnel, or a long response, renews its pin within the pin's idle lifetime."""
@@ -65,6 +67,7 @@ class Tunnels:
         self._terms = lru_cache(TERMS_MAX)(TunnelTerms)
         self._admissions = lru_cache(TERMS_MAX)(_itself)
         self._open: dict[Tunnel, None] = {}
+        self._by_backend: Counter[Backend] = Counter()
         self._emptied = trio.Event()
         self._emptied.set()
 
@@ -75,6 +78,29 @@ class Tunnels:
     def __iter__(self) -> Iterator[Tunnel]:
         """Iterate over the tunnels that are open now, oldest first; some may end meanwhile."""
         return iter(list(self._open))
+
+    def to(self, backend: Backend) -> list[Tunnel]:
+        """Return the tunnels to `backend`, also to a predecessor that a reload has replaced."""
+        same = {backend, *self._retired().get((backend.name, backend.address), ())}
+        return [tunnel for tunnel in self._open if tunnel.terms.backend in same]
+
+    def counts(self, pools: Iterable[Pool]) -> Counter[str]:
+        """Return how many tunnels `to` finds for each backend that has any, by `pool/backend`."""
+        retired, found = self._retired(), Counter[str]()
+        for pool in pools if self._open else ():
+            for backend in pool.backends.values():
+                same = {backend, *retired.get((backend.name, backend.address), ())}
+                if count := sum(self._by_backend[each] for each in same):
+                    found[f"{pool.name}/{backend.name}"] = count
+        return found
+
+    def _retired(self) -> dict[Hashable, list[Backend]]:
+        """Return the retired backends that still have tunnels, by name and address."""
+        found: dict[Hashable, list[Backend]] = {}
+        for backend in self._by_backend:
+            if backend.is_retired:
+                found.setdefault((backend.name, backend.address), []).append(backend)
+        return found
 
     def start(
         self,
@@ -138,6 +164,7 @@ class Tunnels:
         if not self._open:
             self._emptied = trio.Event()
         self._open[tunnel] = None
+        self._by_backend[terms.backend] += 1
         self.websockets += terms.is_websocket
         return tunnel
 
@@ -155,7 +182,11 @@ class Tunnels:
 
     def release(self, tunnel: Tunnel) -> None:
         """Remove `tunnel`, which has ended."""
-        tunnel.terms.backend.leave()
+        backend = tunnel.terms.backend
+        backend.leave()
+        self._by_backend[backend] -= 1
+        if not self._by_backend[backend]:
+            del self._by_backend[backend]
         del self._open[tunnel]
         self.websockets -= tunnel.terms.is_websocket
         self.carriers.pop(tunnel, None)

@@ -38,6 +38,8 @@ class Feature(enum.IntFlag):
     """This member votes, but keeps no pins and serves no clients. A common dialect never has it."""
     REBALANCE = 64
     """This member reports its WebSockets, and closes some of them on request."""
+    DRAIN = 512
+    """This member reports what it has of a backend, and closes its tunnels on request."""
     SETTINGS = 128
     """This member applies and passes on operators' overrides of settings, such as weights."""
 
@@ -49,6 +51,7 @@ ALL_FEATURES: Final = (
     | Feature.DIVIDED
     | Feature.FILES
     | Feature.REBALANCE
+    | Feature.DRAIN
     | Feature.SETTINGS
 )
 NO_FEATURES: Final = Feature(0)

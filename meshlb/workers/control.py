@@ -18,6 +18,7 @@ from meshlb.workers.messages import (
     Certificates,
     CloseAfterResponse,
     CloseSurplus,
+    CloseTunnels,
     DrainAddresses,
     EarlierConnections,
     FindLongRequests,
@@ -35,6 +36,7 @@ Notice = (
     | CloseAfterResponse
     | KeepConnections
     | CloseSurplus
+    | CloseTunnels
     | EarlierConnections
 )
 """Messages that take effect at once."""
@@ -65,6 +67,9 @@ def apply(plane: DataPlane, notice: Notice) -> None:
             address_draining.keep_connections(plane)
         case CloseSurplus(websockets):
             plane.surplus.close(websockets)
+        case CloseTunnels((pool, name), upto):
+            if pool in plane.pools and (backend := plane.pools[pool].backends.get(name)):
+                plane.backend_closing.close(backend, upto)
         case EarlierConnections(listeners):
             for frontend in plane.frontends:
                 frontend.acceptor.connections_earlier = listeners.get(frontend.name, 0)

@@ -127,6 +127,13 @@ class CloseSurplus(NamedTuple):
     websockets: int
 
 
+class CloseTunnels(NamedTuple):
+    """A command to close the tunnels to a backend whose sessions have a position below `upto`."""
+
+    backend: BackendId
+    upto: int
+
+
 class EarlierConnections(NamedTuple):
     """The connections that earlier processes of the node still have, by listener."""
 
@@ -316,6 +323,7 @@ Message = (
     | DrainAddresses
     | KeepConnections
     | CloseSurplus
+    | CloseTunnels
     | EarlierConnections
     | Linger
     | Pause

@@ -358,6 +358,7 @@ class Worker:
             self._counters.proxy.log_lines_dropped = log_output.dropped()
             self._counters.tunnels = len(self._plane.tunnels)
             self._counters.websockets = self._plane.tunnels.websockets
+            self._counters.tunnels_at = self._plane.tunnels.counts(self._plane.pools.values())
             self._counters.idle_upstreams = sum(
                 backend.idle_count
                 for pool in self._plane.pools.values()

@@ -15,7 +15,9 @@ from meshlb.admin.view import (
     BackendView,
     CertificateFileView,
     CertificateView,
+    ClusterLoadView,
     ConfigView,
+    CountedNodesView,
     EventView,
     Explanation,
     FindingView,
@@ -75,6 +77,7 @@ def make_backend(name: str) -> BackendView:
         weight=1,
         connections=2,
         connections_elsewhere=1,
+        cluster=ClusterLoadView(connections=3, in_flight=1, tunnels=2),
         pins=1,
         reason="",
     )
@@ -260,6 +263,10 @@ class FakeNode:
     def some_pools(self, match: str, limit: int | None) -> tuple[tuple[PoolView, ...], int]:
         pools = self.pools()
         return pools[:limit], len(pools)
+
+    def counted_nodes(self) -> CountedNodesView:
+        missing = {"lb-3": "it is dead"}
+        return CountedNodesView(this="lb-1", counted=("lb-1", "lb-2"), missing=missing, older=())
 
     def _override(self, backend: str) -> OverrideView | None:
         state = self.states.get(backend)

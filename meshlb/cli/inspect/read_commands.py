@@ -211,15 +211,15 @@ def members(client: AdminClient, as_json: bool) -> None:
 @admin_options
 @pool_option
 def pools(client: AdminClient, as_json: bool, pool: str | None) -> None:
-    """List the pools and their backends."""
+    """List the pools and their backends, with the load of all nodes."""
     answer = client.ask("/v1/pools")
     if pool is not None:
         known = {each["name"]: each for each in answer["pools"]}
         if pool not in known:
             there = ", ".join(known) or "none"
             raise CommandUsageError(f"there is no pool {pool!r}; the node has: {there}")
-        answer = {"pools": [known[pool]]}
-    show_json(answer) if as_json else show.pools(answer["pools"])
+        answer = {**answer, "pools": [known[pool]]}
+    show_json(answer) if as_json else show.pools(answer["pools"], answer.get("nodes"))
 
 
 @click.command()

@@ -179,17 +179,35 @@ def moved(count: int) -> str:
     return f"{count:,} pin{'' if count == 1 else 's'} moved" if count else "no pin moved"
 
 
-def pools(listed: Sequence[Fields]) -> None:
-    """Print a table for each pool."""
-    show(*map(pool_table, listed))
+def pools(listed: Sequence[Fields], nodes: Fields | None = None) -> None:
+    """Print a table for each pool, and whose figures these are; older nodes send no `nodes`."""
+    show(*(pool_table(pool, nodes) for pool in listed), *whose_figures(nodes))
 
 
-def pool_table(pool: Fields) -> TextTable:
-    """Return a table with a row for each backend."""
+def whose_figures(nodes: Fields | None) -> list[Text]:
+    """Return the lines that say which nodes a table of pools is about."""
+    if nodes is None:
+        told = "figures are of all live nodes, states as this node sees them; it is too old to say"
+        return [Text(f"{told} which nodes are missing, or which connections are tunnels", "dim")]
+    counted, lines = nodes["counted"], []
+    if len(counted) > 1 or nodes["missing"]:
+        whose = f"all {len(counted)} nodes" if not nodes["missing"] else ", ".join(counted)
+        lines.append(Text(f"figures are of {whose}, states as {nodes['this']} sees them", "dim"))
+    for name, why in nodes["missing"].items():
+        lines.append(Text(f"+ {name} is not counted: {why}", "yellow"))
+    if older := ", ".join(nodes["older"]):
+        lines.append(Text(f"+ too old to say which connections are tunnels: {older}", "yellow"))
+    return lines
+
+
+def pool_table(pool: Fields, nodes: Fields | None = None) -> TextTable:
+    """Return a table with a row for each backend; a figure that lacks some nodes has a `+`."""
+    more = "+" if nodes and nodes["missing"] else ""
+    more_tunnels = "+" if nodes and nodes["older"] else more
     found, title = pool.get("discovery"), pool["name"]
     if found is not None:
         title += f", from {found['source']}" + (f" ({found['reason']})" if found["reason"] else "")
-    names = ("backend", "state", "~address", "?#weight", "#connections", "#pins")
+    names = ("backend", "state", "~address", "?#weight", "#connections", "?#tunnels", "#pins")
     lately = ("?#requests", "?#errors", "?#median", "?#95 %")
     table = TextTable(*names, *lately, "~", title=title)
     for backend in pool["backends"]:
@@ -199,7 +217,8 @@ def pool_table(pool: Fields) -> TextTable:
             state(backend["state"]),
             Text(" ".join([backend["address"], *map("({})".format, endpoints)])),
             str(backend["weight"]),
-            _connections(backend, pool.get("max_connections")),
+            _connections(backend, pool.get("max_connections"), more),
+            f"{backend['cluster']['tunnels']:,}{more_tunnels}" if "cluster" in backend else "",
             f"{backend['pins']:,}",
             *_recent_requests(backend),
             Text(_why(backend), "dim"),
@@ -207,13 +226,14 @@ def pool_table(pool: Fields) -> TextTable:
     return table
 
 
-def _connections(backend: Fields, most: int | None) -> str:
-    """Format the connections of this node, or of all nodes if the pool has a limit."""
-    if most is None:
-        return f"{backend['connections']:,}"
-    count = backend["connections"] + backend["connections_elsewhere"]
-    waiting = backend["waiting"] + backend["waiting_elsewhere"]
-    return f"{count:,} of {most:,}" + (f", {waiting:,} waiting" if waiting else "")
+def _connections(backend: Fields, most: int | None, more: str) -> str:
+    """Format the requests in flight and the tunnels of all nodes, and the limit if there is one."""
+    load = backend.get("cluster") or {  # Older nodes do not report it.
+        name: backend.get(name, 0) + backend.get(f"{name}_elsewhere", 0)
+        for name in ("connections", "waiting")
+    }
+    text = f"{load['connections']:,}{more}" + ("" if most is None else f" of {most:,}")
+    return text + (f", {load['waiting']:,}{more} waiting" if load["waiting"] else "")
 
 
 def _recent_requests(backend: Fields) -> tuple[str | Text, ...]:

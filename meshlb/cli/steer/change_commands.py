@@ -1,4 +1,4 @@
-"""The commands that change something: pins, backends, members, or the node itself.
+"""The commands that change something: pins, members, or the node itself.
 
 Owns their options and their output. Must not know how requests reach the node (see `client`).
 """
@@ -9,9 +9,9 @@ from typing import Any, Final
 
 import click
 
-from meshlb.cli.client import TIMEOUT_S, AdminClient, in_path, show_json, state_path, the_pool
+from meshlb.cli.client import AdminClient, in_path, show_json
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
-from meshlb.cli.identifiers import the_backend, the_member, the_pool_of_key
+from meshlb.cli.identifiers import the_member, the_pool_of_key
 from meshlb.cli.inspect import show
 from meshlb.cli.options import admin_options, pool_option, secret_argument
 
@@ -23,13 +23,6 @@ UPGRADE_S_MAX = 200.0
 
 EARLIER_POLL_S = 0.5
 UPGRADE_POLL_S = 0.1
-
-NODE_STATE_S_MAX = 3_660.0
-"""Clients get `shutdown_timeout` to disconnect before floating addresses move."""
-
-
-POOL_STATE_S_MAX = 60.0
-"""The node waits for members that do not respond, once for every few dozen backends."""
 
 
 @click.command()
@@ -43,68 +36,6 @@ def unpin(client: AdminClient, as_json: bool, pool: str | None, key: str) -> Non
     """
     answer = client.send("DELETE", "/v1/pins", pool=the_pool_of_key(client, pool, key), key=key)
     show_json(answer) if as_json else show.line(_done(answer, "unpinned"))
-
-
-@click.command()
-@admin_options
-@pool_option
-@click.option("--node", "is_node", is_flag=True, help="Apply to this node instead of a backend.")
-@click.argument("backend", required=False)
-def drain(
-    client: AdminClient, as_json: bool, pool: str | None, is_node: bool, backend: str | None
-) -> None:
-    """Send no new sessions to BACKEND, on all nodes.
-
-    It keeps its current sessions. `meshlb ready` undoes this.
-
-    With --node, keep new clients away from this node: its floating addresses move to other nodes,
-    and /readyz reports that it is not ready. It remains a member. This lasts until `meshlb ready
-    --node` or its next start.
-    """
-    _set_state(client, as_json, "draining", pool, backend, is_node=is_node)
-
-
-@click.command()
-@admin_options
-@pool_option
-@click.option("--node", "is_node", is_flag=True, help="Apply to this node instead of a backend.")
-@click.option("--all", "are_all", is_flag=True, help="Apply to all backends of the pool.")
-@click.argument("backend", required=False)
-def ready(
-    client: AdminClient,
-    as_json: bool,
-    pool: str | None,
-    is_node: bool,
-    are_all: bool,
-    backend: str | None,
-) -> None:
-    """Put BACKEND back into service, on all nodes.
-
-    From now on, health checks decide whether it is up. With --node, undo `meshlb drain --node`.
-    """
-    are_all = are_all and not is_node
-    _set_state(client, as_json, "up", pool, backend, is_node=is_node, are_all=are_all)
-
-
-@click.command()
-@admin_options
-@pool_option
-@click.option("--all", "are_all", is_flag=True, help="Apply to all backends of the pool.")
-@click.argument("backend", required=False)
-def maintenance(
-    client: AdminClient, as_json: bool, pool: str | None, are_all: bool, backend: str | None
-) -> None:
-    """Send no requests to BACKEND, on all nodes.
-
-    Its sessions move when they are next used. `meshlb ready` undoes this.
-
-    With --all, no backend of the pool gets requests: clients get 503, with the page for
-    "maintenance" in `error_pages`, and sessions stay where they are. `meshlb ready --all` undoes
-    this.
-    """
-    if backend is None and not are_all:
-        raise CommandUsageError("name a BACKEND, or use --all")
-    _set_state(client, as_json, "maintenance", pool, backend, are_all=are_all)
 
 
 @click.command()
@@ -310,49 +241,3 @@ def _cost_of_leaving(client: AdminClient) -> str:
 def _done(answer: Any, word: str) -> str:
     """Return `word` if the response confirms it, else its negation."""
     return word if answer[word] else f"not {word}"
-
-
-def _set_state(
-    client: AdminClient,
-    as_json: bool,
-    state: str,
-    pool: str | None,
-    backend: str | None,
-    *,
-    is_node: bool = False,
-    are_all: bool = False,
-) -> None:
-    """Set the state of a backend, of all backends of a pool, or of this node; print the result."""
-    timeout_s = TIMEOUT_S
-    if are_all:
-        if backend is not None:
-            raise CommandUsageError("give either a BACKEND or --all, not both")
-        pool = the_pool(client, pool)
-        path, timeout_s = f"/v1/pools/{in_path(pool)}/state", POOL_STATE_S_MAX
-    elif backend is not None and not is_node:
-        pool, backend = the_backend(client, pool, backend)
-        path = state_path(pool, backend)
-    elif is_node and backend is None and pool is None:
-        path, timeout_s = "/v1/state", NODE_STATE_S_MAX
-    else:
-        raise CommandUsageError("name a BACKEND, or use --node for this node itself")
-    answer = client.send("PUT", path, body={"state": state}, timeout_s=timeout_s)
-    if as_json:
-        show_json(answer)
-        return
-    who = "this node"
-    if pool is not None:
-        who = f"{answer['backend'] if backend else 'all backends'} of pool {answer['pool']}"
-    unacknowledged = answer.get("waiting_for", ())
-    but = f"; not acknowledged yet by {', '.join(unacknowledged)}" if unacknowledged else ""
-    show.line(f"{who}: {answer['state']}{but}")
-    if backend is None or state == "up":
-        return
-    known = {each["name"]: each for each in client.ask("/v1/pools")["pools"]}.get(pool, {})
-    if not any(each["state"] == "up" for each in known.get("backends", ())):
-        show.line(f"no backend of pool {pool} accepts new sessions now: new clients are refused")
-    if state == "draining" and (ttl_s := known.get("cookie_ttl_s")):
-        show.line(
-            "its pins do not include clients that have made only one request; those may return"
-            f" for {show.duration(ttl_s)}"
-        )

@@ -1,15 +1,16 @@
 """The load of the other nodes on each backend, broadcast once a second and added up.
 
-There are two loads: the number of connections, on which balancing is based, and the number of
-queued requests, which is shown to operators. For backends with a connection limit, changes are sent
-sooner. Owns the latest numbers of each member, and those that this node has sent. A lost or late
-message makes one choice slightly worse, and the next message corrects that. So nothing waits for an
-acknowledgement, and a member's numbers are dropped when it leaves. Must not know pools or the
-proxy.
+There are three loads: the number of connections, on which balancing is based, and those of tunnels
+and of queued requests, which are shown to operators. For backends with a connection limit, changes
+are sent sooner. Owns the latest numbers of each member, and those that this node has sent. A lost
+or late message makes one choice slightly worse, and the next message corrects that. So nothing
+waits for an acknowledgement, and a member's numbers are dropped when it leaves. Must not know pools
+or the proxy.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """
 
+import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final, NamedTuple
 
@@ -33,6 +34,7 @@ Loads = tuple[BackendLoad, ...]
 
 CONNECTIONS: Final = Topic("connections", Loads)
 WAITING: Final = Topic("waiting", Loads)
+TUNNELS: Final = Topic("tunnels", Loads)
 
 BROADCAST_EVERY_S: Final = 1.0
 """How often changed numbers are sent, and thus how old those of another node may be."""
@@ -61,35 +63,45 @@ class BackendLoads:
         topic: Topic[Loads],
         *,
         here: Callable[[], Mapping[BackendId, int]],
-        on_change: Callable[[BackendId, int], None],
+        on_change: Callable[[BackendId, int], None] = lambda backend, count: None,
         urgent: Callable[[], Mapping[BackendId, int]] = dict,
+        reports_none: bool = False,
     ) -> None:
         """Start without numbers, and receive those of other members.
 
         Args:
             mesh: the mesh of this node.
-            topic: `CONNECTIONS` or `WAITING`.
+            topic: `CONNECTIONS`, `TUNNELS` or `WAITING`.
             here: returns this node's load, by backend.
             on_change: called with a backend and the new sum over all other nodes.
             urgent: returns the part of `here` whose changes are sent at once.
+            reports_none: also say that there is no load, so that others can tell it from silence.
         """
         self._mesh, self._topic = mesh, topic
         self._here, self._on_change, self._urgent = here, on_change, urgent
         self._by_member: dict[NodeName, dict[BackendId, int]] = {}
         self._told: dict[BackendId, int] = {}
+        self._reports_none = reports_none
+        self._repeat_at, self._began_at = -math.inf, math.inf
         mesh.broadcasts.handle(topic, self._receive, gone=self._forget)
+        mesh.best_effort.watch(opened=self._repeat_soon)
+
+    def _repeat_soon(self, peer: NodeName) -> None:
+        """Send all numbers next time: `peer` may be another process, which knows none of them."""
+        self._repeat_at = -math.inf
 
     async def run(self) -> None:
         """Broadcast this node's numbers until cancelled."""
-        audience, repeat_at = frozenset[NodeName](), trio.current_time()
+        audience, self._began_at = frozenset[NodeName](), trio.current_time()
         while True:
             live = frozenset(self._mesh.others())
             now = trio.current_time()
-            is_repeating = now >= repeat_at or not live <= audience
+            is_repeating = now >= self._repeat_at or not live <= audience
             if is_repeating:
-                repeat_at = now + REPEAT_EVERY_S
+                self._repeat_at = now + REPEAT_EVERY_S
             audience = live
-            await self._broadcast(self.news(everything=is_repeating))
+            pages = self.news(everything=is_repeating)
+            await self._broadcast(pages or ([()] if is_repeating and self._reports_none else []))
             while (urgent := self._urgent()) and trio.current_time() < now + BROADCAST_EVERY_S:
                 await self._broadcast(self._pages(self._changed(urgent)))
                 await trio.sleep(HURRY_EVERY_S)
@@ -138,6 +150,14 @@ class BackendLoads:
 
     def _forget(self, member: NodeName) -> None:
         self._report_sums(self._by_member.pop(member, ()))
+
+    def knows(self, member: NodeName, *, reports_none: bool) -> bool:
+        """Return whether the numbers of `member` are known.
+
+        Unless it `reports_none`, its silence means no load once it has had time to repeat them.
+        """
+        has_waited = trio.current_time() > self._began_at + REPEAT_EVERY_S + 2 * BROADCAST_EVERY_S
+        return member in self._by_member or (has_waited and not reports_none)
 
     def elsewhere(self, backend: BackendId) -> int:
         """Return the load of all other nodes on a backend."""

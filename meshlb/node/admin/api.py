@@ -118,6 +118,8 @@ def build_app(node: LiveNode) -> Starlette:
             route("/v1/traffic", _reading(lambda: {"traffic": node.traffic.points()})),
             route("/v1/pools/{pool}/backends/{backend}/state", _set_state, "PUT"),
             route("/v1/pools/{pool}/backends/{backend}/weight", _set_weight, "PUT", "DELETE"),
+            route("/v1/pools/{pool}/backends/{backend}/remainder", _remainder),
+            route("/v1/pools/{pool}/backends/{backend}/move", _move, "POST"),
             route("/v1/pools/{pool}/state", _set_pool_state, "PUT"),
             route("/v1/keys", _keys, "GET", "POST"),
             route("/v1/keys/{key}", _key, "PUT", "DELETE"),
@@ -195,7 +197,7 @@ async def _member(node: LiveNode, request: Request) -> Response:
 
 async def _pools(node: LiveNode, request: Request) -> Response:
     pools, matching = node.some_pools(_match(request), _limit(request))
-    return await _json({"pools": pools, "matching": matching})
+    return await _json({"pools": pools, "matching": matching, "nodes": node.counted_nodes()})
 
 
 async def _listeners(node: LiveNode, request: Request) -> Response:
@@ -279,6 +281,21 @@ async def _set_pool_state(node: LiveNode, request: Request) -> Response:
     state = await _wanted_state(request)
     receipt = await node.set_pool_state(PoolName(pool), state)
     return await _json({"pool": pool, "state": state, **dataclasses.asdict(receipt)})
+
+
+async def _remainder(node: LiveNode, request: Request) -> Response:
+    pool, backend = request.path_params["pool"], request.path_params["backend"]
+    ignored = request.query_params.get("ignore", "").split(",")
+    return await _json(await node.remainder(pool, backend, ignored=ignored))
+
+
+async def _move(node: LiveNode, request: Request) -> Response:
+    pool, backend = request.path_params["pool"], request.path_params["backend"]
+    body = await _body(request)
+    start, end = body.pop("from", 0), body.pop("to", None)
+    if body or not ({type(start), type(end)} <= {int, float} and 0 <= start <= end <= 1):
+        raise _bad_request('the body must be {"from": A, "to": B}, with 0 ≤ A ≤ B ≤ 1')
+    return await _json(await node.move(pool, backend, start=start, end=end))
 
 
 async def _wanted_state(request: Request) -> BackendState:

@@ -27,6 +27,7 @@ from meshlb.admin.view import (
     CertificateFileView,
     CertificateView,
     ConfigView,
+    CountedNodesView,
     DiscoveryView,
     EarlierProcessView,
     EventView,
@@ -37,6 +38,7 @@ from meshlb.admin.view import (
     KubernetesView,
     ListenerView,
     MemberView,
+    MovedView,
     MoveView,
     NextProcess,
     OpenSslView,
@@ -46,6 +48,7 @@ from meshlb.admin.view import (
     PoolView,
     PushedView,
     PushView,
+    RemainderView,
     RouteView,
     StatusView,
     StoreView,
@@ -82,6 +85,7 @@ from meshlb.net.descriptors import allowed
 from meshlb.net.dns.host_names import ResolvedAddress
 from meshlb.net.tls.openssl import why_unavailable
 from meshlb.node.addresses.address_watch import watch
+from meshlb.node.admin.draining import DrainCommands
 from meshlb.node.admin.invitations import VALID_S, files_beside, key_of, seal
 from meshlb.node.admin.keys import KeyCommands
 from meshlb.node.admin.listeners import listener_view
@@ -143,6 +147,7 @@ class LiveNode:
         self.node, self._mesh, self._serving = node, node.mesh, node.serving
         self.keys = KeyCommands(node.mesh, cookies_last_s=lambda: node.serving.cookies_last_s)
         self.rebalance = RebalanceCommands(node.rebalancer)
+        self._draining = DrainCommands(node.mesh, node.store, node.usage.survey)
         self.traffic = Traffic(
             node.serving.counters, ClusterResponseStatistics(node.mesh, node.serving.counters)
         )
@@ -392,8 +397,12 @@ class LiveNode:
         matching = matching_pools(self._serving.plane.pools.values(), match)
         return self._views_of(first_pools(matching, limit)), len(matching)
 
+    def counted_nodes(self) -> CountedNodesView:
+        """Return which nodes the figures of `pools` include."""
+        return self.node.usage.counted()
+
     def _views_of(self, pools: Iterable[Pool]) -> tuple[PoolView, ...]:
-        counts = self.node.store.counts()
+        counts, loads = self.node.store.counts(), self.node.usage.everywhere()
         lately, waiting = self.traffic.answers.everywhere(), self._serving.waiting()
         listeners = self.node.settings.listeners
 
@@ -410,6 +419,7 @@ class LiveNode:
                     connections_elsewhere=backend.elsewhere,
                     waiting=waiting.get((pool.name, backend.name), 0),
                     waiting_elsewhere=backend.waiting_elsewhere,
+                    cluster=loads[pool.name, backend.name],
                     pins=counts.get((pool.name, backend.name), 0),
                     reason=_reason(pool, backend),
                     reserve=reserve.get(backend.name, ""),
@@ -609,6 +619,18 @@ class LiveNode:
         await self._serving.caught_up()
         return receipt
 
+    async def remainder(
+        self, pool: PoolName, backend: BackendName, *, ignored: Collection[str]
+    ) -> RemainderView:
+        """Ask all nodes what is left of a backend; see `DrainCommands.remainder`."""
+        return await self._draining.remainder(*self._backend(pool, backend), ignored=ignored)
+
+    async def move(
+        self, pool: PoolName, backend: BackendName, *, start: float, end: float
+    ) -> MovedView:
+        """Move a part of the sessions of a drained backend; see `DrainCommands.move`."""
+        return await self._draining.move(*self._backend(pool, backend), start=start, end=end)
+
     async def forget(self, member: str) -> None:
         """Treat a dead member as having left, cluster-wide; it loses its vote."""
         known = {other.name: other.state for other in self._mesh.members()}
@@ -715,6 +737,12 @@ class LiveNode:
         if pool is None:
             raise unknown_pool(name, self._serving.plane.pools)
         return pool
+
+    def _backend(self, pool: PoolName, name: BackendName) -> tuple[Pool, Backend]:
+        found = self._pool(pool)
+        if name not in found.backends:
+            raise unknown_backend(pool, name, found.backends)
+        return found, found.backends[name]
 
     def _find(self, pool: Pool, key: str) -> tuple[SessionKey, Pin] | None:
         """Return the session key and the pin of `key`, by the first rule that leads to a pin.

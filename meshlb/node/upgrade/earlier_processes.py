@@ -74,6 +74,7 @@ class EarlierProcessRecord:
         listeners: the numbers of its clients and of its tunnels, by listener.
         websockets: the number of its WebSockets; 0 if its release does not report it.
         backends: the number of its exchanges and tunnels at each backend.
+        tunnels: the number of its tunnels, by `pool/backend`; empty if its release does not say.
         waiting: the number of its requests in the queue of each backend, by `pool/backend`.
         logins: the terms on which its logged-in clients send further requests.
         answers: its answers that nobody has taken yet, by the number of the question.
@@ -87,6 +88,7 @@ class EarlierProcessRecord:
         self.listeners: dict[str, tuple[int, int]] = {}
         self.websockets = 0
         self.backends: dict[BackendPlace, int] = {}
+        self.tunnels: dict[str, int] = {}
         self.waiting: dict[str, int] = {}
         self.logins: list[LoginTerms] = []
         self.answers: dict[int, bool] = {}
@@ -110,6 +112,7 @@ class EarlierProcessRecord:
         }
         self.websockets = int(facts.get("websockets", 0))
         self.backends = {_place(at): int(count) for at, count in facts["backends"]}
+        self.tunnels = {str(at): int(count) for at, count in facts.get("tunnels", {}).items()}
         self.waiting = {str(at): int(count) for at, count in facts.get("waiting", {}).items()}
         self.logins = [LoginTerms(name, mark, _place(at)) for name, mark, at in facts["logins"]]
 
@@ -323,6 +326,12 @@ class EarlierProcesses:
         serving = [place for place, backend in found if backend and backend.takes_pinned]
         if process.line.is_flushed:
             process.line.put("surplus", websockets=websockets, backends=serving)
+
+    def close_tunnels(self, backend: BackendPlace, upto: int) -> None:
+        """Make all of them close tunnels to a drained backend; see `BackendClosing.close`."""
+        for process in self.all:
+            if process.line.is_flushed:
+                process.line.put("close", backend=backend, upto=upto)
 
     async def ask(self, what: str, *, timeout_s: float, **facts: Any) -> bool:
         """Send a question to all, wait for the answers, and return whether any of them is busy."""

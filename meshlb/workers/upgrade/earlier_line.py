@@ -12,6 +12,7 @@ From the earlier process:
                logins                 [listener, fingerprint, [pool, name, address]] …
                waiting                pool/backend: queued requests; not from earlier releases
                websockets             how many of the tunnels; not from earlier releases
+               tunnels                pool/backend: tunnels; not from earlier releases
     counted    counts                 by how much `WorkerCounters` have grown, at first from 0
     questions  questions              claims and look-ups of pins, see `pin_questions`
     sessions   keys                   [key, ttl_s] … of pins that are in use
@@ -27,6 +28,7 @@ From the current process:
     long       number, hosts, for_s   has a request at these addresses taken so long?
     leave      number, hosts, within_s    end the connections at these addresses
     surplus    websockets, backends   close so many WebSockets to these backends, for a rebalance
+    close      backend, upto          close tunnels to a drained backend, see `backend_closing`
     stop       within_s               end all connections in good order, and exit
     next                              has the line to use once this one closes, after an upgrade
 

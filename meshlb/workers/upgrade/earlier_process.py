@@ -224,6 +224,7 @@ class EarlierProcess:
         holding: dict[str, Any] = {"listeners": listeners, "backends": backends, "logins": logins}
         holding["waiting"] = self._lingering.waiting()
         holding["websockets"] = self._plane.tunnels.websockets
+        holding["tunnels"] = self._plane.tunnels.counts(self._plane.pools.values())
         if holding != self._holding:
             self._holding = holding
             self._line.put("holding", **holding)
@@ -284,6 +285,9 @@ class EarlierProcess:
                 places = (BackendPlace(*place) for place in facts["backends"])
                 serving = {place.find(self._plane) for place in places}
                 self._plane.surplus.close(facts["websockets"], is_serving=serving.__contains__)
+            case "close":
+                if (backend := BackendPlace(*facts["backend"]).find(self._plane)) is not None:
+                    self._plane.backend_closing.close(backend, facts["upto"])
             case "stop":
                 self.stop(facts["within_s"])
             case "next":

@@ -119,7 +119,7 @@ def test_pools_says_who_has_put_a_backend_out_of_service_and_when(
     node.states["s2"] = BackendState.UP
     printed = ask("pools", "--pool", "app").stdout
     assert "set by an operator at lb-2, 2026-01-02 03:04:05 UTC" in printed
-    assert printed.count("lb-2") == 1
+    assert printed.count("at lb-2") == 1
 
 
 def test_heals_names_only_some_keys_unless_asked_for_all(ask: Invoke, node: FakeNode) -> None:

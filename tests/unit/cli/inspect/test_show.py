@@ -71,6 +71,21 @@ def test_a_limited_backend_shows_the_connections_of_all_nodes() -> None:
         assert f" {shown} " in wide.file.getvalue()
 
 
+def test_pools_say_whose_figures_they_show(capsys: pytest.CaptureFixture[str]) -> None:
+    backend = {"name": "s1", "state": "up", "address": "a:80", "weight": 1, "pins": 5, "reason": ""}
+    backend |= {"connections": 0, "cluster": {"connections": 37, "tunnels": 0, "waiting": 0}}
+    nodes = {"this": "a", "counted": ["a", "b"], "missing": {}, "older": []}
+    for differences, cells, note in (
+        ({}, "37 0 5", "figures are of all 2 nodes, states as a sees them"),
+        ({"missing": {"c": "it is dead"}}, "37+ 0+ 5", "+ c is not counted: it is dead"),
+        ({"older": ["b"]}, "37 0+ 5", "which connections are tunnels: b"),
+    ):
+        show.pools([{"name": "app", "backends": [backend]}], nodes | differences)
+        printed = " ".join(capsys.readouterr().out.split())
+        assert cells in printed
+        assert note in printed
+
+
 def test_nothing_is_cut_in_a_narrow_terminal() -> None:
     narrow = Console(width=60, file=StringIO())
     backend = {

@@ -24,7 +24,7 @@ S1, S2 = ((PoolName("app"), BackendName(name)) for name in ("s1", "s2"))
 
 
 class Scene:
-    def __init__(self, topic: Topic[Loads] = CONNECTIONS) -> None:
+    def __init__(self, topic: Topic[Loads] = CONNECTIONS, *, reports_none: bool = False) -> None:
         self.topic = topic
         self.urgent: dict[BackendId, int] = {}
         self.here: dict[BackendId, int] = {}
@@ -36,6 +36,7 @@ class Scene:
             here=lambda: self.here,
             on_change=self.sums.__setitem__,
             urgent=lambda: self.urgent,
+            reports_none=reports_none,
         )
 
     @property
@@ -156,6 +157,31 @@ async def test_a_newcomer_gets_the_full_state(
     scene.mesh.view.append(a_member("d"))
     await trio.sleep(BROADCAST_EVERY_S)
     assert scene.told == [[[*S1, 2]]] * 2
+
+
+async def test_a_new_stream_gets_the_full_state_even_if_there_is_no_load(
+    nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
+) -> None:
+    scene = Scene(reports_none=True)
+    nursery.start_soon(scene.loads.run)
+    await trio.sleep(BROADCAST_EVERY_S * 1.5)
+    scene.mesh.opened("b")
+    await trio.sleep(BROADCAST_EVERY_S)
+    assert scene.told == [[], []]
+
+
+async def test_silence_means_no_load_only_from_an_older_member_and_after_a_while(
+    nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
+) -> None:
+    scene = Scene()
+    nursery.start_soon(scene.loads.run)
+    scene.hear("b", says())
+    await trio.sleep(REPEAT_EVERY_S)
+    assert scene.loads.knows("b", reports_none=True)
+    assert not scene.loads.knows("c", reports_none=False)
+    await trio.sleep(REPEAT_EVERY_S)
+    assert scene.loads.knows("c", reports_none=False)
+    assert not scene.loads.knows("c", reports_none=True)
 
 
 def test_a_backend_that_is_gone_is_forgotten_once_all_have_heard_of_its_end() -> None:

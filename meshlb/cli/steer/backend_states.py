@@ -1,0 +1,279 @@
+"""The commands that take backends out of service and put them back: drain, ready, maintenance.
+
+Owns their options, and what they print when they set a state. `backend_waiting` does the waiting.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import click
+
+from meshlb.cli.client import TIMEOUT_S, AdminClient, in_path, show_json, state_path, the_pool
+from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
+from meshlb.cli.identifiers import the_backends
+from meshlb.cli.inspect import show
+from meshlb.cli.options import admin_options, duration_option, pool_option
+from meshlb.cli.steer.backend_waiting import BackendWait, Place
+
+NODE_STATE_S_MAX: Final = 3_660.0
+"""Clients get `shutdown_timeout` to disconnect before floating addresses move."""
+
+POOL_STATE_S_MAX: Final = 60.0
+"""The node waits for members that do not respond, once for every few dozen backends."""
+
+FINISH_S: Final = 60.0
+"""How long requests in flight get after a move, unless the operator says otherwise."""
+
+_node_option = click.option(
+    "--node", "is_node", is_flag=True, help="Apply to this node instead of a backend."
+)
+_all_option = click.option(
+    "--all", "are_all", is_flag=True, help="Apply to all backends of the pool."
+)
+_timeout_option = duration_option(
+    "--timeout", "timeout_s", meaning="Wait at most this long, such as 10m; implies --wait."
+)
+_ignore_option = click.option(
+    "--ignore",
+    "ignored",
+    metavar="NODE",
+    multiple=True,
+    help="Do not wait for an answer from this node, which serves no clients. May be repeated.",
+)
+
+
+@click.command()
+@admin_options
+@pool_option
+@_node_option
+@_all_option
+@click.option("--wait", is_flag=True, help="Return only when no node has anything left there.")
+@_timeout_option
+@duration_option(
+    "--move",
+    "move_s",
+    meaning="After --timeout, move the remaining sessions elsewhere, spread over this time.",
+)
+@duration_option(
+    "--finish",
+    "finish_s",
+    meaning="How long requests in flight may take after --move; 1m by default.",
+)
+@_ignore_option
+@click.argument("backends", metavar="[BACKEND]...", nargs=-1)
+def drain(
+    client: AdminClient,
+    as_json: bool,
+    pool: str | None,
+    is_node: bool,
+    are_all: bool,
+    wait: bool,
+    timeout_s: float | None,
+    move_s: float | None,
+    finish_s: float | None,
+    ignored: tuple[str, ...],
+    backends: tuple[str, ...],
+) -> int:
+    """Send no new sessions to each BACKEND, on all nodes.
+
+    It keeps its current sessions. `meshlb ready` undoes this.
+
+    --wait returns when no node has a request, a tunnel or a pin there, and no cookie can come back.
+    The exit code is 3 if something is left at the time-out, and 4 if a node has not answered.
+    --move closes WebSockets with code 1012, cuts no request, and ends in maintenance.
+
+    With --node, keep new clients away from this node: its floating addresses move to other nodes,
+    and /readyz reports that it is not ready. It remains a member. This lasts until `meshlb ready
+    --node` or its next start.
+    """
+    if move_s is not None and timeout_s is None:
+        raise CommandUsageError("--move begins at the time-out; give --timeout too, such as 0s")
+    if finish_s is not None and move_s is None:
+        raise CommandUsageError("--finish is the time after a move; give --move too")
+    if not _waits(wait, timeout_s, ignored, is_node=is_node):
+        _set_state(client, as_json, "draining", pool, backends, is_node=is_node, are_all=are_all)
+        return 0
+    places = _places(client, pool, backends, are_all=are_all)
+    waiting = BackendWait(client, places, ignored=ignored, as_json=as_json)
+    if move_s is not None:
+        _check_room(client, places)
+    # Another order would end a maintenance, and start the time of the cookies again.
+    _set_each(client, "draining", waiting.in_service(), is_quiet=as_json)
+    if not as_json:
+        _warn(client, places, is_draining=False)
+    finish_s = FINISH_S if finish_s is None else finish_s
+    return waiting.until_empty(timeout_s=timeout_s, move_s=move_s, finish_s=finish_s)
+
+
+@click.command()
+@admin_options
+@pool_option
+@_node_option
+@_all_option
+@click.option("--wait", is_flag=True, help="Return only when every node finds the backends up.")
+@_timeout_option
+@_ignore_option
+@click.argument("backends", metavar="[BACKEND]...", nargs=-1)
+def ready(
+    client: AdminClient,
+    as_json: bool,
+    pool: str | None,
+    is_node: bool,
+    are_all: bool,
+    wait: bool,
+    timeout_s: float | None,
+    ignored: tuple[str, ...],
+    backends: tuple[str, ...],
+) -> int:
+    """Put each BACKEND back into service, on all nodes.
+
+    From now on, health checks decide whether it is up. With --node, undo `meshlb drain --node`.
+
+    With --wait, the exit code is 3 if a backend is not up at the time-out, and 4 if a node has not
+    answered.
+    """
+    if not _waits(wait, timeout_s, ignored, is_node=is_node):
+        are_all = are_all and not is_node
+        _set_state(client, as_json, "up", pool, backends, is_node=is_node, are_all=are_all)
+        return 0
+    places = _places(client, pool, backends, are_all=are_all)
+    waiting = BackendWait(client, places, ignored=ignored, as_json=as_json)
+    _set_each(client, "up", places, is_quiet=True)
+    return waiting.until_up(timeout_s=timeout_s)
+
+
+@click.command()
+@admin_options
+@pool_option
+@_all_option
+@click.argument("backend", required=False)
+def maintenance(
+    client: AdminClient, as_json: bool, pool: str | None, are_all: bool, backend: str | None
+) -> None:
+    """Send no requests to BACKEND, on all nodes.
+
+    Its sessions move when they are next used. `meshlb ready` undoes this.
+
+    With --all, no backend of the pool gets requests: clients get 503, with the page for
+    "maintenance" in `error_pages`, and sessions stay where they are. `meshlb ready --all` undoes
+    this.
+    """
+    if backend is None and not are_all:
+        raise CommandUsageError("name a BACKEND, or use --all")
+    named = () if backend is None else (backend,)
+    _set_state(client, as_json, "maintenance", pool, named, are_all=are_all)
+
+
+def _waits(wait: bool, timeout_s: float | None, ignored: Sequence[str], *, is_node: bool) -> bool:
+    """Return whether the options ask to wait for backends."""
+    waits = wait or timeout_s is not None
+    if waits and is_node:
+        raise CommandUsageError("--wait and --timeout are for backends, not for --node")
+    if ignored and not waits:
+        raise CommandUsageError("--ignore is only of use with --wait")
+    return waits
+
+
+def _places(
+    client: AdminClient, pool: str | None, backends: Sequence[str], *, are_all: bool
+) -> list[Place]:
+    """Return the backends that a command is about."""
+    if bool(backends) == are_all:
+        raise CommandUsageError("give either a BACKEND or --all")
+    if not are_all:
+        return the_backends(client, pool, backends)
+    pool = the_pool(client, pool)
+    if not (places := [(pool, each["name"]) for each in _pools(client)(pool).get("backends", ())]):
+        raise NodeRefusedError(f"there is no pool {pool!r}, or it has no backends")
+    return places
+
+
+def takes_new(backend: Any) -> bool:
+    """Return whether a backend, as the admin API shows it, gets new sessions."""
+    return bool(backend["state"] == "up" and backend["weight"])
+
+
+def _pools(client: AdminClient) -> Callable[[str], Any]:
+    """Return a look-up of the node's pools by name; an unknown pool is empty."""
+    known = {each["name"]: each for each in client.ask("/v1/pools")["pools"]}
+    return lambda name: known.get(name, {})
+
+
+def _check_room(client: AdminClient, places: Sequence[Place]) -> None:
+    """Raise `NodeRefusedError` unless each pool has another backend that sessions can move to."""
+    pools = _pools(client)
+    for pool in dict(places):
+        others = (each for each in pools(pool)["backends"] if (pool, each["name"]) not in places)
+        if not any(map(takes_new, others)):
+            raise NodeRefusedError(
+                f"--move needs another backend of pool {pool} that is up, and there is none;"
+                " nothing was changed"
+            )
+
+
+def _set_state(
+    client: AdminClient,
+    as_json: bool,
+    state: str,
+    pool: str | None,
+    backends: Sequence[str],
+    *,
+    is_node: bool = False,
+    are_all: bool = False,
+) -> None:
+    """Set the state of backends, of all backends of a pool, or of this node; print the result."""
+    if are_all and not is_node:
+        if backends:
+            raise CommandUsageError("give either a BACKEND or --all, not both")
+        path, timeout_s = f"/v1/pools/{in_path(the_pool(client, pool))}/state", POOL_STATE_S_MAX
+    elif is_node and not (backends or are_all) and pool is None:
+        path, timeout_s = "/v1/state", NODE_STATE_S_MAX
+    elif backends and not is_node:
+        places = the_backends(client, pool, backends)
+        answers = _set_each(client, state, places, is_quiet=as_json)
+        if as_json:
+            show_json(answers[0] if len(backends) == 1 else {"backends": answers})
+        elif state != "up":
+            _warn(client, places, is_draining=state == "draining")
+        return
+    else:
+        raise CommandUsageError("name a BACKEND, or use --node for this node itself")
+    answer = client.send("PUT", path, body={"state": state}, timeout_s=timeout_s)
+    show_json(answer) if as_json else _show_receipt(answer)
+
+
+def _set_each(
+    client: AdminClient, state: str, places: Sequence[Place], *, is_quiet: bool
+) -> list[Any]:
+    """Set the state of these backends, and return the node's answers."""
+    answers = []
+    for place in places:
+        answer = client.send("PUT", state_path(*place), body={"state": state}, timeout_s=TIMEOUT_S)
+        answers.append(answer)
+        if not is_quiet:
+            _show_receipt(answer)
+    return answers
+
+
+def _show_receipt(answer: Any) -> None:
+    who = "this node"
+    if "pool" in answer:
+        who = f"{answer.get('backend', 'all backends')} of pool {answer['pool']}"
+    unacknowledged = answer.get("waiting_for", ())
+    but = f"; not acknowledged yet by {', '.join(unacknowledged)}" if unacknowledged else ""
+    show.line(f"{who}: {answer['state']}{but}")
+
+
+def _warn(client: AdminClient, places: Sequence[Place], *, is_draining: bool) -> None:
+    """Print what operators may not expect once these backends are out of service."""
+    pools = _pools(client)
+    for pool in dict(places):
+        if not any(map(takes_new, pools(pool).get("backends", ()))):
+            show.line(
+                f"no backend of pool {pool} accepts new sessions now: new clients are refused"
+            )
+        if is_draining and (ttl_s := pools(pool).get("cookie_ttl_s")):
+            show.line(
+                "pins do not include clients that have made only one request; those may return"
+                f" for {show.duration(ttl_s)}, and --wait waits for them too"
+            )

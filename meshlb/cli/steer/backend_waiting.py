@@ -1,0 +1,277 @@
+"""Waits until backends are empty or up at all nodes, and moves their sessions at a deadline.
+
+Owns the pace, the lines of progress, the last words and the exit codes. The nodes do nothing on
+their own, so whatever ends this process also ends a move. Must not know when a backend is empty:
+the node says so.
+"""
+
+import math
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, Final, TypeAlias
+
+from meshlb.admin.view import too_old
+from meshlb.cli.client import AdminClient, backend_path, show_json, state_path
+from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, print_error
+from meshlb.cli.inspect import show
+
+Place: TypeAlias = tuple[str, str]
+"""The pool and the name of a backend."""
+
+EXIT_CODES: Final = {"done": 0, "timeout": 3, "unknown": 4}
+
+POLL_S: Final = 0.5
+
+POLL_S_MAX: Final = 5.0
+"""The longest pause while only time has to pass, because the node searches its pins each time."""
+
+CONFIRM_S: Final = 0.25
+"""The pause before a second look at an empty backend, as workers report a moment late."""
+
+PRINT_EVERY_S: Final = 2.0
+REPEAT_EVERY_S: Final = 30.0
+"""Progress is printed at most that often, and this often even if no number has changed."""
+
+ABSENCE_S_MAX: Final = 30.0
+"""How long the node may be unreachable, as it is during an upgrade; then the command fails."""
+
+STEP_PINS_MAX: Final = 2_000
+STEP_S_MAX: Final = 60.0
+"""About the most pins that one request moves, and how long it may take."""
+
+
+class BackendWait:
+    """One wait for several backends."""
+
+    def __init__(
+        self, client: AdminClient, places: Sequence[Place], *, ignored: Sequence[str], as_json: bool
+    ) -> None:
+        """Take a first look at the backends, which changes nothing.
+
+        Raises:
+            NodeRefusedError: a backend is unknown, or a node is too old.
+        """
+        self._client, self._places, self._as_json = client, places, as_json
+        self._ignored = ",".join(ignored)
+        self._moved = 0
+        self._printed: tuple[object, float] = None, -math.inf
+        self._describe = _what_is_left
+        self._left = [self._remainder(place, client.send) for place in places]
+        if older := self._left[0]["older"]:
+            raise NodeRefusedError(str(too_old(older, "--wait")))
+        if ignored:
+            _check_members(client, ignored)
+
+    def in_service(self) -> list[Place]:
+        """Return the backends that were neither draining nor in maintenance at the last look."""
+        return [_place(left) for left in self._left if left["order"] == "up"]
+
+    def until_empty(self, *, timeout_s: float | None, move_s: float | None, finish_s: float) -> int:
+        """Wait until nothing is left of the drained backends, and return the exit code."""
+        try:
+            is_empty = self._until(self._are_empty, timeout_s)
+            if not is_empty and move_s is not None:
+                self._move(move_s)
+                is_empty = self._until(self._are_empty, finish_s, between=self._close_rest)
+        except (KeyboardInterrupt, NodeRefusedError) as error:
+            with suppress(NodeRefusedError):
+                self._left = [self._remainder(place, self._client.send) for place in self._places]
+            self._end("interrupted" if isinstance(error, KeyboardInterrupt) else "failed")
+            print_error(f"stopped waiting; {self._how_to_go_on()}")
+            raise
+        if is_empty:
+            return self._end("done")
+        is_unknown = any(left["missing"] for left in self._left)
+        code = self._end("unknown" if is_unknown else "timeout")
+        reason = "not every node has answered" if is_unknown else "something is left"
+        print_error(f"timed out, and {reason}; {self._how_to_go_on()}")
+        return code
+
+    def until_up(self, *, timeout_s: float | None) -> int:
+        """Wait until all nodes find the backends up, and return the exit code."""
+        self._describe = _where_it_is_up
+        try:
+            if self._until(self._are_up, timeout_s):
+                return self._end("done")
+        except KeyboardInterrupt:
+            self._end("interrupted")
+            print_error("stopped waiting; a backend gets sessions as soon as it is up")
+            raise
+        is_unknown = any(left["missing"] for left in self._left)
+        code = self._end("unknown" if is_unknown else "timeout")
+        print_error("timed out; a backend gets sessions as soon as it is up, see `meshlb pools`")
+        return code
+
+    # Waiting
+
+    def _until(
+        self,
+        is_done: Callable[[], bool],
+        timeout_s: float | None,
+        *,
+        between: Callable[[], None] = lambda: None,
+    ) -> bool:
+        """Look until `is_done`, at least once; return False on time-out."""
+        deadline = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
+        while not is_done():
+            if time.monotonic() >= deadline:
+                return False
+            self._print_progress()
+            between()
+            time.sleep(max(0.0, min(self._pause_s(), deadline - time.monotonic())))
+        return True
+
+    def _pause_s(self) -> float:
+        if self._describe is not _what_is_left or any(any(_counts(each)) for each in self._left):
+            return POLL_S
+        return min(POLL_S_MAX, max(POLL_S, *(float(each["returning_s"]) for each in self._left)))
+
+    def _are_empty(self) -> bool:
+        for pause_s in (0.0, CONFIRM_S):
+            time.sleep(pause_s)
+            self._look_at_drained()
+            if not all(left["empty"] for left in self._left):
+                return False
+        return True
+
+    def _are_up(self) -> bool:
+        self._look()
+        states = {node["state"] for left in self._left for node in left["nodes"]}
+        return states == {"up"} and not any(left["missing"] for left in self._left)
+
+    def _look(self) -> None:
+        self._left = [self._remainder(place, self._send) for place in self._places]
+
+    def _look_at_drained(self) -> None:
+        self._look()
+        if back := self.in_service():
+            names = ", ".join(name for _, name in back)
+            raise NodeRefusedError(f"another command has put {names} back into service")
+
+    def _remainder(self, place: Place, send: Callable[..., Any]) -> Any:
+        return send("GET", f"{backend_path(*place)}/remainder", ignore=self._ignored)
+
+    def _send(self, method: str, path: str, **more: Any) -> Any:
+        """Send a request, and again while the node does not answer or is starting."""
+        deadline = time.monotonic() + ABSENCE_S_MAX
+        while True:
+            try:
+                return self._client.send(method, path, **more)
+            except NodeRefusedError as refusal:
+                if refusal.code not in ("", "not_ready") or time.monotonic() >= deadline:
+                    raise
+            time.sleep(POLL_S)
+
+    # Moving
+
+    def _move(self, spread_s: float) -> None:
+        """Move the sessions at an even pace, and put the backends into maintenance."""
+        self._say(f"timed out; moving the remaining sessions within {show.duration(spread_s)}")
+        began_at, done = time.monotonic(), 0.0
+        step_max = STEP_PINS_MAX / max(1, *(left["pins"] for left in self._left))
+        while done < 1:
+            due = (time.monotonic() - began_at + POLL_S) / spread_s if spread_s else 1.0
+            start, done = done, min(due, done + step_max, 1.0)
+            self._move_part(start, done)
+            self._look_at_drained()
+            self._print_progress()
+            time.sleep(max(0.0, began_at + done * spread_s - time.monotonic()))
+        # Only this stops cookies without a pin, and those that got theirs during the move.
+        for place in self._places:
+            self._send("PUT", state_path(*place), body={"state": "maintenance"})
+        self._move_part(0.0, 1.0)
+
+    def _close_rest(self) -> None:
+        if any(left["tunnels"] for left in self._left):
+            self._move_part(1.0, 1.0)
+
+    def _move_part(self, start: float, end: float) -> None:
+        for place in self._places:
+            path, body = f"{backend_path(*place)}/move", {"from": start, "to": end}
+            self._moved += self._send("POST", path, body=body, timeout_s=STEP_S_MAX)["moved"]
+
+    # Output
+
+    def _say(self, text: str) -> None:
+        if not self._as_json:
+            show.line(text)
+
+    def _print_progress(self) -> None:
+        lines = [self._describe({**left, "returning_s": 0}) for left in self._left]
+        printed, printed_at = self._printed
+        if time.monotonic() >= printed_at + (REPEAT_EVERY_S if lines == printed else PRINT_EVERY_S):
+            self._printed = lines, time.monotonic()
+            for left in self._left:
+                if not left["empty"]:
+                    self._say(self._describe(left))
+
+    def _end(self, outcome: str) -> int:
+        """Print the last state, and return the exit code."""
+        if self._as_json:
+            show_json({"outcome": outcome, "moved": self._moved, "backends": self._left})
+        for left in self._left:
+            self._say(self._describe(left))
+        if self._moved:
+            self._say(f"{_count(self._moved, 'pin')} moved to other backends")
+        return EXIT_CODES.get(outcome, 1)
+
+    def _how_to_go_on(self) -> str:
+        drained = [left for left in self._left if left["order"] != "up"]
+        if not drained:
+            return "no backend is draining"
+        states = ", ".join(
+            f"{left['backend']} stays {'in ' * (left['order'] == 'maintenance')}{left['order']}"
+            for left in drained
+        )
+        names = " ".join("/".join(_place(left)) for left in drained)
+        return f"{states}. Repeat this command to go on, or undo it with `meshlb ready {names}`"
+
+
+def _check_members(client: AdminClient, names: Sequence[str]) -> None:
+    """Raise `CommandUsageError` unless the node knows all these names."""
+    known = {each["name"] for each in client.ask("/v1/members")["members"]}
+    known.update(client.ask("/v1/status")["voters"])
+    if unknown := [name for name in names if name not in known]:
+        there = ", ".join(sorted(known))
+        raise CommandUsageError(f"--ignore: there is no node {unknown[0]!r}; there are: {there}")
+
+
+def _place(left: Any) -> Place:
+    return left["pool"], left["backend"]
+
+
+def _counts(left: Any) -> tuple[int, int, int, int]:
+    """Return the requests in flight and in queues, the tunnels, and the pins that lead there."""
+    pins = 0 if left["order"] == "maintenance" else left["pins"]
+    return left["in_flight"], left["waiting"], left["tunnels"], pins
+
+
+def _count(number: int, thing: str) -> str:
+    return f"{number:,} {thing}{'' if number == 1 else 's'}"
+
+
+def _what_is_left(left: Any) -> str:
+    name, nodes = f"{left['backend']} of pool {left['pool']}", left["nodes"]
+    if left["empty"]:
+        return f"{name}: nothing is left at {', '.join(node['name'] for node in nodes)}"
+    things = ("running request", "queued request", "tunnel", "pin")
+    counts = [_count(n, thing) for n, thing in zip(_counts(left), things, strict=True) if n]
+    parts = [", ".join(counts)] if counts else []
+    if left["returning_s"]:
+        parts.append(f"clients may come back for {show.duration(math.ceil(left['returning_s']))}")
+    if late := [node["name"] for node in nodes if not node["drained"]]:
+        parts.append(f"not draining at {', '.join(late)}")
+    return f"{name}: {'; '.join([*parts, *_unknown(left)]) or 'no request, tunnel or pin'}"
+
+
+def _where_it_is_up(left: Any) -> str:
+    by_state: dict[str, list[str]] = {}
+    for node in left["nodes"]:
+        by_state.setdefault(node["state"] or "not configured", []).append(node["name"])
+    parts = [f"{state} at {', '.join(names)}" for state, names in by_state.items()]
+    return f"{left['backend']} of pool {left['pool']}: {'; '.join([*parts, *_unknown(left)])}"
+
+
+def _unknown(left: Any) -> list[str]:
+    return [f"unknown at {node}, as {why}" for node, why in left["missing"].items()]

@@ -1,0 +1,149 @@
+"""Asks every node what it has of one backend right now, and orders it to close that one's tunnels.
+
+The numbers of `loads` arrive unasked, and may be a second old. A script that is about to stop a
+backend needs fresh ones, and has to know which nodes have not answered. Owns these messages, and
+which nodes are expected to answer. Must not know the proxy, nor when a backend is empty.
+
+Spec: protocol/spec/broadcast.md, B41 to B43.
+"""
+
+import itertools
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from meshlb.cluster.mesh import Mesh
+from meshlb.model import POSITIONS, BackendId, BackendName, MemberState, NodeName, PoolName
+from meshlb.wire.topics import Topic
+from meshlb.wire.versions import Feature
+
+ANSWER_S_MAX: Final = 1.0
+"""How long a node may take to answer; then it is missing from the result."""
+
+SILENT: Final = "it does not answer"
+
+
+class BackendQuestion(NamedTuple):
+    """A request for a `BackendReport`."""
+
+    number: int
+    pool: PoolName
+    backend: BackendName
+
+
+class BackendUse(NamedTuple):
+    """What all processes of one node have of a backend."""
+
+    state: str = ""
+    """The state that the node shows; empty if it does not have the backend."""
+    is_drained: bool = True
+    """Whether the node has been told to give it no new sessions."""
+    in_flight: int = 0
+    tunnels: int = 0
+    waiting: int = 0
+    pins: int = 0
+    doubt: str = ""
+    """Why the node may have more than these numbers say; empty if it does not."""
+
+
+class BackendReport(NamedTuple):
+    """The answer to the question with this number."""
+
+    number: int
+    use: BackendUse
+
+
+class TunnelOrder(NamedTuple):
+    """An order to close the tunnels of a backend whose sessions have a position below `upto`."""
+
+    pool: PoolName
+    backend: BackendName
+    upto: int
+
+
+QUESTION: Final = Topic("backend-survey", BackendQuestion)
+REPORT: Final = Topic("backend-report", BackendReport)
+CLOSE: Final = Topic("backend-close", TunnelOrder)
+
+
+class ClusterUse(NamedTuple):
+    """The result of a survey: each node that may have clients is in one of the two maps."""
+
+    answers: dict[NodeName, BackendUse]
+    missing: dict[NodeName, str]
+    """The nodes whose numbers are unknown, with the reasons."""
+    older: tuple[NodeName, ...]
+    """The nodes in `missing` whose release cannot answer."""
+
+
+def unreachable_nodes(mesh: Mesh) -> dict[NodeName, str]:
+    """Return the nodes that are out of contact, with the reasons.
+
+    A dead member is among them, because it may be serving clients behind a partition.
+    """
+    known = {member.name for member in mesh.members()}
+    found = dict.fromkeys(mesh.membership.voters - known, "it has not been seen since the start")
+    reasons = {MemberState.SUSPECT: SILENT, MemberState.DEAD: "it is dead"}
+    return found | {m.name: reasons[m.state] for m in mesh.proxies() if m.state in reasons}
+
+
+class BackendSurvey:
+    """This node's part in surveys, during one membership."""
+
+    def __init__(
+        self,
+        mesh: Mesh,
+        *,
+        here: Callable[[BackendId], BackendUse],
+        close: Callable[[BackendId, int], None],
+    ) -> None:
+        """Answer the other members in `mesh` from now on.
+
+        Args:
+            here: returns what this node has of a backend.
+            close: carries out a `TunnelOrder` at this node.
+        """
+        self._mesh, self._here, self._close = mesh, here, close
+        self._numbers = itertools.count()
+        self._reports: dict[int, dict[NodeName, BackendUse]] = {}
+        mesh.broadcasts.handle(QUESTION, self._answer)
+        mesh.broadcasts.handle(REPORT, self._receive_report)
+        mesh.broadcasts.handle(CLOSE, self._receive_order)
+
+    async def ask(self, backend: BackendId) -> ClusterUse:
+        """Return what each node has of `backend`."""
+        question = BackendQuestion(next(self._numbers), *backend)
+        reports = self._reports[question.number] = {}
+        try:
+            await self._mesh.broadcasts.broadcast(QUESTION, question, timeout_s=ANSWER_S_MAX)
+        finally:
+            del self._reports[question.number]
+        reports[self._mesh.name] = self._here(backend)
+        live = [member.name for member in self._mesh.proxies() if member.is_live]
+        older = tuple(self._mesh.lacking(Feature.DRAIN))
+        missing = dict.fromkeys(live, SILENT) | unreachable_nodes(self._mesh)
+        missing |= dict.fromkeys(older, "its release is too old to report this")
+        missing |= {name: use.doubt for name, use in reports.items() if name in live}
+        answers = {name: reports[name] for name in sorted(missing) if not missing[name]}
+        return ClusterUse(answers, {name: why for name, why in missing.items() if why}, older)
+
+    def close_tunnels(self, backend: BackendId, upto: int) -> None:
+        """Send a `TunnelOrder` to all nodes; the next one makes up for one that is lost."""
+        self._mesh.best_effort.post(CLOSE, TunnelOrder(*backend, upto))
+        self._close(backend, upto)
+
+    def _answer(self, sender: NodeName, question: BackendQuestion) -> None:
+        """Send the report, which arrives before the acknowledgement of the question."""
+        use = self._here((question.pool, question.backend))
+        self._mesh.best_effort.post(REPORT, BackendReport(question.number, use), to=sender)
+
+    def _receive_report(self, sender: NodeName, report: BackendReport) -> None:
+        use = report.use
+        if min(use.in_flight, use.tunnels, use.waiting, use.pins) < 0:
+            raise ValueError("a number in the report of a backend is negative")
+        if report.number in self._reports:
+            self._reports[report.number][sender] = use
+
+    def _receive_order(self, sender: NodeName, order: TunnelOrder) -> None:
+        if not 0 <= order.upto <= POSITIONS:
+            raise ValueError("the position in an order to close tunnels is out of range")
+        self._close((order.pool, order.backend), order.upto)

@@ -1,0 +1,109 @@
+"""How much the nodes use each backend: what this node tells the others, and what it hears.
+
+Owns where this node's numbers come from, and how they add up to those of the cluster. Must not know
+the messages (`cluster.backends`), nor what operators do with the numbers.
+"""
+
+from collections.abc import Callable
+
+import trio
+
+from meshlb.admin.view import ClusterLoadView, CountedNodesView
+from meshlb.cluster.backends.loads import CONNECTIONS, TUNNELS, WAITING, BackendLoads
+from meshlb.cluster.backends.survey import BackendSurvey, BackendUse, unreachable_nodes
+from meshlb.cluster.mesh import Mesh
+from meshlb.model import BackendId, BackendState
+from meshlb.node.serving import Serving
+from meshlb.store import LmdbPins
+from meshlb.wire.versions import Feature
+
+
+class BackendUsage:
+    """The use of backends at this node and at the others, during one membership.
+
+    Attributes:
+        survey: asks all nodes for fresh numbers.
+    """
+
+    def __init__(
+        self, mesh: Mesh, serving: Serving, store: LmdbPins, *, is_taking_over: Callable[[], bool]
+    ) -> None:
+        """Listen to the other members; `run` tells them this node's numbers.
+
+        Args:
+            is_taking_over: returns whether the previous process has yet to hand everything over.
+        """
+        self._mesh, self._serving, self._store = mesh, serving, store
+        self._is_taking_over = is_taking_over
+        self._connections = BackendLoads(
+            mesh,
+            CONNECTIONS,
+            here=serving.connections,
+            on_change=serving.set_elsewhere,
+            urgent=serving.limited_connections,
+            reports_none=True,
+        )
+        self._tunnels = BackendLoads(mesh, TUNNELS, here=serving.tunnels)
+        self._waiting = BackendLoads(
+            mesh, WAITING, here=serving.waiting, on_change=serving.set_waiting_elsewhere
+        )
+        self.survey = BackendSurvey(mesh, here=self._here, close=serving.close_tunnels)
+
+    async def run(self) -> None:
+        """Broadcast this node's numbers until cancelled."""
+        async with trio.open_nursery() as nursery:
+            for loads in (self._connections, self._tunnels, self._waiting):
+                nursery.start_soon(loads.run)
+
+    def everywhere(self) -> dict[BackendId, ClusterLoadView]:
+        """Return the load of the nodes in `counted` on each backend, without asking them."""
+        tunnels_here, waiting_here = self._serving.tunnels(), self._serving.waiting()
+        found = {}
+        for backend, connections in self._serving.connections().items():
+            connections += self._connections.elsewhere(backend)
+            # The two numbers are taken at slightly different moments.
+            tunnels = tunnels_here.get(backend, 0) + self._tunnels.elsewhere(backend)
+            tunnels = min(tunnels, connections)
+            found[backend] = ClusterLoadView(
+                connections=connections,
+                in_flight=connections - tunnels,
+                tunnels=tunnels,
+                waiting=waiting_here.get(backend, 0) + self._waiting.elsewhere(backend),
+            )
+        return found
+
+    def counted(self) -> CountedNodesView:
+        """Return which nodes are in the numbers of `everywhere`, and which are not."""
+        mesh, older = self._mesh, tuple(self._mesh.lacking(Feature.DRAIN))
+        live = [member.name for member in mesh.proxies() if member.is_live]
+        missing = {
+            name: "it has not reported yet"
+            for name in live
+            if name != mesh.name
+            and not self._connections.knows(name, reports_none=name not in older)
+        }
+        missing |= unreachable_nodes(mesh)
+        return CountedNodesView(
+            this=mesh.name,
+            counted=tuple(sorted(name for name in live if name not in missing)),
+            missing={str(name): why for name, why in sorted(missing.items())},
+            older=older,
+        )
+
+    def _here(self, place: BackendId) -> BackendUse:
+        serving, backend = self._serving, self._serving.backend(*place)
+        is_upgrading = (
+            serving.is_paused
+            or self._is_taking_over()
+            or not all(each.pid and each.listeners for each in serving.earlier.all)
+        )
+        tunnels = serving.tunnels().get(place, 0)
+        return BackendUse(
+            state="" if backend is None else backend.state.value,
+            is_drained=backend is None or backend.admin_state is not BackendState.UP,
+            in_flight=max(0, serving.connections().get(place, 0) - tunnels),
+            tunnels=tunnels,
+            waiting=serving.waiting().get(place, 0),
+            pins=self._store.counts().get(place, 0),
+            doubt="it is being upgraded" if is_upgrading else "",
+        )

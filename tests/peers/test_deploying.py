@@ -1,0 +1,163 @@
+"""The manual's recipes for deployments, and `meshlb drain --wait`, at real nodes."""
+
+import asyncio
+import json
+import signal
+import socket
+import ssl
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from tests.fakes.certificates import Authority
+from tests.peers.conftest import StartBackends, StartMesh, StartNode
+from tests.peers.harness.child import PYTHON, wait_until
+from tests.peers.harness.commands import meshlb
+from tests.peers.harness.deploying import COME_BACK, KINDS, PAGE, STICKY, Operator, User
+from tests.peers.harness.lasting import earlier
+from tests.peers.harness.mesh import HEADER, Mesh, Node, Plan, new_secret, replace_in_file
+from tests.peers.harness.recipes import Tables, code, put
+from tests.peers.test_earlier import upgrade
+from tests.peers.test_rebalance import CLIENTS, Crowd, crowd_at
+
+RULE = '{ by = "app-cookie", name = "JSESSIONID", ttl = "20m" }'
+
+
+def test_the_rolling_deployment_fails_no_request_and_moves_no_session_early(
+    start_mesh: StartMesh, start_backends: StartBackends, tmp_path: Path
+) -> None:
+    backends = start_backends("deployed", 3)
+    places = {f"10.0.0.1{n}:8080": f"127.0.0.1:{b.port}" for n, b in enumerate(backends, 1)}
+    tables = Tables(put(code("Rolling deployment", "toml", PAGE), {**places, RULE: STICKY}))
+    mesh = start_mesh(tables=tables.tables)
+    operator, pids = Operator(mesh.nodes[0], backends, tmp_path), {b.pid for b in backends}
+
+    def check_deadline(left: str) -> None:
+        since_drain = operator.output().partition(f"{left} of pool app: draining")[2]
+        assert "timed out; moving" in since_drain, f"a session has left {left} before its deadline"
+
+    async def story() -> list[User]:
+        users = [await User(k, tables.ports(mesh, 80), check_deadline).log_in() for k in KINDS * 4]
+
+        async def deploy() -> None:
+            await operator.follow("Rolling deployment", {"30m": "500ms", "1m": "500ms"})
+            for user in users:
+                user.is_leaving = True
+
+        await asyncio.gather(deploy(), *(user.stay(long_s=1) for user in users))
+        return users
+
+    assert all(user.done["moves"] for user in asyncio.run(story()))
+    assert not pids & {backend.pid for backend in backends}
+    assert set(mesh.nodes[2].backend_states().values()) == {"up"}
+
+
+def drain(node: Node, *words: str) -> tuple[int, Any]:
+    done = meshlb(node, "drain", "--json", *words)
+    return done.returncode, json.loads(done.stdout)
+
+
+def load_shown(node: Node) -> list[tuple[int, int]]:
+    """Return the requests in flight and the tunnels of all nodes, for each backend."""
+    (pool,) = node.ask("/v1/pools")[1]["pools"]
+    return [(b["cluster"]["in_flight"], b["cluster"]["tunnels"]) for b in pool["backends"]]
+
+
+def interrupted(node: Node, *words: str) -> tuple[int, str]:
+    """Press Ctrl-C once a command has printed a line."""
+    command = [PYTHON, "-m", "meshlb", *words, "--admin", f"127.0.0.1:{node.admin_port}"]
+    with subprocess.Popen(
+        ["env", "--default-signal=INT", *command], stdout=-1, stderr=subprocess.STDOUT, text=True
+    ) as process:
+        assert process.stdout is not None
+        first = process.stdout.readline()
+        process.send_signal(signal.SIGINT)
+        said = first + process.stdout.read()
+    return process.returncode, said
+
+
+def wait_and_move(mesh: Mesh, crowd: Crowd) -> None:
+    asked, _, upgraded = mesh.nodes
+    upgrade(upgraded)
+    assert sum(earlier(upgraded).values()) == CLIENTS // 2
+    at_s1 = {number for number, had in crowd.backends.items() if had == {"s1"}}
+    expected = [(0, len(at_s1)), (0, CLIENTS - len(at_s1))]
+    for node in (asked, upgraded):
+        wait_until(lambda node=node: load_shown(node) == expected, "all tunnels are shown")
+
+    refused = meshlb(asked, "drain", "--all", "--timeout", "0s", "--move", "1s")
+    assert (refused.returncode, asked.backend_states()["s1"]) == (1, "up"), refused.stderr
+    path = "/v1/pools/app/backends/s1/move"
+    assert asked.ask(path, method="POST", body={"to": 1})[1]["error"]["code"] == "not_draining"
+    for body in ({}, {"to": 2}, {"to": True}, {"from": 1, "to": 0}, {"to": 1, "form": 0}):
+        assert asked.ask(path, method="POST", body=body)[0] == 400
+
+    status, said = drain(asked, "s1", "--timeout", "0s")
+    (left,) = said["backends"]
+    assert (status, left["tunnels"], left["pins"]) == (3, len(at_s1), len(at_s1)), said
+    status, text = interrupted(asked, "drain", "s1", "--wait")
+    assert (status, "s1 stays draining" in text, crowd.codes) == (130, True, {}), text
+
+    status, said = drain(asked, "s1", "--timeout", "0s", "--move", "1s")
+    assert (status, said["moved"], upgraded.backend_states()["s1"]) == (
+        0,
+        len(at_s1),
+        "maintenance",
+    )
+    wait_until(lambda: load_shown(asked) == [(0, 0), (0, CLIENTS)], "all have come back")
+    assert crowd.codes == {COME_BACK: len(at_s1)}
+
+
+def test_what_is_left_at_any_node_is_shown_awaited_and_moved(
+    start_backends: StartBackends, tmp_path: Path
+) -> None:
+    authority = Authority(tmp_path)
+    files = authority.sign("localhost")
+    tls = f'tls = {{ cert = "{files.cert}", key = "{files.key}" }}'
+    backends = start_backends("echo", 2)
+    plan = Plan(backends=backends, secret=new_secret(), listener=tls, sticky=(HEADER,))
+    mesh = Mesh(tmp_path, plan)
+    asked, with_workers, upgraded = mesh.nodes
+    with_workers.write_config(replace(plan, workers=2), mesh.nodes)
+    mesh.start()
+
+    async def story() -> None:
+        trust = ssl.create_default_context(cafile=authority.ca)
+        async with crowd_at([with_workers, upgraded], mesh, trust) as crowd:
+            await asyncio.to_thread(wait_and_move, mesh, crowd)
+
+    asyncio.run(story())
+    with_workers.kill()
+    status, said = drain(asked, "s1", "--timeout", "0s")
+    assert (status, [*said["backends"][0]["missing"]]) == (4, ["lb-2"])
+    assert drain(asked, "s1", "--timeout", "1m", "--ignore", "lb-2")[0] == 0
+    wait_until(lambda: "+ lb-2 is not counted" in meshlb(asked, "pools").stdout, "it is named")
+
+
+def test_cookies_and_old_requests_are_awaited_and_pins_move_by_their_keys(
+    start_node: StartNode, start_backends: StartBackends
+) -> None:
+    node = start_node(backends=start_backends("deployed", 3), balance="least-connections")
+    for kind in ("MESHLB", "X-Session"):
+        asyncio.run(User(kind, [node.port]).log_in())
+    status, said = drain(node, "s3", "--timeout", "0s")
+    (left,) = said["backends"]
+    assert (status, left["pins"], left["returning_s"] > 0) == (3, 0, True), said
+    assert meshlb(node, "ready", "s3", "--timeout", "1m").stdout.endswith("up at lb-1\n")
+
+    for _ in range(120):
+        asyncio.run(User("X-Session", [node.port]).log_in())
+    before = node.pins()
+    assert meshlb(node, "drain", "s1").returncode == 0
+    node.ask("/v1/pools/app/backends/s1/move", method="POST", body={"from": 0.25, "to": 0.75})
+    moved = {key: pin[0] for key, pin in node.pins().items() if pin != before[key]}
+    assert moved.keys() == {k for k, pin in before.items() if pin[0] == "s1" and "4" <= k < "c"}
+    assert set(moved.values()) == {"s2", "s3"}
+
+    with socket.create_connection(node.door) as client:
+        client.sendall(b"GET /slow/600 HTTP/1.1\r\nHost: a\r\n\r\n")
+        wait_until(lambda: (1, 0) in load_shown(node), "the request is in flight")
+        replace_in_file(node, ("[pool.app]", '[pool.app]\nproxy_protocol = "v2"'))  # New backends.
+        assert meshlb(node, "reload").returncode == 0
+        assert (1, 0) in load_shown(node)

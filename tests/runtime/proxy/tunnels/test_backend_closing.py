@@ -1,0 +1,45 @@
+"""Tunnels that are closed because their backend is being emptied."""
+
+import pytest
+import trio
+
+from meshlb.model import POSITIONS, SessionKey
+from meshlb.tunnel.backend_closing import ORDER_S
+from meshlb.tunnel.websocket_closing import QUIET_S
+from tests.runtime.proxy.rig import eventually, scripted
+from tests.runtime.proxy.tunnels.test_surplus_closing import COME_BACK, chat
+from tests.runtime.proxy.upgrade.test_handover import RELAYS, tunnel
+
+
+@pytest.mark.parametrize("relay", RELAYS)
+async def test_tunnels_close_in_the_order_of_their_keys(tmp_path, relay, unhurried):
+    async with scripted(tmp_path, relay=relay) as rig:
+        late, early = [await tunnel(rig) for _ in range(2)]
+        tunnels, pools = rig.plane.tunnels, rig.plane.pools.values()
+        for each, first_byte in zip(tunnels, (b"\x80", b"\x7f"), strict=True):
+            each.key, backend = SessionKey(first_byte + bytes(15)), each.terms.backend
+        await chat(*early)
+        assert [*tunnels.counts(pools).values()] == [2]
+        rig.plane.backend_closing.close(backend, POSITIONS // 2)
+        await early[0].hear(COME_BACK)
+        for end in early:
+            await end.close()
+        await eventually(lambda: [*tunnels.counts(pools).values()] == [1])
+        await chat(*late)
+        rig.plane.backend_closing.close(backend, POSITIONS)
+        await late[0].hear(COME_BACK)
+
+
+async def test_an_order_lapses_if_the_backend_does_not_pause(tmp_path, unhurried):
+    async with scripted(tmp_path) as rig:
+        client, backend = await tunnel(rig)
+        (only,) = rig.plane.tunnels
+        only.key = SessionKey(bytes(16))
+        for number in range(round(1.2 * ORDER_S / 0.02)):
+            await backend.say(b"x")
+            await client.hear(b"x")
+            if not number:
+                rig.plane.backend_closing.close(only.terms.backend, 1)
+            await trio.sleep(0.02)
+        await trio.sleep(2 * QUIET_S)
+        await chat(client, backend)

@@ -1,0 +1,33 @@
+import json
+
+import pytest
+
+from tests.fakes.node import FakeNode
+from tests.unit.cli.conftest import Invoke, one_line
+
+
+def test_several_backends_are_drained_by_one_command(ask: Invoke, node: FakeNode) -> None:
+    result = ask("drain", "--json", "s1", "app/s1", "other/x1")
+    assert [each["backend"] for each in json.loads(result.stdout)["backends"]] == ["s1", "x1"]
+    assert node.states == {"s1": "draining", "x1": "draining"}
+
+
+@pytest.mark.parametrize(
+    ("words", "exit_code", "said"),
+    [
+        ("drain --pool app s1 s9", 1, "has no backend 's9'"),
+        ("drain --wait", 2, "either a BACKEND or --all"),
+        ("drain --wait --all s1", 2, "either a BACKEND or --all"),
+        ("drain --wait --node", 2, "not for --node"),
+        ("drain --node --all", 2, "name a BACKEND"),
+        ("drain s1 --timeout 10", 2, "expected a number and ms, s, m, h or d"),
+        ("drain s1 --wait --move 1m", 2, "give --timeout too"),
+        ("drain s1 --timeout 1m --finish 1m", 2, "give --move too"),
+        ("ready s1 --ignore lb-3", 2, "only of use with --wait"),
+    ],
+)
+def test_a_faulty_command_line_changes_no_backend(
+    ask: Invoke, node: FakeNode, words: str, exit_code: int, said: str
+) -> None:
+    result = ask(*words.split())
+    assert (result.exit_code, said in one_line(result), node.states) == (exit_code, True, {})

@@ -1,0 +1,80 @@
+from dataclasses import replace
+from types import SimpleNamespace
+
+import msgpack
+import pytest
+
+from meshlb.cluster.backends.survey import (
+    CLOSE,
+    QUESTION,
+    REPORT,
+    SILENT,
+    BackendReport,
+    BackendSurvey,
+    BackendUse,
+)
+from meshlb.cluster.mesh import Mesh
+from meshlb.model import POSITIONS, BackendName, MemberState, PoolName
+from meshlb.wire.versions import OURS, WITNESS, Feature
+from tests.fakes.mesh import FakeMesh, a_member
+
+S1 = PoolName("app"), BackendName("s1")
+OWN = BackendUse("draining", True, in_flight=1)
+
+
+class Asker(FakeMesh):
+    """The member `a`, whose questions get the `answers` before they are acknowledged."""
+
+    def __init__(self, *others: str, **answers: BackendUse) -> None:
+        super().__init__("a", *others, *answers)
+        self.answers, self.closed_upto = answers, []
+        self.membership = SimpleNamespace(voters=frozenset())
+        self.survey = BackendSurvey(
+            self, here=lambda _: OWN, close=lambda _, upto: self.closed_upto.append(upto)
+        )
+
+    lacking = Mesh.lacking
+
+    def proxies(self):
+        return [member for member in self.view if not member.is_witness]
+
+    async def broadcast(self, topic, said, *, timeout_s=2.0):
+        for name, use in self.answers.items():
+            self.hear(name, REPORT, REPORT.pack(BackendReport(said.number, use)))
+
+
+async def test_each_node_reports_its_own_use() -> None:
+    mesh = Asker(b=BackendUse("up", False, tunnels=7))
+    assert await mesh.survey.ask(S1) == ({"a": OWN, "b": mesh.answers["b"]}, {}, ())
+    mesh.hear("b", QUESTION, msgpack.packb([9, *S1]))
+    assert mesh.told == [(REPORT, REPORT.pack(BackendReport(9, OWN)), "b")]
+
+
+async def test_a_node_without_an_answer_is_named_and_not_counted() -> None:
+    mesh = Asker("silent", upgrading=BackendUse(doubt="it is being upgraded"))
+    mesh.membership.voters = frozenset({"a", "unmet"})
+    mesh.view += [
+        a_member("dead", MemberState.DEAD),
+        a_member("left", MemberState.LEFT),
+        replace(a_member("witness"), versions=WITNESS),
+        replace(a_member("old"), versions=replace(OURS, features=OURS.features & ~Feature.DRAIN)),
+    ]
+    found = await mesh.survey.ask(S1)
+    assert (found.answers, found.older) == ({"a": OWN}, ("old",))
+    assert found.missing.keys() == {"silent", "upgrading", "unmet", "dead", "old"}
+
+
+async def test_an_answer_to_an_earlier_question_is_not_used() -> None:
+    mesh = Asker("b")
+    await mesh.survey.ask(S1)
+    mesh.hear("b", REPORT, REPORT.pack(BackendReport(0, BackendUse())))
+    assert (await mesh.survey.ask(S1)).missing == {"b": SILENT}
+
+
+@pytest.mark.parametrize("upto", [-1, POSITIONS + 1, 0.5])
+async def test_a_malformed_message_changes_nothing(upto: float) -> None:
+    mesh = Asker(b=BackendUse(tunnels=-1))
+    mesh.hear("b", CLOSE, msgpack.packb([*S1, upto]))
+    mesh.hear("b", CLOSE, msgpack.packb([*S1, POSITIONS]))
+    assert mesh.closed_upto == [POSITIONS]
+    assert (await mesh.survey.ask(S1)).missing == {"b": SILENT}
