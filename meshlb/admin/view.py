@@ -339,6 +339,42 @@ class EventView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SplitPoolView:
+    """One pool of a split."""
+
+    name: str
+    weight: int
+    configured_weight: int | None = None
+    """None if no route has the split any more."""
+    share: float = 0.0
+    """The part of this node's new sessions that it gets now, from 0 to 1."""
+    is_available: bool = False
+    """Whether one of its backends takes new sessions."""
+    moves_sessions: bool = False
+    pins: int = 0
+    """The pins of the whole cluster, from whichever route."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SplitOverrideView:
+    """At which node and when an operator has set the weights of a split."""
+
+    by: str
+    at: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SplitView:
+    """The pools between which some routes split their new sessions."""
+
+    name: str
+    routes: tuple[str, ...]
+    """Each as its listener, host and path; empty if only the override is left."""
+    override: SplitOverrideView | None
+    pools: tuple[SplitPoolView, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class StatusView:
     """The state of this node at a glance."""
 
@@ -373,6 +409,7 @@ class StatusView:
     store: StoreView = StoreView()
     workers: tuple[WorkerView, ...] = ()
     discovery: Mapping[str, DiscoveryView] = field(default_factory=dict)
+    splits: tuple[SplitView, ...] = ()
     kubernetes: KubernetesView | None = None
     config: ConfigView = ConfigView()
     upgrade: UpgradeView = UpgradeView()
@@ -577,6 +614,8 @@ class RouteView:
     pool: str | None
     status: int | None
     location: str
+    split: SplitView | None = None
+    """The pools that share the requests, in place of `pool`."""
     passed: tuple[PassedView, ...] = ()
     """The earlier routes that might have taken the request."""
     compiled: bool = False

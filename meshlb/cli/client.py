@@ -280,8 +280,18 @@ def the_pool_for(client: AdminClient, url: str) -> str:
     names = list(dict.fromkeys(route["pool"] for route in routes))
     if len(names) == 1 and names[0] is not None:
         return str(names[0])
-    found = ", ".join(f"{route['pool'] or 'none'} at {route['listener']}" for route in routes)
+    found = ", ".join(f"{_pools_of(route)} at {route['listener']}" for route in routes)
     raise CommandUsageError(f"name the pool with --pool; for {url} the node has: {found or 'none'}")
+
+
+def is_split(client: AdminClient, url: str) -> bool:
+    """Return whether the pool of a request for `url` depends on its session."""
+    return any(route.get("split") for route in client.ask("/v1/routes", url=url)["routes"])
+
+
+def _pools_of(route: Any) -> str:
+    pools = route["split"]["pools"] if route.get("split") else ()
+    return " or ".join(pool["name"] for pool in pools) or route["pool"] or "none"
 
 
 def show_json(answer: object) -> None:

@@ -31,6 +31,7 @@ MODULES: Final = (
     ("steer.change_commands", ("unpin",)),
     ("steer.backend_states", ("drain", "ready", "maintenance")),
     ("steer.weights", ("weight",)),
+    ("steer.splitting", ("split",)),
     ("steer.rebalancing", ("rebalance",)),
     ("steer.keys", ("keys",)),
     ("inspect.doctor", ("doctor", "report")),

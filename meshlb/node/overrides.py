@@ -1,4 +1,4 @@
-"""Puts operators' overrides in force on this node: the states and the weights of its backends.
+"""Puts operators' overrides in force on this node: the states and weights of backends, and splits.
 
 Owns what each kind of override changes, and what the log and a reload say about it. Must not know
 how overrides reach this node, nor which of several is the latest: see `cluster.backends.overrides`.
@@ -10,8 +10,10 @@ from datetime import UTC, datetime
 import structlog
 
 from meshlb.cluster.backends.overrides import WEIGHT, Overrides
+from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.model import BackendName, BackendState, PoolName
 from meshlb.node.serving import Serving
+from meshlb.node.split_overrides import SPLIT, split_override_of, split_overrides
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
 from meshlb.wire.messages import BackendOverride, Override, SettingOverride
@@ -31,6 +33,8 @@ class AppliedOverrides:
             self._apply_state(override)
         elif override.setting == WEIGHT.name:
             self._apply_weight(override)
+        elif override.setting == SPLIT.name:
+            self._apply_split(override)
 
     def apply_to_found(self, pool: Pool, new: Iterable[Backend]) -> None:
         """Apply overrides to backends that were not discovered yet when operators made them."""
@@ -63,6 +67,19 @@ class AppliedOverrides:
                     in_force = f"weight {backend.weight}"
                     yield _reminder(pool, name, in_force, weight, f"weight {name} --reset")
 
+    def splits_after_reload(self, before: Mapping[str, PoolWeights]) -> Iterator[str]:
+        """Yield a line for each overridden split that a reload has added, changed or removed."""
+        plane = self._serving.plane
+        after = plane.settings.splits if plane.splits.overrides else {}
+        for name, override in plane.splits.overrides.items():
+            if before.get(name) != after.get(name):
+                weights = PoolWeights(override.weights.items())
+                what = "stays in force" if name in after else "would apply if the split came back"
+                yield (
+                    f"split {name}: {weights}, as set earlier, {what};"
+                    f" `meshlb split --reset {name}` undoes that on all nodes"
+                )
+
     def _apply_state(self, override: BackendOverride) -> None:
         backend = self._serving.backend(override.pool, override.backend)
         if backend is None:
@@ -92,6 +109,18 @@ class AppliedOverrides:
             pool=override.scope,
             backend=override.name,
             weight=backend.weight_override,
+            by=override.by,
+            at=_time_of(override),
+        )
+
+    def _apply_split(self, override: SettingOverride) -> None:
+        self._serving.override_splits(split_overrides(self._known))
+        value = split_override_of(override)
+        log.info(
+            "applied the weights of a split that an operator set via node `by` at time `at`",
+            split=override.scope,
+            weights=None if value is None else str(PoolWeights(value.weights.items())),
+            moves_sessions=value is not None and value.moves_sessions,
             by=override.by,
             at=_time_of(override),
         )

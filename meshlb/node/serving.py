@@ -17,6 +17,7 @@ import trio
 from meshlb.admin.view import WorkerView
 from meshlb.config.schema import Settings
 from meshlb.core.acme_schedule import IssuedCertificates
+from meshlb.core.affinity.split import SplitOverride
 from meshlb.core.affinity.table import StickTable
 from meshlb.counters import WorkerCounters, total
 from meshlb.model import BackendId, BackendName, BackendState, KeySource, PoolName
@@ -43,6 +44,7 @@ from meshlb.workers.messages import (
     EarlierConnections,
     FindLongRequests,
     KeepConnections,
+    OverrideSplits,
     Secrets,
     SendConnections,
     ShareLimits,
@@ -280,6 +282,10 @@ class Serving:
     def use_secrets(self, *, cookie_secrets: tuple[bytes, ...], key_secret: bytes) -> None:
         """Use other secrets from now on to seal, open and hash."""
         self._order(Secrets(cookie_secrets, key_secret))
+
+    def override_splits(self, overrides: dict[str, SplitOverride]) -> None:
+        """Use these weights for splits, by their names; `caught_up` waits for all processes."""
+        self._order(OverrideSplits(overrides))
 
     def use_issued(self, issued: IssuedCertificates) -> None:
         """Use these certificates where the cluster obtains them automatically."""

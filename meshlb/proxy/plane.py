@@ -16,8 +16,9 @@ import structlog
 import trio
 
 from meshlb.config.schema import BackendSettings, ListenerSettings, RouteSettings, Settings
+from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.core.acme_schedule import IssuedCertificates
-from meshlb.core.affinity.split import SplitOverride, Splits
+from meshlb.core.affinity.split import Split, SplitOverride, Splits
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.protocols.http.error_pages import ErrorPages
 from meshlb.core.rate_limits import LimitPlan, Limits
@@ -465,6 +466,12 @@ class DataPlane:
         for tls in self._tls.values():
             tls.use_secrets(cookie_secrets)
         self._forget_destinations()
+
+    @property
+    def route_splits(self) -> dict[PoolWeights, Split[Pool]]:
+        """The splits of all current listeners, by their weights in the settings."""
+        current = (each for each in self.listeners.current if isinstance(each, Frontend))
+        return {weights: split for each in current for weights, split in each.pools.splits.items()}
 
     def override_splits(self, overrides: Mapping[str, SplitOverride]) -> None:
         """Use these weights, by the names of splits, in place of those in the settings."""

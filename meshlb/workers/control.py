@@ -23,6 +23,7 @@ from meshlb.workers.messages import (
     EarlierConnections,
     FindLongRequests,
     KeepConnections,
+    OverrideSplits,
     Secrets,
     SendConnections,
     ShareLimits,
@@ -38,6 +39,7 @@ Notice = (
     | CloseSurplus
     | CloseTunnels
     | EarlierConnections
+    | OverrideSplits
 )
 """Messages that take effect at once."""
 
@@ -73,6 +75,8 @@ def apply(plane: DataPlane, notice: Notice) -> None:
         case EarlierConnections(listeners):
             for frontend in plane.frontends:
                 frontend.acceptor.connections_earlier = listeners.get(frontend.name, 0)
+        case OverrideSplits(overrides):
+            plane.override_splits(overrides)
         case _:
             assert_never(notice)
 

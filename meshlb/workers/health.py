@@ -75,6 +75,12 @@ class HealthFeed:
             self._dirty = trio.Event()
             self._send_changes()
 
+    def ask_for_receipts(self) -> None:
+        """Let `caught_up` also wait for all other messages that have been sent so far."""
+        self._serial += 1
+        for slot in self._slots:
+            slot.send(States(self._serial, ()))
+
     async def caught_up(self) -> None:
         """Wait until every worker has applied the present states, or for `CAUGHT_UP_S_MAX`."""
         self._send_changes()

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple, get_args
 import msgpack
 
 from meshlb.core.acme_schedule import IssuedCertificates
+from meshlb.core.affinity.split import SplitOverride
 from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.errors import WireError, WorkerError
 from meshlb.model import BackendId, BackendName, BackendState, PoolName, SessionKey
@@ -138,6 +139,12 @@ class EarlierConnections(NamedTuple):
     """The connections that earlier processes of the node still have, by listener."""
 
     listeners: dict[str, int]
+
+
+class OverrideSplits(NamedTuple):
+    """The weights that operators have set, by the names of their splits."""
+
+    overrides: dict[str, SplitOverride]
 
 
 class Linger(NamedTuple):
@@ -325,6 +332,7 @@ Message = (
     | CloseSurplus
     | CloseTunnels
     | EarlierConnections
+    | OverrideSplits
     | Linger
     | Pause
     | SendConnections

@@ -105,6 +105,7 @@ class Supervisor:
         self._health_feed = HealthFeed(self.slots)
         self._shares = messages.ShareLimits(1.0, count)
         self._earlier = messages.EarlierConnections({})
+        self._splits = messages.OverrideSplits({})
         self.on_admitted: Callable[[Payload], None] = lambda payload: None
         self.known_admitted: Callable[[], Sequence[Payload]] = tuple
         self._ended = WorkerCounters()
@@ -165,10 +166,14 @@ class Supervisor:
                 self._issued = message
             case messages.EarlierConnections():
                 self._earlier = message
+            case messages.OverrideSplits():
+                self._splits = message
             case messages.ShareLimits():
                 self._shares = message._replace(owed_s=0.0)
         for slot in self.slots:
             slot.send(message)
+        if message is self._splits:
+            self._health_feed.ask_for_receipts()
 
     async def obey(self, command: control.Command, *, timeout_s: float) -> list[str]:
         """Make all workers carry out a command, wait for them, and return the errors."""
@@ -428,7 +433,7 @@ class Supervisor:
         )
         try:
             first: list[messages.Message] = [self._health_feed.all(), self._shares, self._earlier]
-            first += map(messages.Admitted, self.known_admitted())
+            first += (self._splits, *map(messages.Admitted, self.known_admitted()))
             if self._is_open:
                 first.append(messages.Open())
             await slot.run(

@@ -37,6 +37,9 @@ from meshlb.admin.view import (
     PushedView,
     PushView,
     RouteView,
+    SplitOverrideView,
+    SplitPoolView,
+    SplitView,
     StatusView,
     StoreView,
     SyncView,
@@ -97,6 +100,13 @@ def make_pin(key: str, backend: str) -> PinView:
     )
 
 
+def _proxy_counters() -> ProxyCounters:
+    web = ListenerCounters()
+    web.answered[2] = 7
+    queues = {"app/s1": QueueCounters(waiting=3, waits=9, waits_failed=4)}
+    return ProxyCounters(pins_hit=5, pins_new=2, listeners={"web": web}, queues=queues)
+
+
 @dataclass
 class FakeNode:
     """Does what `meshlb.node.admin.view.LiveNode` does; keys are pinned under their own names."""
@@ -111,6 +121,7 @@ class FakeNode:
     disk_trouble: str = ""
     left: bool = False
     forgotten: list[str] = field(default_factory=list)
+    split_orders: list[tuple[str, object, bool]] = field(default_factory=list)
     broken: bool = False
     quorate: bool = True
     cost_of_leaving: str = ""
@@ -327,10 +338,7 @@ class FakeNode:
         return SimpleNamespace(points=lambda: (quiet, busy))
 
     def metrics(self) -> Iterator[Metric]:
-        web = ListenerCounters()
-        web.answered[2] = 7
-        queues = {"app/s1": QueueCounters(waiting=3, waits=9, waits_failed=4)}
-        proxy = ProxyCounters(pins_hit=5, pins_new=2, listeners={"web": web}, queues=queues)
+        proxy = _proxy_counters()
         node = SimpleNamespace(
             pushing=None,
             rebalancer=SimpleNamespace(progress=None),
@@ -340,6 +348,7 @@ class FakeNode:
                 connections=lambda: {(POOL, "s1"): 2},
                 precedences=lambda: {POOL: (1, False)},
                 backends_serving=lambda: {POOL: 0},
+                plane=SimpleNamespace(route_splits={}),
                 workers=self.workers,
             ),
             mesh=SimpleNamespace(
@@ -395,6 +404,28 @@ class FakeNode:
     ) -> Receipt:
         self.states[backend] = state
         return Receipt(acknowledged=("lb-2",), waiting_for=self.deaf, gone=())
+
+    def splits(self) -> tuple[SplitView, ...]:
+        """Return two splits that share a pool; an operator has set the weights of the first."""
+        stable = SplitPoolView(name="stable", weight=3, configured_weight=1, share=0.75)
+        other = replace(stable, weight=1, share=0.25)
+        override = SplitOverrideView(by="lb-2", at="2026-01-01T00:00:00.000+00:00")
+        return tuple(
+            SplitView(
+                name=f"{name}+stable",
+                routes=("web",),
+                override=override if name == "canary" else None,
+                pools=(stable, replace(other, name=name)),
+            )
+            for name in ("canary", "next")
+        )
+
+    async def set_split(self, name: str, weights: object, *, moves_sessions: bool) -> Receipt:
+        self.split_orders.append((name, weights, moves_sessions))
+        return Receipt(acknowledged=("lb-1",), waiting_for=("lb-3",), gone=())
+
+    async def reset_split(self, name: str) -> Receipt:
+        return await self.set_split(name, None, moves_sessions=False)
 
     async def set_pool_state(self, pool: PoolName, state: BackendState) -> Receipt:
         self.states |= dict.fromkeys(("s1", "s2"), state)

@@ -10,10 +10,10 @@ from typing import Any, Final
 
 import click
 
-from meshlb.cli.client import AdminClient, show_json, the_pool_for
+from meshlb.cli.client import AdminClient, is_split, show_json, the_pool_for
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.identifiers import the_backend, the_pool_of_key
-from meshlb.cli.inspect import health, show
+from meshlb.cli.inspect import health, show, split_wording
 from meshlb.cli.options import admin_options, pool_option, secret_argument
 
 NAMES_SHOWN: Final = 3
@@ -61,6 +61,10 @@ def status(client: AdminClient, as_json: bool) -> int:
             "dns": _names(answer.get("dns")),
             "do not stop": answer.get("cost_of_leaving") or None,
             "configuration": _configuration(answer["config"]),
+            "splits": "\n".join(
+                f"{each['name']}: {split_wording.summary(each)}"
+                for each in answer.get("splits", ())
+            ),
             **_discovery(answer.get("discovery", {})),
             **_kubernetes(answer.get("kubernetes")),
             **_certificates(answer.get("certificates", ())),
@@ -275,7 +279,7 @@ def explain(
             show.routes(routes["routes"])
     if key is None:
         return
-    if pool is None and url is not None:
+    if pool is None and url is not None and not is_split(client, url):
         pool = the_pool_for(client, url)
     answer = _explanation(client, pool, key)
     if as_json:

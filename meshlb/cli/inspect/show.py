@@ -10,6 +10,7 @@ from typing import Any, TypeAlias
 from rich.text import Text
 
 from meshlb.cli.console import TextTable, show
+from meshlb.cli.inspect import split_wording
 from meshlb.text.terminal import legible
 
 Fields: TypeAlias = Mapping[str, Any]
@@ -274,8 +275,11 @@ def routes(listed: Sequence[Fields]) -> None:
     """Print a line for each listener: the route that a request takes there, and its target."""
     for route in listed:
         by = f"route {route['route']}" if route["route"] else "any host and path"
+        split = route.get("split")  # Older nodes have no splits.
         if route["pool"] is not None:
             end = f"pool {route['pool']}"
+        elif split:
+            end = f"the pool of its session; new sessions: {split_wording.summary(split)}"
         elif route["location"]:
             end = f"{route['status']}, to {route['location']}"
         elif route["route"] or route["status"] != NOT_FOUND:
@@ -283,7 +287,7 @@ def routes(listed: Sequence[Fields]) -> None:
         else:
             by, end = "no route", str(route["status"])
         line(f"listener {route['listener']}, {by} → {end}")
-        if route["pool"] is not None and "compiled" in route:  # Older nodes do not report it.
+        if (route["pool"] or split) and "compiled" in route:  # Older nodes do not report it.
             line(f"  {_carrier(route)}")
         for each in route.get("passed", ()):  # Older nodes do not report it.
             line(
@@ -300,7 +304,7 @@ def _carrier(route: Fields) -> str:
         return "runs compiled"
     if route["obstacle"]:
         return f"runs in Python, at several times the CPU, because of `{route['obstacle']}`"
-    if route["pool"].startswith("@"):
+    if (route["pool"] or "").startswith("@"):
         return "runs in Python, because the node responds itself"
     return "runs in Python, because the node has no compiled part; see `meshlb doctor`"
 

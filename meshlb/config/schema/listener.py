@@ -262,6 +262,13 @@ class ListenerSettings(Table):
         return tuple(dict.fromkeys(name for name in names if name is not None))
 
     @property
+    def unsplit_pools(self) -> set[PoolName]:
+        """The pools that this listener uses on their own, and not only as one of a split."""
+        names = {self.pool, *(sni.pool for sni in self.sni), *(each.pool for each in self.routes)}
+        names.update(route.auth.pool for route in self.routes if route.auth is not None)
+        return {name for name in names if name is not None}
+
+    @property
     def login_pools(self) -> frozenset[PoolName]:
         """The pools that only authorize requests for other pools, and log clients in."""
         guarded = {pool for route in self.routes if route.auth is not None for pool in route.pools}

@@ -121,6 +121,8 @@ def build_app(node: LiveNode) -> Starlette:
             route("/v1/pools/{pool}/backends/{backend}/remainder", _remainder),
             route("/v1/pools/{pool}/backends/{backend}/move", _move, "POST"),
             route("/v1/pools/{pool}/state", _set_pool_state, "PUT"),
+            route("/v1/splits", _reading(lambda: {"splits": node.splits()})),
+            route("/v1/splits/{split}", _split, "PUT", "DELETE"),
             route("/v1/keys", _keys, "GET", "POST"),
             route("/v1/keys/{key}", _key, "PUT", "DELETE"),
             route("/v1/rebalance", _rebalance, "GET", "POST", "DELETE"),
@@ -320,6 +322,20 @@ async def _wanted_weight(request: Request) -> int:
     if type(wanted) is not int or not 0 <= wanted <= WEIGHT_MAX:
         raise _bad_request(f"`weight` must be a whole number from 0 to {WEIGHT_MAX}")
     return wanted
+
+
+async def _split(node: LiveNode, request: Request) -> Response:
+    name = request.path_params["split"]
+    if request.method == "DELETE":
+        receipt = await node.reset_split(name)
+    else:
+        body = await _body(request)
+        weights, move = body.pop("weights", None), body.pop("move", False)
+        if body or not isinstance(move, bool):  # A misspelt `move` must not pass for a rollback.
+            raise _bad_request("the body may only have `weights`, and `move` as `true` or `false`")
+        receipt = await node.set_split(name, weights, moves_sessions=move)
+    splits = tuple(each for each in node.splits() if each.name == name)
+    return await _json({"split": name, "splits": splits, **dataclasses.asdict(receipt)})
 
 
 async def _keys(node: LiveNode, request: Request) -> Response:

@@ -75,7 +75,7 @@ def _target(route: RouteSettings) -> str:
     if route.status_page:
         return "metrics" if route.status_page == METRICS else "dashboard"
     files = [f"files in {route.files}"] if route.files is not None else []
-    pools = [f"pool {route.pool}"] if route.pool is not None else []
+    pools = [f"pool {' or '.join(route.pools)}"] if route.pools else []
     return ", then ".join(files + pools)
 
 

@@ -3,10 +3,12 @@
 The request is built and parsed like one from a client, so the result is that of the proxy itself.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from types import MappingProxyType
 from urllib.parse import quote, urlsplit
 
-from meshlb.admin.view import PassedView, RouteView
+from meshlb.admin.view import PassedView, RouteView, SplitView
+from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.errors import DownstreamError
 from meshlb.native import is_compiled
 from meshlb.proxy.fast_path.plan import plan_of
@@ -21,7 +23,11 @@ UNRESERVED = "%/?:@!$&'()*+,;=-._~[]"
 
 
 def routes_for(
-    url: str, listeners: Iterable[Frontend], *, client: str = ""
+    url: str,
+    listeners: Iterable[Frontend],
+    *,
+    client: str = "",
+    splits: Mapping[PoolWeights, SplitView] = MappingProxyType({}),
 ) -> tuple[RouteView, ...]:
     """Return the route at each of the `listeners` that clients may reach by `url`.
 
@@ -48,10 +54,17 @@ def routes_for(
     if parts.query:
         target += "?" + quote(parts.query, safe=UNRESERVED)
     head = f"GET {target} HTTP/1.1\r\nHost: {host}:{port}\r\n\r\n".encode()
-    return tuple(_route_at(listener, head, client.encode(), secure=has_tls) for listener in found)
+    return tuple(_route_at(each, head, client.encode(), splits, secure=has_tls) for each in found)
 
 
-def _route_at(listener: Frontend, head: bytes, client: bytes, *, secure: bool) -> RouteView:
+def _route_at(
+    listener: Frontend,
+    head: bytes,
+    client: bytes,
+    splits: Mapping[PoolWeights, SplitView],
+    *,
+    secure: bool,
+) -> RouteView:
     context = listener.context
     try:
         request = context.parser.parse(head)
@@ -64,7 +77,10 @@ def _route_at(listener: Frontend, head: bytes, client: bytes, *, secure: bool) -
         listener=listener.name,
         route=route.name,
         pool=None if route.pool is None else route.pool.name,
-        status=None if route.pool is not None else route.status,
+        split=None
+        if route.split is None
+        else splits.get(PoolWeights(route.split.configured.items())),
+        status=None if route.pools else route.status,
         location=route.location(request).decode() if route.redirect else "",
         passed=tuple(PassedView(route=each.name, why=why) for each, why in passed if why),
         compiled=is_compiled() and plan.request[-1].do is Do.SEND,

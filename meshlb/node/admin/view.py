@@ -50,6 +50,7 @@ from meshlb.admin.view import (
     PushView,
     RemainderView,
     RouteView,
+    SplitView,
     StatusView,
     StoreView,
     SyncView,
@@ -92,6 +93,7 @@ from meshlb.node.admin.listeners import listener_view
 from meshlb.node.admin.pool_filter import first_pools, matching_pools
 from meshlb.node.admin.rebalance import RebalanceCommands
 from meshlb.node.admin.route_lookup import routes_for
+from meshlb.node.admin.splits import covered_pools, split_views, unknown_split, wanted_override
 from meshlb.node.config.pushing import ConfigPusher
 from meshlb.node.monitoring.events import event_views
 from meshlb.node.monitoring.health import Health
@@ -101,6 +103,7 @@ from meshlb.node.monitoring.response_statistics import ClusterResponseStatistics
 from meshlb.node.monitoring.traffic import Traffic, quantile
 from meshlb.node.monitoring.unserved import full_listeners, why_node, why_pool
 from meshlb.node.readiness import why_not_ready
+from meshlb.node.split_overrides import SPLIT
 from meshlb.node.upgrade.upgrading import UpgradeError
 from meshlb.upstream.backend import Backend, DnsPresence, is_endpoint
 from meshlb.upstream.pool import Pool
@@ -246,6 +249,7 @@ class LiveNode:
                 if pool.name in self.node.reloader.settings.pools  # An Ingress has no line here.
                 and (found := self._discovery(pool)) is not None
             },
+            splits=self.splits(),
             kubernetes=self._kubernetes(),
             config=self._configuration(),
             kernel_relay=KernelRelayView(
@@ -404,7 +408,7 @@ class LiveNode:
     def _views_of(self, pools: Iterable[Pool]) -> tuple[PoolView, ...]:
         counts, loads = self.node.store.counts(), self.node.usage.everywhere()
         lately, waiting = self.traffic.answers.everywhere(), self._serving.waiting()
-        listeners = self.node.settings.listeners
+        listeners, covered = self.node.settings.listeners, covered_pools(self._serving.plane)
 
         def view(pool: Pool) -> PoolView:
             reserve = pool.reserve()
@@ -433,6 +437,7 @@ class LiveNode:
                 for backend in pool.backends.values()
             )
             discovery = self._discovery(pool)
+            unserved = why_pool(pool.name, pool.settings, backends, discovery, listeners)
             return PoolView(
                 name=pool.name,
                 balance=pool.settings.balance,
@@ -440,7 +445,7 @@ class LiveNode:
                 backends=backends,
                 max_connections=pool.settings.max_connections,
                 discovery=discovery,
-                unserved=why_pool(pool.name, pool.settings, backends, discovery, listeners),
+                unserved="" if pool.name in covered else unserved,
                 cookie_ttl_s=next((r.ttl_s for r in pool.rules if r.by is KeySource.COOKIE), None),
             )
 
@@ -458,12 +463,13 @@ class LiveNode:
         return {view.name: view.unserved for view in views if view.unserved}
 
     def _backends_down(self) -> dict[str, tuple[str, ...]]:
-        """Return the backends that are down in pools with at least one that is up."""
+        """Return the backends that are down in pools whose clients are still served."""
+        covered = covered_pools(self._serving.plane)
         found: dict[str, tuple[str, ...]] = {}
         for pool in self._serving.plane.pools.values():
             states = {name: backend.state for name, backend in pool.backends.items()}
             down = tuple(str(name) for name, state in states.items() if state is BackendState.DOWN)
-            if down and BackendState.UP in states.values():
+            if down and (BackendState.UP in states.values() or pool.name in covered):
                 found[pool.name] = down
         return found
 
@@ -561,7 +567,11 @@ class LiveNode:
         """
         plane = self._serving.plane
         listeners = [each for each in plane.frontends if each.acceptor.sock is not None]
-        return routes_for(url, listeners, client=client)
+        return routes_for(url, listeners, client=client, splits=split_views(self.node, _iso))
+
+    def splits(self) -> tuple[SplitView, ...]:
+        """Return the splits of all routes, and the overrides whose routes are gone."""
+        return tuple(split_views(self.node, _iso).values())
 
     def metrics(self) -> Iterator[Metric]:
         """Return all metrics with their current values."""
@@ -605,6 +615,19 @@ class LiveNode:
         """Set a backend's weight, cluster-wide, or reset it; also return the configured one."""
         configured = self._pool(pool).backends[backend].configured_weight
         return configured, await self.override_setting(WEIGHT, pool, backend, weight)
+
+    async def set_split(self, name: str, weights: object, *, moves_sessions: bool) -> Receipt:
+        """Set the weights of a split, cluster-wide; `weights` are as the request has them."""
+        splits = self._serving.plane.settings.splits
+        wanted = wanted_override(splits, name, weights, moves_sessions=moves_sessions)
+        return await self.override_setting(SPLIT, name, "", wanted)
+
+    async def reset_split(self, name: str) -> Receipt:
+        """Return to the configured weights, cluster-wide, even if no route has the split now."""
+        known = dict.fromkeys(each.name for each in self.splits())
+        if name not in known:
+            raise unknown_split(name, known)
+        return await self.override_setting(SPLIT, name, "", None)
 
     async def override_setting(
         self, setting: Setting[T], scope: str, name: str, value: T | None

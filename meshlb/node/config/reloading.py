@@ -185,8 +185,10 @@ class Reloader:
     def _commit(self, change: PreparedChange) -> tuple[str, ...]:
         """Apply a change; return a line for each override that applies in place of it."""
         weights = {backend: backend.configured_weight for _, backend in self._serving.backends()}
+        splits = self._serving.plane.settings.splits
         self._serving.commit(change)
-        return tuple(self._overrides.apply_after_reload(weights))
+        overrides = self._overrides
+        return (*overrides.apply_after_reload(weights), *overrides.splits_after_reload(splits))
 
     async def settle(self) -> None:
         """Move listeners to their configured addresses, after an upgrade that has changed these.

@@ -58,6 +58,13 @@ def _weight_set(fields: Mapping[str, Any]) -> str:
     return "An operator at {by} gave backend {backend} of pool {pool} the weight {weight}"
 
 
+def _split_set(fields: Mapping[str, Any]) -> str:
+    if fields["weights"] is None:
+        return "An operator at {by} reset the split {split}"
+    moves = ", and moved the sessions of pools with weight 0" if fields["moves_sessions"] else ""
+    return "An operator at {by} split new sessions by {weights}" + moves
+
+
 WORDINGS: Final = {
     "member changed": Wording("member", _member_changed),
     "this node is in a minority": Wording("member", "This node is in a minority: {reason}"),
@@ -94,6 +101,9 @@ WORDINGS: Final = {
     ),
     "applied a backend weight that an operator set via node `by` at time `at`": Wording(
         "operator", _weight_set
+    ),
+    "applied the weights of a split that an operator set via node `by` at time `at`": Wording(
+        "operator", _split_set
     ),
     "this node is draining by an operator's command: it releases its floating addresses, but keeps"
     " running": Wording("operator", "An operator drained this node"),

@@ -120,6 +120,8 @@ gauge meshlb_pool_backends_serving{pool}: Backends of the pool that can serve se
   sees it.
 gauge meshlb_pool_reserve_used{pool, reserve}: 1 while this node sends new sessions to a backup
   backend (`backup`) or to another zone (`zone`).
+gauge meshlb_split_share{split, pool}: The part of a split's new sessions, from 0 to 1, that this
+  node sends to the pool. It is 0 while none of the pool's backends takes new sessions.
 gauge meshlb_backend_connections{pool, backend}: Requests and tunnels that this node has in progress
   at the backend.
 gauge meshlb_backend_waiting{pool, backend}: Requests and tunnels queued on this node because the
@@ -425,6 +427,11 @@ def _of_backends(node: "Node", counted: WorkerCounters) -> dict[str, Numbers]:
             for pool, first in serving.precedences().items()
             for reserve, used in zip(("backup", "zone"), first, strict=True)
         ],
+        "meshlb_split_share": {
+            (split.name, pool): share
+            for split in serving.plane.route_splits.values()
+            for pool, share in split.shares.items()
+        }.items(),
         "meshlb_backend_connections": connections.items(),
         "meshlb_backend_waiting": [(name, queue.waiting) for name, queue in queues],
         "meshlb_backend_waits": [(name, queue.waits) for name, queue in queues],

@@ -1,0 +1,146 @@
+"""The command `meshlb split`: shows and changes how routes split new sessions between pools.
+
+Owns its arguments and its output. Must not know how requests reach the node (see `client`).
+"""
+
+from collections.abc import Collection, Sequence
+from typing import Any
+
+import click
+
+from meshlb.cli import console
+from meshlb.cli.client import AdminClient, in_path, show_json
+from meshlb.cli.exit_codes import CommandUsageError
+from meshlb.cli.inspect import show, split_wording
+from meshlb.cli.options import admin_options
+from meshlb.model import WEIGHT_MAX
+from meshlb.text.digits import whole_number
+from meshlb.text.terminal import legible
+
+ROUTES_NAMED_MAX = 3
+"""The number of routes that are named for a split; the others are only counted."""
+
+
+@click.command()
+@admin_options
+@click.option(
+    "--move",
+    "moves_sessions",
+    is_flag=True,
+    help="Also move the sessions of pools with weight 0, each at its next request.",
+)
+@click.option("--reset", is_flag=True, help="Return to the weights in the configuration.")
+@click.argument("words", nargs=-1, metavar="[POOL=WEIGHT]...")
+def split(
+    client: AdminClient, as_json: bool, moves_sessions: bool, reset: bool, words: tuple[str, ...]
+) -> None:
+    """Show or change how routes split new sessions between pools.
+
+    `meshlb split stable=50 canary=50` sets the weights of all routes that split between these
+    pools, on all nodes. They last through restarts and reloads, until --reset. Sessions stay with
+    their pool, unless you roll back with `meshlb split stable=100 canary=0 --move`.
+
+    If there are several splits, --reset needs the names of the pools.
+    """
+    if moves_sessions and (reset or not words):
+        raise CommandUsageError("--move needs weights, such as `stable=100 canary=0`")
+    weights = {} if reset else _weights_in(words)
+    splits = client.ask("/v1/splits")["splits"]
+    if reset:
+        answer = client.send("DELETE", _path(_to_reset(splits, words)))
+    elif weights:
+        body = {"weights": weights, "move": moves_sessions}
+        answer = client.send("PUT", _path(_to_change(splits, weights)), body=body)
+    else:
+        show_json({"splits": splits}) if as_json else _show(splits)
+        return
+    if as_json:
+        show_json(answer)
+        return
+    if answer["splits"]:
+        _show(answer["splits"])
+    waiting_for = ", ".join(answer["waiting_for"])
+    but = f"; not acknowledged yet by {waiting_for}" if waiting_for else ""
+    show.line(f"split {answer['split']}: {'reset' if reset else 'changed'}{but}")
+
+
+def _weights_in(words: Sequence[str]) -> dict[str, int]:
+    weights: dict[str, int] = {}
+    for word in words:
+        pool, _, text = word.partition("=")
+        weight = whole_number(text, at_least=0, at_most=WEIGHT_MAX)
+        if not pool or weight is None:
+            raise CommandUsageError(
+                f"expected POOL=WEIGHT with a weight from 0 to {WEIGHT_MAX}, such as canary=5, but"
+                f" found {word!r}"
+            )
+        if pool in weights:
+            raise CommandUsageError(f"expected one weight for each pool, but {pool} has two")
+        weights[pool] = weight
+    if weights and not any(weights.values()):
+        raise CommandUsageError("expected a weight above 0 for at least one pool")
+    return weights
+
+
+def _to_change(splits: Sequence[Any], pools: Collection[str]) -> Any:
+    """Return the split between exactly these pools: a weight means nothing without the others."""
+    in_use = [each for each in splits if each["routes"]]
+    for each in in_use:
+        if _pools_of(each) == set(pools):
+            return each
+    near = [each for each in in_use if not _pools_of(each).isdisjoint(pools)] or in_use
+    known = "; ".join(dict.fromkeys(map(split_wording.weights, near)))
+    raise CommandUsageError(
+        f"expected a weight for each pool of a split, but found {', '.join(pools)}; "
+        + (f"the node has: {known}" if known else "no route of this node has `split`")
+    )
+
+
+def _to_reset(splits: Sequence[Any], words: Sequence[str]) -> Any:
+    """Return the one split that `words` can mean: its name, or some of its pools."""
+    if any("=" in word for word in words):
+        raise CommandUsageError("--reset takes the names of pools, without weights")
+    named = set(words)
+    exact = [each for each in splits if named in (_pools_of(each), {each["name"]})]
+    found = exact or [each for each in splits if named <= _pools_of(each)]
+    found = [each for each in found if each["override"]] or found
+    if len({each["name"] for each in found}) == 1:
+        return found[0]
+    known = ", ".join(dict.fromkeys(each["name"] for each in found or splits)) or "none"
+    raise CommandUsageError(f"expected the pools of one split after --reset; the node has: {known}")
+
+
+def _pools_of(split: Any) -> set[str]:
+    return {pool["name"] for pool in split["pools"]}
+
+
+def _path(split: Any) -> str:
+    return f"/v1/splits/{in_path(split['name'])}"
+
+
+def _show(splits: Sequence[Any]) -> None:
+    """Print a table for each split, with a row for each of its pools."""
+    for split in splits:
+        if not split["routes"]:
+            show.line(f"split {split['name']}: {split_wording.summary(split)}")
+            continue
+        title = legible(f"split {split['name']}, at {_routes(split['routes'])}")
+        table = console.TextTable(
+            "pool", "#new sessions", "#weight", "#in file", "#pins", "~", title=title
+        )
+        for pool in split["pools"]:
+            numbers = (pool["weight"], pool["configured_weight"], pool["pins"])
+            cells = (split_wording.percent(pool["share"]), *(f"{number:,}" for number in numbers))
+            table.add_row(legible(pool["name"]), *cells, split_wording.remark(pool))
+        console.show(table)
+        if override := split["override"]:
+            show.line(
+                f"set at {override['by']}, {show.moment(override['at'])}; --reset undoes that"
+            )
+    if not splits:
+        show.line("no route of this node has `split`")
+
+
+def _routes(routes: Sequence[str]) -> str:
+    more = len(routes) - ROUTES_NAMED_MAX
+    return ", ".join(routes[:ROUTES_NAMED_MAX]) + (f" and {more:,} more routes" if more > 0 else "")

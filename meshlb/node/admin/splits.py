@@ -1,0 +1,122 @@
+"""Shows the splits of a node's routes, and checks the weights that an operator asks for.
+
+Must not know HTTP, nor how an override reaches the other nodes.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING
+
+from meshlb.admin.view import AdminError, SplitOverrideView, SplitPoolView, SplitView
+from meshlb.config.schema import Settings
+from meshlb.config.values.pool_weights import POOL_WEIGHTS, PoolWeights, read_weights
+from meshlb.core.affinity.split import Split, SplitOverride
+from meshlb.model import PoolName
+from meshlb.node.split_overrides import SPLIT
+from meshlb.proxy.plane import DataPlane
+from meshlb.upstream.backend import is_endpoint
+from meshlb.upstream.pool import Pool
+
+if TYPE_CHECKING:
+    from meshlb.node.wiring import Node
+
+
+def split_views(node: "Node", iso: Callable[[float], str]) -> dict[PoolWeights, SplitView]:
+    """Return all splits by their configured weights, and then the overrides whose routes are gone.
+
+    Args:
+        iso: formats a time of the wall clock.
+    """
+    plane = node.serving.plane
+    splits, overrides = plane.route_splits, plane.splits.overrides
+    routes = _routes_of_splits(plane.settings) if splits else {}
+    pins = Counter[PoolName]()
+    for (pool, backend), count in node.store.counts().items() if splits else ():
+        pins[pool] += 0 if is_endpoint(backend) else count
+
+    def view(weights: PoolWeights, pools: Iterable[SplitPoolView]) -> SplitView:
+        name, override = weights.name, None
+        if name in overrides and (made := node.mesh.overrides.setting(SPLIT, name, "")):
+            override = SplitOverrideView(by=made.by, at=iso(made.stamp_ms / 1000))
+        places = tuple(routes.get(weights, ()))
+        return SplitView(name=name, routes=places, override=override, pools=tuple(pools))
+
+    views = {weights: view(weights, _pools(split, pins)) for weights, split in splits.items()}
+    for name in sorted(overrides.keys() - {split.name for split in splits.values()}):
+        weights = PoolWeights(overrides[name].weights.items())
+        views[weights] = view(weights, _unused_pools(overrides[name]))
+    return views
+
+
+def _routes_of_splits(settings: Settings) -> dict[PoolWeights, dict[str, None]]:
+    """Return the listeners, hosts and paths of the routes with each split."""
+    routes: dict[PoolWeights, dict[str, None]] = {}
+    for listener in settings.listeners:
+        for route in listener.routes:
+            if route.split is not None:
+                place = (route.host or "") + (route.path or "")
+                shown = f"{listener.name}: {place}" if place else listener.name
+                routes.setdefault(route.split, {})[shown] = None
+    return routes
+
+
+def _pools(split: Split[Pool], pins: Mapping[PoolName, int]) -> Iterable[SplitPoolView]:
+    shares = split.shares
+    for pool in split.pools:
+        yield SplitPoolView(
+            name=pool.name,
+            weight=split.weights[pool.name],
+            configured_weight=split.configured[pool.name],
+            share=shares[pool.name],
+            is_available=pool.router.takes_sessions,
+            moves_sessions=split.loses_sessions(pool),
+            pins=pins.get(pool.name, 0),
+        )
+
+
+def _unused_pools(override: SplitOverride) -> Iterable[SplitPoolView]:
+    for name, weight in override.weights.items():
+        moves = override.moves_sessions and not weight
+        yield SplitPoolView(name=name, weight=weight, moves_sessions=moves)
+
+
+def covered_pools(plane: DataPlane) -> set[PoolName]:
+    """Return the pools that no client needs, because all their routes have another open pool."""
+    splits = plane.route_splits.values()
+    if not splits:
+        return set()
+    needed = {pool.name for split in splits if not split.open_pools() for pool in split.pools}
+    for listener in plane.settings.listeners:
+        needed.update(listener.unsplit_pools)
+    closed = (pool for split in splits for pool in split.pools if not pool.router.takes_sessions)
+    return {pool.name for pool in closed} - needed
+
+
+def wanted_override(
+    splits: Mapping[str, PoolWeights], name: str, weights: object, *, moves_sessions: bool
+) -> SplitOverride:
+    """Return the override for one of the configured `splits`, from the `weights` of a request.
+
+    Raises:
+        AdminError: there is no such split, or the weights do not fit it.
+    """
+    configured = splits.get(name)
+    if configured is None:
+        raise unknown_split(name, splits)
+    try:
+        wanted = dict(read_weights(weights))
+    except ValueError:
+        raise AdminError(400, "bad_request", f"`weights` must be {POOL_WEIGHTS.allowed}") from None
+    if wanted.keys() != set(configured.pools):
+        expected = ", ".join(configured.pools)
+        raise AdminError(400, "bad_request", f"`weights` must name exactly the pools {expected}")
+    if moves_sessions and all(wanted.values()):
+        message = "only the sessions of a pool with weight 0 can move, but every pool has a weight"
+        raise AdminError(400, "bad_request", message)
+    return SplitOverride({pool: wanted[pool] for pool in configured.pools}, moves_sessions)
+
+
+def unknown_split(name: str, known: Iterable[str]) -> AdminError:
+    """Return the error for a split that no route has."""
+    there = ", ".join(known) or "none"
+    return AdminError(404, "unknown_split", f"there is no split {name!r}; the node has: {there}")
