@@ -140,8 +140,9 @@ class CommandedFault:
         """
         repair = ShellCommand("repair", self._repair) if self._repair else None
         try:
+            fault = ShellCommand("fault", self._fault)
             self._recorder.begin_fault(trio.current_time())
-            await self._run(ShellCommand("fault", self._fault))
+            await self._run(fault)
             if not self.problem:
                 await trio.sleep(seconds)
         finally:

@@ -23,6 +23,8 @@ EVENTS_MAX: Final = 1_000
 SLOWER_BY_S: Final = 0.25
 """How much a fault must add to twice the slowest response before it, to count as an effect."""
 SLOW_RESPONSES_MIN: Final = 5
+STALL_S: Final = 2.0
+"""Fewer slow responses than that may be chance, unless one of them is slower by this much."""
 
 STATES: Final = (
     *("unknown", "alive", "up"),
@@ -303,9 +305,10 @@ class TimelineRecorder:
             return "sessions moved to another backend"
         usual_s = 2 * (before.latency_s(100) or 0.0) + SLOWER_BY_S
         slow = sum(count for latency_s, count in during.latencies_s.items() if latency_s > usual_s)
-        # A few slow responses may be chance.
         if slow >= max(SLOW_RESPONSES_MIN, during.latencies_s.total() / 10):
             return "responses became slower"
+        if max(during.latencies_s, default=0.0) > usual_s + STALL_S:
+            return "a response stalled"
         return ""
 
     def unrecovered(self) -> list[str]:

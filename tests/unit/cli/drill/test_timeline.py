@@ -106,11 +106,16 @@ def test_a_fault_that_only_sessions_notice_has_an_effect(outcome: str) -> None:
     assert recorder.effect()
 
 
-@pytest.mark.parametrize(("slow", "effect"), [(1, ""), (5, "responses became slower")])
-def test_many_slow_responses_are_an_effect_and_a_single_one_is_not(slow: int, effect: str) -> None:
+@pytest.mark.parametrize(
+    ("slow", "latency_s", "effect"),
+    [(1, 1.0, ""), (5, 1.0, "responses became slower"), (1, 2.5, "a response stalled")],
+)
+def test_slow_responses_are_an_effect_if_they_are_many_or_very_slow(
+    slow: int, latency_s: float, effect: str
+) -> None:
     recorder = in_a_fault()
     for number in range(20):
-        recorder.served(106.0, 107.0 if number < slow else 106.01)
+        recorder.served(106.0, 106.0 + (latency_s if number < slow else 0.01))
     assert recorder.effect() == effect
 
 
