@@ -5,6 +5,7 @@ import os
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
@@ -12,10 +13,17 @@ from threading import Thread
 import pytest
 
 from meshlb.admin import dashboard
-from meshlb.admin.view import FloatingAddressView
+from meshlb.admin.view import (
+    ClusterLoadView,
+    FloatingAddressView,
+    PoolView,
+    SplitPoolView,
+    SplitView,
+    StatusView,
+)
 from tests.browser.chromium import Browser, Page
 from tests.fakes.admin import served
-from tests.fakes.node import FakeNode
+from tests.fakes.node import FakeNode, make_backend
 from tests.peers.harness.backends import accepts
 from tests.peers.harness.child import PYTHON, Child, wait_until
 from tests.peers.harness.ports import free_port
@@ -256,3 +264,27 @@ def test_the_dashboard_shows_who_has_each_floating_address_and_takes_no_text_for
         page.wait_for(f"{shown('addresses')}.includes('another machine: 02:00:00:00:00:09')")
         assert all("<b>" in page.evaluate(shown(each)) for each in ("trouble", "pools", "events"))
         assert page.evaluate("document.querySelector('b')") is None
+
+
+def test_a_split_shows_its_shares_and_a_backend_the_connections_of_all_nodes(
+    tmp_path: Path,
+) -> None:
+    pools = tuple(
+        SplitPoolView(name=name, weight=weight, configured_weight=1, share=weight / 4)
+        for name, weight in (("stable", 3), ("canary", 1))
+    )
+    split = SplitView(name="canary+stable", routes=("web",), override=None, pools=pools)
+
+    class Splitting(FakeNode):
+        def status(self) -> StatusView:
+            return replace(super().status(), splits=(split,))
+
+        def pools(self) -> tuple[PoolView, ...]:
+            busy = replace(make_backend("s1"), cluster=ClusterLoadView(connections=37))
+            return (PoolView(name="stable", balance="random", backends=(busy,)),)
+
+    with served(Splitting()) as at, Browser(tmp_path) as browser, browser.open(at) as page:
+        page.wait_for(f"{VISIBLE}.includes('75 % stable weight 3, in the file 1')")
+        assert "25 % canary weight 1 ·" in page.evaluate(VISIBLE)
+        cell = "document.querySelector('[data-label=connections]').textContent"
+        assert page.evaluate(cell).startswith("37")

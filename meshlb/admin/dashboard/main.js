@@ -5,7 +5,7 @@ const TYPING_MS = 150;
 
 // How many rows of a list are asked for: at first, and once it is unfolded. The node does the
 // filtering, so a refresh costs about the same with ten pools and with a thousand.
-const LIMITS = { pools: [20, 200], routes: [20, 200], certificates: [10, 200], events: [100, 1000] };
+const LIMITS = { pools: [20, 200], routes: [20, 200], certificates: [10, 200], splits: [5, 200], events: [100, 1000] };
 const limitOf = (list) => LIMITS[list][Number(unfolded.has(list))];
 
 const main = document.querySelector("main");
@@ -54,6 +54,7 @@ function showAll([status, { members }, { traffic }, pools, listeners, { events }
   showTraffic(traffic);
   showMembers(members, status);
   showEvents(events, filter);
+  showSplits(status.splits, filter);
   showPools(pools, filter);
   showListeners(listeners.listeners, filter);
   showCertificates(listeners.certificate_files, status.certificates, filter);

@@ -55,10 +55,7 @@ function reasons({ order, reason, reserve, weight_override, configured_weight, w
 
 // A plus marks a minimum: some node is not counted.
 function connections(pool, backend, isMinimum) {
-  const { connections, waiting } = backend.cluster ?? {
-    connections: backend.connections + backend.connections_elsewhere,
-    waiting: backend.waiting + backend.waiting_elsewhere,
-  };
+  const { connections, waiting } = backend.cluster;
   return `${number(connections)}${isMinimum ? "+" : ""}`
     + (pool.max_connections ? ` of ${number(pool.max_connections)}` : "")
     + (waiting ? `, ${number(waiting)} waiting` : "");
@@ -113,7 +110,7 @@ function remainder(list, shown, matching, thing) {
 }
 
 function showPools({ pools, matching, nodes }, filter) {
-  const missing = Object.keys(nodes?.missing ?? {});
+  const missing = Object.keys(nodes.missing);
   const whose = missing.length ? `all nodes but ${missing.join(", ")}` : "all nodes";
   update(byId("pools-scope"), `states of this node · figures of ${whose} · requests of the last 5 to 10 min`);
   update(byId("pools"),

@@ -52,18 +52,21 @@ function showSplits(splits, filter) {
   const toneOf = (index) => tones[index % tones.length];
   const matching = splits.filter(({ name, routes }) => [name, ...routes].some((text) => text.toLowerCase().includes(filter)));
   const shown = matching.slice(0, limitOf("splits"));
-  const legend = (pool, index) => element("li", {}, spaced(
+  const some = (routes) => routes.slice(0, 3).join(", ") + (routes.length > 3 ? ` and ${routes.length - 3} more` : "");
+  const legend = (pool, index, routed) => element("li", {}, spaced(
     toned(toneOf(index), percent(pool.share)), pool.name,
-    small(`weight ${pool.weight}${pool.weight === pool.configured_weight ? "" : `, in the file ${pool.configured_weight}`}`),
-    !pool.is_available && element("span", { class: "state error" }, "no backend"),
+    small(`weight ${pool.weight}`,
+      (pool.configured_weight ?? pool.weight) !== pool.weight && `, in the file ${pool.configured_weight}`,
+      ` · ${counted(pool.pins, "pin")}`),
+    routed && !pool.is_available && element("span", { class: "state error" }, "no backend"),
     pool.moves_sessions && tag("its sessions move")));
   byId("splits-section").hidden = matching.length === 0;
   update(byId("splits"), ...shown.map(({ routes, override, pools }) => {
     const bars = pools.map(({ share }, index) => share && element("div", { class: toneOf(index), style: `flex: ${share}` }));
     return element("div", { class: "split" },
-      spaced(element("strong", {}, routes.join(", ") || "No route uses this split"),
+      spaced(element("strong", {}, some(routes) || "No route uses this split"),
         override && small(`set by an operator at ${override.by}, ${moment(override.at)}`)),
       element("div", { class: "shares" }, ...bars),
-      element("ul", {}, ...pools.map(legend)));
+      element("ul", {}, ...pools.map((pool, index) => legend(pool, index, routes.length > 0))));
   }), remainder("splits", shown.length, matching.length, "split"));
 }

@@ -105,6 +105,9 @@ WORDINGS: Final = {
     "applied the weights of a split that an operator set via node `by` at time `at`": Wording(
         "operator", _split_set
     ),
+    "moving the sessions of a drained backend": Wording(
+        "operator", "The sessions of backend {backend} of pool {pool} are being moved"
+    ),
     "this node is draining by an operator's command: it releases its floating addresses, but keeps"
     " running": Wording("operator", "An operator drained this node"),
     "this node is no longer draining, by an operator's command": Wording(
