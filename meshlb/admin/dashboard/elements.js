@@ -65,7 +65,9 @@ const table = (columns, rows) =>
   groupedTable(columns, [element("tbody", {}, ...rows.map((cells) => row(columns, cells)))]);
 
 const number = new Intl.NumberFormat("en").format;
-const short = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 }).format;
+const short = new Intl.NumberFormat("en", {
+  maximumSignificantDigits: 3, maximumFractionDigits: 2, roundingPriority: "lessPrecision",
+}).format;
 const percent = (share) => `${short(100 * share)} %`;
 const latency = (seconds) => seconds < 1 ? `${short(1000 * seconds)} ms` : `${short(seconds)} s`;
 const counted = (count, thing) => `${number(count)} ${thing}${count === 1 ? "" : "s"}`;

@@ -26,6 +26,9 @@ from meshlb.cli.inspect.show import Fields
 from meshlb.cli.options import admin_options
 
 FRAMES_PER_SECOND: Final = 4
+POOLS_MAX: Final = 1_000
+"""The highest `limit` that the admin API accepts."""
+
 EVENTS_SHOWN: Final = 3
 BARS: Final = "▁▂▃▄▅▆▇█"
 CAPTION_WIDTH: Final = 24
@@ -49,16 +52,16 @@ def top(client: AdminClient, as_json: bool, interval: float) -> None:
         return
     screen = console()
     if not screen.is_terminal:
-        screen.print(Picture(client, pools_max=None))
+        screen.print(Picture(client, height=None))
         return
-    first = Picture(client, pools_max=screen.height)
+    first = Picture(client, height=screen.height)
 
     def follow(live: Live) -> None:
         picture = first
         while True:
             time.sleep(interval)
             try:
-                picture = Picture(client, pools_max=screen.height)
+                picture = Picture(client, height=screen.height)
             except NodeRefusedError as error:
                 picture.failure = f"{error.format_message()}; retrying"
             live.update(picture)
@@ -92,20 +95,20 @@ def _single_keys() -> Iterator[None]:
 
 
 class Picture:
-    """One screen, which is laid out for the terminal's size whenever it is drawn.
+    """One screen, whose lines are cut to the terminal's width.
 
     Attributes:
         failure: why the picture is outdated; empty if it is not.
     """
 
-    def __init__(self, client: AdminClient, *, pools_max: int | None) -> None:
-        """Ask the node; with `pools_max`, only for that many pools, those with trouble first."""
-        self.failure = ""
+    def __init__(self, client: AdminClient, *, height: int | None) -> None:
+        """Ask the node for as much as `height` lines can show; None: for everything."""
+        self.failure, self._height = "", height
         self._status = client.ask("/v1/status")
         self._findings = health.findings(client, self._status)
         self._members = client.ask("/v1/members")["members"]
         self._traffic = client.ask("/v1/traffic")["traffic"]
-        limit = {} if pools_max is None else {"limit": str(pools_max)}
+        limit = {} if height is None else {"limit": str(min(height, POOLS_MAX))}
         self._pools = client.ask("/v1/pools", **limit)
         self._events = health.recent_events(client, limit=EVENTS_SHOWN) or []
 
@@ -115,11 +118,11 @@ class Picture:
         above = [*self._head(), Text(), *self._charts(width), Text(), self._membership()]
         above += [Text(), self._scope()]
         below = [Text(), *map(health.event_line, self._events)] if self._events else []
-        room = None if options.height is None else options.height - len(above) - len(below)
+        room = None if self._height is None else self._height - len(above) - len(below)
         if room is not None and room < 2 + EVENTS_SHOWN:
             room, below = room + len(below), []
         for line in (*above, *self._backends(width, room), *below):
-            if options.height is not None:
+            if self._height is not None:
                 line.truncate(width, overflow="ellipsis")
             yield line
 

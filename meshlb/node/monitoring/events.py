@@ -42,6 +42,11 @@ def _member_changed(fields: Mapping[str, Any]) -> str:
     return "Member {member} is {state}"
 
 
+def _request_failed(fields: Mapping[str, Any]) -> str:
+    where = "to backend {backend}" if fields["backend"] else "at listener {listener}"
+    return f"Requests {where} failed: {{reason}}"
+
+
 def _state_set(fields: Mapping[str, Any]) -> str:
     backend = "backend {backend} of pool {pool}"
     done = {
@@ -81,7 +86,7 @@ WORDINGS: Final = {
         "backend", "The backends of pool {pool} have changed; new: {new}; leaving: {leaving}"
     ),
     "request failed: no complete response from a backend; logged at most once a minute": Wording(
-        "backend", "Requests to listener {listener} failed: {reason}"
+        "backend", _request_failed
     ),
     "configuration reloaded": Wording(
         "configuration", "The configuration was reloaded; changes: {changes}"

@@ -43,18 +43,18 @@ def test_top_fits_80_by_24_with_traffic_and_the_backend_that_is_down(
 ) -> None:
     node.names_elsewhere = tuple(f"{'long-' * 12}{number}" for number in range(50))
     node.states["s2"] = BackendState.DOWN
-    node.logged.add("info", "node started", {"node": "lb-1"})
+    node.logged.add("info", "node started", {"node": "long-" * 20})
     screen = Console(width=80, height=24)
-    picture = Picture(AdminClient(admin, token=None), pools_max=24)
+    picture = Picture(AdminClient(admin, token=None), height=24)
     with screen.capture() as drawn:
-        screen.print(picture, height=24)
+        screen.print(picture)
     lines = drawn.get().splitlines()
     assert len(lines) == 24
     assert lines[4].split() == ["requests/s", "12.5", "▁█"]
     assert lines[12].split()[:2] == ["app/s2", "down"]
     assert "-long-0  up" in lines[14]
     assert lines[-3].startswith("and 43 more")
-    assert lines[-1].endswith("Node lb-1 started")
+    assert lines[-1].endswith("…")
 
 
 def test_q_ends_top_and_leaves_the_terminal_as_it_was(admin: str) -> None:
