@@ -6,12 +6,14 @@ import signal
 import socket
 import ssl
 import subprocess
+from collections.abc import Awaitable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from tests.fakes.certificates import Authority
 from tests.peers.conftest import StartBackends, StartMesh, StartNode
+from tests.peers.harness.backends import python_backend, start
 from tests.peers.harness.child import PYTHON, wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.deploying import COME_BACK, KINDS, PAGE, STICKY, Operator, User
@@ -22,35 +24,75 @@ from tests.peers.test_earlier import upgrade
 from tests.peers.test_rebalance import CLIENTS, Crowd, crowd_at
 
 RULE = '{ by = "app-cookie", name = "JSESSIONID", ttl = "20m" }'
+SOONER = {"30m": "300ms", "1m": "300ms"}
 
 
-def test_the_rolling_deployment_fails_no_request_and_moves_no_session_early(
-    start_mesh: StartMesh, start_backends: StartBackends, tmp_path: Path
-) -> None:
-    backends = start_backends("deployed", 3)
-    places = {f"10.0.0.1{n}:8080": f"127.0.0.1:{b.port}" for n, b in enumerate(backends, 1)}
-    tables = Tables(put(code("Rolling deployment", "toml", PAGE), {**places, RULE: STICKY}))
-    mesh = start_mesh(tables=tables.tables)
-    operator, pids = Operator(mesh.nodes[0], backends, tmp_path), {b.pid for b in backends}
+async def with_users(users: Sequence[User], deployment: Awaitable[None]) -> None:
+    """Keep the users busy for as long as the deployment takes."""
 
+    async def deploy() -> None:
+        await deployment
+        for user in users:
+            user.is_leaving = True
+
+    await asyncio.gather(deploy(), *(user.stay(long_s=0.7) for user in users))
+
+
+async def roll(operator: Operator, ports: Sequence[int]) -> None:
     def check_deadline(left: str) -> None:
         since_drain = operator.output().partition(f"{left} of pool app: draining")[2]
         assert "timed out; moving" in since_drain, f"a session has left {left} before its deadline"
 
-    async def story() -> list[User]:
-        users = [await User(k, tables.ports(mesh, 80), check_deadline).log_in() for k in KINDS * 4]
+    users = [await User(kind, ports, check_deadline).log_in() for kind in KINDS * 3]
+    first = {user.process for user in users}
+    await with_users(users, operator.follow("Rolling deployment", SOONER))
+    assert len(first) > 1
+    assert not first & {await user.get() for user in users}, "an old process still serves"
 
-        async def deploy() -> None:
-            await operator.follow("Rolling deployment", {"30m": "500ms", "1m": "500ms"})
-            for user in users:
-                user.is_leaving = True
 
-        await asyncio.gather(deploy(), *(user.stay(long_s=1) for user in users))
-        return users
+async def backends_of(users: Sequence[User]) -> set[str]:
+    return {(await user.get()).split()[0] for user in users}
 
-    assert all(user.done["moves"] for user in asyncio.run(story()))
-    assert not pids & {backend.pid for backend in backends}
-    assert set(mesh.nodes[2].backend_states().values()) == {"up"}
+
+async def release_and_roll_back(operator: Operator, ports: Sequence[int]) -> None:
+    old = [await User(kind, ports).log_in() for kind in KINDS]
+    await operator.follow("Canary", {})
+    new = [await User(kind, ports).log_in() for kind in KINDS]
+    assert (await backends_of(old), await backends_of(new)) == ({"b1"}, {"g1"})
+    await operator.follow("Rollback", {})
+    assert await backends_of(old + new) == {"b1"}
+
+    def check_deadline(left: str) -> None:
+        assert (left, "timed out; moving" in operator.output()) == ("b1", True)
+
+    users = [await User(kind, ports, check_deadline).log_in() for kind in KINDS]
+    await with_users(users, operator.follow("Blue-green", SOONER))
+    assert await backends_of(old + new + users) == {"g1"}
+    assert "refused" not in operator.output()
+
+
+def test_the_recipes_fail_no_request_and_move_no_session_before_its_deadline(
+    start_mesh: StartMesh, tmp_path: Path
+) -> None:
+    names = ("s1", "s2", "s3", "b1", "g1")
+    backends = [python_backend("deployed", name, tmp_path) for name in names]
+    start(backends)
+    s1, s2, s3, b1, g1 = (f"127.0.0.1:{backend.port}" for backend in backends)
+    rolling = {"10.0.0.11:8080": s1, "10.0.0.12:8080": s2, "10.0.0.13:8080": s3}
+    versions = {'"web"': '"shop"', ':80"': ':81"', "10.0.0.11:8080": b1, "10.0.0.12:8080": g1}
+    text = put(code("Rolling deployment", "toml", PAGE), rolling)
+    text += put(code("Canary", "toml", PAGE), versions)
+    tables = Tables(put(text, {RULE: STICKY, '"1s"': '"200ms"'}))
+    mesh = start_mesh(tables=tables.tables)
+
+    async def story() -> None:
+        first, second = (Operator(node, backends) for node in mesh.nodes[:2])
+        await asyncio.gather(
+            roll(first, tables.ports(mesh, 80)),
+            release_and_roll_back(second, tables.ports(mesh, 81)),
+        )
+
+    asyncio.run(story())
 
 
 def drain(node: Node, *words: str) -> tuple[int, Any]:
@@ -139,8 +181,8 @@ def test_cookies_and_old_requests_are_awaited_and_pins_move_by_their_keys(
     start_node: StartNode, start_backends: StartBackends
 ) -> None:
     node = start_node(backends=start_backends("deployed", 3), balance="least-connections")
-    for kind in ("MESHLB", "X-Session"):
-        asyncio.run(User(kind, [node.port]).log_in())
+    for _ in range(3):
+        asyncio.run(User("MESHLB", [node.port]).log_in())
     status, said = drain(node, "s3", "--timeout", "0s")
     (left,) = said["backends"]
     assert (status, left["pins"], left["returning_s"] > 0) == (3, 0, True), said

@@ -3,7 +3,7 @@
 Owns their options, and what they print when they set a state. `backend_waiting` does the waiting.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
 import click
@@ -95,12 +95,16 @@ def drain(
         return 0
     places = _places(client, pool, backends, are_all=are_all)
     waiting = BackendWait(client, places, ignored=ignored, as_json=as_json)
-    if move_s is not None:
-        _check_room(client, places)
+    for name in dict(places) if move_s is not None else ():
+        if not _has_room(client, name, places):
+            raise NodeRefusedError(
+                f"--move needs another backend that takes the new sessions of pool {name}, and"
+                " there is none; nothing was changed"
+            )
     # Another order would end a maintenance, and start the time of the cookies again.
     _set_each(client, "draining", waiting.in_service(), is_quiet=as_json)
-    if not as_json:
-        _warn(client, places, is_draining=False)
+    for name in () if as_json else dict(places):
+        warn_if_closed(client, name)
     finish_s = FINISH_S if finish_s is None else finish_s
     return waiting.until_empty(timeout_s=timeout_s, move_s=move_s, finish_s=finish_s)
 
@@ -183,32 +187,35 @@ def _places(
     if not are_all:
         return the_backends(client, pool, backends)
     pool = the_pool(client, pool)
-    if not (places := [(pool, each["name"]) for each in _pools(client)(pool).get("backends", ())]):
+    if not (places := [(pool, each["name"]) for each in _backends_of(client, pool)]):
         raise NodeRefusedError(f"there is no pool {pool!r}, or it has no backends")
     return places
 
 
-def takes_new(backend: Any) -> bool:
-    """Return whether a backend, as the admin API shows it, gets new sessions."""
-    return bool(backend["state"] == "up" and backend["weight"])
+def _backends_of(client: AdminClient, pool: str) -> list[Any]:
+    """Return the backends of a pool; none if the node does not have it."""
+    listed = client.ask("/v1/pools")["pools"]
+    return [each for known in listed if known["name"] == pool for each in known["backends"]]
 
 
-def _pools(client: AdminClient) -> Callable[[str], Any]:
-    """Return a look-up of the node's pools by name; an unknown pool is empty."""
-    known = {each["name"]: each for each in client.ask("/v1/pools")["pools"]}
-    return lambda name: known.get(name, {})
+def _has_room(client: AdminClient, pool: str, leaving: Sequence[Place] = ()) -> bool:
+    """Return whether a backend of `pool` or its splits takes new sessions, besides `leaving`."""
+    heirs = {pool}
+    for split in client.ask("/v1/status").get("splits", ()):  # Older nodes have none.
+        if split["routes"] and any(each["name"] == pool for each in split["pools"]):
+            heirs.update(each["name"] for each in split["pools"] if each["weight"])
+    return any(
+        each["state"] == "up" and each["weight"] and (known["name"], each["name"]) not in leaving
+        for known in client.ask("/v1/pools")["pools"]
+        if known["name"] in heirs
+        for each in known["backends"]
+    )
 
 
-def _check_room(client: AdminClient, places: Sequence[Place]) -> None:
-    """Raise `NodeRefusedError` unless each pool has another backend that sessions can move to."""
-    pools = _pools(client)
-    for pool in dict(places):
-        others = (each for each in pools(pool)["backends"] if (pool, each["name"]) not in places)
-        if not any(map(takes_new, others)):
-            raise NodeRefusedError(
-                f"--move needs another backend of pool {pool} that is up, and there is none;"
-                " nothing was changed"
-            )
+def warn_if_closed(client: AdminClient, pool: str) -> None:
+    """Print a warning if the new clients of `pool` have nowhere to go."""
+    if not _has_room(client, pool):
+        show.line(f"no backend of pool {pool} accepts new sessions now: new clients are refused")
 
 
 def _set_state(
@@ -266,13 +273,11 @@ def _show_receipt(answer: Any) -> None:
 
 def _warn(client: AdminClient, places: Sequence[Place], *, is_draining: bool) -> None:
     """Print what operators may not expect once these backends are out of service."""
-    pools = _pools(client)
-    for pool in dict(places):
-        if not any(map(takes_new, pools(pool).get("backends", ()))):
-            show.line(
-                f"no backend of pool {pool} accepts new sessions now: new clients are refused"
-            )
-        if is_draining and (ttl_s := pools(pool).get("cookie_ttl_s")):
+    for pool in client.ask("/v1/pools")["pools"]:
+        if pool["name"] not in dict(places):
+            continue
+        warn_if_closed(client, pool["name"])
+        if is_draining and (ttl_s := pool.get("cookie_ttl_s")):
             show.line(
                 "pins do not include clients that have made only one request; those may return"
                 f" for {show.duration(ttl_s)}, and --wait waits for them too"

@@ -3,15 +3,14 @@
 Owns its options and its output. Must not know how requests reach the node (see `client`).
 """
 
-from typing import Any
-
 import click
 
-from meshlb.cli.client import AdminClient, in_path, show_json
+from meshlb.cli.client import AdminClient, backend_path, show_json
 from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.cli.identifiers import the_backend
 from meshlb.cli.inspect import show
 from meshlb.cli.options import admin_options, pool_option
+from meshlb.cli.steer.backend_states import warn_if_closed
 from meshlb.model import WEIGHT_MAX
 from meshlb.text.digits import whole_number
 
@@ -39,7 +38,7 @@ def weight(
         raise CommandUsageError("give either a WEIGHT or --reset")
     body = None if given is None else {"weight": _weight_in(given)}
     pool, backend = the_backend(client, pool, backend)
-    path = f"/v1/pools/{in_path(pool)}/backends/{in_path(backend)}/weight"
+    path = f"{backend_path(pool, backend)}/weight"
     answer = client.send("DELETE" if is_reset else "PUT", path, body=body)
     if as_json:
         show_json(answer)
@@ -48,9 +47,7 @@ def weight(
     waiting_for = ", ".join(answer["waiting_for"])
     but = f"; not acknowledged yet by {waiting_for}" if waiting_for else ""
     show.line(f"{backend} of pool {pool}: weight {answer['weight']} ({source}){but}")
-    known = {each["name"]: each for each in client.ask("/v1/pools")["pools"]}.get(pool, {})
-    if not any(map(_takes_new, known.get("backends", ()))):
-        show.line(f"no backend of pool {pool} accepts new sessions now: new clients are refused")
+    warn_if_closed(client, pool)
 
 
 def _weight_in(text: str) -> int:
@@ -60,7 +57,3 @@ def _weight_in(text: str) -> int:
             f"WEIGHT must be a whole number from 0 to {WEIGHT_MAX}, not {text!r}"
         )
     return number
-
-
-def _takes_new(backend: dict[str, Any]) -> bool:
-    return bool(backend["state"] == "up" and backend["weight"])

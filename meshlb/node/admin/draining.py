@@ -9,7 +9,7 @@ Owns when a backend is empty, and where its pins go. Must not know HTTP, nor how
 
 import math
 import time
-from collections.abc import AsyncGenerator, Collection, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import replace
 from typing import Final
@@ -21,10 +21,12 @@ from meshlb.admin.view import AdminError, MovedView, NodeRemainderView, Remainde
 from meshlb.cluster.backends.survey import BackendSurvey, BackendUse
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.affinity.session_key import KeyRule
-from meshlb.core.balancing import Rendezvous
-from meshlb.core.pins.pin import MS_PER_S, Pin, proposal_from_pin, touch_interval_s
+from meshlb.core.affinity.split import Split
+from meshlb.core.affinity.version_pins import FIRST_TTL_S, version_name
+from meshlb.core.balancing import score
+from meshlb.core.pins.pin import MS_PER_S, Pin, Proposal, proposal_from_pin, touch_interval_s
 from meshlb.errors import NoQuorumError
-from meshlb.model import POSITIONS, BackendState, KeySource, SessionKey, position_of
+from meshlb.model import POSITIONS, BackendName, BackendState, KeySource, SessionKey, position_of
 from meshlb.store import LmdbPins
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
@@ -34,6 +36,9 @@ PINS_PER_TURN_MAX: Final = 2_000
 
 CLAIMS_MAX: Final = 32
 """The most pins that move at a time, so that the claims of clients do not queue behind them."""
+
+Redirect = Callable[[Proposal], Proposal]
+"""Returns a session's pin as it is to be at its new place."""
 
 log = structlog.get_logger()
 
@@ -95,15 +100,22 @@ class DrainCommands:
                 until = max([until, *(min(p.expires_at + grace_s, p.ends_at) for _, p in page)])
         return max(0.0, until - self._mesh.clock.now())
 
-    async def move(self, pool: Pool, backend: Backend, *, start: float, end: float) -> MovedView:
+    async def move(
+        self,
+        pool: Pool,
+        backend: Backend,
+        splits: Iterable[Split[Pool]],
+        *,
+        start: float,
+        end: float,
+    ) -> MovedView:
         """Move the pins between two shares of all keys, and close the tunnels below the second."""
         if (order := self._order(pool, backend)) is BackendState.UP:
             message = f"expected {backend.name} to be draining or in maintenance; drain it first"
             raise AdminError(409, "not_draining", message)
-        level, _ = pool.router.first  # Of backups; the zone of this node says nothing of clients.
-        able = (each for each in pool.backends.values() if each.takes_new and each.is_sticky)
-        if not (others := [each for each in able if each.precedence[0] == level]):
-            message = f"no other backend of pool {pool.name} is up and takes new sessions"
+        redirect = _to_backends(pool) or _to_versions(pool, splits)
+        if redirect is None:
+            message = f"no other backend takes the new sessions of pool {pool.name}"
             raise AdminError(409, "no_backend", message)
         if start == 0 and order is BackendState.DRAINING:
             log.info(
@@ -112,27 +124,22 @@ class DrainCommands:
         moved, positions = 0, range(int(start * POSITIONS), int(end * POSITIONS))
         async with aclosing(self._pins(pool, backend, positions)) as pages:
             async for page in pages:
-                moved += await self._move_pins(page, others)
+                moved += await self._move_pins(page, redirect)
         self._survey.close_tunnels((pool.name, backend.name), positions.stop)
         return MovedView(pool=pool.name, backend=backend.name, moved=moved)
 
-    async def _move_pins(
-        self, pins: Sequence[tuple[SessionKey, Pin]], others: Sequence[Backend]
-    ) -> int:
+    async def _move_pins(self, pins: Sequence[tuple[SessionKey, Pin]], redirect: Redirect) -> int:
         """Move the live ones among `pins`, and return how many have moved."""
         rest, moved, refusal = iter(pins), 0, ""
-        # Not the pool's policy: idle pins add no load, so least connections would pick one backend.
-        policy = Rendezvous()
 
         async def move_some() -> None:
             nonlocal moved, refusal
             for key, pin in rest:
-                now, chosen = self._mesh.clock.now(), policy.choose(others, key)
-                if refusal or chosen is None or not pin.is_live(now):
+                now = self._mesh.clock.now()
+                if refusal or not pin.is_live(now):
                     continue
                 proposal = replace(
-                    proposal_from_pin(key, pin, now=now),
-                    backend=chosen.name,
+                    redirect(proposal_from_pin(key, pin, now=now)),
                     moved_from=pin.backend,
                     moved_from_epoch=pin.epoch,
                 )
@@ -158,6 +165,39 @@ class DrainCommands:
             page, after = self._store.search(pool.name, backend.name, after, PINS_PER_TURN_MAX)
             yield [(key, pin) for key, pin in page if position_of(key) in positions]
             await trio.lowlevel.checkpoint()
+
+
+def _to_backends(pool: Pool) -> Redirect | None:
+    """Return a move to the other backends of `pool`; None if none of them takes new sessions."""
+    level, _ = pool.router.first  # Of backups; the zone of this node says nothing of clients.
+    weights = {
+        each.name: each.weight
+        for each in pool.backends.values()
+        if each.takes_new and each.is_sticky and each.precedence[0] == level
+    }
+    return (lambda pin: replace(pin, backend=_choose(pin.key, weights))) if weights else None
+
+
+def _to_versions(pool: Pool, splits: Iterable[Split[Pool]]) -> Redirect | None:
+    """Return a move to the pools that share a split with `pool`; None if none of them is open."""
+    weights = {
+        version_name(other.name): weight
+        for split in splits
+        if pool in split.pools
+        for other, weight in split.open_pools([pool]).items()
+    }
+    if not weights:
+        return None
+    # A version pin outlasts the session's cookie, and must not pass for an id that `pool` issued.
+    ttl_s = max((rule.ttl_s + rule.reseal_s for rule in pool.rules), default=FIRST_TTL_S)
+    return lambda pin: replace(
+        pin, backend=_choose(pin.key, weights), by=KeySource.COOKIE, ttl_s=ttl_s, max_age_s=None
+    )
+
+
+def _choose(key: SessionKey, weights: Mapping[BackendName, int]) -> BackendName:
+    """Choose by hash, whatever the policy: least connections would give all idle pins to one."""
+    return max(weights, key=lambda name: score(key, name, weights[name]))
 
 
 def _takes_sessions(use: BackendUse) -> bool:

@@ -652,7 +652,8 @@ class LiveNode:
         self, pool: PoolName, backend: BackendName, *, start: float, end: float
     ) -> MovedView:
         """Move a part of the sessions of a drained backend; see `DrainCommands.move`."""
-        return await self._draining.move(*self._backend(pool, backend), start=start, end=end)
+        found, splits = self._backend(pool, backend), self._serving.plane.route_splits.values()
+        return await self._draining.move(*found, splits, start=start, end=end)
 
     async def forget(self, member: str) -> None:
         """Treat a dead member as having left, cluster-wide; it loses its vote."""

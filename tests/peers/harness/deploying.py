@@ -1,19 +1,17 @@
 """The two sides of a deployment: an operator who runs the manual's scripts, and users."""
 
 import asyncio
-import os
 import random
 import secrets
-import sys
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
+from subprocess import PIPE
 
 from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed
 
 from tests.peers.harness.backends import Backend
-from tests.peers.harness.child import REPOSITORY
+from tests.peers.harness.child import PYTHON, REPOSITORY, Child
 from tests.peers.harness.mesh import Node
 from tests.peers.harness.recipes import code, put
 
@@ -30,42 +28,49 @@ STICKY = (
 
 COME_BACK = 1012
 
-DEPLOY = '#!/bin/sh\ntouch "$1.wanted"\nwhile [ -e "$1.wanted" ]; do sleep 0.02; done\n'
-"""The operator's own script, which has the test restart the backend."""
+PROGRAM = '#!/bin/sh\necho "${0##*/}" "$@"\nread status\nexit "$status"\n'
+"""Has the test carry out a command of a script: it forks meshlb, which is quicker than a start."""
 
 
 class Operator:
     """Runs the scripts of the manual at one node; `./deploy` kills and starts a backend."""
 
-    def __init__(self, node: Node, backends: Sequence[Backend], folder: Path) -> None:
-        self._node, self._backends, self._folder = node, backends, folder
-        (folder / "deploy").write_text(DEPLOY)
-        (folder / "deploy").chmod(0o755)
+    def __init__(self, node: Node, backends: Sequence[Backend]) -> None:
+        self._node, self._log = node, node.folder / "output"
+        self._backends = {backend.name: backend for backend in backends}
+        for name in ("meshlb", "deploy", "check"):
+            (node.folder / name).write_text(PROGRAM)
+            (node.folder / name).chmod(0o755)
 
     def output(self) -> str:
-        """What the latest script has printed so far."""
-        return (self._folder / "output").read_text()
+        """Return what the latest script has printed so far."""
+        return self._log.read_text()
 
     async def follow(self, section: str, places: Mapping[str, object]) -> None:
         """Run the script of a section, with each of `places` replaced."""
-        await self.run(put(code(section, "sh", PAGE), places))
+        script, folder = put(code(section, "sh", PAGE), places), self._node.folder
+        self._log.write_text("")
+        shell = await asyncio.create_subprocess_exec(
+            "/bin/sh", "-c", script, cwd=folder, env={"PATH": str(folder)}, stdin=PIPE, stdout=PIPE
+        )
+        assert shell.stdin is not None
+        assert shell.stdout is not None
+        async for line in shell.stdout:
+            shell.stdin.write(b"%d\n" % await self._run(*line.decode().split()))
+        assert await shell.wait() == 0, self.output()
 
-    async def run(self, script: str) -> None:
-        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        env = {**os.environ, "PATH": path, "MESHLB_ADMIN": f"127.0.0.1:{self._node.admin_port}"}
-        with (self._folder / "output").open("w") as output:
-            shell = await asyncio.create_subprocess_exec(
-                "sh", "-ec", script, cwd=self._folder, env=env, stdout=output, stderr=output
-            )
-        while shell.returncode is None:
-            await asyncio.sleep(0.02)
-            for backend in self._backends:
-                if (wanted := self._folder / f"{backend.name}.wanted").exists():
-                    backend.kill()
-                    backend.start()
-                    await asyncio.to_thread(backend.wait_accepting)
-                    wanted.unlink()
-        assert shell.returncode == 0, self.output()
+    async def _run(self, program: str, *words: str) -> int:
+        if program == "meshlb":
+            argv = [PYTHON, "-m", "meshlb", *words, "--admin", f"127.0.0.1:{self._node.admin_port}"]
+            command = Child(" ".join(words), argv, self._log)
+            command.start()
+            return await asyncio.to_thread(command.wait)
+        if program == "deploy":
+            backend = self._backends[words[0]]
+            backend.kill()
+            backend.start()
+            await asyncio.to_thread(backend.wait_accepting)
+        return 0
 
 
 class User:
