@@ -111,7 +111,11 @@ class TimelineChart:
         yield tag("text", label, x=LEFT - 8, y=y + 4, class_="end")
 
     def _requests(self) -> Iterator[Element]:
-        legend = ("served", "served"), ("unanswered", "no response"), ("worse", "worse response")
+        legend = (
+            ("served", "served"),
+            ("unanswered", "no response, tried again"),
+            ("worse", "worse response"),
+        )
         yield from self._heading("Requests per second", *legend)
         intervals, interval_s = self._timeline.intervals, self._timeline.interval_s
         most = max((each.served + each.unanswered + each.worse for each in intervals), default=0)

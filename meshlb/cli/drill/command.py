@@ -258,13 +258,9 @@ def _prepare(
     if not is_name(options["backend"]):
         pool, options["backend"] = the_backend(clients[0], pool, options["backend"])
     plan = DrillOptions(urls=with_path(parse_urls(urls) or listener_urls(clients), path), **options)
-    if pool is None and len(clients[0].ask("/v1/pools")["pools"]) > 1:
-        try:
-            pool = the_pool_for(clients[0], site(plan.urls[0], plan.host, plan.websocket))
-        except CommandUsageError:
-            if not plan.backend:
-                raise
-            pool = the_pool(clients[0], None, backend=plan.backend)
+    if len(clients[0].ask("/v1/pools")["pools"]) > 1:
+        url = site(plan.urls[0], plan.host, plan.websocket)
+        pool = _pool_for(clients[0], url, named=pool, backend=plan.backend)
     untested = partial_trial(len(plan.urls), _members(clients[0], plan.urls))
     if untested and not urls:
         echo(f"meshlb: {untested}", err=True)
@@ -273,6 +269,30 @@ def _prepare(
         urls=[str(url) for url in plan.urls],
         untested=untested,
     )
+
+
+def _pool_for(client: AdminClient, url: str, *, named: str | None, backend: str) -> str:
+    """Return the pool to test, of a node that has several.
+
+    Raises:
+        CommandUsageError: it is not clear which, or new sessions for `url` go to several.
+    """
+    for route in client.ask("/v1/routes", url=url)["routes"]:
+        versions = route["split"]["pools"] if route.get("split") else ()
+        taking = [version["name"] for version in versions if version["share"]]
+        if len(taking) > 1 and named in (None, *taking):
+            raise CommandUsageError(
+                f"a drill tests one pool, but this route splits its sessions: {', '.join(taking)};"
+                " choose a route to one pool with --path or --host, or give one pool all weight"
+            )
+        if len(taking) == 1 and named is None:
+            return str(taking[0])
+    try:
+        return named or the_pool_for(client, url)
+    except CommandUsageError:
+        if not backend:
+            raise
+        return the_pool(client, None, backend=backend)
 
 
 def _prepare_machine(pool: str | None, options: dict[str, Any]) -> PreparedDrill:

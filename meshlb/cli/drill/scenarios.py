@@ -469,12 +469,11 @@ class Drill:
                 raise
             finally:
                 self.problem = self._fault.problem
-            # The first round also gives the nodes time to notice a repair that restarts something.
+            # The nodes may need a moment to notice a repair that restarts something.
             await trio.sleep(plan.round_s)
-            if self.recorder.unrecovered():
-                with trio.move_on_after(plan.recovery_s):
-                    await until(lambda: not self.recorder.unrecovered())
-                    await trio.sleep(plan.round_s)
+            with trio.move_on_after(plan.recovery_s):
+                await until(lambda: not self.recorder.unrecovered())
+            await trio.sleep(plan.round_s)
 
     async def _find_cookie(self, url: httpx.URL) -> None:
         """Send the first session to a node, and find out which cookie is its session key."""
