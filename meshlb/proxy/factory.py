@@ -198,10 +198,8 @@ class DataPlaneFactory(PoolContext):
                 **uses,
             )
         for each in made.values():
-            each.side, each.zone, each.router.splits = self.side, settings.node.zone, ()
-        for split, weights in settings.splits.items():
-            for name in weights.pools:
-                made[name].router.splits = (*made[name].router.splits, split)
+            each.side, each.zone = self.side, settings.node.zone
+        _note_splits(settings, made)
         return made
 
     def forward(
@@ -320,6 +318,18 @@ class DataPlaneFactory(PoolContext):
             turn=self.role.turn,
             part_of=self.role.part_of,
         )
+
+
+def _note_splits(settings: Settings, pools: Mapping[PoolName, Pool]) -> None:
+    """Tell the router of each pool which splits it is in, and whether other routes lead to it."""
+    splits: dict[PoolName, list[str]] = {}
+    for split, weights in settings.splits.items():
+        for name in weights.pools:
+            splits.setdefault(name, []).append(split)
+    unsplit = {name for each in settings.listeners if splits for name in each.unsplit_pools}
+    for name, pool in pools.items():
+        pool.router.splits = splits.get(name, ())
+        pool.router.has_other_routes = name in unsplit or len(pool.router.splits) > 1
 
 
 def _protocols(listener: ListenerSettings) -> tuple[str, ...]:

@@ -117,8 +117,9 @@ class IssuedId(NamedTuple):
 class FoundSession(NamedTuple):
     """The key that a request has in one pool, and where its session is; see `split`."""
 
-    order: tuple[int, float, int]
-    """The place of the rule, when the session began, and the place of its cookie in the request."""
+    rank: tuple[int, int]
+    """The place of the rule, and that of the value among those that the rule tries."""
+    began_at: float
     rule: KeyRule
     value: bytes
     """The key as the client sends it; for a load-balancer cookie, the key in it."""
@@ -143,6 +144,7 @@ class Router(Generic[B]):
         knows_handed_out: whether clients come back with a session id that a server issued; see
             `issued_session_ids`.
         splits: the names of the splits that the pool is in.
+        has_other_routes: whether clients also reach the pool by other means than one split.
         is_notified: whether the owner calls `backends_changed` each time a backend starts or stops
             taking new sessions, or a share of them; if not, each choice looks at all backends.
     """
@@ -191,6 +193,7 @@ class Router(Generic[B]):
         self._find_unknown = find_unknown
         self._near: B | None = None
         self.splits: Sequence[str] = ()
+        self.has_other_routes = False
         self.lent_turns: Callable[[], None] | None = None
         self._may_choose = True
         self.is_notified = self.may_wait = False
@@ -421,7 +424,9 @@ class Router(Generic[B]):
                 continue
             if rule.max_age_s is not None and now > cookie.made_at + rule.max_age_s:
                 return None
-            found = (place, cookie.made_at, position), rule, cookie.key, cookie.key
+            # Cookies have whole seconds, and clients send the older one first (RFC 6265, 5.4).
+            began_at = cookie.made_at + position / len(request.lb_cookies)
+            found = (place, 0), began_at, rule, cookie.key, cookie.key
             if (pin := self._renewable_pin(rule, cookie.key, now)) is not None:
                 return FoundSession(*found, pin.backend, pin.epoch, pinned_at(pin, cookie))
             if _is_over(rule, cookie, now):
@@ -437,9 +442,9 @@ class Router(Generic[B]):
             key = self.hash(rule, each)
             if (pin := self._renewable_pin(rule, key, now)) is not None:
                 at = pinned_at(pin, None)
-                order = place, at, position
-                return FoundSession(order, rule, each, key, pin.backend, pin.epoch, at)
-        return FoundSession((place, now, 0), rule, value, self.hash(rule, value))
+                rank = place, position
+                return FoundSession(rank, at, rule, each, key, pin.backend, pin.epoch, at)
+        return FoundSession((place, 0), now, rule, value, self.hash(rule, value))
 
     def _renewable_pin(self, rule: KeyRule, key: SessionKey, now: float) -> Pin | None:
         """Return the pin of `key`, even in its grace period, in which a claim would renew it."""

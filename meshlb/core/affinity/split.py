@@ -224,16 +224,13 @@ class Split(Generic[V]):
     def _sessions(
         self, request: RequestHead, client: bytes, now: float
     ) -> list[tuple[FoundSession, V]]:
-        """Return what each pool knows of the client, by the order of the rules and then by age.
-
-        A client has sessions in several pools if other routes lead to them.
-        """
+        """Return what each pool knows of the client, beginning with the session to follow."""
         found = [
             (session, pool)
             for pool in self.pools
             if (session := pool.router.find_session(request, client, now)) is not None
         ]
-        return sorted(found, key=lambda each: each[0].order) if len(found) > 1 else found
+        return sorted(found, key=_precedence) if len(found) > 1 else found
 
     def _issuer(self, request: RequestHead, now: float, failed: Collection[V]) -> V | None:
         """Return the pool that has issued a session id in `request`, if it can still be used."""
@@ -277,6 +274,16 @@ class Split(Generic[V]):
         return target, Proposal(
             session.key, pool.name, name, rule.by, ttl_s, None, session.backend, session.epoch
         )
+
+
+def _precedence(found: tuple[FoundSession, Version]) -> tuple[object, ...]:
+    """Return the order of a client's sessions in several pools.
+
+    A session that another route may have begun displaces none. Otherwise the newest is in use: the
+    client has left the others while the route did not lead to their pools.
+    """
+    session, is_shared = found[0], found[1].router.has_other_routes
+    return session.rank, is_shared, session.began_at if is_shared else -session.began_at
 
 
 def _begun(sessions: Sequence[tuple[FoundSession, V]]) -> list[tuple[FoundSession, V]]:

@@ -220,12 +220,24 @@ def test_a_session_stays_when_its_route_begins_and_ends_to_split(
 
 
 @each_rule
+@pytest.mark.parametrize("with_other_routes", [["stable"], ["stable", "canary"]])
 def test_a_visit_to_another_pool_by_another_route_changes_nothing(
+    rules: tuple[KeyRule, ...], with_other_routes: list[str]
+) -> None:
+    node, client = on_canary(rules)
+    for name in with_other_routes:
+        node.pools[name].router.has_other_routes = True
+    node.visit(client, forced="stable")
+    assert node.weigh(stable=1, canary=0).visit(client) == "canary"
+
+
+@each_rule
+def test_a_canary_that_was_removed_and_is_back_takes_no_session_back(
     rules: tuple[KeyRule, ...],
 ) -> None:
     node, client = on_canary(rules)
     node.visit(client, forced="stable")
-    assert node.weigh(stable=1, canary=0).visit(client) == "canary"
+    assert node.visit(client) == "stable"
 
 
 @each_rule
