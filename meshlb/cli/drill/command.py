@@ -184,18 +184,11 @@ def drill(
     before, or waited too long.
     """
     from meshlb.cli.drill.documents import Documents
-    from meshlb.cli.drill.report import concluded, not_begun, scenario_name
-    from meshlb.testbed.judgement import Limits
+    from meshlb.cli.drill.report import concluded
 
     _check_commands(options["scenario"], options["fault"], options["repair"])
     documents = Documents(html, junit, admins=[client.address for client in clients])
-    blank = not_begun(
-        scenario=scenario_name(options["scenario"], options["backend"], options["fault"]),
-        pool=pool or "",
-        title=title,
-        started_at=datetime.now(UTC).isoformat(timespec="milliseconds"),
-        limits=Limits(max_gap_s=options["max_gap_s"], max_errors=options["max_errors"]),
-    )
+    blank = _blank_report(pool, title, options)
     try:
         if options["scenario"] == "machine":
             run = _prepare_machine(pool, options)
@@ -241,6 +234,20 @@ def _check_commands(scenario: str, fault: str, repair: str) -> None:
         raise click.UsageError("--repair undoes a fault: give --fault too")
     if fault and scenario != "watch":
         raise click.UsageError(f"the scenario {scenario!r} causes its own fault: leave out --fault")
+
+
+def _blank_report(pool: str | None, title: str, options: dict[str, Any]) -> "Report":
+    """Return all that can be reported of a drill which does not get to open its sessions."""
+    from meshlb.cli.drill.report import not_begun, scenario_name
+    from meshlb.testbed.judgement import Limits
+
+    return not_begun(
+        scenario=scenario_name(options["scenario"], options["backend"], options["fault"]),
+        pool=pool or "",
+        title=title,
+        started_at=datetime.now(UTC).isoformat(timespec="milliseconds"),
+        limits=Limits(max_gap_s=options["max_gap_s"], max_errors=options["max_errors"]),
+    )
 
 
 def _prepare(
