@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import re
 from pathlib import Path
 
 import bcrypt
@@ -35,6 +36,9 @@ def test_who_logs_in_reads_the_dashboard_and_steers_nothing(
     assert page.status == 200
     assert b'<body class="reader">' in page.body
     assert b'"node":"lb-1"' in ask("/stats/v1/status").body
+    needed = set(re.findall(r'ask\("(/v1/\w+)"', page.body.decode())) - {"/v1/explain"}
+    assert "/v1/events" in needed
+    assert {ask(f"/stats{path}").field("content-type") for path in needed} == {"application/json"}
     assert ask("/stats/", {}).status == ask("/numbers", {}).status == 401
     assert b"\nmeshlb_" in ask("/numbers").body
     assert b"secrets" not in ask("/stats/v1/keys").body  # It is no part of the dashboard.

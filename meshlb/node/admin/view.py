@@ -101,7 +101,7 @@ from meshlb.node.monitoring.metrics import FAMILIES, members_by_state, numbers
 from meshlb.node.monitoring.reached_limits import ReachedLimits
 from meshlb.node.monitoring.response_statistics import ClusterResponseStatistics, ResponseStatistics
 from meshlb.node.monitoring.traffic import Traffic, quantile
-from meshlb.node.monitoring.unserved import full_listeners, why_node, why_pool
+from meshlb.node.monitoring.unserved import full_listeners, protocols_by_pool, why_node, why_pool
 from meshlb.node.readiness import why_not_ready
 from meshlb.node.split_overrides import SPLIT
 from meshlb.node.upgrade.upgrading import UpgradeError
@@ -408,7 +408,8 @@ class LiveNode:
     def _views_of(self, pools: Iterable[Pool]) -> tuple[PoolView, ...]:
         counts, loads = self.node.store.counts(), self.node.usage.everywhere()
         lately, waiting = self.traffic.answers.everywhere(), self._serving.waiting()
-        listeners, covered = self.node.settings.listeners, covered_pools(self._serving.plane)
+        protocols = protocols_by_pool(self.node.settings.listeners)
+        covered = covered_pools(self._serving.plane)
 
         def view(pool: Pool) -> PoolView:
             reserve = pool.reserve()
@@ -437,7 +438,8 @@ class LiveNode:
                 for backend in pool.backends.values()
             )
             discovery = self._discovery(pool)
-            unserved = why_pool(pool.name, pool.settings, backends, discovery, listeners)
+            used_by = protocols.get(pool.name, ())
+            unserved = why_pool(pool.name, pool.settings, backends, discovery, used_by)
             return PoolView(
                 name=pool.name,
                 balance=pool.settings.balance,

@@ -3,7 +3,7 @@
 Owns these sentences. If all is well, there are none.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from types import MappingProxyType
 
 from meshlb.admin.view import BackendView, DiscoveryView, FloatingAddressView
@@ -22,17 +22,17 @@ def why_pool(
     settings: PoolSettings,
     backends: tuple[BackendView, ...],
     discovery: DiscoveryView | None,
-    listeners: Iterable[ListenerSettings] = (),
+    protocols: Collection[str] = (),
 ) -> str:
     """Return why requests for the pool fail or are queued; empty if they are not.
 
-    The protocols of the `listeners` that use the pool decide what its clients notice.
+    The `protocols` of the listeners that use the pool decide what its clients notice.
     """
     up = [backend for backend in backends if backend.state is BackendState.UP]
     if up and not any(backend.weight for backend in up):
         return (
             f"All backends of pool {name} that are up have the weight 0, so new clients"
-            f" {_effect_on_clients(name, listeners)}; `meshlb weight` changes that"
+            f" {_effect_on_clients(protocols)}; `meshlb weight` changes that"
         )
     up = [backend for backend in up if backend.weight]
     if up:
@@ -45,7 +45,7 @@ def why_pool(
             f"Pool {name} is full: its backends have {sum(taken):,} requests, all that"
             f" `max_connections` allows, and {waiting:,} more are waiting"
         )
-    effect = _effect_on_clients(name, listeners)
+    effect = _effect_on_clients(protocols)
     if not backends:
         source = "" if discovery is None else f": {discovery.source} resolves to no address"
         if discovery is not None and discovery.source.startswith("k8s:"):
@@ -60,8 +60,16 @@ def why_pool(
     return f"No backend of pool {name} is up, so {who} {effect}: {', '.join(states)}"
 
 
-def _effect_on_clients(pool: str, listeners: Iterable[ListenerSettings]) -> str:
-    protocols = {listener.protocol for listener in listeners if pool in listener.pools}
+def protocols_by_pool(listeners: Iterable[ListenerSettings]) -> dict[str, set[str]]:
+    """Return the protocols of the listeners that use each pool."""
+    found: dict[str, set[str]] = {}
+    for listener in listeners:
+        for pool in listener.pools:
+            found.setdefault(pool, set()).add(listener.protocol)
+    return found
+
+
+def _effect_on_clients(protocols: Collection[str]) -> str:
     effects = [effect for protocol, effect in _EFFECTS.items() if protocol in protocols]
     return " or ".join(effects) or _EFFECTS["http"]
 

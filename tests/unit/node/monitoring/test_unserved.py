@@ -6,7 +6,7 @@ from meshlb.admin.view import BackendView, DiscoveryView, FloatingAddressView
 from meshlb.config.schema import ListenerSettings, PoolSettings
 from meshlb.counters import ListenerCounters
 from meshlb.model import BackendState
-from meshlb.node.monitoring.unserved import full_listeners, why_node, why_pool
+from meshlb.node.monitoring.unserved import full_listeners, protocols_by_pool, why_node, why_pool
 
 UP, DOWN, DRAINING, MAINTENANCE = (
     BackendState.UP,
@@ -73,9 +73,11 @@ def test_the_stated_effect_on_clients_depends_on_the_listener_protocols(protocol
         )
         for protocol, pool in used
     ]
-    found = why_pool("app", PoolSettings(), backends(DOWN), None, listeners)
+    found = why_pool(
+        "app", PoolSettings(), backends(DOWN), None, protocols_by_pool(listeners)["app"]
+    )
     assert found == f"No backend of pool app is up, so clients {effect}: s1 is down (refused)"
-    found = why_pool("app", PoolSettings(), (), None, listeners)
+    found = why_pool("app", PoolSettings(), (), None, protocols_by_pool(listeners)["app"])
     assert found == f"Pool app has no backend, so clients {effect}"
 
 
