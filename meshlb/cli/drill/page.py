@@ -75,7 +75,9 @@ def _sections(report: Report) -> Iterator[Element]:
 
 def _circumstances(report: Report) -> Iterator[str]:
     yield f"{datetime.fromisoformat(report.started_at):%Y-%m-%d %H:%M:%S} UTC"
-    if report.cluster.name:
+    if report.scenario == "machine":
+        yield "simulated machines and backends"
+    elif report.cluster.name:
         yield f"cluster {report.cluster.name}"
     if report.pool:
         yield f"pool {report.pool}"
