@@ -11,9 +11,9 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no backend for pool {{ $labels.pool }}"
           description: >-
-            HTTP clients of the pool get 503, and TCP clients are disconnected. `meshlb pools` shows
-            each backend's last probe result, and who put it into maintenance; `meshlb ready
-            BACKEND` ends maintenance.
+            HTTP clients of the pool get 503, unless their route splits and another pool takes them.
+            TCP clients are disconnected. `meshlb pools` shows each backend's last probe result, and
+            who put it into maintenance; `meshlb ready BACKEND` ends maintenance.
 
       - alert: MeshlbErrors
         expr: |

@@ -138,6 +138,17 @@ def _of_backends(evidence: Evidence, now: float) -> Iterator[Finding]:
         reasons = "; ".join(list(dict.fromkeys(each.reason for each in down))[:NAMES_SHOWN])
         since = _iso(now - max(each.for_s for each in down)) if down else None
         yield Finding(ERROR, "backends_down", text, reasons, since)
+    yield from _of_splits(evidence.status)
+
+
+def _of_splits(status: Fields) -> Iterator[Finding]:
+    """Yield the pools that miss their share, unless another finding already says why."""
+    explained = {*status.get("backends_down", ()), *status.get("unserved_pools", ())}
+    for split in status.get("splits", ()):
+        for pool in split["pools"] if split["routes"] else ():
+            if pool["weight"] and not pool["is_available"] and pool["name"] not in explained:
+                text = f"Pool {pool['name']} misses its share of split {split['name']}"
+                yield Finding(WARNING, "share_missed", text, "no backend takes new sessions")
 
 
 def _of_storage(status: Fields) -> Iterator[Finding]:

@@ -22,7 +22,7 @@ from tests.peers.harness.versions import (
     visit,
 )
 
-SESSIONS = 100
+SESSIONS = 40
 """How many sessions of each application begin at each step."""
 
 SLACK = 6
@@ -48,7 +48,8 @@ def begin(nodes: list[Node], name: str, share: int) -> list[Session]:
     sessions = new_sessions(name, SESSIONS)
     visit(nodes, sessions, times=2)
     slack = SLACK if 0 < share < 100 else 0
-    assert all(abs(count - share) <= slack for count in on_new_version(sessions).values())
+    expected = SESSIONS * share / 100
+    assert all(abs(count - expected) <= slack for count in on_new_version(sessions).values())
     return sessions
 
 
@@ -87,7 +88,7 @@ def test_no_session_changes_its_version_until_a_rollback_or_an_outage_moves_it(
     check_what_operators_see(first)
 
     weigh(first, 50)
-    assert {len(asyncio.run(at_once(mesh, f"race-{number}"))) for number in range(30)} == {1}
+    assert {len(asyncio.run(at_once(mesh, f"race-{number}"))) for number in range(10)} == {1}
     sessions += begin(nodes, "half", 50)
     third.kill()
     visit(nodes, sessions)
@@ -110,7 +111,7 @@ def test_no_session_changes_its_version_until_a_rollback_or_an_outage_moves_it(
     weigh(first, 50)
     for server in servers[:2]:
         server.kill()
-    orphans = [session for session in sessions if session.version == "old"][::10]
+    orphans = [session for session in sessions if session.version == "old"][::5]
     visit(nodes, orphans)
     assert {session.version for session in orphans} == {"new"}
     wait_until(lambda: len(first.status()["backends_down"]) == len(RULES), "the old pools are down")

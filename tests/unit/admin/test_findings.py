@@ -18,6 +18,8 @@ from tests.fakes.node import FakeNode
 WELL = asdict(FakeNode().status())
 NOW = 1_000.0
 LIMIT = {"limit": "max_connections", "where": "listener web", "most": 5, "beyond": "clients wait"}
+CLOSED = [{"name": name, "weight": n, "is_available": False} for n, name in enumerate("ab")]
+SPLIT = {"name": "a+b", "routes": ["web"], "pools": CLOSED}
 
 
 def found(changes: dict[str, Any], **evidence: Any) -> list[Finding]:
@@ -37,6 +39,8 @@ def test_a_sound_node_has_no_findings_though_a_member_has_left_and_a_few_request
         ({"unserved_pools": {"app": "Pool app has no backend"}}, "error", "not_served"),
         ({"ready": False}, "warning", "not_ready"),
         ({"limits": [LIMIT]}, "warning", "limits_reached"),
+        ({"splits": [SPLIT]}, "warning", "share_missed"),
+        ({"splits": [SPLIT], "backends_down": {"b": ["s1"]}}, "error", "backends_down"),
         ({"quorate": False}, "error", "majority"),
         ({"unmet": ["10.0.0.3:7946"]}, "warning", "members_missing"),
         ({"addresses": {"10.0.0.9": {"also_at": "02:00"}}}, "error", "address_conflict"),
