@@ -41,10 +41,12 @@ def duration_option(*names: str, meaning: str) -> Callable[[Callable[..., R]], C
     """Add an option that is a duration as in the configuration; the command gets its seconds."""
 
     def seconds(ctx: click.Context, param: click.Parameter, given: str | None) -> float | None:
+        if given is None:
+            return None
         from meshlb.config.values.kinds import parse_duration  # Slow, and few commands need it.
 
         try:
-            return None if given is None else parse_duration(given)
+            return parse_duration(given)
         except ValueError as error:
             raise click.BadParameter(str(error)) from None
 

@@ -200,6 +200,7 @@ def test_cookies_and_old_requests_are_awaited_and_pins_move_by_their_keys(
     with socket.create_connection(node.door) as client:
         client.sendall(b"GET /slow/600 HTTP/1.1\r\nHost: a\r\n\r\n")
         wait_until(lambda: (1, 0) in load_shown(node), "the request is in flight")
-        replace_in_file(node, ("[pool.app]", '[pool.app]\nproxy_protocol = "v2"'))  # New backends.
+        new_backends = "[pool.app]", "[pool.app]\ntls = { verify = false }"
+        replace_in_file(node, new_backends, ('timeout = "3s"', 'timeout = "100ms"'))
         assert meshlb(node, "reload").returncode == 0
         assert (1, 0) in load_shown(node)
