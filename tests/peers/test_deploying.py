@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.fakes.certificates import Authority
-from tests.peers.conftest import StartBackends, StartMesh, StartNode
+from tests.peers.conftest import StartBackends, StartMesh
 from tests.peers.harness.backends import python_backend, start
 from tests.peers.harness.child import PYTHON, wait_until
 from tests.peers.harness.commands import meshlb
@@ -178,15 +178,16 @@ def test_what_is_left_at_any_node_is_shown_awaited_and_moved(
 
 
 def test_cookies_and_old_requests_are_awaited_and_pins_move_by_their_keys(
-    start_node: StartNode, start_backends: StartBackends
+    start_mesh: StartMesh, start_backends: StartBackends
 ) -> None:
-    node = start_node(backends=start_backends("deployed", 3), balance="least-connections")
+    backends = start_backends("deployed", 3)
+    node, _ = start_mesh(size=2, backends=backends, balance="least-connections").nodes
     for _ in range(3):
         asyncio.run(User("MESHLB", [node.port]).log_in())
     status, said = drain(node, "s3", "--timeout", "0s")
     (left,) = said["backends"]
     assert (status, left["pins"], left["returning_s"] > 0) == (3, 0, True), said
-    assert meshlb(node, "ready", "s3", "--timeout", "1m").stdout.endswith("up at lb-1\n")
+    assert meshlb(node, "ready", "s3", "--timeout", "1m").stdout.endswith("up at lb-1, lb-2\n")
 
     for _ in range(120):
         asyncio.run(User("X-Session", [node.port]).log_in())
