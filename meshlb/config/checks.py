@@ -19,6 +19,7 @@ from meshlb.config.paths import Place
 from meshlb.config.schema import ADMIN_ADDRESS, Settings
 from meshlb.config.schema.pool import StickySettings
 from meshlb.core.affinity.session_key import SOURCES
+from meshlb.core.expressions import ExpressionError, path_expression_of
 from meshlb.core.protocols.http.path_patterns import is_pattern
 from meshlb.core.protocols.http.placeholders import USER
 from meshlb.model import Address
@@ -191,8 +192,9 @@ def _kubernetes(document: Document) -> Iterator[str]:
 _CONDITIONS: Final = (
     *("from", "not_from", "scheme", "method"),
     *("header", "cookie", "query", "unless"),
+    *("host_regex", "path_regex", "header_regex", "cookie_regex", "query_regex"),
 )
-"""The conditions of a route other than its host and path."""
+"""The conditions of a route other than `host` and `path`."""
 
 
 def _takes_all(route: Mapping[str, Any]) -> bool:
@@ -244,12 +246,17 @@ def _route(place: Place, route: Mapping[str, Any]) -> Iterator[str]:
     if "status_page" in route and route.keys().isdisjoint(("users_file", "auth", "from")):
         shown = paths.show(place, "status_page")
         yield f"{shown}: would be public; restrict it with `users_file`, `auth` or `from`"
+    if "status_page" in route and "path_regex" in route:
+        yield f"{paths.show(place, 'status_page')}: requires `path` in place of `path_regex`"
     if "ending" in route and "files" not in route:
         yield f"{paths.show(place, 'ending')}: requires `files`"
     for option in ("fallback", "listing"):
         if option in route and route.keys() & _TARGETS != {"files"}:
             yield f"{paths.show(place, option)}: requires `files`, and a route without `pool`"
     yield from _stars(place, route)
+    yield from _one_kind_of_place(place, route)
+    for index, other in enumerate(_list(route.get("unless"))):
+        yield from _one_kind_of_place((*place, "unless", index), _keys(other))
     answer = _keys(route.get("answer"))
     if answer.get("status") == HTTPStatus.NO_CONTENT and "text" in answer:
         yield f"{paths.show(place, 'answer', 'text')}: a 204 response has no body; remove it"
@@ -266,14 +273,28 @@ def _route(place: Place, route: Mapping[str, Any]) -> Iterator[str]:
             yield f'{shown}: expected the beginning of `path`, which is "{path}"'
 
 
+def _one_kind_of_place(place: Place, table: Mapping[str, Any]) -> Iterator[str]:
+    for option in ("host", "path"):
+        if option in table and f"{option}_regex" in table:
+            shown = paths.show(place, f"{option}_regex")
+            yield f"{shown}: cannot be combined with `{option}`; remove one of them"
+
+
 def _stars(place: Place, route: Mapping[str, Any]) -> Iterator[str]:
-    """Check that placeholders such as `{1}` refer to a `*` in the path."""
+    """Check that placeholders such as `{1}` refer to a `*` or a group in the path."""
     stars = 0 if route.get("exact") else str(route.get("path", "")).count("*")
+    found = f"`path` has {stars or 'no'} `*`"
+    if "path_regex" in route:
+        try:
+            stars = path_expression_of(str(route["path_regex"])).groups
+        except ExpressionError:
+            return  # The schema reports that.
+        found = f"`path_regex` has {stars or 'no'} group{'s' * (stars != 1)}"
     for option in ("redirect", "rewrite"):
         named = [int(each) for each in re.findall(r"\{([1-9])\}", str(route.get(option, "")))]
         if named and max(named) > stars:
             shown = paths.show(place, option)
-            yield f"{shown}: uses {{{max(named)}}}, but `path` has {stars or 'no'} `*`"
+            yield f"{shown}: uses {{{max(named)}}}, but {found}"
     if "rewrite" in route and ("strip_prefix" in route or not route.keys() & _TARGETS):
         shown = paths.show(place, "rewrite")
         yield f"{shown}: requires `pool` or `files`, and cannot be combined with `strip_prefix`"

@@ -185,6 +185,17 @@ CONDITION_ROWS = {
     "path": Row(route='path = "/shop"', load=BELOW_SHOP),
     "path-exact": Row(route='path = "/search"\nexact = true', load=asking("/search?q={page}")),
     "path-pattern": Row(route='path = "/*/item/*.php"', load=asking("/shop/item/{page}.php")),
+    "path-regex": Row(route="path_regex = '^/[a-z]+/[a-z]+/'", load=BELOW_SHOP),
+    "other-regex": Row(
+        route="host_regex = '^ap'\nheader_regex = { User-Agent = 'Firefox|Chrome' }\n"
+        "cookie_regex = { theme = '^dark' }\nquery_regex = { lang = '^de' }",
+        load=asking("/search?q={page}&lang=de"),
+    ),
+    "unless-regex": Row(
+        route="unless = [{ host_regex = '^old' }, { path_regex = '[.]js$' },"
+        " { query_regex = { debug = '1' } }, { header_regex = { User-Agent = 'bot' } },"
+        " { cookie_regex = { beta = 'yes' } }]"
+    ),
     "from": Row(route='from = ["10.0.0.0/8", "127.0.0.0/8"]'),
     "not-from": Row(route='not_from = ["192.0.2.0/24", "2001:db8::/32"]'),
     "from-behind-proxy": Row(
@@ -237,6 +248,11 @@ ROUTE_ROWS = {
     "strip-prefix": Row(route=BELOW_PREFIX, load=BELOW_SHOP, shows="Echo: /catalogue/"),
     "rewrite": Row(
         route='path = "/shop/*"\nrewrite = "/v2/{1}"', load=BELOW_SHOP, shows="Echo: /v2/"
+    ),
+    "rewrite-regex": Row(
+        route="path_regex = '(?i)^/shop(/|$)(.*)'\nrewrite = '/v2/{2}'",
+        load=BELOW_SHOP,
+        shows="Echo: /v2/",
     ),
     "map-locations": Row(
         route=f"{BELOW_PREFIX}\nmap_locations = true",

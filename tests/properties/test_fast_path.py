@@ -5,13 +5,14 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from meshlb.core.expressions import path_expression_of
 from meshlb.core.protocols.http.path_patterns import pieces_of, starred
 from meshlb.core.protocols.http.paths import compared_path
 from meshlb.core.rate_limits import Limits
 from meshlb.native import is_compiled
 from meshlb.proxy.fast_path.facts import Fact, Piece
 from meshlb.proxy.routing.route import Route
-from meshlb.proxy.routing.routes import RouteTable
+from meshlb.proxy.routing.routes import Paths, RouteTable
 from tests.fuzz import fast_http2
 from tests.fuzz.fast_path import (
     CHUNKED_FORM,
@@ -193,6 +194,16 @@ def test_a_route_is_found_as_python_would(native, table, host, path, first_wins)
     plain = compared_path(path.encode())
     for paths in routes._places(host.replace(b"*", b"c") or b"other"):
         assert native.find_route(paths, plain) is next(paths.matching(plain), None)
+
+
+expressions = st.sampled_from(["^/a", "(?i)^/a(b)?/(.*)", "^/ab|b$", "a;b", r"^/\.a", "^/a/?$"])
+
+
+@given(st.lists(expressions, min_size=1, max_size=3), paths, st.sampled_from(["", "%3Bb", "%0A"]))
+def test_the_route_of_an_expression_is_found_as_python_would(native, texts, path, end) -> None:
+    routes = [Route(is_pattern=True, expression=path_expression_of(text)) for text in texts]
+    paths, plain = Paths.of(routes, b""), compared_path((path + end).encode())
+    assert native.find_route(paths, plain) is next(paths.matching(plain), None)
 
 
 @given(st.lists(st.sampled_from([*"//.%;aB", "%2e", "%2F", "%7e", "%c3", "%4"])), st.integers(0, 3))

@@ -1,7 +1,8 @@
 """The tables `[[listener.routes]]`: how requests are handled, by host and path."""
 
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 from pydantic import Field
 
@@ -12,13 +13,16 @@ from meshlb.config.values.kinds import (
     COMMON_FILE,
     FILE_PATH,
     FLAG,
+    HEADER_EXPRESSIONS,
     HEADER_NAME,
     HEADER_VALUES,
+    NAMED_EXPRESSIONS,
     NAMED_VALUES,
     NETWORK,
     HeaderFields,
     Network,
     duration,
+    expression,
     flag,
     header_values,
     host_text,
@@ -30,6 +34,7 @@ from meshlb.config.values.kinds import (
 )
 from meshlb.config.values.pool_weights import POOL_WEIGHTS, PoolWeights
 from meshlb.config.values.status_fields import NO_FIELDS, StatusFields, by_status
+from meshlb.core.expressions import host_expression_of, path_expression_of
 from meshlb.core.protocols.http.error_pages import ErrorPages
 from meshlb.model import PoolName
 
@@ -47,6 +52,8 @@ _PLACE: Final = public_text(
     "a path that begins with `/` or `*`, without spaces, `?` and `#`; percent-encode non-ASCII "
     "characters, as in /caf%C3%A9",
 )
+_HOST_REGEX: Final = expression(host_expression_of, r"^shop-\d+\.example$")
+_PATH_REGEX: Final = expression(path_expression_of, r"^/api/v\d+/(.*)")
 _REDIRECT: Final = host_text(
     r"(?=.)(?:https?://(?:(?:[A-Za-z0-9-]{1,63}\.)?\{host\}|[A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.]+\])(?::[0-9]{1,5})?)?"
     r"(?:/(?![/\\])(?:[!#-\[\]-z|~]|\{[1-9]\}){0,1023}(?:\{query\})?)?",
@@ -54,8 +61,9 @@ _REDIRECT: Final = host_text(
     'or a whole address, such as "https://shop.example/new", or "/new" for the same site',
 )
 _REWRITE: Final = public_text(
-    r"/(?:[!\"$->@-z|~]|\{[1-9]\}){0,1023}",
-    "a path that begins with `/`, in which `{1}` stands for the first `*` of `path`",
+    r"(?:/|\{[1-9]\})(?:[!\"$-z|~]|\{[1-9]\}){0,1023}",
+    "a path that begins with `/`, in which `{1}` stands for the first `*` of `path`, or the first "
+    "group of `path_regex`",
 )
 REFUSALS: Final = (400, 403, 404, 410, 429, 451, 500, 501, 502, 503, 504)
 """Error statuses that need no extra header field, and are not about the connection or framing."""
@@ -217,6 +225,27 @@ class UnlessSettings(Table):
     query: Annotated[HeaderFields, NAMED_VALUES] = NO_HEADERS
     """The query parameters to match, written like the route's `query`."""
 
+    host_regex: Annotated[str, _HOST_REGEX] | None = None
+    """Like the route's `host_regex`."""
+
+    path_regex: Annotated[str, _PATH_REGEX] | None = None
+    """Like the route's `path_regex`."""
+
+    header_regex: Annotated[HeaderFields, HEADER_EXPRESSIONS] = NO_HEADERS
+    """Like the route's `header_regex`."""
+
+    cookie_regex: Annotated[HeaderFields, NAMED_EXPRESSIONS] = NO_HEADERS
+    """Like the route's `cookie_regex`."""
+
+    query_regex: Annotated[HeaderFields, NAMED_EXPRESSIONS] = NO_HEADERS
+    """Like the route's `query_regex`."""
+
+    def __repr_args__(self) -> Iterator[tuple[str | None, Any]]:
+        """Leave out unset expressions: a limit's id has this text, and older nodes share it."""
+        for name, value in super().__repr_args__():
+            if value or not str(name).endswith("_regex"):
+                yield name, value
+
 
 class RouteSettings(Table):
     """A rule that matches requests by host and path, and says how to handle them.
@@ -226,8 +255,8 @@ class RouteSettings(Table):
 
     The most specific route wins, whatever the order in the file. Hosts are compared first: an exact
     host, then a `*.` host, then the longest `**.` host, then routes without a host. Within one
-    host, an exact path comes first, then a pattern, then the longest prefix. If several patterns
-    match, the first one in the file wins.
+    host, an exact path comes first, then a pattern or a regular expression, then the longest
+    prefix. If several patterns or expressions match, the first one in the file wins.
 
     Routes may share a host and path if they differ in `from`, `not_from`, `scheme`, `method`,
     `header`, `cookie`, `query` or `unless`. They are tried in the order of the file, except that a
@@ -288,6 +317,35 @@ class RouteSettings(Table):
     query: Annotated[HeaderFields, NAMED_VALUES] = NO_HEADERS
     """Match only requests with these query parameters, such as `{ lang = "de" }`. Values are
     matched as for `header`."""
+
+    host_regex: Annotated[str, _HOST_REGEX] | None = None
+    """A regular expression in place of `host`. It ignores case and the port, and is tried together
+    with the patterns of hosts. See `path_regex` for the syntax."""
+
+    path_regex: Annotated[str, _PATH_REGEX] | None = None
+    r"""A regular expression in place of `path`, in [the syntax of
+    RE2](https://github.com/google/re2/wiki/Syntax), which has no lookahead and no backreferences.
+    It may match anywhere in the path, so anchor it with `^` and `$`. Begin it with `(?i)` to ignore
+    case. In single quotes, TOML leaves backslashes alone: `'\.(jpg|png)$'`. Its groups are `{1}` to
+    `{9}` in `rewrite` and `redirect`.
+
+    It sees the path without its query, with dot segments and repeated slashes resolved, and with
+    all escapes decoded except `%2F`. It matches bytes, so `é` is two characters.
+
+    Matching takes linear time. If the sizes of a host's expressions, multiplied by the lengths of
+    their texts, exceed two million, the request gets 414 or 431. A usual expression has a size of
+    ten, and `.{1000}` of a thousand.
+    """
+
+    header_regex: Annotated[HeaderFields, HEADER_EXPRESSIONS] = NO_HEADERS
+    """Like `header`, but with regular expressions: `{ "User-Agent" = '(?i)bot|crawler' }`. They may
+    match anywhere in the value, and case matters. A request without the field does not match."""
+
+    cookie_regex: Annotated[HeaderFields, NAMED_EXPRESSIONS] = NO_HEADERS
+    """Like `cookie`, but with regular expressions, as for `header_regex`."""
+
+    query_regex: Annotated[HeaderFields, NAMED_EXPRESSIONS] = NO_HEADERS
+    """Like `query`, but with regular expressions, as for `header_regex`."""
 
     unless: tuple[UnlessSettings, ...] = ()
     """Exceptions: requests that this route does not match."""
@@ -356,7 +414,12 @@ class RouteSettings(Table):
     """The new path to send to the `pool`, or to look up in `files`. With `path = "/blog/*"`,
     `"/news/{1}"` turns `/blog/a` into `/news/a`. `{1}` is the text that the first `*` in `path`
     matched, `{2}` that of the second, and so on. Each `*` but the last matches as little as
-    possible. The query is kept."""
+    possible. With `path_regex`, they are its groups. They keep the client's escapes, and cannot
+    form a `..` segment.
+
+    The client's query is kept. It follows the new path's own, as in `"/index.php?page={1}"`; a
+    final `?` drops it.
+    """
 
     map_locations: Annotated[bool | str, flag(or_word=OWN_PLACES)] | None = unset(
         "`true` if `strip_prefix` is set"

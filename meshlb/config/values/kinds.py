@@ -19,6 +19,7 @@ from pydantic import GetCoreSchemaHandler
 from pydantic_core import CoreSchema, PydanticCustomError, core_schema
 
 from meshlb.core.destinations import AllowedDestination
+from meshlb.core.expressions import ExpressionError, expression_of
 from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.core.protocols.http.placeholders import IN_FIELDS
 from meshlb.core.protocols.tls.names_and_tickets import is_dns_name
@@ -593,8 +594,51 @@ def _named_values(
     return ValueKind(f"a table of {names}, each with a value or a pattern", read, is_text=False)
 
 
+def _is_name(name: str) -> bool:
+    return 0 < len(name) <= MATCH_BYTES_MAX
+
+
 HEADER_VALUES: Final = _named_values("header names", _is_header_name, _with_host_field)
-NAMED_VALUES: Final = _named_values("names", lambda name: 0 < len(name) <= MATCH_BYTES_MAX)
+NAMED_VALUES: Final = _named_values("names", _is_name)
+
+
+def expression(compile_text: Callable[[str], object], example: str) -> ValueKind:
+    """Return a kind for the regular expressions that `compile_text` accepts; they stay texts."""
+
+    def read(raw: Any, directory: Path) -> str:
+        if not _text(raw) or not raw.isprintable():
+            raise ValueError("not printable")
+        try:
+            compile_text(raw)
+        except ExpressionError as error:
+            raise _fault(str(error)) from None
+        return str(raw)
+
+    return public_kind(f"a regular expression in the syntax of RE2, such as `'{example}'`", read)
+
+
+def _named_expressions(names: str, is_name: Callable[[str], object]) -> ValueKind:
+    """Return a kind for regular expressions that parts of requests must match, by name."""
+
+    def read(raw: Any, directory: Path) -> HeaderFields:
+        if not isinstance(raw, Mapping) or not raw:
+            raise ValueError("not a table")
+        for name, value in raw.items():
+            if not is_name(name):
+                raise entry_fault(name, "is not a valid name")
+            if not isinstance(value, str):
+                raise entry_fault(name, "expected a regular expression in quotes")
+            try:
+                expression_of(value)
+            except ExpressionError as error:
+                raise entry_fault(name, str(error)) from None
+        return HeaderFields(raw.items())
+
+    return ValueKind(f"a table of {names}, each with a regular expression", read, is_text=False)
+
+
+HEADER_EXPRESSIONS: Final = _named_expressions("header names", _is_header_name)
+NAMED_EXPRESSIONS: Final = _named_expressions("names", _is_name)
 
 
 def _read_secret(raw: Any, directory: Path) -> bytes:

@@ -54,7 +54,8 @@ class Fact(IntEnum):
     PATH_BELOW = auto()
     """The plain path without a prefix of the given length; it still begins with a slash."""
     STAR = auto()
-    """The part of the plain path that a star matches; the argument is a pattern and an index."""
+    """The part of the plain path that a star or a group matches; the argument is a pattern or an
+    `Expression`, and an index."""
     PLACE = auto()
     """Present if one of some `Paths` matches the plain path."""
 

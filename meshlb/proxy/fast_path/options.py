@@ -64,12 +64,16 @@ _LISTENER: Final[Mapping[str, Entry]] = {
     **dict.fromkeys(("parent", "parent_credentials_file"), Without.PYTHON),
 }
 
-_FIELD_CONDITIONS: Final = ("method", "header", "cookie", "query")
+_PLACE: Final = ("host", "path", "exact", "host_regex", "path_regex")
+_FIELD_CONDITIONS: Final = (
+    *("method", "header", "cookie", "query"),
+    *("header_regex", "cookie_regex", "query_regex"),
+)
 
 _ROUTE: Final[Mapping[str, Entry]] = {
-    **dict.fromkeys(("host", "path", "exact"), Without.PLACE),
+    **dict.fromkeys(_PLACE, Without.PLACE),
     **dict.fromkeys(("from_", "not_from", "scheme", *_FIELD_CONDITIONS), Without.CONDITION),
-    "unless": dict.fromkeys(("host", "path", "exact", *_FIELD_CONDITIONS), Without.CONDITION),
+    "unless": dict.fromkeys((*_PLACE, *_FIELD_CONDITIONS), Without.CONDITION),
     "pool": (Do.SEND,),
     "split": (Do.SPLIT, Do.SEND),
     **dict.fromkeys(("files", "fallback", "ending", "listing"), (Do.LOOK_FOR_FILE,)),

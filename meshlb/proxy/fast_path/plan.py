@@ -169,8 +169,8 @@ def _change_request(route: Route) -> Iterator[Step]:
     if route.maps_cookies and route.rewrites:
         yield Step(Do.ASK_IF_COOKIES_REPEAT)
     if route.rewrite:
-        path = _filled(_split_target(route.rewrite.decode()), _stars_of(route))
-        yield Step(Do.ASK) if path is None else Step(Do.SET_TARGET, (*path, Piece(Fact.QUERY)))
+        target = _rewritten(route)
+        yield Step(Do.ASK) if target is None else Step(Do.SET_TARGET, target)
     elif route.strip:
         yield Step(Do.SET_TARGET, (Piece(Fact.PATH_BELOW, len(route.strip)), Piece(Fact.QUERY)))
     if route.strip:
@@ -179,8 +179,17 @@ def _change_request(route: Route) -> Iterator[Step]:
     yield from _edit(route.request_edits, is_request=True)
 
 
+def _rewritten(route: Route) -> Template | None:
+    """Return the template that does as `Route._rewritten`; None: only Python can."""
+    if b"?" in route.rewrite:
+        return None
+    path = _filled(_split_target(route.rewrite.decode()), _stars_of(route))
+    return None if path is None else (*path, Piece(Fact.QUERY))
+
+
 def _stars_of(route: Route) -> dict[str, Piece]:
-    return {f"{{{index + 1}}}": Piece(Fact.STAR, (route.stars, index)) for index in range(9)}
+    pattern = route.expression or route.stars
+    return {f"{{{index + 1}}}": Piece(Fact.STAR, (pattern, index)) for index in range(9)}
 
 
 def _answer(route: Route) -> Iterator[Step]:

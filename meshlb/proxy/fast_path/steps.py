@@ -29,7 +29,7 @@ class Do(IntEnum):
 
     # Change the head of a request or a response.
     SET_TARGET = auto()
-    """Replace the target (template)."""
+    """Replace the target, or ask if its path lacks the first slash or has `/..` (template)."""
     REMOVE = auto()
     """Remove fields (lower-case names)."""
     PREPEND = auto()

@@ -25,6 +25,7 @@
     LIMIT(long, QUICK_STATUS, "proxy.logs.request_counts") \
     LIMIT(long, FIELDS_MAX, "core.protocols.http.fields") \
     LIMIT(long, SESSION_BYTES_MAX, "proxy.fast_path.decisions") \
+    LIMIT(long, WORK_MAX, "proxy.routing.matching_work") \
     LIMIT(long, REQUEST_ID_BYTES, "proxy.rewriting.headers") \
     LIMIT(long, LEAST_BYTES, "proxy.rewriting.compression") \
     LIMIT(long, RECORD_BYTES, "net.tls.channel") \
@@ -152,6 +153,8 @@ import_constants(void)
     CLASS(capacity, Capacity, "upstream.queueing") \
     CLASS(queued, QueuedRequest, "upstream.queueing") \
     CLASS(paths, Paths, "proxy.routing.routes") \
+    CLASS(work, MatchingWork, "proxy.routing.matching_work") \
+    CLASS(expression, Expression, "core.expressions") \
     CLASS(route, Route, "proxy.routing.route") \
     CLASS(context, ListenerContext, "proxy.listeners.context") \
     CLASS(requests, RequestCounts, "proxy.logs.request_counts") \
@@ -207,7 +210,8 @@ static PyObject *ssl_class;    /* The class of `TlsChannel.tls`. */
     SLOT(capacity, will_admit) \
     SLOT(capacity, part) SLOT(capacity, part_until) SLOT(queued, owner) SLOT(queued, result) \
     SLOT(paths, _exact) SLOT(paths, _prefixes) SLOT(paths, _depth) SLOT(paths, _beginnings) \
-    SLOT(paths, _patterns) \
+    SLOT(paths, _patterns) SLOT(paths, work) SLOT(work, per_path_byte) SLOT(work, per_head_byte) \
+    SLOT(expression, beginning) SLOT(expression, search) \
     SLOT(route, behind) SLOT(route, plan) \
     SLOT(plan, conditions) SLOT(plan, request) SLOT(plan, response) SLOT(plan, log) \
     SLOT(plan, switch) \

@@ -4,11 +4,12 @@ Owns the check whether a client is within a route's networks, and caches its res
 routes.
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, Final, Protocol
 from urllib.parse import unquote_plus
 
 from meshlb.bounded import cache
+from meshlb.core.expressions import Expression, expression_of
 from meshlb.core.protocols.http import path_patterns
 from meshlb.core.protocols.http.forwarded import Network, parse_address
 from meshlb.core.protocols.http.request import RequestHead
@@ -16,28 +17,42 @@ from meshlb.core.protocols.http.request import RequestHead
 CLIENTS_MAX: Final = 65_536
 """The most clients whose result is cached; the cache is emptied when it is full."""
 
+Named = Iterable[tuple[str, str]]
+_Value = Sequence[bytes] | Expression
+"""The pieces of a pattern, or an expression."""
+
 
 class FieldConditions:
     """Conditions on the header fields, cookies and query of a request; all of them have to hold.
 
-    A `*` matches any characters, and case is ignored.
+    In a pattern, a `*` matches any characters, and case is ignored.
     """
 
     __slots__ = ("cookies", "fields", "query")
 
     def __init__(
         self,
-        fields: Iterable[tuple[str, str]] = (),
-        cookies: Iterable[tuple[str, str]] = (),
-        query: Iterable[tuple[str, str]] = (),
+        fields: Named = (),
+        cookies: Named = (),
+        query: Named = (),
+        *,
+        expressions: tuple[Named, Named, Named] = ((), (), ()),
     ) -> None:
-        """Take names, each with a pattern for its value."""
-        self.fields = [(name.lower().encode(), _value(text)) for name, text in fields]
-        self.cookies = [(name.encode(), _value(text)) for name, text in cookies]
-        self.query = [(name, _value(text)) for name, text in query]
+        """Take names, each with a pattern for its value; `expressions` has the same three parts."""
+        of_fields, of_cookies, self.query = map(_values, (fields, cookies, query), expressions)
+        self.fields = [(name.lower().encode(), value) for name, value in of_fields]
+        self.cookies = [(name.encode(), value) for name, value in of_cookies]
 
     def __bool__(self) -> bool:
         return bool(self.fields or self.cookies or self.query)
+
+    def expressions(self) -> Iterator[tuple[bytes, Expression]]:
+        """Yield each expression, and the name of the field that it reads; empty: the query."""
+        cookies = ((b"cookie", value) for _, value in self.cookies)
+        query = ((b"", value) for _, value in self.query)
+        for name, value in (*self.fields, *cookies, *query):
+            if isinstance(value, Expression):
+                yield name, value
 
     def hold(self, request: RequestHead) -> bool:
         """Return whether `request` meets all conditions."""
@@ -56,11 +71,16 @@ class FieldConditions:
         return True
 
 
-def _value(text: str) -> list[bytes]:
-    return path_patterns.pieces_of(text.encode())
+def _values(patterns: Named, expressions: Named) -> list[tuple[str, _Value]]:
+    return [
+        *((name, path_patterns.pieces_of(text.encode())) for name, text in patterns),
+        *((name, expression_of(text)) for name, text in expressions),
+    ]
 
 
-def _is_like(pieces: Sequence[bytes], value: bytes) -> bool:
+def _is_like(pieces: _Value, value: bytes) -> bool:
+    if isinstance(pieces, Expression):
+        return pieces.matches(value)
     if len(pieces) == 1:
         return value.lower() == pieces[0]
     return path_patterns.matches(pieces, value)
@@ -71,9 +91,7 @@ def _pairs(text: bytes, between: bytes) -> list[tuple[bytes, bytes]]:
     return [(name.strip(b" \t"), value.strip(b" \t")) for name, _, value in found]
 
 
-def _says(
-    pairs: Iterable[tuple[str | bytes, bytes]], name: str | bytes, pieces: Sequence[bytes]
-) -> bool:
+def _says(pairs: Iterable[tuple[str | bytes, bytes]], name: str | bytes, pieces: _Value) -> bool:
     return any(known == name and _is_like(pieces, value) for known, value in pairs)
 
 
@@ -88,6 +106,7 @@ class Place(Protocol):
     """A host and a path; `paths` matches the latter."""
 
     paths: Any
+    expression: Expression | None
 
     def has(self, request: RequestHead, path: bytes) -> bool:
         """Return whether `request` is for this place; `path` is as routes compare it."""
@@ -157,6 +176,13 @@ class RouteConditions:
         self.methods = frozenset(method.encode() for method in methods)
         self.says, self.unless = says, tuple(unless)
         self._clients: dict[bytes, bool] = {}
+
+    @property
+    def has_expressions(self) -> bool:
+        """Whether a condition is a regular expression for a path, a field or the query."""
+        return any(self.says.expressions()) or any(
+            each.place.expression or any(each.says.expressions()) for each in self.unless
+        )
 
     def failing(self, request: RequestHead, path: bytes, client: bytes, *, secure: bool) -> str:
         """Return the option that excludes `request` of `client`; empty if all conditions hold.

@@ -24,6 +24,7 @@ from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.core.acme_schedule import ChallengeResponse
 from meshlb.core.affinity.split import Split, Splits
 from meshlb.core.affinity.table import ClosedTable
+from meshlb.core.expressions import path_expression_of
 from meshlb.core.protocols.http import path_patterns
 from meshlb.core.protocols.http.error_pages import ErrorPages
 from meshlb.core.protocols.http.paths import plain_beginning, plain_path, plain_pattern
@@ -44,8 +45,8 @@ from meshlb.proxy.rewriting.headers import (
     from_redirection,
 )
 from meshlb.proxy.routing.conditions import FieldConditions, RouteConditions, UnlessConditions
-from meshlb.proxy.routing.route import CHALLENGES_PATH, Route
-from meshlb.proxy.routing.routes import RoutePlace, RouteTable
+from meshlb.proxy.routing.route import CHALLENGES_PATH, EXPRESSION_MARK, Route
+from meshlb.proxy.routing.routes import Paths, RoutePlace, RouteTable
 from meshlb.text.host_port import in_brackets
 from meshlb.upstream.pool import Pool
 
@@ -234,13 +235,26 @@ def _route(
 
 def _place_of(settings: RouteSettings | UnlessSettings) -> dict[str, Any]:
     """Return the arguments that make a `Route` match the same host and path."""
-    path = settings.path or ""
+    host, path = settings.host or "", settings.path or ""
+    compared_host = host.lower().encode()
+    if settings.host_regex is not None:
+        compared_host = EXPRESSION_MARK + settings.host_regex.encode()
+        host = compared_host.decode()
+    if settings.path_regex is not None:
+        marked = EXPRESSION_MARK + settings.path_regex.encode()
+        return {
+            "name": host + marked.decode(),
+            "host": compared_host,
+            "path": marked,
+            "is_pattern": True,
+            "expression": path_expression_of(settings.path_regex),
+        }
     is_pattern = path_patterns.is_pattern(path) and not settings.exact
     is_beginning = path.endswith("*") and not (settings.exact or is_pattern)
     read = plain_pattern if is_pattern else plain_beginning if is_beginning else plain_path
     return {
-        "name": (settings.host or "") + path,
-        "host": (settings.host or "").lower().encode(),
+        "name": host + path,
+        "host": compared_host,
         "path": read(path.encode()),
         "is_exact": settings.exact,
         "is_beginning": is_beginning,
@@ -285,14 +299,17 @@ def _levels(*pages: ErrorPages) -> tuple[ErrorPages, ...]:
     return tuple(filter(None, pages))
 
 
+def _field_conditions(settings: RouteSettings | UnlessSettings) -> FieldConditions:
+    expressions = settings.header_regex, settings.cookie_regex, settings.query_regex
+    return FieldConditions(
+        settings.header, settings.cookie, settings.query, expressions=expressions
+    )
+
+
 def _conditions(settings: RouteSettings) -> RouteConditions | None:
-    says = FieldConditions(settings.header, settings.cookie, settings.query)
+    says = _field_conditions(settings)
     unless = [
-        UnlessConditions(
-            RoutePlace(Route(**_place_of(each))),
-            each.method,
-            FieldConditions(each.header, each.cookie, each.query),
-        )
+        UnlessConditions(RoutePlace(Route(**_place_of(each))), each.method, _field_conditions(each))
         for each in settings.unless
     ]
     by_client = settings.from_ or settings.not_from or settings.scheme or settings.method
@@ -346,11 +363,10 @@ def _completing(routes: Sequence[Route]) -> list[Route]:
     """
     bare = {id(route) for route in routes if _takes_bare_prefix(route)}
     places: dict[tuple[object, ...], list[Route]] = {}
-    patterns: dict[bytes, list[tuple[list[bytes], Route]]] = {}
+    patterns: dict[bytes, list[tuple[Paths, Route]]] = {}
     for route in routes:
         if route.is_pattern:
-            pieces = path_patterns.pieces_of(route.path)
-            patterns.setdefault(route.host, []).append((pieces, route))
+            patterns.setdefault(route.host, []).append((RoutePlace(route).paths, route))
         else:
             places.setdefault(route.place, []).append(route)
     found: list[Route] = []
@@ -359,7 +375,7 @@ def _completing(routes: Sequence[Route]) -> list[Route]:
         if path is None:
             continue
         around = patterns.get(there[0].host, ())
-        first = [route for pieces, route in around if path_patterns.matches(pieces, path)]
+        first = [route for paths, route in around if any(paths.matching(path))]
         if any(route.is_final for route in first):
             continue  # No request gets as far as the prefix.
         found += [

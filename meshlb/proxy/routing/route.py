@@ -11,10 +11,12 @@ from functools import partial
 from hashlib import sha256
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, cast
+from urllib.parse import quote
 
 from meshlb.config.schema import RouteSettings
 from meshlb.core.acme_schedule import ChallengeResponse
 from meshlb.core.affinity.split import Split
+from meshlb.core.expressions import Expression
 from meshlb.core.protocols.http import path_patterns
 from meshlb.core.protocols.http.error_pages import ErrorPages, find_page
 from meshlb.core.protocols.http.fields import filter_fields, without_fields
@@ -46,6 +48,9 @@ CHALLENGES_PATH: Final = b"/.well-known/acme-challenge"
 WHOLE_SITE: Final = b"*"
 """The target that `OPTIONS` uses instead of a path."""
 
+EXPRESSION_MARK: Final = b"~"
+"""Precedes a regular expression in the `host` or the `path` of a route."""
+
 _USUAL: Final = frozenset((b"GET", b"HEAD", b"POST"))
 """Methods whose requests refer to a place at their backend only by the path."""
 
@@ -55,6 +60,8 @@ _has_path = re.compile(rb"/(?!/)|https?://[^/]+/").match
 _is_html = re.compile(rb"(?i)(?:text/html|application/xhtml\+xml)\b").match
 _leads_away = re.compile(rb"\A/[/\\]+")
 """Matches the slashes by which a client's path could turn `/{1}` into another site's URL."""
+_leads_up = re.compile(rb"(?<=/)\.\.(?=\Z|[/;\\]|%2F|%5C)")
+"""Matches the dots by which `/files../key` would leave the folder of `/public/{1}`."""
 _is_token = re.compile(rb"[A-Za-z0-9_-]{1,128}").fullmatch
 
 
@@ -65,11 +72,12 @@ class Route:
     Attributes:
         name: the name in logs, such as `shop.example/api`; empty for any host and path.
         id: distinguishes the route from the others of its listener; one of them has an empty one.
-        host: in lower case, perhaps with `*.` or `**.` in front; empty: any.
+        host: in lower case, perhaps with `*.` or `**.` in front, or an expression; empty: any.
         path: the exact path, or the first segments; empty: any.
         is_exact: `path` is the whole path.
         is_beginning: `path` may end within a segment.
-        is_pattern: `path` is the whole path, with `*` for any characters.
+        is_pattern: `path` is the whole path, with `*` for any characters, or an expression.
+        expression: `path` compiled, if it is a regular expression.
         pool: answers the requests; None: this node does, unless there is a `split`.
         split: chooses a pool for each request, which then continues on one of the `versions`.
         pools: all that may answer, apart from `files`.
@@ -97,7 +105,7 @@ class Route:
         error_pages: the pages that clients get instead of a short error; see `find_page`.
         behind: the next route of the same place, for requests that this one does not take.
         login: the login that is required first; None: there is none.
-        rewrite: the path that the backend gets, see `_filled`; empty: the client's.
+        rewrite: the path that the backend gets, see `_rewritten`; empty: the client's.
         stars: the pattern whose stars `redirect` and `rewrite` refer to; see `path_patterns`.
         rate_limit: limits the request rate of each client; None: there is no limit.
         max_body_bytes: the largest body of a request; 0: any.
@@ -118,6 +126,7 @@ class Route:
     is_exact: bool = False
     is_beginning: bool = False
     is_pattern: bool = False
+    expression: Expression | None = None
     pool: Pool | None = None
     split: Split[Pool] | None = None
     files: Pool | None = None
@@ -239,18 +248,34 @@ class Route:
 
     def location(self, request: RequestHead) -> bytes:
         """Return the URL to which `request` is redirected."""
-        site = self._filled(self.redirect, request.target, request.host)
+        site = self.redirect
+        if b"{" in site:
+            site = IN_TARGETS.fill(site, self._parts_of(request.target, request.host))
         if not self.keeps_target:
             return _leads_away.sub(b"/", site)
         return site if request.target == WHOLE_SITE else site + request.target
 
-    def _filled(self, text: bytes, target: bytes, authority: bytes = b"") -> bytes:
-        """Return `text` with its placeholders replaced by the parts of the requested URL."""
-        if b"{" not in text:
-            return text
+    def _parts_of(self, target: bytes, authority: bytes = b"") -> UrlParts:
+        """Return the parts of the requested URL, for placeholders."""
         path, mark, query = target.partition(b"?")
-        starred = path_patterns.starred(self.stars, compared_path(path)) if self.stars else None
-        return IN_TARGETS.fill(text, UrlParts(host_of(authority), mark + query, starred or ()))
+        if self.expression is not None:
+            starred = self.expression.groups_in(compared_path(path))
+        else:
+            starred = path_patterns.starred(self.stars, compared_path(path)) if self.stars else None
+        return UrlParts(host_of(authority), mark + query, starred or ())
+
+    def _rewritten(self, target: bytes) -> bytes:
+        """Return the target that `rewrite` makes of the client's."""
+        parts = self._parts_of(target)
+        path, mark, query = self.rewrite.partition(b"?")
+        path = IN_TARGETS.fill(path, parts)
+        path = _leads_up.sub(b"", path if path.startswith(b"/") else b"/" + path)
+        if not mark:
+            return path + parts.query
+        own = IN_TARGETS.fill(query.removesuffix(b"?"), parts, _as_parameter)
+        kept = b"" if self.rewrite.endswith(b"?") else parts.query[1:]
+        query = b"&".join(filter(None, (own, kept)))
+        return b"%b?%b" % (path, query) if query else path
 
     def answered(
         self,
@@ -471,7 +496,7 @@ class Route:
     def _backend_target(self, target: bytes) -> bytes:
         """Return the client's `target` as the backend gets it: the same object if it stays."""
         if self.rewrite and target != WHOLE_SITE:
-            return self._filled(self.rewrite, target) + b"".join(target.partition(b"?")[1:])
+            return self._rewritten(target)
         is_judged = self.login is not None and self.login.judges_paths
         if not self.strip and (not is_judged or target == WHOLE_SITE):
             return target
@@ -495,6 +520,15 @@ NOWHERE: Final = Route()
 
 CLOSED: Final = Route(status=403, refuses=True)
 """The route of a request that no login can admit: it answers with 403."""
+
+PATH_TOO_COSTLY: Final = Route(status=414, refuses=True)
+FIELDS_TOO_COSTLY: Final = Route(status=431, refuses=True)
+"""The routes of requests that regular expressions might take too long to match."""
+
+
+def _as_parameter(part: bytes) -> bytes:
+    """Return a part of a path as a value in a query, where `&` and `+` have a meaning."""
+    return quote(part, safe="%/:@,").encode()
 
 
 def _server_of(files: Pool) -> "FileServer":

@@ -2,9 +2,10 @@
 
 The most specific route wins, whatever the order in the configuration: an exact host comes first,
 then a `*.` host, then the longest `**.` one, then any host. Among the routes of a host, an exact
-path comes first, then the first pattern, such as `*.php`, then the longest prefix, which consists
-of whole segments unless it ends with a `*`. Kubernetes' Ingress does the same, and so does nginx
-with patterns. If no route of a host matches the path, the next less specific host is tried.
+path comes first, then the first pattern, such as `*.php`, or regular expression, then the longest
+prefix, which consists of whole segments unless it ends with a `*`. Kubernetes' Ingress does the
+same, and so does nginx with expressions. If no route of a host matches the path, the next less
+specific host is tried.
 
 Several routes of the same place have conditions, or redirect: a request that one of them does not
 take goes to the next one `behind` it, and then to the next less specific place.
@@ -26,12 +27,22 @@ from operator import itemgetter
 from typing import Final
 
 from meshlb.bounded import Memo, cache
+from meshlb.core.expressions import Expression, host_expression_of
 from meshlb.core.protocols.http import path_patterns
 from meshlb.core.protocols.http.paths import compared_path, is_ambiguous, plain_path, served_path
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.proxy.logins.route_login import Proof
 from meshlb.proxy.logins.users import PasswordCheck
-from meshlb.proxy.routing.route import CLOSED, NOWHERE, WHOLE_SITE, Route, host_of, token_of
+from meshlb.proxy.routing.matching_work import MatchingWork, refusal
+from meshlb.proxy.routing.route import (
+    CLOSED,
+    EXPRESSION_MARK,
+    NOWHERE,
+    WHOLE_SITE,
+    Route,
+    host_of,
+    token_of,
+)
 
 PLACES_MAX: Final = 4_096
 PLACE_BYTES_MAX: Final = 256
@@ -46,11 +57,14 @@ LABELS_MAX: Final = 128
 Clients choose the host, and DNS allows no more labels (RFC 1035 2.3.4).
 """
 
+HOST_BYTES_MAX: Final = 253
+"""The longest host that a regular expression may match; DNS allows no longer one."""
+
 
 OF_CLIENTS: Final = ("from", "scheme", "header, cookie or query", "unless")
 """The reasons of `RouteConditions.failing` that depend on the client and on what it sends."""
 
-_has_whole_labels = re.compile(rb"(?:\*\*?\.)?[^*]*").fullmatch
+_has_whole_labels = re.compile(rb"(?:\*\*?\.)?[^*~]*").fullmatch
 
 
 class RouteTable:
@@ -97,7 +111,8 @@ class RouteTable:
         self._numbers: dict[bytes, list[int]] = {}
         """The places in `_in_order` by the exact host of a route; empty for all other routes."""
         for number, route in enumerate(self._in_order):
-            self._numbers.setdefault(b"" if b"*" in route.host else route.host, []).append(number)
+            is_exact = b"*" not in route.host and not route.host.startswith(EXPRESSION_MARK)
+            self._numbers.setdefault(route.host if is_exact else b"", []).append(number)
         routes = self._in_order or _chained(routes)
         self.only = next(
             (
@@ -228,10 +243,15 @@ class RouteTable:
             return self.nowhere
 
         path = request.target.partition(b"?")[0]
-        route = first(b"" if path == WHOLE_SITE else compared_path(path))
-        if self.closes and not route.refuses and is_ambiguous(path) is not None:
-            others = (first(read(path)) for read in (plain_path, served_path))
-            return _most_closed([route, *others], is_decided=takes is not None)
+        readings = [b"" if path == WHOLE_SITE else compared_path(path)]
+        if self.closes and is_ambiguous(path) is not None:
+            readings += (plain_path(path), served_path(path))
+        works = [paths.work for paths in self._places(request.host) if paths.work is not None]
+        if works and (refused := refusal(works, readings, None if takes is None else request)):
+            return refused
+        route = first(readings[0])
+        if len(readings) > 1 and not route.refuses:
+            return _most_closed([route, *map(first, readings[1:])], is_decided=takes is not None)
         return route
 
     def _candidates(self, authority: bytes, path: bytes) -> Sequence[Route]:
@@ -282,12 +302,14 @@ def _leads_to(route: Route, pool: str) -> bool:
 
 
 def is_host_pattern(host: bytes) -> bool:
-    """Return whether the host of a route has a `*` that does not stand for whole leading labels."""
+    """Return whether a route's host is an expression, or has a `*` but for whole leading labels."""
     return _has_whole_labels(host) is None
 
 
 def is_for(host: bytes, asked: bytes) -> bool:
     """Return whether the `host` of a route matches the host that a client has `asked` for."""
+    if host.startswith(EXPRESSION_MARK):
+        return len(asked) <= HOST_BYTES_MAX and host_expression_of(host[1:].decode()).matches(asked)
     if is_host_pattern(host):
         return path_patterns.matches(path_patterns.pieces_of(host), asked)
     if host.startswith(b"**."):
@@ -307,21 +329,27 @@ class PathKind(IntEnum):
 
 
 class Paths:
-    """The routes of one host; the fast path searches them as `matching` does."""
+    """The routes of one host; the fast path searches them as `matching` does.
 
-    __slots__ = ("_beginnings", "_depth", "_exact", "_patterns", "_prefixes")
+    Attributes:
+        work: their regular expressions; None: they have none.
+    """
+
+    __slots__ = ("_beginnings", "_depth", "_exact", "_patterns", "_prefixes", "work")
 
     def __init__(self) -> None:
         """Start without routes."""
         self._beginnings: list[tuple[bytes, Route]] = []
         self._exact: dict[bytes, Route] = {}
-        self._patterns: list[tuple[list[bytes] | bytes, Route, int]] = []
+        self._patterns: list[tuple[list[bytes] | Expression | bytes, Route, int]] = []
         """The routes whose order matters, each with its `PathKind`.
 
-        Patterns are given as the text between their stars, all others as their paths.
+        Patterns are given as the text between their stars or as expressions, all others as their
+        paths.
         """
         self._prefixes: dict[bytes, Route] = {}
         self._depth = 0
+        self.work: MatchingWork | None = None
 
     @classmethod
     def of(cls, routes: Iterable[Route], host: bytes) -> "Paths":
@@ -330,12 +358,19 @@ class Paths:
         for route in routes:
             if is_for(route.host, host):
                 paths._add_next(route)
+                paths._count_work(route)
         return paths
+
+    def _count_work(self, first: Route) -> None:
+        for route in _at_place_of(first):
+            if route.expression or (route.conditions and route.conditions.has_expressions):
+                self.work = self.work or MatchingWork()
+                self.work.add(route)
 
     def _add_next(self, route: Route) -> None:
         if route.is_pattern:
-            pieces = path_patterns.pieces_of(route.path)
-            self._patterns.append((pieces, route, PathKind.PATTERN.value))
+            pattern = route.expression or path_patterns.pieces_of(route.path)
+            self._patterns.append((pattern, route, PathKind.PATTERN.value))
         else:
             kind = (
                 PathKind.EXACT
@@ -349,6 +384,7 @@ class Paths:
 
     def add(self, route: Route) -> None:
         """Add a route for another path than the others."""
+        self._count_work(route)
         if route.is_exact:
             self._exact[route.path] = route
         elif route.is_pattern:
@@ -384,7 +420,9 @@ class Paths:
             yield from _at_place_of(route)
 
 
-def _is_path_for(text: list[bytes] | bytes, kind: int, path: bytes) -> bool:
+def _is_path_for(text: list[bytes] | Expression | bytes, kind: int, path: bytes) -> bool:
+    if isinstance(text, Expression):
+        return text.groups_in(path) is not None
     if isinstance(text, list):
         return path_patterns.matches(text, path)
     if kind == PathKind.PREFIX:
@@ -396,7 +434,7 @@ class RoutePlace:
     """The host and the path of a route; implements `conditions.Place`."""
 
     def __init__(self, route: Route) -> None:
-        self._host = route.host
+        self._host, self.expression = route.host, route.expression
         self.paths = Paths()
         self.paths._add_next(route)
 

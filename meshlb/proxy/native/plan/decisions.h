@@ -113,7 +113,7 @@ find_plan(FastPath *self, Facts *facts, Span authority)
         path.at != NULL && !(GET(decisions, closes, decisions) == Py_True && is_ambiguous(path));
     PyObject *places =
         is_plain ? look_up(GET(decisions, hosts, decisions), authority.at, authority.size) : NULL;
-    if (places != NULL) {
+    if (places != NULL && is_cheap_to_match(places, path, facts->head)) {
         RouteSearch search = {{takes_request, NULL}, self, facts};
         int found = 0;
         Py_INCREF(places); /* Python may empty its cache when it is asked. */

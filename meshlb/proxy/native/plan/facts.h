@@ -160,9 +160,11 @@ read_fact_of_path(Scratch *scratch, const Facts *facts, Fact fact, PyObject *arg
         return found < 0 ? -1 : 1;
     }
     if (fact == FACT_STAR) {
-        if (!matches_pattern(PyTuple_GET_ITEM(argument, 0), path, integer_at(argument, 1), value))
+        int found =
+            matches_path(PyTuple_GET_ITEM(argument, 0), path, integer_at(argument, 1), value);
+        if (!found)
             *value = NO_SPAN;
-        return 1;
+        return found < 0 ? -1 : 1;
     }
     *value = without_first(path, Py_MIN(PyLong_AsSize_t(argument), path.size));
     if (!begins_with(*value, TEXT("/"))) {

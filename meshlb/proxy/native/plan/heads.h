@@ -70,6 +70,17 @@ replace(Scratch *scratch, Facts *facts, Head *head, Span part, PyObject *templat
     return 0;
 }
 
+/* Replaces the target of a request; a path that `Route._rewritten` would mend is for Python. */
+static int
+set_target(Scratch *scratch, Facts *facts, Head *head, PyObject *template)
+{
+    Span target = target_of((Span){head->begin, head->end - head->begin});
+    int done = replace(scratch, facts, head, target, template);
+    Span path = before(target_of((Span){head->begin, head->end - head->begin}), '?');
+    head->is_for_python |= !begins_with(path, TEXT("/")) || contains(path, TEXT("/.."));
+    return done;
+}
+
 /* Carries out a step that is the same for requests and responses; -1 with an exception. */
 static int
 change_head(Scratch *scratch, Facts *facts, Head *head, PyObject *step)
@@ -79,8 +90,7 @@ change_head(Scratch *scratch, Facts *facts, Head *head, PyObject *step)
         return 0;
     switch ((Do)integer_at(step, STEP_DO)) {
     case DO_SET_TARGET:
-        return replace(scratch, facts, head,
-                       target_of((Span){head->begin, head->end - head->begin}), first);
+        return set_target(scratch, facts, head, first);
     case DO_REMOVE:
         remove_fields(head, first);
         return 0;

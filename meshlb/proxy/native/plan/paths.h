@@ -22,16 +22,86 @@ matches_pattern(PyObject *pieces, Span path, Py_ssize_t star, Span *starred)
     return last >= 0;
 }
 
+/* The latest match of an expression, whose groups the route's steps are about to read. */
+static struct {
+    PyObject *expression, *path, *spans;
+} latest_match;
+
+/* Lets `latest_match` be that of `expression` in `path`; 0: there is none; -1 with an exception. */
+static int
+search_path(PyObject *expression, Span path)
+{
+    if (latest_match.expression == expression && span_of(latest_match.path).size == path.size &&
+        begins_with(path, span_of(latest_match.path)))
+        return 1;
+    PyObject *text = PyBytes_FromStringAndSize(path.at, path.size);
+    if (text == NULL)
+        return -1;
+    PyObject *spans = memchr(path.at, '%', path.size) != NULL
+                          ? PyObject_CallMethod(expression, "search_path", "O", text)
+                          : PyObject_CallFunction(GET(expression, search, expression), "Oin", text,
+                                                  0, (Py_ssize_t)path.size);
+    int found = spans == NULL ? -1 : integer_at(PySequence_Fast_GET_ITEM(spans, 0), 0) >= 0;
+    if (found > 0) {
+        Py_XSETREF(latest_match.expression, Py_NewRef(expression));
+        Py_XSETREF(latest_match.path, Py_NewRef(text));
+        Py_XSETREF(latest_match.spans, Py_NewRef(spans));
+    }
+    Py_DECREF(text);
+    Py_XDECREF(spans);
+    return found;
+}
+
+/* Does as `Expression.groups_in`, with arguments as `matches_pattern`; -1 with an exception. */
+static int
+matches_expression(PyObject *expression, Span path, Py_ssize_t group, Span *grouped)
+{
+    Span beginning = span_of(GET(expression, beginning, expression));
+    if (path.size < beginning.size || strncasecmp(path.at, beginning.at, beginning.size))
+        return 0;
+    int found = search_path(expression, path);
+    if (found > 0 && grouped != NULL && group + 1 < PySequence_Fast_GET_SIZE(latest_match.spans)) {
+        PyObject *span = PySequence_Fast_GET_ITEM(latest_match.spans, group + 1);
+        long start = integer_at(span, 0);
+        if (start >= 0)
+            *grouped = (Span){path.at + start, integer_at(span, 1) - start};
+    }
+    return found;
+}
+
+/* Does as one of these two, whichever `pattern` is for. */
+static int
+matches_path(PyObject *pattern, Span path, Py_ssize_t index, Span *part)
+{
+    return (PyObject *)Py_TYPE(pattern) == expression_class
+               ? matches_expression(pattern, path, index, part)
+               : matches_pattern(pattern, path, index, part);
+}
+
+/* Returns whether the expressions of `places`, a tuple of `Paths`, are surely within `WORK_MAX`. */
+static int
+is_cheap_to_match(PyObject *places, Span path, Span head)
+{
+    size_t most = 0;
+    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(places); i++) {
+        PyObject *work = GET(paths, work, PyTuple_GET_ITEM(places, i));
+        if (work != Py_None)
+            most += path.size * INTEGER(work, per_path_byte, work) +
+                    head.size * INTEGER(work, per_head_byte, work);
+    }
+    return most <= (size_t)WORK_MAX;
+}
+
 /* The kinds of paths, as `routes.py` numbers them. */
 enum { PATTERN, EXACT, BEGINNING, PREFIX };
 
-/* Does as `_is_path_for`, of an entry in `_patterns`. */
+/* Does as `_is_path_for`, of an entry in `_patterns`; -1 with an exception. */
 static int
 is_path_for(PyObject *entry, Span path)
 {
     PyObject *text = PyTuple_GET_ITEM(entry, 0);
-    if (PyList_Check(text))
-        return matches_pattern(text, path, 0, NULL);
+    if (!PyBytes_Check(text))
+        return matches_path(text, path, 0, NULL);
     size_t size = PyBytes_GET_SIZE(text);
     long kind = integer_at(entry, 2);
     return begins_with(path, span_of(text)) &&
@@ -86,7 +156,7 @@ try_paths(Search *search, PyObject *paths, Span path)
     PyObject *prefixes = GET(paths, _prefixes, paths), *beginnings = GET(paths, _beginnings, paths);
     int found = PyDict_GET_SIZE(exact) ? try_place(search, look_up(exact, path.at, path.size)) : 0;
     for (Py_ssize_t i = 0; !found && i < PyList_GET_SIZE(patterns); i++)
-        if (is_path_for(PyList_GET_ITEM(patterns, i), path))
+        if ((found = is_path_for(PyList_GET_ITEM(patterns, i), path)) > 0)
             found = try_place(search, PyTuple_GET_ITEM(PyList_GET_ITEM(patterns, i), 1));
     size_t end = 0;
     long depth = INTEGER(paths, _depth, paths);

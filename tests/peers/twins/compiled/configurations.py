@@ -95,7 +95,12 @@ VALUES: Mapping[str, tuple[Any, ...]] = {
     r".*\.host": ("shop.test", "api.shop.test", "*.shop.test", "**.test", "shop*"),
     r".*\.path": ("/", "/api", "/api/v1", "/admin", "/api/*", "*.php", "/a*", "/caf%C3%A9"),
     r".*\.strip_prefix": ("/api",),
-    r".*\.rewrite": ("/new", "/new/{1}"),
+    r".*\.host_regex": (r"^(api\.)?shop\.test$", "^api"),
+    r".*\.path_regex": ("(?i)^/api(/.*)?", "^/api/?(.*)", r"(\w+)\.php$", "(a b|é)", "/(.{999})"),
+    r".*\.header_regex": ({"X-Tier": "^go"}, {"User-Agent": "(?i)bot"}),
+    r".*\.cookie_regex": ({"beta": "^(yes|1)$"},),
+    r".*\.query_regex": ({"lang": "^d"},),
+    r".*\.rewrite": ("/new", "/new/{1}", "{1}", "/new/.{1}", "/new?from={1}"),
     r".*\.redirect": ("https://{host}", "/new{query}", "http://api.shop.test"),
     r".*\.method": ("GET", "POST", "DELETE"),
     r".*\.header": ({"X-Tier": "gold"}, {"User-Agent": "*bot*"}, {"X-Session": "*"}),
@@ -123,6 +128,7 @@ CHANCES = {
     r".*\.(headers|trusted_proxies|access_log_format|set_request|failures)|pool\.protocol": 0.4,
     r".*\.(limit|auth|answer|unless|certificates)\.\w+|.*\.(map_cookies|realm|pass_password)": 0.4,
     r".*\.(tls|compress|strip_prefix|set_response|balance|same_site|split)": 0.25,
+    r".*\.routes\.(path_regex|rewrite)": 0.25,
     r".*\.routes\.(answer|redirect|refuse|files|auth|unless)|listener\.(limit|protocol)": 0.07,
 }
 """How often an option is set. Timeouts always are, because a slow machine must not reach them."""
@@ -258,6 +264,9 @@ def _complete(document: Document) -> None:
         if route.keys() & {"fallback", "listing"} and "files" in route:
             route.pop("pool", None)
             route.pop("split", None)
+        if "path_regex" in route:
+            route.pop("path", None)
+            route.pop("strip_prefix", None)
         if "strip_prefix" in route and not route.get("path", "").startswith("/api"):
             route["path"] = "/api"
     for pool in document["pool"].values():

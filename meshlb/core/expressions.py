@@ -1,0 +1,206 @@
+"""Regular expressions of users, which RE2 matches in linear time.
+
+Owns which expressions are accepted, their limits, and how they read a path. An expression is
+searched for in bytes, as nginx does, so a text need not be UTF-8. Must not know routes. Decision 63
+has the reasons.
+"""
+
+import re
+from collections.abc import Callable, Sequence
+from functools import lru_cache, partial
+from typing import Final
+from weakref import WeakValueDictionary
+
+EXPRESSION_BYTES_MAX: Final = 4_096
+"""The longest expression. The longest in use are lists of crawlers; nginx takes 4 KiB."""
+
+INSTRUCTIONS_MAX: Final = 4_096
+"""The largest compiled expression. A usual one has ten instructions, and `a{1000}` a thousand."""
+
+GROUPS_MAX: Final = 32
+"""The most groups that capture. RE2 copies all of them in each step of its slowest search."""
+
+MEMORY_BYTES_MAX: Final = 64 << 10
+MEMORY_BYTES_PER_BYTE: Final = 64
+"""The memory that RE2 may use for an expression, and how much more for each byte of its text.
+
+Beyond that, it searches without its cache of states.
+"""
+
+UNUSED_MAX: Final = 256
+"""The most expressions that stay compiled without a route, such as those just checked."""
+
+Span = tuple[int, int]
+"""Where a group begins and ends; both are -1 if it has no part in the match."""
+
+_TOKEN: Final = re.compile(
+    r"\\Q.*?(?:\\E|\Z)|\\.|\[\^?\]?(?:\[:\^?[a-z]+:\]|\\.|[^\]\\])*+\]?|.", re.DOTALL
+)
+_BEGINNING: Final = re.compile(r"(?:\(\?i\))?\^((?:(?:[\w/~-]|\\[./-])(?![*?{]))*)", re.ASCII)
+_REPETITION: Final = re.compile(r"\{(?:\d{1,4},)?(\d{1,4}),?\}", re.ASCII)
+_PAIR_OR_ESCAPE: Final = re.compile(r"\\[^%]|\\?%(?!2[Ff])([0-9A-Fa-f]{2})", re.DOTALL)
+_ESCAPE: Final = re.compile(rb"%(?!2F)([0-9A-F]{2})")
+
+_LACKING: Final = {
+    r"invalid perl operator: \(\?<?[=!]": (
+        "RE2 has no lookahead or lookbehind; use `unless`, or a route in front of this one"
+    ),
+    r"invalid escape sequence: \\[1-9gk]|.*: \(\?P=": "RE2 has no backreferences; list the cases",
+    r"bad repetition operator: .*\+$|invalid perl operator: \(\?>": (
+        "RE2 has no possessive repetitions or atomic groups, and needs none; write plain ones"
+    ),
+    r"invalid escape sequence: \\Z": r"RE2 has no `\Z`; write `$`",
+}
+"""The syntax of PCRE that people use and RE2 lacks, by RE2's error."""
+
+_TOO_LARGE: Final = (
+    f"expected a regular expression of at most {INSTRUCTIONS_MAX:,} instructions, but it is "
+    "larger; write `+` or `*` in place of long repetitions such as `{1,1000}`"
+)
+
+
+class ExpressionError(ValueError):
+    """An expression cannot be used; the text says why, and what to do."""
+
+
+class Expression:
+    """A compiled expression; `expression_of` returns one.
+
+    Attributes:
+        groups: how many groups capture.
+        size: the number of instructions, which is the most work for each byte of a text.
+        beginning: all texts that match begin with this in lower case; it may be empty.
+        search: returns the `Span` of the match and of each group, for a text, a start and an end.
+    """
+
+    __slots__ = ("__weakref__", "beginning", "groups", "search", "size")
+
+    def __init__(self, text: str) -> None:
+        # Few nodes need RE2. Its imitation of `re` would take five times as long as a search.
+        from re2._re2 import RE2
+
+        source = text.encode(errors="replace")
+        _check_before_compiling(text, source)
+        options = RE2.Options()
+        options.encoding = RE2.Options.Encoding.LATIN1
+        options.dot_nl = True  # Otherwise `%0A` would lead past a guard with `.*`.
+        options.log_errors = False
+        options.max_mem = MEMORY_BYTES_MAX + MEMORY_BYTES_PER_BYTE * len(source)
+        compiled = RE2(source, options)
+        if not compiled.ok():
+            raise ExpressionError(_explained(compiled.error().decode(errors="replace")))
+        self.groups: int = compiled.NumberOfCapturingGroups()
+        self.size: int = compiled.ProgramSize()
+        if self.size > INSTRUCTIONS_MAX:
+            raise ExpressionError(_TOO_LARGE)
+        if self.groups > GROUPS_MAX:
+            raise ExpressionError(
+                f"expected at most {GROUPS_MAX} groups, but found {self.groups}; write `(?:…)` for "
+                "those that are not used"
+            )
+        self.beginning = _beginning_of(text)
+        self.search: Callable[[bytes, int, int], Sequence[Span]] = partial(
+            compiled.Match, RE2.Anchor.UNANCHORED
+        )
+
+    def matches(self, text: bytes) -> bool:
+        """Return whether the expression is found anywhere in `text`."""
+        return self.search(text, 0, len(text))[0][0] >= 0
+
+    def may_match(self, path: bytes) -> bool:
+        """Return whether `path` has the `beginning`, without which it is not searched."""
+        return path[: len(self.beginning)].lower() == self.beginning
+
+    def search_path(self, path: bytes) -> Sequence[Span]:
+        """Do as `search` for a `compared_path`, whose escapes are read as the bytes they stand for.
+
+        Only `%2F` stays, because it separates no segments. The spans refer to `path` itself.
+        """
+        if b"%" not in path:
+            return self.search(path, 0, len(path))
+        parts = _ESCAPE.split(path)
+        decoded, offsets = bytearray(), list[int]()
+        at = 0
+        for number, part in enumerate(parts):
+            is_escape = number % 2
+            decoded += bytes.fromhex(part.decode()) if is_escape else part
+            offsets += (at,) if is_escape else range(at, at + len(part))
+            at += len(part) + is_escape
+        offsets += (at, -1)
+        spans = self.search(bytes(decoded), 0, len(decoded))
+        if spans[0][0] < 0 and decoded.endswith(b"\n"):  # A backend's `$` may match before it.
+            spans = self.search(bytes(decoded[:-1]), 0, len(decoded) - 1)
+        return [(offsets[start], offsets[end]) for start, end in spans]
+
+    def groups_in(self, path: bytes) -> list[bytes] | None:
+        """Return the groups as `path` spells them, or None if it does not match."""
+        if not self.may_match(path):
+            return None
+        whole, *spans = self.search_path(path)
+        return None if whole[0] < 0 else [path[start:end] for start, end in spans]
+
+
+_in_use: Final[WeakValueDictionary[str, Expression]] = WeakValueDictionary()
+
+
+@lru_cache(UNUSED_MAX)
+def expression_of(text: str) -> Expression:
+    """Return `text` compiled; all routes with the same text share the result.
+
+    Raises:
+        ExpressionError: `text` is not valid for RE2, or is beyond a limit.
+    """
+    expression = _in_use.get(text)
+    if expression is None:
+        expression = _in_use[text] = Expression(text)
+    return expression
+
+
+def path_expression_of(text: str) -> Expression:
+    """Do as `expression_of` for paths, so that `%20` stands for a space as it does in them."""
+    return expression_of(
+        _PAIR_OR_ESCAPE.sub(lambda found: rf"\x{found[1]}" if found[1] else found[0], text)
+    )
+
+
+def host_expression_of(text: str) -> Expression:
+    """Do as `expression_of` for host names, whose case makes no difference."""
+    return expression_of(f"(?i){text}")
+
+
+def _check_before_compiling(text: str, source: bytes) -> None:
+    """Refuse an expression that RE2 would take long to compile: seconds for Unicode classes."""
+    if len(source) > EXPRESSION_BYTES_MAX:
+        raise ExpressionError(
+            f"expected a regular expression of at most {EXPRESSION_BYTES_MAX:,} bytes, but found "
+            f"{len(source):,}; divide it among several routes"
+        )
+    if re.search(r"\\[pP]", text.replace("\\\\", "")):
+        raise ExpressionError(
+            r"expressions match bytes, so there are no Unicode classes such as `\pL`; write "
+            r"`[A-Za-z\x80-\xff]` for letters"
+        )
+    if sum(map(int, _REPETITION.findall(text))) > INSTRUCTIONS_MAX:
+        raise ExpressionError(_TOO_LARGE)
+
+
+def _explained(error: str) -> str:
+    if error.startswith("pattern too large"):
+        return _TOO_LARGE
+    advice = next((text for known, text in _LACKING.items() if re.match(known, error)), "")
+    return advice or f"expected a regular expression in the syntax of RE2, but found: {error[:80]}"
+
+
+def _beginning_of(text: str) -> bytes:
+    """Return the plain characters behind a `^` that applies to the whole of a valid expression."""
+    found = _BEGINNING.match(text)
+    if found is None:
+        return b""
+    depth = 0
+    for token in _TOKEN.findall(text):
+        depth += (token == "(") - (token == ")")
+        if token == "|" and not depth:
+            return b""
+    beginning = found[1].replace("\\", "").lower().encode()
+    # A repetition behind `(?i)` or an empty `\Q\E` applies to the character before them.
+    return beginning[:-1] if text.startswith(("(?", r"\Q"), found.end()) else beginning

@@ -1,0 +1,90 @@
+"""Regular expressions of users: what is accepted, and how they read a path."""
+
+import re
+import subprocess
+import sys
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from meshlb.core.expressions import ExpressionError, expression_of, path_expression_of
+
+
+@pytest.mark.parametrize(
+    ("text", "advice"),
+    [
+        ("/docs/(?!internal)", "no lookahead"),
+        ("(?<=a)b", "no lookahead or lookbehind"),
+        (r"(a)\1", "no backreferences"),
+        ("a++", "no possessive"),
+        ("(?>a)", "atomic groups"),
+        (r"a\Z", "write `$`"),
+        ("(a", "syntax of RE2, but found: missing )"),
+        (r"(?i)[\pL]", "no Unicode classes"),
+        ("a" * 4_097, "at most 4,096 bytes"),
+        ("a{0,1000}" * 5, "at most 4,096 instructions"),
+        ("(?:abcde){1000}", "at most 4,096 instructions"),
+        ("(?:" + "ab" * 100 + "){1000}", "at most 4,096 instructions"),
+        ("(a)" * 33, "at most 32 groups"),
+    ],
+    ids=lambda text: text[:24],
+)
+def test_an_expression_that_cannot_be_used_is_refused_with_advice(text, advice):
+    with pytest.raises(ExpressionError, match=re.escape(advice)):
+        expression_of(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "path", "groups"),
+    [
+        ("^/api(/|$)(.*)", b"/api/a%20b%3Fc", [b"/", b"a%20b%3Fc"]),
+        ("^/api(/|$)(.*)", b"/API/a", None),
+        ("(?i)^/api(/|$)(.*)", b"/API", [b"", b""]),
+        ("^/a(x)?(.*)", b"/a%20", [b"", b"%20"]),
+        ("^/a b/(.)(.*)", b"/a%20b/%C3%A9", [b"%C3", b"%A9"]),
+        ("^/a%20b$", b"/a%20b", []),
+        ("^/café$", b"/caf%C3%A9", []),
+        ("^/café$", "/café".encode(), []),
+        ("^/(.*)$", b"/\xff%FE", [b"\xff%FE"]),
+        ("^/([^/]+)$", b"/a%2Fb", [b"a%2Fb"]),
+        ("^/a%2Fb", b"/a%2Fb", []),
+        ("/" + ".*" * 20 + "/documentation", b"/" + b"a/" * 500, None),
+    ],
+    ids=lambda each: str(each)[:24],
+)
+def test_a_path_is_matched_decoded_and_its_groups_keep_their_escapes(text, path, groups):
+    assert path_expression_of(text).groups_in(path) == groups
+
+
+_PARTS = (
+    "a",
+    "B",
+    "/",
+    r"\.",
+    "|",
+    "(",
+    ")",
+    "?",
+    "*",
+    "{0}",
+    "[(]",
+    "[]|]",
+    r"\(",
+    r"\Q\E",
+    "(?s)",
+)
+
+
+@given(st.lists(st.sampled_from(_PARTS), max_size=6), st.text("aBb/.(", max_size=3))
+def test_a_path_without_the_beginning_of_an_expression_never_matches(parts, path):
+    try:
+        expression = expression_of("^" + "".join(parts))
+    except ExpressionError:
+        return
+    assert expression.may_match(path.encode()) or not expression.matches(path.encode())
+
+
+def test_a_node_without_expressions_does_not_load_re2():
+    code = "import sys, meshlb.proxy.routing.listener_pools; print('re2' in sys.modules)"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "False\n"
