@@ -13,9 +13,8 @@ from meshlb.config.values.kinds import (
     COMMON_FILE,
     DESTINATION,
     FLAG,
-    NETWORK,
     PROXY_URL,
-    Network,
+    NetworkList,
     duration,
     ip_port,
     size,
@@ -157,12 +156,12 @@ class ListenerSettings(Table):
     """Rules that choose a pool by the server name (SNI) when TLS is passed through to the
     backends."""
 
-    from_: tuple[Annotated[Network, NETWORK], ...] = Field(default=(), alias="from")
+    from_: NetworkList = Field(default=(), alias="from")
     """Accept only clients from these networks and addresses, such as `["10.0.0.0/8", "::1"]`. Other
     connections are closed at once. Only for `protocol = "tcp"`; for HTTP, use `from` in
     [routes](#listenerroutes)."""
 
-    not_from: tuple[Annotated[Network, NETWORK], ...] = ()
+    not_from: NetworkList = ()
     """Close connections from these networks and addresses at once. Only for `protocol = "tcp"`."""
 
     limit: ConnectionLimitSettings | None = None
@@ -179,7 +178,7 @@ class ListenerSettings(Table):
     `send-proxy-v2-ssl`). Then `X-Forwarded-Proto` is `https`, and meshlb's cookie is `Secure`.
     """
 
-    trusted_proxies: tuple[Annotated[Network, NETWORK], ...] = ()
+    trusted_proxies: NetworkList = ()
     """The proxies whose `X-Forwarded-*` and `Forwarded` fields are trusted, both for the client's
     address and for the scheme (`X-Forwarded-Proto: https`). These fields are dropped if they come
     from any other address. List the proxies in front of this node, never a whole network of

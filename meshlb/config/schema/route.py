@@ -18,9 +18,8 @@ from meshlb.config.values.kinds import (
     HEADER_VALUES,
     NAMED_EXPRESSIONS,
     NAMED_VALUES,
-    NETWORK,
     HeaderFields,
-    Network,
+    NetworkList,
     duration,
     expression,
     flag,
@@ -292,11 +291,11 @@ class RouteSettings(Table):
     exact: Annotated[bool, FLAG] = False
     """Match only `path` itself, with or without a query, and not the paths below it."""
 
-    from_: tuple[Annotated[Network, NETWORK], ...] = Field(default=(), alias="from")
+    from_: NetworkList = Field(default=(), alias="from")
     """Match only clients from these networks and addresses, such as `["10.0.0.0/8", "::1"]`. Behind
     `trusted_proxies`, the client address that they report is used."""
 
-    not_from: tuple[Annotated[Network, NETWORK], ...] = ()
+    not_from: NetworkList = ()
     """Do not match clients from these networks and addresses."""
 
     scheme: Literal["http", "https"] | None = unset("any")

@@ -13,13 +13,15 @@ import ipaddress
 import re
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
-from pydantic import GetCoreSchemaHandler
+from pydantic import GetCoreSchemaHandler, WrapValidator
 from pydantic_core import CoreSchema, PydanticCustomError, core_schema
 
+from meshlb.bounded import keep_newest
 from meshlb.core.destinations import AllowedDestination
 from meshlb.core.expressions import ExpressionError, expression_of
+from meshlb.core.networks import Networks, network_text
 from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.core.protocols.http.placeholders import IN_FIELDS
 from meshlb.core.protocols.tls.names_and_tickets import is_dns_name
@@ -126,7 +128,6 @@ _DNS_LABEL: Final = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 DNS_NAME: Final = re.compile(rf"(?=.{{1,253}}\Z){_DNS_LABEL}(\.{_DNS_LABEL})*\.?", re.ASCII)
 """A name that can be looked up (RFC 1035, 2.3.4); `_` begins the labels of services."""
 
-Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 IpInterface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 
 
@@ -512,9 +513,29 @@ PROXY_URL: Final = public_kind(
 
 NETWORK: Final = public_kind(
     'a network or an address, such as "10.0.0.0/8" or "::1"',
-    lambda raw, directory: ipaddress.ip_network(_text(raw)),
+    lambda raw, directory: network_text(_text(raw)),
 )
 """Bits to the right of the mask are refused, not dropped."""
+
+RECENT_NETWORK_LISTS_MAX: Final = 16
+"""The most lists of networks that are remembered, because the next routes often repeat them."""
+
+_recent_networks: Final[dict[tuple[str, ...], Networks]] = {}
+
+
+def _read_networks(raw: Any, read_each: Callable[[Any], tuple[str, ...]]) -> Networks:
+    if isinstance(raw, Networks):
+        return raw
+    if not isinstance(raw, list | tuple) or {*map(type, raw)} != {str}:
+        return Networks(read_each(raw))
+    texts = tuple(raw)
+    networks = _recent_networks.get(texts) or Networks(read_each(raw))
+    keep_newest(_recent_networks, texts, networks, RECENT_NETWORK_LISTS_MAX)
+    return networks
+
+
+NetworkList = Annotated[tuple[Annotated[str, NETWORK], ...], WrapValidator(_read_networks)]
+"""The type of an option with networks; a value that the file has set is a `Networks`."""
 
 
 def _fault(reason: str) -> PydanticCustomError:

@@ -10,8 +10,9 @@ from urllib.parse import unquote_plus
 
 from meshlb.bounded import cache
 from meshlb.core.expressions import Expression, expression_of
+from meshlb.core.networks import Networks
 from meshlb.core.protocols.http import path_patterns
-from meshlb.core.protocols.http.forwarded import Network, parse_address
+from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.core.protocols.http.request import RequestHead
 
 CLIENTS_MAX: Final = 65_536
@@ -157,8 +158,8 @@ class RouteConditions:
     def __init__(
         self,
         *,
-        among: Sequence[Network] = (),
-        not_among: Sequence[Network] = (),
+        among: Sequence[str] = (),
+        not_among: Sequence[str] = (),
         scheme: str | None = None,
         methods: Collection[str] = (),
         says: FieldConditions = NOTHING,
@@ -171,7 +172,7 @@ class RouteConditions:
             not_among: the client must be in none of these networks.
             scheme: `http` or `https`, as the client speaks it.
         """
-        self.among, self.not_among = tuple(among), tuple(not_among)
+        self.among, self.not_among = Networks.of(among), Networks.of(not_among)
         self.scheme = scheme
         self.methods = frozenset(method.encode() for method in methods)
         self.says, self.unless = says, tuple(unless)
@@ -212,5 +213,4 @@ class RouteConditions:
         address = parse_address(client)
         if address is None:
             return not self.among
-        is_among = not self.among or any(address in network for network in self.among)
-        return is_among and not any(address in network for network in self.not_among)
+        return (not self.among or self.among.has(address)) and not self.not_among.has(address)

@@ -1,5 +1,4 @@
 import base64
-import ipaddress
 from pathlib import Path
 
 import pydantic
@@ -98,7 +97,7 @@ def test_the_contracts_example_becomes_typed_settings() -> None:
     (listener,) = settings.listeners
     assert listener.timeouts.tunnel_idle_s == 3_600.0
     assert listener.max_head_bytes == 32_768
-    assert listener.trusted_proxies == (ipaddress.ip_network("10.0.0.0/8"),)
+    assert listener.trusted_proxies == ("10.0.0.0/8",)
     pool = settings.pools[PoolName("app")]
     assert pool.sticky[0].by is KeySource.COOKIE
     assert pool.sticky[0].max_age_s == 43_200.0

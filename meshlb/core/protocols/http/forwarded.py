@@ -15,7 +15,6 @@ address or a port needs. Anybody may have written the text in front of an elemen
 can hide the element, for example by an open quote.
 """
 
-import ipaddress
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import field
@@ -23,13 +22,12 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final, NamedTuple
 
 from meshlb.bounded import cache
+from meshlb.core.networks import Networks
 from meshlb.core.protocols.http.fields import TOKEN_CHAR, field_value, hyphenated
 from meshlb.core.protocols.http.request import RequestHead, is_host
 from meshlb.records import dataclass
 
 Ip = IPv4Address | IPv6Address
-
-Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 CLIENTS_MAX: Final = 8_192
 """The maximum number of clients whose facts are remembered. Beyond that, all of them are forgotten
@@ -107,9 +105,9 @@ class ClientFacts(NamedTuple):
 class Forwarding:
     """Finds out the facts about the client of a request, for one listener."""
 
-    def __init__(self, trusted: Iterable[Network] = ()) -> None:
+    def __init__(self, trusted: Iterable[str] = ()) -> None:
         """Create a writer; `trusted` are the networks of proxies that may state the client."""
-        self._trusted = tuple(trusted)
+        self._trusted = Networks.of(trusted)
         self._direct: dict[tuple[bytes, bytes, bool], ClientFacts] = {}
         self._trusts: dict[bytes, bool] = {}
         self._writes: dict[bytes, bytes] = {}
@@ -158,7 +156,7 @@ class Forwarding:
 
     def _look_up_trust(self, client: bytes) -> bool:
         address = parse_address(client)
-        return address is not None and any(address in network for network in self._trusted)
+        return address is not None and self._trusted.has(address)
 
     def _read_stated(
         self, client: bytes, request: RequestHead

@@ -1,0 +1,84 @@
+"""Lists of IP networks, in which an address is found by bisection.
+
+A list may have all networks of a country, and many routes may share it. So it holds only texts, and
+makes its ranges once. Must not know what the networks are allowed to do.
+"""
+
+import ipaddress
+import re
+from bisect import bisect_right
+from collections.abc import Iterable
+from functools import cached_property
+from typing import Any, Final
+
+_OCTET: Final = r"(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
+_usual_ipv4 = re.compile(
+    rf"{_OCTET}\.{_OCTET}\.{_OCTET}\.{_OCTET}(?:/(3[0-2]|[12]?[0-9]))?"
+).fullmatch
+_usual_ipv6 = re.compile(r"((?:[1-9a-f][0-9a-f]{0,3}:){1,4}):/([1-6]?[0-9])").fullmatch
+
+_IPV6_FROM: Final = 1 << 33
+"""What is added to an IPv6 address, so that both families fit into one list of numbers."""
+
+
+def network_text(text: str) -> str:
+    """Return a network or an address as `ipaddress` writes it, with the length of its prefix.
+
+    Raises:
+        ValueError: `text` is neither, or has bits to the right of its mask.
+    """
+    if _usual_range(text) is None:
+        return str(ipaddress.ip_network(text))
+    return text if "/" in text else f"{text}/32"
+
+
+def _usual_range(text: str) -> tuple[int, int] | None:
+    """Do as `_range`, but faster; None unless `text` is valid, and in a form that lists have."""
+    if found := _usual_ipv4(text):
+        a, b, c, d, length = map(int, found.groups("32"))
+        offset, first, size = 0, a << 24 | b << 16 | c << 8 | d, 1 << 32 - length
+    elif found := _usual_ipv6(text):
+        digits = "".join([group.zfill(4) for group in found[1].split(":")]).ljust(32, "0")
+        offset, first, size = _IPV6_FROM, int(digits, 16), 1 << 128 - int(found[2])
+    else:
+        return None
+    return None if first % size else (offset + first, offset + first + size)
+
+
+def _range(text: str) -> tuple[int, int]:
+    """Return the number of the first address of a network, and of the first one after it."""
+    network = ipaddress.ip_network(text)
+    first = _number(network.network_address)
+    return first, first + network.num_addresses
+
+
+def _number(address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> int:
+    return int(address) + (_IPV6_FROM if address.version == 6 else 0)
+
+
+class Networks(tuple[str, ...]):
+    """Networks in their given order, each as `network_text` writes it."""
+
+    @classmethod
+    def of(cls, networks: Iterable[object]) -> "Networks":
+        """Return `networks` themselves if they are of this class, so that routes share them."""
+        return networks if isinstance(networks, cls) else cls(map(str, networks))
+
+    def has(self, address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> bool:
+        """Return whether `address` is in one of the networks."""
+        return bisect_right(self._bounds, _number(address)) % 2 == 1
+
+    @cached_property
+    def _bounds(self) -> list[int]:
+        """The numbers at which the addresses begin and cease to be in a network, in turn."""
+        bounds: list[int] = []
+        for first, end in sorted(_usual_range(text) or _range(text) for text in self):
+            if bounds and first <= bounds[-1]:
+                bounds[-1] = max(bounds[-1], end)
+            else:
+                bounds += (first, end)
+        return bounds
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Send workers only the texts."""
+        return Networks, (tuple(self),)
