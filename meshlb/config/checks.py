@@ -191,7 +191,7 @@ def _kubernetes(document: Document) -> Iterator[str]:
 
 _CONDITIONS: Final = (
     *("from", "not_from", "scheme", "method"),
-    *("header", "cookie", "query", "unless"),
+    *("header", "cookie", "query", "unless", "also"),
     *("host_regex", "path_regex", "header_regex", "cookie_regex", "query_regex"),
 )
 """The conditions of a route other than `host` and `path`."""
@@ -255,8 +255,9 @@ def _route(place: Place, route: Mapping[str, Any]) -> Iterator[str]:
             yield f"{paths.show(place, option)}: requires `files`, and a route without `pool`"
     yield from _stars(place, route)
     yield from _one_kind_of_place(place, route)
-    for index, other in enumerate(_list(route.get("unless"))):
-        yield from _one_kind_of_place((*place, "unless", index), _keys(other))
+    for option in ("unless", "also"):
+        for index, other in enumerate(_list(route.get(option))):
+            yield from _one_kind_of_place((*place, option, index), _keys(other))
     answer = _keys(route.get("answer"))
     if answer.get("status") == HTTPStatus.NO_CONTENT and "text" in answer:
         yield f"{paths.show(place, 'answer', 'text')}: a 204 response has no body; remove it"
@@ -277,7 +278,7 @@ def _one_kind_of_place(place: Place, table: Mapping[str, Any]) -> Iterator[str]:
     for option in ("host", "path"):
         if option in table and f"{option}_regex" in table:
             shown = paths.show(place, f"{option}_regex")
-            yield f"{shown}: cannot be combined with `{option}`; remove one of them"
+            yield f"{shown}: cannot be combined with `{option}`; move one of them to `also`"
 
 
 def _stars(place: Place, route: Mapping[str, Any]) -> Iterator[str]:

@@ -191,6 +191,7 @@ CONDITION_ROWS = {
         "cookie_regex = { theme = '^dark' }\nquery_regex = { lang = '^de' }",
         load=asking("/search?q={page}&lang=de"),
     ),
+    "also": Row(route='also = [{ path = "/shop" }]', load=BELOW_SHOP),
     "unless-regex": Row(
         route="unless = [{ host_regex = '^old' }, { path_regex = '[.]js$' },"
         " { query_regex = { debug = '1' } }, { header_regex = { User-Agent = 'bot' } },"

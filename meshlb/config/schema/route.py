@@ -197,10 +197,10 @@ class LimitSettings(Table):
 
 
 class UnlessSettings(Table):
-    """An exception to a route: the route skips requests that meet all conditions of this table.
+    """Conditions for `unless` or `also`; a request matches the table if it meets all of them.
 
-    A route may have several exceptions, and one match is enough: `unless = [{ path = "*.js" }, {
-    path = "*.css" }]`.
+    A route skips a request that matches one table of `unless`, as in `unless = [{ path = "*.js" },
+    { path = "*.css" }]`, or that fails one table of `also`.
     """
 
     host: Annotated[str, _HOST] | None = unset("any")
@@ -258,9 +258,10 @@ class RouteSettings(Table):
     prefix. If several patterns or expressions match, the first one in the file wins.
 
     Routes may share a host and path if they differ in `from`, `not_from`, `scheme`, `method`,
-    `header`, `cookie`, `query` or `unless`. They are tried in the order of the file, except that a
-    route without these options is tried last. If none of them matches, the next less specific host
-    and path are tried. So this route blocks a path for everybody outside an office network:
+    `header`, `cookie`, `query`, `unless` or `also`. They are tried in the order of the file, except
+    that a route without these options is tried last. If none of them matches, the next less
+    specific host and path are tried. So this route blocks a path for everybody outside an office
+    network:
 
     ```toml
     [[listener.routes]]
@@ -348,6 +349,10 @@ class RouteSettings(Table):
 
     unless: tuple[UnlessSettings, ...] = ()
     """Exceptions: requests that this route does not match."""
+
+    also: tuple[UnlessSettings, ...] = ()
+    """Further conditions, written like those of `unless`; a request has to meet all of them. Use it
+    to test one thing twice, as in `path = "/shop"` with `also = [{ path = "*.jpg" }]`."""
 
     pool: Annotated[PoolName, LABEL] | None = None
     """The pool that serves the requests. Each route needs one of `pool`, `split`, `files`,

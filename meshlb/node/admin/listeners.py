@@ -13,6 +13,7 @@ from meshlb.config.schema.route import METRICS
 
 CONDITIONS: Final = (
     *("exact", "from_", "not_from", "scheme", "method", "header", "cookie", "query", "unless"),
+    *("also", "host_regex", "path_regex", "header_regex", "cookie_regex", "query_regex"),
 )
 OPTIONS: Final = (
     *("users_file", "auth", "limit", "max_body_bytes", "strip_prefix", "rewrite", "compress"),

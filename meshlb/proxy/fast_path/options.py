@@ -74,6 +74,7 @@ _ROUTE: Final[Mapping[str, Entry]] = {
     **dict.fromkeys(_PLACE, Without.PLACE),
     **dict.fromkeys(("from_", "not_from", "scheme", *_FIELD_CONDITIONS), Without.CONDITION),
     "unless": dict.fromkeys((*_PLACE, *_FIELD_CONDITIONS), Without.CONDITION),
+    "also": dict.fromkeys((*_PLACE, *_FIELD_CONDITIONS), Without.CONDITION),
     "pool": (Do.SEND,),
     "split": (Do.SPLIT, Do.SEND),
     **dict.fromkeys(("files", "fallback", "ending", "listing"), (Do.LOOK_FOR_FILE,)),

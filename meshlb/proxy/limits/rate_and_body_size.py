@@ -159,7 +159,7 @@ def _place_of(settings: RouteSettings) -> bytes:
         limit.by,
         limit.name,
         *(each for each in further if each),
-        *((name, value) for name, value in settings if name.endswith("_regex") and value),
+        *((name, value) for name, value in settings if name.endswith(("_regex", "also")) and value),
     )
 
 

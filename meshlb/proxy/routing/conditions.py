@@ -116,21 +116,26 @@ class Place(Protocol):
 class UnlessConditions:
     """Requests that a route excludes, to leave them to other routes."""
 
-    __slots__ = ("methods", "place", "says")
+    __slots__ = ("is_reversed", "methods", "place", "says")
 
     def __init__(
         self,
         place: Place,
         methods: Iterable[str],
         says: FieldConditions,
+        *,
+        is_reversed: bool = False,
     ) -> None:
-        """Exclude requests at `place` that meet `says`, and use one of `methods` if any."""
-        self.place, self.says = place, says
+        """Exclude requests at `place` that meet `says`, and use one of `methods` if any.
+
+        `is_reversed`: exclude all other requests instead, as `also` does.
+        """
+        self.place, self.says, self.is_reversed = place, says, is_reversed
         self.methods = frozenset(method.encode() for method in methods)
 
     def have(self, request: RequestHead, path: bytes) -> bool:
         """Return whether `request` is excluded."""
-        return (
+        return self.is_reversed != (
             (not self.methods or request.method in self.methods)
             and self.place.has(request, path)
             and self.says.hold(request)
@@ -198,8 +203,9 @@ class RouteConditions:
             return "from"
         if self.says and not self.says.hold(request):
             return "header, cookie or query"
-        if self.unless and any(others.have(request, path) for others in self.unless):
-            return "unless"
+        for others in self.unless:
+            if others.have(request, path):
+                return "also" if others.is_reversed else "unless"
         return ""
 
     def is_within(self, client: bytes) -> bool:

@@ -309,8 +309,14 @@ def _field_conditions(settings: RouteSettings | UnlessSettings) -> FieldConditio
 def _conditions(settings: RouteSettings) -> RouteConditions | None:
     says = _field_conditions(settings)
     unless = [
-        UnlessConditions(RoutePlace(Route(**_place_of(each))), each.method, _field_conditions(each))
-        for each in settings.unless
+        UnlessConditions(
+            RoutePlace(Route(**_place_of(each))),
+            each.method,
+            _field_conditions(each),
+            is_reversed=is_reversed,
+        )
+        for listed, is_reversed in ((settings.unless, False), (settings.also, True))
+        for each in listed
     ]
     by_client = settings.from_ or settings.not_from or settings.scheme or settings.method
     if not (by_client or says or unless):

@@ -61,7 +61,7 @@ HOST_BYTES_MAX: Final = 253
 """The longest host that a regular expression may match; DNS allows no longer one."""
 
 
-OF_CLIENTS: Final = ("from", "scheme", "header, cookie or query", "unless")
+OF_CLIENTS: Final = ("from", "scheme", "header, cookie or query", "unless", "also")
 """The reasons of `RouteConditions.failing` that depend on the client and on what it sends."""
 
 _has_whole_labels = re.compile(rb"(?:\*\*?\.)?[^*~]*").fullmatch

@@ -126,10 +126,11 @@ CHANCES = {
     r".*\.access_log|.*\.routes\.pool|listener\.pool|pool\.sticky": 0.85,
     r".*\.(routes|http2|path)": 0.65,
     r".*\.(headers|trusted_proxies|access_log_format|set_request|failures)|pool\.protocol": 0.4,
-    r".*\.(limit|auth|answer|unless|certificates)\.\w+|.*\.(map_cookies|realm|pass_password)": 0.4,
+    r".*\.(limit|auth|answer|unless|also|certificates)\.\w+|.*\.(map_cookies|realm|pass_password)": 0.4,
     r".*\.(tls|compress|strip_prefix|set_response|balance|same_site|split)": 0.25,
     r".*\.routes\.(path_regex|rewrite)": 0.25,
-    r".*\.routes\.(answer|redirect|refuse|files|auth|unless)|listener\.(limit|protocol)": 0.07,
+    r".*\.routes\.(answer|redirect|refuse|files|auth|unless|also)": 0.07,
+    r"listener\.(limit|protocol)": 0.07,
 }
 """How often an option is set. Timeouts always are, because a slow machine must not reach them."""
 

@@ -93,7 +93,7 @@ def test_expressions_come_after_exact_paths_and_before_prefixes(target, status):
     ],
 )
 def test_each_kind_of_expression_is_a_condition_and_an_exception(option, taken, other, order):
-    for route in (option, f"unless = [{{ {option} }}]"):
+    for route in (option, f"unless = [{{ {option} }}]", f"also = [{{ {option} }}]"):
         assert route_for(taken, f"{route}, refuse = 403", order=order).status == 403
         assert route_for(other, f"{route}, refuse = 403", order=order).status == 404
         taken, other = other, taken
