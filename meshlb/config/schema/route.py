@@ -332,9 +332,9 @@ class RouteSettings(Table):
     It sees the path without its query, with dot segments and repeated slashes resolved, and with
     all escapes decoded except `%2F`. It matches bytes, so `é` is two characters.
 
-    Matching takes linear time. If the sizes of a host's expressions, multiplied by the lengths of
-    their texts, exceed two million, the request gets 414 or 431. A usual expression has a size of
-    ten, and `.{1000}` of a thousand.
+    Matching takes linear time. If the sizes of the expressions that a request is tried against,
+    multiplied by the lengths of their texts, exceed two million, it gets 414 or 431. A usual
+    expression has a size of ten, and `.{1000}` of a thousand.
     """
 
     header_regex: Annotated[HeaderFields, HEADER_EXPRESSIONS] = NO_HEADERS

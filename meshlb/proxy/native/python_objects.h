@@ -153,7 +153,6 @@ import_constants(void)
     CLASS(capacity, Capacity, "upstream.queueing") \
     CLASS(queued, QueuedRequest, "upstream.queueing") \
     CLASS(paths, Paths, "proxy.routing.routes") \
-    CLASS(work, MatchingWork, "proxy.routing.matching_work") \
     CLASS(expression, Expression, "core.expressions") \
     CLASS(route, Route, "proxy.routing.route") \
     CLASS(context, ListenerContext, "proxy.listeners.context") \
@@ -210,7 +209,7 @@ static PyObject *ssl_class;    /* The class of `TlsChannel.tls`. */
     SLOT(capacity, will_admit) \
     SLOT(capacity, part) SLOT(capacity, part_until) SLOT(queued, owner) SLOT(queued, result) \
     SLOT(paths, _exact) SLOT(paths, _prefixes) SLOT(paths, _depth) SLOT(paths, _beginnings) \
-    SLOT(paths, _patterns) SLOT(paths, work) SLOT(work, per_path_byte) SLOT(work, per_head_byte) \
+    SLOT(paths, _patterns) SLOT(paths, work_per_path_byte) SLOT(paths, work_per_head_byte) \
     SLOT(expression, beginning) SLOT(expression, search) \
     SLOT(route, behind) SLOT(route, plan) \
     SLOT(plan, conditions) SLOT(plan, request) SLOT(plan, response) SLOT(plan, log) \

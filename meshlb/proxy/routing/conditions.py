@@ -148,13 +148,17 @@ class RouteConditions:
     Attributes:
         says: the conditions on header fields, cookies and the query.
         unless: the requests that are excluded.
+        path_expressions, field_expressions: the regular expressions of both; for the latter, see
+            `FieldConditions.expressions`.
     """
 
     __slots__ = (
         "_clients",
         "among",
+        "field_expressions",
         "methods",
         "not_among",
+        "path_expressions",
         "says",
         "scheme",
         "unless",
@@ -181,14 +185,10 @@ class RouteConditions:
         self.scheme = scheme
         self.methods = frozenset(method.encode() for method in methods)
         self.says, self.unless = says, tuple(unless)
+        self.path_expressions = tuple(filter(None, (each.place.expression for each in unless)))
+        of_fields = (says, *(each.says for each in unless))
+        self.field_expressions = tuple(found for each in of_fields for found in each.expressions())
         self._clients: dict[bytes, bool] = {}
-
-    @property
-    def has_expressions(self) -> bool:
-        """Whether a condition is a regular expression for a path, a field or the query."""
-        return any(self.says.expressions()) or any(
-            each.place.expression or any(each.says.expressions()) for each in self.unless
-        )
 
     def failing(self, request: RequestHead, path: bytes, client: bytes, *, secure: bool) -> str:
         """Return the option that excludes `request` of `client`; empty if all conditions hold.

@@ -33,11 +33,13 @@ from meshlb.core.protocols.http.paths import compared_path, is_ambiguous, plain_
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.proxy.logins.route_login import Proof
 from meshlb.proxy.logins.users import PasswordCheck
-from meshlb.proxy.routing.matching_work import MatchingWork, refusal
+from meshlb.proxy.routing.matching_work import TooCostlyError, WorkBudget, sizes_of
 from meshlb.proxy.routing.route import (
     CLOSED,
     EXPRESSION_MARK,
+    FIELDS_TOO_COSTLY,
     NOWHERE,
+    PATH_TOO_COSTLY,
     WHOLE_SITE,
     Route,
     host_of,
@@ -217,7 +219,9 @@ class RouteTable:
         They include routes of other places only if the order of the file applies.
         """
         path, host = compared_path(request.target.partition(b"?")[0]), host_of(request.host)
-        found = self._in_order or [r for p in self._places(request.host) for r in p.matching(path)]
+        if taken is PATH_TOO_COSTLY or taken is FIELDS_TOO_COSTLY:
+            return
+        found = self._in_order or (r for p in self._places(request.host) for r in p.matching(path))
         for route in found:
             if route.id == taken.id:
                 return
@@ -235,23 +239,32 @@ class RouteTable:
 
         None: any route does.
         """
+        places = self._places(request.host)
+        has_expressions = any(
+            paths.work_per_path_byte or paths.work_per_head_byte for paths in places
+        )
+        budget = WorkBudget() if has_expressions else None
 
         def first(path: bytes) -> Route:
-            for route in self._candidates(request.host, path):
+            for route in (
+                self._candidates(request.host, path)
+                if budget is None
+                else (route for paths in places for route in paths.matching(path, budget))
+            ):
+                if takes is not None and budget is not None and route.conditions is not None:
+                    budget.charge_conditions(route.conditions, request, path)
                 if takes is None or takes(route, path):
                     return route
             return self.nowhere
 
         path = request.target.partition(b"?")[0]
-        readings = [b"" if path == WHOLE_SITE else compared_path(path)]
-        if self.closes and is_ambiguous(path) is not None:
-            readings += (plain_path(path), served_path(path))
-        works = [paths.work for paths in self._places(request.host) if paths.work is not None]
-        if works and (refused := refusal(works, readings, None if takes is None else request)):
-            return refused
-        route = first(readings[0])
-        if len(readings) > 1 and not route.refuses:
-            return _most_closed([route, *map(first, readings[1:])], is_decided=takes is not None)
+        try:
+            route = first(b"" if path == WHOLE_SITE else compared_path(path))
+            if self.closes and not route.refuses and is_ambiguous(path) is not None:
+                others = (first(read(path)) for read in (plain_path, served_path))
+                return _most_closed([route, *others], is_decided=takes is not None)
+        except TooCostlyError as error:
+            return error.route
         return route
 
     def _candidates(self, authority: bytes, path: bytes) -> Sequence[Route]:
@@ -332,10 +345,19 @@ class Paths:
     """The routes of one host; the fast path searches them as `matching` does.
 
     Attributes:
-        work: their regular expressions; None: they have none.
+        work_per_path_byte, work_per_head_byte: the sums of `sizes_of`. The fast path searches the
+            routes itself if these prove that a request is within its `WorkBudget`.
     """
 
-    __slots__ = ("_beginnings", "_depth", "_exact", "_patterns", "_prefixes", "work")
+    __slots__ = (
+        "_beginnings",
+        "_depth",
+        "_exact",
+        "_patterns",
+        "_prefixes",
+        "work_per_head_byte",
+        "work_per_path_byte",
+    )
 
     def __init__(self) -> None:
         """Start without routes."""
@@ -349,7 +371,7 @@ class Paths:
         """
         self._prefixes: dict[bytes, Route] = {}
         self._depth = 0
-        self.work: MatchingWork | None = None
+        self.work_per_path_byte = self.work_per_head_byte = 0
 
     @classmethod
     def of(cls, routes: Iterable[Route], host: bytes) -> "Paths":
@@ -362,10 +384,9 @@ class Paths:
         return paths
 
     def _count_work(self, first: Route) -> None:
-        for route in _at_place_of(first):
-            if route.expression or (route.conditions and route.conditions.has_expressions):
-                self.work = self.work or MatchingWork()
-                self.work.add(route)
+        for of_path, of_head in map(sizes_of, _at_place_of(first)):
+            self.work_per_path_byte += of_path
+            self.work_per_head_byte += of_head
 
     def _add_next(self, route: Route) -> None:
         if route.is_pattern:
@@ -397,12 +418,14 @@ class Paths:
             self._prefixes[prefix] = route
             self._depth = max(self._depth, prefix.count(b"/"))
 
-    def matching(self, path: bytes) -> Iterator[Route]:
+    def matching(self, path: bytes, budget: WorkBudget | None = None) -> Iterator[Route]:
         """Yield the routes for `path`, which is a `plain_path`, from the most specific one."""
         route = self._exact.get(path)
         if route is not None:
             yield from _at_place_of(route)
         for text, route, kind in self._patterns:
+            if budget is not None and isinstance(text, Expression):
+                budget.charge_path(text, path)
             if _is_path_for(text, kind, path):
                 yield from _at_place_of(route)
         found: list[tuple[int, Route]] = []

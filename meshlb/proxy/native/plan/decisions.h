@@ -113,16 +113,21 @@ find_plan(FastPath *self, Facts *facts, Span authority)
         path.at != NULL && !(GET(decisions, closes, decisions) == Py_True && is_ambiguous(path));
     PyObject *places =
         is_plain ? look_up(GET(decisions, hosts, decisions), authority.at, authority.size) : NULL;
-    if (places != NULL && is_cheap_to_match(places, path, facts->head)) {
+    if (places != NULL) {
         RouteSearch search = {{takes_request, NULL}, self, facts};
         int found = 0;
+        size_t work = 0;
         Py_INCREF(places); /* Python may empty its cache when it is asked. */
-        for (Py_ssize_t i = 0; !found && i < PyTuple_GET_SIZE(places); i++)
-            found = try_paths(&search.search, PyTuple_GET_ITEM(places, i), path);
+        for (Py_ssize_t i = 0; !found && i < PyTuple_GET_SIZE(places); i++) {
+            PyObject *paths = PyTuple_GET_ITEM(places, i);
+            if ((work += most_work(paths, path, facts->head)) <= (size_t)WORK_MAX)
+                found = try_paths(&search.search, paths, path);
+        }
         Py_DECREF(places);
-        return found < 0 ? NULL
-                         : use_route(facts, found ? facts->route
-                                                  : GET(decisions, nowhere, decisions_of(facts)));
+        if (found)
+            return found < 0 ? NULL : use_route(facts, facts->route);
+        if (work <= (size_t)WORK_MAX)
+            return use_route(facts, GET(decisions, nowhere, decisions_of(facts)));
     }
     PyObject *route = PyErr_Occurred() ? NULL : decide(self, facts, WHICH_ROUTE_OBJECT);
     PyObject *plan = route == NULL ? NULL : use_route(facts, route);

@@ -78,18 +78,12 @@ matches_path(PyObject *pattern, Span path, Py_ssize_t index, Span *part)
                : matches_pattern(pattern, path, index, part);
 }
 
-/* Returns whether the expressions of `places`, a tuple of `Paths`, are surely within `WORK_MAX`. */
-static int
-is_cheap_to_match(PyObject *places, Span path, Span head)
+/* Returns the most that the routes of `paths` can charge to the `WorkBudget` of a request. */
+static inline size_t
+most_work(PyObject *paths, Span path, Span head)
 {
-    size_t most = 0;
-    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(places); i++) {
-        PyObject *work = GET(paths, work, PyTuple_GET_ITEM(places, i));
-        if (work != Py_None)
-            most += path.size * INTEGER(work, per_path_byte, work) +
-                    head.size * INTEGER(work, per_head_byte, work);
-    }
-    return most <= (size_t)WORK_MAX;
+    return path.size * INTEGER(paths, work_per_path_byte, paths) +
+           head.size * INTEGER(paths, work_per_head_byte, paths);
 }
 
 /* The kinds of paths, as `routes.py` numbers them. */

@@ -7,8 +7,12 @@ import pytest
 from meshlb.config.schema.route import UnlessSettings
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
 from meshlb.errors import ConfigError
+from meshlb.proxy.routing.matching_work import WORK_MAX
 from meshlb.proxy.routing.route import Route
 from tests.unit.proxy.routing.test_listener_pools import routes_of
+
+TOO_LONG = "a" * (WORK_MAX // 1_000)
+"""Too long for an expression with a thousand instructions."""
 
 
 def ask(target: str, field: str = "Accept: */*", host: str = "shop.test") -> RequestHead:
@@ -104,17 +108,26 @@ def test_each_kind_of_expression_is_a_condition_and_an_exception(option, taken, 
     ("option", "asked", "status"),
     [
         ("path_regex = '^/a.*a.{999}b'", ask("/" + "a" * 1_900), 404),
-        ("path_regex = '^/a.*a.{999}b'", ask("/" + "a" * 2_000), 414),
-        ("path_regex = '^/a.*a.{999}b'", ask("/" + "c" * 2_000), 404),
-        ("unless = [{ path_regex = 'a.{999}b' }]", ask("/" + "a" * 2_000), 414),
-        ("header_regex = { x-a = 'a.{999}b' }", ask("/", "X-A: " + "a" * 2_000), 431),
-        ("header_regex = { x-a = 'a.{999}b' }", ask("/", "X-B: " + "a" * 2_000), 404),
-        ("cookie_regex = { a = 'a.{999}b' }", ask("/", "Cookie: a=" + "a" * 2_000), 431),
-        ("query_regex = { a = 'a.{999}b' }", ask("/?a=" + "a" * 2_000), 431),
+        ("path_regex = '^/a.*a.{999}b'", ask("/" + TOO_LONG), 414),
+        ("path_regex = '^/a.*a.{999}b'", ask("/c" + TOO_LONG), 404),
+        ("unless = [{ path_regex = 'a.{999}b' }]", ask("/" + TOO_LONG), 414),
+        ("header_regex = { x-a = 'a.{999}b' }", ask("/", "X-A: " + TOO_LONG), 431),
+        ("header_regex = { x-a = 'a.{999}b' }", ask("/", "X-B: " + TOO_LONG), 404),
+        ("cookie_regex = { a = 'a.{999}b' }", ask("/", "Cookie: a=" + TOO_LONG), 431),
+        ("query_regex = { a = 'a.{999}b' }", ask("/?a=" + TOO_LONG), 431),
     ],
 )
 def test_a_request_that_may_take_too_long_to_match_is_refused(option, asked, status, order):
     assert route_for(asked, f"{option}, refuse = 403", order=order).status == status
+
+
+@pytest.mark.parametrize("order", ["", "first_route_wins = true"])
+def test_a_costly_expression_does_not_affect_requests_that_another_route_takes(order):
+    routes = (
+        "host = 'shop.test', method = ['GET'], refuse = 403",
+        "path_regex = 'a.{999}b', refuse = 410",
+    )
+    assert route_for(ask("/" + TOO_LONG), *routes, order=order).status == 403
 
 
 @pytest.mark.parametrize(
