@@ -1,7 +1,7 @@
 """Kubernetes as a source of backends and of routes.
 
     api ─▶ mirror ─┬─▶ pods ─▶ terminating_pods  the backends of pools with `discover = "k8s:…"`
-                   └─▶ ingresses ─▶ hosts        routes, pools and certificates, by `migration`
+                   └─▶ ingresses ─▶ hosts        routes and pools, by `translation`
                            └─▶ reports ─▶ api    the status of Ingress objects, and Events
 
 Each node has its own watches. Must not know the data plane or the cluster: `node.kubernetes`

@@ -1,12 +1,10 @@
-"""Translates the Ingress objects of one host into routes, pools and a certificate.
+"""Turns the Ingress objects of one host into the settings of routes and pools, for a node.
 
-The translation is that of `meshlb import`. This module owns what differs when nobody reviews the
+`translation` says what the objects mean. This module owns what differs when nobody reviews the
 result, and when people who write an Ingress are not the operators of the nodes:
 
-- An object is **rejected** if the import would let in clients that ingress-nginx refuses, or if it
-  asks for something of the node's own: a file, its admin API, or its loopback.
-- The paths of a rejected object answer 503. If they were left out, a broader path of another object
-  could lead to the same application without its login.
+- The schema reads every value, and an object is **rejected** if it refuses one.
+- An object can name nothing of the node's own: no file, neither its admin API nor its loopback.
 - A pool is named after its Service, so that no other object can change the name.
 
 Must not know other hosts, nor where objects come from.
@@ -14,71 +12,42 @@ Must not know other hosts, nor where objects come from.
 
 import hashlib
 import re
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import field, replace
-from functools import partial
-from pathlib import Path, PurePath
-from typing import Any, Final
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import field
+from pathlib import Path
+from typing import Final, Protocol
 
-from meshlb.config.loader import parse
-from meshlb.config.schema import PoolSettings, RouteSettings, Settings
+from pydantic import ValidationError
+
+from meshlb.config.schema import PoolSettings, RouteSettings
 from meshlb.config.schema.pool import RemotePoolSettings
 from meshlb.config.schema.table import shortened
 from meshlb.config.values.kinds import ServicePort
-from meshlb.errors import ConfigError
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.secret_files import SecretFiles
-from meshlb.migration import toml_text
-from meshlb.migration.draft import Draft
-from meshlb.migration.ingress import objects as ingress
-from meshlb.migration.ingress.ingress_annotations import PREFIXES, may_refuse
-from meshlb.migration.ingress.yaml_nodes import YamlNode, node_of
-from meshlb.migration.source import SourceLine, UnreadableError
+from meshlb.kubernetes.translation.annotations import PREFIXES, TABLE
+from meshlb.kubernetes.translation.config_map import ControllerConfig
+from meshlb.kubernetes.translation.host import HostDraft, translate_host
+from meshlb.kubernetes.translation.locations import paths_in
+from meshlb.kubernetes.translation.objects import Finding, HostIngress, Options, RejectedError
 from meshlb.model import PoolName, UnixAddress
 from meshlb.net.dns.host_names import is_loopback
 from meshlb.records import dataclass
 
-_PLACING: Final = ("use-regex", "rewrite-target", "ssl-redirect", "server-alias")
-"""The annotations that decide which requests an Ingress gets."""
+__all__ = ["HostIngress", "HostRoutes", "HostTranslator", "add_pool", "parts_of"]
 
-_OF_THE_NODE: Final = frozenset(
-    ("files", "status_page", "error_pages", "ca", "cert", "key", "client_ca")
-)
-"""Options of routes and of `tls` that lead to the node's own files or its admin API."""
+ANNOTATIONS_MAX: Final = 256
+"""The most annotations for controllers in an object; ingress-nginx knows half as many."""
 
-_NO_SERVICE: Final[Object] = {"resource": {}}
+ANNOTATION_CHARACTERS_MAX: Final = 2 << 20
+"""The most characters in an object's annotations, counted again for each of its hosts.
 
+The API server accepts 256 KiB in one object. Beyond this limit or the one above, it is rejected.
+"""
 
-class RejectedError(Exception):
-    """An Ingress cannot be served; the message says why, and `culprit` which one, if known."""
-
-    def __init__(self, reason: str, culprit: Name | None = None) -> None:
-        """Give the reason."""
-        super().__init__(reason)
-        self.culprit = culprit
-
-
-@dataclass(frozen=True, slots=True)
-class HostIngress:
-    """The part of an Ingress that is about one host, with all that its translation depends on.
-
-    Attributes:
-        annotations: those of ingress-nginx, and of other controllers if it is for one of these.
-        spec: its `spec`, with only the rules and the `tls` for this host.
-        external: its Services that stand for a DNS name.
-        secrets: the Secrets that it names, by their names; None for those that do not exist.
-    """
-
-    name: Name
-    annotations: Mapping[str, str]
-    spec: Object
-    external: Mapping[str, Object]
-    secrets: Mapping[str, Object | None]
-
-    def annotation(self, name: str) -> str:
-        """Return an annotation of ingress-nginx; empty if it is missing."""
-        return next(filter(None, (self.annotations.get(each + name) for each in PREFIXES)), "")
+CERTIFICATES_MAX: Final = 32
+"""The most Secrets of one object among which the certificate of a host is chosen."""
 
 
 @dataclass(slots=True)
@@ -112,148 +81,37 @@ class HostTranslator:
     files: SecretFiles
     allows_snippets: bool = False
     own_ports: Collection[int] = ()
+    config: ControllerConfig = field(default_factory=ControllerConfig)
 
     def translate(self, host: str, objects: Sequence[HostIngress]) -> HostRoutes:
-        """Return the routes of a host; if objects have the same path, the first one gets it.
+        """Return the routes of a host, from its objects with the oldest one first.
 
         Raises:
             OSError: the file for a Secret cannot be written.
         """
-        rejected: dict[Name, str] = {}
-        made = HostRoutes()
-        for each in objects:
-            try:
-                made = self._translate(host, [each])
-            except RejectedError as error:
-                rejected[each.name] = str(error)
-        if rejected or objects[1:]:
-            made = self._together(host, objects, rejected)
-        made.rejected = rejected
-        made.notes = {name: notes for name, notes in made.notes.items() if name not in rejected}
+        faulty: dict[Name, Finding] = {}
+        while True:
+            node, count = _NodeSurroundings(self), len(faulty)
+            draft = translate_host(host, objects, node, self.config, faulty)
+            made = HostRoutes(*_routes_of(draft, faulty))
+            if len(faulty) == count:
+                break
+        used = {name for route in made.secure for name in route.pools}
+        used.update(route.auth.pool for route in made.secure if route.auth is not None)
+        for ingress, name, pool in node.pools:
+            if name in used and ingress not in draft.rejected:
+                add_pool(made.pools, name, pool)
+        made.rejected = {name: str(finding) for name, finding in draft.rejected.items()}
+        for ingress, findings in draft.findings.items():
+            if findings and ingress not in made.rejected:
+                made.notes[ingress] = list(map(str, findings))
         self._add_certificate(made, host, objects)
         return made
-
-    def _together(
-        self, host: str, objects: Sequence[HostIngress], rejected: dict[Name, str]
-    ) -> HostRoutes:
-        """Translate all objects of a host; while they do not fit, reject one more of them."""
-        while True:
-            if guard := next((e for e in objects if e.name in rejected and _guards_host(e)), None):
-                why = (
-                    f"{guard.name} restricts access to all of {host or 'any host'}, and is rejected"
-                )
-                rejected |= {each.name: why for each in objects if each.name not in rejected}
-            parts = [_closed(each, host) if each.name in rejected else each for each in objects]
-            try:
-                return self._translate(host, parts)
-            except RejectedError as error:
-                served = [each.name for each in objects if each.name not in rejected]
-                if not served:
-                    closed = [RouteSettings.model_construct(host=host or None, refuse=503)]
-                    return HostRoutes(closed, closed)
-                name = error.culprit if error.culprit in served else served[-1]
-                rejected[name] = f"does not fit the other objects for {host}: {error}"
-
-    def _translate(self, host: str, objects: Sequence[HostIngress]) -> HostRoutes:
-        made, draft = HostRoutes(), Draft(is_part=True)
-        try:
-            services = {
-                (each.name.namespace, name): node_of(service, SourceLine(str(each.name), 1))
-                for each in objects
-                for name, service in each.external.items()
-            }
-            nodes = [self._node(each, made) for each in objects]
-            ingress.read_for_controller(nodes, services, draft, partial(self._file_of, objects))
-            _restrict(draft, host)
-            draft.finish(Path())
-            self._take_notes(draft, made, objects)
-            text = toml_text.written(draft, source="Kubernetes")
-            settings = parse(text, directory=Path()) if draft.listeners else Settings()
-        except ConfigError as error:
-            raise RejectedError("; ".join(error.faults)) from None
-        except (UnreadableError, RecursionError) as error:
-            raise RejectedError(str(error).removeprefix(f"{objects[0].name}:1: ")) from None
-        names = {name: self._name_of(pool) for name, pool in settings.pools.items()}
-        for name, pool in settings.pools.items():
-            add_pool(made.pools, names[name], _remote(pool))
-        routes = {
-            each.name: [_renamed(r, names) for r in each.routes] for each in settings.listeners
-        }
-        made.plain = routes.get("http", ())
-        made.secure = routes.get("https", made.plain)
-        return made
-
-    def _node(self, each: HostIngress, made: HostRoutes) -> YamlNode:
-        """Return an object as the import reads it."""
-        snippets = [key for key in each.annotations if key.endswith("-snippet")]
-        if snippets and not self.allows_snippets:
-            raise RejectedError(
-                f"has the annotation {snippets[0]}; remove it, or set `kubernetes.allow_snippets`"
-            )
-        annotations = {k: v for k, v in each.annotations.items() if not k.endswith("-passthrough")}
-        if each.annotation("ssl-passthrough").lower() == "true":
-            note = (
-                "ssl-passthrough: TLS ends at the nodes; to pass it on, add a listener with `sni`"
-            )
-            made.notes.setdefault(each.name, []).append(note)
-        metadata = {**each.name._asdict(), "annotations": annotations}
-        return node_of({"metadata": metadata, "spec": each.spec}, SourceLine(str(each.name), 1))
-
-    def _file_of(
-        self, objects: Sequence[HostIngress], namespace: str, name: str, key: str
-    ) -> PurePath:
-        """Return the file with the `key` of a Secret that an annotation names."""
-        if key != "auth":
-            raise RejectedError(
-                "auth-tls-secret: a listener cannot ask only the clients of one host for"
-                " certificates; serve this host by a listener of its own, with `client_ca`"
-            )
-        there, _, name = name.rpartition("/")
-        if there not in ("", namespace):
-            raise RejectedError(
-                f"auth-secret: expected a Secret in the namespace {namespace}, and found"
-                f" {there}/{name}; copy it"
-            )
-        own = (each.secrets for each in objects if each.name.namespace == namespace)
-        secret = next((secrets[name] for secrets in own if name in secrets), None)
-        try:
-            return self.files.users(Name(namespace, name), secret)
-        except ValueError as error:
-            raise RejectedError(f"auth-secret: {error}") from None
-
-    def _take_notes(self, draft: Draft, made: HostRoutes, objects: Sequence[HostIngress]) -> None:
-        names = {str(each.name): each.name for each in objects}
-        for place, text, is_open in draft.notes.each():
-            if is_open:
-                raise RejectedError(f"meshlb cannot enforce {text}", names.get(place.file))
-            made.notes.setdefault(names.get(place.file, objects[0].name), []).append(text)
-
-    def _name_of(self, pool: PoolSettings) -> PoolName:
-        """Return a name that depends only on where a pool leads, and on how it keeps sessions."""
-        source = pool.discover
-        if isinstance(source, ServicePort):
-            words = [source.namespace, source.service, source.port]
-        else:
-            ports = [source.port] if source else [each.address.port for each in pool.backends]
-            if any(port is None or port in self.own_ports for port in ports):
-                raise RejectedError(
-                    "a backend outside of the cluster needs the number of its port, and not one"
-                    " that the nodes use for operators or Redis clients"
-                )
-            place = str(source or [str(each.address) for each in pool.backends])
-            digest = hashlib.blake2b(f"{place} {pool.tls!r}".encode(), digest_size=6).hexdigest()
-            host = source.name if source else pool.backends[0].address.host
-            words = ["", host, digest]
-        words += [rule.key_name or rule.by.value for rule in pool.sticky[:1]]
-        words += ["h2"] * (pool.protocol == "h2")
-        if pool.tls is not None:
-            words.append("verified" if pool.tls.verify else "tls")
-        return PoolName(shortened(re.sub(r"[^A-Za-z0-9._-]", "-", "_".join(words))))
 
     def _add_certificate(self, made: HostRoutes, host: str, objects: Sequence[HostIngress]) -> None:
         """Use the first usable Secret that an object names for `host`."""
         for each in objects:
-            for name in certificate_names(each.spec):
+            for name in filter(None, (entry.get("secretName") for entry in each.spec["tls"])):
                 try:
                     secret = Name(each.name.namespace, name)
                     made.certificate = self.files.certificate(secret, each.secrets[name])
@@ -264,9 +122,113 @@ class HostTranslator:
                     return
 
 
-def certificate_names(spec: Object) -> list[str]:
-    """Return the names of the Secrets with certificates in the `spec` of a `HostIngress`."""
-    return [each["secretName"] for each in spec["tls"] if each.get("secretName")]
+class _NodeSurroundings:
+    """The Services and Secrets of a node, for one host; implements `Surroundings`.
+
+    Attributes:
+        pools: those that were asked for, each with its object and its name.
+    """
+
+    is_reviewed = False
+
+    def __init__(self, translator: HostTranslator) -> None:
+        self._files, self._own_ports = translator.files, translator.own_ports
+        self.allows_snippets = translator.allows_snippets
+        self.pools: list[tuple[Name, PoolName, PoolSettings]] = []
+
+    def users_file(self, ingress: HostIngress, secret: str) -> Path:
+        namespace = ingress.name.namespace
+        there, _, name = secret.rpartition("/")
+        if there not in ("", namespace):
+            raise ValueError(
+                f"expected a Secret in the namespace {namespace}, and found {secret}; copy it"
+            )
+        return self._files.users(Name(namespace, name), ingress.secrets.get(name))
+
+    def service_pool(self, ingress: HostIngress, service: str, port: str, pool: Options) -> str:
+        source = f"k8s:{ingress.name.namespace}/{service}:{port}"
+        if (external := ingress.external.get(service)) is not None:
+            number = next((str(n) for name, n in external["ports"] if name == port), port)
+            if not number.isdecimal():
+                raise RejectedError(f"service {service}", "has no port of this name", port)
+            target = str(external.get("targets", {}).get(number))
+            number = target if target.isdecimal() and int(target) else number
+            source = f"dns:{external['external'].rstrip('.')}:{number}"
+        return self.listed_pool(ingress, {**pool, "discover": source})
+
+    def listed_pool(self, ingress: HostIngress, pool: Options) -> str:
+        try:
+            settings = RemotePoolSettings.model_validate(pool)
+        except ValidationError as error:
+            raise RejectedError(*_fault_in(error)) from None
+        name = self._name_of(settings)
+        self.pools.append((ingress.name, name, settings))
+        return name
+
+    def _name_of(self, pool: PoolSettings) -> PoolName:
+        """Return a name that depends only on where a pool leads, and on how it keeps sessions."""
+        source = pool.discover
+        if isinstance(source, ServicePort):
+            words = [source.namespace, source.service, source.port]
+        else:
+            self._check_remote(pool)
+            place = str(source or [str(each.address) for each in pool.backends])
+            digest = hashlib.blake2b(f"{place} {pool.tls!r}".encode(), digest_size=6).hexdigest()
+            words = ["", source.name if source else pool.backends[0].address.host, digest]
+        words += [rule.key_name or rule.by.value for rule in pool.sticky[:1]]
+        words += ["h2"] * (pool.protocol == "h2")
+        if pool.tls is not None:
+            words.append("verified" if pool.tls.verify else "tls")
+        return PoolName(shortened(re.sub(r"[^A-Za-z0-9._-]", "-", "_".join(words))))
+
+    def _check_remote(self, pool: PoolSettings) -> None:
+        """Reject a pool that leads to the node itself; its names may still resolve to it later."""
+        source, places = pool.discover, [each.address for each in pool.backends]
+        assert not isinstance(source, ServicePort)
+        subject = str(source or places[0])
+        hosts = [source.name] if source else [each.host for each in places]
+        if any(isinstance(each, UnixAddress) for each in places) or any(
+            is_loopback(host) or f".{host.lower().rstrip('.')}".endswith(".localhost")
+            for host in hosts
+        ):
+            advice = "leads to the node's loopback; name a Service or another machine"
+            raise RejectedError(subject, advice)
+        ports = [source.port] if source else [each.port for each in places]
+        if any(port in self._own_ports for port in ports):
+            advice = (
+                "expected a port, and not one that the nodes use for operators or Redis clients"
+            )
+            raise RejectedError(subject, advice)
+
+
+def _routes_of(
+    draft: HostDraft, faulty: dict[Name, Finding]
+) -> tuple[list[RouteSettings], list[RouteSettings]]:
+    """Return the plain and the secure routes; add to `faulty` whose values the schema refuses."""
+    secure = {id(each.options): _route_of(each.options) for each in draft.secure}
+    lists: tuple[list[RouteSettings], list[RouteSettings]] = [], []
+    for routes, drafts in zip(lists, (draft.plain, draft.secure), strict=True):
+        for owner, _, options in drafts:
+            route = secure.get(id(options)) or _route_of(options)
+            if isinstance(route, Finding):
+                faulty.setdefault(owner, route)
+            else:
+                routes.append(route)
+    return lists
+
+
+def _route_of(options: Options) -> RouteSettings | Finding:
+    try:
+        return RouteSettings.model_validate(options)
+    except ValidationError as error:
+        return Finding(*_fault_in(error))
+
+
+def _fault_in(error: ValidationError) -> tuple[str, str, str]:
+    """Return the subject, the advice and the value of a `Finding` for a refused value."""
+    first = error.errors(include_url=False)[0]
+    advice = f"meshlb does not accept this value: {first['msg'].removeprefix('Value error, ')}"
+    return ".".join(map(str, first["loc"])), advice, str(first["input"])
 
 
 def add_pool(pools: dict[PoolName, PoolSettings], name: PoolName, pool: PoolSettings) -> None:
@@ -276,63 +238,63 @@ def add_pool(pools: dict[PoolName, PoolSettings], name: PoolName, pool: PoolSett
         pools[name] = known.model_copy(update={"response_timeout_s": pool.response_timeout_s})
 
 
-def _remote(pool: PoolSettings) -> PoolSettings:
-    """Return `pool` as one that uses no loopback address, which its names may resolve to later."""
-    places = [each.address for each in pool.backends]
-    hosts = [each.host for each in places] + [getattr(pool.discover, "name", "")]
-    if any(isinstance(each, UnixAddress) for each in places) or any(
-        is_loopback(host) or f".{host.lower().rstrip('.')}".endswith(".localhost") for host in hosts
-    ):
-        raise RejectedError("leads to the node's loopback; name a Service or another machine")
-    return RemotePoolSettings.model_construct(pool.model_fields_set, **dict(pool))
+class _ByName(Protocol):
+    def get(self, name: Name, /) -> Object | None: ...
 
 
-def _renamed(route: RouteSettings, names: Mapping[PoolName, PoolName]) -> RouteSettings:
-    changes: dict[str, Any] = {} if route.pool is None else {"pool": names[route.pool]}
-    if route.auth is not None:
-        changes["auth"] = route.auth.model_copy(update={"pool": names[route.auth.pool]})
-    return route.model_copy(update=changes)
+class NamedObjects(Protocol):
+    """The objects that an Ingress may name."""
+
+    @property
+    def external(self) -> _ByName:
+        """The Services that stand for a DNS name."""
+
+    @property
+    def secrets(self) -> _ByName:
+        """The Secrets."""
 
 
-def _restrict(draft: Draft, host: str) -> None:
-    """Reduce a draft to the routes of `host`; what it says about listeners does not apply."""
-    for listener in draft.listeners:
-        _check_options(listener.options.get("tls", {}).keys() & {"client_ca"})
-        listener.options, listener.certificates = {"first_route_wins": True}, []
-        listener.waits_for = ""
-        listener.routes = [row for row in listener.routes if "host" in row.options or not host]
-        for row in listener.routes:
-            _check_options(row.options)
-    for pool in draft.pools.values():
-        _check_options(pool.options.get("tls", {}))
+def parts_of(name: Name, kept: Object, objects: NamedObjects) -> Iterator[tuple[str, HostIngress]]:
+    """Yield each host of an Ingress, with the part that is about it.
+
+    Only an object without rules has a part for any host because of its default backend.
+    """
+    spec, namespace = kept["spec"], name.namespace
+    rules: dict[str, list[Object]] = {}
+    for rule in spec.get("rules", ()):
+        rules.setdefault(rule.get("host", ""), []).append(rule)
+    if not rules and "defaultBackend" in spec:
+        rules[""] = []
+    annotations, fault = _annotations_of(kept, len(rules))
+    users = [annotations.get(f"{each}auth-secret", "").strip() for each in PREFIXES]
+    users = [each.rpartition("/")[2] for each in users if each]
+    named: dict[str, Object] = {}
+    for entry in spec.get("tls", ()):
+        for host in entry.get("hosts") or ():
+            named.setdefault(host, {**entry, "hosts": [host]})
+    unnamed = [{"secretName": each.get("secretName")} for each in spec.get("tls", ())]
+    for host, own in rules.items():
+        tls = [named[host]] if host in named else unnamed[: CERTIFICATES_MAX * bool(host)]
+        part = {**spec, "rules": own, "tls": tls}
+        wanted = (*filter(None, (each.get("secretName") for each in tls)), *users)
+        secrets = {each: objects.secrets.get(Name(namespace, each)) for each in wanted}
+        backends = (spec.get("defaultBackend", {}), *(path.backend for path in paths_in(part)))
+        services = (each["service"]["name"] for each in backends if "service" in each)
+        found = {each: objects.external.get(Name(namespace, each)) for each in services}
+        external = {service: each for service, each in found.items() if each is not None}
+        yield host, HostIngress(name, annotations, part, external, secrets, fault)
 
 
-def _check_options(options: Collection[str]) -> None:
-    if own := sorted(_OF_THE_NODE.intersection(options)):
-        raise RejectedError(f"would need `{own[0]}`, but an Ingress may use nothing of the node's")
-
-
-def _guards_host(each: HostIngress) -> bool:
-    """Return whether ingress-nginx applies a restriction of this object to the whole host."""
-    return bool(each.annotation("auth-tls-secret") or may_refuse(each.annotation("server-snippet")))
-
-
-def _closed(each: HostIngress, host: str) -> HostIngress:
-    """Return an object with the same paths, which lead nowhere."""
-    rules = [
-        {
-            **rule,
-            "http": {
-                "paths": [
-                    {**path, "backend": _NO_SERVICE}
-                    for path in rule.get("http", {}).get("paths", ())
-                ]
-            },
-        }
-        for rule in each.spec["rules"]
-    ]
-    spec = {"tls": each.spec["tls"], "rules": rules}
-    if "defaultBackend" in each.spec and host:
-        spec["defaultBackend"] = _NO_SERVICE
-    annotations = {k: v for k, v in each.annotations.items() if k.endswith(_PLACING)}
-    return replace(each, annotations=annotations, spec=spec)
+def _annotations_of(kept: Object, hosts: int) -> tuple[Mapping[str, str], str]:
+    """Return the annotations that can matter, and why they are too many; empty if they are not."""
+    annotations = kept["annotations"]
+    if "nginx" in kept["class"]:  # It has always ignored the annotations for other controllers.
+        annotations = {key: value for key, value in annotations.items() if "nginx" in key}
+    if len(annotations) > ANNOTATIONS_MAX:
+        fault = f"expected at most {ANNOTATIONS_MAX} annotations"
+    elif hosts * sum(map(len, annotations.values())) > ANNOTATION_CHARACTERS_MAX:
+        fault = "its annotations are too long for so many hosts; divide the hosts among objects"
+    else:
+        return annotations, ""
+    known = (prefix + name for prefix in PREFIXES for name in TABLE)
+    return {key: annotations[key] for key in known if key in annotations}, fault

@@ -6,7 +6,7 @@ own, and again only when something that it depends on has changed. All nodes get
 the oldest object comes first, as with ingress-nginx. Must not know how settings are applied.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import field
 from pathlib import Path
 from types import MappingProxyType
@@ -16,32 +16,26 @@ import structlog
 
 from meshlb.config.schema import (
     CertificateSettings,
-    HeaderSettings,
     KubernetesSettings,
     ListenerSettings,
     PoolSettings,
     RouteSettings,
     Settings,
 )
-from meshlb.config.values.kinds import HeaderFields
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.hosts import (
     HostIngress,
     HostRoutes,
     HostTranslator,
     add_pool,
-    certificate_names,
+    parts_of,
 )
 from meshlb.kubernetes.kinds import INGRESS_CLASSES, INGRESSES, SECRETS, SERVICES, Name
 from meshlb.kubernetes.mirror import Mirror
-from meshlb.migration.ingress.ingress_annotations import PREFIXES
-from meshlb.migration.ingress.objects import HSTS, REQUEST_FIELDS
+from meshlb.kubernetes.translation.config_map import ControllerConfig
+from meshlb.kubernetes.translation.fields import headers_of
 from meshlb.model import PoolName
 from meshlb.records import dataclass
-
-_CANARY: Final = (
-    "canaries are not supported; to split traffic, let one Service select the pods of both"
-)
 
 _ANY: Final = RouteSettings.model_construct()
 
@@ -87,6 +81,7 @@ class IngressRoutes:
     secure: dict[str, list[RouteSettings]] = field(default_factory=dict)
     pools: dict[PoolName, PoolSettings] = field(default_factory=dict)
     certificates: dict[Path, list[str]] = field(default_factory=dict)
+    config: ControllerConfig = field(default_factory=ControllerConfig)
 
     @property
     def files(self) -> set[Path]:
@@ -129,27 +124,12 @@ class IngressRoutes:
                 if (names := tuple(host for host in hosts if host not in taken))
             )
             tls = tls.model_copy(update={"certificates": (*tls.certificates, *named)})
-        changes = {"routes": tuple(routes), "tls": tls, "headers": _headers_of(listener)}
+        changes = {
+            "routes": tuple(routes),
+            "tls": tls,
+            "headers": headers_of(listener, self.config),
+        }
         return listener.model_copy(update={**changes, "first_route_wins": True})
-
-
-def _headers_of(listener: ListenerSettings) -> HeaderSettings:
-    """Return the listener's `headers`, and the fields of ingress-nginx that these do not name."""
-    own = listener.headers
-    usual = {
-        "set_request": (REQUEST_FIELDS["set_request"], (own.default_request, own.add_request)),
-        "set_response": (HSTS if listener.tls else {}, (own.default_response, own.add_response)),
-        "default_response": ({"Server": "meshlb"}, (own.set_response, own.add_response)),
-    }
-    changes = {}
-    for option, (fields, alike) in usual.items():
-        given = getattr(own, option)
-        removed = own.remove_request if option == "set_request" else own.remove_response
-        named = {name.lower() for each in (given, *alike) for name, _ in each}
-        named.update(name.lower() for name in removed)
-        further = (each for each in fields.items() if each[0].lower() not in named)
-        changes[option] = HeaderFields((*given, *further))
-    return own.model_copy(update=changes)
 
 
 def _lookup_order(host: str) -> tuple[int, str]:
@@ -192,14 +172,11 @@ class IngressTranslator:
         findings = IngressFindings(objects.ingresses)
         by_host: dict[str, list[HostIngress]] = {}
         for name, kept in sorted(objects.ingresses.items(), key=lambda e: (e[1]["created"], e[0])):
-            if any(kept["annotations"].get(f"{each}canary") == "true" for each in PREFIXES):
-                findings.rejected[name] = _CANARY
-                continue
-            for host, part in _parts(name, kept, objects):
+            for host, part in parts_of(name, kept, objects):
                 by_host.setdefault(host, []).append(part)
                 findings.secrets.update(Name(name.namespace, each) for each in part.secrets)
         self._known = {host: self._of_host(host, parts) for host, parts in by_host.items()}
-        routes = IngressRoutes()
+        routes = IngressRoutes(config=self._hosts.config)
         for host, (_, made) in self._known.items():
             self._add(routes, host, made)
             findings.rejected |= made.rejected
@@ -236,39 +213,3 @@ class IngressTranslator:
         if made.certificate is not None:
             named = (name for name in sorted(own) if _lookup_order(name)[0] <= 1)
             routes.certificates.setdefault(made.certificate, []).extend(named)
-
-
-def _parts(name: Name, kept: Object, objects: ClusterObjects) -> Iterator[tuple[str, HostIngress]]:
-    """Yield each host of an Ingress, with the part that is about it."""
-    spec, annotations = kept["spec"], kept["annotations"]
-    if "nginx" in kept["class"]:  # It has always ignored the annotations for other controllers.
-        annotations = {key: value for key, value in annotations.items() if "nginx" in key}
-    else:
-        annotations = {k: v for k, v in annotations.items() if "cert-manager.io/" not in k}
-    rules: dict[str, list[Object]] = {"": []} if "defaultBackend" in spec else {}
-    for rule in spec.get("rules", ()):
-        rules.setdefault(rule.get("host", ""), []).append(rule)
-    users = [
-        v.strip().rpartition("/")[2] for k, v in annotations.items() if k.endswith("/auth-secret")
-    ]
-    for host, own in rules.items():
-        wanted = {host, f"*.{host.partition('.')[2]}"}
-        tls = [e for e in spec.get("tls", ()) if not wanted.isdisjoint(e.get("hosts") or [host])]
-        part = {**spec, "rules": own, "tls": tls if host else []}
-        named = (*certificate_names(part), *users)
-        secrets = {each: objects.secrets.get(Name(name.namespace, each)) for each in named}
-        external = dict(_external(name.namespace, part, objects)) if objects.external else {}
-        yield host, HostIngress(name, annotations, part, external, secrets)
-
-
-def _external(
-    namespace: str, spec: Object, objects: ClusterObjects
-) -> Iterator[tuple[str, Object]]:
-    """Yield the Services of an Ingress that stand for a DNS name, as the import reads them."""
-    paths = (path for rule in spec["rules"] for path in rule.get("http", {}).get("paths", ()))
-    for backend in (spec.get("defaultBackend", {}), *(path["backend"] for path in paths)):
-        name = backend.get("service", {}).get("name", "")
-        if (kept := objects.external.get(Name(namespace, name))) is not None:
-            ports = [{"name": port, "port": number} for port, number in kept["ports"]]
-            host = kept["external"].rstrip(".")
-            yield name, {"spec": {"type": "ExternalName", "externalName": host, "ports": ports}}

@@ -45,8 +45,10 @@ OF_NGINX: Final = {
 """The advice for each default of a location with `proxy_pass`."""
 
 OF_INGRESS_NGINX: Final = {
-    "X-Forwarded-Port, X-Forwarded-Scheme and X-Scheme": "meshlb does not send these fields: have "
-    "applications read X-Forwarded-Proto and X-Forwarded-Host",
+    "proxy-request-buffering on": BODY_IS_STREAMED,
+    "proxy-body-size 1m": OF_NGINX["client_max_body_size 1m"],
+    "proxy-next-upstream error timeout": NOT_REPEATED,
+    "enable-underscores-in-headers false": UNDERSCORES,
     "the controller's ConfigMap": "its settings, such as `global-auth-url`, are not carried over",
 }
 

@@ -5,6 +5,7 @@ the published configurations.
 
 Entries are separated by `;`. Each is a regular expression for the first words of a line. HAProxy's
 options of `bind` and `server` follow `bind:` and `server:`, and annotations have no prefix.
+`kubernetes.translation.annotations` has the annotations that are never needed.
 """
 
 import functools
@@ -97,19 +98,8 @@ NO_EFFECT: Final = {
             create_full_put_path; dav_access; min_delete_depth""",
     },
     SourceKind.INGRESS: {
-        TUNING: r"""
-            client-body-buffer-size; proxy-buffer\S*-(size|number); http2-push-preload;
-            auth-(cache|keepalive)\S*; ssl-prefer-server-ciphers""",
-        USUAL: r"""
-            affinity-mode; session-cookie-(secure|change-on-failure|path /$); ssl-redirect true;
-            connection-proxy-header; preserve-trailing-slash; websocket-services;
-            pathType (Prefix|ImplementationSpecific); path /$""",
-        ABSENT: r"\S+ (false|off|0)$",
-        PART: r"""
-            (canary|cors|global-rate-limit|mirror(?!-target)|opentelemetry)-\S+; limit-rate-after;
-            affinity-canary-behavior; proxy-redirect-to; enable-rewrite-log; auth-always-set-cookie;
-            auth-secret-type; auth-tls-(pass-certificate-to-upstream|verify-depth);
-            modsecurity-transaction-id""",
+        USUAL: r"pathType (Prefix|ImplementationSpecific); path /$; ssl-redirect true",
+        PART: r"canary-\S+",
         LABEL: r"apiVersion; kind Secret; name; type; ingressClassName; ingress.class",
     },
 }

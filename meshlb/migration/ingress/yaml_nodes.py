@@ -4,9 +4,8 @@ PyYAML reads both. Nodes do not depend on it, so people who import Ingress objec
 install it. Scalars remain text, because the annotations of Kubernetes are strings anyway.
 """
 
-from collections.abc import Iterator, Mapping
-from types import SimpleNamespace
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterator
+from typing import Any, Final
 
 from meshlb.migration.source import SourceLine, UnreadableError
 from meshlb.records import dataclass
@@ -71,31 +70,6 @@ class YamlNode:
 
     def _line(self, node: Any) -> SourceLine:
         return SourceLine(self.place.file, node.start_mark.line + 1)
-
-
-class _JsonNode(NamedTuple):
-    """A value of JSON, with the attributes of PyYAML's nodes that `YamlNode` reads."""
-
-    id: str
-    value: Any
-    tag: str = ""
-    style: str = ""
-    start_mark: Any = SimpleNamespace(line=0)
-
-
-def node_of(value: object, place: SourceLine) -> YamlNode:
-    """Return a value that was read from JSON as a node; this needs no PyYAML."""
-    return YamlNode(place, _json_node(value))
-
-
-def _json_node(value: object) -> _JsonNode:
-    match value:
-        case Mapping():
-            return _JsonNode("mapping", [(_json_node(k), _json_node(v)) for k, v in value.items()])
-        case list() | tuple():
-            return _JsonNode("sequence", [_json_node(each) for each in value])
-        case _:
-            return _JsonNode("scalar", str(value), ":null" if value is None else "")
 
 
 def documents(text: str, start: SourceLine) -> Iterator[YamlNode]:

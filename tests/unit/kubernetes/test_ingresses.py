@@ -162,14 +162,9 @@ def test_long_names_stay_apart(cluster: Cluster) -> None:
         ({"enable-owasp-core-rules": "true"}, "cannot enforce enable-owasp-core-rules"),
         ({"proxy-ssl-secret": "shop/ca", "proxy-ssl-verify": "on"}, "enforce proxy-ssl-secret"),
         ({"auth-url": "http://login.test:7900/"}, "not one that the nodes use"),
-        (
-            {
-                "backend-protocol": "HTTPS",
-                "proxy-ssl-certificate": "/etc/meshlb/node.pem",
-                "proxy-ssl-certificate-key": "/etc/meshlb/node.key",
-            },
-            "may use nothing of the node's",
-        ),
+        ({"permanent-redirect": "https://$arg_to/"}, "no other variables than $host"),
+        ({**SERVICE, "auth-response-headers": "Cookie"}, "cannot set this field"),
+        ({"auth-url": "https://$host/admin/verify"}, "expected an object without a login"),
     ],
 )
 def test_a_rejected_object_closes_its_own_paths_and_no_others(
@@ -295,13 +290,17 @@ PATTERN = {"use-regex": "true"}
         ([("/open/*", {}), ("/", OFFICE)], {"/open/a": "403"}),
         (
             [("/tools/[a-z]+", {**PATTERN, **OFFICE}), ("/", {})],
-            {"/tools/a": "503", "/TOOLS/a": "503", "/a": "1"},
+            {"/tools/a": "403", "/TOOLS/a": "403", "/a": "1"},
         ),
         (
             [("/", {}), ("/admin(/|$)(.*)", {"rewrite-target": "/$2", **OFFICE})],
-            {"/ADMIN": "503", "/admin/a": "503", "/a": "0"},
+            {"/ADMIN": "403", "/admin/a": "403", "/a": "0"},
         ),
-        ([("/", {}), ("/a[0-9]|/b", {**PATTERN, **OFFICE})], {"/a1": "503", "/b": "503"}),
+        ([("/", {}), ("/a[0-9]|/b", {**PATTERN, **OFFICE})], {"/a1": "403", "/b": "403"}),
+        ([("/", {}), ("/a/(?!b)", {**PATTERN, **OFFICE})], {"/A/c": "503", "/b": "0"}),
+        ([("/", {}), ("/(?!b)", {**PATTERN, **OFFICE})], {"/a": "503"}),
+        ([("/", {}), ("/a(?!b)|/c", {**PATTERN, **OFFICE})], {"/c": "503"}),
+        ([("/", {}), ("/a", {"rewrite-target": "/$host"})], {"/A": "503", "/b": "0"}),
         ([("/", {"whitelist-source-range": "10.0.0.0/8,::/0"})], {"/": "403"}),
         ([("/", {"denylist-source-range": "::/0"})], {"/": "0"}),
         ([("/", {"whitelist-source-range": "all"})], {"/": "503"}),
@@ -340,6 +339,9 @@ sticky = [{ by = "query", name = "id" }]""")
     assert dict(plain.headers.set_request) == {
         "x-real-ip": "hidden",
         "X-Request-ID": "{request_id}",
+        "X-Forwarded-Scheme": "http",
+        "X-Scheme": "http",
+        "X-Forwarded-Port": "80",
     }
     assert (plain.headers.default_response, plain.headers.set_response) == ((), ())
     assert "Strict-Transport-Security" in dict(secure.headers.set_response)

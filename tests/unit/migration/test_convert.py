@@ -172,7 +172,7 @@ def test_an_untranslatable_refusal_in_an_ingress_snippet_is_flagged_open(kind: s
     [
         ("configuration", "deny all;", [{"path": "/app", "refuse": 403}]),
         ("configuration", "return 503;", [{"path": "/app", "refuse": 503}]),
-        ("server", "deny all;", [{"path": "/app", "refuse": 403}, {"refuse": 403}]),
+        ("server", "deny all;", [{"refuse": 403}]),
         (
             "configuration",
             "allow 10.0.0.0/8; deny all;",

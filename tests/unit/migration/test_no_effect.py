@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from meshlb.kubernetes.translation.annotations import TABLE, Treatment
 from meshlb.migration import defaults
 from meshlb.migration.convert import convert_text
 from meshlb.migration.no_effect import has_no_effect
@@ -23,6 +24,11 @@ def words_of(line: str, kind: SourceKind) -> str:
     if kind is SourceKind.INGRESS:
         text = re.sub(r'^(?:- )?(?:[\w.]+/)?|"|:(?= |$)', "", text)
     return " ".join(text.split())
+
+
+def is_needless(annotation: str, value: str) -> bool:
+    rule = TABLE.get(annotation)
+    return rule is not None and (rule.treatment is Treatment.NOT_NEEDED or value in rule.harmless)
 
 
 @pytest.mark.parametrize("sample", SAMPLES, ids=lambda path: f"{path.parent.name}-{path.stem}")
@@ -46,6 +52,7 @@ def test_each_line_of_a_published_configuration_is_carried_over_or_noted_or_list
         line
         for number, line in enumerate(lines)
         if (words := words_of(line, kind)) and not has_no_effect(kind, words)
+        if not (kind is SourceKind.INGRESS and is_needless(*words.partition(" ")[::2]))
         if result(number) == whole
     ]
     assert dropped == [line for line in lines if line.endswith(EXCUSES)]
@@ -87,7 +94,6 @@ def annotated(annotation: str) -> str:
         (f"global\n maxconnrate 10\n{HAPROXY % ''}", "maxconnrate"),
         (f"{HAPROXY % ''} server s2 10.0.0.2:80 proto fcgi", "must speak HTTP"),
         (annotated("mirror-target: 'http://a.example'"), "mirror-target"),
-        (annotated("limit-allowlist: 10.0.0.1"), "limit-allowlist"),
         (annotated("auth-urls: 'http://a.example'"), "OPEN NOW: auth-urls"),
         (annotated("proxy-next-upstream: http_502"), "proxy-next-upstream"),
         (f"{INGRESS % ''}---\nkind: HTTPRoute", "HTTPRoute"),

@@ -78,8 +78,8 @@ def test_a_service_is_found_at_the_same_site_or_elsewhere(
 def test_a_secret_with_users_is_a_file_without_which_the_route_is_closed(tmp_path: Path) -> None:
     asked = {"auth_type": "basic", "auth_secret": "prod/staff", "auth_realm": "Staff"}
     (note,), route = annotated(tmp_path, **asked)
-    assert route.refuse == 403
-    assert "refuses everybody" in note
+    assert route.refuse == 503
+    assert "so everybody gets 503" in note
     (tmp_path / "staff").mkdir()
     (tmp_path / "staff" / "auth").write_text(f"ali:{WRITTEN['htpasswd -m']}\n")
     notes, route = annotated(tmp_path, **asked)
@@ -131,7 +131,7 @@ def test_among_regex_paths_the_longer_one_wins(tmp_path: Path) -> None:
     answers = [http_answer(listener, "app.example", path) for path in paths]
     assert answers == ["app", "api:/x", "api:/v2/x", "app", "v2", "shop"]
     (note,) = converted.notes.lines()
-    assert note.startswith("file:21: path /shop/v2: line 18 already has this path")
+    assert note.startswith("file:21: path /shop/v2: default/app already has this path")
 
 
 @pytest.mark.parametrize(

@@ -18,16 +18,16 @@ items:
         paths:
         - path: /api
           backend: { serviceName: api, servicePort: 8000 } # noted
-- apiVersion: extensions/v1beta1 # noted
+- apiVersion: extensions/v1beta1
   kind: Ingress
   metadata:
     name: old-canary
     annotations:
-      nginx.ingress.kubernetes.io/canary: "true"
+      nginx.ingress.kubernetes.io/canary: "true" # noted
       nginx.ingress.kubernetes.io/canary-weight: "10"
-  spec: # noted elsewhere
-    rules: # noted elsewhere
-    - host: old.example # noted elsewhere
+  spec:
+    rules:
+    - host: old.example
       http:
         paths: # noted elsewhere
         - { path: /api, backend: { serviceName: api-next, servicePort: 8000 } } # noted elsewhere

@@ -1,7 +1,7 @@
 # What charts write for an application with uploads, staff pages and a certificate of cert-manager.
 #> http://www.app.example:8080/x https://www.app.example/x
 #> https://app.example:8443/ web
-#> https://app.example:8443/admin/users 403
+#> https://app.example:8443/admin/users 503
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata:
@@ -35,9 +35,9 @@ metadata:
   name: admin
   namespace: prod
   annotations:
-    nginx.ingress.kubernetes.io/whitelist-source-range: 10.0.0.0/8
-    nginx.ingress.kubernetes.io/auth-type: basic # noted
-    nginx.ingress.kubernetes.io/auth-secret: staff
+    nginx.ingress.kubernetes.io/whitelist-source-range: 10.0.0.0/8 # noted elsewhere
+    nginx.ingress.kubernetes.io/auth-type: basic
+    nginx.ingress.kubernetes.io/auth-secret: staff # noted
     nginx.ingress.kubernetes.io/backend-protocol: HTTPS # noted elsewhere
 spec:
   ingressClassName: nginx

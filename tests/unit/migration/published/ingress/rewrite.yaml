@@ -2,6 +2,7 @@
 #> http://rewrite.bar.com:8080/something http-svc:/
 #> http://rewrite.bar.com:8080/something/new http-svc:/new
 #> http://rewrite.bar.com:8080/v1/users api:/users
+#> http://rewrite.bar.com:8080/team-7/a api:/a
 #> http://rewrite.bar.com:8080/somethingelse 404
 apiVersion: networking.k8s.io/v1
 kind: Ingress
@@ -22,6 +23,6 @@ spec:
       - path: /v1(/|$)(.*)
         pathType: ImplementationSpecific
         backend: { service: { name: api, port: { number: 80 } } }
-      - path: /(user|team)-[0-9]+/(.*) # noted
+      - path: /(user|team)-[0-9]+/(.*)
         pathType: ImplementationSpecific
         backend: { service: { name: api, port: { number: 80 } } }

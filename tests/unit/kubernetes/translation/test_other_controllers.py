@@ -1,12 +1,10 @@
 """What annotations of other controllers than ingress-nginx refused, and what else is lost."""
 
-from typing import Any
-
 import pytest
 
+from meshlb.kubernetes.translation.other_controllers import why_open
 from meshlb.migration.convert import Conversion
-from meshlb.migration.ingress.other_controllers import why_open
-from tests.unit.migration.importing import imported, listener_of
+from tests.unit.migration.importing import imported
 
 INGRESS = """
 kind: Ingress
@@ -118,72 +116,6 @@ spec: {ports: [{port: 80}]}
 def test_a_class_for_clients_inside_is_named(name: str) -> None:
     (note,) = annotated("kubernetes.io/ingress.class", name).notes.lines()
     assert f"OPEN NOW: the class {name}: " in note
-
-
-@pytest.mark.parametrize(
-    ("action", "options"),
-    [
-        (
-            '{"type":"fixed-response","fixedResponseConfig":{"statusCode":"503"}}',
-            {"refuse": 503},
-        ),
-        (
-            '{"Type":"redirect","RedirectConfig":{"Host":"new.example","StatusCode":"HTTP_301"}}',
-            {"redirect": "https://new.example", "redirect_status": 301},
-        ),
-        (
-            '{"type":"redirect","redirectConfig":{"path":"/eks/","statusCode":"HTTP_302"}}',
-            {"redirect": "https://{host}/eks/", "redirect_status": 302},
-        ),
-    ],
-)
-def test_an_action_of_a_load_balancer_is_no_service(action: str, options: dict[str, Any]) -> None:
-    found = annotated("alb.ingress.kubernetes.io/actions.a", action, "a", "name: use-annotation")
-    assert not found.notes
-    assert listener_of(found)["routes"] == [{"host": "shop.example", **options}]
-
-
-def test_a_redirection_to_https_takes_no_requests_away() -> None:
-    action = '{"Type":"redirect","RedirectConfig":{"Protocol":"HTTPS","StatusCode":"HTTP_301"}}'
-    text = INGRESS % ("alb.ingress.kubernetes.io/actions.a", action, "a", "name: use-annotation")
-    text += "      - {path: /*, backend: {service: {name: shop, port: {number: 80}}}}\n"
-    found = imported(text)
-    assert listener_of(found)["routes"] == [{"host": "shop.example", "pool": "shop"}]
-    (note,) = found.notes.lines()
-    assert "actions.a: cannot be converted" in note
-
-
-TYPED = """
-kind: Ingress
-metadata: {name: shop, annotations: {%s}}
-spec:
-  rules:
-  - http:
-      paths:
-      - {path: "%s", pathType: %s, backend: {service: {name: shop, port: {number: 80}}}}
-"""
-ALB = "kubernetes.io/ingress.class: alb"
-GOOGLE = "networking.gke.io/managed-certificates: shop"
-AZURE = "kubernetes.io/ingress.class: azure/application-gateway"
-
-
-@pytest.mark.parametrize(
-    ("annotation", "path", "kind", "place"),
-    [
-        (ALB, "/api", "ImplementationSpecific", {"path": "/api", "exact": True}),
-        (GOOGLE, "/api", "ImplementationSpecific", {"path": "/api", "exact": True}),
-        (ALB, "/", "ImplementationSpecific", {"path": "/", "exact": True}),
-        (AZURE, "/", "ImplementationSpecific", {}),
-        (ALB, "/*/admin", "ImplementationSpecific", {"path": "/*/admin"}),
-        (AZURE, "/api/*", "ImplementationSpecific", {"path": "/api/*"}),
-        (ALB, "/api", "Prefix", {"path": "/api"}),
-        ("kubernetes.io/ingress.class: nginx", "/api", "ImplementationSpecific", {"path": "/api"}),
-    ],
-)
-def test_clouds_take_a_path_without_a_type_for_that_very_path(annotation, path, kind, place):
-    text = TYPED % (annotation, path, kind)
-    (route,) = listener_of(imported(text)).get("routes", [{}])
-    assert {name: route[name] for name in route if name in ("path", "exact")} == place
 
 
 def test_a_denylist_of_all_addresses_is_flagged_open_and_such_an_allowlist_is_not() -> None:

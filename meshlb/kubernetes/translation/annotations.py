@@ -1,0 +1,235 @@
+"""The closed table of the annotations of ingress-nginx, and the reading of their values.
+
+Each annotation is served, not needed, noted, or rejected because it guards something. A test holds
+docs/kubernetes.md to the table. Must not know what a served annotation becomes.
+"""
+
+import re
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import Final, NamedTuple
+
+from meshlb.kubernetes.translation import other_controllers
+from meshlb.kubernetes.translation.objects import Finding
+
+PREFIXES: Final = ("nginx.ingress.kubernetes.io/", "ingress.kubernetes.io/")
+"""The prefix of ingress-nginx, and its earlier one."""
+
+FINDINGS_MAX: Final = 32
+"""The most notes on one object for one host. Further ones are dropped, except for guards."""
+
+_FLAGS: Final = {"1": True, "t": True, "true": True, "0": False, "f": False, "false": False}
+_OFF: Final = ("false", "off", "0")
+_SENT_ANYWAY: Final = frozenset(
+    (
+        "",
+        "proxy_set_header x-forwarded-host $http_host",
+        "proxy_set_header x-forwarded-host $host",
+        "proxy_set_header x-forwarded-method $request_method",
+        "proxy_set_header x-forwarded-proto $scheme",
+        "proxy_set_header x-forwarded-uri $request_uri",
+        "proxy_set_header x-original-uri $request_uri",
+    )
+)
+"""The directives of an `auth-snippet` for fields that a login service gets in any case."""
+
+_is_number = re.compile(r"\+?\d{1,18}", re.ASCII).fullmatch
+
+
+class Treatment(StrEnum):
+    """What meshlb does with an annotation."""
+
+    SERVED = "served"
+    NOT_NEEDED = "not needed"
+    NOTED = "noted"
+    REJECTED = "rejected"
+
+
+class Rule(NamedTuple):
+    """A row of the table.
+
+    Attributes:
+        advice: what happens instead, for one that is noted or rejected.
+        harmless: the values, in lower case, that ask for what meshlb does anyway.
+        needs: the annotation without which it has no effect in ingress-nginx either.
+    """
+
+    treatment: Treatment
+    advice: str = ""
+    harmless: tuple[str, ...] = _OFF
+    needs: str = ""
+
+
+def _noted(advice: str, *harmless: str, needs: str = "") -> Rule:
+    return Rule(Treatment.NOTED, advice, harmless or _OFF, needs)
+
+
+def _rejected(advice: str, *harmless: str, needs: str = "") -> Rule:
+    return Rule(Treatment.REJECTED, advice, harmless or _OFF, needs)
+
+
+_ANOTHER_REQUEST: Final = "the login service would get another request, and may let others in"
+_FIREWALL: Final = "meshlb has no web application firewall: put one in front of the nodes"
+_UNCHANGED: Final = "meshlb passes the responses of pods on unchanged"
+_NOT_REPEATED: Final = "meshlb tries another pod only if the first cannot have begun the request"
+
+_ROWS: Final = {
+    """affinity session-cookie-name session-cookie-max-age session-cookie-expires
+    session-cookie-samesite session-cookie-domain upstream-hash-by load-balance backend-protocol
+    proxy-ssl-verify proxy-ssl-name proxy-connect-timeout proxy-read-timeout
+    ssl-redirect force-ssl-redirect app-root from-to-www-redirect permanent-redirect
+    permanent-redirect-code temporal-redirect temporal-redirect-code
+    use-regex rewrite-target server-alias
+    allowlist-source-range whitelist-source-range denylist-source-range satisfy
+    auth-type auth-secret auth-realm auth-url auth-signin auth-signin-redirect-param
+    auth-response-headers enable-global-auth
+    limit-rps limit-rpm limit-burst-multiplier limit-allowlist limit-whitelist proxy-body-size
+    upstream-vhost x-forwarded-prefix configuration-snippet server-snippet
+    enable-cors cors-allow-origin cors-allow-methods cors-allow-headers cors-expose-headers
+    cors-allow-credentials cors-max-age""": Rule(Treatment.SERVED),
+    """client-body-buffer-size proxy-buffer-size proxy-buffers-number proxy-busy-buffers-size
+    proxy-max-temp-file-size proxy-send-timeout proxy-next-upstream-timeout
+    proxy-next-upstream-tries proxy-ssl-server-name proxy-ssl-verify-depth
+    connection-proxy-header http2-push-preload ssl-prefer-server-ciphers enable-rewrite-log
+    auth-cache-key auth-cache-duration auth-keepalive auth-keepalive-requests
+    auth-keepalive-share-vars auth-keepalive-timeout auth-always-set-cookie
+    affinity-mode session-cookie-secure session-cookie-change-on-failure
+    preserve-trailing-slash relative-redirects disable-proxy-intercept-errors""": Rule(
+        Treatment.NOT_NEEDED
+    ),
+    "session-cookie-path": _noted("the cookie is valid for its whole host", "/", needs="affinity"),
+    "session-cookie-conditional-samesite-none": _noted("old browsers get `SameSite=None` too"),
+    "upstream-hash-by-subset upstream-hash-by-subset-size": _noted("each key leads to one pod"),
+    "service-upstream": _noted("meshlb connects to the pods, and not to the Service's address"),
+    "default-backend": _noted("clients get 503 if the Service has no pod"),
+    "custom-http-errors custom-headers proxy-cookie-domain proxy-cookie-path": _noted(_UNCHANGED),
+    "proxy-redirect-from proxy-redirect-to": _noted(_UNCHANGED),
+    "proxy-buffering": _noted("meshlb passes a response on as fast as its client reads"),
+    "proxy-request-buffering": _noted("meshlb forwards a body while it arrives"),
+    "proxy-http-version": _noted("pods get HTTP/1.1", "1.1"),
+    "proxy-next-upstream": _noted(_NOT_REPEATED, "off", "error"),
+    "proxy-ssl-ciphers proxy-ssl-protocols ssl-ciphers": _noted(
+        "meshlb chooses the ciphers itself, for TLS 1.2 and 1.3"
+    ),
+    "limit-connections limit-rate limit-rate-after": _noted(
+        "meshlb limits only the rate of requests: use `limit-rps`"
+    ),
+    "mirror-target mirror-host mirror-request-body": _noted("each request goes to one pod"),
+    "enable-access-log": _noted("`access_log` of the listener applies to all requests", "true"),
+    "enable-opentelemetry opentelemetry-operation-name opentelemetry-trust-incoming-span": _noted(
+        "meshlb records no spans, and passes `traceparent` on"
+    ),
+    "use-port-in-redirects": _noted("redirects to HTTPS lead to port 443"),
+    "auth-request-redirect": _noted("the login service gets the address that was requested"),
+    "fastcgi-index fastcgi-params-configmap": _noted("meshlb does not speak FastCGI"),
+    "stream-snippet": _noted('add a listener with `protocol = "tcp"`'),
+    "ssl-passthrough": _noted("TLS ends at the nodes; to pass it on, add a listener with `sni`"),
+    """canary canary-weight canary-weight-total canary-by-header canary-by-header-value
+    canary-by-header-pattern canary-by-cookie affinity-canary-behavior""": _rejected(
+        "canaries are not supported", needs="canary"
+    ),
+    """auth-tls-secret auth-tls-verify-client auth-tls-verify-depth auth-tls-match-cn
+    auth-tls-error-page auth-tls-pass-certificate-to-upstream""": _rejected(
+        "a listener cannot ask only the clients of one host for certificates; serve this host by "
+        "a listener of its own, with `client_ca`",
+        needs="auth-tls-secret",
+    ),
+    "auth-secret-type": _rejected(
+        "expected the users in the key `auth` of the Secret, as htpasswd writes them",
+        "auth-file",
+        needs="auth-type",
+    ),
+    "auth-method": _rejected(_ANOTHER_REQUEST, "get", needs="auth-url"),
+    "auth-proxy-set-headers auth-snippet": _rejected(_ANOTHER_REQUEST, needs="auth-url"),
+    "proxy-ssl-secret": _rejected(
+        "meshlb neither shows pods a certificate nor verifies them by a Secret: define the pool "
+        "in the file, with `tls`",
+        needs="proxy-ssl-verify",
+    ),
+    "enable-modsecurity enable-owasp-core-rules modsecurity-snippet": _rejected(_FIREWALL),
+    "modsecurity-transaction-id": _rejected(_FIREWALL, needs="enable-modsecurity"),
+}
+
+TABLE: Final = {name: rule for names, rule in _ROWS.items() for name in names.split()}
+"""All annotations that ingress-nginx knows, without their prefix."""
+
+
+class Annotations:
+    """The annotations of one object, and what was found while reading them.
+
+    Attributes:
+        findings: in the order in which they were found.
+    """
+
+    def __init__(self, given: Mapping[str, str], defaults: Mapping[str, str]) -> None:
+        """Take an object's annotations with their prefixes, and the controller's `defaults`."""
+        self.findings: list[Finding] = []
+        self._defaults, self._own = defaults, dict[str, str]()
+        for key, value in given.items():
+            domain, slash, name = key.partition("/")
+            if domain + slash not in PREFIXES:
+                self.add(other_controllers.finding_of(key, value))
+            elif value.strip() and (name not in self._own or domain + slash == PREFIXES[0]):
+                self._own[name] = value if name.endswith("-snippet") else value.strip()
+        for name, value in self._own.items():
+            self._look_up(name, value)
+
+    def _look_up(self, name: str, value: str) -> None:
+        rule = TABLE.get(name)
+        if rule is None:
+            # It may be misspelt, or for another controller that uses the same prefix.
+            if why := other_controllers.why_open(name, value):
+                self.add(Finding(name, why, is_guard=True))
+            elif value.lower() not in _OFF:
+                self.add(Finding(name, "is not an annotation of ingress-nginx; ignored"))
+        elif (
+            rule.advice and self._asks_for_something(name) and self._asks_for_something(rule.needs)
+        ):
+            self.add(Finding(name, rule.advice, is_guard=rule.treatment is Treatment.REJECTED))
+
+    def _asks_for_something(self, name: str) -> bool:
+        value = self._own.get(name, "").lower()
+        if name == "auth-snippet":
+            return not {" ".join(each.split()) for each in value.split(";")} <= _SENT_ANYWAY
+        return not name or value not in ("", *TABLE[name].harmless)
+
+    def has(self, name: str) -> bool:
+        """Return whether the object itself has an annotation."""
+        return name in self._own
+
+    def text(self, name: str) -> str:
+        """Return the value of an annotation, or its default; empty if there is neither."""
+        assert name in TABLE, name
+        return self._own.get(name) or self._defaults.get(name, "")
+
+    def flag(self, name: str, *, default: bool = False) -> bool:
+        """Return the value of an annotation that is true or false."""
+        text = self.text(name).lower()
+        if text and text not in _FLAGS:
+            self.note(name, "expected true or false; ignored")
+            text = self._defaults.get(name, "").lower()
+        return _FLAGS.get(text, default)
+
+    def number(self, name: str) -> int | None:
+        """Return the value of an annotation that is a whole number; None if it has none."""
+        text = self.text(name)
+        if text and not _is_number(text):
+            self.note(name, "expected a whole number without a unit; ignored")
+            text = self._defaults.get(name, "")
+        return int(text) if _is_number(text) else None
+
+    def note(self, name: str, advice: str, *, is_guard: bool = False) -> None:
+        """Add a finding about the value of an annotation."""
+        self.add(Finding(name, advice, self.text(name), is_guard))
+
+    def add(self, finding: Finding | None) -> None:
+        """Add a finding, unless it is known or there are too many."""
+        if finding is None or finding in self.findings:
+            return
+        if len(self.findings) < FINDINGS_MAX or (finding.is_guard and not self.unenforced):
+            self.findings.append(finding)
+
+    @property
+    def unenforced(self) -> Finding | None:
+        """The first finding about a guard."""
+        return next((each for each in self.findings if each.is_guard), None)

@@ -1,0 +1,111 @@
+"""The ConfigMap of ingress-nginx: defaults of annotations, and guards that apply to all objects.
+
+Every key is applied, not needed, or named. If one guards something that meshlb cannot enforce, all
+objects are rejected. Must not know where the ConfigMap comes from.
+"""
+
+import re
+from collections.abc import Mapping
+from dataclasses import field
+from typing import Final
+
+from meshlb.kubernetes.translation.annotations import TABLE, Treatment
+from meshlb.kubernetes.translation.objects import Finding
+from meshlb.records import dataclass
+
+CHALLENGES: Final = "/.well-known/acme-challenge"
+
+APPLIED: Final = frozenset(
+    (
+        *("whitelist-source-range", "denylist-source-range", "ssl-redirect", "force-ssl-redirect"),
+        *("proxy-body-size", "proxy-connect-timeout", "proxy-read-timeout", "load-balance"),
+        *("global-auth-url", "global-auth-signin", "global-auth-signin-redirect-param"),
+        *("global-auth-response-headers", "block-cidrs", "http-redirect-code"),
+        *("no-auth-locations", "no-tls-redirect-locations", "hide-headers"),
+        *("hsts", "hsts-max-age", "hsts-include-subdomains", "hsts-preload"),
+    )
+)
+"""The keys that are applied."""
+
+_GUARDS: Final = frozenset(
+    (
+        *("global-auth-method", "global-auth-snippet", "block-user-agents", "block-referers"),
+        *("enable-modsecurity", "enable-owasp-modsecurity-crs", "plugins"),
+    )
+)
+"""The keys that refuse clients in a way that meshlb cannot enforce."""
+
+_OPTIONS: Final = {
+    "use-proxy-protocol": "`proxy_protocol` of the listeners",
+    "use-forwarded-headers": "`trusted_proxies` of the listeners",
+    "enable-real-ip": "`trusted_proxies` of the listeners",
+    "proxy-real-ip-cidr": "`trusted_proxies` of the listeners",
+    "use-gzip": "`compress` of the listeners",
+    "enable-brotli": "`compress` of the listeners",
+    "use-http2": "`http2` of the listeners",
+    "ssl-protocols": "`tls.min_version` of the listeners",
+    "keep-alive": "`timeouts.idle` of the listeners",
+    "large-client-header-buffers": "`max_head` of the listeners",
+    "add-headers": "`headers` of the listeners",
+    "proxy-set-headers": "`headers` of the listeners",
+    "allow-snippet-annotations": "`kubernetes.allow_snippets`",
+    "worker-processes": "`node.workers`",
+}
+"""The keys whose counterparts are options of the node's own file."""
+
+may_refuse: Final = re.compile(
+    r"\b(?:deny|auth_\w+|ssl_verify_client|return\s+[45]\d\d|internal|include|modsecurity|"
+    r"(?:access|rewrite)_by_lua\w*)\b"
+).search
+"""Finds a directive of nginx that may refuse clients."""
+
+_OFF: Final = ("false", "off", "0")
+
+
+@dataclass(frozen=True, slots=True)
+class ControllerConfig:
+    """The settings of the whole controller; without a ConfigMap, the defaults of ingress-nginx.
+
+    Attributes:
+        values: the keys that are applied. Those named like an annotation are its default.
+        notes: the keys that have no effect.
+        fault: why all objects are rejected; empty if they are not.
+        is_read: there is a ConfigMap.
+    """
+
+    values: Mapping[str, str] = field(default_factory=dict)
+    notes: tuple[str, ...] = ()
+    fault: str = ""
+    is_read: bool = False
+
+    @classmethod
+    def of(cls, keys: Mapping[str, str] | None) -> "ControllerConfig":
+        """Return the settings in the `data` of a ConfigMap; None: it does not exist."""
+        if keys is None:
+            return cls(fault="it does not exist, and may have guards; create it, even if empty")
+        values = {key: keys[key].strip() for key in APPLIED if key in keys}
+        findings = [found for each in keys.items() if (found := _finding_of(*each))]
+        guard = next((str(each) for each in findings if each.is_guard), "")
+        return cls(values, tuple(map(str, findings)), guard, is_read=True)
+
+    def listed(self, key: str, default: str = "") -> tuple[str, ...]:
+        """Return the items of a key that is a list."""
+        return tuple(filter(None, map(str.strip, self.values.get(key, default).split(","))))
+
+    def flag(self, key: str, *, default: bool) -> bool:
+        """Return the value of a key that is true or false."""
+        return self.values[key].lower() not in _OFF if self.values.get(key) else default
+
+
+def _finding_of(key: str, value: str) -> Finding | None:
+    text = value.strip().lower()
+    if key in APPLIED or not text or (text in _OFF and key != "use-http2"):
+        return None
+    if (key in _GUARDS and text != "get") or (key.endswith("-snippet") and may_refuse(value)):
+        return Finding(key, "meshlb cannot enforce it; remove it", is_guard=True)
+    if key in _OPTIONS:
+        return Finding(key, f"has no effect here; use {_OPTIONS[key]}")
+    rule = TABLE.get(key.removeprefix("global-"))
+    if rule is not None and (rule.treatment is Treatment.NOT_NEEDED or text in rule.harmless):
+        return None
+    return Finding(key, "has no effect on meshlb")

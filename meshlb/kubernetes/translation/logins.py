@@ -1,0 +1,125 @@
+"""Translates the annotations for logins: a Secret with users, or a service that is asked."""
+
+import re
+from typing import Final
+
+from meshlb.config.schema import RouteSettings
+from meshlb.kubernetes.translation.annotations import Annotations
+from meshlb.kubernetes.translation.config_map import ControllerConfig
+from meshlb.kubernetes.translation.objects import (
+    Finding,
+    HostIngress,
+    Options,
+    RejectedError,
+    Surroundings,
+    fault_of,
+)
+from meshlb.migration.addresses import backend_address
+from meshlb.migration.nginx.logins import sign_in_of
+from meshlb.records import dataclass
+
+URL_CHARACTERS_MAX: Final = 2_048
+"""The longest `auth-url` or `auth-signin`; a route accepts no longer one."""
+
+FIELDS_MAX: Final = 64
+"""The most `auth-response-headers`. An object with more is rejected."""
+
+_URL: Final = re.compile(r"(https?)://([^/?$@]+)/?([^$]*)")
+_ASKED_HOST: Final = re.compile(r"\$(?:best_http_|http_)?host\b|\$server_name\b")
+_SERVICE_PARTS: Final = ("url", "signin", "signin-redirect-param", "response-headers")
+
+
+@dataclass(frozen=True, slots=True)
+class LoginService:
+    """The service of `auth-url`.
+
+    Attributes:
+        site: its host, with the port if the URL has one.
+        options: the `auth` of a route, without `pool` and `host`.
+    """
+
+    site: str
+    has_tls: bool
+    options: Options
+
+    def elsewhere(self, ingress: HostIngress, surroundings: Surroundings) -> Options:
+        """Return the `auth` of a route, if the service is not a path of the same host."""
+        address = backend_address(self.site, 443 if self.has_tls else 80)
+        if address is None or fault_of(RouteSettings, "auth.host", self.site):
+            raise RejectedError("auth-url", "expected a host, with or without a port", self.site)
+        name = re.sub(r"[^A-Za-z0-9._-]+", "-", address.host).strip("-.")[:63] or "unnamed"
+        pool: Options = {"backend": [{"name": name, "address": str(address)}]}
+        if self.has_tls:
+            is_named = not address.host.replace(".", "").isdecimal() and ":" not in address.host
+            pool["tls"] = {"server_name": address.host} if is_named else {}
+        return {**self.options, "pool": surroundings.listed_pool(ingress, pool), "host": self.site}
+
+
+def password_login(ingress: HostIngress, asked: Annotations, surroundings: Surroundings) -> Options:
+    """Return the options of a route for `auth-type`; empty if there is none."""
+    kind = asked.text("auth-type")
+    if kind != "basic":
+        if kind:
+            asked.note("auth-type", "expected basic", is_guard=True)
+        return {}
+    try:
+        login = {"users_file": str(surroundings.users_file(ingress, asked.text("auth-secret")))}
+    except ValueError as error:
+        raise RejectedError("auth-secret", str(error)) from None
+    if realm := asked.text("auth-realm"):
+        if fault := fault_of(RouteSettings, "realm", realm):
+            asked.note("auth-realm", f"{fault}; ignored")
+        else:
+            login["realm"] = realm
+    return login
+
+
+def login_service(host: str, asked: Annotations, config: ControllerConfig) -> LoginService | None:
+    """Return the service that an object names, or else the one of the ConfigMap."""
+    if asked.has("auth-url"):
+        url, page, parameter, fields = (asked.text(f"auth-{each}") for each in _SERVICE_PARTS)
+    elif config.values.get("global-auth-url"):
+        if not asked.flag("enable-global-auth", default=True):
+            return None
+        url, page, parameter, fields = (
+            config.values.get(f"global-auth-{each}", "") for each in _SERVICE_PARTS
+        )
+    else:
+        if asked.flag("enable-global-auth") and not config.is_read:
+            advice = "set `kubernetes.config_map` to the ConfigMap with `global-auth-url`"
+            asked.add(Finding("enable-global-auth", advice, is_guard=True))
+        return None
+    match = _URL.fullmatch(_ASKED_HOST.sub(host, url)) if len(url) <= URL_CHARACTERS_MAX else None
+    if match is None or fault_of(RouteSettings, "auth.path", f"/{match[3]}"):
+        advice = "expected a URL with no other variable than $host"
+        asked.add(Finding("auth-url", advice, url, is_guard=True))
+        return None
+    options: Options = {"path": f"/{match[3]}"}
+    if names := _granted(fields):
+        options["fields"] = names
+    if page and (sign_in := _sign_in(page, parameter or "rd")):
+        options["sign_in"] = sign_in
+    elif page:
+        asked.add(Finding("auth-signin", "cannot be translated; clients get the 401", page))
+    return LoginService(match[2].lower(), match[1] == "https", options)
+
+
+def _granted(text: str) -> list[str]:
+    """Return the fields that pods get from the service, and so never from a client."""
+    names = list(dict.fromkeys(filter(None, map(str.strip, text.split(",")))))
+    if len(names) > FIELDS_MAX:
+        raise RejectedError("auth-response-headers", f"expected at most {FIELDS_MAX} names")
+    # Clients get the service's cookies anyway, and a request has no such field.
+    names = [name for name in names if name.lower() != "set-cookie"]
+    for name in names:
+        if "=" in name or fault_of(RouteSettings, "auth.fields", name):
+            raise RejectedError("auth-response-headers", "meshlb cannot set this field", name)
+    return names
+
+
+def _sign_in(page: str, parameter: str) -> str:
+    if len(page) + len(parameter) > URL_CHARACTERS_MAX:
+        return ""
+    if f"?{parameter}=" not in page and f"&{parameter}=" not in page:
+        page += f"{'&' if '?' in page else '?'}{parameter}=$scheme://$host$request_uri"
+    return sign_in_of(page.replace("$best_http_host", "$host"))

@@ -1,0 +1,96 @@
+"""Notes what annotations of controllers other than ingress-nginx refused, and what else is lost.
+
+Each controller has its own names for a login, a list of addresses or a firewall. They are
+recognised by the words in them, so a controller that is not listed here gets its notes too.
+`annotations` owns the annotations of ingress-nginx.
+"""
+
+import re
+from typing import Final
+
+from meshlb.kubernetes.translation.objects import Finding
+
+REFUSED: Final = (
+    "refuse these requests with a route that has `refuse` and `from` or `method`, or "
+    "`users_file`; or in the application"
+)
+BY_ADDRESS: Final = "refuse these requests with a route that has `refuse`, and `from` or `not_from`"
+_OFF: Final = ("", "false", "off", "0", "none", "disabled", "no", "internet-facing")
+
+INTERNAL: Final = (
+    "only clients inside the network could reach it: make the Service of the nodes internal too"
+)
+_PERHAPS: Final = (
+    "may have asked for a login or refused requests: do so in the application or in front of the "
+    "nodes"
+)
+_PLAIN_HTTP: Final = "plain HTTP was refused: remove the listener `http`, or have it redirect"
+
+_CONTROLLERS: Final = re.compile(
+    r"(?:^|\.)(?:nginx\.(?:org|com)|traefik\.\w+|traefik\.ingress\.kubernetes\.io|konghq\.com|"
+    r"haproxy\.(?:org|com)|haproxy-ingress\.github\.io|haproxy\.router\.openshift\.io|"
+    r"(?:alb|appgw|mse|kong)\.ingress\.kubernetes\.io|projectcontour\.io|contour\.heptio\.com|"
+    r"getambassador\.io|apisix\.apache\.org|zalando\.org|ingress\.(?:gcp\.kubernetes\.io|citrix\.com|"
+    r"appscode\.com)|networking\.gke\.io|cloud\.google\.com|appprotect\.f5\.com)$"
+)
+_TOOLS: Final = re.compile(
+    r"(?:^|\.)(?:kubectl\.kubernetes\.io|helm\.sh|argoproj\.io|cert-manager\.io|"
+    r"external-dns\.\S+|service(?:\.beta)?\.kubernetes\.io|cattle\.io|toolkit\.fluxcd\.io|stakater\.com)$"
+)
+"""Domains of annotations that are not for a controller."""
+
+_BY_NAME: Final = (
+    (r"^scheme$|private-ip|^internal", INTERNAL),
+    (r"allow-http$", _PLAIN_HTTP),
+    (
+        r"(?:allow|white|deny|black)-?list|source-?range|cidrs?\b|security-group|ip_whitelist|"
+        r"(?:allow|deny|block)-ip",
+        BY_ADDRESS,
+    ),
+    (
+        r"\bo?auth|oidc|jwt|login|basic-?auth|client-(?:ca|cert|crt)|mtls|mutual|verify-client|"
+        r"\bwaf|firewall|modsecurity|app-protect|\biap\b|^deny|blacklist",
+        REFUSED,
+    ),
+    (
+        r"middlewares?$|plugins?$|plugin-config|policies$|policy$|backend-config$|frontendconfig|"
+        r"conditions\.|skipper-(?:filter|predicate)|tls\.options|snippets?$|override$|getambassador",
+        _PERHAPS,
+    ),
+)
+_MORE: Final = re.compile(
+    r"auth-(?:realm|scope|session|on-un|header|cache|response)|realm$|snippet-version|cors|"
+    r"(?:ssl|tls)-policy$"
+)
+"""Annotations that only refine another one, or that refuse nobody."""
+
+
+def why_open(name: str, value: str) -> str:
+    """Return the advice for an annotation that refused requests; empty if it refused none."""
+    text = value.strip().lower()
+    is_off = text == "true" if name == "allow-http" else _is_off(text)
+    if re.search("deny|black|block", name.lower()):
+        is_off = text in _OFF
+    if is_off or _MORE.search(name.lower()):
+        return ""
+    return next((why for words, why in _BY_NAME if re.search(words, name.lower())), "")
+
+
+def _is_off(text: str) -> bool:
+    # `::/0` alone is not everybody: it keeps all IPv4 clients out.
+    return text in _OFF or "0.0.0.0/0" in re.split(r"[,\s]+", text)
+
+
+def finding_of(key: str, value: str) -> Finding | None:
+    """Return the finding for an annotation of an Ingress or a Service; None if nothing is lost."""
+    domain, _, name = key.rpartition("/")
+    if not domain or _TOOLS.search(domain):
+        return None
+    name = name.removeprefix("ingress.")
+    if why := why_open(name, value):
+        return Finding(key, why, value, is_guard=True)
+    if name.endswith("static-ip-name"):
+        return Finding(key, "give this address to the Service of the nodes")
+    if _CONTROLLERS.search(domain) and not _is_off(value.strip().lower()):
+        return Finding(key, "meshlb reads only the annotations of ingress-nginx")
+    return None

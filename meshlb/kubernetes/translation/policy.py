@@ -1,0 +1,241 @@
+"""Translates the annotations that apply to each path of an object: guards, limits and fields.
+
+Owns their order, which is that of nginx' phases: a redirect, the redirect to HTTPS, lists of
+networks, the login. Must not know paths, or other objects.
+"""
+
+import functools
+import ipaddress
+import re
+from collections.abc import Iterator
+from dataclasses import field
+from typing import Final
+
+from meshlb.config.schema import RouteSettings
+from meshlb.config.schema.route import REQUESTS_MAX
+from meshlb.config.values.kinds import show_size
+from meshlb.core.networks import Networks, network_text
+from meshlb.kubernetes.translation.annotations import Annotations
+from meshlb.kubernetes.translation.config_map import ControllerConfig
+from meshlb.kubernetes.translation.objects import Finding, Options, RejectedError, fault_of, kind_of
+from meshlb.records import dataclass
+
+NETWORKS_MAX: Final = 20_000
+"""The most networks in one list; the API server has room for about as many. More are rejected."""
+
+BURST_MULTIPLIER: Final = 5
+"""The default of ingress-nginx."""
+
+_EVERYBODY: Final = {"0.0.0.0/0", "::/0"}
+_NOBODY: Final = Networks(())
+_SIZE: Final = re.compile(r"(\d{1,12})([kmg]?)", re.ASCII)
+_UNITS: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
+_ASKED_HOST: Final = re.compile(r"\$(?:best_http_|http_)?host\b")
+_REDIRECTS: Final = (("temporal-redirect", 302, 307), ("permanent-redirect", 301, 308))
+"""The annotations, each with its default status and its highest one."""
+
+_CORS: Final = {
+    "cors-allow-methods": "GET, PUT, POST, DELETE, PATCH, OPTIONS",
+    "cors-allow-headers": "DNT,Keep-Alive,User-Agent,X-Requested-With,If-Modified-Since,"
+    "Cache-Control,Content-Type,Range,Authorization",
+    "cors-expose-headers": "",
+    "cors-max-age": "1728000",
+}
+"""Default values for CORS. The response fields are named like the annotations."""
+
+
+@dataclass(slots=True)
+class Policy:
+    """What the annotations of one object ask for at each of its paths.
+
+    Attributes:
+        redirect: the options of a route that redirects all requests; empty if there is none.
+        wants_https: clients are redirected to HTTPS if the host has TLS.
+        forces_https: they are redirected even if it has none.
+        allowed: the only clients that get in; empty: all do.
+        unlimited: the clients to which the rate limit does not apply.
+        satisfies_any: `allowed` clients need no login, and others get in with one.
+        first: routes that come before the guards.
+        options: the options of each route that leads to a pool, without the login.
+        login: the options for the login.
+    """
+
+    redirect: Options = field(default_factory=dict)
+    wants_https: bool = True
+    forces_https: bool = False
+    allowed: Networks = _NOBODY
+    denied: Networks = _NOBODY
+    unlimited: Networks = _NOBODY
+    satisfies_any: bool = False
+    first: list[Options] = field(default_factory=list)
+    options: Options = field(default_factory=dict)
+    login: Options = field(default_factory=dict)
+
+    def routes(self, target: Options, *, needs_login: bool) -> Iterator[Options]:
+        """Yield the routes for one path in order, without the options that match the path."""
+        login = self.login if needs_login else {}
+        served = {**self.options, **target} if "pool" in target else target
+        yield from self.first
+        if login and self.satisfies_any and self.allowed:
+            unless_denied = {"not_from": self.denied} if self.denied else {}
+            yield {"from": self.allowed, **unless_denied, **served}
+        elif not (login and self.satisfies_any):
+            if self.denied:
+                yield {"from": self.denied, "refuse": 403}
+            if self.allowed:
+                yield {"not_from": self.allowed, "refuse": 403}
+        if "pool" in served:
+            served = {**served, **login}
+        if self.unlimited and "limit" in served:
+            unlimited = {option: value for option, value in served.items() if option != "limit"}
+            yield {"from": self.unlimited, **unlimited}
+        yield served
+
+
+def policy_of(asked: Annotations) -> Policy:
+    """Return what an object's annotations ask for, apart from the login."""
+    policy = Policy(
+        redirect=_redirect(asked),
+        wants_https=asked.flag("ssl-redirect", default=True),
+        forces_https=asked.flag("force-ssl-redirect"),
+        allowed=_networks(asked, "allowlist-source-range", "whitelist-source-range"),
+        denied=_networks(asked, "denylist-source-range"),
+        unlimited=_networks(asked, "limit-allowlist", "limit-whitelist"),
+        satisfies_any=asked.text("satisfy") == "any",
+        options={**_limit(asked), **_max_body(asked)},
+    )
+    if not policy.satisfies_any and {*policy.allowed} == _EVERYBODY:
+        policy.allowed = _NOBODY
+    headers = {"set_request": _request_fields(asked), "set_response": _cors(asked)}
+    if headers := {action: fields for action, fields in headers.items() if fields}:
+        policy.options["headers"] = headers
+    if "set_response" in headers:
+        preflight = {"method": ["OPTIONS"], "answer": {"status": 204}}
+        policy.first.append({**preflight, "headers": {"set_response": headers["set_response"]}})
+    return policy
+
+
+def blocked_networks(config: ControllerConfig) -> Networks:
+    """Return the clients that the ConfigMap refuses at all hosts, or raise `RejectedError`."""
+    text = config.values.get("block-cidrs", "")
+    return _checked("block-cidrs of the ConfigMap", text) if text else _NOBODY
+
+
+def _networks(asked: Annotations, *names: str) -> Networks:
+    name = next((each for each in names if asked.text(each)), "")
+    return _checked(name, asked.text(name)) if name else _NOBODY
+
+
+def _checked(subject: str, text: str) -> Networks:
+    if not (networks := _parsed(text)):
+        advice = f"expected 1 to {NETWORKS_MAX:,} IP addresses or networks, separated by commas"
+        raise RejectedError(subject, advice, text)
+    return networks
+
+
+@functools.lru_cache(maxsize=16)
+def _parsed(text: str) -> Networks:
+    """Return the networks in a list, which all hosts of an object share; none if it is invalid."""
+    words = [word for each in text.split(",") if (word := each.strip())]
+    if len(words) > NETWORKS_MAX:
+        return _NOBODY
+    try:
+        return Networks([_network(word) for word in words])
+    except ValueError:
+        return _NOBODY
+
+
+def _network(word: str) -> str:
+    try:
+        return network_text(word)
+    except ValueError:  # ingress-nginx drops the bits to the right of the mask.
+        return str(ipaddress.ip_network(word, strict=False))
+
+
+def _redirect(asked: Annotations) -> Options:
+    for name, default, highest in _REDIRECTS:
+        if url := asked.text(name):
+            status = asked.number(f"{name}-code") or default
+            status = status if 300 <= status <= highest else default
+            if fault_of(RouteSettings, "redirect_status", status):
+                asked.note(f"{name}-code", f"expected 301, 302, 307 or 308; clients get {default}")
+                status = default
+            return {**redirect_to(name, url), "redirect_status": status}
+    return {}
+
+
+def redirect_to(subject: str, url: str) -> Options:
+    """Return the options that redirect to a URL with variables of nginx.
+
+    Raises:
+        RejectedError: no route can. If the redirect were left out, clients would reach the pods.
+    """
+    address = _ASKED_HOST.sub("{host}", url).replace("$is_args$args", "{query}")
+    address, keeps_target, rest = address.partition("$request_uri")
+    scheme, _, place = address.partition("://")
+    options: Options = {}
+    if keeps_target and "/" in place:
+        address = f"{address.removesuffix('/')}/{{1}}{{query}}"
+        options["path_regex"] = "^/(.*)"
+    elif not keeps_target and place and "/" not in place:
+        address = f"{scheme}://{place.replace('?', '/?', 1) if '?' in place else f'{place}/'}"
+    if rest or "$" in address or fault_of(RouteSettings, "redirect", address):
+        advice = "expected a URL with no other variables than $host, and $request_uri at its end"
+        raise RejectedError(subject, advice, url)
+    return {**options, "redirect": address}
+
+
+def _limit(asked: Annotations) -> Options:
+    per_second, per_minute = asked.number("limit-rps"), asked.number("limit-rpm")
+    if per_second and per_minute:
+        asked.note("limit-rps", "a route has one limit, so only `limit-rpm` applies")
+    if not (requests := per_minute or per_second):
+        return {}
+    burst = requests * (asked.number("limit-burst-multiplier") or BURST_MULTIPLIER) + 1
+    limit: Options = {"requests": min(requests, REQUESTS_MAX), "burst": min(burst, REQUESTS_MAX)}
+    return {"limit": {**limit, "per": "1m"} if per_minute else limit}
+
+
+def _max_body(asked: Annotations) -> Options:
+    if not (text := asked.text("proxy-body-size").lower()):
+        return {}
+    if (match := _SIZE.fullmatch(text)) is None:
+        asked.note("proxy-body-size", "expected a size such as 8m; any size is accepted")
+        return {}
+    size_bytes = int(match[1]) * _UNITS[match[2]]
+    is_limit = 0 < size_bytes <= kind_of(RouteSettings, "max_body").between[1]
+    return {"max_body": show_size(size_bytes)} if is_limit else {}
+
+
+def _request_fields(asked: Annotations) -> dict[str, str]:
+    fields = {}
+    for name, header in (("upstream-vhost", "Host"), ("x-forwarded-prefix", "X-Forwarded-Prefix")):
+        value = asked.text(name)
+        # ingress-nginx sends the prefix only if it rewrites paths.
+        is_moot = (
+            _ASKED_HOST.fullmatch(value) if header == "Host" else not asked.has("rewrite-target")
+        )
+        if not value or is_moot:
+            continue
+        if {*"${"} & {*value} or fault_of(RouteSettings, "headers.set_request", {header: value}):
+            # Another `Host` may select another site of the pods.
+            asked.note(name, "expected printable text without variables", is_guard=header == "Host")
+        else:
+            fields[header] = value
+    return fields
+
+
+def _cors(asked: Annotations) -> dict[str, str]:
+    """Return the response fields for CORS."""
+    if not asked.flag("enable-cors"):
+        return {}
+    sites = asked.text("cors-allow-origin") or "*"
+    policy = {"cors-allow-origin": sites, **{key: asked.text(key) or _CORS[key] for key in _CORS}}
+    if asked.flag("cors-allow-credentials", default=True):
+        policy["cors-allow-credentials"] = "true"
+    fields = {f"access-control-{key[5:]}".title(): each for key, each in policy.items() if each}
+    if "*" in sites[1:] or "," in sites or fault_of(RouteSettings, "headers.set_response", fields):
+        advice = "meshlb can allow one site or all: have the application answer these requests"
+        asked.add(Finding("enable-cors", advice))
+        return {}
+    return fields

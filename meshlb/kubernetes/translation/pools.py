@@ -1,0 +1,110 @@
+"""Translates the annotations about the pods of a Service into the options of a pool."""
+
+from typing import Final
+
+from meshlb.config.schema import PoolSettings
+from meshlb.config.values.kinds import show_duration
+from meshlb.core.affinity.session_key import SOURCES
+from meshlb.kubernetes.translation.annotations import Annotations
+from meshlb.kubernetes.translation.objects import Options, RejectedError, fault_of, kind_of
+from meshlb.migration.nginx.pools import rules_for
+
+_PROTOCOLS: Final[dict[str, Options]] = {
+    "HTTP": {},
+    "HTTPS": {"tls": {"verify": False}},
+    "GRPC": {"protocol": "h2"},
+    "GRPCS": {"protocol": "h2", "tls": {"verify": False}},
+}
+
+_TIMEOUTS: Final = {
+    "proxy-connect-timeout": "connect_timeout",
+    "proxy-read-timeout": "response_timeout",
+}
+
+
+def pool_of(asked: Annotations) -> Options:
+    """Return the options for the pools of an object, without their backends."""
+    pool = {**_protocol(asked), **_balance(asked)}
+    for name, option in _TIMEOUTS.items():
+        if seconds := asked.number(name):
+            pool[option] = _duration(asked, name, option, seconds)
+    return pool
+
+
+def _duration(asked: Annotations, name: str, option: str, seconds: int) -> str:
+    most = kind_of(PoolSettings, option).between[1]
+    # The kernel gives up connecting at about this time anyway.
+    if seconds > most and option != "connect_timeout":
+        asked.note(name, f"is shortened to {show_duration(most)}")
+    return show_duration(min(seconds, most))
+
+
+def _protocol(asked: Annotations) -> Options:
+    name = asked.text("backend-protocol").upper() or "HTTP"
+    if name == "FCGI":
+        raise RejectedError("backend-protocol", "meshlb does not speak FastCGI", name)
+    if name not in _PROTOCOLS:
+        asked.note("backend-protocol", f"expected one of {', '.join(_PROTOCOLS)}; pods get HTTP")
+    pool = _PROTOCOLS.get(name, {})
+    if "tls" in pool and asked.has("proxy-ssl-secret") and not asked.unenforced:
+        asked.note("proxy-ssl-secret", "meshlb shows pods no certificate")
+    if "tls" not in pool or asked.text("proxy-ssl-verify") != "on":
+        return pool
+    tls = {}
+    if server_name := asked.text("proxy-ssl-name"):
+        if fault := fault_of(PoolSettings, "tls.server_name", server_name):
+            raise RejectedError("proxy-ssl-name", fault, server_name)
+        tls["server_name"] = server_name
+    return {**pool, "tls": tls}
+
+
+def _balance(asked: Annotations) -> Options:
+    """Return how pods are chosen: a cookie comes before a hash, and that before the method."""
+    pool: Options = {}
+    if asked.text("affinity") == "cookie":
+        pool["sticky"] = [_cookie(asked)]
+    elif asked.text("affinity").lower() not in ("", "none", "false"):
+        asked.note("affinity", "expected cookie; ignored")
+    if (key := asked.text("upstream-hash-by")) and not pool:
+        rules = rules_for(key)
+        if rules and all(_is_valid_name(rule["by"], rule.get("name")) for rule in rules):
+            sticky = [{**rule, "ttl": show_duration(rule["ttl"])} for rule in rules]
+            return {"sticky": sticky, "balance": "rendezvous"}
+        advice = "expected one variable for the address, a header, a cookie or an argument; ignored"
+        asked.note("upstream-hash-by", advice)
+    if (method := asked.text("load-balance")) in ("ewma", "least_conn"):
+        pool["balance"] = "least-connections"
+    elif method not in ("", "round_robin"):
+        asked.note("load-balance", "expected round_robin or ewma; ignored")
+    return pool
+
+
+def _is_valid_name(by: str, name: str | None) -> bool:
+    names = SOURCES[by].names
+    if name is None or names is None:
+        return True
+    return not fault_of(PoolSettings, "sticky.*.name", name) and bool(names.allow(name))
+
+
+def _cookie(asked: Annotations) -> Options:
+    rule: Options = {"by": "cookie"}
+    name = asked.text("session-cookie-name")
+    if name and _is_valid_name("cookie", name):
+        rule["name"] = name
+    elif name:
+        asked.note("session-cookie-name", "is not a valid name of a cookie; ignored")
+    # Browsers follow Max-Age if a cookie has both.
+    for lifetime in ("session-cookie-max-age", "session-cookie-expires"):
+        if seconds := asked.number(lifetime):
+            rule |= {"ttl": _duration(asked, lifetime, "sticky.*.ttl", seconds), "persistent": True}
+            break
+    if (same_site := asked.text("session-cookie-samesite").lower()) in ("lax", "strict", "none"):
+        rule["same_site"] = same_site
+    elif same_site:
+        asked.note("session-cookie-samesite", "expected Lax, Strict or None; ignored")
+    if domain := asked.text("session-cookie-domain").removeprefix("."):
+        if name.lower().startswith("__host-") or fault_of(PoolSettings, "sticky.*.domain", domain):
+            asked.note("session-cookie-domain", "browsers would reject the cookie; ignored")
+        else:
+            rule["domain"] = domain
+    return rule

@@ -1,0 +1,176 @@
+"""Translates `configuration-snippet` and `server-snippet`, with the importer's reader for nginx.
+
+A snippet is read in a server with one location, which leads to a stand-in for the object's pods.
+The routes to that stand-in are then combined with the object's own.
+"""
+
+import re
+import tomllib
+from collections.abc import Iterable, Sequence
+from itertools import takewhile
+from pathlib import Path
+from typing import Final
+
+from meshlb.kubernetes.translation.annotations import Annotations
+from meshlb.kubernetes.translation.config_map import may_refuse
+from meshlb.kubernetes.translation.objects import (
+    Finding,
+    HostIngress,
+    Options,
+    RejectedError,
+    Surroundings,
+)
+from meshlb.migration import toml_text
+from meshlb.migration.draft import Draft
+from meshlb.migration.nginx.syntax import Files
+from meshlb.migration.source import SourceLine, UnreadableError
+
+SNIPPET_CHARACTERS_MAX: Final = 32_768
+SNIPPET_ROUTES_MAX: Final = 256
+"""The longest snippet, and the most routes for it. Beyond them its object is rejected."""
+
+LOCATION: Final = "configuration-snippet"
+SERVER: Final = "server-snippet"
+ANNOTATIONS: Final = (LOCATION, SERVER)
+
+_PATH_OPTIONS: Final = ("path", "path_regex", "exact")
+_PODS: Final = "pods-of-the-ingress"
+_TO_PODS: Final = f"proxy_pass http://{_PODS};"
+_SERVER: Final = (
+    f"upstream {_PODS} {{ server 192.0.2.1; }} proxy_redirect off; proxy_buffering off;"
+    " server { listen 80; proxy_set_header Host $host; "
+)
+_FRAMES: Final = {
+    LOCATION: ("location / { proxy_set_header Host $host; ", f"{_TO_PODS} }} }}"),
+    SERVER: ("", f"location / {{ {_TO_PODS} }} }}"),
+}
+"""The text before and after each kind of snippet."""
+
+_OF_THE_NODE: Final = frozenset(("users_file", "status_page", "ca", "cert", "key", "client_ca"))
+_OF_FILES: Final = ("files", "fallback", "listing", "ending", "error_pages", "pass_password")
+_in_capitals = re.compile(r"\$\{?([A-Z][A-Z0-9_]*)", re.ASCII).findall
+
+
+def routes_of(
+    name: str, ingress: HostIngress, asked: Annotations, surroundings: Surroundings
+) -> list[Options]:
+    """Return the routes for the snippet in an annotation; see `combined`."""
+    text = asked.text(name)
+    if len(text) > SNIPPET_CHARACTERS_MAX:
+        raise RejectedError(name, f"expected at most {SNIPPET_CHARACTERS_MAX:,} characters")
+    try:
+        draft = _read(name, text)
+    except (UnreadableError, RecursionError) as error:
+        asked.add(Finding(name, f"left out: {error}", is_guard=bool(may_refuse(text))))
+        return [{"pool": _PODS}]
+    for place, note, is_guard in draft.notes.each():
+        asked.add(Finding(name, note, is_guard=is_guard, line=place.line))
+    document = tomllib.loads(toml_text.written(draft, source=name))
+    listener, *others = document.get("listener", [{}])
+    routes, pools = listener.get("routes", []), document.get("pool", {})
+    if len(routes) > SNIPPET_ROUTES_MAX:
+        raise RejectedError(name, f"needs more than {SNIPPET_ROUTES_MAX} routes")
+    for options in (listener.get("tls", {}), *routes, *(p.get("tls", {}) for p in pools.values())):
+        if own := sorted(_OF_THE_NODE.intersection(options)):
+            advice = f"would need `{own[0]}`, but an Ingress may use nothing of the node's"
+            raise RejectedError(name, advice)
+    unused = listener.keys() - {"name", "bind", "routes", "first_route_wins"}
+    unused |= pools.get(_PODS, {}).keys() - {"backend"}
+    for option in sorted(unused) + ["listen"] * len(others):
+        asked.add(Finding(name, f"a snippet cannot change `{option}` of a listener or a pool"))
+    for route in routes:
+        for options in (route, route.get("auth", {})):
+            if options.get("pool", _PODS) != _PODS:
+                options["pool"] = surroundings.listed_pool(ingress, pools[options["pool"]])
+        if "files" in route:
+            asked.add(Finding(name, "its files belong to the old controller: let a pod serve them"))
+            if "pool" not in route:
+                route["refuse"] = 404
+        for option in _OF_FILES:
+            route.pop(option, None)
+    return list(routes)
+
+
+def _read(name: str, text: str) -> Draft:
+    from meshlb.migration.nginx import http as nginx  # Few nodes need it.
+
+    if re.search(r"\binclude\b", text):
+        raise UnreadableError("it may include files that only the old controller has")
+    draft, start = Draft(is_part=True), SourceLine(name, 1)
+    Files(draft.notes).read(text, start)  # Its braces must not close the blocks around it.
+    before, after = _FRAMES[name]
+    # The reader fills undefined variables in capitals from the node's environment.
+    defined = "".join(f" set ${each};" for each in sorted(set(_in_capitals(text))))
+    nginx.read(f"{_SERVER}{before}{text}\n{after}\n#{defined}", start, draft)
+    draft.finish(Path())
+    return draft
+
+
+def _leads_to_pods(route: Options) -> bool:
+    return route.get("pool") == _PODS
+
+
+def parted(snippet: list[Options]) -> tuple[list[Options], list[Options]]:
+    """Return the routes of a `server-snippet` before those for the host's paths, and the rest."""
+    first = next((n for n, route in enumerate(snippet) if _leads_to_pods(route)), len(snippet))
+    return snippet[:first], snippet[first:]
+
+
+def precedes(route: Options, path: str) -> bool:
+    """Return whether a route of a `server-snippet` is tried before a path of an object.
+
+    Of two prefixes the longer one wins, so that a snippet does not bypass the guard of a path.
+    """
+    prefix = route.get("path", "")
+    is_prefix = prefix.startswith("/") and not route.get("exact") and "refuse" not in route
+    return not is_prefix or len(prefix.rstrip("*")) >= len(path)
+
+
+def combined(
+    name: str, snippet: Iterable[Options], own: Sequence[Options], login: Options
+) -> list[Options]:
+    """Return the routes of a snippet, with `own` in place of those that lead to the pods.
+
+    The first refusals of `own` come before all of them, and its `login` also applies if the snippet
+    names another backend.
+
+    Raises:
+        RejectedError: both set the same option.
+    """
+    routes = list(takewhile(lambda each: "pool" not in each, own[:-1]))
+    rest = own[len(routes) :]
+    for route in snippet:
+        if _leads_to_pods(route):
+            added = {option: value for option, value in route.items() if option != "pool"}
+            routes += [_merged(name, added, each) if "pool" in each else each for each in rest]
+        else:
+            routes.append(_merged(name, route, login) if "pool" in route else route)
+    return routes
+
+
+def within(match: Options, route: Options) -> Options | None:
+    """Return a route for the path of `match`; None if a snippet has limited it to other paths."""
+    if not match or route.keys().isdisjoint(_PATH_OPTIONS):
+        return {**match, **route}
+    text, own = route.get("path", ""), match.get("path", "*")
+    if "*" not in own and not match.get("exact") and text.startswith("/"):
+        if f"{text}/".startswith(f"{own}/"):
+            return route
+        if not f"{own}/".startswith(text.partition("*")[0]):
+            return None
+    raise RejectedError(LOCATION, "has a condition on the path, which only works for the path /")
+
+
+def _merged(name: str, added: Options, own: Options) -> Options:
+    merged = {**own, **added}
+    for option in added.keys() & own.keys():
+        if option == "headers":
+            merged[option] = {**own[option], **added[option]}
+            for action in added[option].keys() & own[option].keys():
+                old, new = own[option][action], added[option][action]
+                merged[option][action] = old | new if isinstance(old, dict) else old + new
+        elif added[option] != own[option]:
+            raise RejectedError(name, f"needs `{option}` of a route, as another annotation does")
+    if "auth" in merged and "users_file" in merged:
+        raise RejectedError(name, "a route can ask for only one login")
+    return merged

@@ -1,0 +1,71 @@
+"""Ingress objects for one host in tests, and what they become."""
+
+import re
+from pathlib import Path
+from typing import Any
+
+from meshlb.config.schema import ListenerSettings
+from meshlb.kubernetes.hosts import HostRoutes, HostTranslator, parts_of
+from meshlb.kubernetes.kinds import Name
+from meshlb.kubernetes.secret_files import SecretFiles
+from meshlb.kubernetes.translation.annotations import PREFIXES
+from tests.unit.migration.importing import http_answer
+
+MANUAL = (Path(__file__).parents[4] / "docs/kubernetes.md").read_text()
+OFFICE = {"allowlist-source-range": "10.0.0.0/8"}
+LOGIN = {"auth-url": "http://login.test/verify"}
+PATTERN = {"use-regex": "true"}
+TLS = [{"hosts": ["a.test"]}]
+CHALLENGE = "/.well-known/acme-challenge/token"
+Ingress = tuple[Name, dict[str, Any]]
+
+
+class Named:
+    """The Services and Secrets that objects may name."""
+
+    def __init__(self, **external: Any) -> None:
+        self.secrets: dict[Name, Any] = {}
+        self.external = {Name("shop", name): kept for name, kept in external.items()}
+
+
+def backend(service: str) -> dict[str, Any]:
+    return {"service": {"name": service, "port": {"number": 80}}}
+
+
+def ingress(name: str, paths: str, says: dict[str, str] | None = None, **spec: Any) -> Ingress:
+    """An object for a.test and the Service of its name; a path may end with `:TYPE`."""
+    namespace, _, name = name.rpartition("/")
+    listed = [
+        {"path": text, "pathType": kind or "Prefix", "backend": backend(name)}
+        for text, _, kind in (each.partition(":") for each in paths.split())
+    ]
+    rules = [{"host": "a.test", "http": {"paths": listed}}] * bool(listed)
+    annotations = {PREFIXES[0] + key: value for key, value in (says or {}).items()}
+    kept = {"class": "nginx", "annotations": annotations, "spec": {"rules": rules, **spec}}
+    return Name(namespace or "shop", name), kept
+
+
+def translated(*objects: Ingress, named: Named | None = None, **options: Any) -> HostRoutes:
+    parts = [dict(parts_of(*each, named or Named()))["a.test"] for each in objects]
+    return HostTranslator(SecretFiles(Path("/absent")), **options).translate("a.test", parts)
+
+
+def answers(made: HostRoutes, *paths: str, **request: Any) -> list[str]:
+    """The Service, status or redirect for each path, by plain HTTP."""
+    listener = ListenerSettings.model_construct(
+        name="web", routes=tuple(made.plain), first_route_wins=True
+    )
+    return [
+        re.sub(r"\w+_(\w+)_80", r"\1", http_answer(listener, "a.test", p, **request)) for p in paths
+    ]
+
+
+def told(made: HostRoutes) -> dict[str, str]:
+    notes = {name.name: " ".join(each) for name, each in made.notes.items()}
+    return notes | {name.name: f"rejected: {why}" for name, why in made.rejected.items()}
+
+
+def first_column(heading: str) -> set[str]:
+    section = re.split(r"\n#", MANUAL.partition(f"# {heading}\n")[2])[0]
+    rows = [line.split("|")[1] for line in section.splitlines() if line.startswith("|")]
+    return set(re.findall(r"`([a-z0-9-]+)`", "".join(rows) or section))

@@ -1,0 +1,36 @@
+"""The table of annotations, as objects and the manual show it."""
+
+import pytest
+
+from meshlb.kubernetes.translation.annotations import TABLE, Treatment
+from tests.unit.kubernetes.translation.cluster import (
+    LOGIN,
+    answers,
+    first_column,
+    ingress,
+    told,
+    translated,
+)
+
+
+@pytest.mark.parametrize("treatment", Treatment)
+def test_the_manual_lists_each_annotation_as_the_table_does(treatment: Treatment) -> None:
+    listed = {name for name, rule in TABLE.items() if rule.treatment is treatment}
+    assert first_column(treatment.capitalize()) == listed
+
+
+def test_each_annotation_that_is_not_served_is_named_as_the_table_says() -> None:
+    enabling = {"auth-url": LOGIN["auth-url"], "affinity": "cookie", "auth-type": "digest"}
+    for name, rule in TABLE.items():
+        if rule.treatment is not Treatment.SERVED:
+            needed = {rule.needs: enabling.get(rule.needs, "true")} if rule.needs else {}
+            said = told(translated(ingress("app", "/", {name: "other", **needed}))).get("app", "")
+            found = "rejected" if said.startswith("rejected") else "noted" if said else "not needed"
+            assert (name, found) == (name, rule.treatment)
+
+
+def test_a_snippet_for_the_login_service_may_ask_for_the_fields_that_it_gets_anyway() -> None:
+    usual = "proxy_set_header  X-Forwarded-Host $http_host;\n"
+    for snippet, answer in ((usual, "app"), (f"{usual}proxy_set_header X-Group a;", "503")):
+        made = translated(ingress("app", "/", {**LOGIN, "auth-snippet": snippet}))
+        assert answers(made, "/") == [answer]

@@ -1,0 +1,17 @@
+"""The fields that listeners add for Ingress objects."""
+
+from pathlib import Path
+
+from meshlb.config import parse
+from meshlb.kubernetes.translation.config_map import ControllerConfig
+from meshlb.kubernetes.translation.fields import headers_of
+
+
+def test_listeners_tell_pods_the_scheme_and_send_the_hsts_of_the_config_map() -> None:
+    text = 'node.data_dir = "a"\nkubernetes.ingress_class = "a"\n[[listener]]\nname = "a"\n'
+    settings = parse(f'{text}bind = "127.0.0.1:1"\ningress = true\ntls = {{}}', directory=Path())
+    config = ControllerConfig.of({"hsts-max-age": "60", "hsts-include-subdomains": "false"})
+    headers = headers_of(settings.listeners[0], config)
+    assert {("X-Scheme", "https"), ("X-Forwarded-Port", "443")} < {*headers.set_request}
+    assert headers.set_response == (("Strict-Transport-Security", "max-age=60"),)
+    assert "Proxy" in headers.remove_request

@@ -1,0 +1,72 @@
+"""Which path of a host gets a request."""
+
+import pytest
+
+from tests.unit.kubernetes.translation.cluster import (
+    CHALLENGE,
+    OFFICE,
+    PATTERN,
+    TLS,
+    Ingress,
+    answers,
+    backend,
+    ingress,
+    told,
+    translated,
+)
+
+
+@pytest.mark.parametrize(
+    ("objects", "expected"),
+    [
+        (
+            [ingress("web", "/"), ingress("api", "/api:ImplementationSpecific /x:Exact")],
+            {"/api/a": "api", "/apis": "web", "/x": "api", "/x/a": "web"},
+        ),
+        (
+            [
+                ingress("web", "/"),
+                ingress("api", "/api/v[0-9]+/", PATTERN),
+                ingress("b", "/b:Exact"),
+            ],
+            {"/API/v12/a": "api", "/api/vx/": "web", "/bcd": "b"},
+        ),
+        (
+            [ingress("api", "/api/(v1|v2)(/|$)(.*)", {"rewrite-target": "/$1/$3$4"})],
+            {"/api/v2/cart?a=b": "api:/v2/cart?a=b", "/api/v3": "404"},
+        ),
+        ([ingress("app", "/status", {"rewrite-target": "/"})], {"/status/admin": "app:/"}),
+        (
+            [ingress("app", "/old/(.*)", {"rewrite-target": "https://b.test/new/$1"})],
+            {"/old/a?b": "https://b.test/new/a?b"},
+        ),
+        (
+            [ingress("app", "/a", {"permanent-redirect": "https://b.test/x$request_uri"}, tls=TLS)],
+            {"/a/b?c": "https://b.test/x/a/b?c", "/d": "https://b.test/x/d"},
+        ),
+        (
+            [ingress("app", f"/ {CHALLENGE}:Exact", {"app-root": "/shop"}, tls=TLS)],
+            {"/": "/shop", "/a": "https://a.test/a", CHALLENGE: "app"},
+        ),
+        (
+            [ingress("app", "/", {"ssl-redirect": "false"}, tls=TLS), ingress("b", "/b")],
+            {"/": "app", "/b": "https://a.test/b"},
+        ),
+        ([ingress("api", "/api", defaultBackend=backend("web"))], {"/api": "api", "/a": "web"}),
+        ([ingress("app", "/caf\u00e9 /a(b"), ingress("b", "/b")], {"/caf%C3%A9": "app"}),
+    ],
+)
+def test_a_request_ends_where_it_does_with_ingress_nginx(
+    objects: list[Ingress], expected: dict[str, str]
+) -> None:
+    made = translated(*objects)
+    assert dict(zip(expected, answers(made, *expected), strict=True)) == expected
+    assert told(made) == {}
+
+
+def test_the_guard_of_a_path_without_a_type_also_covers_its_beginning() -> None:
+    guarded = ingress("admin", "/admin:ImplementationSpecific /b", OFFICE)
+    made = translated(ingress("web", "/"), guarded)
+    assert answers(made, "/admin.php", "/b.php") == ["403", "web"]
+    assert answers(made, "/admin.php", "/admin/a", client=b"10.0.0.1") == ["web", "admin"]
+    assert "its guard also applies" in told(made)["admin"]
