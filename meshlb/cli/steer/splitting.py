@@ -125,9 +125,8 @@ def _show(splits: Sequence[Any]) -> None:
             show.line(f"split {split['name']}: {split_wording.summary(split)}")
             continue
         title = legible(f"split {split['name']}, at {_routes(split['routes'])}")
-        table = console.TextTable(
-            "pool", "#new sessions", "#weight", "#in file", "#pins", "~", title=title
-        )
+        names = ("pool", "#new sessions here", "#weight", "#in file", "#pins in cluster", "~")
+        table = console.TextTable(*names, title=title)
         for pool in split["pools"]:
             numbers = (pool["weight"], pool["configured_weight"], pool["pins"])
             cells = (split_wording.percent(pool["share"]), *(f"{number:,}" for number in numbers))
