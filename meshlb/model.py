@@ -18,6 +18,9 @@ BackendName = NewType("BackendName", str)
 BackendId = tuple[PoolName, BackendName]
 """Names a backend among those of all pools."""
 
+BACKUP_WEIGHT = -1
+"""Stands for the weight of a split's pool that gets new sessions only if no other one can."""
+
 WEIGHT_MAX = 1_000
 """The highest weight of a backend; it allows shares as small as a thousandth."""
 

@@ -266,6 +266,8 @@ def _route(place: Place, route: Mapping[str, Any]) -> Iterator[str]:
         shown = paths.show(place, "limit", "name")
         yield f'{shown}: required with `by = "header"`, and not allowed otherwise'
     yield from _login(place, route)
+    if _keys(route.get("cors")).get("origins") == []:
+        yield f'{paths.show(place, "cors", "origins")}: is empty; expected an origin, or "*"'
     prefix, path = route.get("strip_prefix"), str(route.get("path", ""))
     if isinstance(prefix, str) and route.keys() & _TARGETS:
         begun = f"{path.partition('*')[0].rstrip('/')}/"
@@ -605,7 +607,9 @@ def _http2_pools(document: Document) -> Iterator[str]:
             )
         for where, listener in paths.find(document, "listener.*"):
             kind = _keys(listener).get("protocol", "http")
-            if kind != "http" and place[-1] in _pools_of(listener):
+            if kind == "http" and place[-1] in dict(paths.find(listener, "sni.*.pool")).values():
+                yield f'{shown}.protocol = "h2": remove it, as {paths.show(where)} passes TLS to it'
+            elif kind != "http" and place[-1] in _pools_of(listener):
                 yield (
                     f'{shown}.protocol = "h2": remove it, because {paths.show(where)} has '
                     f'`protocol = "{kind}"` and passes bytes on unchanged'

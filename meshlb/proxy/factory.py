@@ -323,11 +323,14 @@ class DataPlaneFactory(PoolContext):
 def _note_splits(settings: Settings, pools: Mapping[PoolName, Pool]) -> None:
     """Tell the router of each pool which splits it is in, and whether other routes lead to it."""
     splits: dict[PoolName, list[str]] = {}
+    versions: dict[PoolName, list[Pool]] = {}
     for split, weights in settings.splits.items():
         for name in weights.pools:
             splits.setdefault(name, []).append(split)
+            versions.setdefault(name, []).extend(pools[other] for other in weights.pools)
     unsplit = {name for each in settings.listeners if splits for name in each.unsplit_pools}
     for name, pool in pools.items():
+        pool.versions = versions.get(name, ())
         pool.router.splits = splits.get(name, ())
         pool.router.has_other_routes = name in unsplit or len(pool.router.splits) > 1
 

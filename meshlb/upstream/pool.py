@@ -52,9 +52,11 @@ class Pool:
         cookie_name: the name of the load-balancer cookie; None if no rule sets one.
         side: returns how many processes share the backends.
         zone: the zone of this node.
+        versions: the pools of the splits that it is in.
     """
 
     zone: str | None = None
+    versions: "Sequence[Pool]" = ()
 
     def __init__(
         self,
@@ -308,7 +310,23 @@ class Pool:
 
         Return an `UnknownBackend` if this node does not know it yet, and None if it is gone.
         """
-        return self.backends.get(name) or self.unknown.find(name, made_at)
+        return self.backends.get(name) or self._moved_pod(name) or self.unknown.find(name, made_at)
+
+    def _moved_pod(self, name: BackendName) -> Backend | None:
+        """Return a pod that the Service of another version now selects; it keeps its sessions.
+
+        Argo Rollouts hands the canary's pods to the stable Service, and then gives the canary's
+        Service the next version. Sessions that stayed with the Service would all get that one.
+        """
+        own = self.settings.discover
+        if not isinstance(own, ServicePort):
+            return None
+        for other in self.versions:
+            there = other.settings.discover
+            is_near = isinstance(there, ServicePort) and there.namespace == own.namespace
+            if is_near and name in other.backends and self._connects_as(other):
+                return other.backends[name]
+        return None
 
 
 def _tls_of(name: PoolName, settings: PoolSettings) -> ClientTls | None:

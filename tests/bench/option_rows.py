@@ -240,6 +240,12 @@ HEADER_ROWS = {
     "set-on-status": to_client("shop", "set_on_status.2xx", shows="shop"),
     "add-on-status": to_client("shop", "add_on_status.2xx", shows="shop"),
     "remove-response": Row(route='headers.remove_response = ["Server"]', shows=r"\A(?!.*Server:)"),
+    "cors": Row(
+        route='cors = { origins = ["https://*.shop.test"], methods = ["PUT"], headers = ["X-Note"],'
+        ' expose = ["X-Note"], credentials = true, max_age = "1h" }',
+        load=sending("Origin", "https://www.shop.test"),
+        shows="Allow-Origin: https://www.shop.test",
+    ),
     "response-client": to_client("{client}", shows="127.0.0.1"),
     "response-host": to_client("https://{host}", shows=f"https://{HOST}"),
     "response-id": to_client("{request_id}", shows=r"\S{16,}"),
@@ -272,6 +278,7 @@ ROUTE_ROWS = {
     "limit-by-client": Row(route=f'limit = {{ {AMPLE}, per = "1s", burst = 1000000 }}'),
     "limit-behind-proxy": Row(listener=TRUSTING, route=f"limit = {{ {AMPLE} }}", load=FORWARDED),
     "limit-by-session": Row(route=f'limit = {{ {AMPLE}, by = "session" }}', load=MANY),
+    "limit-of-group": Row(route=f'limit = {{ {AMPLE}, group = "shop" }}'),
     "limit-by-header": Row(
         route=f'limit = {{ {AMPLE}, by = "header", name = "X-Session" }}', load=MANY
     ),

@@ -103,9 +103,9 @@ def _cluster(table: Mapping[str, Any], directory: Path, node_name: str) -> Itera
 def _listener(place: Place, listener: Mapping[str, Any], directory: Path) -> Iterator[str]:
     protocol, tls = listener.get("protocol", "http"), listener.get("tls")
     shown = paths.show(place)
-    if listener.get("sni") and (protocol != "tcp" or tls is not None):
+    if listener.get("sni") and protocol != "tcp" and (protocol != "http" or tls is None):
         yield (
-            f'{shown}.sni: requires `protocol = "tcp"` and no `tls`, '
+            f'{shown}.sni: requires `protocol = "tcp"`, or "http" with `tls`, '
             "because it routes TLS connections that are passed through"
         )
     if not isinstance(tls, Mapping):

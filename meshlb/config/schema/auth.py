@@ -17,15 +17,16 @@ _FIELD: Final = public_text(
     '"X-User=Remote-User" to rename it',
 )
 _PATH: Final = public_text(
-    r"/[!\"$-~]{0,1023}", "a path that begins with `/`, with or without a query, such as /verify"
+    r"(?:/|\{target\})[!\"$-~]{0,1023}",
+    "a path that begins with `/`, with or without a query, such as /verify",
 )
 _SITE: Final = host_text(
     r"(?:[A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.]+\])(?::[0-9]{1,5})?",
     'a host with or without a port, such as "login.example"',
 )
 _SIGN_IN: Final = host_text(
-    r"(?:https?://(?:\{host\}|[A-Za-z0-9._-]{1,253})(?::[0-9]{1,5})?)?"
-    rf"/(?![/\\])(?:[!#-\[\]-z|~]|{IN_SIGN_IN.pattern}){{0,1023}}",
+    r"(?:(?:https?|\{scheme\})://(?:\{host\}|[A-Za-z0-9._-]{1,253})(?::[0-9]{1,5})?)?"
+    rf"/(?![/\\]|\{{target\}})(?:[!#-\[\]-z|~]|{IN_SIGN_IN.pattern}){{0,1023}}",
     'an address, such as "/oauth2/start?rd={path}" or "https://login.example/?rd={url}"',
 )
 
@@ -52,7 +53,8 @@ class AuthSettings(Table):
     path: Annotated[str, _PATH] | None = unset("`/`")
     """The path to request from the service: `/oauth2/auth` for oauth2-proxy,
     `/api/authz/forward-auth` for Authelia. If it is not set, `/` is requested. Many services show a
-    public page there, so an HTML response then admits nobody."""
+    public page there, so an HTML response then admits nobody. It may have the placeholders of
+    `sign_in`."""
 
     fields: tuple[Annotated[str, _FIELD], ...] = ()
     """Header fields to copy from the service's response into the request to the backend, such as
@@ -66,7 +68,8 @@ class AuthSettings(Table):
     sign_in: Annotated[str, _SIGN_IN] | None = unset("the client gets the 401")
     """Where to redirect a client, with 302, when the service responds with 401. Set it for a
     service that does not redirect to its login page. `{path}` stands for the requested path and
-    `{url}` for the whole URL, both percent-encoded; `{host}` stands for the host."""
+    `{url}` for the whole URL, both percent-encoded. `{scheme}`, `{host}` and `{method}` are those
+    of the request, and `{target}` is its path and query as they were sent."""
 
     timeout_s: Annotated[float, duration("100ms", "5m")] = Field(default=10.0, alias="timeout")
     """How long to wait for the service's response. After that the client gets 503."""

@@ -7,6 +7,7 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import Field
 
 from meshlb.config.schema.auth import AuthSettings
+from meshlb.config.schema.cors import CorsSettings
 from meshlb.config.schema.table import LABEL, Table, unset
 from meshlb.config.values.error_pages import ERROR_PAGES, NO_PAGES
 from meshlb.config.values.kinds import (
@@ -64,7 +65,7 @@ _REWRITE: Final = public_text(
     "a path that begins with `/`, in which `{1}` stands for the first `*` of `path`, or the first "
     "group of `path_regex`",
 )
-REFUSALS: Final = (400, 403, 404, 410, 429, 451, 500, 501, 502, 503, 504)
+REFUSALS: Final = (400, 403, 404, 410, 421, 429, 451, 500, 501, 502, 503, 504)
 """Error statuses that need no extra header field, and are not about the connection or framing."""
 
 _METHOD: Final = public_text(r"[A-Z][A-Z_-]{0,31}", "a method in upper case, such as POST")
@@ -194,6 +195,9 @@ class LimitSettings(Table):
 
     name: Annotated[str, _HEADER] | None = unset("none")
     """The name of the header field, for `by = "header"`."""
+
+    group: Annotated[str, LABEL] | None = unset("each route counts on its own")
+    """A name under which several routes with the same limit count a client's requests together."""
 
 
 class UnlessSettings(Table):
@@ -368,7 +372,8 @@ class RouteSettings(Table):
     split: Annotated[PoolWeights, POOL_WEIGHTS] | None = None
     """Several pools in place of `pool`, each with its share of the new sessions: `{ stable = 95,
     canary = 5 }`. A session stays with its pool when the weights change, also if its weight becomes
-    0. The pools need the same `sticky` rules; without any, each request is a new session.
+    0. The pools need the same `sticky` rules; without any, each request is a new session. The
+    weight `"backup"` is 0 for as long as another pool can take new sessions.
 
     `meshlb split` changes the weights on all nodes. See [versions of an
     application](stickiness.md#versions-of-an-application).
@@ -506,6 +511,9 @@ class RouteSettings(Table):
 
     auth: AuthSettings | None = None
     """An external service that authorizes each request."""
+
+    cors: CorsSettings | None = None
+    """Let the pages of other sites use this route."""
 
     headers: HeaderSettings = Field(default_factory=HeaderSettings)
     """Changes to the header fields of this route's requests and responses."""

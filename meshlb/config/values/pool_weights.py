@@ -10,10 +10,13 @@ from typing import Any, Final
 
 from meshlb.config.schema.table import shortened
 from meshlb.config.values.kinds import entry_fault, public_kind
-from meshlb.model import WEIGHT_MAX, PoolName
+from meshlb.model import BACKUP_WEIGHT, WEIGHT_MAX, PoolName
 
 POOLS_MAX: Final = 8
 """The most pools of a split. A session that a node does not remember is looked for in each."""
+
+BACKUP: Final = "backup"
+"""How a file writes `BACKUP_WEIGHT`."""
 
 
 class PoolWeights(tuple[tuple[PoolName, int], ...]):
@@ -32,7 +35,7 @@ class PoolWeights(tuple[tuple[PoolName, int], ...]):
         return split_name(self.pools)
 
     def __str__(self) -> str:
-        return " ".join(f"{pool}={weight}" for pool, weight in self)
+        return " ".join(f"{pool}={BACKUP if n == BACKUP_WEIGHT else n}" for pool, n in self)
 
 
 def split_name(pools: Iterable[str]) -> str:
@@ -40,11 +43,11 @@ def split_name(pools: Iterable[str]) -> str:
     return shortened("+".join(sorted(pools)))
 
 
-def read_weights(raw: Any, directory: Path | None = None) -> PoolWeights:
-    """Return the weights in a table.
+def read_weights(raw: Any) -> PoolWeights:
+    """Return the weights in a table of numbers.
 
     Raises:
-        ValueError: it is not what `POOL_WEIGHTS` allows.
+        ValueError: it is not what `NUMBERS` describes.
     """
     if not isinstance(raw, Mapping) or not 2 <= len(raw) <= POOLS_MAX:
         raise ValueError("not a table of several pools")
@@ -56,9 +59,17 @@ def read_weights(raw: Any, directory: Path | None = None) -> PoolWeights:
     return PoolWeights(raw.items())
 
 
-POOL_WEIGHTS: Final = public_kind(
+def _read_with_backups(raw: Any, directory: Path) -> PoolWeights:
+    table = raw if isinstance(raw, Mapping) else {}
+    weights = read_weights({pool: 0 if each == BACKUP else each for pool, each in table.items()})
+    return PoolWeights((pool, BACKUP_WEIGHT if raw[pool] == BACKUP else n) for pool, n in weights)
+
+
+NUMBERS: Final = (
     f"a table of 2 to {POOLS_MAX} pools with weights from 0 to {WEIGHT_MAX}, not all of them 0, "
-    "such as { stable = 95, canary = 5 }",
-    read_weights,
-    is_text=False,
+    "such as { stable = 95, canary = 5 }"
+)
+
+POOL_WEIGHTS: Final = public_kind(
+    f'{NUMBERS}; a weight may also be "{BACKUP}"', _read_with_backups, is_text=False
 )

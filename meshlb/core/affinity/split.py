@@ -28,7 +28,7 @@ from meshlb.core.affinity.version_pins import first_version_pin, pool_named_by, 
 from meshlb.core.balancing import FindPlace, first_place
 from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.model import BackendName, KeySource, PoolName
+from meshlb.model import BACKUP_WEIGHT, BackendName, KeySource, PoolName
 
 _GOLDEN_RATIO: Final = (math.sqrt(5) - 1) / 2
 """The fractions of its multiples are spread evenly over 0 to 1, in any run of them. So shares are
@@ -86,10 +86,10 @@ class Split(Generic[V]):
 
     Attributes:
         name: the same for all routes with these pools.
-        configured: the weights in the configuration.
+        configured: the weights in the configuration, which may include `BACKUP_WEIGHT`.
     """
 
-    __slots__ = ("_by_name", "_shared", "configured", "name", "pools")
+    __slots__ = ("_by_name", "_shared", "_weights", "configured", "name", "pools")
 
     def __init__(
         self,
@@ -101,6 +101,7 @@ class Split(Generic[V]):
         """Split between those of `pools` that `weights` name."""
         self.name = name
         self.configured = weights
+        self._weights = {pool: max(0, weight) for pool, weight in weights.items()}
         self.pools = tuple(pools[pool] for pool in weights)
         self._by_name = {pool.name: pool for pool in self.pools}
         self._shared = shared
@@ -111,7 +112,7 @@ class Split(Generic[V]):
     def weights(self) -> Mapping[PoolName, int]:
         """The weights in force."""
         override = self._shared.overrides.get(self.name)
-        return self.configured if override is None else override.weights
+        return self._weights if override is None else override.weights
 
     def loses_sessions(self, pool: V) -> bool:
         """Return whether an operator has ordered the sessions of `pool` to move."""
@@ -121,10 +122,11 @@ class Split(Generic[V]):
     def open_pools(self, failed: Collection[V] = ()) -> dict[V, int]:
         """Return the pools in which new sessions can begin now, with their weights."""
         weights = self.weights
-        return {
-            pool: weights[pool.name]
-            for pool in self.pools
-            if weights[pool.name] and pool.router.takes_sessions and pool not in failed
+        able = [pool for pool in self.pools if pool.router.takes_sessions and pool not in failed]
+        return {pool: weights[pool.name] for pool in able if weights[pool.name]} or {
+            pool: 1
+            for pool in able
+            if self.configured[pool.name] == BACKUP_WEIGHT and not self.loses_sessions(pool)
         }
 
     @property

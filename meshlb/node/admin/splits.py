@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from meshlb.admin.view import AdminError, SplitOverrideView, SplitPoolView, SplitView
 from meshlb.config.schema import Settings
-from meshlb.config.values.pool_weights import POOL_WEIGHTS, PoolWeights, read_weights
+from meshlb.config.values.pool_weights import NUMBERS, PoolWeights, read_weights
 from meshlb.core.affinity.split import Split, SplitOverride
 from meshlb.model import PoolName
 from meshlb.node.split_overrides import SPLIT
@@ -66,7 +66,7 @@ def _pools(split: Split[Pool], pins: Mapping[PoolName, int]) -> Iterable[SplitPo
         yield SplitPoolView(
             name=pool.name,
             weight=split.weights[pool.name],
-            configured_weight=split.configured[pool.name],
+            configured_weight=max(0, split.configured[pool.name]),
             share=shares[pool.name],
             is_available=pool.router.takes_sessions,
             moves_sessions=split.loses_sessions(pool),
@@ -106,7 +106,7 @@ def wanted_override(
     try:
         wanted = dict(read_weights(weights))
     except ValueError:
-        raise AdminError(400, "bad_request", f"`weights` must be {POOL_WEIGHTS.allowed}") from None
+        raise AdminError(400, "bad_request", f"`weights` must be {NUMBERS}") from None
     if wanted.keys() != set(configured.pools):
         expected = ", ".join(configured.pools)
         raise AdminError(400, "bad_request", f"`weights` must name exactly the pools {expected}")

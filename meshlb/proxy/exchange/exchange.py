@@ -152,6 +152,9 @@ class Exchange(ResponseReceiver):
             return
         # A decision made under one configuration is not carried out under another.
         route = state.route = state.find_route(request)
+        if route.cors is not None and route.cors.is_preflight(request):
+            answer(context, self._connection, state, 204, goes_on=True)
+            return
         if route.is_guarded:
             refusal = context.refusal_of(route, request, state.client_of(request).address)
             if refusal is not None:

@@ -28,6 +28,7 @@ from meshlb.proxy.fast_path.options import has_unlisted_option, obstacle_in
 from meshlb.proxy.fast_path.steps import Count, Do, Plan, Question, Step
 from meshlb.proxy.listeners.context import ListenerContext
 from meshlb.proxy.logs.access_line import TEMPLATES
+from meshlb.proxy.rewriting.cors import Cors
 from meshlb.proxy.rewriting.headers import HeaderEdits, StatusEdits
 from meshlb.proxy.rewriting.multistatus import METHODS
 from meshlb.proxy.routing.conditions import FieldConditions, RouteConditions
@@ -75,7 +76,11 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
     return Plan(
         conditions=conditions,
         request=request,
-        response=(*_look_at_response(route, pool), *_edit(route.response_edits, is_request=False)),
+        response=(
+            *_look_at_response(route, pool),
+            *_edit(route.response_edits, is_request=False),
+            *_share(route.cors),
+        ),
         switch=tuple(_look_at_fields(route, pool)),
         log=log,
     )
@@ -150,6 +155,8 @@ def _facts_of_fields(says: FieldConditions) -> Iterator[Piece]:
 
 
 def _admit(route: Route) -> Iterator[Step]:
+    if route.cors is not None:
+        yield Step(Do.LEAVE_IF_LINE_HAS, (b"OPTIONS ",), Count.OWN_ANSWER)
     if route.max_body_bytes:
         yield Step(Do.LIMIT_BODY, route.max_body_bytes)
     if route.login is not None:
@@ -209,7 +216,8 @@ def _answer(route: Route) -> Iterator[Step]:
 
 
 def _facts_of_answer(route: Route) -> list[Piece]:
-    return [Piece(Fact.METHOD), *([Piece(Fact.FIELD, b"accept")] if route.error_pages else ())]
+    fields = {b"accept": route.error_pages, b"origin": route.cors}
+    return [Piece(Fact.METHOD), *(Piece(Fact.FIELD, name) for name in fields if fields[name])]
 
 
 def _send(context: ListenerContext, route: Route) -> Iterator[Step]:
@@ -300,6 +308,15 @@ def _edit(edits: HeaderEdits | None, *, is_request: bool) -> Iterator[Step]:
         yield Step(Do.ADD, tuple(piece for line in varying for piece in line or ()))
     for name, line in defaults.items():
         yield Step(Do.ADD_IF_MISSING, line, (hyphenated(name) if is_request else name,))
+
+
+def _share(cors: Cors | None) -> Iterator[Step]:
+    """Yield the steps that do as `Cors.added_to`."""
+    if cors is None:
+        return
+    yield Step(Do.ASK_IF_FIELD, cors.names)
+    by_origin = Piece(Fact.FIELD, b"origin", cors.lines_for, default=cors.lines_for(b""))
+    yield Step(Do.ADD, template(by_origin.default if cors.allows_all else by_origin))
 
 
 def _filled(parts: Sequence[str], facts: Mapping[str, Piece]) -> Template | None:

@@ -144,6 +144,8 @@ def _place_of(settings: RouteSettings) -> bytes:
     """Return an id for the requests that a limit covers and for how it identifies clients."""
     limit = settings.limit
     assert limit is not None
+    if limit.group is not None:
+        return _id_of("group", limit.group, limit.by, limit.name)
     # Unset conditions are left out, so that the id is the same as in earlier releases.
     further = (settings.header, settings.cookie, settings.query, settings.unless)
     return _id_of(

@@ -8,6 +8,7 @@ reload. Must not know the listening socket.
 import socket
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 import structlog
 
@@ -29,12 +30,15 @@ from meshlb.proxy.listeners.handshakes import (
     SniHandshake,
     TlsHandshake,
     TlsHandshakes,
+    TlsResult,
 )
 from meshlb.proxy.listeners.tcp import TcpClient
 from meshlb.proxy.routing.listener_pools import ListenerPools
 from meshlb.upstream.pool import Pool
 
 log = structlog.get_logger()
+
+NO_HELLO: Final = ServerNameResult(None, b"")
 
 
 class FirstSteps:
@@ -57,6 +61,7 @@ class FirstSteps:
         """Use other settings from now on. `clients_max`: the listener's limit in this process."""
         self._pools, self._tls = pools, tls
         self._handshakes.clients_max = clients_max
+        self._handshakes.passes_through = pools.passed_through if pools.passes_through else None
         self._checks_address = bool(settings.from_ or settings.not_from) or pools.limit is not None
         self._opens_with_http = settings.protocol == "http" and not (
             settings.proxy_protocol or settings.sni or tls or self._checks_address
@@ -111,15 +116,16 @@ class FirstSteps:
         self._reactor.unregister(sock.fileno())
         sock.close()
 
-    def _may_go_on(self, sock: SocketChannel, client: str, began_at: float) -> bool:
+    def _may_go_on(self, sock: SocketChannel, client: str, began_at: float, name: str = "") -> bool:
         """Return whether a client may be served whose handshake began at `began_at`.
 
         The guards may have changed since then. A client that they refuse is disconnected.
+        `name`: the server to which its TLS is passed through.
         """
         if began_at > self._context.judged_at:
             return True
         shown = admission_of(self._context, client.encode(), sock, secure=self._tls is not None)
-        if not self._context.guards.admit_connection(shown):
+        if not self._context.guards.admit_connection(shown._replace(target=name)):
             self._turn_away(sock)
             return False
         return True
@@ -129,9 +135,11 @@ class FirstSteps:
     ) -> None:
         began_at = self._reactor.now
 
-        def done(result: TlsChannel | DownstreamError) -> None:
+        def done(result: TlsResult) -> None:
             if isinstance(result, DownstreamError):
                 self._refuse(sock, client, ends, result)
+            elif isinstance(result, ServerNameResult):
+                self._pass_through(sock, client, ends, result, began_at)
             elif self._may_go_on(result, client, began_at):
                 self._serve(result, client, ends)
 
@@ -140,16 +148,21 @@ class FirstSteps:
         )
 
     def _read_server_name(self, sock: socket.socket, client: str, ends: AddressPair | None) -> None:
-        began_at = self._reactor.now
-
-        def done(result: ServerNameResult) -> None:
-            if not self._may_go_on(sock, client, began_at):
-                return
-            named = self._pools.by_server_name
-            pool = named.find(result.name) if result.name is not None else None
-            self._start_tunnel(sock, client, ends, pool or self._pools.main, result.early)
-
+        done = partial(self._pass_through, sock, client, ends, began_at=self._reactor.now)
         self._start_stream(sock, lambda: SniHandshake(self._context, sock, done))
+
+    def _pass_through(
+        self,
+        sock: socket.socket,
+        client: str,
+        ends: AddressPair | None,
+        hello: ServerNameResult,
+        began_at: float,
+    ) -> None:
+        name = hello.name or ""
+        if self._may_go_on(sock, client, began_at, name):
+            pool = self._pools.passed_through(name) or self._pools.main
+            self._start_tunnel(sock, client, ends, pool, hello)
 
     def _serve(self, sock: SocketChannel, client: str, ends: AddressPair | None) -> None:
         """Serve a client after its handshakes; see `_admit`."""
@@ -158,7 +171,7 @@ class FirstSteps:
         elif self._context.settings.speaks_http:
             self._start_stream(sock, partial(self._http, sock, client, ends))
         else:
-            self._start_tunnel(sock, client, ends, self._pools.main, b"")
+            self._start_tunnel(sock, client, ends, self._pools.main, NO_HELLO)
 
     def _http(self, sock: SocketChannel, client: str, ends: AddressPair | None) -> Http1Connection:
         if self._context.settings.protocol == "forward":
@@ -166,10 +179,15 @@ class FirstSteps:
         return Http1Connection(self._context, sock, client, ends)
 
     def _start_tunnel(
-        self, sock: SocketChannel, client: str, ends: AddressPair | None, pool: Pool, early: bytes
+        self,
+        sock: SocketChannel,
+        client: str,
+        ends: AddressPair | None,
+        pool: Pool,
+        hello: ServerNameResult,
     ) -> None:
-        """Start a tunnel to `pool` for a client that has already sent `early`. See `_admit`."""
-        self._start_stream(sock, lambda: TcpClient(self._context, sock, client, ends, pool, early))
+        """Start a tunnel to `pool` for a client that has already sent `hello`. See `_admit`."""
+        self._start_stream(sock, lambda: TcpClient(self._context, sock, client, ends, pool, hello))
 
     def _refuse(
         self, sock: socket.socket, client: str, ends: AddressPair | None, error: DownstreamError

@@ -95,6 +95,7 @@ class Admission(NamedTuple):
     """The head of the request in progress, or of the one that began the tunnel; empty: none."""
     target: str = ""
     """The pool that has the request; for a forward proxy, the IP address that the request goes to.
+    Without a `head`, the name of the server to which TLS is passed through.
     """
     login: Proof = ()
     """The proof of the client's login, see `RouteLogin.proof_of`; empty if no login was needed."""
@@ -160,10 +161,18 @@ def _head_of(request: RequestHead, *, is_forwarded: bool) -> bytes:
 class Guards:
     """The current rules of one listener for its clients."""
 
-    def __init__(self, context: GuardedListener, tls: ServerTls | None) -> None:
-        """Judge by the settings of `context`, and by what `tls` demands of clients."""
+    def __init__(
+        self,
+        context: GuardedListener,
+        tls: ServerTls | None,
+        passes_through: Callable[[str], object] = lambda name: False,
+    ) -> None:
+        """Judge by the settings of `context`, and by what `tls` demands of clients.
+
+        `passes_through` returns whether TLS is passed through for a server name.
+        """
         settings = context.settings
-        self._context, self._tls = context, tls
+        self._context, self._tls, self._passes_through = context, tls, passes_through
         self._conditions = (
             RouteConditions(among=settings.from_, not_among=settings.not_from)
             if settings.from_ or settings.not_from
@@ -206,6 +215,8 @@ class Guards:
             return False  # Its address was trusted then, or its PROXY header not expected.
         if not self.has_place_for(admission.client):
             return False
+        if self._tls is not None and admission.target and not admission.head:
+            return bool(self._passes_through(admission.target))
         return self._tls is None or self._tls.accepts(admission.tls)
 
     def admit_request(self, admission: Admission, refuse_later: Callable[[], None]) -> bool:

@@ -13,6 +13,7 @@ import re
 import socket
 from abc import abstractmethod
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import islice
 from typing import Final, Generic, TypeVar
 
@@ -123,10 +124,14 @@ class Handshake(ReactorStream, Generic[Result]):
             return None
         if now < self._due_at:
             return self._due_at
-        if not is_receive_queue_empty(self.fd):
+        if self._has_unread():
             return now + STALLED_S
         self.fail(TIMED_OUT)
         return None
+
+    def _has_unread(self) -> bool:
+        """Return whether the client has sent something that this node has yet to look at."""
+        return not is_receive_queue_empty(self.fd)
 
     def drain(self) -> None:
         """Close because the node is leaving, unless the bytes that complete the step are here."""
@@ -281,6 +286,20 @@ class ProxyHandshake(Handshake[AddressPair | None]):
         self.abort()
 
 
+@dataclass(frozen=True, slots=True)
+class ServerNameResult:
+    """The content of a ClientHello that matters for routing."""
+
+    name: str | None
+    """The server that the client names; None if it names none."""
+    early: bytes
+    """All bytes read so far, for the server that terminates TLS."""
+
+
+TlsResult = TlsChannel | ServerNameResult | DownstreamError
+"""The channel, the ClientHello of TLS that is passed through, or an error for plain HTTP."""
+
+
 class TlsHandshakes:
     """The TLS handshakes of one listener that are in progress."""
 
@@ -288,6 +307,8 @@ class TlsHandshakes:
         self._open: dict[TlsHandshake, None] = {}
         self.clients_max = 0
         """The most clients that the listener may have, including those in a handshake."""
+        self.passes_through: Callable[[str], object] | None = None
+        """Returns whether TLS is passed through for a server name; None: it is for none."""
 
     def enter(self, handshake: "TlsHandshake") -> None:
         """Add a handshake. If there are too many, close the oldest stalled one."""
@@ -303,8 +324,8 @@ class TlsHandshakes:
         self._open.pop(handshake, None)
 
 
-class TlsHandshake(Handshake[TlsChannel | DownstreamError]):
-    """Performs a TLS handshake; the result is the channel, or an error for a plain HTTP client.
+class TlsHandshake(Handshake[TlsResult]):
+    """Performs a TLS handshake, unless the client names a server to which TLS is passed through.
 
     A signature takes more CPU time than hundreds of requests, so handshakes are limited in three
     ways: in number, in time, and by the reactor's ration in how many advance in one turn. While a
@@ -312,13 +333,21 @@ class TlsHandshake(Handshake[TlsChannel | DownstreamError]):
     is counted.
     """
 
-    __slots__ = ("_awaits_request", "_channel", "_has_waited", "_is_waiting", "_others", "_tls")
+    __slots__ = (
+        "_awaits_request",
+        "_channel",
+        "_has_waited",
+        "_is_waiting",
+        "_others",
+        "_peeked_bytes",
+        "_tls",
+    )
 
     def __init__(
         self,
         context: ListenerContext,
         sock: socket.socket,
-        done: Callable[[TlsChannel | DownstreamError], None],
+        done: Callable[[TlsResult], None],
         *,
         tls: ServerTls,
         others: TlsHandshakes,
@@ -328,6 +357,7 @@ class TlsHandshake(Handshake[TlsChannel | DownstreamError]):
         self._awaits_request = self._is_waiting = self._has_waited = False
         self._channel: TlsChannel | None = None
         self._others = others
+        self._peeked_bytes = 0
         self._tls = tls
         others.enter(self)
         # In a crowd, the ClientHello is here already, and the reactor would only report that.
@@ -338,7 +368,17 @@ class TlsHandshake(Handshake[TlsChannel | DownstreamError]):
     def is_stalled(self) -> bool:
         """Whether the client, and not this node, has made no progress for `STALLED_S`."""
         is_late = self._reactor.now >= self.progress_at + STALLED_S
-        return is_late and not self._is_waiting and is_receive_queue_empty(self.fd)
+        return is_late and not self._is_waiting and not self._has_unread()
+
+    def _has_unread(self) -> bool:
+        if not self._peeked_bytes:
+            return super()._has_unread()
+        try:
+            return (
+                len(self._plain.recv(self._peeked_bytes + 1, socket.MSG_PEEK)) > self._peeked_bytes
+            )
+        except OSError:
+            return False
 
     def drain(self) -> None:
         """Shorten the time-out, as the node is leaving. A client in time may send one request."""
@@ -359,7 +399,7 @@ class TlsHandshake(Handshake[TlsChannel | DownstreamError]):
         return super().check_deadline(now)
 
     def _read(self) -> None:
-        ration, is_new = self._reactor.ration, self._channel is None
+        ration, is_new = self._reactor.ration, self._channel is None and not self._peeked_bytes
         if ration.try_now(self._step, Stage.NEW if is_new else Stage.BEGUN):
             return
         if not is_new:
@@ -425,17 +465,43 @@ class TlsHandshake(Handshake[TlsChannel | DownstreamError]):
         if not first:
             self.close()
         elif first == _HANDSHAKE_RECORD:
-            if not has_hung_up(self.fd):
+            if has_hung_up(self.fd):
+                self.fail(BROKEN_OFF)
+            elif self._ends_here():
                 self._sock = self._channel = self._tls.wrap(self._plain)
                 speed_up_tls(self._channel)
                 return True
-            self.fail(BROKEN_OFF)
         elif first.isalpha() and self._context.settings.speaks_http:
             self._context.listener_counters.handshakes_failed[PLAIN] += 1
             self._finish(DownstreamError(400, "plain HTTP was sent to a TLS port"))
         else:
             self.fail(PLAIN)
         return False
+
+    def _ends_here(self) -> bool:
+        """Return whether TLS ends at this node; otherwise pass it through, or wait for the name.
+
+        The ClientHello stays in the socket, from which OpenSSL reads it.
+        """
+        passes_through, hello = self._others.passes_through, ClientHelloReader()
+        if passes_through is None and not self._peeked_bytes:
+            return True
+        peeked = self._plain.recv(2 * HELLO_BYTES_MAX, socket.MSG_PEEK)
+        with suppress(ClientHelloError):  # OpenSSL has the right alert for it.
+            if not hello.feed(peeked) and len(peeked) > self._peeked_bytes:
+                self._wait_behind(len(peeked))
+                return False
+        if self._peeked_bytes:
+            self._wait_behind(0)
+        if hello.name is None or passes_through is None or not passes_through(hello.name):
+            return True
+        self._finish(ServerNameResult(hello.name, self._plain.recv(len(peeked))))
+        return False
+
+    def _wait_behind(self, peeked_bytes: int) -> None:
+        """Let the socket become readable only when it has more than these bytes."""
+        self._peeked_bytes = peeked_bytes
+        self._plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, peeked_bytes + 1)
 
     def _wait_for(self, interest: int) -> None:
         if interest != self._interest:
@@ -470,16 +536,6 @@ class TlsHandshake(Handshake[TlsChannel | DownstreamError]):
         self._others.leave(self)
         if self._is_waiting:
             self._context.newcomers.leave(self)
-
-
-@dataclass(frozen=True, slots=True)
-class ServerNameResult:
-    """The content of a ClientHello that matters for routing."""
-
-    name: str | None
-    """The server that the client names; None if it names none."""
-    early: bytes
-    """All bytes read so far, for the server that terminates TLS."""
 
 
 class SniHandshake(Handshake[ServerNameResult]):

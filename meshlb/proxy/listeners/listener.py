@@ -67,7 +67,7 @@ class Frontend:
         self.tls, self.pools = tls, pools
         self.acceptor.set_limit(settings.max_connections)
         self.context.apply(settings, pools, address=self.acceptor.address, has_tls=tls is not None)
-        self.guards = self.context.guards = Guards(self.context, tls)
+        self.guards = self.context.guards = Guards(self.context, tls, pools.passed_through)
         self.first_steps.apply(settings, pools, tls=tls, clients_max=self.acceptor.connections_max)
 
     def use_clock(self, *, table_ahead_s: float) -> None:

@@ -11,6 +11,7 @@ from meshlb.net.reactor import end_failed
 from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.proxy.listeners.context import ListenerContext
 from meshlb.proxy.listeners.guards import Guards, admission_of
+from meshlb.proxy.listeners.handshakes import ServerNameResult
 from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.connections.reuse import release
 from meshlb.upstream.outcome import UNUSED
@@ -39,20 +40,21 @@ class TcpClient(ReactorStream):
         client: str,
         ends: AddressPair | None,
         pool: Pool,
-        early: bytes,
+        hello: ServerNameResult,
     ) -> None:
         """Own `sock`, and start choosing a backend immediately.
 
         Args:
             ends: the addresses that a PROXY header gave; None: those of `sock`.
-            early: the bytes that the client has already sent.
+            hello: what the client has already sent.
         """
         super().__init__(context.reactor, sock)
         self._ends = ends
         self._pool = pool
-        self._early = early
+        self._early = hello.early
         self._client = client.encode()
-        self._admission = admission_of(context, self._client, sock, secure=not self.is_plain)
+        shown = admission_of(context, self._client, sock, secure=not self.is_plain)
+        self._admission = shown._replace(target=hello.name or "")
         self._asked_at = self.progress_at
         self._context = context
         self._scope = trio.CancelScope()

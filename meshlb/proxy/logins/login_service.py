@@ -198,9 +198,12 @@ class ServiceLogin:
         if self._edits is not None:
             fields = self._edits.edit(fields, question.variables)
         site = _site(question)
+        path = (settings.path or "/").encode()
+        if b"{" in path:
+            path = IN_SIGN_IN.fill(path, ReturnAddress(site, target, request.method))
         return b"".join(
             (
-                b"GET %b HTTP/1.1\r\n" % (settings.path or "/").encode(),
+                b"GET %b HTTP/1.1\r\n" % path,
                 b"" if settings.host is None else b"Host: %b\r\n" % settings.host.encode(),
                 fields,
                 b"X-Forwarded-Method: %b\r\n" % request.method,
@@ -213,7 +216,7 @@ class ServiceLogin:
 
     def _sign_in(self, question: LoginRequest) -> bytes:
         """Return the URL to which a client without a login is redirected."""
-        back = ReturnAddress(_site(question), question.request.target)
+        back = ReturnAddress(_site(question), question.request.target, question.request.method)
         return IN_SIGN_IN.fill((self._settings.sign_in or "").encode(), back)
 
 

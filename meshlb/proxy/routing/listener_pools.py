@@ -35,6 +35,7 @@ from meshlb.proxy.content.status_page import with_status_pages
 from meshlb.proxy.limits.rate_and_body_size import connection_limit_of, rate_limit_of
 from meshlb.proxy.logins.login_settings import edits_with_login, login_of
 from meshlb.proxy.logins.users import Users
+from meshlb.proxy.rewriting.cors import Cors
 from meshlb.proxy.rewriting.headers import (
     HeaderEdits,
     Matches,
@@ -69,7 +70,16 @@ class ListenerPools:
         limit: limits the rate at which each client opens connections; None: there is no limit.
     """
 
-    __slots__ = ("_main", "by_server_name", "every", "limit", "own", "routes", "splits")
+    __slots__ = (
+        "_main",
+        "by_server_name",
+        "every",
+        "limit",
+        "own",
+        "passes_through",
+        "routes",
+        "splits",
+    )
 
     def __init__(
         self,
@@ -100,7 +110,11 @@ class ListenerPools:
             {name: pools[sni.pool] for sni in settings.sni for name in sni.names}
         )
         self.every = [pools[name] for name in settings.pools]
-        routes = list(with_status_pages(settings.routes, admin or AdminSettings()))
+        self.passes_through = bool(settings.sni)
+        routes = [
+            *_misdirected(settings),
+            *with_status_pages(settings.routes, admin or AdminSettings()),
+        ]
         if settings.pool is not None:
             routes.append(RouteSettings(pool=settings.pool))
         common = settings.headers
@@ -127,6 +141,10 @@ class ListenerPools:
             error_pages=_levels(settings.error_pages),
         )
         self.routes = own or RouteTable(made, nowhere, first_wins=settings.first_route_wins)
+
+    def passed_through(self, name: str) -> Pool | None:
+        """Return the pool to which TLS is passed through for clients that ask for `name`."""
+        return self.by_server_name.find(name)
 
     @property
     def main(self) -> Pool:
@@ -229,6 +247,7 @@ def _route(
         answer_edits=edits.for_clients(
             own, from_redirection if settings.redirect or settings.answer else from_node
         ),
+        cors=None if settings.cors is None else Cors(settings.cors),
         error_pages=pages,
     )
 
@@ -272,6 +291,12 @@ def _answer_of(settings: RouteSettings) -> tuple[int, tuple[bytes, bytes] | None
     if settings.redirect is not None:
         return settings.redirect_status, None
     return settings.refuse or HTTPStatus.NOT_FOUND, None
+
+
+def _misdirected(listener: ListenerSettings) -> list[RouteSettings]:
+    """Return the routes for hosts whose TLS should not have ended here (RFC 9110 15.5.20)."""
+    names = [name for sni in listener.sni for name in sni.names] if listener.speaks_http else []
+    return [RouteSettings(host=name, refuse=421) for name in names]
 
 
 def _for_authorities(answers: Mapping[str, Sequence[ChallengeResponse]]) -> list[Route]:

@@ -32,6 +32,7 @@ from meshlb.proxy.logins.route_login import RouteLogin
 from meshlb.proxy.rewriting.body_changes import ChangedBody
 from meshlb.proxy.rewriting.compression import CompressedResponse, chosen
 from meshlb.proxy.rewriting.cookie_paths import cookies_below, with_own_cookies
+from meshlb.proxy.rewriting.cors import Cors
 from meshlb.proxy.rewriting.headers import HeaderEdits
 from meshlb.proxy.rewriting.multistatus import METHODS, Hrefs, PlacedAnswer
 from meshlb.proxy.rewriting.url_mapping import SiteMap, destined, stated_prefix
@@ -99,6 +100,7 @@ class Route:
         request_edits: the changes to header fields on the way to the backend.
         response_edits: the changes to header fields on the way to the client.
         answer_edits: the changes to header fields of this node's own responses.
+        cors: lets other sites read all responses; None: that is up to the backends.
         refuses: the requests are refused, and `status` is an error.
         says: the media type and text of this node's response; None: the usual for its status.
         conditions: conditions on a request other than its place; None: there are none.
@@ -144,6 +146,7 @@ class Route:
     request_edits: HeaderEdits | None = None
     response_edits: HeaderEdits | None = None
     answer_edits: HeaderEdits | None = None
+    cors: Cors | None = None
     refuses: bool = False
     says: tuple[bytes, bytes] | None = None
     conditions: RouteConditions | None = None
@@ -172,7 +175,7 @@ class Route:
         rewrites = bool(self.strip or self.rewrite or edits or self.login)
         object.__setattr__(self, "rewrites", rewrites)
         object.__setattr__(self, "maps_places", self.maps_locations or self.maps_cookies)
-        edits_answers = self.completes or self.maps_places or self.response_edits is not None
+        edits_answers = self.completes or self.maps_places or bool(self.response_edits or self.cors)
         object.__setattr__(self, "edits_answers", edits_answers)
         is_guarded = self.rate_limit is not None or self.max_body_bytes > 0
         object.__setattr__(self, "is_guarded", is_guarded)
@@ -296,9 +299,14 @@ class Route:
             response = self.completed(response, body, request)
         if self.maps_places:
             response = self.below_prefix(response, request, own)
-        if self.response_edits is None:
-            return response, b""
-        return self.response_edits.at(response.status).edit_for_client(response, variables())
+        added = b""
+        if self.response_edits is not None:
+            edits = self.response_edits.at(response.status)
+            response, added = edits.edit_for_client(response, variables())
+        if self.cors is not None and response.status >= 200:
+            response = response.carrying(self.cors.without_replaced(response.forward, request))
+            added = self.cors.added_to(added, request)
+        return response, added
 
     def completed(self, response: ResponseHead, body: bytes, request: RequestHead) -> ResponseHead:
         """Redirect browsers from a bare prefix to the URL with a slash, if `response` is a page.
@@ -424,6 +432,8 @@ class Route:
         def edit(lines: bytes) -> bytes:
             edits = self.answer_edits
             edited = lines if edits is None else edits.at(status).edit_answer(lines, variables())
+            if self.cors is not None and request is not None:
+                edited = self.cors.added_to(edited, request)
             return edited + added
 
         return partial(

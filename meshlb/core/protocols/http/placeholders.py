@@ -113,18 +113,22 @@ IN_TARGETS: Final = Placeholders[UrlParts](
 
 
 class ReturnAddress(NamedTuple):
-    """The URL to which a client returns after its login."""
+    """The request to which a client returns after its login."""
 
     site: bytes
     """The scheme and the host."""
     target: bytes
+    method: bytes = b"GET"
 
 
 IN_SIGN_IN: Final = Placeholders[ReturnAddress](
     {
         HOST: lambda back: back.site.partition(b"://")[2],
+        "{scheme}": lambda back: back.site.partition(b"://")[0],
+        "{method}": lambda back: quote(back.method, safe="").encode(),
+        "{target}": lambda back: back.target,
         "{path}": lambda back: quote(back.target, safe="").encode(),
         "{url}": lambda back: quote(back.site + back.target, safe="").encode(),
     }
 )
-"""The placeholders in the address of a login page."""
+"""The placeholders in the address of a login page, and in the path of a login service."""

@@ -64,6 +64,7 @@ _TO_CLIENTS = (
     {"Content-Type": "text/plain", "ETag": '"set"'},
     {"Location": "/set", "X-Session": "given"},
 )
+_WEIGHTS = ((1, 1), (3, 7), (0, 1), ("backup", 1))
 _NETWORKS = ("127.0.0.2", "127.0.0.0/30", "10.0.0.0/8", "2001:db8::/32", "203.0.113.9")
 
 VALUES: Mapping[str, tuple[Any, ...]] = {
@@ -73,11 +74,12 @@ VALUES: Mapping[str, tuple[Any, ...]] = {
     r".*\.max_head": ("1KiB", "64KiB"),
     r".*\.max_body": ("10B", "2KiB", "1MiB"),
     r".*\.limit\.(requests|connections|burst)": (3, 12, 100),
+    r".*\.limit\.group": ("case-all",),
     r".*\.limit\.name": ("X-Session", "X-Tier"),
     r".*\.(weight|backup|failures)": (1, 2),
     r".*\.zone": ("east", "west"),
     r".*\.pool": POOLS,
-    r".*\.split": tuple(dict(zip(POOLS, each, strict=True)) for each in ((1, 1), (3, 7), (0, 1))),
+    r".*\.split": tuple(dict(zip(POOLS, each, strict=True)) for each in _WEIGHTS),
     r".*\.access_log": (ACCESS_LOG,),
     r".*\.trusted_proxies": ("127.0.0.2", "127.0.0.0/30", "10.0.0.0/8"),
     r".*\.(from|not_from)": _NETWORKS,
@@ -88,7 +90,10 @@ VALUES: Mapping[str, tuple[Any, ...]] = {
     r".*\.remove_response": ("Server", "ETag", "X-Session", "Date", "Set-Cookie", "Location"),
     r".*\.error_pages": ({"4xx": "../page.html"}, {"5xx": "../page.html", "429": "../page.html"}),
     r".*\.health\.path": (PROBE_PATH,),
-    r".*\.auth\.path": ("/verify",),
+    r".*\.cors\.origins": ("https://shop.test", "https://*.shop.test", "*"),
+    r".*\.cors\.methods": ("PUT", "DELETE"),
+    r".*\.cors\.(headers|expose)": ("X-Tier", "X-Session"),
+    r".*\.auth\.path": ("/verify", "/verify?to={url}"),
     r".*\.auth\.fields": ("Remote-User", "X-Tier=Remote-User"),
     r".*\.auth\.sign_in": ("/login?to={url}",),
     r".*\.(auth|health)\.host|.*\.(server_name|domain|names)": ("shop.test",),
@@ -126,7 +131,7 @@ CHANCES = {
     r".*\.access_log|.*\.routes\.pool|listener\.pool|pool\.sticky": 0.85,
     r".*\.(routes|http2|path)": 0.65,
     r".*\.(headers|trusted_proxies|access_log_format|set_request|failures)|pool\.protocol": 0.4,
-    r".*\.(limit|auth|answer|unless|also|certificates)\.\w+": 0.4,
+    r".*\.(limit|auth|cors|answer|unless|also|certificates)\.\w+": 0.4,
     r".*\.(map_cookies|realm|pass_password)": 0.4,
     r".*\.(tls|compress|strip_prefix|set_response|balance|same_site|split)": 0.25,
     r".*\.routes\.(path_regex|rewrite)": 0.25,

@@ -263,6 +263,7 @@ FACTS: Mapping[str, tuple[str, ...]] = {
     "condition": (
         "", "X-Tier: gold", "x-tier: GOLD", "X-Tier: tin", "X-Tier: tin\nX-Tier: gold",
         "X_Tier: gold", "X-User: root\nRemote-User: root",
+        "Origin: https://shop.test", "Origin: https://a.shop.test", "Origin: https://other.test",
     ),
     "logged": (
         "", "User-Agent: a robot", "User-Agent: curl\nReferer: http://shop.test/a", "User-Agent:",

@@ -285,3 +285,12 @@ async def test_a_body_of_http2_that_runs_over_is_refused(tmp_path):
         await client.send(stream, b"y" * 64, ends=True)
         assert (await client.answer(stream)).status == 413
         await backend.gone()
+
+
+async def test_the_routes_of_a_group_count_requests_together(tmp_path):
+    limit = 'requests = 1, per = "1d", group = "shop"'
+    other = f'[[listener.routes]]\npath = "/b"\npool = "app"\nlimit = {{ {limit} }}'
+    async with limited(tmp_path, limit, listener=other) as running:
+        await served(running, get(b"/a"))
+        client = await running.exchange(get(b"/b"))
+        assert (await client.message()).status == 429

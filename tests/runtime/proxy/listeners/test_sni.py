@@ -7,9 +7,10 @@ import pytest
 import trio
 
 from meshlb.proxy.listeners.handshakes import BROKEN_OFF, PLAIN, TIMED_OUT, SniHandshake
-from tests.runtime.proxy.listeners.test_guards import change
+from tests.runtime.proxy.listeners.test_guards import change, goes_on
+from tests.runtime.proxy.messages import head
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.tls import NAME, Site
+from tests.runtime.proxy.tls import NAME, Site, exchange
 from tests.runtime.proxy.wire import RESET_ON_CLOSE, Origin, Wire
 
 OTHER = "x.other.example"
@@ -139,3 +140,66 @@ async def test_a_hello_that_began_before_a_reload_is_judged_by_the_new_guards(
         else:
             await client.gone()
         assert rig.tally.unserved == (0 if stays else 1)
+
+
+def mixed(origin: Origin, site: Site, more: str = "") -> dict[str, str]:
+    """Like `routes`, for a listener of HTTP that ends TLS for all other names."""
+    return {**routes(origin, f"{site.listener}\n{more}"), "protocol": "http"}
+
+
+async def test_one_port_ends_tls_for_some_names_and_passes_it_through_for_others(tmp_path, site):
+    other = Origin()
+    async with scripted(tmp_path, **mixed(other, site)) as rig:
+        rig.origins["o1"] = other
+        client = await site.client(rig)
+        await exchange(rig, client)
+        await client.say(head(b"GET / HTTP/1.1", b"Host: " + OTHER.encode()))
+        assert (await client.message()).status == 421
+        said = hello(site, OTHER)
+        passed = await rig.exchange(said)
+        await (await other.accept()).hear(said)
+        passed.stream.socket.close()
+
+
+@pytest.mark.parametrize("name", [NAME, OTHER])
+async def test_a_port_with_tls_waits_for_the_rest_of_a_hello(tmp_path, site, name):
+    other = Origin()
+    async with scripted(tmp_path, **mixed(other, site)) as rig:
+        rig.origins["o1"] = other
+        said = hello(site, name)
+        client = await rig.exchange(said[:100])
+        await eventually(lambda: any(getattr(each, "_peeked_bytes", 0) for each in rig.downstreams))
+        await client.say(said[100:])
+        if name == NAME:
+            assert (await client.stream.receive_some(1)) == b"\x16"
+            return
+        backend = await other.accept()
+        await backend.hear(said)
+        assert await goes_on(client, backend)
+
+
+async def test_half_a_hello_does_not_keep_a_port_with_tls_waiting(tmp_path, site, unhurried):
+    other = Origin()
+    async with scripted(tmp_path, **mixed(other, site, 'timeouts = { idle = "100ms" }')) as rig:
+        rig.origins["o1"] = other
+        stalled = await rig.exchange(hello(site, OTHER)[:100])
+        await stalled.gone()
+        leaving = await rig.exchange(hello(site, OTHER)[:100])
+        await eventually(lambda: rig.tally.connections == 1)
+        leaving.stream.socket.close()
+        await rig.settled()
+        assert dict(rig.tally.handshakes_failed) == {TIMED_OUT: 1, BROKEN_OFF: 1}
+
+
+async def test_a_tunnel_lasts_as_long_as_its_name_is_passed_through(tmp_path, site):
+    other = Origin()
+    async with scripted(tmp_path, **mixed(other, site)) as rig:
+        rig.origins["o1"] = other
+        said = hello(site, OTHER)
+        client = await rig.exchange(said)
+        backend = await other.accept()
+        await backend.hear(said)
+        await change(rig, tmp_path, "y.example", "z.example")
+        assert await goes_on(client, backend)
+        await change(rig, tmp_path, "*.other.example", "y.example")
+        await client.gone()

@@ -14,7 +14,7 @@ from meshlb.core.affinity.version_pins import FIRST_TTL_S
 from meshlb.core.balancing import policy_named
 from meshlb.core.pins.pin import Pin, Proposal, new_pin
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
-from meshlb.model import BackendName, KeySource, NodeName, PoolName
+from meshlb.model import BACKUP_WEIGHT, BackendName, KeySource, NodeName, PoolName
 from meshlb.wire.messages import Rank
 from tests.unit.core.affinity.test_router import (
     ADDRESS,
@@ -307,3 +307,13 @@ def test_draws_that_are_put_back_are_made_again() -> None:
     drawn = split.draw(20)
     split.put_back(15)
     assert split.draw(15) == drawn[5:]
+
+
+def test_a_backup_gets_new_sessions_only_while_no_other_pool_can() -> None:
+    node = Node(Cluster(), (COOKIE,))
+    node.split = Split(NAME, {"stable": BACKUP_WEIGHT, "canary": 1}, node.pools, node.shared)
+    assert {node.visit(Client(f"a{number}")) for number in range(20)} == {"canary"}
+    node.set_up("canary", False)
+    assert node.visit(client := Client("b")) == "stable"
+    node.set_up("canary", True)
+    assert (node.visit(client), node.visit(Client("c"))) == ("stable", "canary")

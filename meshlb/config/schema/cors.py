@@ -1,0 +1,50 @@
+"""The table `cors` of a route: which other sites may use it from a browser."""
+
+from typing import Annotated, Final
+
+from pydantic import Field
+
+from meshlb.config.schema.table import Table
+from meshlb.config.values.kinds import FLAG, HEADER_NAME, duration, public_text
+
+ANY_ORIGIN: Final = "*"
+
+_ORIGIN: Final = public_text(
+    r"\*|null|[a-z][a-z0-9+.-]{0,31}://"
+    r"(?:(?:\*\.)?[A-Za-z0-9_.-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\])(?::[0-9]{1,5})?",
+    'a scheme and a host without a path, such as "https://shop.example", '
+    '"https://*.shop.example" or "http://localhost:3000"; or "*"',
+)
+_METHOD: Final = public_text(r"\*|[A-Za-z][A-Za-z_-]{0,31}", 'a method, such as "PUT"; or "*"')
+_HEADER: Final = public_text(HEADER_NAME, 'the name of a header; or "*"')
+
+
+class CorsSettings(Table):
+    """Cross-origin resource sharing: `cors = { origins = ["https://shop.example"] }`.
+
+    The node answers each `OPTIONS` request from these origins with 204, before the route's limit
+    and login, because browsers send their preflight without credentials. All other responses to
+    these origins, including errors, get the same fields in place of the backend's. Requests from
+    other origins are served as if there were no such table.
+    """
+
+    origins: tuple[Annotated[str, _ORIGIN], ...]
+    """The sites whose pages may read the responses. `*.` matches one label. `"*"` allows all sites,
+    and clients that name none. Without it, responses get `Vary: Origin`."""
+
+    methods: tuple[Annotated[str, _METHOD], ...] = ()
+    """The methods that pages may use in addition to GET, HEAD and POST."""
+
+    headers: tuple[Annotated[str, _HEADER], ...] = ()
+    """The header fields that pages may send, such as `["Authorization", "Content-Type"]`."""
+
+    expose: tuple[Annotated[str, _HEADER], ...] = ()
+    """The fields of responses that pages may read, in addition to those that browsers allow."""
+
+    credentials: Annotated[bool, FLAG] = False
+    """Let pages send cookies. Browsers ignore this if `origins` has `"*"`."""
+
+    max_age_s: Annotated[float, duration("0s", "365d")] | None = Field(
+        default=None, alias="max_age", json_schema_extra={"shown": "the browser's, 5s"}
+    )
+    """How long browsers may remember the response to a preflight."""

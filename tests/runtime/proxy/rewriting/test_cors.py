@@ -1,0 +1,94 @@
+"""Routes that the pages of other sites may use."""
+
+import pytest
+
+from meshlb.config.schema.cors import CorsSettings
+from meshlb.proxy.rewriting.cors import Cors
+from tests.runtime.proxy.logins.test_route_logins import ALI, USERS
+from tests.runtime.proxy.messages import get, head, ok
+from tests.runtime.proxy.rig import scripted
+
+ROUTES = """
+[[listener.routes]]
+pool = "app"
+users_file = "users"
+cors = { origins = ["https://*.shop.test"], methods = ["PUT"], credentials = true, max_age = "1h" }
+[[listener.routes]]
+path = "/gone"
+refuse = 410
+cors = { origins = ["https://*.shop.test"] }
+"""
+ALLOWED, OTHER = b"https://www.shop.test", b"https://other.test"
+ALLOW_ORIGIN = "access-control-allow-origin"
+
+
+@pytest.fixture
+async def rig(tmp_path):
+    (tmp_path / "users").write_text(USERS)
+    async with scripted(tmp_path, listener=ROUTES) as rig:
+        yield rig
+
+
+@pytest.mark.parametrize(
+    ("origin", "is_allowed"),
+    [
+        ("https://shop.test", True),
+        ("HTTPS://Shop.Test", True),
+        ("https://a-1.eu.test:8443", True),
+        ("null", True),
+        ("", False),
+        ("http://shop.test", False),
+        ("https://shop.test:444", False),
+        ("https://shop.test.evil.test", False),
+        ("https://eu.test:8443", False),
+        ("https://a.b.eu.test:8443", False),
+        ("https://*.eu.test:8443", False),
+        ("https://evil.test/https://a.eu.test:8443", False),
+    ],
+)
+def test_an_origin_is_allowed_only_as_a_whole(origin, is_allowed):
+    origins = ["https://shop.test", "https://*.eu.test:8443", "null"]
+    lines = Cors(CorsSettings.model_validate({"origins": origins})).lines_for(origin.encode())
+    allowing = f"Access-Control-Allow-Origin: {origin}\r\n" if is_allowed else ""
+    assert lines.decode() == f"{allowing}Vary: Origin\r\n"
+
+
+def test_responses_do_not_vary_if_all_origins_are_allowed():
+    cors = Cors(CorsSettings.model_validate({"origins": ["*"]}))
+    assert cors.lines_for(ALLOWED) == cors.lines_for(b"") == b"Access-Control-Allow-Origin: *\r\n"
+
+
+async def test_only_the_preflight_of_an_allowed_origin_needs_no_login(rig):
+    client = await rig.exchange(head(b"OPTIONS / HTTP/1.1", b"Host: a", b"Origin: " + ALLOWED))
+    answer = await client.message()
+    assert (answer.status, answer[ALLOW_ORIGIN], answer["vary"]) == (204, ALLOWED, b"Origin")
+    assert answer["access-control-allow-methods"] == b"PUT"
+    assert answer["access-control-allow-credentials"] == b"true"
+    assert answer["access-control-max-age"] == b"3600"
+    await client.say(get(b"/", b"Origin: " + ALLOWED))
+    answer = await client.message()
+    assert (answer.status, answer[ALLOW_ORIGIN]) == (401, ALLOWED)
+    client = await rig.exchange(head(b"OPTIONS / HTTP/1.1", b"Host: a", b"Origin: " + OTHER))
+    answer = await client.message()
+    assert (answer.status, ALLOW_ORIGIN in answer) == (401, False)
+
+
+async def test_each_response_has_the_fields_for_its_own_origin(rig):
+    """The same connections serve all requests, so most take the fast path."""
+    client, backend = await rig.asked(get(b"/", ALI))
+    await backend.answer(client, b"")
+    own = b"Access-Control-Allow-Origin: *"
+    for origin, lines, expected in [
+        (ALLOWED, (), [ALLOWED]),
+        (OTHER, (), []),
+        (ALLOWED, (own,), [ALLOWED]),
+        (OTHER, (own,), [b"*"]),
+    ]:
+        await client.say(get(b"/", ALI, b"Origin: " + origin))
+        await backend.message()
+        await backend.say(ok(b"", *lines))
+        answer = await client.message()
+        assert (answer.all(ALLOW_ORIGIN), answer["vary"]) == (expected, b"Origin")
+    for origin, expected in [(OTHER, []), (ALLOWED, [ALLOWED]), (OTHER, [])]:
+        await client.say(get(b"/gone", b"Origin: " + origin))
+        assert (await client.message()).all(ALLOW_ORIGIN) == expected
