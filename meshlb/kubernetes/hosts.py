@@ -58,6 +58,7 @@ class HostRoutes:
         plain: the routes for clients without TLS, in order; they may include aliases of the host.
         secure: the routes for clients with TLS.
         certificate: the file with the certificate for the host and its key, if it has one.
+        passthrough: the pool to which TLS is passed through; None: it ends at the nodes.
         rejected: why objects are not served.
         notes: the parts of objects that have no effect.
     """
@@ -66,6 +67,7 @@ class HostRoutes:
     secure: Sequence[RouteSettings] = ()
     pools: dict[PoolName, PoolSettings] = field(default_factory=dict)
     certificate: Path | None = None
+    passthrough: PoolName | None = None
     rejected: dict[Name, str] = field(default_factory=dict)
     notes: dict[Name, list[str]] = field(default_factory=dict)
 
@@ -96,8 +98,10 @@ class HostTranslator:
             made = HostRoutes(*_routes_of(draft, faulty))
             if len(faulty) == count:
                 break
-        used = {name for route in made.secure for name in route.pools}
-        used.update(route.auth.pool for route in made.secure if route.auth is not None)
+        made.passthrough = PoolName(draft.passthrough) if draft.passthrough else None
+        routes = (*made.secure, *made.plain)
+        used = {made.passthrough, *(name for route in routes for name in route.pools)}
+        used.update(route.auth.pool for route in routes if route.auth is not None)
         for ingress, name, pool in node.pools:
             if name in used and ingress not in draft.rejected:
                 add_pool(made.pools, name, pool)

@@ -59,6 +59,7 @@ TAKES_CAPITALS: Final = (
     "refuse these"
 )
 
+_TARGETS: Final = frozenset(("files", "pool", "split"))
 _CONDITIONS: Final = (
     *("from", "not_from", "method"),
     *("header", "cookie", "query", "unless"),
@@ -269,7 +270,7 @@ class Draft:
             if not listener.waits_for:
                 rows = [*listener.routes, *([listener.main] if listener.main else [])]
                 for row in rows:
-                    row.is_open = bool(row.options.keys() & {"files", "pool"})
+                    row.is_open = bool(row.options.keys() & _TARGETS)
                 is_led = bool(listener.options.keys() & {"pool", "sni"})
                 listener.is_open = is_led or any(row.is_open for row in rows)
         self.notes.is_open = any(listener.is_open for listener in self.listeners)
@@ -379,7 +380,7 @@ class Draft:
         """Add a note if several routes have the same limit, because each counts separately."""
         places: dict[str, set[str]] = {}
         for row in listener.routes:
-            if "limit" in row.options:
+            if "limit" in row.options and "group" not in row.options["limit"]:
                 place = repr([row.options.get(key) for key in ("host", "path", "exact", "method")])
                 places.setdefault(repr(row.options["limit"]), set()).add(place)
         most = max(map(len, places.values()), default=0)
@@ -494,7 +495,7 @@ def _share_pages(listener: ListenerDraft) -> None:
 
 def _share_headers(listener: ListenerDraft) -> None:
     """Move header fields that all routes set to the same value to the listener."""
-    rows = [row.options for row in listener.routes if row.options.keys() & {"files", "pool"}]
+    rows = [row.options for row in listener.routes if row.options.keys() & _TARGETS]
     if not rows or listener.protocol != "http":
         return
     for action, fields in list(rows[0].get("headers", {}).items()):
@@ -531,7 +532,7 @@ def pools_of(listener: ListenerDraft) -> set[str]:
             *(row["auth"] for row in rows if "auth" in row),
         )
         if "pool" in options
-    }
+    }.union(*(row.get("split", ()) for row in rows))
 
 
 @functools.cache

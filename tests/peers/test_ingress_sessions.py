@@ -3,18 +3,40 @@
 import signal
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
-from itertools import count
+from itertools import count, cycle, islice
 
 import pytest
 
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.ingress_nodes import IngressNodes
 from tests.peers.harness.kubernetes import Cluster, path_of
-from tests.peers.harness.visitors import Visitors, WebSocket, create_sticky_sites
-from tests.peers.harness.workloads import App, churn, host_of, namespace, site, tls_secret
+from tests.peers.harness.visitors import (
+    STICKINESS,
+    Visitor,
+    Visitors,
+    WebSocket,
+    create_sticky_sites,
+)
+from tests.peers.harness.workloads import (
+    ANNOTATION_PREFIX,
+    App,
+    backend,
+    churn,
+    host_of,
+    ingress,
+    namespace,
+    path,
+    rule,
+    service,
+    site,
+    tls_secret,
+)
 
 SESSIONS = 9
 """How many there are of each kind."""
+
+NEW_SESSIONS = 150
+"""How many begin at each step of a canary."""
 
 _numbers = count(1)
 
@@ -193,3 +215,64 @@ def answers_probes(nodes: IngressNodes) -> bool:
         return nodes.nodes[0].ask("/healthz")[0] == 200
     except OSError:
         return False
+
+
+def test_a_canary_of_argo_rollouts_gets_its_share_and_no_session_changes_its_version(
+    nodes: IngressNodes, cluster: Cluster
+) -> None:
+    """Argo Rollouts steps the weight, and points two Services at the pods of its versions."""
+    name = f"shop{next(_numbers)}"
+    cluster.create(namespace(name))
+    apps = {each: App(cluster, f"{name}/{each}") for each in ("v1", "v2", "v3")}
+    cluster.create(service(f"{name}/stable", "v1"), service(f"{name}/canary", "v1"))
+    main = site(f"{name}/main", "stable", STICKINESS["cookie"])
+    host, numbers, sessions = host_of(f"{name}/main"), count(), list[Visitor]()
+    rules = [rule(host, path("/", backend("canary")))]
+    cluster.create(main, ingress(f"{name}/canary", {"canary": "true"}, rules=rules))
+    pods = {each: app.wait_settled() for each, app in apps.items()}
+
+    def select(own: str, version: str) -> None:
+        cluster.patch("Service", f"{name}/{own}", {"spec": {"selector": {"app": version}}})
+        nodes.wait_for_pods(f"{name}_{own}_", up=pods[version])
+
+    def step(weight: int, version: str) -> None:
+        """Set the weight, begin new sessions, and let the earlier ones come back."""
+        annotations = {f"{ANNOTATION_PREFIX}canary-weight": str(weight)}
+        cluster.patch("Ingress", f"{name}/canary", {"metadata": {"annotations": annotations}})
+        wait_until(lambda: canary_weights(nodes, name) == {weight}, f"the weight is {weight}")
+        new = [Visitor("cookie", host, next(numbers)) for _ in range(NEW_SESSIONS)]
+        for visitor, entrance in zip(new, cycle(nodes.entrances)):
+            visitor.pod = visitor.visit(entrance)
+        percent = 100 * sum(each.pod in pods[version] for each in new) / len(new)
+        assert abs(percent - weight) <= 2, f"expected {weight} % at {version}, got {percent} %"
+        sessions.extend(new[::7])
+        come_back(sessions)
+
+    def come_back(visitors: list[Visitor]) -> None:
+        entrances = islice(cycle(nodes.entrances), next(numbers) % 3, None)
+        found = [
+            visitor.visit(entrance) for visitor, entrance in zip(visitors, entrances, strict=False)
+        ]
+        assert found == [visitor.pod for visitor in visitors]
+
+    select("stable", "v1")
+    select("canary", "v2")
+    for weight in (20, 50, 100):
+        step(weight, "v2")
+    select("stable", "v2")  # The promotion.
+    sessions[:] = [each for each in sessions if each.pod in pods["v2"]]
+    step(0, "v3")
+    select("canary", "v3")  # The next rollout, which is aborted.
+    step(10, "v3")
+    step(0, "v3")
+
+
+def canary_weights(nodes: IngressNodes, namespace: str) -> set[int]:
+    """Return the weights that the nodes have for the canary of a namespace."""
+    return {
+        pool["weight"]
+        for node in nodes.running
+        for split in node.status()["splits"]
+        for pool in split["pools"]
+        if pool["name"].startswith(f"{namespace}_canary_")
+    }

@@ -86,7 +86,9 @@ _ROWS: Final = {
     limit-rps limit-rpm limit-burst-multiplier limit-allowlist limit-whitelist proxy-body-size
     upstream-vhost x-forwarded-prefix configuration-snippet server-snippet
     enable-cors cors-allow-origin cors-allow-methods cors-allow-headers cors-expose-headers
-    cors-allow-credentials cors-max-age""": Rule(Treatment.SERVED),
+    cors-allow-credentials cors-max-age ssl-passthrough
+    canary canary-weight canary-weight-total canary-by-header canary-by-header-value
+    canary-by-header-pattern canary-by-cookie affinity-canary-behavior""": Rule(Treatment.SERVED),
     """client-body-buffer-size proxy-buffer-size proxy-buffers-number proxy-busy-buffers-size
     proxy-max-temp-file-size proxy-send-timeout proxy-next-upstream-timeout
     proxy-next-upstream-tries proxy-ssl-server-name proxy-ssl-verify-depth
@@ -123,11 +125,6 @@ _ROWS: Final = {
     "auth-request-redirect": _noted("the login service gets the address that was requested"),
     "fastcgi-index fastcgi-params-configmap": _noted("meshlb does not speak FastCGI"),
     "stream-snippet": _noted('add a listener with `protocol = "tcp"`'),
-    "ssl-passthrough": _noted("TLS ends at the nodes; to pass it on, add a listener with `sni`"),
-    """canary canary-weight canary-weight-total canary-by-header canary-by-header-value
-    canary-by-header-pattern canary-by-cookie affinity-canary-behavior""": _rejected(
-        "canaries are not supported", needs="canary"
-    ),
     """auth-tls-secret auth-tls-verify-client auth-tls-verify-depth auth-tls-match-cn
     auth-tls-error-page auth-tls-pass-certificate-to-upstream""": _rejected(
         "a listener cannot ask only the clients of one host for certificates; serve this host by "
@@ -196,6 +193,11 @@ class Annotations:
     def has(self, name: str) -> bool:
         """Return whether the object itself has an annotation."""
         return name in self._own
+
+    def differing(self, other: "Annotations") -> list[str]:
+        """Return the served annotations of the object for which `other` has another value."""
+        served = (n for n in self._own if n in TABLE and TABLE[n].treatment is Treatment.SERVED)
+        return [name for name in served if self.text(name) != other.text(name)]
 
     def text(self, name: str) -> str:
         """Return the value of an annotation, or its default; empty if there is neither."""

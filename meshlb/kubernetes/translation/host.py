@@ -12,9 +12,11 @@ from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from meshlb.config.schema import RouteSettings
+from meshlb.config.schema.table import shortened
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation import locations, snippets
 from meshlb.kubernetes.translation.annotations import Annotations
+from meshlb.kubernetes.translation.canaries import Canary, canary_of
 from meshlb.kubernetes.translation.config_map import CHALLENGES, ControllerConfig, may_refuse
 from meshlb.kubernetes.translation.locations import EXACT, PREFIX, UNSPECIFIED, IngressPath
 from meshlb.kubernetes.translation.logins import LoginService, login_service, password_login
@@ -40,7 +42,7 @@ EXPRESSIONS_MAX: Final = 200
 """The most paths of one namespace at one host that it asks to be regular expressions."""
 
 NETWORK_USES_MAX: Final = 100_000
-"""The most networks of one object at one host, counted again for each path."""
+"""The most networks and values for CORS of one object at one host, counted again for each path."""
 
 _CLOSED: Final = {"refuse": 503}
 _GUARDS: Final = (
@@ -66,6 +68,7 @@ class HostDraft:
         plain: the routes for clients without TLS, in order; they include those of aliases.
         secure: the routes for clients with TLS.
         has_tls: an object asks for TLS.
+        passthrough: the pool to which TLS is passed through; empty: it ends at the nodes.
         rejected: why objects are not served.
         findings: what is not served of each object.
     """
@@ -73,6 +76,7 @@ class HostDraft:
     plain: list[RouteDraft] = field(default_factory=list)
     secure: list[RouteDraft] = field(default_factory=list)
     has_tls: bool = False
+    passthrough: str = ""
     rejected: dict[Name, Finding] = field(default_factory=dict)
     findings: dict[Name, list[Finding]] = field(default_factory=dict)
 
@@ -124,12 +128,22 @@ class _Object:
 
 @dataclass(slots=True)
 class _Location:
-    """A path, the options that match it, and those that say who answers."""
+    """A path, the options that match it, and those that say who answers.
+
+    Attributes:
+        canary: what a canary of its Service asks for, and that canary's pool.
+    """
 
     owner: _Object
     path: IngressPath
     match: Options
     target: Options = field(default_factory=dict)
+    canary: tuple[Canary, str] | None = None
+
+    @property
+    def service(self) -> object:
+        """The namespace, name and port of its Service."""
+        return self.owner.name.namespace, _service_of(self.path)
 
 
 def translate_host(
@@ -153,6 +167,8 @@ class _Host:
         self.host, self.surroundings, self.config = host, surroundings, config
         self.draft = HostDraft()
         self.objects: list[_Object] = []
+        self.canaries: list[_Object] = []
+        self.passed_to: _Object | None = None
         self.has_expressions = False
         self.aliases: list[str] = []
         self.aliased_by: _Object | None = None
@@ -164,6 +180,7 @@ class _Host:
         for ingress in objects:
             self._read(ingress, rejected.get(ingress.name))
         if not self.objects:
+            self._add_canaries()
             return self.draft
         self.draft.has_tls = any(each.ingress.spec["tls"] for each in self.objects)
         self._read_aliases()
@@ -173,6 +190,8 @@ class _Host:
         )
         self._add_locations()
         self._find_login_services()
+        self._add_passthrough()
+        self._add_canaries()
         # Combining a snippet with its path may reject an object, whose routes then change.
         while not self._add_routes():
             pass
@@ -187,8 +206,10 @@ class _Host:
     def _read(self, ingress: HostIngress, rejected: Finding | None) -> None:
         asked = Annotations(ingress.annotations, self.config.values)
         if asked.flag("canary"):
-            advice = "left out; to split traffic, let one Service select the pods of both"
-            self.draft.rejected[ingress.name] = Finding("canary", advice)
+            if ingress.fault:
+                self.draft.rejected[ingress.name] = Finding("the object", ingress.fault)
+            else:
+                self.canaries.append(_Object(ingress, asked, None))
             return
         each = _Object(ingress, asked, rejected)
         self.objects.append(each)
@@ -209,6 +230,10 @@ class _Host:
             raise RejectedError("the controller's ConfigMap", self.config.fault)
         blocked_networks(self.config)
         each.policy = policy_of(asked)
+        if "limit" in each.policy.options:
+            each.policy.options["limit"]["group"] = shortened(
+                re.sub(r"[^\w.-]", "-", "_".join(each.name), flags=re.ASCII)
+            )
         each.service = login_service(self.host, asked, self.config)
         each.policy.login = password_login(ingress, asked, surroundings)
         if each.service and each.policy.login:
@@ -254,7 +279,7 @@ class _Host:
             paths, expressions = counts.get(each.name.namespace, (0, 0))
             paths += len(each.paths) or 1
             expressions += sum(each.wants_expression(path.text) for path in each.paths)
-            lists = each.policy.allowed, each.policy.denied, each.policy.unlimited
+            lists = each.policy.lists
             if paths > most or expressions > EXPRESSIONS_MAX:
                 advice = (
                     f"expected at most {most:,} of one namespace at a host, and among them "
@@ -265,7 +290,7 @@ class _Host:
             counts[each.name.namespace] = paths, expressions
             if sum(map(len, lists)) * len(each.paths) > NETWORK_USES_MAX:
                 advice = f"expected at most {NETWORK_USES_MAX:,}, counted for each path"
-                each.rejected = Finding("networks", advice)
+                each.rejected = Finding("networks and values for CORS", advice)
 
     def _close_neighbours(self) -> None:
         """Reject the objects through which clients could get around a rejected guard.
@@ -366,12 +391,9 @@ class _Host:
             return {}
         if "options" in path.backend and self.surroundings.is_reviewed:
             return dict(path.backend["options"])
-        service: Mapping[str, Any] = path.backend.get("service", {})
-        if not service.get("name"):
+        if (key := _service_of(path)) is None:
             each.asked.add(Finding(f"path {path.text}", _NOT_A_SERVICE))
             return _CLOSED
-        port = service.get("port", {})
-        key = service["name"], str(port.get("number") or port.get("name", ""))
         try:
             target = {}
             if rewrites and each.rewrites(path.text):
@@ -439,7 +461,7 @@ class _Host:
     def _auth_of(self, each: _Object, service: LoginService) -> Options:
         """Return the `auth` for a service; one at a path of this host is asked directly."""
         if service.site == self.host:
-            path = service.options["path"].partition("?")[0]
+            path = service.options["path"].replace("{target}", "/").partition("?")[0]
             there = next((e for e in self.locations if locations.takes(e.match, path)), None)
             is_exempt = there is not None and self._is_exempt(there, "no-auth-locations")
             if there is None or there.owner.rejected or (there.owner.service and not is_exempt):
@@ -450,11 +472,149 @@ class _Host:
                 return {**service.options, **there.target}
         return service.elsewhere(each.ingress, self.surroundings)
 
+    # Passthrough -----------------------------------------------------------------------------
+
+    def _add_passthrough(self) -> None:
+        """Pass TLS to the Service of the path `/`, if an object of its namespace asks for that."""
+        root = next((e for e in self.locations if not e.match and "pool" in e.target), None)
+        namespace = root.owner.name.namespace if root and self.host else None
+        asking = []
+        for each in self.objects:
+            if each.asked.flag("ssl-passthrough") and each.name.namespace != namespace:
+                advice = "needs a host, and a Service of this namespace at its path /; ignored"
+                each.asked.add(Finding("ssl-passthrough", advice))
+            elif each.asked.flag("ssl-passthrough") and each.rejected is None:
+                asking.append(each)
+        if not (asking and root):
+            return
+        if obstacle := self._obstacle_to_passthrough(root.owner.name.namespace):
+            advice = f"{obstacle}, so TLS ends at the nodes, which encrypt again"
+            for each in asking:
+                each.asked.add(Finding("ssl-passthrough", advice))
+            self._encrypt_again(root.owner)
+        elif key := _service_of(root.path):
+            self.passed_to = root.owner
+            self.draft.passthrough = self.surroundings.service_pool(root.owner.ingress, *key, {})
+            self._note_passthrough(root)
+
+    def _note_passthrough(self, root: _Location) -> None:
+        """Name all that clients with TLS no longer meet."""
+        advice = f"{root.owner.name} gets all TLS for the host, so only plain HTTP gets here"
+        for each in self.locations:
+            if each.target != root.target and not self._is_exempt(
+                each, "no-tls-redirect-locations"
+            ):
+                each.owner.asked.add(Finding(f"path {each.path.text}", advice))
+        if root.owner.policy.options or root.owner.policy.cors or "sticky" in root.owner.pool:
+            advice = "limits, header fields and sticky sessions apply only to plain HTTP"
+            root.owner.asked.add(Finding("ssl-passthrough", advice))
+
+    def _obstacle_to_passthrough(self, namespace: str) -> str:
+        """Return why nodes have to see the requests for the host; empty if they need not."""
+        if (oldest := self.objects[0].name).namespace != namespace:
+            return f"{oldest} is older"
+        if blocked_networks(self.config):
+            return "clients could bypass `block-cidrs` of the ConfigMap"
+        own = (each for each in self.objects if each.name.namespace == namespace)
+        guard = next((e for e in own if e.guards or e.guards_host), None)
+        return "" if guard is None else f"clients could bypass the guard of {guard.name}"
+
+    def _encrypt_again(self, owner: _Object) -> None:
+        """Let the paths of `owner` use TLS on both sides of the node."""
+        owner.pool, owner.policy.forces_https = {"tls": {"verify": False}, **owner.pool}, True
+        pools: dict[tuple[str, str], str] = {}
+        for each in self.locations:
+            if each.owner is owner and "pool" in each.target:
+                each.target = self._target(owner, each.path, each.match, pools)
+
+    def _misdirected(self, secure: list[RouteDraft]) -> list[RouteDraft]:
+        """Return the routes for clients with TLS, given those without passthrough.
+
+        A browser may reuse its connection to another host with the same certificate. After a 421,
+        it opens a new one with the right server name.
+        """
+        if not self.draft.passthrough:
+            return secure
+        refusal = RouteDraft(self.objects[0].name, "/", {"host": self.host, "refuse": 421})
+        return [refusal, *(each for each in secure if each.options["host"] != self.host)]
+
+    # Canaries --------------------------------------------------------------------------------
+
+    def _add_canaries(self) -> None:
+        """Give each canary its part of the Services at its paths, or else reject it."""
+        served = [e for e in self.locations if "pool" in e.target and e.owner.rejected is None]
+        by_path = {(each.path.text, each.path.kind): each for each in reversed(served)}
+        by_service: dict[object, list[_Location]] = {}
+        for each in served if self.canaries else ():
+            by_service.setdefault(each.service, []).append(each)
+        taken: dict[object, Name] = {}
+        for canary in self.canaries:
+            wishes, paths, unused = canary_of(canary.asked), canary.paths, []
+            if not paths and (default := canary.ingress.spec.get("defaultBackend")):
+                paths = [IngressPath("/", PREFIX, default)]
+            for path in paths:
+                primary = by_path.get((path.text, path.kind))
+                fault = self._fault_of_canary(canary, path, primary, taken)
+                # Argo Rollouts and Flagger also copy the paths of other Services.
+                is_copy = primary is None or _service_of(path) == _service_of(primary.path)
+                if primary and not (fault or is_copy or primary.service in taken):
+                    taken[primary.service] = canary.name
+                    fault = self._merge(canary, wishes, path, by_service[primary.service])
+                if fault:
+                    unused.append(Finding(f"path {path.text}", f"{fault}; the canary is left out"))
+                    canary.asked.add(unused[-1])
+            if unused and len(unused) == len(paths):
+                self.draft.rejected[canary.name] = unused[0]
+            self.draft.findings[canary.name] = canary.asked.findings
+
+    def _fault_of_canary(
+        self,
+        canary: _Object,
+        path: IngressPath,
+        primary: _Location | None,
+        taken: Mapping[object, Name],
+    ) -> str:
+        """Return why a canary cannot join `primary`; `taken` has the canary of each Service."""
+        if primary is None:
+            return "expected another object that serves this path, with the same pathType"
+        if primary.owner.name.namespace != canary.name.namespace:
+            return f"belongs to {primary.owner.name}, in another namespace"
+        if _service_of(path) == _service_of(primary.path):
+            return ""
+        if (first := taken.get(primary.service, canary.name)) != canary.name:
+            return f"already has the canary {first}"
+        if self.draft.passthrough:
+            return "has `ssl-passthrough`"
+        return "" if _service_of(path) else "expected a Service"
+
+    def _merge(
+        self, canary: _Object, wishes: Canary, path: IngressPath, primaries: Sequence[_Location]
+    ) -> str:
+        """Let the Service at `path` be the canary of `primaries`; return the fault, if any."""
+        key, pools = _service_of(path), dict[Name, str]()
+        assert key is not None
+        for each in primaries:
+            if (owner := each.owner).name not in pools:
+                try:
+                    pools[owner.name] = self.surroundings.service_pool(
+                        canary.ingress, *key, owner.pool
+                    )
+                except RejectedError as error:
+                    return str(error)
+            if pools[owner.name] != each.target["pool"]:
+                each.canary = wishes, pools[owner.name]
+        for name in canary.asked.differing(primaries[0].owner.asked):
+            if "canary" not in name:
+                canary.asked.note(name, f"a canary has the settings of {primaries[0].owner.name}")
+        return ""
+
     # Routes ----------------------------------------------------------------------------------
 
     def _add_routes(self) -> bool:
         """Make the routes of the draft; return False if that has rejected a further object."""
         self._close_neighbours()
+        if self.passed_to is not None and self.passed_to.rejected is not None:
+            self.draft.passthrough = ""
         served = [each for each in self.objects if each.rejected is None]
         secure = [*self._host_routes(served)]
         plain, to_https, redirected = [*secure], self._to_https(), 0
@@ -469,7 +629,7 @@ class _Host:
         if self.draft.has_tls and 0 < redirected == len(self.locations):
             plain = [RouteDraft(self.locations[-1].owner.name, "/", to_https)]
         named = [*self._at_all_names(secure)]
-        self.draft.secure = [*named, *self._twin("https")]
+        self.draft.secure = [*self._misdirected(named), *self._twin("https")]
         self.draft.plain = [
             *(self._at_all_names(plain) if redirected else named),
             *self._twin("http"),
@@ -544,15 +704,13 @@ class _Host:
             return [_redirecting(match, policy.redirect)]
         if "redirect" in location.target:
             return [_redirecting(match, location.target)]
-        if "limit" in policy.options and len(owner.paths) > 1:
-            name = "limit-rpm" if "per" in policy.options["limit"] else "limit-rps"
-            owner.asked.add(Finding(name, "each path has this limit, and not all paths together"))
         needs_login = not self._is_exempt(location, "no-auth-locations")
         routes = list(policy.routes(location.target, needs_login=needs_login))
         if (snippet := owner.snippets.get(snippets.LOCATION)) is not None:
             routes = snippets.combined(snippets.LOCATION, snippet, routes, policy.login)
         if around is not None:
             routes = snippets.combined(snippets.SERVER, around, routes, policy.login)
+        routes = [{**each, **policy.cors} for each in _with_canary(location, routes)]
         return [route for each in routes if (route := snippets.within(match, each)) is not None]
 
     def _at_all_names(self, routes: Sequence[RouteDraft]) -> Iterator[RouteDraft]:
@@ -571,6 +729,25 @@ class _Host:
         if owner and host and "*" not in host and not fault_of(RouteSettings, "host", twin):
             options = {**self._to_https(), "host": twin, "redirect": f"{scheme}://{host}"}
             yield RouteDraft(owner.name, "/", options)
+
+
+def _service_of(path: IngressPath) -> tuple[str, str] | None:
+    """Return the name and the port of the Service at `path`; None if it has another backend."""
+    service: Mapping[str, Any] = path.backend.get("service", {})
+    port = service.get("port", {})
+    name = service.get("name")
+    return (name, str(port.get("number") or port.get("name", ""))) if name else None
+
+
+def _with_canary(location: _Location, routes: list[Options]) -> Iterator[Options]:
+    """Yield the routes of a location, with those for its canary in place of each to its pool."""
+    for route in routes:
+        if location.canary is None or route.get("pool") != location.target["pool"]:
+            yield route
+        else:
+            canary, pool = location.canary
+            has_keys = any(rule["by"] != "cookie" for rule in location.owner.pool.get("sticky", ()))
+            yield from canary.routes(route, pool, has_keys=has_keys)
 
 
 def _below(match: Options) -> str:

@@ -15,7 +15,7 @@ from meshlb.kubernetes.translation.objects import (
     fault_of,
 )
 from meshlb.migration.addresses import backend_address
-from meshlb.migration.nginx.logins import sign_in_of
+from meshlb.migration.nginx.logins import sign_in_of, with_placeholders
 from meshlb.records import dataclass
 
 URL_CHARACTERS_MAX: Final = 2_048
@@ -24,8 +24,7 @@ URL_CHARACTERS_MAX: Final = 2_048
 FIELDS_MAX: Final = 64
 """The most `auth-response-headers`. An object with more is rejected."""
 
-_URL: Final = re.compile(r"(https?)://([^/?$@]+)/?([^$]*)")
-_ASKED_HOST: Final = re.compile(r"\$(?:best_http_|http_)?host\b|\$server_name\b")
+_URL: Final = re.compile(r"(https?)://((?:[^/?$@{]|\{host\})+)([^$@][^$]*|)")
 _SERVICE_PARTS: Final = ("url", "signin", "signin-redirect-param", "response-headers")
 
 
@@ -89,19 +88,20 @@ def login_service(host: str, asked: Annotations, config: ControllerConfig) -> Lo
             advice = "set `kubernetes.config_map` to the ConfigMap with `global-auth-url`"
             asked.add(Finding("enable-global-auth", advice, is_guard=True))
         return None
-    match = _URL.fullmatch(_ASKED_HOST.sub(host, url)) if len(url) <= URL_CHARACTERS_MAX else None
-    if match is None or fault_of(RouteSettings, "auth.path", f"/{match[3]}"):
-        advice = "expected a URL with no other variable than $host"
+    match = _URL.fullmatch(with_placeholders(url)) if len(url) <= URL_CHARACTERS_MAX else None
+    path = "" if match is None else match[3] if match[3].startswith(("/", "{")) else f"/{match[3]}"
+    if match is None or "{" in url.replace("${", "") or fault_of(RouteSettings, "auth.path", path):
+        advice = "expected a URL with no other variables than scheme, host, method and request_uri"
         asked.add(Finding("auth-url", advice, url, is_guard=True))
         return None
-    options: Options = {"path": f"/{match[3]}"}
+    options: Options = {"path": path}
     if names := _granted(fields):
         options["fields"] = names
     if page and (sign_in := _sign_in(page, parameter or "rd")):
         options["sign_in"] = sign_in
     elif page:
         asked.add(Finding("auth-signin", "cannot be translated; clients get the 401", page))
-    return LoginService(match[2].lower(), match[1] == "https", options)
+    return LoginService(match[2].replace("{host}", host).lower(), match[1] == "https", options)
 
 
 def _granted(text: str) -> list[str]:
@@ -122,4 +122,4 @@ def _sign_in(page: str, parameter: str) -> str:
         return ""
     if f"?{parameter}=" not in page and f"&{parameter}=" not in page:
         page += f"{'&' if '?' in page else '?'}{parameter}=$scheme://$host$request_uri"
-    return sign_in_of(page.replace("$best_http_host", "$host"))
+    return sign_in_of(page)

@@ -7,7 +7,7 @@ networks, the login. Must not know paths, or other objects.
 import functools
 import ipaddress
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sized
 from dataclasses import field
 from typing import Final
 
@@ -17,7 +17,8 @@ from meshlb.config.values.kinds import show_size
 from meshlb.core.networks import Networks, network_text
 from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.config_map import ControllerConfig
-from meshlb.kubernetes.translation.objects import Finding, Options, RejectedError, fault_of, kind_of
+from meshlb.kubernetes.translation.cors import cors_of
+from meshlb.kubernetes.translation.objects import Options, RejectedError, fault_of, kind_of
 from meshlb.records import dataclass
 
 NETWORKS_MAX: Final = 20_000
@@ -34,15 +35,6 @@ _ASKED_HOST: Final = re.compile(r"\$(?:best_http_|http_)?host\b")
 _REDIRECTS: Final = (("temporal-redirect", 302, 307), ("permanent-redirect", 301, 308))
 """The annotations, each with its default status and its highest one."""
 
-_CORS: Final = {
-    "cors-allow-methods": "GET, PUT, POST, DELETE, PATCH, OPTIONS",
-    "cors-allow-headers": "DNT,Keep-Alive,User-Agent,X-Requested-With,If-Modified-Since,"
-    "Cache-Control,Content-Type,Range,Authorization",
-    "cors-expose-headers": "",
-    "cors-max-age": "1728000",
-}
-"""Default values for CORS. The response fields are named like the annotations."""
-
 
 @dataclass(slots=True)
 class Policy:
@@ -55,7 +47,7 @@ class Policy:
         allowed: the only clients that get in; empty: all do.
         unlimited: the clients to which the rate limit does not apply.
         satisfies_any: `allowed` clients need no login, and others get in with one.
-        first: routes that come before the guards.
+        cors: the options of all its routes, including those that refuse clients.
         options: the options of each route that leads to a pool, without the login.
         login: the options for the login.
     """
@@ -67,15 +59,20 @@ class Policy:
     denied: Networks = _NOBODY
     unlimited: Networks = _NOBODY
     satisfies_any: bool = False
-    first: list[Options] = field(default_factory=list)
+    cors: Options = field(default_factory=dict)
     options: Options = field(default_factory=dict)
     login: Options = field(default_factory=dict)
+
+    @property
+    def lists(self) -> list[Sized]:
+        """The options that may be long, and that each path repeats."""
+        cors = (each for each in self.cors.get("cors", {}).values() if isinstance(each, list))
+        return [self.allowed, self.denied, self.unlimited, *cors]
 
     def routes(self, target: Options, *, needs_login: bool) -> Iterator[Options]:
         """Yield the routes for one path in order, without the options that match the path."""
         login = self.login if needs_login else {}
         served = {**self.options, **target} if "pool" in target else target
-        yield from self.first
         if login and self.satisfies_any and self.allowed:
             unless_denied = {"not_from": self.denied} if self.denied else {}
             yield {"from": self.allowed, **unless_denied, **served}
@@ -102,16 +99,13 @@ def policy_of(asked: Annotations) -> Policy:
         denied=_networks(asked, "denylist-source-range"),
         unlimited=_networks(asked, "limit-allowlist", "limit-whitelist"),
         satisfies_any=asked.text("satisfy") == "any",
+        cors=cors_of(asked),
         options={**_limit(asked), **_max_body(asked)},
     )
     if not policy.satisfies_any and {*policy.allowed} == _EVERYBODY:
         policy.allowed = _NOBODY
-    headers = {"set_request": _request_fields(asked), "set_response": _cors(asked)}
-    if headers := {action: fields for action, fields in headers.items() if fields}:
-        policy.options["headers"] = headers
-    if "set_response" in headers:
-        preflight = {"method": ["OPTIONS"], "answer": {"status": 204}}
-        policy.first.append({**preflight, "headers": {"set_response": headers["set_response"]}})
+    if fields := _request_fields(asked):
+        policy.options["headers"] = {"set_request": fields}
     return policy
 
 
@@ -222,20 +216,4 @@ def _request_fields(asked: Annotations) -> dict[str, str]:
             asked.note(name, "expected printable text without variables", is_guard=header == "Host")
         else:
             fields[header] = value
-    return fields
-
-
-def _cors(asked: Annotations) -> dict[str, str]:
-    """Return the response fields for CORS."""
-    if not asked.flag("enable-cors"):
-        return {}
-    sites = asked.text("cors-allow-origin") or "*"
-    policy = {"cors-allow-origin": sites, **{key: asked.text(key) or _CORS[key] for key in _CORS}}
-    if asked.flag("cors-allow-credentials", default=True):
-        policy["cors-allow-credentials"] = "true"
-    fields = {f"access-control-{key[5:]}".title(): each for key, each in policy.items() if each}
-    if "*" in sites[1:] or "," in sites or fault_of(RouteSettings, "headers.set_response", fields):
-        advice = "meshlb can allow one site or all: have the application answer these requests"
-        asked.add(Finding("enable-cors", advice))
-        return {}
     return fields

@@ -31,15 +31,24 @@ _SIGN_IN: Final = (
 )
 
 _TARGET: Final = re.compile(r"(https?)://([^/$]+)(/[^$]*)?")
-_ASKED: Final = re.compile(
-    r"\$(?:pass_access_)?scheme://\$(?:http_)?host\$(?:escaped_)?request_uri"
-)
-_PATH_ASKED: Final = re.compile(r"\$(?:escaped_)?request_uri")
-_HERE: Final = re.compile(r"^\$scheme://\$(?:http_)?host(?=/)")
-_METHOD: Final = re.compile(r"(?<=[?&])\w+=\$request_method(?:&|$)")
-"""Matches a parameter of Authelia, which sends clients back with a GET anyway."""
+_IN_BRACES: Final = re.compile(r"\$\{(\w+)\}(?!\w)")
+_SCHEME: Final = r"\$(?:pass_access_)?scheme\b"
+_HOST: Final = r"\$(?:(?:best_http_|http_)?host|server_name)\b"
+_ASKED: Final = r"\$(?:request_uri|uri\$is_args\$args)\b"
+_HERE: Final = re.compile(r"^\{scheme\}://\{host\}(?=/)")
 
-_HOST: Final = re.compile(r"\$(?:http_)?host\b")
+_PLACEHOLDERS: Final = {
+    rf"(?<==){_SCHEME}://{_HOST}(?:{_ASKED}|\$escaped_request_uri\b)": "{url}",
+    rf"(?<==){_ASKED}|\$escaped_request_uri\b": "{path}",
+    _ASKED: "{target}",
+    _SCHEME: "{scheme}",
+    _HOST: "{host}",
+    r"\$request_method\b": "{method}",
+}
+"""The variables in the address of a login, in the order in which they are replaced.
+
+The value of a parameter is encoded, so that the client's own parameters stay a part of it.
+"""
 
 
 def login_for(
@@ -173,12 +182,19 @@ def _read_sign_in(scope: Scope, auth: Options, notes: Notes, named: Mapping[str,
         notes.about(page, _SIGN_IN)
 
 
+def with_placeholders(address: str) -> str:
+    """Return the address of a login with placeholders for those variables that have one."""
+    address = _IN_BRACES.sub(r"$\1", address)
+    for variable, placeholder in _PLACEHOLDERS.items():
+        address = re.sub(variable, placeholder, address)
+    return address
+
+
 def sign_in_of(address: str) -> str:
     """Return the `sign_in` for an address with variables of nginx; empty if it has none."""
-    address = _METHOD.sub("", address)
-    if address.startswith("http") and "/" not in address.partition("://")[2]:
+    address = with_placeholders(address)
+    if "://" in address.partition("?")[0] and address.partition("?")[0].count("/") == 2:
         address = address.replace("?", "/?", 1) if "?" in address else f"{address}/"
-    address = _PATH_ASKED.sub("{path}", _ASKED.sub("{url}", address))
-    address = _HOST.sub("{host}", _HERE.sub("", address))
+    address = _HERE.sub("", address)
     is_good = fits("listener.*.routes.*.auth.sign_in", address)
     return address if is_good and "$" not in address else ""

@@ -199,12 +199,6 @@ def test_a_restriction_of_a_whole_host_closes_the_whole_host(
     assert "shop/faulty restricts access to all of a.test" in cluster.rejected["shop/sound"]
 
 
-def test_a_canary_takes_no_path_from_its_main_object(cluster: Cluster) -> None:
-    cluster.ingress("canary", "a.test/=new", {"canary": "true"})
-    cluster.ingress("main", "a.test/")
-    assert (cluster.table(), list(cluster.rejected)) == (["a.test shop_app_80"], ["shop/canary"])
-
-
 def test_snippets_are_translated_where_they_are_allowed(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, allows_snippets=True)
     cluster.ingress("a", "a.test/", {"configuration-snippet": 'more_set_headers "X-A: b";'})

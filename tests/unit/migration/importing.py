@@ -63,7 +63,7 @@ def http_answer(
     client: bytes = b"192.0.2.1",
     method: str = "GET",
 ) -> str:
-    pools: Any = {name: SimpleNamespace(name=name) for name in listener.pools}
+    pools: Any = {name: SimpleNamespace(name=name, connector=name) for name in listener.pools}
     request = RequestParser().parse(f"{method} {path} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
     assert request is not None
     is_secure = listener.tls is not None
@@ -72,6 +72,8 @@ def http_answer(
     )
     if route.redirect:
         return route.location(request).decode()
+    if route.split is not None:
+        return route.split.name
     if route.pool is None:
         return str(route.status)
     seen = route.line(request).split()[1].decode()

@@ -1,5 +1,7 @@
 """Which paths ask for which login."""
 
+import pytest
+
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from tests.unit.kubernetes.translation.cluster import CHALLENGE, LOGIN, ingress, translated
 
@@ -19,3 +21,17 @@ def test_the_global_login_applies_unless_an_object_has_its_own_or_opts_out() -> 
     logins = {route.path: route.auth and route.auth.path for route in made.secure}
     assert logins == {"/a": "/all", "/b": "/verify", "/c": None}
     assert config.notes == ("colour: has no effect on meshlb",)
+
+
+@pytest.mark.parametrize(
+    ("url", "path"),
+    [
+        ("http://login.test/check$request_uri", "/check{target}"),
+        ("http://login.test$request_uri", "{target}"),
+        ("http://login.test?m=$request_method&h=${host}", "/?m={method}&h={host}"),
+        ("http://login.test/?rd=$scheme://$best_http_host$escaped_request_uri", "/?rd={url}"),
+    ],
+)
+def test_the_url_of_a_login_service_may_have_the_usual_variables(url: str, path: str) -> None:
+    made = translated(ingress("app", "/", {"auth-url": url}))
+    assert (made.secure[0].auth.path, made.notes) == (path, {})

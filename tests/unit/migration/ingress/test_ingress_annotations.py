@@ -79,7 +79,7 @@ def test_backends_are_verified_by_the_name_that_an_annotation_gives() -> None:
         (["denylist-source-range: inside"], "so everybody gets 503"),
         (["configuration-snippet: 'include office.conf;'"], "OPEN NOW: configuration-snippet"),
         (["auth-url: 'http://a.example/'", "auth-snippet: x"], "OPEN NOW: auth-snippet"),
-        (["enable-cors: 'true'", "cors-allow-origin: 'a, b'"], "have the application answer"),
+        (["enable-cors: 'true'", "cors-allow-origin: 'a, b'"], "expected a scheme and a host"),
         (["limit-rps: '5'", "limit-rpm: '9'"], "only `limit-rpm` applies"),
     ],
 )
@@ -146,13 +146,10 @@ def test_a_closed_path_without_a_backend_is_open_to_nobody() -> None:
     assert {"host": "shop.example", "path": "/admin", "refuse": 503} in listener["routes"]
 
 
-def test_cors_annotations_become_headers_and_a_preflight_route() -> None:
+def test_cors_annotations_become_the_option_of_the_route() -> None:
     listener = whole_listener(read("enable-cors: 'true'", "cors-allow-origin: 'https://a.example'"))
-    said = listener["headers"]["set_response"]
-    assert said["Access-Control-Allow-Origin"] == "https://a.example"
-    assert said["Access-Control-Allow-Credentials"] == "true"
-    asked, _ = listener["routes"]
-    assert (asked["method"], asked["answer"]) == (["OPTIONS"], {"status": 204})
+    (route,) = listener["routes"]
+    assert (route["cors"]["origins"], route["cors"]["credentials"]) == (["https://a.example"], True)
 
 
 @pytest.mark.parametrize(

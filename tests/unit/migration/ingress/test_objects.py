@@ -94,7 +94,7 @@ def test_digest_auth_is_flagged_open(tmp_path: Path) -> None:
 
 def test_a_login_service_that_no_route_can_ask_is_open_by_name(tmp_path: Path) -> None:
     """The application itself must not be taken for it."""
-    (note,), route = annotated(tmp_path, auth_url="https://sso.example/verify?uri=$request_uri")
+    (note,), route = annotated(tmp_path, auth_url="https://sso.example/verify?user=$cookie_user")
     assert "OPEN NOW: auth-url: " in note
     assert route.auth is None
 

@@ -89,7 +89,15 @@ def test_a_login_that_no_route_can_ask_for_is_open_by_name(tmp_path: Path, line:
     ("address", "sign_in"),
     [
         ("https://$host/start?rd=$escaped_request_uri", "https://{host}/start?rd={path}"),
-        ("https://login.example?rm=$request_method&rd={url}", "https://login.example/?rd={url}"),
+        ("https://login.example?rm=$request_method", "https://login.example/?rm={method}"),
+        ("$scheme://$best_http_host/in?rd=${request_uri}", "/in?rd={path}"),
+        ("$scheme://a.example/?rd=$scheme://$host$request_uri", "{scheme}://a.example/?rd={url}"),
+        (
+            "https://a.example/?rd=https://$host$request_uri",
+            "https://a.example/?rd=https://{host}{target}",
+        ),
+        ("https://a.example/in$uri$is_args$args", "https://a.example/in{target}"),
+        ("/$request_uri", ""),
         ("https://login.example", "https://login.example/"),
         ("https://login.example/$lang", ""),
     ],

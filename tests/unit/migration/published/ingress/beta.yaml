@@ -1,5 +1,5 @@
 # A list from an old cluster: `v1beta1`, a port by name, hashing by a header, a canary.
-#> http://old.example:8080/api/x api
+#> http://old.example:8080/api/x api+api-next
 #> http://old.example:8080/apis 404
 apiVersion: v1
 kind: List
@@ -23,11 +23,11 @@ items:
   metadata:
     name: old-canary
     annotations:
-      nginx.ingress.kubernetes.io/canary: "true" # noted
+      nginx.ingress.kubernetes.io/canary: "true"
       nginx.ingress.kubernetes.io/canary-weight: "10"
   spec:
     rules:
     - host: old.example
       http:
-        paths: # noted elsewhere
-        - { path: /api, backend: { serviceName: api-next, servicePort: 8000 } } # noted elsewhere
+        paths:
+        - { path: /api, backend: { serviceName: api-next, servicePort: 8000 } } # noted

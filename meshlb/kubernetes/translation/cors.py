@@ -1,0 +1,60 @@
+"""Translates `enable-cors` and its annotations into the option `cors` of a route."""
+
+from typing import Final
+
+from meshlb.config.schema import RouteSettings
+from meshlb.config.schema.cors import ANY_ORIGIN
+from meshlb.config.values.kinds import show_duration
+from meshlb.kubernetes.translation.annotations import Annotations
+from meshlb.kubernetes.translation.objects import Finding, Options, fault_of, kind_of
+
+WORDS_MAX: Final = 256
+"""The most origins, methods or header names in one annotation. Further ones are left out."""
+
+MAX_AGE_S: Final = 1_728_000
+"""The default of ingress-nginx."""
+
+_LISTS: Final = (
+    ("origins", "cors-allow-origin", ANY_ORIGIN),
+    ("methods", "cors-allow-methods", "GET, PUT, POST, DELETE, PATCH, OPTIONS"),
+    (
+        "headers",
+        "cors-allow-headers",
+        "DNT,Keep-Alive,User-Agent,X-Requested-With,If-Modified-Since,Cache-Control,Content-Type,"
+        "Range,Authorization",
+    ),
+    ("expose", "cors-expose-headers", ""),
+)
+"""The options that are lists, each with its annotation and the default of ingress-nginx."""
+
+
+def cors_of(asked: Annotations) -> Options:
+    """Return the options for CORS; empty if the object allows no other site.
+
+    An invalid origin is left out. ingress-nginx would allow all origins in its place.
+    """
+    if not asked.flag("enable-cors"):
+        return {}
+    cors: Options = {
+        option: words
+        for option, name, default in _LISTS
+        if (words := _words(asked, name, option, default))
+    }
+    seconds = asked.number("cors-max-age")
+    most_s = kind_of(RouteSettings, "cors.max_age").between[1]
+    cors["max_age"] = show_duration(min(MAX_AGE_S if seconds is None else seconds, most_s))
+    cors["credentials"] = asked.flag("cors-allow-credentials", default=True)
+    return {"cors": cors} if "origins" in cors else {}
+
+
+def _words(asked: Annotations, name: str, option: str, default: str) -> list[str]:
+    words = (asked.text(name) or default).replace(",", " ").split()
+    if len(words) > WORDS_MAX:
+        asked.add(Finding(name, f"expected at most {WORDS_MAX} values; the others are left out"))
+    valid = []
+    for word in words[:WORDS_MAX]:
+        if fault := fault_of(RouteSettings, f"cors.{option}", word):
+            asked.add(Finding(name, f"{fault}; left out", word))
+        else:
+            valid.append(word)
+    return valid

@@ -1,0 +1,133 @@
+"""The routes that a canary and its primary become."""
+
+import pytest
+
+from meshlb.config.schema import RouteSettings
+from meshlb.kubernetes.hosts import HostRoutes
+from meshlb.kubernetes.kinds import Name
+from tests.unit.kubernetes.translation.cluster import LOGIN, OFFICE, Ingress, ingress, translated
+
+COOKIE = {"affinity": "cookie"}
+
+
+def canary(name: str = "new", paths: str = "/", **says: str) -> Ingress:
+    annotations = {f"canary-{key.replace('_', '-')}": value for key, value in says.items()}
+    return ingress(name, paths, {"canary": "true", **annotations})
+
+
+def shown(route: RouteSettings) -> str:
+    """A route such as `X-Beta ^always$: new`, with the Services in place of their pools."""
+    conditions = [pair for each in route.also for pair in (*each.header_regex, *each.cookie_regex)]
+    target = str(route.split or route.pool or route.refuse or route.redirect)
+    target = target.replace("shop_", "").replace("_80", "").replace("_MESHLB", "")
+    return "".join(f"{name} {expression}: " for name, expression in conditions) + target
+
+
+def table(made: HostRoutes) -> list[str]:
+    return [shown(route) for route in made.secure]
+
+
+def note(made: HostRoutes, name: str) -> str:
+    return " ".join(made.notes[Name(*name.split("/"))])
+
+
+@pytest.mark.parametrize(
+    ("says", "split"),
+    [
+        ({}, "app=100 new=0"),
+        ({"weight": "5"}, "app=95 new=5"),
+        ({"weight": "100"}, "app=backup new=100"),
+        ({"weight": "250"}, "app=backup new=100"),
+        ({"weight": "5", "weight_total": "10"}, "app=95 new=5"),
+        ({"weight": "1", "weight_total": "1000"}, "app=999 new=1"),
+        ({"weight": "125000", "weight_total": "1000000"}, "app=7 new=1"),
+    ],
+)
+def test_the_weight_of_a_canary_splits_the_route_of_its_primary(says, split) -> None:
+    made = translated(canary(**says), ingress("app", "/"))
+    assert (table(made), made.notes, made.rejected) == ([split], {}, {})
+
+
+def test_the_header_comes_before_the_cookie_and_that_before_the_weight() -> None:
+    made = translated(ingress("app", "/"), canary(by_header="X-B", by_cookie="b", weight="10"))
+    assert table(made) == [
+        *("X-B ^always$: app=backup new=100", "X-B ^never$: app=100 new=0"),
+        *("b ^always$: app=backup new=100", "b ^never$: app=100 new=0"),
+        "app=90 new=10",
+    ]
+
+
+def test_a_value_comes_before_a_pattern_and_both_replace_always_and_never() -> None:
+    says = {"by_header": "X-B", "by_header_pattern": "^e"}
+    assert table(translated(ingress("app", "/"), canary(**says)))[:-1] == [
+        "X-B ^e: app=backup new=100"
+    ]
+    made = translated(ingress("app", "/"), canary(**says, by_header_value="1.0"))
+    assert table(made)[:-1] == [r"X-B ^1\.0$: app=backup new=100"]
+
+
+def test_a_tester_reaches_the_canary_in_spite_of_a_session_by_address() -> None:
+    primary = ingress("app", "/", {"upstream-hash-by": "$remote_addr"})
+    assert table(translated(primary, canary(by_header="X-B")))[0] == "X-B ^always$: new_source-ip"
+
+
+@pytest.mark.parametrize(
+    "says",
+    [
+        {"by_header": "X B"},
+        {"by_header": "X-B", "by_header_pattern": "(?=a)"},
+        {"by_cookie": "b" * 2_000},
+        {"weight": "-5"},
+        {"weight": "1", "weight_total": "100000"},
+    ],
+)
+def test_a_canary_that_cannot_be_followed_gets_a_note_and_its_primary_is_served(says) -> None:
+    made = translated(ingress("app", "/"), canary(**says))
+    assert (len(made.secure), made.rejected, list(made.notes)) == (1, {}, [Name("shop", "new")])
+
+
+def test_a_canary_has_the_guards_the_limit_and_the_sessions_of_its_primary() -> None:
+    primary = ingress("app", "/", {**OFFICE, **LOGIN, **COOKIE, "limit-rps": "5"})
+    made = translated(primary, canary(by_header="X-B", weight="50"))
+    refusal, *routes = made.secure
+    assert refusal.refuse == 403
+    assert [bool(route.auth and route.split) for route in routes] == [True] * 3
+    assert {route.limit.group for route in routes} == {"shop_app"}
+    assert len({made.pools[name].sticky for name in routes[0].pools}) == 1
+
+
+def test_only_annotations_that_differ_from_those_of_the_primary_get_a_note() -> None:
+    """Flagger copies all annotations to the canary."""
+    copy = ingress("new", "/", {"canary": "true", **COOKIE, **OFFICE})
+    made = translated(ingress("app", "/", COOKIE), copy)
+    assert note(made, "shop/new").startswith("allowlist-source-range")
+    assert "affinity" not in note(made, "shop/new")
+
+
+def test_a_canary_is_for_all_paths_of_its_primary_service_and_for_no_others() -> None:
+    made = translated(
+        ingress("app", "/a /b"), ingress("api", "/"), canary(paths="/a /c", weight="5")
+    )
+    assert table(made) == ["app=95 new=5", "app=95 new=5", "api"]
+    assert note(made, "shop/new").startswith("path /c")
+
+
+@pytest.mark.parametrize(
+    ("primary", "routes"),
+    [
+        (ingress("other/app", "/"), ["other_app"]),
+        (ingress("app", "/:Exact"), ["app"]),
+        (ingress("app", "/", {"auth-type": "digest"}), ["503"]),
+        (canary("older"), []),
+    ],
+)
+def test_a_canary_without_a_primary_in_its_namespace_gets_nothing(primary, routes) -> None:
+    made = translated(primary, canary(weight="100"))
+    assert table(made) == routes
+    assert Name("shop", "new") in made.rejected
+
+
+def test_the_oldest_canary_of_a_service_applies() -> None:
+    made = translated(ingress("app", "/"), canary(weight="5"), canary("newer", weight="50"))
+    assert table(made) == ["app=95 new=5"]
+    assert "shop/new" in made.rejected[Name("shop", "newer")]

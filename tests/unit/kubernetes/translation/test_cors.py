@@ -1,0 +1,22 @@
+"""What `enable-cors` becomes."""
+
+from meshlb.kubernetes.translation.cors import WORDS_MAX
+from tests.unit.kubernetes.translation.cluster import OFFICE, ingress, translated
+from tests.unit.kubernetes.translation.test_canaries import note
+
+
+def test_cors_applies_to_refusals_too_and_leaves_out_an_invalid_origin() -> None:
+    origins = "https://a.test, https://*.b.test,https://c.test/"
+    says = {"enable-cors": "true", "cors-allow-origin": origins, "cors-max-age": "0", **OFFICE}
+    made = translated(ingress("app", "/", says))
+    assert [(each.cors.origins, each.cors.max_age_s) for each in made.secure] == [
+        (("https://a.test", "https://*.b.test"), 0)
+    ] * 2
+    assert "https://c.test/" in note(made, "shop/app")
+
+
+def test_the_number_of_origins_has_a_limit() -> None:
+    origins = ",".join(f"https://{number}.test" for number in range(WORDS_MAX + 1))
+    made = translated(ingress("app", "/", {"enable-cors": "true", "cors-allow-origin": origins}))
+    assert len(made.secure[0].cors.origins) == WORDS_MAX
+    assert "at most" in note(made, "shop/app")
