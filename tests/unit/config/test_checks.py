@@ -100,8 +100,8 @@ REFUSED = {
     **{
         f"refuse = {wrong}": (
             ROUTE + f"refuse = {wrong}\n",
-            f"listener[0].routes[0].refuse = {wrong}: expected one of 400, 403, 404, 410, 429, "
-            f"451, 500, 501, 502, 503, 504{hint}",
+            f"listener[0].routes[0].refuse = {wrong}: expected one of 400, 403, 404, 410, 421, "
+            f"429, 451, 500, 501, 502, 503, 504{hint}",
         )
         for wrong, hint in (
             ("200", ""),

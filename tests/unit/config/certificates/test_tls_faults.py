@@ -130,8 +130,8 @@ def test_names_may_lead_to_pools(faults_of: Callable[[str], list[str]]) -> None:
     assert faults_of(listener('protocol = "tcp"', SNI)) == []
 
 
-@pytest.mark.parametrize("more", ['protocol = "http"', f'protocol = "tcp"\ntls = {{ {A} }}'])
-def test_sni_routing_requires_tls_passthrough(
+@pytest.mark.parametrize("more", ["", 'protocol = "http"'])
+def test_a_listener_of_plain_http_cannot_pass_tls_through(
     faults_of: Callable[[str], list[str]], more: str
 ) -> None:
     (fault,) = faults_of(listener(more, SNI))
