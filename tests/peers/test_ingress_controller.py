@@ -8,10 +8,12 @@ import base64
 import re
 import ssl
 import subprocess
+from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
 
+from meshlb.kubernetes.kinds import config_map_named
 from tests.peers.harness.backends import require
 from tests.peers.harness.child import PYTHON, REPOSITORY, Child, wait_until
 from tests.peers.harness.kubernetes import API_PORT, MANIFESTS, Cluster, Object
@@ -48,12 +50,23 @@ def test_the_nodes_may_read_what_they_need_and_write_only_status_and_events(
     read = [
         *(("networking.k8s.io", "ingresses"), ("networking.k8s.io", "ingressclasses")),
         *(("discovery.k8s.io", "endpointslices"), ("", "services"), ("", "secrets")),
+        ("", "configmaps"),
     ]
     assert rights(ACCOUNT) - rights("system:serviceaccount:meshlb:default") == {
         *((verb, *kind) for verb in ("list", "watch") for kind in read),
         ("patch", "networking.k8s.io", "ingresses/status"),
         ("create", "", "events"),
     }
+
+
+def test_the_role_allows_one_config_map_and_the_class_is_valid(cluster: Cluster) -> None:
+    def status_of_list(query: Mapping[str, str]) -> int:
+        path, user = "/api/v1/namespaces/ingress-nginx/configmaps", {"Impersonate-User": ACCOUNT}
+        return cluster.request("GET", path, params=query, headers=user).status_code
+
+    assert status_of_list(config_map_named("ingress-nginx-controller").query) == 200
+    assert status_of_list(config_map_named("another").query) == status_of_list({}) == 403
+    cluster.kubectl("apply", "--dry-run=server", "--server-side", "-f", f"{MANIFESTS}/class.yaml")
 
 
 def test_the_pods_form_a_cluster_and_serve_the_ingress_objects_that_exist(
@@ -66,6 +79,9 @@ def test_the_pods_form_a_cluster_and_serve_the_ingress_objects_that_exist(
     create_secret_as_documented(cluster)
     wait_until(lambda: len(cluster.items("Pod", "meshlb")) == 3, "the pods are admitted")
     pods = cluster.items("Pod", "meshlb")
+    assert {(pod["spec"]["priority"], pod["status"]["qosClass"]) for pod in pods} == {
+        (1_000_000, "Burstable")
+    }
     app.wait_settled()
 
     hosts = Hosts(tmp_path, "meshlb-nodes", list(ADDRESSES.values()))

@@ -20,6 +20,11 @@ rules:
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
   # Secrets hold the certificates and passwords that Ingress objects name.
   - { apiGroups: [""], resources: [services, secrets], verbs: [list, watch] }
+  # Only the ConfigMap that `config_map` in node.toml may name.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [ingress-nginx-controller]
+    verbs: [list, watch]
   - { apiGroups: [networking.k8s.io], resources: [ingresses/status], verbs: [patch] }
   # An Event tells the owner of an Ingress why it was rejected.
   - { apiGroups: [""], resources: [events], verbs: [create] }

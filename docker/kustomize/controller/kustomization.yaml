@@ -13,7 +13,12 @@
 # images: [{ name: meshlb, newName: registry.example/meshlb, newTag: "0.2" }]
 
 namespace: meshlb
-resources: [access.yaml, nodes.yaml]
+resources:
+  - access.yaml
+  - nodes.yaml
+  # Enable this in a cluster without ingress-nginx. Until then the class belongs to the old
+  # controller, which would stop serving if `kubectl delete -k` removed it.
+  # - class.yaml
 
 # When node.toml changes, the pods are replaced one by one.
 configMapGenerator:

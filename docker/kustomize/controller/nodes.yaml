@@ -33,6 +33,13 @@ spec:
   selector:
     matchLabels: { app: meshlb }
 ---
+apiVersion: scheduling.k8s.io/v1
+kind: PriorityClass
+metadata:
+  name: meshlb
+value: 1000000 # Above applications, and below the classes of Kubernetes itself.
+description: All traffic enters through these pods, so they are scheduled first and evicted last.
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -49,6 +56,7 @@ spec:
     spec:
       terminationGracePeriodSeconds: 30 # Longer than `preStop` and `shutdown_timeout` together.
       serviceAccountName: meshlb
+      priorityClassName: meshlb
       securityContext:
         runAsNonRoot: true
         runAsUser: 7946
@@ -63,6 +71,10 @@ spec:
       containers:
         - name: meshlb
           image: meshlb
+          # There are no limits: a throttled or killed node affects every site. Raise the requests
+          # to what `kubectl top pod` shows at your peak.
+          resources:
+            requests: { cpu: 500m, memory: 384Mi }
           env:
             - name: NODE_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }

@@ -1,0 +1,12 @@
+# The class that the nodes serve, in place of the one that is removed with ingress-nginx.
+
+apiVersion: networking.k8s.io/v1
+kind: IngressClass
+metadata:
+  name: nginx
+  annotations:
+    # With "true", objects without a class are served too.
+    ingressclass.kubernetes.io/is-default-class: "false"
+spec:
+  # The nodes do not read this. It cannot be changed in a class that exists, so it stays the same.
+  controller: k8s.io/ingress-nginx
