@@ -7,11 +7,11 @@ what any kind of object means. See https://kubernetes.io/docs/reference/using-ap
 import json
 import os
 import random
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import httpx
 import trio
@@ -20,9 +20,11 @@ from meshlb import __version__
 from meshlb.config.loader import read_token
 from meshlb.config.schema import KubernetesSettings
 from meshlb.errors import MeshlbError
+from meshlb.kubernetes.json_streams import EventStream, ListStream
 from meshlb.model import Address
 
 Object = Mapping[str, Any]
+Kept = TypeVar("Kept")
 
 SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 
@@ -37,8 +39,14 @@ WATCH_S: Final = 60
 """The server is asked to end each watch after once to twice this time. If it does not, the
 connection has died silently."""
 
-EVENT_BYTES_MAX: Final = 16 << 20
-"""The longest event of a watch; the API server accepts no object of more than 3 MiB."""
+RETRY_AFTER_S_MAX: Final = 120
+"""The longest pause that the server can ask for; a wrong value must not end all updates."""
+
+PAGE_RETRIES_MAX: Final = 10
+"""How often a list asks for a page again after `Retry-After`, as client-go does. Then it fails."""
+
+REASON_CHARACTERS_MAX: Final = 500
+"""How much of the server's reason is shown; a webhook can send any text."""
 
 _UNREADABLE: Final = (ValueError, LookupError, TypeError, AttributeError)
 """The errors that an answer of another form causes."""
@@ -50,11 +58,14 @@ class ApiError(MeshlbError):
     Attributes:
         status: the status of its answer; 0 if there was none.
         retry_after_s: how long it has asked clients to wait; 0 if it has not.
+        causes: its names for what is wrong, such as `NamespaceTerminating`.
     """
 
-    def __init__(self, reason: str, status: int = 0, retry_after_s: float = 0.0) -> None:
+    def __init__(
+        self, reason: str, status: int = 0, retry_after_s: float = 0.0, causes: Sequence[str] = ()
+    ) -> None:
         super().__init__(reason)
-        self.status, self.retry_after_s = status, retry_after_s
+        self.status, self.retry_after_s, self.causes = status, retry_after_s, causes
 
 
 class Api:
@@ -80,23 +91,55 @@ class Api:
             await client.aclose()
 
     async def list(
-        self, path: str, query: Mapping[str, str], take: Callable[[Object], None]
-    ) -> str:
-        """Pass each current object of a collection to `take`; return the version of the list."""
-        page = {"limit": str(PAGE_OBJECTS)}
+        self, path: str, query: Mapping[str, str], keep: Callable[[Object], Kept]
+    ) -> tuple[Sequence[Kept], str]:
+        """Return what `keep` makes of each object of a collection, and the version of the list."""
+        kept: list[Kept] = []
+        paging, retries = {"limit": str(PAGE_OBJECTS)}, 0
         while True:
-            async with self._request("GET", path, params={**query, **page}) as response:
-                listed = json.loads(await response.aread())
-                for each in listed["items"] or ():
-                    take(each)
-                if not listed["metadata"].get("continue"):
-                    return str(listed["metadata"]["resourceVersion"])
-                page["continue"] = listed["metadata"]["continue"]
+            try:
+                more, version = await self._page(
+                    path, {**query, **paging}, lambda each: kept.append(keep(each))
+                )
+            except ApiError as error:
+                retries += 1
+                if "continue" not in paging or retries > PAGE_RETRIES_MAX:
+                    raise
+                if error.status == HTTPStatus.GONE:
+                    # The earlier pages have expired, and so might those of another attempt.
+                    kept.clear()
+                    paging = {}
+                elif not error.retry_after_s:
+                    raise
+                await trio.sleep(error.retry_after_s)
+                continue
+            if not more:
+                return kept, version
+            paging["continue"] = more
+
+    async def _page(
+        self, path: str, params: Mapping[str, str], take: Callable[[Object], None]
+    ) -> tuple[str, str]:
+        """Pass each object to `take`; return the token for the next page, and the version."""
+        page = ListStream()
+        async with self._request("GET", path, params=params) as response:
+            await _read(response, page.feed, take)
+            for each in page.finish():
+                take(each)
+            metadata = page.fields["metadata"]
+            return metadata.get("continue") or "", str(metadata["resourceVersion"])
 
     async def watch(
-        self, path: str, query: Mapping[str, str], version: str, take: Callable[[str, Object], None]
+        self,
+        path: str,
+        query: Mapping[str, str],
+        version: str,
+        take: Callable[[str, Object], None],
+        accepted: Callable[[], None],
     ) -> str:
         """Pass the type and object of each event after `version` to `take`, until the watch ends.
+
+        `accepted` is called when the server has accepted the request.
 
         Returns:
             The version at which the next watch begins. If the server has forgotten it by then,
@@ -107,16 +150,16 @@ class Api:
         params |= {**query, "timeoutSeconds": str(lasts_s)}
         timeout = httpx.Timeout(lasts_s + CONNECT_S_MAX, connect=CONNECT_S_MAX)
 
-        def hear(line: bytes) -> None:
+        def hear(event: Object) -> None:
             nonlocal version
-            event = json.loads(line)
             if event["type"] == "ERROR":
                 raise _refusal(event["object"], event["object"].get("code", 0))
             take(event["type"], event["object"])
             version = event["object"]["metadata"]["resourceVersion"]
 
         async with self._request("GET", path, params=params, timeout=timeout) as response:
-            await _read_lines(response, hear)
+            accepted()
+            await _read(response, EventStream().feed, hear)
         return version
 
     async def patch(self, path: str, changes: Object) -> None:
@@ -145,7 +188,9 @@ class Api:
                 method, self.url + path, headers=fields, **options
             ) as response:
                 if not response.is_success:
-                    raise _refusal(_status_in(await response.aread()), response.status_code)
+                    status = _status_in(await response.aread())
+                    asked = response.headers.get("Retry-After", "")
+                    raise _refusal(status, response.status_code, asked)
                 yield response
         except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
             reason = str(error) or type(error).__name__
@@ -170,25 +215,30 @@ class Api:
             self._client = httpx.AsyncClient(
                 verify=trust,
                 trust_env=False,
-                headers={"User-Agent": f"meshlb/{__version__}", "Accept": "application/json"},
+                headers={
+                    "User-Agent": f"meshlb/{__version__}",
+                    "Accept": "application/json",
+                    "Accept-Encoding": "identity",  # One compressed piece may hold megabytes.
+                },
                 timeout=httpx.Timeout(ANSWER_S_MAX, connect=CONNECT_S_MAX),
                 limits=httpx.Limits(max_connections=None),  # Each watch has its own.
             )
         return self._client
 
 
-async def _read_lines(response: httpx.Response, take: Callable[[bytes], None]) -> None:
-    """Pass each line to `take`; `aiter_lines` would also split at U+0085 in an annotation."""
-    begun, failure = b"", None
+async def _read(
+    response: httpx.Response,
+    feed: Callable[[bytes], Iterator[Object]],
+    take: Callable[[Object], None],
+) -> None:
+    """Pass each object that `feed` finds in the body to `take`; other tasks run between pieces."""
+    failure = None
     # httpx closes its nested generators only if the exception comes from within them.
     with trio.CancelScope() as scope:
         async for piece in response.aiter_bytes():
-            *lines, begun = (begun + piece).split(b"\n")
             try:
-                if len(begun) > EVENT_BYTES_MAX:
-                    raise ValueError("an event is too long")
-                for line in filter(None, lines) if failure is None else ():
-                    take(line)
+                for each in feed(piece) if failure is None else ():
+                    take(each)
             except (ApiError, *_UNREADABLE) as error:
                 failure = error
                 scope.cancel()
@@ -210,10 +260,17 @@ def _status_in(body: bytes) -> Object:
     return status if isinstance(status, dict) else {}
 
 
-def _refusal(status: Object, code: int) -> ApiError:
-    reason = f"the API server answered {code}: {status.get('message', 'no reason given')}"
+def _refusal(status: Object, code: int, retry_after: str = "") -> ApiError:
+    """Return the error for a `Status` object, and the `Retry-After` field that came with it."""
+    message = str(status.get("message") or "no reason given")[:REASON_CHARACTERS_MAX]
+    reason = f"the API server answered {code}: {message}"
     if code == HTTPStatus.UNAUTHORIZED:
         reason += "; the token is invalid or has expired"
-    elif code == HTTPStatus.FORBIDDEN:
+    elif code == HTTPStatus.FORBIDDEN and " cannot " in message and "webhook" not in message:
         reason += "; add that to the role of the service account"
-    return ApiError(reason, code, float((status.get("details") or {}).get("retryAfterSeconds", 0)))
+    details = status.get("details")
+    details = details if isinstance(details, dict) else {}
+    asked = (retry_after, str(details.get("retryAfterSeconds")))
+    asked_s = max((float(each) for each in asked if each.isdecimal()), default=0.0)
+    causes = [each.get("reason", "") for each in details.get("causes") or ()]
+    return ApiError(reason, code, min(asked_s, RETRY_AFTER_S_MAX), causes)

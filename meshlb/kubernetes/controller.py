@@ -38,12 +38,6 @@ from meshlb.model import Address
 RETRY_S: Final = 2.0
 """The pause after routes could not be applied."""
 
-REPORT_EVERY_S: Final = 1.0
-"""How often the status of objects, and Events, are brought up to date."""
-
-REPORT_AGAIN_S: Final = 10.0
-"""The pause after that has failed."""
-
 log = structlog.get_logger()
 
 
@@ -141,10 +135,7 @@ class IngressController:
 
     async def _keep_reporting(self, is_writer: Callable[[], bool]) -> None:
         await self.applied.wait()
-        while True:
-            if is_writer():
-                await self._reports.write(self.findings)
-            await trio.sleep(REPORT_AGAIN_S if self._reports.fault else REPORT_EVERY_S)
+        await self._reports.run(lambda: self.findings if is_writer() else None)
 
     def _fail(self, fault: str) -> None:
         if fault != self._fault:

@@ -5,6 +5,7 @@ kept parts are saved by `mirror`, so changing their form needs a new `mirror.FOR
 """
 
 from collections.abc import Callable, Mapping
+from functools import cache
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
@@ -115,6 +116,10 @@ def _secret(whole: Object) -> Object:
     return {key: value for key, value in whole.get("data", {}).items() if key in _SECRET_KEYS}
 
 
+def _config_map(whole: Object) -> Object:
+    return dict(whole.get("data") or {})
+
+
 _ALL: Final = MappingProxyType[str, str]({})
 _NETWORKING: Final = "/apis/networking.k8s.io/v1"
 
@@ -128,3 +133,9 @@ SECRETS: Final = Kind(
     _secret,
     {"fieldSelector": "type!=helm.sh/release.v1,type!=kubernetes.io/service-account-token"},
 )
+
+
+@cache
+def config_map_named(name: str) -> Kind:
+    """Return the kind of the ConfigMaps with one name, so that a role need not allow others."""
+    return Kind("/api/v1", "configmaps", _config_map, {"fieldSelector": f"metadata.name={name}"})

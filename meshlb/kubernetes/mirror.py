@@ -21,7 +21,7 @@ import trio
 
 from meshlb.errors import StoreError
 from meshlb.kubernetes.api import WATCH_S, Api, ApiError, Object
-from meshlb.kubernetes.kinds import INGRESS_CLASSES, SECRETS, Kind, Name
+from meshlb.kubernetes.kinds import INGRESS_CLASSES, INGRESSES, SECRETS, Kind, Name
 from meshlb.records import dataclass
 from meshlb.store.files import write_private
 
@@ -31,6 +31,12 @@ FORMAT: Final = 1
 RETRY_S_MIN: Final = 0.25
 RETRY_S_MAX: Final = 4.0
 """The pause after a failed request, which doubles from the first value to the second."""
+
+RELIST_S_MAX: Final = 30.0
+"""The longest pause if lists succeed and watches fail, as in client-go: lists are expensive."""
+
+FAULTS_SHOWN_MAX: Final = 3
+"""How many refusals a fault spells out; it counts the others."""
 
 FRESH_S_MAX: Final = 3.0
 """How long a node that has a saved copy waits for a fresh list."""
@@ -44,7 +50,16 @@ Place = tuple[Kind, str]
 Listener = Callable[[Kind, Name, Object | None, Object | None], None]
 """Is told of a changed object: its kind, its name, what it was and what it is."""
 
+_DENIALS: Final = (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND)
+
 log = structlog.get_logger()
+
+
+def summarize(faults: Iterable[str]) -> str:
+    """Return the different faults in one line; empty if there are none."""
+    different = [each for each in dict.fromkeys(faults) if each]
+    hidden = len(different) - FAULTS_SHOWN_MAX
+    return "; ".join([*different[:FAULTS_SHOWN_MAX], *[f"and {hidden} more"] * (hidden > 0)])
 
 
 @dataclass(slots=True, eq=False)
@@ -55,8 +70,11 @@ class MirroredCollection:
         heard_at: when the objects were last known to be current, in seconds of the wall clock; None
             if they have never been listed.
         fault: why the latest request has failed; empty if it has not.
+        version: where the next watch begins; empty if a list has to come first.
+        is_watch_failing: the fault is that of a watch, so a list does not end it.
         tried: set once a list has succeeded or failed.
-        known: set once there are objects, from a list or a saved copy.
+        known: set once there are objects, from a list or a saved copy, or the node does without.
+        encoded: each saved object with its JSON; only the saving thread uses it.
     """
 
     kind: Kind
@@ -64,14 +82,48 @@ class MirroredCollection:
     objects: dict[Name, Object] = field(default_factory=dict)
     heard_at: float | None = None
     fault: str = ""
+    version: str = ""
+    is_watch_failing: bool = False
     tried: trio.Event = field(default_factory=trio.Event)
     known: trio.Event = field(default_factory=trio.Event)
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    encoded: dict[Name, tuple[Object, bytes]] = field(default_factory=dict)
+
+    def __str__(self) -> str:
+        return self.kind.plural + (f" in {self.namespace}" if self.namespace else "")
 
     @property
     def file_name(self) -> str:
         """The name of its saved copy."""
         return f"{self.kind.plural}{'_' * bool(self.namespace)}{self.namespace}.json"
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """A collection at one moment, for the thread that saves it.
+
+    Attributes:
+        only: the names of the objects to save; None for all.
+    """
+
+    collection: MirroredCollection
+    objects: Mapping[Name, Object]
+    heard_at: float
+    only: Collection[Name] | None
+
+    def encode(self, api_url: str) -> bytes:
+        """Return the content of the file; only objects that have changed are encoded again."""
+        earlier, encoded = self.collection.encoded, {}
+        for name, kept in self.objects.items():
+            if self.only is None or name in self.only:
+                pair = earlier.get(name)
+                if pair is None or pair[0] is not kept:
+                    pair = kept, json.dumps((*name, kept)).encode()
+                encoded[name] = pair
+        self.collection.encoded = encoded
+        head = json.dumps({"format": FORMAT, "api": api_url, "heard_at": self.heard_at})
+        objects = b", ".join([text for _, text in encoded.values()])
+        return b'%b, "objects": [%b]}' % (head[:-1].encode(), objects)
 
 
 class Mirror:
@@ -96,7 +148,7 @@ class Mirror:
     @property
     def fault(self) -> str:
         """Why some objects may be outdated; empty if all are current."""
-        return next((each.fault for each in self._collections.values() if each.fault), "")
+        return summarize(each.fault for each in self._collections.values())
 
     def covering(self, kind: Kind, namespace: str) -> MirroredCollection | None:
         """Return the collection with the objects of a namespace; None if it is not followed."""
@@ -174,43 +226,36 @@ class Mirror:
     async def _keep_current(self, collection: MirroredCollection) -> None:
         if self._collections.get((collection.kind, collection.namespace)) is not collection:
             return
-        pause_s = RETRY_S_MIN
+        pause_s, collection.version = RETRY_S_MIN, ""
         with trio.CancelScope() as collection.scope:
             while True:
-                began_at, asked_s = trio.current_time(), 0.0
+                began_at, asked_s, pause_s_max = trio.current_time(), 0.0, RETRY_S_MAX
                 try:
-                    await self._list_and_watch(collection)
+                    if not collection.version:
+                        await self._list(collection)
+                        pause_s_max = RELIST_S_MAX
+                    await self._watch(collection)
                 except ApiError as error:
-                    asked_s = error.retry_after_s
-                    if error.status == HTTPStatus.FORBIDDEN and collection.kind is INGRESS_CLASSES:
-                        # A role for some namespaces cannot read these; no class is the default.
-                        self._take_list(collection, {}, time.time())
-                        asked_s = WATCH_S
-                    elif error.status != HTTPStatus.GONE:  # That only asks for a new list.
-                        self._set_fault(collection, str(error))
+                    is_lasting = pause_s >= RETRY_S_MAX
+                    asked_s = self._take_failure(collection, error, is_lasting=is_lasting)
                 if trio.current_time() > began_at + 2 * RETRY_S_MAX:
                     pause_s = RETRY_S_MIN
-                await trio.sleep(max(asked_s, pause_s * random.uniform(0.5, 1)))
-                pause_s = min(2 * pause_s, RETRY_S_MAX)
+                await trio.sleep(max(asked_s, min(pause_s, pause_s_max) * random.uniform(0.5, 1)))
+                pause_s = min(2 * pause_s, RELIST_S_MAX)
 
-    async def _list_and_watch(self, collection: MirroredCollection) -> None:
-        """List, and then watch until a request fails.
+    async def _list(self, collection: MirroredCollection) -> None:
+        """Replace the objects in one step, so that no route is made from half a list."""
+        kind, asked_at = collection.kind, time.time()
 
-        After any failure a new list is needed: a server whose database was restored from a backup
-        would accept the old version, and never send an event.
-        """
-        kind, listed = collection.kind, dict[Name, Object]()
-        path, asked_at = kind.path(collection.namespace), time.time()
-        version = await self.api.list(
-            path, kind.query, lambda whole: listed.update({Name.of(whole): kind.reduce(whole)})
-        )
-        self._take_list(collection, listed, asked_at)
-        while True:
-            earliest = trio.current_time() + RETRY_S_MIN
-            version = await self.api.watch(
-                path, kind.query, version, partial(self._hear, collection)
-            )
-            await trio.sleep_until(earliest)  # A server that is shutting down ends watches at once.
+        def keep(whole: Object) -> tuple[Name, Object]:
+            # Comparing here, between the pieces of the answer, keeps that step short.
+            name, now = Name.of(whole), kind.reduce(whole)
+            before = collection.objects.get(name)
+            return name, before if before is not None and before == now else now
+
+        listed, version = await self.api.list(kind.path(collection.namespace), kind.query, keep)
+        collection.version = version
+        self._take_list(collection, dict(listed), asked_at)
 
     def _take_list(
         self, collection: MirroredCollection, listed: Mapping[Name, Object], asked_at: float
@@ -219,7 +264,59 @@ class Mirror:
         collection.heard_at = asked_at
         collection.known.set()
         self._note_unsaved(collection)
-        self._set_fault(collection, "")
+        if not collection.is_watch_failing:
+            self._set_fault(collection, "")
+
+    async def _watch(self, collection: MirroredCollection) -> None:
+        """Watch until a request fails, or ends at once as at a server that is shutting down."""
+        kind, hear = collection.kind, partial(self._hear, collection)
+        path, accepted = kind.path(collection.namespace), partial(self._set_fault, collection, "")
+        while True:
+            earliest = trio.current_time() + RETRY_S_MIN
+            version = await self.api.watch(path, kind.query, collection.version, hear, accepted)
+            collection.version, before = version, collection.version
+            if version == before and trio.current_time() < earliest:
+                return
+            await trio.sleep_until(earliest)
+
+    def _take_failure(
+        self, collection: MirroredCollection, error: ApiError, *, is_lasting: bool
+    ) -> float:
+        """Record a failed request, which changes no object; return the shortest pause after it."""
+        was_watch = bool(collection.version)
+        if error.status != HTTPStatus.TOO_MANY_REQUESTS:
+            # A server whose database was restored from a backup would accept the old version, and
+            # never send an event. One that is overloaded is spared the list.
+            collection.version = ""
+        if error.status == HTTPStatus.GONE and was_watch:  # That only asks for a new list.
+            return error.retry_after_s
+        if error.status in _DENIALS and self._is_optional(collection):
+            collection.known.set()
+            self._set_fault(collection, "")
+            return WATCH_S if is_lasting else 0.0
+        if error.status in _DENIALS and is_lasting and self._can_start_without(collection):
+            collection.known.set()
+        request = f"cannot {'watch' if was_watch else 'list'} {collection}: "
+        self._set_fault(collection, f"{request if error.status else ''}{error}")
+        collection.is_watch_failing = was_watch and error.status != 0
+        return error.retry_after_s
+
+    def _is_optional(self, collection: MirroredCollection) -> bool:
+        """Return whether a refusal is expected: a role for some namespaces cannot read classes."""
+        is_unread = collection.kind is INGRESS_CLASSES and not collection.objects
+        return is_unread and (INGRESSES, "") not in self._collections
+
+    def _can_start_without(self, collection: MirroredCollection) -> bool:
+        """Return whether other namespaces can be served, though this collection is refused.
+
+        A node that is refused a kind in all namespaces must not become ready: it would replace
+        one that works.
+        """
+        kind = collection.kind
+        return (kind, collection.namespace) in self.lasting and (
+            kind is INGRESS_CLASSES
+            or any(each.kind is kind and each.heard_at for each in self._collections.values())
+        )
 
     def _hear(self, collection: MirroredCollection, event: str, whole: Object) -> None:
         collection.heard_at = time.time()
@@ -233,19 +330,20 @@ class Mirror:
 
     def _set(self, collection: MirroredCollection, name: Name, now: Object | None) -> None:
         before = collection.objects.get(name)
-        if now == before:
+        if now is before or now == before:
             return
         if now is None:
             del collection.objects[name]
         else:
             collection.objects[name] = now
-        self._note_unsaved(collection)
+        if collection.kind is not SECRETS or name in (self._used_secrets or ()):
+            self._note_unsaved(collection)
         for listener in self.listeners:
             listener(collection.kind, name, before, now)
 
     def _set_fault(self, collection: MirroredCollection, fault: str) -> None:
         """Log only the first collection that fails, and the last one that recovers."""
-        before, collection.fault = self.fault, fault
+        before, collection.fault, collection.is_watch_failing = self.fault, fault, False
         collection.tried.set()
         if self.fault and not before:
             log.warning("cannot watch Kubernetes; keeping the known objects", reason=self.fault)
@@ -259,31 +357,24 @@ class Mirror:
             self._unsaved.add(collection)
             self._has_unsaved.set()
 
-    def _take_unsaved(self) -> dict[str, Object]:
-        """Return the content of each file that is outdated, by its name."""
+    def _take_unsaved(self) -> list[Snapshot]:
+        """Return a snapshot of each collection whose file is outdated."""
         unsaved, self._unsaved, self._has_unsaved = self._unsaved, set(), trio.Event()
         used = self._used_secrets
-        return {
-            each.file_name: {
-                "format": FORMAT,
-                "api": self.api.url,
-                "heard_at": each.heard_at,
-                "objects": [
-                    (*name, kept)
-                    for name, kept in each.objects.items()
-                    if each.kind is not SECRETS or name in (used or ())
-                ],
-            }
+        return [
+            Snapshot(
+                each, each.objects.copy(), each.heard_at, used if each.kind is SECRETS else None
+            )
             for each in unsaved
             if each.heard_at is not None and (each.kind is not SECRETS or used is not None)
-        }
+        ]
 
-    def _save(self, files: Mapping[str, Object]) -> None:
-        for name, content in files.items():
+    def _save(self, snapshots: Iterable[Snapshot]) -> None:
+        for each in snapshots:
             assert self._folder is not None
             try:
                 self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-                write_private(self._folder / name, json.dumps(content).encode())
+                write_private(self._folder / each.collection.file_name, each.encode(self.api.url))
             except (OSError, StoreError) as error:
                 log.warning(
                     "cannot save the objects of Kubernetes; a restart needs the API server",

@@ -87,11 +87,10 @@ class ServicePods:
 
     async def fetch(self, source: ServicePort) -> Collection[Pod] | None:
         """Ask the API server for the pods now, as a watch may lag; None if it does not answer."""
-        slices: list[Object] = []
         path = SLICES.path(source.namespace)
         query = {"labelSelector": f"{SERVICE_LABEL}={source.service}"}
         try:
-            await self.mirror.api.list(path, query, lambda each: slices.append(SLICES.reduce(each)))
+            slices, _ = await self.mirror.api.list(path, query, SLICES.reduce)
         except ApiError:
             return None
         return _serving(slices, self._port_name(source))

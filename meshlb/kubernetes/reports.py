@@ -3,68 +3,172 @@
 Owns what is written, and how often. Writing twice does no harm, as the status is the same at all
 nodes and an Event is named after its content; so the nodes need no lock to choose the one that
 writes. Must not know how they choose it.
+
+Each write is repeated on its own, and each namespace has its own queue. So a policy that refuses
+one object, or a webhook that hangs for one namespace, holds up no other.
 """
 
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from http import HTTPStatus
-from typing import Final
+from typing import Final, NamedTuple
 
 import structlog
+import trio
 
 from meshlb.config.schema import KubernetesSettings
 from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.kubernetes.api import ApiError, Object
 from meshlb.kubernetes.ingresses import IngressFindings
 from meshlb.kubernetes.kinds import INGRESSES, SERVICES, Name
-from meshlb.kubernetes.mirror import Mirror
+from meshlb.kubernetes.mirror import Mirror, summarize
+from meshlb.records import dataclass
 
-MESSAGE_CHARACTERS_MAX: Final = 1_000
+MESSAGE_BYTES_MAX: Final = 1_000
 """The longest message of an Event; newer parts of the API accept 1 KiB."""
+
+REPORT_EVERY_S: Final = 1.0
+"""How often the node looks for what is to be written."""
+
+REPEAT_S_MAX: Final = 30.0
+"""The longest pause before a write is repeated; it doubles from `REPORT_EVERY_S`."""
+
+REPEATS_MAX: Final = 10
+"""How many writes are repeated in a round, as a role may refuse thousands. The others wait, unless
+repeated writes succeed."""
+
+REQUESTS_MAX: Final = 8
+"""How many writes are under way at once; further namespaces wait."""
+
+_OF_THE_SERVER: Final = (0, HTTPStatus.UNAUTHORIZED, HTTPStatus.TOO_MANY_REQUESTS)
+"""The statuses that any other write would get too, so that all of them pause."""
 
 log = structlog.get_logger()
 
 
-class IngressReports:
-    """Writes to the API server.
+class Write(NamedTuple):
+    """Something to be written about an Ingress: the Event of this name, or else these addresses."""
+
+    ingress: Name
+    event: str = ""
+    addresses: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Attempt:
+    """The latest attempt of a write that is still due.
 
     Attributes:
-        fault: why the latest attempt has failed; empty if it has not.
+        fault: why it has failed; empty if the mirror only does not show its result yet.
     """
+
+    fault: str
+    pause_s: float
+    repeat_at: float
+
+
+class IngressReports:
+    """Writes to the API server."""
 
     def __init__(self, mirror: Mirror, settings: KubernetesSettings, node: str) -> None:
         """Write nothing yet; Events name `node` as their source."""
         self._mirror, self._settings, self._node = mirror, settings, node
-        self._sent: set[Name] = set()
-        self.fault = ""
+        self._findings: IngressFindings | None = None
+        self._events: Mapping[Write, Object] = {}
+        self._sent: set[Write] = set()
+        self._due: set[Write] = set()
+        self._attempts: dict[Write, Attempt] = {}
+        self._busy: set[str] = set()
+        """The namespaces whose queue is not empty."""
+        self._requests = trio.CapacityLimiter(REQUESTS_MAX)
+        self._paused_until = 0.0
+        self._recovered = 0
+        """The number of repeated writes that have succeeded in this round."""
 
-    async def write(self, findings: IngressFindings) -> None:
-        """Write whatever is missing or outdated, one request at a time."""
-        faults = []
-        for step in (self._write_events, self._write_status):
-            try:
-                await step(findings)
-            except ApiError as error:
-                faults.append(str(error))
-        if faults and not self.fault:
-            log.warning("cannot write the status or Events of Ingress objects", reason=faults[0])
-        self.fault = "".join(faults[:1])
+    @property
+    def fault(self) -> str:
+        """What cannot be written, and why; empty if nothing has failed."""
+        return summarize(each.fault for each in self._attempts.values())
 
-    async def _write_status(self, findings: IngressFindings) -> None:
+    async def run(self, findings: Callable[[], IngressFindings | None]) -> None:
+        """Write whatever is missing or outdated, until cancelled.
+
+        Args:
+            findings: returns what is to be reported; None while another node writes.
+        """
+        self._busy.clear()
+        async with trio.open_nursery() as nursery:
+            while True:
+                for namespace, writes in self._next_round(findings()).items():
+                    self._busy.add(namespace)
+                    nursery.start_soon(self._write_all, namespace, writes)
+                await trio.sleep(REPORT_EVERY_S)
+
+    def _next_round(self, findings: IngressFindings | None) -> dict[str, list[Write]]:
+        """Return the writes of each namespace that is not busy; first attempts come first."""
+        if findings is not None and findings is not self._findings:
+            self._findings, self._events = findings, dict(self._events_of(findings))
+            self._sent &= self._events.keys()
+        due = [] if findings is None else list(self._outdated(findings))
+        self._due = set(due)
+        attempts = self._attempts = {
+            each: attempt for each, attempt in self._attempts.items() if each in self._due
+        }
+        now, idle = trio.current_time(), [w for w in due if w.ingress.namespace not in self._busy]
+        repeats = [each for each in idle if each in attempts and attempts[each].repeat_at <= now]
+        repeats.sort(key=lambda each: attempts[each].repeat_at)
+        del repeats[REPEATS_MAX * (1 + self._recovered) :]
+        self._recovered = 0
+        queues: dict[str, list[Write]] = {}
+        for each in [*(each for each in idle if each not in attempts), *repeats]:
+            queues.setdefault(each.ingress.namespace, []).append(each)
+        return queues
+
+    def _outdated(self, findings: IngressFindings) -> Iterator[Write]:
+        yield from (each for each in self._events if each not in self._sent)
         addresses = self._addresses()
-        listed = [{"hostname" if as_ip(each) is None else "ip": each} for each in addresses]
         for name in findings.objects if addresses else ():
             kept = self._mirror.get(INGRESSES, name)
             if kept is not None and kept["addresses"] != addresses:
-                path = f"{INGRESSES.path(name.namespace)}/{name.name}/status"
-                try:
-                    await self._mirror.api.patch(
-                        path, {"status": {"loadBalancer": {"ingress": listed}}}
-                    )
-                except ApiError as error:
-                    if error.status != HTTPStatus.NOT_FOUND:
-                        raise
+                yield Write(name, addresses=tuple(addresses))
+
+    async def _write_all(self, namespace: str, writes: Sequence[Write]) -> None:
+        for each in writes:
+            async with self._requests:
+                await trio.sleep_until(self._paused_until)
+                if each in self._due:
+                    await self._attempt(each)
+        self._busy.remove(namespace)
+
+    async def _attempt(self, write: Write) -> None:
+        earlier, fault = self._attempts.get(write), ""
+        pause_s = REPORT_EVERY_S if earlier is None else min(2 * earlier.pause_s, REPEAT_S_MAX)
+        try:
+            await self._send(write)
+        except ApiError as error:
+            if not _is_settled(write, error):
+                part = "an Event" if write.event else "the status"
+                fault = f"cannot write {part} of the Ingress {write.ingress}: {error}"
+            if error.retry_after_s or error.status in _OF_THE_SERVER:
+                until = trio.current_time() + (error.retry_after_s or REPORT_EVERY_S)
+                self._paused_until = max(self._paused_until, until)
+        if fault and not any(each.fault for each in self._attempts.values()):
+            log.warning("cannot write the status or Events of Ingress objects", reason=fault)
+        if not fault and write.event:
+            self._sent.add(write)
+        if not fault and earlier is not None and earlier.fault:
+            self._recovered += 1
+        self._attempts[write] = Attempt(fault, pause_s, trio.current_time() + pause_s)
+
+    async def _send(self, write: Write) -> None:
+        api, (namespace, name) = self._mirror.api, write.ingress
+        if write.event:
+            await api.create(f"/api/v1/namespaces/{namespace}/events", self._events[write])
+        else:
+            listed = [{"ip" if as_ip(each) else "hostname": each} for each in write.addresses]
+            status = {"status": {"loadBalancer": {"ingress": listed}}}
+            await api.patch(f"{INGRESSES.path(namespace)}/{name}/status", status)
 
     def _addresses(self) -> list[str]:
         """Return the addresses for the status; none if it is not to be written, or not yet."""
@@ -74,26 +178,7 @@ class IngressReports:
         service = self._mirror.get(SERVICES, Name(*settings.status_service.split("/")))
         return [] if service is None else list(service["addresses"])
 
-    async def _write_events(self, findings: IngressFindings) -> None:
-        events = dict(self._events(findings))
-        self._sent &= events.keys()
-        refusal = None
-        for name, event in events.items():
-            if name not in self._sent:
-                try:
-                    await self._mirror.api.create(
-                        f"/api/v1/namespaces/{name.namespace}/events", event
-                    )
-                except ApiError as error:
-                    if not HTTPStatus.FORBIDDEN <= error.status < HTTPStatus.TOO_MANY_REQUESTS:
-                        raise
-                    # It exists, or this namespace takes none; others may.
-                    refusal = refusal if error.status == HTTPStatus.CONFLICT else error
-                self._sent.add(name)
-        if refusal is not None:
-            raise refusal
-
-    def _events(self, findings: IngressFindings) -> Iterator[tuple[Name, Object]]:
+    def _events_of(self, findings: IngressFindings) -> Iterator[tuple[Write, Object]]:
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         told = [(name, "Rejected", reason) for name, reason in findings.rejected.items()]
         told += [(name, "PartlyApplied", "; ".join(each)) for name, each in findings.notes.items()]
@@ -107,10 +192,16 @@ class IngressReports:
                 "involvedObject": {**about, **name._asdict()},
                 "type": "Warning",
                 "reason": reason,
-                "message": message[:MESSAGE_CHARACTERS_MAX],
+                "message": message.encode()[:MESSAGE_BYTES_MAX].decode(errors="ignore"),
                 "source": {"component": "meshlb", "host": self._node},
                 "firstTimestamp": now,
                 "lastTimestamp": now,
                 "count": 1,
             }
-            yield own, event
+            yield Write(name, own.name), event
+
+
+def _is_settled(write: Write, error: ApiError) -> bool:
+    """Return whether a write is needless: its object is going away, or the Event exists."""
+    is_gone = error.status == HTTPStatus.NOT_FOUND or "NamespaceTerminating" in error.causes
+    return is_gone or (error.status == HTTPStatus.CONFLICT and bool(write.event))

@@ -20,6 +20,10 @@ _NAMESPACE: Final = public_text(KUBERNETES_LABEL, 'the name of a namespace, such
 _SERVICE: Final = public_text(
     f"{KUBERNETES_LABEL}/{KUBERNETES_LABEL}", '"NAMESPACE/SERVICE", such as "meshlb/meshlb"'
 )
+_CONFIG_MAP: Final = public_text(
+    f"{KUBERNETES_LABEL}/[a-z0-9][a-z0-9.-]{{0,252}}",
+    '"NAMESPACE/NAME", such as "ingress-nginx/ingress-nginx-controller"',
+)
 _API: Final = host_text(
     r"https://(?:[A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.]+\])(?::[0-9]{1,5})?(?:/[!$-9A-~]{0,1023})?",
     'a URL that begins with https://, such as "https://10.0.0.1:6443"',
@@ -47,6 +51,10 @@ class KubernetesSettings(Table):
     """Translate the annotations `configuration-snippet` and `server-snippet`. With `false`, an
     Ingress that has one is rejected. Allow them only if you trust everybody who may write an
     Ingress: a snippet can send requests to any address."""
+
+    config_map: Annotated[str, _CONFIG_MAP] | None = unset("the defaults of ingress-nginx")
+    """The ConfigMap of ingress-nginx, whose defaults and guards then apply to all objects. While it
+    does not exist, all objects are rejected. The role must allow `list` and `watch` for it."""
 
     status_service: Annotated[str, _SERVICE] | None = None
     """The Service in front of the nodes. One node copies the addresses of its load balancer into

@@ -100,9 +100,8 @@ async def test_a_list_applies_once_its_last_page_has_come(tmp_path: Path) -> Non
         assert (second.query["continue"], held(mirror)) == ("token", {})
         await second.send({"message": "the token is too old"}, status=410)
         again = await server.next()
-        assert "continue" not in again.query
-        await again.send(page("b", more="token"))
-        await (await server.next()).send(page("c", version="7"))
+        assert again.query.keys().isdisjoint({"continue", "limit"})
+        await again.send(page("b", "c", version="7"))
         assert (await server.next()).query["resourceVersion"] == "7"
         assert (held(mirror), mirror.fault) == ({"b": "1", "c": "1"}, "")
 
@@ -134,8 +133,9 @@ async def test_errors_change_nothing_and_a_new_token_is_used_at_once(tmp_path: P
             (200, {"no": "event"}, "expected a Kubernetes API"),
             (
                 403,
-                {"message": "secrets is forbidden"},
-                "secrets is forbidden; add that to the role",
+                {"message": "User x cannot list secrets"},
+                "cannot list secrets in shop: the API server answered 403: User x cannot list"
+                " secrets; add that to the role",
             ),
             (401, "<html>", "the token is invalid or has expired"),
         ):

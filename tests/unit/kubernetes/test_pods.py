@@ -55,11 +55,11 @@ class PodScene(Scene):
         self.discoverer.open_pods = lambda: self.pods
         self.newest: dict[str, dict[str, bool]] | None = {}
 
-    async def list(self, path: str, query: object, take: Callable[[Any], None]) -> None:
+    async def list(self, path: str, query: object, keep: Callable[[Any], Any]) -> Any:
         await trio.lowlevel.checkpoint()
         if self.newest is None:
             raise ApiError("away")
-        take(slice_of(self.newest))
+        return [keep(slice_of(self.newest))], "1"
 
     async def start(self, nursery: trio.Nursery) -> None:
         await nursery.start(self.discoverer.run)

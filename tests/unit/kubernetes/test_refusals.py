@@ -1,0 +1,297 @@
+"""What a node does when the API server refuses a read or a write; the time is virtual."""
+
+import json
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from itertools import pairwise
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import httpx
+import pytest
+import trio
+from trio.testing import MockClock
+
+from meshlb.config.schema import KubernetesSettings
+from meshlb.kubernetes.api import RETRY_AFTER_S_MAX, Api
+from meshlb.kubernetes.kinds import INGRESS_CLASSES, INGRESSES, Name
+from meshlb.kubernetes.mirror import Mirror, Place
+from meshlb.kubernetes.reports import REPEATS_MAX, IngressReports
+
+Answer = Callable[[httpx.Request], Awaitable[httpx.Response | None]]
+
+EVERYWHERE: list[Place] = [(INGRESSES, ""), (INGRESS_CLASSES, "")]
+
+
+def refusal(code: int, retry_after: str = "", **details: Any) -> httpx.Response:
+    status = {"code": code, "message": "refused", "details": details}
+    return httpx.Response(code, json=status, headers={"Retry-After": retry_after})
+
+
+def events(*lines: Any, then: Exception | None = None) -> httpx.Response:
+    async def body() -> AsyncIterator[bytes]:
+        for each in lines:
+            yield each if isinstance(each, bytes) else json.dumps(each).encode() + b"\n"
+        if then is not None:
+            raise then
+        await trio.sleep_forever()
+
+    return httpx.Response(200, content=body())
+
+
+class Server(Api):
+    """An API server with these Ingress objects, one on each page; `answer` overrides it."""
+
+    def __init__(self, folder: Path, names: str = "a/app b/app") -> None:
+        (token := folder / "token").write_text("token")
+        self.settings = KubernetesSettings.model_construct(
+            api="https://api.test", token_file=token, status_addresses=("192.0.2.1",)
+        )
+        super().__init__(self.settings)
+        self.names = [Name(*each.split("/")) for each in names.split()]
+        self.answer: Answer | None = None
+        self.asked: list[tuple[float, httpx.Request]] = []
+        self.written: set[str] = set()
+        self._transport = httpx.AsyncClient(transport=httpx.MockTransport(self._serve))
+
+    def _connect(self) -> httpx.AsyncClient:
+        return self._transport
+
+    async def _serve(self, request: httpx.Request) -> httpx.Response:
+        self.asked.append((trio.current_time(), request))
+        if self.answer is not None and (response := await self.answer(request)) is not None:
+            return response
+        path, query = request.url.path, request.url.params
+        if request.method != "GET":
+            self.written.add(path.partition("/namespaces/")[2])
+            return httpx.Response(200, json={})
+        if "watch" in query:
+            return events()
+        names = [n for n in self.names if "namespaces" not in path or f"/{n.namespace}/" in path]
+        start = int(query.get("continue", 0))
+        end = start + 1 if "limit" in query and len(names) < 9 else len(names)
+        born = {"uid": "1", "creationTimestamp": "2026"}
+        items = [{"metadata": each._asdict() | born, "spec": {}} for each in names[start:end]]
+        metadata = {"resourceVersion": "1", "continue": str(end) if end < len(names) else ""}
+        return httpx.Response(200, json={"metadata": metadata, "items": items})
+
+    def refuse(self, part: str, response: Callable[[], httpx.Response | None]) -> None:
+        """Answer the requests whose URL contains `part`."""
+
+        async def answer(request: httpx.Request) -> httpx.Response | None:
+            return response() if part in str(request.url) else None
+
+        self.answer = answer
+
+    def times(self, part: str) -> list[float]:
+        return [at for at, request in self.asked if part in str(request.url)]
+
+
+@asynccontextmanager
+async def mirrored(server: Server, places: list[Place]) -> AsyncIterator[Mirror]:
+    mirror = Mirror(server, None)
+    mirror.lasting.update(places)
+    mirror.follow(places)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(mirror.run)
+        yield mirror
+        nursery.cancel_scope.cancel()
+
+
+@asynccontextmanager
+async def reporting(server: Server) -> AsyncIterator[IngressReports]:
+    """Report that all objects are rejected."""
+    async with mirrored(server, [(INGRESSES, "")]) as mirror, trio.open_nursery() as nursery:
+        await mirror.wait_for([(INGRESSES, "")])
+        objects = dict(mirror.all(INGRESSES))
+        findings: Any = SimpleNamespace(
+            objects=objects, rejected=dict.fromkeys(objects, "ü" * 2_000), notes={}
+        )
+        reports = IngressReports(mirror, server.settings, "node")
+        nursery.start_soon(reports.run, lambda: findings)
+        yield reports
+        nursery.cancel_scope.cancel()
+
+
+async def is_ready(mirror: Mirror, places: list[Place]) -> bool:
+    with trio.move_on_after(20) as scope:
+        await mirror.wait_for(places)
+    return not scope.cancelled_caught
+
+
+@pytest.mark.parametrize("code", [400, 401, 403, 404, 410, 413, 422, 429, 500, 503, 504])
+async def test_a_refused_read_removes_no_object_and_is_named(
+    autojump_clock: MockClock, tmp_path: Path, code: int
+) -> None:
+    server = Server(tmp_path)
+    server.refuse("watch", lambda: events(then=httpx.ReadError("cut")))
+    async with mirrored(server, EVERYWHERE) as mirror:
+        await mirror.wait_for(EVERYWHERE)
+        server.refuse("", lambda: refusal(code))
+        await trio.sleep(20)
+        assert [len(list(mirror.all(kind))) for kind, _ in EVERYWHERE] == [2, 2]
+        for kind, _ in EVERYWHERE:
+            assert f"cannot list {kind.plural}: the API server answered {code}" in mirror.fault
+        server.answer = None
+        await trio.sleep(5)
+        assert mirror.fault == ""
+
+
+@pytest.mark.parametrize(
+    ("response", "pause_s"),
+    [
+        (lambda: refusal(429, "7"), 7),
+        (lambda: refusal(504, retryAfterSeconds=7), 7),
+        (lambda: httpx.Response(503, text="busy", headers={"Retry-After": "7"}), 7),
+        (lambda: refusal(429, "9" * 400), RETRY_AFTER_S_MAX),
+    ],
+)
+@pytest.mark.parametrize("part", ["limit", "continue", "watch"])
+async def test_a_read_is_repeated_when_the_server_says(
+    autojump_clock: MockClock,
+    tmp_path: Path,
+    response: Callable[[], httpx.Response],
+    pause_s: int,
+    part: str,
+) -> None:
+    server = Server(tmp_path)
+    server.refuse(part, response)
+    async with mirrored(server, [(INGRESSES, "")]):
+        await trio.sleep(2.5 * pause_s)
+    assert [round(b - a) for a, b in pairwise(server.times(part))] == [pause_s] * 2
+    if part == "continue" or (part == "watch" and response().status_code == 429):
+        assert len(server.times("limit")) - len(server.times("continue")) == 1
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        lambda: events({"type": "ERROR", "object": {"code": 410}}),
+        lambda: events({"type": "ERROR", "object": {"code": 504, "details": None}}),
+        lambda: events(b'{"type": "DELE', then=httpx.RemoteProtocolError("cut")),
+        lambda: refusal(410),
+    ],
+)
+async def test_a_broken_watch_is_followed_by_a_list(
+    autojump_clock: MockClock, tmp_path: Path, response: Callable[[], httpx.Response]
+) -> None:
+    server, responses = Server(tmp_path), iter([response()])
+    server.refuse("watch", lambda: next(responses, None))
+    async with mirrored(server, [(INGRESSES, "")]) as mirror:
+        await mirror.wait_for([(INGRESSES, "")])
+        server.names.pop()
+        await trio.sleep(1)
+        assert ([name for name, _ in mirror.all(INGRESSES)], mirror.fault) == (server.names, "")
+
+
+async def test_a_role_without_watch_is_a_steady_fault_and_causes_few_lists(
+    autojump_clock: MockClock, tmp_path: Path
+) -> None:
+    server, faults = Server(tmp_path), []
+
+    def response() -> httpx.Response:
+        faults.append(mirror.fault)
+        return refusal(403)
+
+    server.refuse("watch", response)
+    async with mirrored(server, [(INGRESSES, "")]) as mirror:
+        await trio.sleep(300)
+    assert all(each.startswith("cannot watch ingresses") for each in faults[1:])
+    assert 10 < len(faults) < 30
+
+
+@pytest.mark.parametrize(
+    ("part", "is_served", "fault"),
+    [
+        ("namespaces/b/", True, "cannot list ingresses in b"),
+        ("namespaces/", False, "cannot list ingresses in a"),
+        ("ingressclasses", True, ""),
+    ],
+)
+async def test_a_node_starts_without_a_refused_namespace_but_not_without_all(
+    autojump_clock: MockClock, tmp_path: Path, part: str, is_served: bool, fault: str
+) -> None:
+    server, places = Server(tmp_path), [(INGRESSES, "a"), (INGRESSES, "b"), (INGRESS_CLASSES, "")]
+    server.refuse(part, lambda: refusal(403))
+    async with mirrored(server, places) as mirror:
+        assert await is_ready(mirror, places) == is_served
+        assert mirror.fault.partition(":")[0] == fault
+
+
+@pytest.mark.parametrize("code", [400, 401, 403, 409, 413, 422, 429, 500, 503, 504])
+async def test_a_refused_status_blocks_no_other_and_is_repeated(
+    autojump_clock: MockClock, tmp_path: Path, code: int
+) -> None:
+    server = Server(tmp_path, "a/first a/second b/third")
+    server.refuse("first/status", lambda: refusal(code))
+    async with reporting(server) as reports:
+        await trio.sleep(5)
+        assert {"a/ingresses/second/status", "b/ingresses/third/status"} <= server.written
+        assert f"the status of the Ingress a/first: the API server answered {code}" in reports.fault
+        server.answer = None
+        await trio.sleep(40)
+        assert ("a/ingresses/first/status" in server.written, reports.fault) == (True, "")
+
+
+@pytest.mark.parametrize(
+    ("response", "is_repeated"),
+    [
+        *((lambda code=code: refusal(code), True) for code in (400, 403, 413, 422, 429, 500)),
+        (lambda: refusal(409), False),
+        (lambda: refusal(404), False),
+        (lambda: refusal(403, causes=[{"reason": "NamespaceTerminating"}]), False),
+    ],
+)
+async def test_a_refused_event_blocks_no_other_and_is_repeated_if_that_can_help(
+    autojump_clock: MockClock,
+    tmp_path: Path,
+    response: Callable[[], httpx.Response],
+    is_repeated: bool,
+) -> None:
+    server = Server(tmp_path)
+    server.refuse("a/events", response)
+    async with reporting(server) as reports:
+        await trio.sleep(10)
+        assert ("an Event of the Ingress a/app" in reports.fault) == is_repeated
+    assert (len(server.times("a/events")) > 1, len(server.times("b/events"))) == (is_repeated, 1)
+    sent = [json.loads(each.content) for _, each in server.asked if each.method == "POST"]
+    assert len(sent[0]["message"].encode()) <= 1_024
+
+
+async def test_a_webhook_that_hangs_holds_up_no_other_namespace(
+    autojump_clock: MockClock, tmp_path: Path
+) -> None:
+    server = Server(tmp_path, " ".join([*(f"a/{number}" for number in range(20)), "b/app"]))
+
+    async def answer(request: httpx.Request) -> None:
+        if "/namespaces/a/" in request.url.path:
+            await trio.sleep_forever()
+
+    server.answer = answer
+    async with reporting(server):
+        await trio.sleep(1)
+    assert server.written == {"b/events", "b/ingresses/app/status"}
+
+
+async def test_all_writes_wait_when_the_server_says(
+    autojump_clock: MockClock, tmp_path: Path
+) -> None:
+    server = Server(tmp_path, "a/first a/second")
+    server.refuse("/namespaces/", lambda: refusal(503, "7"))
+    async with reporting(server):
+        await trio.sleep(20)
+    assert [round(b - a) for a, b in pairwise(server.times("/namespaces/"))] == [7, 7]
+
+
+async def test_a_role_that_refuses_all_writes_gets_few_repeats(
+    autojump_clock: MockClock, tmp_path: Path
+) -> None:
+    server = Server(tmp_path, " ".join(f"a/{number}" for number in range(30)))
+    server.refuse("/namespaces/", lambda: refusal(403))
+    async with reporting(server) as reports:
+        await trio.sleep(3.5)
+        assert reports.fault.endswith("; and 57 more")
+    counts = Counter(round(at) for at in server.times("/namespaces/"))
+    assert list(counts.values()) == [60, *[REPEATS_MAX] * 3]
