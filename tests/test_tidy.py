@@ -53,7 +53,6 @@ UNMIRRORED = {
     "meshlb/tunnel/surplus_closing.py": "tests/runtime/proxy/tunnels/test_surplus_closing.py",
     "meshlb/cluster/options.py": "only declares settings",
     "meshlb/kubernetes/controller.py": "tests/peers, with a real API server",
-    "meshlb/kubernetes/reports.py": "tests/peers, with a real API server",
     "meshlb/node/kubernetes.py": "tests/peers, with a real API server",
     "meshlb/upstream/discovery/pod_source.py": "tests/unit/kubernetes/test_pods.py",
     "meshlb/net/sockets/udp.py": "tests/runtime/proxy/listeners/test_udp.py",

@@ -1,7 +1,8 @@
 """The kinds of objects that a node watches, and the part of each that it keeps.
 
 Owns their paths in the API. The node ignores changes to any other part of an object. The
-kept parts are saved by `mirror`, so changing their form needs a new `mirror.FORMAT`.
+kept parts are saved by `mirror`, so changing their form needs a new `mirror.FORMAT`. A new key
+does not, if its readers can do without it.
 """
 
 from collections.abc import Callable, Mapping
@@ -88,6 +89,7 @@ def _service(whole: Object) -> Object:
     ports = sorted(spec.get("ports") or (), key=lambda each: each.get("protocol") != "TCP")
     return {
         "ports": [[each.get("name", ""), each["port"]] for each in ports],
+        "targets": {str(each["port"]): each.get("targetPort") for each in reversed(ports)},
         "external": spec.get("externalName", "") if spec.get("type") == "ExternalName" else "",
         "addresses": _addresses(whole) or sorted(spec.get("externalIPs", ())),
     }

@@ -98,8 +98,13 @@ class ServicePods:
     def _port_name(self, source: ServicePort) -> str | None:
         """Return the name that slices have for a port, which may be empty; None if it has none."""
         service = self.mirror.get(SERVICES, Name(source.namespace, source.service))
-        ports = () if service is None else service["ports"]
-        return next((name for name, number in ports if source.port in (name, str(number))), None)
+        if service is None:
+            return None
+        ports, targets = service["ports"], service.get("targets", {})
+        found = [name for name, number in ports if source.port in (name, str(number))]
+        # ingress-nginx also accepts the port of the pods.
+        found += [name for name, number in ports if source.port == str(targets.get(str(number)))]
+        return next(iter(found), None)
 
 
 def _serving(slices: Collection[Object], port_name: str | None) -> list[Pod]:

@@ -22,7 +22,7 @@ ENDING = {"ready": False, "serving": True, "terminating": True}
 NOT_READY = {"ready": False, "serving": False}
 PORTS = [
     {"name": "dns", "port": 80, "protocol": "UDP"},
-    {"name": "http", "port": 80, "protocol": "TCP"},
+    {"name": "http", "port": 80, "protocol": "TCP", "targetPort": 3000},
 ]
 
 
@@ -108,6 +108,13 @@ async def test_a_pod_in_several_slices_is_one_backend(scene: PodScene) -> None:
     ]
     await scene.hear(six)
     assert str(scene.backend("a").address) == "[fd00::97]:8080"
+
+
+async def test_a_port_is_also_found_by_its_target_port(nursery: trio.Nursery) -> None:
+    scene = PodScene("3000")
+    await scene.start(nursery)
+    await scene.hear(slice_of({"a": READY}))
+    assert scene.held == ["a"]
 
 
 async def test_a_wrong_port_is_explained(nursery: trio.Nursery) -> None:
