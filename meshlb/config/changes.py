@@ -6,14 +6,17 @@ file, and changes nothing itself.
 """
 
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Any, Final
 
 from meshlb.config import paths
 from meshlb.config.paths import Place
 from meshlb.config.redaction import redact
-from meshlb.config.schema import BackendSettings, ListenerSettings, Settings, Table
+from meshlb.config.schema import BackendSettings, ListenerSettings, PoolSettings, Settings, Table
+from meshlb.config.schema.sites import Site, Sites, differing, patched
 from meshlb.config.values.kinds import ValueKind
 from meshlb.config.values.pool_weights import PoolWeights
+from meshlb.model import PoolName
 from meshlb.records import dataclass
 
 CHANGEABLE: Final[tuple[Place, ...]] = (
@@ -83,6 +86,41 @@ class Difference:
     def needs_another_node(self) -> bool:
         """Whether not even an upgrade can apply the change, as the result would be another node."""
         return any(known[: len(self.place)] == self.place for known in IDENTITY)
+
+
+@dataclass(frozen=True, slots=True)
+class SitesChange:
+    """All that differs between two settings that were made from the same reading of the file.
+
+    Attributes:
+        hosts: the sites that are new or have changed; None for those that are gone.
+        pools: the same for pools.
+        site_pools: the names that have joined or left `Sites.pools`.
+    """
+
+    hosts: Mapping[str, Site | None]
+    pools: Mapping[PoolName, PoolSettings | None]
+    site_pools: frozenset[PoolName]
+    default_certificate: Path | None
+
+    @classmethod
+    def between(cls, old: Settings, new: Settings) -> "SitesChange | None":
+        """Return the change; None if the file, or a file that it names, may have changed."""
+        before, after = old.sites, new.sites
+        if old.listeners is not new.listeners or before is after:
+            return None
+        return cls(
+            differing(before.hosts, after.hosts),
+            differing(old.pools, new.pools),
+            before.pools ^ after.pools,
+            after.default_certificate,
+        )
+
+    def applied_to(self, old: Settings) -> Settings:
+        """Return the new settings, for a process that has its own copy of the old ones."""
+        hosts, names = patched(old.sites.hosts, self.hosts), old.sites.pools ^ self.site_pools
+        sites = Sites(hosts, names, self.default_certificate)
+        return old.with_sites(sites, patched(old.pools, self.pools))
 
 
 def differences(old: Settings, new: Settings) -> tuple[Difference, ...]:

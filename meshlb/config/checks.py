@@ -178,7 +178,10 @@ def _kubernetes(document: Document) -> Iterator[str]:
             "kubernetes.ingress_class: requires `node.data_dir`, where the node keeps certificates,"
             " and a copy of the objects for when the API server is away"
         )
-    for option in ("namespaces", "allow_snippets", "status_service", "status_addresses"):
+    for option in (
+        *("namespaces", "allow_snippets", "shared_hosts", "default_certificate"),
+        *("config_map", "status_service", "status_addresses"),
+    ):
         if option in table and "ingress_class" not in table:
             yield f"kubernetes.{option}: has no effect without `ingress_class`; remove it"
     if "status_service" in table and "status_addresses" in table:

@@ -1,10 +1,12 @@
 """The Ingress controller of one node: keeps its routes equal to the objects in the mirror.
 
 Owns when objects are translated, applied and reported. Changes that arrive meanwhile are handled
-together in the next round. Must not know how settings are applied, nor which node is to write.
+together in the next round, in limited portions; certificates are checked when nothing else is due.
+Must not know how settings are applied, nor which node is to write.
 """
 
-from collections.abc import Awaitable, Callable
+import math
+from collections.abc import Awaitable, Callable, Collection
 from pathlib import Path
 from typing import Final
 
@@ -12,15 +14,11 @@ import structlog
 import trio
 
 from meshlb.config.schema import KubernetesSettings, Settings
+from meshlb.config.schema.sites import differing
 from meshlb.errors import ConfigError
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.hosts import HostTranslator
-from meshlb.kubernetes.ingresses import (
-    ClusterObjects,
-    IngressFindings,
-    IngressRoutes,
-    IngressTranslator,
-)
+from meshlb.kubernetes.ingresses import ChangedObjects, IngressFindings, IngressTranslator
 from meshlb.kubernetes.kinds import (
     INGRESS_CLASSES,
     INGRESSES,
@@ -29,14 +27,22 @@ from meshlb.kubernetes.kinds import (
     SLICES,
     Kind,
     Name,
+    config_map_named,
 )
 from meshlb.kubernetes.mirror import Mirror, Place
 from meshlb.kubernetes.reports import IngressReports
 from meshlb.kubernetes.secret_files import SecretFiles
+from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.model import Address
 
 RETRY_S: Final = 2.0
 """The pause after routes could not be applied."""
+
+ROUND_ROUTES_MAX: Final = 200
+"""About how many routes are applied in one step. Clients wait for a step, so more take several."""
+
+ROUND_CERTIFICATES_MAX: Final = 50
+"""How many certificates are checked before the next change of objects gets its turn."""
 
 log = structlog.get_logger()
 
@@ -45,7 +51,23 @@ def _places(settings: KubernetesSettings) -> list[Place]:
     """Return the collections that a controller needs."""
     kinds = (INGRESSES, SERVICES, SLICES, SECRETS)
     places = [(kind, namespace) for namespace in settings.namespaces or [""] for kind in kinds]
+    if settings.default_certificate is not None:
+        places.append((SECRETS, settings.default_certificate.partition("/")[0]))
+    if settings.config_map is not None:
+        namespace, name = settings.config_map.split("/")
+        places.append((config_map_named(name), namespace))
     return [*places, (INGRESS_CLASSES, "")]
+
+
+def _without_status(ingress: Object | None) -> Object | None:
+    return ingress and {**ingress, "addresses": None}
+
+
+def _is_served(kind: Kind, kept: Object, classes: Collection[str | None]) -> bool:
+    """Return whether an object belongs to the `ClusterObjects`."""
+    if kind is INGRESSES:
+        return kept["class"] in classes
+    return kind is not SERVICES or bool(kept["external"])
 
 
 class IngressController:
@@ -54,6 +76,7 @@ class IngressController:
     Attributes:
         routes: the latest translation.
         findings: what became of the objects in it.
+        certificates: what is known about the certificates in it.
         applied: set once the node has routes for the objects.
     """
 
@@ -61,16 +84,24 @@ class IngressController:
         """Follow the objects in `mirror`; the files of Secrets are written below `folder`."""
         assert settings.kubernetes is not None
         self._mirror, self._settings = mirror, settings.kubernetes
-        self._files = SecretFiles(folder / "secrets")
         binds = (settings.admin.bind, settings.redis_clients and settings.redis_clients.bind)
         own_ports = [each.port for each in binds if isinstance(each, Address)]
+        default = self._settings.default_certificate
         self._translator = IngressTranslator(
-            HostTranslator(self._files, self._settings.allow_snippets, own_ports)
+            HostTranslator(
+                SecretFiles(folder / "secrets"), self._settings.allow_snippets, own_ports
+            ),
+            shares_hosts=self._settings.shared_hosts,
+            default=None if default is None else Name(*default.split("/")),
         )
+        self.certificates = self._translator.checks
+        self._noted = ChangedObjects()
+        self._config = ControllerConfig()
+        self._secrets: frozenset[Name] | None = None
         self._reports = IngressReports(mirror, self._settings, settings.node.name)
-        self.routes, self.findings = IngressRoutes(), IngressFindings()
+        self.routes, self.findings = self._translator.routes, self._translator.findings
         self.applied, self._changed = trio.Event(), trio.Event()
-        self._fault = ""
+        self._fault = self._default_fault = ""
         mirror.listeners.append(self._note_change)
         places = _places(self._settings)
         if (service := self._settings.status_service) is not None:
@@ -81,31 +112,84 @@ class IngressController:
     @property
     def fault(self) -> str:
         """Why the routes, or the reports about them, may be outdated; empty if they are not."""
-        return self._fault or self._reports.fault
+        return self._fault or self._reports.fault or self._default_fault
 
     def _note_change(self, kind: Kind, name: Name, old: Object | None, new: Object | None) -> None:
-        if kind is SERVICES:
-            matters = any(each is not None and each["external"] for each in (old, new))
-        elif kind is INGRESSES and old is not None and new is not None:
-            matters = {**old, "addresses": None} != {**new, "addresses": None}
-        else:
-            matters = kind is not SLICES
-        if matters:
-            self._changed.set()
+        if kind is SERVICES and any(each is not None and each["external"] for each in (old, new)):
+            self._noted.external.add(name)
+        elif kind is SECRETS:
+            self._noted.secrets.add(name)
+        elif kind is INGRESSES and _without_status(old) != _without_status(new):
+            self._noted.ingresses.add(name)
+        elif kind is INGRESS_CLASSES and name.name == self._settings.ingress_class:
+            self._noted.ingresses.update(name for name, _ in self._mirror.all(INGRESSES))
+        elif str(name) != self._settings.config_map or kind is not config_map_named(name.name):
+            return
+        self._changed.set()
 
-    async def translate(self) -> None:
-        """Wait until the objects are known, and translate them.
+    def _take_changes(self) -> None:
+        """Give the translator the objects that have changed; its thread is not running."""
+        noted, self._noted, self._changed = self._noted, ChangedObjects(), trio.Event()
+        objects, changed, settings = (
+            self._translator.objects,
+            self._translator.changed,
+            self._settings,
+        )
+        own = self._mirror.get(INGRESS_CLASSES, Name("", settings.ingress_class or ""))
+        classes = {settings.ingress_class, *([""] if own and own["is_default"] else [])}
+
+        def take(kind: Kind, name: Name, known: dict[Name, Object], names: set[Name]) -> None:
+            kept = self._mirror.get(kind, name)
+            if kept is None or not _is_served(kind, kept, classes):
+                if known.pop(name, None) is not None:
+                    names.add(name)
+            elif known.get(name) is not kept:
+                known[name] = kept
+                names.add(name)
+
+        for name in noted.ingresses:
+            take(INGRESSES, name, objects.ingresses, changed.ingresses)
+        for name in noted.external:
+            take(SERVICES, name, objects.external, changed.external)
+        for name in noted.secrets:
+            take(SECRETS, name, objects.secrets, changed.secrets)
+
+    def _take_config(self) -> None:
+        """Give the translator the controller's ConfigMap, and log what is not applied of it."""
+        if self._settings.config_map is None:
+            return
+        name = Name(*self._settings.config_map.split("/"))
+        config = ControllerConfig.of(self._mirror.get(config_map_named(name.name), name))
+        if config.notes and config.notes != self._config.notes:
+            log.warning("ConfigMap only partly applied", config_map=str(name), notes=config.notes)
+        self._config = config
+        self._translator.use_config(config)
+
+    async def translate(self, routes_max: float = math.inf) -> None:
+        """Wait until the objects are known, and translate those that have changed.
 
         Raises:
             OSError: the file for a Secret cannot be written.
         """
         await self._mirror.wait_for(_places(self._settings))
-        self._changed = trio.Event()
-        objects = ClusterObjects.of(self._mirror, self._settings)
-        self.routes, findings = await trio.to_thread.run_sync(self._translator.translate, objects)
-        self._log(findings)
-        self.findings = findings
-        self._mirror.use_secrets(findings.secrets)
+        self._take_changes()
+        self._take_config()
+        await trio.to_thread.run_sync(self._translator.translate, routes_max)
+        self.routes = self._translator.routes
+        self._take_findings()
+        if (secrets := self._translator.secrets) != self._secrets:
+            self._secrets = secrets
+            self._mirror.use_secrets(secrets)
+
+    def _take_findings(self) -> None:
+        if (findings := self._translator.findings) is not self.findings:
+            self._log(findings)
+            self.findings = findings
+        fault = self._translator.default_fault
+        fault = fault and f"kubernetes.default_certificate: {fault}"
+        if fault and fault != self._default_fault:
+            log.warning("cannot use the default certificate", reason=fault)
+        self._default_fault = fault
 
     async def run(
         self, apply: Callable[[], Awaitable[None]], is_writer: Callable[[], bool]
@@ -121,8 +205,8 @@ class IngressController:
             in_force = None
             while True:
                 try:
-                    await self.translate()
-                    if self.routes != in_force:
+                    await self.translate(math.inf if in_force is None else ROUND_ROUTES_MAX)
+                    if self.routes is not in_force:
                         await apply()
                 except (ConfigError, OSError) as error:
                     self._fail(f"cannot apply the Ingress objects: {error}")
@@ -130,8 +214,20 @@ class IngressController:
                     continue
                 in_force, self._fault = self.routes, ""
                 self.applied.set()
-                await trio.to_thread.run_sync(self._files.keep_only, self.routes.files)
-                await self._changed.wait()
+                if not self._translator.is_behind:
+                    await self._tidy_up()
+                    await self._changed.wait()
+
+    async def _tidy_up(self) -> None:
+        """Remove old files, and check at least some certificates, until objects change."""
+        await trio.to_thread.run_sync(self._translator.remove_leftovers)
+        while self.certificates.is_behind:
+            await trio.to_thread.run_sync(
+                self._translator.check_certificates, ROUND_CERTIFICATES_MAX
+            )
+            self._take_findings()
+            if self._changed.is_set():
+                return
 
     async def _keep_reporting(self, is_writer: Callable[[], bool]) -> None:
         await self.applied.wait()
@@ -150,11 +246,14 @@ class IngressController:
         for name, notes in new.notes.items():
             if old.notes.get(name) != notes:
                 log.warning("Ingress only partly applied", ingress=str(name), notes=notes)
-        added, removed = new.objects.keys() - old.objects.keys(), old.objects.keys() - new.objects
+        differ = differing(old.objects, new.objects)
+        added = [name for name in differ if name not in old.objects]
+        removed = [name for name in differ if name not in new.objects]
         changed = [
             name
-            for name, each in new.objects.items()
-            if name not in added
+            for name, each in differ.items()
+            if each is not None
+            and name in old.objects
             and any(each[part] != old.objects[name][part] for part in ("spec", "annotations"))
         ]
         if added or removed or changed:

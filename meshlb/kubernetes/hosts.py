@@ -57,7 +57,6 @@ class HostRoutes:
     Attributes:
         plain: the routes for clients without TLS, in order; they may include aliases of the host.
         secure: the routes for clients with TLS.
-        certificate: the file with the certificate for the host and its key, if it has one.
         passthrough: the pool to which TLS is passed through; None: it ends at the nodes.
         rejected: why objects are not served.
         notes: the parts of objects that have no effect.
@@ -66,7 +65,6 @@ class HostRoutes:
     plain: Sequence[RouteSettings] = ()
     secure: Sequence[RouteSettings] = ()
     pools: dict[PoolName, PoolSettings] = field(default_factory=dict)
-    certificate: Path | None = None
     passthrough: PoolName | None = None
     rejected: dict[Name, str] = field(default_factory=dict)
     notes: dict[Name, list[str]] = field(default_factory=dict)
@@ -109,21 +107,7 @@ class HostTranslator:
         for ingress, findings in draft.findings.items():
             if findings and ingress not in made.rejected:
                 made.notes[ingress] = list(map(str, findings))
-        self._add_certificate(made, host, objects)
         return made
-
-    def _add_certificate(self, made: HostRoutes, host: str, objects: Sequence[HostIngress]) -> None:
-        """Use the first usable Secret that an object names for `host`."""
-        for each in objects:
-            for name in filter(None, (entry.get("secretName") for entry in each.spec["tls"])):
-                try:
-                    secret = Name(each.name.namespace, name)
-                    made.certificate = self.files.certificate(secret, each.secrets[name])
-                except ValueError as error:
-                    note = f"tls: {error}; clients of {host} get the default certificate"
-                    made.notes.setdefault(each.name, []).append(note)
-                else:
-                    return
 
 
 class _NodeSurroundings:

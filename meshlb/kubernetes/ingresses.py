@@ -1,28 +1,30 @@
-"""Turns all Ingress objects of a class into routes, pools and certificates for listeners.
+"""Turns all Ingress objects of a class into sites and pools, one change at a time.
 
-Owns which objects are served, their order, and how their routes join those of the configuration
-file. Objects affect each other only if they have the same host, so each host is translated on its
-own, and again only when something that it depends on has changed. All nodes get the same result:
-the oldest object comes first, as with ingress-nginx. Must not know how settings are applied.
+Owns which objects are served, their order, and which object gets a host name. Objects affect each
+other only through a host or a pool, so a change is followed from the object to its hosts, and from
+there to their aliases and pools; all other results stay the very same objects. All nodes get the
+same result: the oldest object comes first, as with ingress-nginx. Must not know how settings are
+applied.
 """
 
-from collections.abc import Mapping, Sequence
-from dataclasses import field
+from collections import Counter
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import field, replace
 from pathlib import Path
 from types import MappingProxyType
-from typing import Final
+from typing import Final, Generic, TypeVar
 
 import structlog
 
 from meshlb.config.schema import (
-    CertificateSettings,
-    KubernetesSettings,
     ListenerSettings,
     PoolSettings,
     RouteSettings,
     Settings,
 )
+from meshlb.config.schema.sites import NO_SITES, Site, Sites, patched
 from meshlb.kubernetes.api import Object
+from meshlb.kubernetes.certificates import CertificateChecks, IngressCertificates, candidates
 from meshlb.kubernetes.hosts import (
     HostIngress,
     HostRoutes,
@@ -30,113 +32,87 @@ from meshlb.kubernetes.hosts import (
     add_pool,
     parts_of,
 )
-from meshlb.kubernetes.kinds import INGRESS_CLASSES, INGRESSES, SECRETS, SERVICES, Name
-from meshlb.kubernetes.mirror import Mirror
+from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.fields import headers_of
 from meshlb.model import PoolName
 from meshlb.records import dataclass
 
-_ANY: Final = RouteSettings.model_construct()
+K = TypeVar("K", bound=Hashable)
+V = TypeVar("V", bound=Hashable)
+T = TypeVar("T")
+
+NAMESPACE_PATHS_MAX: Final = 20_000
+"""The most paths in the objects of one namespace, which take up to 500 MB with a Service each. The
+newest objects beyond that are left out."""
+
+Age = tuple[str, Name]
+"""When an object was created, and its name; the oldest object has the lowest value."""
 
 log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterObjects:
-    """The objects that routes depend on, at one moment; another thread may read them.
+    """The objects that routes depend on.
 
     Attributes:
         ingresses: those of the node's class.
         external: the Services that stand for a DNS name.
     """
 
-    ingresses: Mapping[Name, Object]
-    external: Mapping[Name, Object]
-    secrets: Mapping[Name, Object]
-
-    @classmethod
-    def of(cls, mirror: Mirror, settings: KubernetesSettings) -> "ClusterObjects":
-        """Return the objects that `mirror` has now."""
-        own = mirror.get(INGRESS_CLASSES, Name("", settings.ingress_class or ""))
-        classes = {settings.ingress_class, *([""] if own and own["is_default"] else [])}
-        return cls(
-            {name: each for name, each in mirror.all(INGRESSES) if each["class"] in classes},
-            {name: each for name, each in mirror.all(SERVICES) if each["external"]},
-            dict(mirror.all(SECRETS)),
-        )
+    ingresses: dict[Name, Object] = field(default_factory=dict)
+    external: dict[Name, Object] = field(default_factory=dict)
+    secrets: dict[Name, Object] = field(default_factory=dict)
 
 
-@dataclass(slots=True)
-class IngressRoutes:
-    """The translation of all objects.
+@dataclass(frozen=True, slots=True)
+class ChangedObjects:
+    """The names of the `ClusterObjects` that have changed, appeared or gone."""
 
-    Attributes:
-        plain: the routes for clients without TLS by their host, which is empty for any host.
-        secure: the same for clients with TLS.
-        certificates: the hosts of each file with a certificate.
-    """
+    ingresses: set[Name] = field(default_factory=set)
+    external: set[Name] = field(default_factory=set)
+    secrets: set[Name] = field(default_factory=set)
 
-    plain: dict[str, list[RouteSettings]] = field(default_factory=dict)
-    secure: dict[str, list[RouteSettings]] = field(default_factory=dict)
-    pools: dict[PoolName, PoolSettings] = field(default_factory=dict)
-    certificates: dict[Path, list[str]] = field(default_factory=dict)
-    config: ControllerConfig = field(default_factory=ControllerConfig)
 
-    @property
-    def files(self) -> set[Path]:
-        """The files of all Secrets that are in use."""
-        routes = (route for each in (*self.plain.values(), *self.secure.values()) for route in each)
-        return {*self.certificates, *(route.users_file for route in routes if route.users_file)}
+class ServingListeners:
+    """Makes the listeners of the file serve as those of ingress-nginx do."""
 
-    def add_to(self, settings: Settings) -> Settings:
-        """Return `settings` with these routes at listeners that have `ingress`, and their pools.
+    def __init__(self, config: ControllerConfig) -> None:
+        """Use the header fields that `config` asks for."""
+        self._config = config
+        self._given: tuple[ListenerSettings, ...] = ()
+        self._made: tuple[ListenerSettings, ...] = ()
 
-        A pool of the file takes the place of one with the same name.
-        """
-        if not any(each.ingress for each in settings.listeners):
-            return settings
-        listeners = tuple(
-            self._serving(each) if each.ingress else each for each in settings.listeners
-        )
-        pools = MappingProxyType({**settings.pools, **self.pools, **settings.pools})
-        return settings.model_copy(update={"listeners": listeners, "pools": pools})
+    def of(self, settings: Settings) -> tuple[ListenerSettings, ...]:
+        """Return the listeners; the very same ones as before tell that only sites have changed."""
+        if settings.listeners is not self._given:
+            self._given = settings.listeners
+            self._made = tuple(
+                self._serving(each) if each.ingress else each for each in self._given
+            )
+        return self._made
 
     def _serving(self, listener: ListenerSettings) -> ListenerSettings:
-        routes = list(listener.routes)
-        tls = listener.tls
-        may_be_secure = listener.trusted_proxies or listener.proxy_protocol
-        otherwise = {"refuse": 404} if listener.pool is None else {"pool": listener.pool}
-        hosts = sorted(self.plain.keys() | self.secure.keys(), key=_lookup_order)
-        has_broader = bool(hosts) and _lookup_order(hosts[-1])[0] > 0
-        for host in hosts:
-            plain, secure = self.plain.get(host, []), self.secure.get(host, [])
-            if tls is None and may_be_secure and secure != plain:
-                routes += [route.model_copy(update={"scheme": "https"}) for route in secure]
-            routes += plain if tls is None else secure
-            if host and has_broader:  # The paths of a wildcard do not apply to a host of its own.
-                routes.append(_ANY.model_copy(update={"host": host, **otherwise}))
-        if tls is not None:
-            taken = {name.lower() for pair in tls.certificates for name in pair.names}
-            named = (
-                CertificateSettings.model_construct(cert=path, key=path, names=names)
-                for path, hosts in self.certificates.items()
-                if (names := tuple(host for host in hosts if host not in taken))
-            )
-            tls = tls.model_copy(update={"certificates": (*tls.certificates, *named)})
-        changes = {
-            "routes": tuple(routes),
-            "tls": tls,
-            "headers": headers_of(listener, self.config),
-        }
-        return listener.model_copy(update={**changes, "first_route_wins": True})
+        headers = headers_of(listener, self._config)
+        return listener.model_copy(update={"headers": headers, "first_route_wins": True})
 
 
-def _lookup_order(host: str) -> tuple[int, str]:
-    """Return a sort key: exact names, wildcards for one label, other patterns, and any host."""
-    if "*" not in host:
-        return (0 if host else 3), host
-    return (1 if "*" not in host.removeprefix("*.") else 2), host
+@dataclass(frozen=True, slots=True, eq=False)
+class IngressRoutes:
+    """The translation of all objects."""
+
+    listeners: ServingListeners
+    sites: Sites = NO_SITES
+    pools: Mapping[PoolName, PoolSettings] = field(default_factory=dict)
+
+    def add_to(self, settings: Settings) -> Settings:
+        """Return `settings` with these sites, and with their pools unless the file has these."""
+        if not any(each.ingress for each in settings.listeners):
+            return settings
+        pools = MappingProxyType({**settings.pools, **self.pools, **settings.pools})
+        serving = settings.model_copy(update={"listeners": self.listeners.of(settings)})
+        return serving.with_sites(self.sites, pools)
 
 
 @dataclass(slots=True)
@@ -147,69 +123,389 @@ class IngressFindings:
         objects: the objects of the node's class.
         rejected: why objects are not served.
         notes: the parts of objects that have no effect.
-        secrets: the Secrets that they name.
     """
 
     objects: Mapping[Name, Object] = field(default_factory=dict)
     rejected: dict[Name, str] = field(default_factory=dict)
     notes: dict[Name, list[str]] = field(default_factory=dict)
-    secrets: set[Name] = field(default_factory=set)
+
+
+class _Index(Generic[K, V]):
+    """A relation between keys and values that can be read from both sides."""
+
+    def __init__(self) -> None:
+        self.values: dict[K, Collection[V]] = {}
+        self.keys: dict[V, set[K]] = {}
+
+    def relate(self, key: K, values: Collection[V]) -> set[V]:
+        """Give `key` these values in place of its earlier ones, and return both."""
+        before = self.values.pop(key, ())
+        for value in before:
+            self.keys[value].discard(key)
+            if not self.keys[value]:
+                del self.keys[value]
+        if values:
+            self.values[key] = values
+        for value in values:
+            self.keys.setdefault(value, set()).add(key)
+        return {*before, *values}
+
+    def keys_of(self, values: Iterable[V]) -> Iterator[K]:
+        """Yield the keys that have one of `values`."""
+        return (key for value in values for key in self.keys.get(value, ()))
+
+
+class _Reading(dict[Name, Object]):
+    """Stands for some objects, and records which of them are asked for."""
+
+    def __init__(self, objects: Mapping[Name, Object]) -> None:
+        self._objects, self.asked = objects, set[Name]()
+
+    def get(self, name: Name) -> Object | None:  # type: ignore[override]  # no default is needed
+        self.asked.add(name)
+        return self._objects.get(name)
+
+
+@dataclass(frozen=True, slots=True)
+class _Ingress:
+    """An object that is served, with its part for each host."""
+
+    age: Age
+    parts: Mapping[str, HostIngress]
+    certificates: IngressCertificates
+
+
+@dataclass(frozen=True, slots=True)
+class _Host:
+    """The translation of a host, with all that it was made from."""
+
+    age: Age
+    parts: Sequence[HostIngress]
+    made: HostRoutes
+    sites: Mapping[str, Site]
+    """Its own site, and one for each alias; none if it has no routes."""
 
 
 class IngressTranslator:
-    """Translates all objects, and remembers the result for each host."""
+    """Translates the objects that have changed. Its methods block.
 
-    def __init__(self, hosts: HostTranslator) -> None:
-        self._hosts = hosts
-        self._known: dict[str, tuple[Sequence[HostIngress], HostRoutes]] = {}
+    Attributes:
+        objects: all objects; whoever changes them says so in `changed`.
+        checks: the certificates of the objects that are served.
+    """
 
-    def translate(self, objects: ClusterObjects) -> tuple[IngressRoutes, IngressFindings]:
-        """Return the routes for `objects`, and what became of each. This blocks.
+    def __init__(
+        self, hosts: HostTranslator, *, shares_hosts: bool = True, default: Name | None = None
+    ) -> None:
+        """Begin without objects; `default` is the Secret with the default certificate."""
+        self._translator, self._shares_hosts, self._default = hosts, shares_hosts, default
+        self.objects, self.changed = ClusterObjects(), ChangedObjects()
+        self.routes, self.findings = (
+            IngressRoutes(ServingListeners(hosts.config)),
+            IngressFindings(),
+        )
+        self.checks = CertificateChecks()
+        self._ingresses: dict[Name, _Ingress] = {}
+        self._hosts: dict[str, _Host] = {}
+        self._secrets, self._external = _Index[Name, Name](), _Index[Name, Name]()
+        self._hosts_of, self._aliases = _Index[Name, str](), _Index[str, str]()
+        self._pools_of = _Index[str, PoolName]()
+        self._paths: dict[str, Counter[Name]] = {}
+        """The number of paths in each object, by its namespace."""
+        self._left_out: dict[str, set[Name]] = {}
+        self._due: dict[str, dict[str, None]] = {}
+        """The hosts that have to be translated, by the namespace that has caused that."""
+        self._stale_sites, self._stale_pools = set[str](), set[PoolName]()
+        self._host_faults: dict[str, tuple[Mapping[Name, str], Mapping[Name, list[str]]]] = {}
+        self._tls_notes: dict[Name, list[str]] = {}
+        self._default_file: Path | None = None
+        self._default_fault = ""
+        self._has_leftovers = True
+        if default is not None:
+            self.changed.secrets.add(default)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the last `translate` has left hosts for the next one."""
+        return bool(self._due)
+
+    @property
+    def secrets(self) -> frozenset[Name]:
+        """The Secrets that the objects name."""
+        return frozenset(self._secrets.keys).union(filter(None, [self._default]))
+
+    @property
+    def default_fault(self) -> str:
+        """Why the default certificate cannot be used; empty if it can, or if there is none."""
+        return self._default_fault or self.checks.faults.get(self._default_file or Path(), "")
+
+    def use_config(self, config: ControllerConfig) -> None:
+        """Have all hosts translated again, if the controller's ConfigMap has changed."""
+        if config != self._translator.config:
+            self._translator = replace(self._translator, config=config)
+            self.routes = replace(self.routes, listeners=ServingListeners(config))
+            for host, known in self._hosts.items():
+                self._hosts[host] = replace(known, parts=())
+                self._make_due(host, "")
+
+    def translate(self, routes_max: float = float("inf")) -> None:
+        """Bring `routes` and `findings` up to date, or about `routes_max` routes nearer to that.
+
+        Namespaces take turns, so that a change does not wait for thousands in another one.
 
         Raises:
-            OSError: the file for a Secret cannot be written.
+            OSError: the file for a Secret cannot be written; the next call tries again.
         """
-        findings = IngressFindings(objects.ingresses)
-        by_host: dict[str, list[HostIngress]] = {}
-        for name, kept in sorted(objects.ingresses.items(), key=lambda e: (e[1]["created"], e[0])):
-            for host, part in parts_of(name, kept, objects):
-                by_host.setdefault(host, []).append(part)
-                findings.secrets.update(Name(name.namespace, each) for each in part.secrets)
-        self._known = {host: self._of_host(host, parts) for host, parts in by_host.items()}
-        routes = IngressRoutes(config=self._hosts.config)
-        for host, (_, made) in self._known.items():
-            self._add(routes, host, made)
-            findings.rejected |= made.rejected
-            for name, notes in made.notes.items():
-                known = findings.notes.get(name, [])
-                findings.notes[name] = list(dict.fromkeys((*known, *notes)))
-        return routes, findings
+        self._read_changed()
+        while self._due and routes_max > 0:
+            namespace, hosts = next(iter(self._due.items()))
+            host, _ = hosts.popitem()
+            try:
+                routes_max -= self._translate_host(host)
+            except OSError:
+                hosts[host] = None
+                raise
+            del self._due[namespace]
+            if hosts:
+                self._due[namespace] = hosts
+        self._publish_routes()
+        self._publish_findings()
 
-    def _of_host(
-        self, host: str, parts: Sequence[HostIngress]
-    ) -> tuple[Sequence[HostIngress], HostRoutes]:
-        known = self._known.get(host)
-        if known is not None and known[0] == parts:
-            return known
+    def check_certificates(self, count: int) -> None:
+        """Check up to `count` certificates, and add the notes on them to `findings`."""
+        if faulty := self.checks.check(count):
+            for name in self._secrets.keys_of(faulty):
+                self._note_tls(name)
+            self._publish_findings()
+
+    def remove_leftovers(self) -> None:
+        """Remove the files of Secrets that are no longer used; `routes` must be in force."""
+        if self._has_leftovers and not self._due:
+            used = {path for each in self._ingresses.values() for path in each.certificates.files}
+            used.update(*(site.users_files for site in self.routes.sites.special.values()))
+            used.update(filter(None, [self._default_file]))
+            self._translator.files.keep_only(used)
+            self.checks.keep_only(used)
+            self._has_leftovers = False
+
+    # From objects to their hosts
+
+    def _read_changed(self) -> None:
+        changed = self.changed
+        if self._default in changed.secrets:
+            self._read_default(self._default)
+        changed.ingresses.update(self._secrets.keys_of(changed.secrets))
+        changed.ingresses.update(self._external.keys_of(changed.external))
+        changed.secrets.clear()
+        changed.external.clear()
+        for name in changed.ingresses:
+            self._count_paths(name)
+        for namespace in {name.namespace for name in changed.ingresses}:
+            changed.ingresses.update(self._limit(namespace))
+        for name in list(changed.ingresses):
+            self._read_ingress(name)
+            changed.ingresses.remove(name)
+
+    def _read_default(self, name: Name) -> None:
+        self._has_leftovers = True
         try:
-            return parts, self._hosts.translate(host, parts)
+            file = self._translator.files.certificate(name, self.objects.secrets.get(name))
+        except ValueError as error:
+            self._default_file, self._default_fault = None, str(error)
+        else:
+            self._default_file, self._default_fault = file, ""
+            self.checks.add(file, name)
+
+    def _count_paths(self, name: Name) -> None:
+        counts = self._paths.setdefault(name.namespace, Counter())
+        if (kept := self.objects.ingresses.get(name)) is None:
+            del counts[name]
+        else:
+            rules = kept["spec"].get("rules", ())
+            counts[name] = sum(len(r.get("http", {}).get("paths", ())) or 1 for r in rules) or 1
+
+    def _limit(self, namespace: str) -> set[Name]:
+        """Leave out the objects beyond the limit; return those for which that has changed."""
+        counts, beyond, room = self._paths[namespace], set(), NAMESPACE_PATHS_MAX
+        if counts.total() > room:
+            for name in sorted(counts, key=self._age):
+                if counts[name] > room:
+                    beyond.add(name)
+                else:
+                    room -= counts[name]
+        elif not counts:
+            del self._paths[namespace]
+        before = self._left_out.pop(namespace, set())
+        if beyond:
+            self._left_out[namespace] = beyond
+        return before ^ beyond
+
+    def _age(self, name: Name) -> Age:
+        return self.objects.ingresses[name]["created"], name
+
+    def _read_ingress(self, name: Name) -> None:
+        """Split an object into its hosts, and make those due whose part has changed."""
+        kept, old, new = self.objects.ingresses.get(name), self._ingresses.get(name), None
+        external, secrets = _Reading(self.objects.external), _Reading(self.objects.secrets)
+        if kept is not None and name not in self._left_out.get(name.namespace, ()):
+            new = self._ingresses[name] = _Ingress(
+                self._age(name),
+                dict(parts_of(name, kept, ClusterObjects({}, external, secrets))),
+                IngressCertificates.of(name, kept, self._translator.files, secrets.get),
+            )
+            for path, (secret, _) in new.certificates.files.items():
+                self.checks.add(path, secret)
+        else:
+            self._ingresses.pop(name, None)
+        self._secrets.relate(name, secrets.asked)
+        self._external.relate(name, external.asked)
+        self._note_tls(name)
+        self._has_leftovers |= old is not None
+        for host in self._hosts_of.relate(name, () if new is None else new.parts.keys()):
+            self._make_due(host, name.namespace)
+            self._make_others_due(host, name.namespace)
+
+    def _make_due(self, host: str, namespace: str) -> None:
+        self._due.setdefault(namespace, {})[host] = None
+
+    def _make_others_due(self, host: str, namespace: str) -> None:
+        """Have the names below a wildcard looked at again, as their owner may have changed."""
+        if host.startswith("*.") and not self._shares_hosts:
+            for other in (*self._hosts_of.keys, *self._aliases.keys):
+                if _wildcard_of(other) == host:
+                    self._make_due(other, namespace)
+
+    def _note_tls(self, name: Name) -> None:
+        self._tls_notes.pop(name, None)
+        known = self._ingresses.get(name)
+        if known is not None and (notes := self.checks.notes(known.certificates)):
+            self._tls_notes[name] = notes
+
+    # From hosts to sites and pools
+
+    def _translate_host(self, host: str) -> int:
+        """Translate a host if its objects have changed, and return the number of its routes."""
+        names = sorted(self._hosts_of.keys.get(host, ()), key=lambda n: self._ingresses[n].age)
+        rejected = {n: why for n in names if (why := self._why_foreign(host, n.namespace))}
+        objects = [self._ingresses[name] for name in names if name not in rejected]
+        old, new = self._hosts.get(host), None
+        if objects:
+            parts = [each.parts[host] for each in objects]
+            made = old.made if old and old.parts == parts else self._routes_of(host, parts)
+            new = self._hosts[host] = _Host(
+                objects[0].age, parts, made, _sites(host, made, objects)
+            )
+            rejected |= made.rejected
+        else:
+            self._hosts.pop(host, None)
+        self._host_faults.pop(host, None)
+        if rejected or (new and new.made.notes):
+            self._host_faults[host] = rejected, new.made.notes if new else {}
+        self._stale_pools |= self._pools_of.relate(host, new.made.pools.keys() if new else ())
+        aliases = self._aliases.relate(host, new.sites.keys() - {host} if new else ())
+        self._stale_sites |= {host, *aliases}
+        if not self._shares_hosts and _claim(old) != _claim(new):
+            for alias in aliases & self._hosts_of.keys.keys():
+                self._make_due(alias, "")
+        return 1 + (len(new.made.plain) + len(new.made.secure) if new else 0)
+
+    def _routes_of(self, host: str, parts: Sequence[HostIngress]) -> HostRoutes:
+        try:
+            return self._translator.translate(host, parts)
         except OSError:
             raise
         except Exception as error:  # Nobody who may write an Ingress may end all nodes with it.
             log.exception("cannot translate the Ingress objects of a host", host=host)
-            closed = [_ANY.model_copy(update={"host": host or None, "refuse": 503})]
+            closed = [RouteSettings.model_construct(host=host or None, refuse=503)]
             reason = f"meshlb has failed to translate it, which is a bug: {error!r}"
-            return parts, HostRoutes(closed, closed, rejected={e.name: reason for e in parts})
+            return HostRoutes(closed, closed, rejected={each.name: reason for each in parts})
 
-    def _add(self, routes: IngressRoutes, host: str, made: HostRoutes) -> None:
-        """Add the routes of `host`, and of those of its aliases that no other object has."""
-        names = {host, *(route.host or "" for route in (*made.plain, *made.secure))}
-        own = {n for n in names if n == host or not (n in self._known or n in routes.plain)}
-        for table, listed in ((routes.plain, made.plain), (routes.secure, made.secure)):
-            for name in own:
-                table[name] = [route for route in listed if (route.host or "") == name]
-        for name, pool in made.pools.items():
-            add_pool(routes.pools, name, pool)
-        if made.certificate is not None:
-            named = (name for name in sorted(own) if _lookup_order(name)[0] <= 1)
-            routes.certificates.setdefault(made.certificate, []).extend(named)
+    def _why_foreign(self, host: str, namespace: str) -> str:
+        """Return why objects of `namespace` may not use `host`; empty if they may."""
+        if self._shares_hosts:
+            return ""
+        naming = self._hosts_of.keys_of({host, _wildcard_of(host)} if host else [host])
+        ages = [self._ingresses[name].age for name in naming]
+        ages += [self._hosts[other].age for other in self._aliases.keys_of([host])]
+        _, first = min(ages)
+        if first.namespace == namespace:
+            return ""
+        return (
+            f"{host or 'a rule without a host'} belongs to the namespace {first.namespace}, which"
+            " had it first; use another host, or set `kubernetes.shared_hosts`"
+        )
+
+    def _site_of(self, name: str) -> Site | None:
+        """Return the site of a host, or else that of the oldest host whose alias it is."""
+        if name in self._hosts:
+            return self._hosts[name].sites.get(name)
+        claims = [self._hosts[host] for host in sorted(self._aliases.keys_of([name]))]
+        first = min(claims, key=lambda each: each.age, default=None)
+        if first is None or self._why_foreign(name, first.age[1].namespace):
+            return None
+        return first.sites[name]
+
+    def _pool_of(self, name: PoolName) -> PoolSettings | None:
+        """Return a pool as all hosts that use it want it; see `add_pool`."""
+        merged: dict[PoolName, PoolSettings] = {}
+        hosts = self._pools_of.keys.get(name, ())
+        for host in sorted(hosts, key=lambda host: (self._hosts[host].age, host)):
+            add_pool(merged, name, self._hosts[host].made.pools[name])
+        return merged.get(name)
+
+    def _publish_routes(self) -> None:
+        old = self.routes
+        hosts = _updated(old.sites.hosts, {h: self._site_of(h) for h in self._stale_sites})
+        pools = _updated(old.pools, {name: self._pool_of(name) for name in self._stale_pools})
+        self._stale_sites, self._stale_pools = set(), set()
+        is_same = hosts is old.sites.hosts and pools is old.pools
+        if not is_same or self._default_file != old.sites.default_certificate:
+            sites = Sites(hosts, frozenset(pools), self._default_file)
+            self.routes = replace(old, sites=sites, pools=pools)
+
+    def _publish_findings(self) -> None:
+        found = IngressFindings(dict(self.objects.ingresses))
+        merged = {name: dict.fromkeys(notes) for name, notes in self._tls_notes.items()}
+        for _, (rejected, noted) in sorted(self._host_faults.items()):
+            found.rejected.update(rejected)
+            for name, notes in noted.items():
+                merged.setdefault(name, {}).update(dict.fromkeys(notes))
+        for name in (name for names in self._left_out.values() for name in names):
+            found.rejected[name] = (
+                f"expected at most {NAMESPACE_PATHS_MAX:,} paths in the objects of one namespace,"
+                " but it has more with this one; move some to another namespace"
+            )
+        # Hosts that are still due may have the faults of objects that are gone.
+        found.rejected = {n: why for n, why in found.rejected.items() if n in found.objects}
+        found.notes = {n: list(notes) for n, notes in merged.items() if n in found.objects}
+        self.findings = found
+
+
+def _wildcard_of(host: str) -> str:
+    return f"*.{host.partition('.')[2]}"
+
+
+def _claim(host: _Host | None) -> object:
+    """Return what decides whether the aliases of a host keep other namespaces from these names."""
+    return host and (host.age, set(host.sites))
+
+
+def _updated(old: Mapping[K, T], wanted: Mapping[K, T | None]) -> Mapping[K, T]:
+    """Return `old` with the `wanted` values, of which None removes one; equal ones stay."""
+    changes = {key: each for key, each in wanted.items() if old.get(key) != each}
+    return patched(old, changes) if changes else old
+
+
+def _sites(host: str, made: HostRoutes, objects: Sequence[_Ingress]) -> dict[str, Site]:
+    """Return the sites of a host and of its aliases."""
+    routes: dict[str, tuple[list[RouteSettings], list[RouteSettings]]] = {}
+    for side, listed in enumerate((made.plain, made.secure)):
+        for route in listed:
+            routes.setdefault(route.host or "", ([], []))[side].append(route)
+    files, named = candidates(host, [each.certificates for each in objects]) if host else ((), 0)
+    return {
+        name: Site(
+            tuple(plain), tuple(secure), files, named, made.passthrough if name == host else None
+        )
+        for name, (plain, secure) in routes.items()
+    }

@@ -6,9 +6,10 @@ while a listener or a worker may read it. Must not know which Ingress asks for a
 
 import base64
 import hashlib
-import ssl
+import os
 from collections.abc import Collection
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +17,10 @@ from meshlb.config.loader import read_users
 from meshlb.config.schema.table import shortened
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.kinds import Name
+
+CERTIFICATE_BYTES_MAX: Final = 65_536
+"""The largest chain with its key, over ten times the usual size: other clients wait while a
+listener reads it. The hosts of a larger one get the default certificate."""
 
 _CERTIFICATE: Final = ".pem"
 _USERS: Final = ".users"
@@ -27,27 +32,26 @@ class SecretFiles:
     def __init__(self, folder: Path) -> None:
         """Write nothing yet."""
         self._folder = folder
-        self._checked: set[Path] = set()
+        self._written: dict[tuple[Name, str], tuple[Object, Path]] = {}
+        """The latest file of each kind for each Secret; thousands of objects may name one."""
+        self._present: set[Path] | None = None
+        """All files in the folder, once `keep_only` has looked."""
 
     def certificate(self, name: Name, secret: Object | None) -> Path:
-        """Return a file with the certificate chain and the key in a Secret.
+        """Return a file with the certificate chain and the key in a Secret, unchecked.
 
         Raises:
-            ValueError: it has none that a listener can use; the message says why.
+            ValueError: it lacks one of them; the message says which.
             OSError: the file cannot be written.
         """
-        path = self._write(name, secret, ("tls.crt", "tls.key"), _CERTIFICATE)
-        if path not in self._checked:
-            from meshlb.config.certificates.loading import load_certificate
-
-            try:
-                load_certificate(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), path, path)
-            except ValueError as error:
-                reason = str(error).removeprefix(f"{path}: ").replace(str(path), "tls.crt")
-                expected = f"expected a certificate and its key in the Secret {name}"
-                raise ValueError(f"{expected}: {reason}") from None
-            self._checked.add(path)
-        return path
+        keys = ("tls.crt", "tls.key")
+        size_bytes = sum(len((secret or {}).get(key) or "") for key in keys) * 3 // 4
+        if size_bytes > CERTIFICATE_BYTES_MAX:
+            raise ValueError(
+                f"expected at most {CERTIFICATE_BYTES_MAX >> 10} KiB in the Secret {name}, but"
+                f" found {size_bytes >> 10} KiB; keep only the certificate, its issuers and key"
+            )
+        return self._write(name, secret, keys, _CERTIFICATE)
 
     def users(self, name: Name, secret: Object | None) -> Path:
         """Return a file with the users in a Secret; raises the same as `certificate`."""
@@ -62,27 +66,40 @@ class SecretFiles:
 
     def keep_only(self, used: Collection[Path]) -> None:
         """Remove the files of Secrets that have changed, or are no longer used."""
-        self._checked.intersection_update(used)
-        names = {path.name for path in used}
-        with suppress(OSError):
-            for path in self._folder.iterdir():
-                if path.suffix in (_CERTIFICATE, _USERS) and path.name not in names:
-                    path.unlink()
+        self._written = {key: each for key, each in self._written.items() if each[1] in used}
+        if self._present is None:
+            self._present = {
+                p for end in (_CERTIFICATE, _USERS) for p in self._folder.glob(f"*{end}")
+            }
+        for path in self._present.difference(used):
+            with suppress(OSError):
+                path.unlink(missing_ok=True)
+                self._present.remove(path)
 
     def _write(self, name: Name, secret: Object | None, keys: tuple[str, ...], ending: str) -> Path:
         if secret is None:
             raise ValueError(f"there is no Secret {name}")
         if missing := [key for key in keys if not secret.get(key)]:
             raise ValueError(f"the Secret {name} has no `{missing[0]}`")
+        known = self._written.get((name, ending))
+        if known is not None and known[0] is secret:
+            return known[1]
         content = b"\n".join(base64.b64decode(secret[key]) for key in keys)
         digest = hashlib.blake2b(content, digest_size=8).hexdigest()
         path = self._folder / f"{name.namespace}_{shortened(name.name)}_{digest}{ending}"
+        self._store(path, content)
+        self._written[name, ending] = secret, path
+        if self._present is not None:
+            self._present.add(path)
+        return path
+
+    def _store(self, path: Path, content: bytes) -> None:
         with suppress(OSError):
             if path.read_bytes() == content:
-                return path
+                return
+        if not self._folder.is_dir():
+            self._folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._folder.mkdir(mode=0o700, exist_ok=True)
         # No flush is needed: after a crash the file is compared, and written again.
-        self._folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._folder.mkdir(mode=0o700, exist_ok=True)
-        path.touch(mode=0o600)
-        path.write_bytes(content)
-        return path
+        with open(path, "wb", opener=partial(os.open, mode=0o600)) as file:
+            file.write(content)

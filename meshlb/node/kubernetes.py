@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from meshlb.config.certificates.dates import Lifetime
 from meshlb.config.schema import KubernetesSettings, Settings
 from meshlb.upstream.discovery.service_discovery import Discoverer
 
@@ -85,6 +86,10 @@ class NodeKubernetes:
     def complete(self, settings: Settings) -> Settings:
         """Return the settings of the file together with those of the Ingress objects."""
         return settings if self.controller is None else self.controller.routes.add_to(settings)
+
+    def lifetimes(self) -> Collection[Lifetime]:
+        """Return when the certificates of Secrets expire."""
+        return () if self.controller is None else self.controller.certificates.lifetimes.values()
 
     async def serve(
         self, apply: Callable[[], Awaitable[None]], is_writer: Callable[[], bool]

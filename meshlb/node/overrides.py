@@ -15,7 +15,7 @@ from meshlb.model import BackendName, BackendState, PoolName
 from meshlb.node.serving import Serving
 from meshlb.node.split_overrides import SPLIT, split_override_of, split_overrides
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.pool import Pool
+from meshlb.upstream.pool import Among, Pool
 from meshlb.wire.messages import BackendOverride, Override, SettingOverride
 
 log = structlog.get_logger()
@@ -44,7 +44,9 @@ class AppliedOverrides:
             weight = self._known.setting(WEIGHT, pool.name, backend.name)
             backend.override_weight(WEIGHT.value_of(weight))
 
-    def apply_after_reload(self, weights_before: Mapping[Backend, int]) -> Iterator[str]:
+    def apply_after_reload(
+        self, weights_before: Mapping[Backend, int], among: Among = None
+    ) -> Iterator[str]:
         """Apply overrides to the backends that a reload has added, and yield a line for each.
 
         An operator may have meant another machine of the same name. Only the operator can decide
@@ -54,7 +56,7 @@ class AppliedOverrides:
             weights_before: the configured weight of each backend before the reload. A changed one
                 that stays overridden gets a line too.
         """
-        for (pool, name), backend in self._serving.backends():
+        for (pool, name), backend in self._serving.backends(among):
             state = self._known.latest(pool, name)
             if state is not None and backend not in weights_before:
                 self._apply_state(state)

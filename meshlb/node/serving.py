@@ -31,7 +31,7 @@ from meshlb.proxy.upgrade import handover
 from meshlb.proxy.upgrade.lingering import BackendPlace
 from meshlb.store import LmdbPins
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.pool import Pool
+from meshlb.upstream.pool import Among, Pool, pools_among
 from meshlb.wire.messages import Payload
 from meshlb.workers.control import Command, Notice, apply, carry_out
 from meshlb.workers.messages import (
@@ -148,9 +148,9 @@ class Serving:
         """Whether clients are accepted."""
         return self.plane.accepting.is_set() and self._workers.accepting.is_set()
 
-    def backends(self) -> Iterator[tuple[BackendId, Backend]]:
-        """Yield the backends of all pools."""
-        for pool in self.plane.pools.values():
+    def backends(self, among: Among = None) -> Iterator[tuple[BackendId, Backend]]:
+        """Yield the backends of all pools, or of these."""
+        for pool in pools_among(self.plane.pools, among):
             for backend in pool.backends.values():
                 yield (pool.name, backend.name), backend
 
@@ -250,9 +250,9 @@ class Serving:
             for slot in self._workers.slots
         )
 
-    async def caught_up(self) -> None:
+    async def caught_up(self, among: Among = None) -> None:
         """Wait until all processes use the backend states of this one, for a limited time."""
-        await self._workers.caught_up()
+        await self._workers.caught_up(among)
 
     @property
     def cookies_last_s(self) -> float:
@@ -265,7 +265,7 @@ class Serving:
         in_use = [(name, backend) for name, backend in self.backends() if backend.connections]
         self.plane.commit(change)
         self._replaced += [(name, was) for name, was in in_use if self.backend(*name) is not was]
-        self._workers.reload()
+        self._workers.reload(change.only)
         self.earlier.follow_settings()
 
     def _order(self, notice: Notice) -> None:

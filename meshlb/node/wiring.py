@@ -225,6 +225,7 @@ class Node:
             serving=self.serving,
             overrides=self._overrides,
             complete=self.parts.kubernetes.complete,
+            site_lifetimes=self.parts.kubernetes.lifetimes,
         )
         reloader.on_change, reloader.loaded_at = self._follow_settings, self.parts.loaded_at
         reloader.succeeded, reloader.failed = self.parts.state.reloads

@@ -6,13 +6,14 @@ not know which parts are in use, which `plane` decides.
 """
 
 import socket
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 import trio
 
+from meshlb.config.changes import SitesChange
 from meshlb.config.schema import (
     AdminSettings,
     BackendSettings,
@@ -21,6 +22,7 @@ from meshlb.config.schema import (
     RouteSettings,
     Settings,
 )
+from meshlb.config.schema.sites import Sites
 from meshlb.core.acme_schedule import NOTHING_ISSUED, IssuedCertificates
 from meshlb.core.protocols.http.error_pages import ErrorPages
 from meshlb.core.rate_limits import LimitPlan, LimitSharing
@@ -46,7 +48,7 @@ from meshlb.upstream.connections.connector import PoolContext
 from meshlb.upstream.destinations import FORWARD
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
 from meshlb.upstream.health.prober import HealthSource
-from meshlb.upstream.pool import DASHBOARD, FILES, MakeBackend, Pool
+from meshlb.upstream.pool import DASHBOARD, FILES, Among, MakeBackend, Pool
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +70,13 @@ class PreparedChange:
     """The limits that routes and listeners set for clients."""
     answering: Mapping[str, ListenerPools]
     """The pools and routes of each listener, by its name."""
+    only: SitesChange | None
+    """All that differs from the settings in force; None: anything may."""
+
+    @property
+    def among(self) -> Among:
+        """The pools that may have changed."""
+        return None if self.only is None else self.only.pools
 
     def close(self) -> None:
         """Drop the change: close the sockets that were opened for it."""
@@ -174,33 +183,48 @@ class DataPlaneFactory(PoolContext):
         """Return how far the table's clock is ahead of trio's."""
         return self.table_now() - trio.current_time()
 
-    def pools(self, settings: Settings, *, before: Mapping[PoolName, Pool]) -> dict[PoolName, Pool]:
+    async def pools(
+        self, settings: Settings, *, before: Mapping[PoolName, Pool], among: Among
+    ) -> dict[PoolName, Pool]:
         """Return all pools. Backends that were in the pools `before` are reused."""
+        made = {} if among is None else dict(before)
+        for name in among or ():
+            if name not in settings.pools:
+                made.pop(name, None)
+        for pool in self._each_pool(settings, before, among):
+            made[pool.name] = pool
+            await trio.lowlevel.checkpoint()
+        _note_splits(settings, made)
+        return made
+
+    def _each_pool(
+        self, settings: Settings, before: Mapping[PoolName, Pool], among: Among
+    ) -> Iterator[Pool]:
         meets_tls = any(map(_may_see_tls, settings.listeners))
         takes_connections = {
             name for each in settings.listeners if each.protocol != "http" for name in each.pools
         }
-        made = {}
-        for name, pool in settings.pools.items():
-            known = before.get(name)
-            uses = {"meets_tls": meets_tls, "takes_connections": name in takes_connections}
-            if known is not None and known.is_like(pool, **uses):
-                made[name] = known
+        takes_connections |= {
+            s.passthrough for s in settings.sites.special.values() if s.passthrough
+        }
+        for name in settings.pools if among is None else among:
+            if (wanted := settings.pools.get(name)) is None:
                 continue
-            made[name] = Pool(
-                name,
-                pool,
-                self,
-                on_failure=self.on_failure,
-                make_backend=self.role.make_backend,
-                identify=self.identify,
-                before=known,
-                **uses,
-            )
-        for each in made.values():
-            each.side, each.zone = self.side, settings.node.zone
-        _note_splits(settings, made)
-        return made
+            pool = before.get(name)
+            uses = {"meets_tls": meets_tls, "takes_connections": name in takes_connections}
+            if pool is None or not pool.is_like(wanted, **uses):
+                pool = Pool(
+                    name,
+                    wanted,
+                    self,
+                    on_failure=self.on_failure,
+                    make_backend=self.role.make_backend,
+                    identify=self.identify,
+                    before=pool,
+                    **uses,
+                )
+            pool.side, pool.zone = self.side, settings.node.zone
+            yield pool
 
     def forward(
         self, settings: Settings, *, before: Mapping[str, ForwardRoutes]
@@ -249,13 +273,14 @@ class DataPlaneFactory(PoolContext):
 
     def first_pools(self, settings: Settings) -> dict[PoolName, Pool]:
         """Return all pools, already in use."""
-        pools = self.pools(settings, before={})
+        pools = {pool.name: pool for pool in self._each_pool(settings, {}, None)}
+        _note_splits(settings, pools)
         for pool in pools.values():
             pool.replace(None)
         return pools
 
     def tls(
-        self, listeners: Iterable[ListenerSettings], before: Mapping[str, ServerTls]
+        self, listeners: Iterable[ListenerSettings], before: Mapping[str, ServerTls], sites: Sites
     ) -> dict[str, ServerTls]:
         """Return the TLS side of each of `listeners` that speaks TLS, by name, reusing `before`.
 
@@ -272,6 +297,7 @@ class DataPlaneFactory(PoolContext):
                 issued=self.issued,
                 before=before.get(listener.name),
                 compiled=tls_callbacks(),
+                sites=sites if listener.ingress else None,
             )
             for listener in listeners
             if listener.tls is not None
@@ -329,6 +355,7 @@ def _note_splits(settings: Settings, pools: Mapping[PoolName, Pool]) -> None:
             splits.setdefault(name, []).append(split)
             versions.setdefault(name, []).extend(pools[other] for other in weights.pools)
     unsplit = {name for each in settings.listeners if splits for name in each.unsplit_pools}
+    unsplit.update(*(site.unsplit_pools for site in settings.sites.hosts.values() if splits))
     for name, pool in pools.items():
         pool.versions = versions.get(name, ())
         pool.router.splits = splits.get(name, ())

@@ -5,6 +5,7 @@ step. The `ListenerSet` has the running listeners, and the `BackendWatch` follow
 """
 
 import socket
+import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from operator import itemgetter
@@ -15,6 +16,7 @@ from typing import Any
 import structlog
 import trio
 
+from meshlb.config.changes import SitesChange
 from meshlb.config.schema import BackendSettings, ListenerSettings, RouteSettings, Settings
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.core.acme_schedule import IssuedCertificates
@@ -50,10 +52,14 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.backend_watch import BackendWatch
 from meshlb.upstream.connections.reuse import IdleReaper
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
-from meshlb.upstream.pool import Pool
+from meshlb.upstream.pool import Pool, pools_among
 
 ASK_FRACTION_MAX = 0.3
 """The part of a short drain in which idle clients may send one more request."""
+
+THREAD_TURN_S = 0.0005
+"""How long a thread that prepares a change may keep the event loop waiting. The loop waits for it
+after each system call, so Python's 5 ms would add up to a tenth of a second for one request."""
 
 log = structlog.get_logger()
 
@@ -123,9 +129,11 @@ class DataPlane:
         )
         self.splits = Splits(self.table, self._factory.find_place)
         self.pools: Mapping[PoolName, Pool] = self._factory.first_pools(settings)
-        self._tls: Mapping[str, ServerTls] = self._factory.tls(settings.listeners, {})
+        self._tls: Mapping[str, ServerTls] = self._factory.tls(
+            settings.listeners, {}, settings.sites
+        )
         self._forward: Mapping[str, ForwardRoutes] = self._factory.forward(settings, before={})
-        self._users: Mapping[Path, Users] = users_of(settings.listeners, {})
+        self._users: Mapping[Path, Users] = users_of(settings.listeners, {}, settings.sites)
         if role.is_first:
             try_out(settings.listeners)
         self._prepare_run(known_backends)
@@ -228,20 +236,26 @@ class DataPlane:
         """Do everything for a change of settings that can fail or takes time. Nothing changes yet.
 
         New backends are probed once, so that they can serve immediately. The caller passes the
-        result to `commit`, or closes it.
+        result to `commit`, or closes it. If only sites have changed, all other parts stay.
 
         Raises:
             ConfigError: lists each address that cannot be bound, or certificates or an access log
                 cannot be used; nothing has changed.
         """
         assert self._nursery is not None, "`run` comes first"
-        issued = self._factory.issued
-        # A thousand certificates take a second or two. The thread keeps clients served.
-        tls = await trio.to_thread.run_sync(self._factory.tls, settings.listeners, self._tls)
-        users = await trio.to_thread.run_sync(users_of, settings.listeners, self._users)
-        forward = self._factory.forward(settings, before=self._forward)
-        if self._role.is_first:
-            try_out(settings.listeners)
+        sys.setswitchinterval(THREAD_TURN_S)
+        issued, only = self._factory.issued, SitesChange.between(self._settings, settings)
+        among = None if only is None else only.pools
+        tls, forward = self._tls, self._forward
+        if only is None:
+            # A thousand certificates take a second or two. The thread keeps clients served.
+            make_tls = partial(self._factory.tls, settings.listeners, tls, settings.sites)
+            tls = await trio.to_thread.run_sync(make_tls)
+            forward = self._factory.forward(settings, before=forward)
+            if self._role.is_first:
+                try_out(settings.listeners)
+        users = await trio.to_thread.run_sync(self._users_of, settings, only)
+        pools = await self._factory.pools(settings, before=self.pools, among=among)
         sockets = find_sockets(
             settings.listeners,
             self.listeners.held_sockets,
@@ -252,20 +266,28 @@ class DataPlane:
             is_first=self._role.is_first,
             ending=self.listeners.ending_sockets,
         )
-        pools = self._factory.pools(settings, before=self.pools)
         limits = self.limits.plan(contested(settings.listeners))
         answering: dict[str, ListenerPools] = {}
         change = PreparedChange(
-            settings, pools, tls, forward, users, sockets, issued, limits, answering
+            settings, pools, tls, forward, users, sockets, issued, limits, answering, only
         )
         try:
             # Thousands of routes take a while. The thread keeps clients served.
-            answering |= await trio.to_thread.run_sync(self._answering_by, change)
-            await self.backend_watch.look_at_new(change.pools.values())
+            before = {each.name: each.pools for each in self.listeners.current}
+            answering |= await trio.to_thread.run_sync(self._answering_by, change, before)
+            await self.backend_watch.look_at_new(pools_among(pools, among), among)
         except BaseException:
             change.close()
             raise
         return change
+
+    def _users_of(self, settings: Settings, only: SitesChange | None) -> Mapping[Path, Users]:
+        """Return the users of all routes; only a reload reads those of the file's routes again."""
+        if only is None:
+            return users_of(settings.listeners, self._users, settings.sites)
+        own = {route.users_file for each in settings.listeners for route in each.routes}
+        kept = {file: self._users[file] for file in own if file is not None}
+        return kept | users_of((), self._users, settings.sites)
 
     def commit(self, change: PreparedChange) -> None:
         """Apply a prepared change in one step, which cannot fail.
@@ -283,23 +305,32 @@ class DataPlane:
         # Requests that have arrived at removed listeners still find their backends.
         self.listeners.release(change.settings.listeners, change.sockets)
         before, self.pools = self.pools, change.pools
-        for name, pool in self.pools.items():
-            pool.replace(before.get(name))
-        for name in before.keys() - self.pools.keys():
-            before[name].retire()
-        self.backend_watch.follow_pools()
-        self._settings, self._tls = change.settings, change.tls
+        changed = pools_among(self.pools, change.among)
+        for pool in changed:
+            pool.replace(before.get(pool.name))
+        for pool in pools_among(before, change.among):
+            if pool.name not in self.pools:
+                pool.retire()
+        self.backend_watch.follow_pools(change.among)
+        self._settings = change.settings
         change.limits.apply()
-        self._forget_destinations()
-        self._forward, self._users = change.forward, change.users
         # The secrets may have changed since the preparation.
         made = self._factory
-        self.use_secrets(cookie_secrets=made.cookie_secrets, key_secret=made.key_secret)
+        if change.only is None:
+            self._forget_destinations()
+            self._tls, self._forward = change.tls, change.forward
+            self.use_secrets(cookie_secrets=made.cookie_secrets, key_secret=made.key_secret)
+        else:
+            for pool in changed:
+                pool.use_secrets(cookie_secrets=made.cookie_secrets, key_secret=made.key_secret)
+            for tls in self._tls.values():
+                tls.use_sites(change.settings.sites, change.only.hosts)
+        self._users = change.users
         self.listeners.place(change.settings.listeners, partial(self._set_up_frontend, change))
         if change.issued is not made.issued:
             self.use_issued(made.issued)
         self.splits.keep_only(change.settings.splits)
-        self._review(guards)
+        self._review(guards, change)
 
     def _guards(self) -> dict[str, tuple[object, ...]]:
         """Return the rules that decide who is admitted, by listener, to detect changes."""
@@ -313,12 +344,12 @@ class DataPlane:
             for each in self._settings.listeners
         }
 
-    def _review(self, before: Mapping[str, object]) -> None:
+    def _review(self, before: Mapping[str, object], change: PreparedChange) -> None:
         """Let each listener whose guards have changed check its connected clients."""
         guards = self._guards()
-        self.review_clients(
-            {name for name in guards if before.get(name) not in (None, guards[name])}
-        )
+        changed = {name for name in guards if before.get(name) not in (None, guards[name])}
+        changed |= {name for name, each in change.answering.items() if each.has_new_guards}
+        self.review_clients(changed)
 
     def review_clients(self, listeners: Collection[str]) -> None:
         """Let the guards of these listeners check their connected clients."""
@@ -368,7 +399,9 @@ class DataPlane:
             nursery=self._nursery,
         )
 
-    def _answering_by(self, change: PreparedChange) -> dict[str, ListenerPools]:
+    def _answering_by(
+        self, change: PreparedChange, before: Mapping[str, ListenerPools]
+    ) -> dict[str, ListenerPools]:
         """Return the pools and routes of each listener after `change`. Runs in a thread."""
 
         def make_own(route: RouteSettings, pages: tuple[ErrorPages, ...]) -> Pool:
@@ -385,6 +418,8 @@ class DataPlane:
                 change.users,
                 change.settings.admin,
                 self.splits,
+                change.settings.sites,
+                None if change.only is None else (before[listener.name], change.only),
             )
             for listener in change.settings.listeners
         }
@@ -415,6 +450,7 @@ class DataPlane:
             self._users,
             self._settings.admin,
             self.splits,
+            self._settings.sites,
         )
         made.routes.secure = self._routes_by_tls
         return made
@@ -447,7 +483,7 @@ class DataPlane:
         pool.set_backends(backends)
         pools = {**self._settings.pools, name: pool.settings_now}
         self._settings = self._settings.model_copy(update={"pools": pools})
-        self.backend_watch.follow_backends()
+        self.backend_watch.follow_backends({name})
 
     def _identify(self, pool: Pool, unknown: UnknownBackend) -> None:
         """Find out whether the backend of a pin exists; during an upgrade, nobody can say."""
@@ -493,7 +529,10 @@ class DataPlane:
         for listener in self._settings.listeners:
             if listener.tls is not None and listener.tls.acme is not None:
                 try:
-                    self._tls = {**self._tls, **self._factory.tls([listener], self._tls)}
+                    self._tls = {
+                        **self._tls,
+                        **self._factory.tls([listener], self._tls, self._settings.sites),
+                    }
                 except ConfigError as error:
                     log.error(
                         "cannot load a listener's new certificates; keeping the previous ones",

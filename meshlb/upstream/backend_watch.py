@@ -14,7 +14,7 @@ from meshlb.model import PoolName
 from meshlb.upstream.discovery.host_names import BackendResolver
 from meshlb.upstream.discovery.service_discovery import Discoverer
 from meshlb.upstream.health.prober import HealthSource, Prober
-from meshlb.upstream.pool import Pool
+from meshlb.upstream.pool import Among, Pool, pools_among
 from meshlb.upstream.slow_start import SlowStart
 from meshlb.upstream.upgrade import pack_backends, restore_backends
 
@@ -81,17 +81,17 @@ class BackendWatch:
         with trio.move_on_after(self._first_probes_s):
             await self.health.wait_first_round()
 
-    async def look_at_new(self, pools: Collection[Pool]) -> None:
+    async def look_at_new(self, pools: Collection[Pool], among: Among = None) -> None:
         """Find and probe the new backends of `pools`, which are not in use yet."""
         if self._resolves:
-            await self._resolve(pools)
+            await self._resolve(pools, among)
         with trio.move_on_after(self._first_probes_s):
             await self.health.probe_new(pools)
 
-    async def _resolve(self, pools: Collection[Pool]) -> None:
+    async def _resolve(self, pools: Collection[Pool], among: Among = None) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.resolver.look_up_new, pools)
-            nursery.start_soon(self.discoverer.look_up_new, pools)
+            nursery.start_soon(self.discoverer.look_up_new, pools, among)
 
     @property
     def _first_probes_s(self) -> float:
@@ -100,22 +100,23 @@ class BackendWatch:
 
     # Changes
 
-    def follow_pools(self) -> None:
+    def follow_pools(self, among: Among = None) -> None:
         """Resolve the names of the current pools from now on, and probe their backends."""
         if self._resolves:
-            self.resolver.follow(self._pools().values())
-            self.discoverer.follow(self._pools().values())
-        self.follow_backends()
+            pools = pools_among(self._pools(), among)
+            self.resolver.follow(pools, among)
+            self.discoverer.follow(pools, among)
+        self.follow_backends(among)
 
-    def _follow_found(self) -> None:
+    def _follow_found(self, among: Among) -> None:
         """Follow pools whose discovered backends have changed; these may be host names."""
-        self.resolver.follow(self._pools().values())
-        self.follow_backends()
+        self.resolver.follow(pools_among(self._pools(), among), among)
+        self.follow_backends(among)
 
-    def follow_backends(self) -> None:
+    def follow_backends(self, among: Among = None) -> None:
         """Probe the current backends and addresses of the pools from now on."""
-        self.health.follow(self._pools().values())
-        self.slow_start.follow()
+        self.health.follow(pools_among(self._pools(), among), among)
+        self.slow_start.follow(among)
 
     # An upgrade
 

@@ -5,10 +5,12 @@ Owns the set of backends: those that the settings list, and those found by the p
 the same, and the balancing policy. Must not know which listeners use the pool.
 """
 
+import itertools
 import math
 import os
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from meshlb.config.schema import BackendSettings, PoolSettings, PoolTlsSettings
 from meshlb.config.values.kinds import ServicePort
@@ -35,6 +37,21 @@ No pool in a configuration has such a name.
 Listed = tuple[BackendSettings, ...]
 MakeBackend = Callable[[PoolName, BackendSettings], Backend]
 
+Among = Collection[PoolName] | None
+"""The names of the only pools that may have changed, appeared or gone; None: any pool may."""
+
+_serials = itertools.count()
+
+
+class PoolNeeds(NamedTuple):
+    """What a pool needs of the listeners that use it; thousands of pools need the same."""
+
+    response_timeout_s: float
+    shortest_ttl_s: float
+    cookie_name: str | None
+    app_cookies: tuple[bytes, ...]
+    reads_soap: bool
+
 
 def _know_all(pool: "Pool", unknown: UnknownBackend) -> None:
     """Treat every unknown backend as gone."""
@@ -45,6 +62,7 @@ class Pool:
     """Backends that serve the same application.
 
     Attributes:
+        serial: tells it from earlier and later pools of the same name.
         backends: by name; those of the configuration come first, in its order. Changes in place.
         found: the settings of the backends found by the pool's DNS name.
         unknown: backends that other nodes may know already.
@@ -85,7 +103,7 @@ class Pool:
             takes_connections: whether a TCP or UDP listener uses the pool too.
             before: the current pool of this name; both share the backends that stay.
         """
-        self.name = name
+        self.name, self.serial = name, next(_serials)
         self.settings = settings
         self.tls = _tls_of(name, settings)
         self._made_for = meets_tls, takes_connections
@@ -107,12 +125,19 @@ class Pool:
             context, meets_tls=meets_tls, takes_connections=takes_connections
         )
         self.connector = Connector(name, settings, context, router=self.router, tls=self.tls)
+        self.needs = PoolNeeds(
+            settings.response_timeout_s,
+            min((rule.ttl_s for rule in self.rules), default=math.inf),
+            self.cookie_name,
+            tuple(rule.token for rule in self.rules if rule.by is KeySource.APP_COOKIE),
+            bool(self.router.soap_names),
+        )
 
     def is_like(self, settings: PoolSettings, *, meets_tls: bool, takes_connections: bool) -> bool:
         """Return whether this pool of pods can stay in place of a new one with these arguments.
 
-        Each change of an Ingress is a reload, and a cluster has thousands of such pools. A pool
-        with TLS cannot stay, as its files may have changed.
+        A cluster has thousands of such pools. A pool with TLS cannot stay, as its files may have
+        changed.
         """
         return (
             isinstance(settings.discover, ServicePort)
@@ -272,10 +297,10 @@ class Pool:
         self, listed: Sequence[BackendSettings], *, returned: Collection[BackendName] = ()
     ) -> list[Backend]:
         """Use exactly these backends from now on, in one step; see `set_discovered`."""
-        before = list(self.backends.values())
+        before = set(self.backends.values())
         self._list(listed, returned=returned)
         if self.router.is_notified:
-            for backend in set(before).difference(self.backends.values()):
+            for backend in before.difference(self.backends.values()):
                 backend.retire()
             for settings in listed:
                 self.backends[settings.name].apply_ranking(settings, zone=self.zone)
@@ -327,6 +352,11 @@ class Pool:
             if is_near and name in other.backends and self._connects_as(other):
                 return other.backends[name]
         return None
+
+
+def pools_among(pools: Mapping[PoolName, Pool], among: Among) -> Collection[Pool]:
+    """Return those of `pools` that may have changed."""
+    return pools.values() if among is None else [pools[name] for name in among if name in pools]
 
 
 def _tls_of(name: PoolName, settings: PoolSettings) -> ClientTls | None:

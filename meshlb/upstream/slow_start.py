@@ -14,7 +14,7 @@ import trio
 from meshlb.core.slow_start import Observation, warmth_at
 from meshlb.model import Address, BackendId, PoolName
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.pool import Pool
+from meshlb.upstream.pool import Among, Pool, pools_among
 
 STEP_S: Final = 0.1
 """How often the warmth of cold backends is brought up to date."""
@@ -69,18 +69,20 @@ class SlowStart:
             for id_, (address, seen) in self._serving.items()
         ]
 
-    def follow(self) -> None:
+    def follow(self, among: Among = None) -> None:
         """Observe the current backends of the pools; those that are new start now."""
         if not self._has_begun:
             return
-        before, self._serving = self._serving, {}
-        for id_, backend in self._backends():
+        ids = [id_ for id_ in self._serving if among is None or id_[0] in among]
+        before = {id_: self._serving.pop(id_) for id_ in ids}
+        for id_, backend in self._backends(among):
             if id_ in before and before[id_][0] == backend.address:
                 self._serving[id_] = before[id_]
             backend.on_update = partial(self._observe, id_)
             self._observe(id_, backend)
             self._set_warmth(id_)
-        self._changed.set()
+        if among is None or before or any(map(self._duration_s, dict(self._backends(among)))):
+            self._changed.set()
 
     def observations(self) -> dict[BackendId, Observation]:
         """Return this node's observations of the serving backends of pools with a slow start."""
@@ -103,8 +105,8 @@ class SlowStart:
             for id_ in list(self._cold):
                 self._set_warmth(id_)
 
-    def _backends(self) -> Iterator[tuple[BackendId, Backend]]:
-        for pool in self._pools().values():
+    def _backends(self, among: Among = None) -> Iterator[tuple[BackendId, Backend]]:
+        for pool in pools_among(self._pools(), among):
             for backend in pool.backends.values():
                 yield (pool.name, backend.name), backend
 

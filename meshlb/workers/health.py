@@ -17,11 +17,11 @@ import structlog
 import trio
 
 from meshlb.errors import WorkerError
-from meshlb.model import BackendId, PoolName
+from meshlb.model import PoolName
 from meshlb.net import own_time
 from meshlb.proxy.plane import DataPlane
 from meshlb.upstream.backend import Backend, Endpoint, endpoint_states
-from meshlb.upstream.pool import Pool
+from meshlb.upstream.pool import Among, Pool, pools_among
 from meshlb.workers.messages import BackendSeen, ConnectFailed, Message, States
 from meshlb.workers.worker_slot import WorkerSlot
 
@@ -39,7 +39,8 @@ class HealthFeed:
         """Store `slots`, the supervisor's; a worker that starts later gets `all` first."""
         self._slots = slots
         self._plane: DataPlane | None = None
-        self._sent: dict[BackendId, BackendSeen] = {}
+        self._sent: dict[PoolName, set[BackendSeen]] = {}
+        self._changed: set[PoolName] = set()
         self._serial = 0
         self._dirty = trio.Event()
 
@@ -47,33 +48,27 @@ class HealthFeed:
         """Use the states of the backends of `plane`, the member's data plane."""
         self._plane = plane
 
-    def notice_change(self) -> None:
-        """Note that the state of a backend has changed."""
+    def notice_change(self, pool: PoolName) -> None:
+        """Note that the state of a backend of `pool` has changed."""
+        self._changed.add(pool)
         self._dirty.set()
 
     def all(self) -> States:
         """Return the states of all backends."""
-        return States(self._serial, tuple(self._states()))
+        return States(self._serial, tuple(self._states(None)))
 
-    def restart(self) -> States:
-        """Return the states of all backends under a new serial, as the settings have changed."""
+    def restart(self, among: Among = None) -> States:
+        """Return the states of the backends of changed pools, under a new serial."""
         self._serial += 1
-        self._sent = {seen.id: seen for seen in self._states()}
-        return States(self._serial, tuple(self._sent.values()))
-
-    def restart_pool(self, pool: PoolName) -> States:
-        """Return the states of one pool's backends under a new serial, as only they changed."""
-        self._serial += 1
-        seen = {each.id: each for each in self._states() if each.id[0] == pool}
-        self._sent = {id_: told for id_, told in self._sent.items() if id_[0] != pool} | seen
-        return States(self._serial, tuple(seen.values()))
+        self._take_sent(among)
+        return States(self._serial, self._record(among))
 
     async def run(self) -> None:
         """Send changed states to the workers, until cancelled."""
         while True:
             await self._dirty.wait()
             self._dirty = trio.Event()
-            self._send_changes()
+            self._send_changes(())
 
     def ask_for_receipts(self) -> None:
         """Let `caught_up` also wait for all other messages that have been sent so far."""
@@ -81,17 +76,17 @@ class HealthFeed:
         for slot in self._slots:
             slot.send(States(self._serial, ()))
 
-    async def caught_up(self) -> None:
+    async def caught_up(self, among: Among = None) -> None:
         """Wait until every worker has applied the present states, or for `CAUGHT_UP_S_MAX`."""
-        self._send_changes()
+        self._send_changes(among)
         serial = self._serial
         with trio.move_on_after(CAUGHT_UP_S_MAX):
             while any(slot.is_ready and slot.seen < serial for slot in self._slots):  # noqa: ASYNC110 - words of many, one after another
                 await trio.sleep(CAUGHT_UP_POLL_S)
 
-    def _states(self) -> Iterator[BackendSeen]:
+    def _states(self, among: Among) -> Iterator[BackendSeen]:
         assert self._plane is not None
-        for pool in self._plane.pools.values():
+        for pool in pools_among(self._plane.pools, among):
             for backend in pool.backends.values():
                 id_, endpoints = (pool.name, backend.name), endpoint_states(backend)
                 yield BackendSeen(
@@ -103,10 +98,23 @@ class HealthFeed:
                     backend.warmth,
                 )
 
-    def _send_changes(self) -> None:
-        now = {seen.id: seen for seen in self._states()}
-        changed = tuple(seen for id_, seen in now.items() if self._sent.get(id_) != seen)
-        self._sent = now
+    def _take_sent(self, among: Among) -> set[BackendSeen]:
+        """Forget and return the states that the workers have of these pools."""
+        names = list(self._sent) if among is None else among
+        return {seen for name in names for seen in self._sent.pop(name, ())}
+
+    def _record(self, among: Among) -> tuple[BackendSeen, ...]:
+        """Return the present states of these pools, which the workers are about to get."""
+        states = tuple(self._states(among))
+        for seen in states:
+            self._sent.setdefault(seen.id[0], set()).add(seen)
+        return states
+
+    def _send_changes(self, among: Among) -> None:
+        """Send what has changed in these pools, and in those with a noticed change."""
+        among, self._changed = None if among is None else self._changed.union(among), set()
+        sent = self._take_sent(among)
+        changed = tuple(seen for seen in self._record(among) if seen not in sent)
         if changed:
             self._serial += 1
             for slot in self._slots:
@@ -152,9 +160,11 @@ class ReportedHealth:
         """Do nothing, as the states of new backends come with the settings."""
         await trio.lowlevel.checkpoint()
 
-    def follow(self, pools: Iterable[Pool]) -> None:
-        """Use the backends of these pools from now on."""
-        self._pools = {b: pool.name for pool in pools for b in pool.backends.values()}
+    def follow(self, pools: Iterable[Pool], among: Among = None) -> None:
+        """Use the backends of these pools from now on; see `HealthSource`."""
+        for backend in [b for b, name in self._pools.items() if among is None or name in among]:
+            del self._pools[backend]
+        self._pools |= {b: pool.name for pool in pools for b in pool.backends.values()}
         self._reported_at = {b: at for b, at in self._reported_at.items() if b.whole in self._pools}
 
 

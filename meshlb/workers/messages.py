@@ -193,10 +193,11 @@ class Reload(NamedTuple):
 
     serial: int
     settings: bytes
+    """A pickle as in `Setup`, or of a `SitesChange`."""
     places: dict[BackendId, int]
     listeners: tuple[str, ...]
     backends: tuple[BackendSeen, ...]
-    """The states of all backends."""
+    """The states of all backends; with a `SitesChange`, these and `places` are for its pools."""
 
 
 class BackendsFound(NamedTuple):

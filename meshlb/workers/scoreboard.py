@@ -16,7 +16,7 @@ Must not know the settings of pools, nor sockets.
 
 import mmap
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Final, Self
 
@@ -227,11 +227,12 @@ class BackendPlaces:
         gone = [backend for backend in [*self._gone, *self.all] if backend not in self._there]
         self._gone = dict.fromkeys(gone)
 
-    def have_in(self, pool: PoolName, backends: Iterable[BackendId]) -> None:
-        """Note that exactly these backends exist in `pool` from now on."""
-        before = {backend for backend in self._there if backend[0] == pool}
+    def have_in(self, pools: Collection[PoolName], backends: Iterable[BackendId]) -> None:
+        """Note that exactly these backends exist in `pools` from now on."""
+        before = {backend for backend in self._there if backend[0] in pools}
         now = set(backends)
-        self._there = self._there - before | now
+        self._there -= before
+        self._there |= now
         self._gone.update(dict.fromkeys(before - now & self.all.keys()))
 
 

@@ -11,7 +11,9 @@ accepts no TCP clients.
 
 import pickle
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from socket import socket
 from typing import Any, Final
@@ -19,7 +21,8 @@ from typing import Any, Final
 import structlog
 import trio
 
-from meshlb.config.schema import BackendSettings, Settings
+from meshlb.config.changes import SitesChange
+from meshlb.config.schema import BackendSettings, ListenerSettings, Settings
 from meshlb.core.acme_schedule import NOTHING_ISSUED
 from meshlb.core.affinity.table import StickTable
 from meshlb.counters import WorkerCounters, total
@@ -30,7 +33,7 @@ from meshlb.proxy.plane import DataPlane
 from meshlb.store import LmdbPins
 from meshlb.upstream.backend import Backend, Endpoint, probe_targets
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
-from meshlb.upstream.pool import Pool
+from meshlb.upstream.pool import Among, Pool, pools_among
 from meshlb.wire.messages import Payload
 from meshlb.workers import control, messages
 from meshlb.workers.health import HealthFeed, obey
@@ -135,6 +138,7 @@ class Supervisor:
 
     def _make_backend(self, pool: PoolName, settings: BackendSettings) -> Backend:
         place = self._places.of(pool, settings.name)
+        on_change = partial(self._health_feed.notice_change, pool)
         was_full, self._is_scoreboard_full = self._is_scoreboard_full, place is None
         if place is None:
             if not was_full:
@@ -145,9 +149,9 @@ class Supervisor:
                     backend=settings.name,
                     counted_together=BACKENDS_MAX,
                 )
-            return Backend(settings, on_change=self._health_feed.notice_change)
+            return Backend(settings, on_change=on_change)
         occupancy = self._scoreboard.occupancy(place, worker=self.size + 1, workers=self.size)
-        return Backend(settings, occupancy=occupancy, on_change=self._health_feed.notice_change)
+        return Backend(settings, occupancy=occupancy, on_change=on_change)
 
     def set_elsewhere(self, backend: BackendId, connections: int) -> None:
         """Set the number of connections of other nodes to a backend, which all workers add."""
@@ -200,10 +204,10 @@ class Supervisor:
 
     # Queries -----------------------------------------------------------------------------
 
-    async def caught_up(self) -> None:
+    async def caught_up(self, among: Among = None) -> None:
         """Wait until every worker has applied all states, for a limited time."""
         if self.slots:
-            await self._health_feed.caught_up()
+            await self._health_feed.caught_up(among)
 
     def counters(self) -> WorkerCounters:
         """Return the sum of the counters of all workers, including those that have ended."""
@@ -271,16 +275,22 @@ class Supervisor:
         for slot in self.slots:
             slot.kill()
 
-    def reload(self) -> None:
-        """Apply the present settings of the member's data plane in all workers."""
+    def reload(self, change: SitesChange | None = None) -> None:
+        """Apply the settings of the member's data plane in all workers, or only this change."""
         if not self.slots:
             return
-        settings, names, fds = self._listeners()
-        self._contents = contents_of(settings)
-        packed = pickle.dumps((settings, self._contents))
-        serial, states = self._health_feed.restart()
-        self._places.have(_backends(self._running.pools.values()))
-        places = self._places.present
+        pools, (names, fds) = self._running.pools, self._sockets()
+        if change is None:
+            settings = self._settings()
+            self._contents = contents_of(settings)
+            packed = pickle.dumps((settings, self._contents))
+            self._places.have(_backends(pools.values()))
+            places = self._places.present
+        else:
+            listed = {pool.name: pool.settings_now for pool in pools_among(pools, change.pools)}
+            packed = pickle.dumps(replace(change, pools={**change.pools, **listed}))
+            places = self._places_in(change.pools)
+        serial, states = self._health_feed.restart(None if change is None else change.pools)
         for slot in self.slots:  # Also to those not ready yet: their setup had earlier settings.
             slot.send(messages.Reload(serial, packed, places, names, states), fds)
 
@@ -288,11 +298,16 @@ class Supervisor:
         """Send the backends to which the name of `pool` now resolves to all workers."""
         if not self.slots:
             return
-        serial, states = self._health_feed.restart_pool(pool.name)
+        serial, states = self._health_feed.restart({pool.name})
         listed = pickle.dumps(pool.settings_now.backends)
-        self._places.have_in(pool.name, _backends([pool]))
-        places = {id_: at for id_, at in self._places.present.items() if id_[0] == pool.name}
+        places = self._places_in({pool.name})
         self.send(messages.BackendsFound(serial, pool.name, listed, places, states))
+
+    def _places_in(self, pools: Collection[PoolName]) -> dict[BackendId, int]:
+        """Note which backends these pools have now, and return their places."""
+        backends, places = list(_backends(pools_among(self._running.pools, pools))), self._places
+        places.have_in(pools, backends)
+        return {backend: places.all[backend] for backend in backends if backend in places.all}
 
     # Handover to another process ---------------------------------------------------------
 
@@ -417,11 +432,11 @@ class Supervisor:
         if not await self._is_wanted():  # Starting it may have taken a while.
             process.kill()
             return await process.reap()
-        settings, names, fds = self._listeners()
+        names, fds = self._sockets()
         setup = messages.Setup(
             number=slot.number,
             workers=self.size,
-            settings=pickle.dumps((settings, self._contents)),
+            settings=pickle.dumps((self._settings(), self._contents)),
             places=self._places.present,
             listeners=names,
             directory=str(self._store.environment.directory),
@@ -447,23 +462,27 @@ class Supervisor:
             how = await process.reap()
         return how
 
-    def _listeners(self) -> tuple[Settings, tuple[str, ...], list[int]]:
-        """Return the settings for workers, the names of their listeners, and the sockets of these.
+    @property
+    def _streams(self) -> tuple[ListenerSettings, ...]:
+        """The listeners of workers; the member has those for UDP, as a flow needs one process."""
+        return tuple(each for each in self._running.settings.listeners if each.protocol != "udp")
 
-        Datagrams of one flow must reach the same process, so the member serves UDP itself.
-        """
-        settings, held = self._running.settings, self._running.sockets
-        streams = tuple(each for each in settings.listeners if each.protocol != "udp")
-        names = tuple([each.name for each in streams if each.name in held])
-        fds = [held[name].fileno() for name in names]
+    def _sockets(self) -> tuple[tuple[str, ...], list[int]]:
+        """Return the names of the workers' listeners, and the sockets of these."""
+        held = self._running.sockets
+        names = tuple([each.name for each in self._streams if each.name in held])
+        return names, [held[name].fileno() for name in names]
+
+    def _settings(self) -> Settings:
+        """Return the settings for workers."""
+        settings = self._running.settings
         pools = {name: pool.settings_now for name, pool in self._running.pools.items()}
         needed: dict[str, Any] = {
             "node": settings.node,
             "admin": settings.admin,
-            "listeners": streams,
-            "pools": pools,
+            "listeners": self._streams,
         }
-        return Settings.model_construct(**needed), names, fds
+        return Settings.model_construct(**needed).with_sites(settings.sites, pools)
 
     def _count_failure(self, failed: messages.ConnectFailed) -> None:
         """Treat a connection failure at a worker like one of this process."""

@@ -24,19 +24,20 @@ import os
 import pickle
 import socket
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 from typing import Final
 
 import structlog
 import trio
 
+from meshlb.config.changes import SitesChange
 from meshlb.config.schema import BackendSettings, ListenerSettings
 from meshlb.counters import WorkerCounters
 from meshlb.errors import ListenError, StoreError, WorkerError, WorkerGoneError
 from meshlb.logs import log_output
 from meshlb.logs.recent_events import recent
-from meshlb.model import PoolName
+from meshlb.model import BackendId, PoolName
 from meshlb.net.dns.host_names import use_own_threads
 from meshlb.net.fd_passing import ParcelService
 from meshlb.net.reactor import Reactor
@@ -193,7 +194,7 @@ class Worker:
             sock.close()
 
     def _clients(self) -> int:
-        listeners = self._plane.counters.listeners.values()
+        listeners = self._counters.proxy.listeners.values()
         return sum(counters.connections for counters in listeners) + len(self._plane.tunnels)
 
     def _take_given(self) -> dict[str, socket.socket]:
@@ -303,19 +304,27 @@ class Worker:
     async def _reload(self, change: messages.Reload) -> None:
         sockets = map(_socket_of, self._channel.take_fds(len(change.listeners)))
         self._given = dict(zip(change.listeners, sockets, strict=True))
-        self._places = change.places
-        files = NamedFiles()
-        await self._plane.apply(files.as_kept(*pickle.loads(change.settings)))
-        self._files.close()
-        self._files = files
+        sent = pickle.loads(change.settings)
+        if isinstance(sent, SitesChange):
+            self._replace_places(sent.pools, change.places)
+            await self._plane.apply(sent.applied_to(self._plane.settings))
+        else:
+            self._places, files = change.places, NamedFiles()
+            await self._plane.apply(files.as_kept(*sent))
+            self._files.close()
+            self._files = files
         self._apply_states(change.backends)
         for sock in self._take_given().values():
             sock.close()  # The data plane already had it.
         self._channel.put(messages.Applied(change.serial))
 
+    def _replace_places(self, pools: Collection[PoolName], places: dict[BackendId, int]) -> None:
+        for backend in [backend for backend in self._places if backend[0] in pools]:
+            del self._places[backend]
+        self._places |= places
+
     def _update_backends(self, found: messages.BackendsFound) -> None:
-        others = {backend: at for backend, at in self._places.items() if backend[0] != found.pool}
-        self._places = others | found.places
+        self._replace_places({found.pool}, found.places)
         if found.pool in self._plane.pools:
             self._plane.set_backends(found.pool, pickle.loads(found.listed))
             self._apply_states(found.backends)

@@ -1,6 +1,7 @@
 """Three nodes and three instances of Traefik serve the same Ingress objects of a real API server.
 
-    --parts sessions,scaling,websockets,outage,hosts,conformance --proxies meshlb,traefik
+    --parts sessions,scaling,websockets,outage,hosts,cost,neighbours,conformance
+    --proxies meshlb,traefik
     --sessions N --drain-s S --changes N --away-s S --objects N --trials N --workers N
 
 It needs root and the programs of `.ci/kubernetes traefik`, and takes about 20 minutes.
@@ -16,6 +17,11 @@ outage: the API server is killed. One instance is killed and started again after
 time, and the others after two thirds. Requests are counted from `START_S` after a start.
 hosts: the time from the request that creates an Ingress until all instances serve its host. Each
 Ingress has a Service of its own, and with TLS a Secret. Only one of the proxies runs at a time.
+cost: the CPU time of one instance with all its processes, from its start until it has nothing left
+to do, and for each new Ingress. Each has a Service, an EndpointSlice and a Secret of its own.
+neighbours: one namespace applies the largest objects that the API server accepts, and many. The
+wait of another host's request is the CPU time that the instance uses meanwhile, so that other
+programs on the machine do not count.
 conformance: the tests of `tests/peers/test_ingress_conformance.py`, for meshlb alone.
 """
 
@@ -26,9 +32,10 @@ import subprocess
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
-from itertools import count
+from itertools import count, product
 from pathlib import Path
 
 import pytest
@@ -36,6 +43,7 @@ from rich.console import Console
 from rich.table import Table
 
 from tests.bench.frame import chosen
+from tests.bench.heavy_objects import addresses_of, heavy_objects, own_site
 from tests.peers.harness.child import PATIENCE_S, PYTHON, REPOSITORY, Child, wait_until
 from tests.peers.harness.ingress_nodes import IngressNodes
 from tests.peers.harness.kubernetes import Cluster, path_of, program
@@ -60,7 +68,16 @@ from tests.peers.harness.workloads import (
 
 NEEDS_INSTALLED_RIVALS = True
 
-PARTS = ("sessions", "scaling", "websockets", "outage", "hosts", "conformance")
+PARTS = (
+    "sessions",
+    "scaling",
+    "websockets",
+    "outage",
+    "hosts",
+    "cost",
+    "neighbours",
+    "conformance",
+)
 
 NOTICE_S = 1.0
 START_S = 10.0
@@ -73,6 +90,10 @@ LOOK_S = 0.02
 
 WEBSOCKETS = 24
 FEW_OBJECTS = 10
+HEAVY = ("heavy", "heavy-2")
+
+IDLE_SHARE = 0.05
+"""An instance that uses less of a core than this has nothing left to do."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +103,8 @@ class Proxy:
     name: str
     instances: Sequence[Child]
     all_entrances: Sequence[Entrance]
+    single: "Proxy | None" = None
+    """An instance that serves without the others, if these cannot."""
 
     @property
     def entrances(self) -> list[Entrance]:
@@ -109,7 +132,9 @@ class Proxy:
 
 def meshlb(cluster: Cluster, workers: int) -> Proxy:
     nodes = IngressNodes(cluster, workers=workers)
-    return Proxy("meshlb", nodes.nodes, [nodes.entrance(node) for node in nodes.nodes])
+    one = IngressNodes(cluster, "single", size=1, workers=workers)
+    single = Proxy("meshlb", one.nodes, [one.entrance(one.nodes[0])])
+    return Proxy("meshlb", nodes.nodes, [nodes.entrance(node) for node in nodes.nodes], single)
 
 
 def traefik(cluster: Cluster, _workers: int) -> Proxy:
@@ -365,6 +390,86 @@ def add_hosts(stage: Stage, objects: int, trials: int, *, tls: bool) -> None:
     wait_until(lambda: not cluster.items("EndpointSlice", space, limit="1"), "the slices are gone")
 
 
+def cpu_s(instance: Child) -> float:
+    """Return the CPU time of a process and its descendants, to the nanosecond."""
+    pids, total_s = [instance.pid], 0.0
+    for pid in pids:
+        with suppress(OSError):
+            total_s += time.clock_gettime(~pid << 3 | 2)  # As `clock_getcpuclockid` makes it.
+            for children in Path(f"/proc/{pid}/task").glob("*/children"):
+                pids += map(int, children.read_text().split())
+    return total_s
+
+
+def cpu_until_idle_s(instance: Child) -> float:
+    """Wait until an instance has nothing left to do, and return its CPU time."""
+    while True:
+        before_s = cpu_s(instance)
+        time.sleep(QUIET_S / 2)
+        if (now_s := cpu_s(instance)) - before_s < IDLE_SHARE * QUIET_S / 2:
+            return now_s
+
+
+@contextmanager
+def alone(stage: Stage, proxy: Proxy, host: str) -> Iterator[tuple[Child, Entrance]]:
+    """Run only one instance of a proxy, and wait until it serves `host`."""
+    for each in stage.proxies:
+        each.kill()
+    one = proxy.single or Proxy(proxy.name, proxy.instances[:1], proxy.all_entrances[:1])
+    one.start()
+    one.wait_for(200, host, stage.trust)
+    yield one.instances[0], one.all_entrances[0]
+    one.kill()
+
+
+def measure_cost(stage: Stage, sizes: Sequence[int], trials: int) -> None:
+    cluster, created = stage.cluster, 0
+    cluster.create(namespace("cost"))
+    pods = addresses_of(App(cluster, "cost/app"))
+    for size in sizes:
+        with ThreadPoolExecutor(4) as threads:
+            sites = [own_site(cluster, f"cost/web{n}", pods) for n in range(created, size)]
+            list(threads.map(lambda objects: cluster.create(*objects), sites))
+        created = size
+        for proxy in stage.proxies:
+            with alone(stage, proxy, host_of(f"cost/web{size - 1}")) as (instance, entrance):
+                started_s, took_s = cpu_until_idle_s(instance), []
+                for name in (f"cost/{proxy.name}{size}-{number}" for number in range(trials)):
+                    *others, new = own_site(cluster, name, pods)
+                    cluster.create(*others)
+                    before_s = cpu_until_idle_s(instance)
+                    cluster.create(new)
+                    took_s.append(cpu_until_idle_s(instance) - before_s)
+                    assert entrance.status(host_of(name), tls=stage.trust) == 200
+            goal = {1_000: "≤ 3 s", 3_000: "≤ 6 s"}.get(size, "")
+            stage.note(f"CPU of a start, {size:,} objects", goal, proxy.name, f"{started_s:.1f} s")
+            row, median_s = f"CPU of a new Ingress among {size:,}", statistics.median(took_s)
+            stage.note(row, "≤ 0.05 s", proxy.name, f"{median_s:.3f} s")
+    stage.clear("cost")
+
+
+def measure_neighbours(stage: Stage, objects: int) -> None:
+    cluster, host = stage.cluster, host_of("quiet/app")
+    cluster.create(*map(namespace, ("quiet", *HEAVY)))
+    pods = addresses_of(App(cluster, "quiet/app"))
+    cluster.create(tls_secret("quiet/app", cluster.authority), site("quiet/app", "app", tls=True))
+    for proxy in stage.proxies:
+        with alone(stage, proxy, host) as (instance, entrance), ThreadPoolExecutor(1) as thread:
+            for kind, apply in heavy_objects(cluster, "heavy", pods, objects).items():
+                done = thread.submit(lambda apply=apply: (apply(), cpu_until_idle_s(instance)))
+                longest_s = 0.0
+                while not done.done():
+                    before_s = cpu_s(instance)
+                    assert entrance.status(host, tls=stage.trust) == 200
+                    longest_s = max(longest_s, cpu_s(instance) - before_s)
+                    time.sleep(LOOK_S)
+                done.result()
+                row = f"longest wait of another host: {kind}"
+                stage.note(row, "≤ 0.1 s", proxy.name, f"{longest_s:.2f} s")
+        for kind, space in product(("Ingress", "Service", "Secret", "EndpointSlice"), HEAVY):
+            cluster.request("DELETE", path_of(kind, space)).raise_for_status()
+
+
 def conformance() -> str:
     """Run the tests, and return the summary of pytest."""
     argv = [PYTHON, "-m", "pytest", "--tb=no", "tests/peers/test_ingress_conformance.py"]
@@ -406,6 +511,10 @@ def bench(
         for size in sorted({FEW_OBJECTS, objects}) if "hosts" in wanted else ():
             for tls in (False, True):
                 add_hosts(stage, size, trials, tls=tls)
+        if "cost" in wanted:
+            measure_cost(stage, (objects // 10, objects, 3 * objects), trials)
+        if "neighbours" in wanted:
+            measure_neighbours(stage, objects)
     if "conformance" in wanted and "meshlb" in makers:
         stage.note("scenarios of ingress-controller-conformance", "all", "meshlb", conformance())
     stage.print_table()

@@ -15,11 +15,12 @@ from typing import Any, Final
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from meshlb.config.certificates.formats import certificates_in, key_in
+from meshlb.config.certificates.formats import FoundKey, certificates_in, key_in
 from meshlb.files.memory_files import file_with
 
 PEM_BYTES_MAX: Final = 1 << 20
@@ -28,6 +29,10 @@ PEM_BYTES_MAX: Final = 1 << 20
 CHAIN_MAX: Final = 10
 """The longest chain of certificates between a server's own and its CA that is followed; two are
 usual."""
+
+SITE_KEY_BITS_MAX: Final = 8_192
+"""The longest RSA key of a site, and the longest that Go's clients accept. All other clients wait
+while a handshake is signed, and twice that length takes eight times as long."""
 
 _TOO_WEAK: Final = {
     "EE_KEY_TOO_SMALL": "expected a key of at least 2048 bits (RSA) or 224 bits (ECDSA), but the"
@@ -76,12 +81,56 @@ def load_certificate(context: ssl.SSLContext, cert: Path, key: Path | None) -> C
     Raises:
         ValueError: one of the files cannot be read or used; the message names it.
     """
-    key = key or cert
+    return _load(context, cert, *_read_pair(cert, key or cert))
+
+
+def read_site_certificate(path: Path, context: ssl.SSLContext | None = None) -> Certificates:
+    """Do as `load_certificate`, for a file with a chain and its key that no operator has written.
+
+    Without a `context` it is only checked. OpenSSL takes long, so then it is asked only about
+    chains that it may find too weak.
+    """
+    try:
+        chain, private = _read_pair(path, path)
+        bits = getattr(private.parsed, "key_size", 0)
+        is_usual = all(map(_is_surely_strong, chain))
+    except (x509.InvalidVersion, UnsupportedAlgorithm, TypeError, KeyError):
+        raise ValueError(f"{path}: a certificate is damaged; get a new one") from None
+    if bits > SITE_KEY_BITS_MAX:
+        raise ValueError(
+            f"{path}: expected a key of at most {SITE_KEY_BITS_MAX} bits, but it has {bits}; get a"
+            " certificate for a new key"
+        )
+    if context is None and is_usual:
+        return chain
+    return _load(context or ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), path, chain, private)
+
+
+def _is_surely_strong(certificate: x509.Certificate) -> bool:
+    """Return whether a certificate has a usual key and a usual signature."""
+    try:
+        key, digest = certificate.public_key(), certificate.signature_hash_algorithm
+    except (ValueError, UnsupportedAlgorithm):
+        return False
+    if isinstance(key, rsa.RSAPublicKey):
+        is_long = key.key_size >= 2_048
+    else:
+        is_long = isinstance(key, ec.EllipticCurvePublicKey) and key.key_size >= 256
+    return is_long and isinstance(digest, hashes.SHA256 | hashes.SHA384 | hashes.SHA512)
+
+
+def _read_pair(cert: Path, key: Path) -> tuple[Certificates, FoundKey]:
     private = key_in(key, _read(key), validate=False)
     found = [each.parsed for each in certificates_in(cert, _read(cert))]
     chain = _chain(found, private.parsed)
     if not are_a_pair(chain[0], private.parsed):
         raise ValueError(f"{key}: is not the key of the certificate in {cert}")
+    return chain, private
+
+
+def _load(
+    context: ssl.SSLContext, cert: Path, chain: Certificates, private: FoundKey
+) -> Certificates:
     pem = b"".join(each.public_bytes(Encoding.PEM) for each in chain)
     try:
         with file_with(pem + private.pem) as path:

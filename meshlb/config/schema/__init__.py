@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Annotated
 
-from pydantic import AfterValidator, Field
+from pydantic import AfterValidator, Field, PrivateAttr
 
 from meshlb.config.schema.auth import AuthSettings
 from meshlb.config.schema.cluster import ClusterSettings
@@ -27,6 +27,7 @@ from meshlb.config.schema.pool import (
 )
 from meshlb.config.schema.redis import PubsubSettings, RedisSettings
 from meshlb.config.schema.route import HeaderSettings, LimitSettings, RouteSettings
+from meshlb.config.schema.sites import NO_SITES, Sites
 from meshlb.config.schema.table import LABEL, Table
 from meshlb.config.schema.tls import (
     AcmeSettings,
@@ -80,6 +81,18 @@ class Settings(Table):
     kubernetes: KubernetesSettings | None = None
     listeners: tuple[ListenerSettings, ...] = Field(default=(), alias="listener")
     pools: Pools = Field(default_factory=lambda: MappingProxyType({}), alias="pool")
+    _sites: Sites | None = PrivateAttr(default=None)
+
+    @property
+    def sites(self) -> Sites:
+        """What listeners with `ingress` serve in addition to their own routes."""
+        return self._sites or NO_SITES
+
+    def with_sites(self, sites: Sites, pools: Mapping[PoolName, PoolSettings]) -> "Settings":
+        """Return these settings with `sites`; `pools` are all pools, including theirs."""
+        changed = self.model_copy(update={"pools": pools})
+        changed._sites = sites
+        return changed
 
     def floats(self, address: Address) -> bool:
         """Return whether `address` is a floating address, which this node holds only at times."""
@@ -90,7 +103,8 @@ class Settings(Table):
     def splits(self) -> dict[str, PoolWeights]:
         """The splits of all routes by their names, with the weights of the last route of each."""
         routes = (route for listener in self.listeners for route in listener.routes)
-        return {route.split.name: route.split for route in routes if route.split is not None}
+        own = (route.split for route in routes if route.split is not None)
+        return {split.name: split for split in (*own, *self.sites.splits)}
 
     @property
     def redis_clients(self) -> RedisSettings | PubsubSettings | None:

@@ -24,6 +24,10 @@ _CONFIG_MAP: Final = public_text(
     f"{KUBERNETES_LABEL}/[a-z0-9][a-z0-9.-]{{0,252}}",
     '"NAMESPACE/NAME", such as "ingress-nginx/ingress-nginx-controller"',
 )
+_SECRET: Final = public_text(
+    rf"{KUBERNETES_LABEL}/[a-z0-9][a-z0-9.-]{{0,252}}",
+    '"NAMESPACE/SECRET", such as "meshlb/wildcard"',
+)
 _API: Final = host_text(
     r"https://(?:[A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.]+\])(?::[0-9]{1,5})?(?:/[!$-9A-~]{0,1023})?",
     'a URL that begins with https://, such as "https://10.0.0.1:6443"',
@@ -55,6 +59,15 @@ class KubernetesSettings(Table):
     config_map: Annotated[str, _CONFIG_MAP] | None = unset("the defaults of ingress-nginx")
     """The ConfigMap of ingress-nginx, whose defaults and guards then apply to all objects. While it
     does not exist, all objects are rejected. The role must allow `list` and `watch` for it."""
+
+    shared_hosts: Annotated[bool, FLAG] = True
+    """Let objects of any namespace add paths to a host, as ingress-nginx does. With `false`, a host
+    belongs to the namespace of the oldest object that has it as a host, as an alias or below a
+    wildcard, and the rules of other namespaces for it are rejected."""
+
+    default_certificate: Annotated[str, _SECRET] | None = unset("a self-signed one")
+    """The Secret with the certificate for clients that get no other one, like ingress-nginx's
+    `--default-ssl-certificate`. Listeners with a default certificate of their own keep that."""
 
     status_service: Annotated[str, _SERVICE] | None = None
     """The Service in front of the nodes. One node copies the addresses of its load balancer into

@@ -145,7 +145,8 @@ class HealthSettings(Table):
 
     interval_s: Annotated[float, duration("50ms", "10m")] = Field(default=2.0, alias="interval")
     """The time between two probes of a backend. Each node sends its own probes. Kubernetes probes
-    its pods too, so without `path` a healthy one is probed only once a minute."""
+    its pods too, so without `path` a healthy one is probed only once a minute, and less often
+    if there are more than 300."""
 
     timeout_s: Annotated[float, duration("10ms", "1m")] = Field(default=1.0, alias="timeout")
     """How long to wait for the response before a probe fails. Time during which the node itself was

@@ -1,7 +1,8 @@
 """TLS for the clients of a listener: certificates by name, versions, ALPN and session tickets.
 
 Owns the contexts made from a listener's `tls`. They are made all together or not at all, so a
-broken file leaves those in use alone. Must not know who the clients are, nor what they send.
+broken file leaves those in use alone; those of sites are made on demand. Must not know who the
+clients are, nor what they send.
 
 The defaults: TLS 1.3, and 1.2 with forward secrecy and authenticated encryption; no renegotiation,
 no compression, no early data.
@@ -12,13 +13,15 @@ import hashlib
 import socket
 import ssl
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
+from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 
 from meshlb.config.schema import CertificateSettings, TlsSettings
+from meshlb.config.schema.sites import Sites
 from meshlb.core.acme_schedule import NOTHING_ISSUED, IssuedCertificates
 from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.core.protocols.tls.certificate_choice import (
@@ -36,6 +39,7 @@ from meshlb.net.tls.channel import TLS_VERSIONS, TlsChannel, openssl_of_python, 
 from meshlb.net.tls.client_chains import chain_of, is_trusted, keep_chains_in_tickets
 from meshlb.net.tls.openssl import Callbacks
 from meshlb.net.tls.resumption_trial import resumes_at
+from meshlb.net.tls.site_contexts import SiteContexts
 
 if TYPE_CHECKING:
     from meshlb.config.certificates.loading import Authorities, Certificates
@@ -127,6 +131,7 @@ class ServerTls:
         before: "ServerTls | None" = None,
         wall_clock: Callable[[], float] = time.time,
         compiled: Callbacks | None = None,
+        sites: Sites | None = None,
     ) -> None:
         """Read the files.
 
@@ -140,6 +145,7 @@ class ServerTls:
             before: what the listener uses now; its contexts are kept where the files are the same.
             wall_clock: returns the time with which the dates of certificates are compared.
             compiled: the callbacks that handshakes use in place of those in Python.
+            sites: have further certificates; None if the listener serves no sites.
 
         Raises:
             ConfigError: one of the files cannot be used.
@@ -151,16 +157,12 @@ class ServerTls:
             self._keys: TicketKeys | None = (
                 TicketKeys(secrets, purpose=purpose) if settings.resumption else None
             )
-            self._terms: object = purpose, settings.min_version, settings.resumption, protocols
-            self._contexts: dict[tuple[bytes, ...], TicketContext] = {}
-            """The contexts other than the default one, by the content of their files."""
-            reusable = {}
-            if before is not None and before._terms == self._terms:
-                self._keys, reusable = before._keys, before._contexts
+            reusable = self._reusable(before, purpose)
             self._client_ca = _client_ca(settings)
             with ExitStack() as files:
                 own = _issued_pairs(settings, issued, files)
-                if not own and all(pair.names for pair in settings.pairs):
+                self._lacks_default = not own and all(pair.names for pair in settings.pairs)
+                if self._lacks_default:
                     own = [_self_signed_pair(files)]
                 self._shares_tickets = settings.resumption and _can_share_tickets(
                     next(iter([*settings.pairs, *own])), compiled
@@ -173,8 +175,27 @@ class ServerTls:
         self._by_name = by_name(candidates)
         self._proofs: dict[str, ssl.SSLContext] = {}
         self._asked = _asked(issued) if settings.acme is not None else {}
-        if self._asked or len(candidates) > 1:
+        self._sites = None if sites is None else SiteContexts(sites, self._of_site)
+        if self._asked or len(candidates) > 1 or sites is not None:
             self._choose_in_handshakes(candidates)
+
+    def _reusable(
+        self, before: "ServerTls | None", purpose: bytes
+    ) -> Mapping[tuple[bytes, ...], TicketContext]:
+        """Return the contexts of `before` if they are made alike, and then use its keys, too."""
+        settings = self._settings
+        self._terms: object = purpose, settings.min_version, settings.resumption, self._protocols
+        self._contexts: dict[tuple[bytes, ...], TicketContext] = {}
+        """The contexts other than the default one, by the content of their files."""
+        if before is None or before._terms != self._terms:
+            return {}
+        self._keys = before._keys
+        return before._contexts
+
+    def use_sites(self, sites: Sites, changed: Iterable[str]) -> None:
+        """Use other sites from now on, which differ only in the `changed` hosts."""
+        if self._sites is not None:
+            self._sites.use(sites, changed)
 
     def use_secrets(self, secrets: Sequence[bytes]) -> None:
         """Encrypt and decrypt tickets with other secrets from now on; see `__init__`."""
@@ -265,9 +286,31 @@ class ServerTls:
                 channel.tls.context = proof
             return
         candidates = self._by_name.find(name) if name else self._for_nameless(channel)
+        candidates = self._with_sites((name or "").lower().removesuffix("."), candidates)
         chosen = choose(candidates or self._for_other_names, self._offer, self._wall_clock())
         if chosen.context is not context:
             channel.tls.context = chosen.context
+
+    def _with_sites(self, name: str, own: _Candidates | None) -> _Candidates | None:
+        """Return the certificates for `name`: exact names first, and the file's before a site's."""
+        if self._sites is None:
+            return own
+        for host in (name, f"*.{name.partition('.')[2]}") if name else ():
+            if own and host in own[0].names:
+                return own
+            if (found := self._sites.find(host, name)) is not None:
+                return [found]
+        if not own and self._lacks_default and (found := self._sites.default) is not None:
+            return [found]
+        return own
+
+    def _of_site(self, path: Path) -> Candidate[TicketContext]:
+        from meshlb.config.certificates.loading import read_site_certificate
+
+        context = _empty_context()
+        context.chain = read_site_certificate(path, context)
+        pair = CertificateSettings.model_construct(cert=path, key=path)
+        return _candidate(self._completed(context), pair)
 
     def _for_nameless(self, channel: TlsChannel) -> _Candidates | None:
         """Return the certificates for a client that connects by IP address, and so sends no name.
@@ -290,9 +333,11 @@ class ServerTls:
         return self._proofs.get(name)
 
     def _context(self, pair: CertificateSettings) -> TicketContext:
-        settings = self._settings
-        context = _bare_context(pair)
-        context.minimum_version = TLS_VERSIONS[settings.min_version]
+        return self._completed(_bare_context(pair))
+
+    def _completed(self, context: TicketContext) -> TicketContext:
+        """Apply the listener's settings to a context that has its certificate."""
+        context.minimum_version = TLS_VERSIONS[self._settings.min_version]
         if self._protocols:
             _speak(context, self._protocols, self._compiled)
         if self._client_ca is not None:
@@ -387,6 +432,12 @@ def _asked(issued: IssuedCertificates) -> dict[str, tuple[str, bytes]]:
 def _bare_context(pair: CertificateSettings) -> TicketContext:
     from meshlb.config.certificates.loading import load_certificate
 
+    context = _empty_context()
+    context.chain = load_certificate(context, pair.cert, pair.key)
+    return context
+
+
+def _empty_context() -> TicketContext:
     context = TicketContext(ssl.PROTOCOL_TLS_SERVER)
     context.set_ciphers(CIPHERS_1_2)
     # All ciphers are good, and the client knows which one is fast on its processor.
@@ -395,7 +446,6 @@ def _bare_context(pair: CertificateSettings) -> TicketContext:
     # Many clients send a FIN without close_notify, and requests state their own length. Without
     # this option OpenSSL would write nothing more, though the client may wait for its response.
     context.options |= getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # OpenSSL 1.1.1 needs none.
-    context.chain = load_certificate(context, pair.cert, pair.key)
     return context
 
 

@@ -9,11 +9,13 @@ from typing import TYPE_CHECKING
 
 from meshlb.admin.view import AdminError, SplitOverrideView, SplitPoolView, SplitView
 from meshlb.config.schema import Settings
+from meshlb.config.schema.sites import Sites
 from meshlb.config.values.pool_weights import NUMBERS, PoolWeights, read_weights
 from meshlb.core.affinity.split import Split, SplitOverride
 from meshlb.model import PoolName
 from meshlb.node.split_overrides import SPLIT
 from meshlb.proxy.plane import DataPlane
+from meshlb.proxy.routing.listener_pools import all_routes
 from meshlb.upstream.backend import is_endpoint
 from meshlb.upstream.pool import Pool
 
@@ -51,8 +53,9 @@ def split_views(node: "Node", iso: Callable[[float], str]) -> dict[PoolWeights, 
 def _routes_of_splits(settings: Settings) -> dict[PoolWeights, dict[str, None]]:
     """Return the listeners, hosts and paths of the routes with each split."""
     routes: dict[PoolWeights, dict[str, None]] = {}
+    with_splits = Sites(settings.sites.special)
     for listener in settings.listeners:
-        for route in listener.routes:
+        for route in all_routes(listener, with_splits):
             if route.split is not None:
                 place = (route.host or "") + (route.path or "")
                 shown = f"{listener.name}: {place}" if place else listener.name

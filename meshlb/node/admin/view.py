@@ -105,6 +105,7 @@ from meshlb.node.monitoring.unserved import full_listeners, protocols_by_pool, w
 from meshlb.node.readiness import why_not_ready
 from meshlb.node.split_overrides import SPLIT
 from meshlb.node.upgrade.upgrading import UpgradeError
+from meshlb.proxy.routing.listener_pools import all_routes
 from meshlb.upstream.backend import Backend, DnsPresence, is_endpoint
 from meshlb.upstream.pool import Pool
 from meshlb.wire.versions import ALL_FEATURES, Feature, common_of
@@ -186,7 +187,7 @@ class LiveNode:
         plane, counted = self._serving.plane, self._serving.counters().proxy.listeners
         views = (
             listener_view(
-                each,
+                each.model_copy(update={"routes": all_routes(each, plane.settings.sites)}),
                 address=str(plane.addresses.get(each.name, each.bind)),
                 connections=counted[each.name].connections if each.name in counted else 0,
                 match=match,

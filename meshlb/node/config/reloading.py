@@ -7,7 +7,7 @@ whole, so that a node never applies half of a file.
 """
 
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 
 import structlog
 import trio
@@ -15,8 +15,7 @@ import trio
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.options import ClusterOptions
 from meshlb.config import Settings
-from meshlb.config.advice import shown_certificates
-from meshlb.config.certificates.dates import utc_now
+from meshlb.config.certificates.dates import Lifetime, utc_now
 from meshlb.config.changes import Difference, differences
 from meshlb.errors import ConfigError, ListenError
 from meshlb.node.config.warnings import CertificateDates, advise
@@ -71,6 +70,7 @@ class Reloader:
         serving: Serving,
         overrides: AppliedOverrides,
         complete: Callable[[Settings], Settings] = lambda settings: settings,
+        site_lifetimes: Callable[[], Iterable[Lifetime]] = tuple,
     ) -> None:
         """Store the dependencies, and read the credentials.
 
@@ -81,6 +81,7 @@ class Reloader:
             serving: the part of this node that serves clients.
             overrides: puts operators' overrides in force.
             complete: adds the routes and pools that do not come from the file; see `refresh`.
+            site_lifetimes: returns when the certificates that come with these expire.
 
         Raises:
             ListenError: the token or the password cannot be read.
@@ -96,7 +97,8 @@ class Reloader:
         self._waiting = 0
         self._may_begin = trio.Event()
         self.settings = settings
-        self.dates = CertificateDates(settings)
+        self._site_lifetimes = site_lifetimes
+        self.dates = CertificateDates(settings, site_lifetimes)
         self.loaded_at = time.time()
         self.last_failure: ReloadFailure | None = None
         self.overrides_met: tuple[str, ...] = ()
@@ -176,19 +178,15 @@ class Reloader:
             if self._serving.is_paused:  # The next membership, if there is one, applies them.
                 change.close()
                 return
-            shown = shown_certificates(self._serving.plane.settings)
             self._commit(change)
-            await self._serving.caught_up()
-            if shown != shown_certificates(change.settings):
-                self.dates = await trio.to_thread.run_sync(CertificateDates, change.settings)
+            await self._serving.caught_up(change.among)
 
     def _commit(self, change: PreparedChange) -> tuple[str, ...]:
         """Apply a change; return a line for each override that applies in place of it."""
-        weights = {backend: backend.configured_weight for _, backend in self._serving.backends()}
-        splits = self._serving.plane.settings.splits
+        backends = self._serving.backends(change.among)
+        weights = {backend: backend.configured_weight for _, backend in backends}
         self._serving.commit(change)
-        overrides = self._overrides
-        return (*overrides.apply_after_reload(weights), *overrides.splits_after_reload(splits))
+        return tuple(self._overrides.apply_after_reload(weights, change.among))
 
     async def settle(self) -> None:
         """Move listeners to their configured addresses, after an upgrade that has changed these.
@@ -253,7 +251,7 @@ class Reloader:
         changes = [*map(str, found), *self.overrides_met]
         log.info("configuration reloaded", changes=changes)
         advise(settings)
-        self.dates = await trio.to_thread.run_sync(CertificateDates, change.settings)
+        self.dates = await trio.to_thread.run_sync(CertificateDates, settings, self._site_lifetimes)
         self.dates.warn(utc_now())
         return found
 

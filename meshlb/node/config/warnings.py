@@ -6,7 +6,7 @@ files have changed since, because that is what clients and peers are shown. `mes
 the same warnings; `meshlb.config` finds them.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -14,7 +14,7 @@ import structlog
 import trio
 
 from meshlb.config import Settings, advice
-from meshlb.config.certificates.dates import lifetimes, utc_now
+from meshlb.config.certificates.dates import Lifetime, lifetimes, utc_now
 
 log = structlog.get_logger()
 
@@ -27,13 +27,20 @@ CHECK_EVERY_S: Final = 3_600.0
 class CertificateDates:
     """The validity periods of the certificates that a node shows to clients and peers."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(
+        self, settings: Settings, of_sites: Callable[[], Iterable[Lifetime]] = tuple
+    ) -> None:
         """Read the files; a certificate that cannot be read is left out."""
         cluster = settings.cluster
         self._members = None if cluster is None or cluster.tls is None else cluster.tls.cert
         shown = advice.shown_certificates(settings)
-        self.lifetimes = tuple(lifetimes(shown))
+        self._own, self._of_sites = tuple(lifetimes(shown)), of_sites
         self._said_at: dict[str, datetime] = {}
+
+    @property
+    def lifetimes(self) -> tuple[Lifetime, ...]:
+        """Those of the file's certificates, and of the sites' certificates checked so far."""
+        return (*self._own, *self._of_sites())
 
     @property
     def ends(self) -> dict[str, float]:

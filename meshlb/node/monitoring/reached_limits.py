@@ -140,17 +140,15 @@ def uses(node: "Node") -> Iterator[LimitUsage]:
 def _of_names(node: "Node") -> Iterator[LimitUsage]:
     """Yield the use of the limits on addresses found by DNS."""
     plane = node.serving.plane
-    for name in plane.pools:
-        known = plane.backend_watch.discoverer.of(name)
-        if known is not None:
-            yield LimitUsage(
-                "backends found by a name",
-                f"pool {name}",
-                FOUND_MAX,
-                known.left_out > 0,
-                0,
-                f"{known.left_out:,} more get no requests; the same ones on all nodes",
-            )
+    for name, left_out in plane.backend_watch.discoverer.left_out().items():
+        yield LimitUsage(
+            "backends found by a name",
+            f"pool {name}",
+            FOUND_MAX,
+            True,
+            0,
+            f"{left_out:,} more get no requests; the same ones on all nodes",
+        )
     for (pool, backend), left_out in plane.backend_watch.resolver.left_out().items():
         yield LimitUsage(
             "addresses of a backend's name",

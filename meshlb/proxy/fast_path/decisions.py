@@ -98,7 +98,9 @@ class SessionFacts:
     __slots__ = ("_is_by_cookie", "_name", "_readers", "pieces", "template")
 
     def __init__(self, target: Pool | Split[Pool]) -> None:
-        name, pools = target.name.encode(), pools_of(target)
+        pools = pools_of(target)
+        # A pool that replaces one of the same name must not find the decisions of that one.
+        name = b"+".join(b"%d" % pool.serial for pool in pools) + b"+" * isinstance(target, Split)
         # The rules are the same, but a pool that also takes connections does not ask the last one.
         rules = max((pool.router.rules_asked for pool in pools), key=len)
         found = [fact_of_rule(rule) for rule in rules]
@@ -172,14 +174,17 @@ class Decisions:
         moves: memoryview,
     ) -> None:
         """Start without any decision."""
-        self.only, self.hosts, self.closes = routes.only, routes.hosts, routes.closes
-        self.cookie_names = packed_names(cookies)
-        self.has_proxies, self.head_bytes_max = has_proxies, head_bytes_max
-        self.moves, self.nowhere = moves, routes.nowhere
+        self.use_routes(routes, cookies)
+        self.has_proxies, self.head_bytes_max, self.moves = has_proxies, head_bytes_max, moves
         self.sessions: Remembered[KnownSession] = Remembered()
         self.answers: Remembered[tuple[float, Any]] = Remembered()
         self.counts = memoryview(array("Q", [0] * len(Count)))
         self.facts = _FactsByPool()
+
+    def use_routes(self, routes: RouteTable, cookies: Sequence[bytes]) -> None:
+        """Use other routes; the decisions of routes and pools that stay are still found."""
+        self.only, self.hosts, self.closes = routes.only, routes.hosts, routes.closes
+        self.nowhere, self.cookie_names = routes.nowhere, packed_names(cookies)
 
     def recall(self, key: bytes, now: float) -> KnownSession | None:
         """Return the decision on a session while it holds; `session_holds` does the same in C."""

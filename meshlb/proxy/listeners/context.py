@@ -21,7 +21,7 @@ from meshlb.core.protocols.http.forwarded import Forwarding
 from meshlb.core.protocols.http.request import ForwardRequestParser, RequestHead, RequestParser
 from meshlb.core.protocols.http.response import ResponseParser
 from meshlb.counters import ListenerCounters, ProxyCounters
-from meshlb.model import Address, KeySource, SessionKey
+from meshlb.model import Address, SessionKey
 from meshlb.native import is_compiled
 from meshlb.net.dns.host_names import ResolvedAddress
 from meshlb.net.reactor import Reactor
@@ -47,6 +47,10 @@ from meshlb.upstream.pool import Pool
 
 RECHECK_S_MAX: Final = 5.0
 """The longest interval at which connections are checked for time-outs."""
+
+OUTDATED_ROUTES_MAX: Final = 4_096
+"""How many routes may be replaced before all decisions are dropped. Those of a replaced route are
+never found again, but they keep it and its pools in memory."""
 
 
 class ListenerContext:
@@ -87,6 +91,7 @@ class ListenerContext:
         "_clients",
         "_cookies",
         "_emptied",
+        "_outdated",
         "_pools",
         "_tallies",
         "_tunnels",
@@ -165,7 +170,7 @@ class ListenerContext:
         self._clients: set[ReactorStream] = set()
         self._emptied = trio.Event()
         self._emptied.set()
-        self.tunnels_open = 0
+        self.tunnels_open = self._outdated = 0
         self.served = self.switched = self.resumed = 0
         self.response_parser = ResponseParser()
         self._tallies: dict[tuple[int, int, int], Tally] = {}
@@ -179,10 +184,16 @@ class ListenerContext:
         has_tls: bool,
     ) -> None:
         """Use other settings from now on; exchanges in progress keep the old ones."""
-        self._leave_fast_path()
-        self._turns: dict[Pool | Split[Pool], Turns] = {}
+        needs = {pool.needs for pool in pools.every.values()}
+        cookies = sorted({each.cookie_name.encode() for each in needs if each.cookie_name})
+        is_kept = hasattr(self, "_pools") and self._pools.lineage is pools.lineage
+        is_kept = is_kept and self._outdated + pools.outdated <= OUTDATED_ROUTES_MAX
+        if not is_kept or cookies != self._cookies:
+            self._leave_fast_path()
+            self._cookies: list[bytes] = cookies
+            self._make_parsers(settings, address)
         self.settings = settings
-        self._pools = pools
+        self._pools: ListenerPools = pools
         self.has_tls = has_tls
         self.takes_plans = settings.protocol == "http"
         self.timeouts = settings.timeouts
@@ -190,16 +201,26 @@ class ListenerContext:
             RECHECK_S_MAX,
             settings.timeouts.head_s,
             settings.timeouts.idle_s,
-            *(pool.settings.response_timeout_s for pool in pools.every),
-            *(rule.ttl_s / RENEWALS_PER_TTL for pool in pools.every for rule in pool.rules),
+            *(each.response_timeout_s for each in needs),
+            *(each.shortest_ttl_s / RENEWALS_PER_TTL for each in needs),
         )
         self.head_bytes_max = settings.max_head_bytes
         self.aborts_on_close = settings.abort_on_close
-        self._cookies = sorted({p.cookie_name.encode() for p in pools.every if p.cookie_name})
-        rules = (rule for pool in pools.every for rule in pool.rules)
-        self.session_cookies = frozenset(
-            [*self._cookies, *(rule.token for rule in rules if rule.by is KeySource.APP_COOKIE)]
-        )
+        self.session_cookies = frozenset(cookies).union(*(each.app_cookies for each in needs))
+        self.access_log = self._access_logs.at(settings.access_log)
+        self.access_line = FORMS[settings.access_log_format]
+        self.reads_soap = any(each.reads_soap for each in needs)
+        self.routes = pools.routes
+        if is_kept:
+            self._outdated += pools.outdated
+            self.decisions.use_routes(self.routes, cookies)
+        else:
+            self._outdated = 0
+            self.forwarding = Forwarding(settings.trusted_proxies)
+            self._turns: dict[Pool | Split[Pool], Turns] = {}
+            self.forget_sessions()
+
+    def _make_parsers(self, settings: ListenerSettings, address: Address) -> None:
         make_parser = partial(
             ForwardRequestParser if settings.protocol == "forward" else RequestParser,
             head_bytes_max=settings.max_head_bytes,
@@ -207,12 +228,6 @@ class ListenerContext:
             default_host=str(address).encode(),
         )
         self.parser, self.http2_parser = make_parser(), make_parser(minor=2)
-        self.access_log = self._access_logs.at(settings.access_log)
-        self.access_line = FORMS[settings.access_log_format]
-        self.forwarding = Forwarding(settings.trusted_proxies)
-        self.reads_soap = any(pool.router.soap_names for pool in pools.every)
-        self.routes = pools.routes
-        self.forget_sessions()
 
     def _leave_fast_path(self) -> None:
         """Take all requests back from the fast path, while the settings can still parse them."""

@@ -384,7 +384,7 @@ class UdpFrontend:
         self, settings: ListenerSettings, pools: ListenerPools, *, tls: object = None
     ) -> None:
         """Use other settings from now on; flows keep their backends. `tls` is ignored."""
-        pool = pools.main
+        self.pools, pool = pools, pools.main
         self._settings = settings
         self.timeouts = settings.timeouts
         self._flows_max = min(settings.max_connections, left_to_flows())

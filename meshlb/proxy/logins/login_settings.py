@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from meshlb.config.schema import HeaderSettings, ListenerSettings, RouteSettings
+from meshlb.config.schema.sites import NO_SITES, Sites
 from meshlb.core.protocols.http.fields import hyphenated
 from meshlb.core.protocols.http.forwarded import names_client_address, with_client_address
 from meshlb.core.protocols.http.placeholders import USER, RequestVariables
@@ -20,7 +21,7 @@ from meshlb.upstream.pool import Pool
 
 
 def users_of(
-    listeners: tuple[ListenerSettings, ...], before: Mapping[Path, Users]
+    listeners: tuple[ListenerSettings, ...], before: Mapping[Path, Users], sites: Sites = NO_SITES
 ) -> dict[Path, Users]:
     """Return the users in each file that a route names; see `users_in`.
 
@@ -28,7 +29,9 @@ def users_of(
         ConfigError: a file cannot be used.
     """
     files = {route.users_file: None for listener in listeners for route in listener.routes}
-    users = {}
+    of_sites = {file for site in sites.special.values() for file in site.users_files}
+    users = {file: before[file] for file in of_sites if file in before}  # These never change.
+    files |= dict.fromkeys(of_sites - users.keys())
     for file in files:
         if file is not None:
             try:

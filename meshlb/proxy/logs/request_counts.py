@@ -6,7 +6,7 @@ backend, and always before the counters are read.
 """
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import field
 from operator import sub
 from typing import Final
@@ -110,19 +110,18 @@ class RequestCounts:
         for latest in self.latest.values():
             self.take(latest)
 
-    def forget_others(self, pools: Collection[Pool]) -> None:
+    def forget_others(self, pools: Mapping[PoolName, Pool]) -> None:
         """Drop the counts of backends that are in none of `pools` any more. Call `sum_up` first.
 
         This only looks at backends that have been counted, because most listeners share a few large
         pools.
         """
-        by_name = {pool.name: pool for pool in pools}
         for key, latest in list(self.latest.items()):
-            there = find_counted(latest.name, by_name)
+            there = find_counted(latest.name, pools)
             if there is None or not (isinstance(key, str) or there is key):
                 del self.latest[key]
         for name in list(self._listener_counters.requests):
-            if find_counted(name, by_name) is None:
+            if find_counted(name, pools) is None:
                 del self._listener_counters.requests[name]
 
     def _counters(self, name: str) -> RequestCounters:

@@ -2,7 +2,8 @@
 
 Owns how a configured route is translated, and the routes that are not in the configuration: for the
 HTTP-01 challenges of certificate authorities, and for the bare prefix of a route that strips its
-prefix. `routes` decides which route a request takes.
+prefix. When only sites change, the routes of all other hosts stay, and with them their plans and
+remembered decisions. `routes` decides which route a request takes.
 """
 
 import itertools
@@ -13,6 +14,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final
 
+from meshlb.config.changes import SitesChange
 from meshlb.config.schema import (
     AdminSettings,
     HeaderSettings,
@@ -20,6 +22,7 @@ from meshlb.config.schema import (
     RouteSettings,
 )
 from meshlb.config.schema.route import OWN_PLACES, UnlessSettings
+from meshlb.config.schema.sites import NO_SITES, Site, Sites
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.core.acme_schedule import ChallengeResponse
 from meshlb.core.affinity.split import Split, Splits
@@ -58,28 +61,24 @@ These are files from a folder, with pages for its errors, or the dashboard.
 """
 
 
+_MakeRoute = Callable[[RouteSettings, int], Route]
+
+
 class ListenerPools:
     """The pools and routes that answer the clients of one listener.
 
     Attributes:
         by_server_name: the pools to which TLS is passed through, by the name in the ClientHello.
         routes: the pools for HTTP requests, by host and path.
-        every: all of these pools.
+        every: all of these pools, by their names.
         splits: the splits of the routes; those with the same weights share one.
         own: the routes of a forward proxy, which has no pools; otherwise None.
         limit: limits the rate at which each client opens connections; None: there is no limit.
+        passes_through: TLS is passed through for some names; see `passed_through`.
+        has_new_guards: a site that has changed may refuse clients that were admitted before.
+        outdated: how many routes of `before` are no longer used.
+        lineage: the same object for as long as only sites change.
     """
-
-    __slots__ = (
-        "_main",
-        "by_server_name",
-        "every",
-        "limit",
-        "own",
-        "passes_through",
-        "routes",
-        "splits",
-    )
 
     def __init__(
         self,
@@ -92,6 +91,8 @@ class ListenerPools:
         users: Mapping[Path, Users] = MappingProxyType({}),
         admin: AdminSettings | None = None,
         splits: Splits | None = None,
+        sites: Sites = NO_SITES,
+        before: "tuple[ListenerPools, SitesChange] | None" = None,
     ) -> None:
         """Find the pools that `settings` name.
 
@@ -102,6 +103,8 @@ class ListenerPools:
             limits: the limits of this process; None: the listener has limits of its own.
             admin: the settings of the admin API, which has the dashboard.
             splits: the state of this process's splits; None: the listener serves nobody.
+            sites: served if the listener has `ingress`.
+            before: what the listener uses now, and all that has changed since.
         """
         self.own = own
         self.limit = connection_limit_of(settings, limits) if limits is not None else None
@@ -109,48 +112,167 @@ class ListenerPools:
         self.by_server_name = ServerNames(
             {name: pools[sni.pool] for sni in settings.sni for name in sni.names}
         )
-        self.every = [pools[name] for name in settings.pools]
-        self.passes_through = bool(settings.sni)
-        routes = [
-            *_misdirected(settings),
-            *with_status_pages(settings.routes, admin or AdminSettings()),
-        ]
+        self._sites = sites = sites if settings.ingress else NO_SITES
+        self.every = {name: pools[name] for name in (*settings.pools, *sites.pools)}
+        passed = (site.passthrough for site in sites.special.values() if settings.tls is not None)
+        self.passes_through = bool(settings.sni) or any(passed)
+        self._login_pools = _login_pools(settings, sites)
+        old, stale = None, set[PoolName]()
+        if before is not None:
+            old = before[0]
+            stale = {name for name in before[1].pools if name in old.every}
+            stale |= (old._login_pools ^ self._login_pools) & old.every.keys()
+        self.lineage: object = object() if old is None else old.lineage
+        self._make_splits(settings, pools, splits or Splits(ClosedTable()), old, stale)
+        edits, limits = _Edits(settings, self._login_pools), limits or Limits()
+
+        def make(route: RouteSettings, number: int) -> Route:
+            return _route(
+                route, number, settings, edits, pools, self.splits, make_own, limits, users
+            )
+
+        if old is not None and stale.isdisjoint(settings.pools):
+            self._own_routes: list[Route] = old._own_routes
+            self._nowhere: Route = old._nowhere
+        else:
+            self._make_own_routes(settings, pools, admin or AdminSettings(), make)
+        self._make_sites(settings, make, before, stale)
+        self.routes = own or self._table(settings, answers)
+
+    def _make_splits(
+        self,
+        settings: ListenerSettings,
+        pools: Mapping[PoolName, Pool],
+        shared: Splits,
+        old: "ListenerPools | None",
+        stale: set[PoolName],
+    ) -> None:
+        known = {} if old is None else old.splits
+        own = (route.split for route in settings.routes if route.split)
+        self.splits: dict[PoolWeights, Split[Pool]] = {
+            weights: known[weights]
+            if weights in known and stale.isdisjoint(weights.pools)
+            else Split(weights.name, dict(weights), pools, shared)
+            for weights in dict.fromkeys((*own, *self._sites.splits))
+        }
+
+    def _make_own_routes(
+        self,
+        settings: ListenerSettings,
+        pools: Mapping[PoolName, Pool],
+        admin: AdminSettings,
+        make: "_MakeRoute",
+    ) -> None:
+        """Make the routes of the file; the last one is for the listener's `pool`, if it has one."""
+        routes = [*_misdirected(settings), *with_status_pages(settings.routes, admin)]
         if settings.pool is not None:
             routes.append(RouteSettings(pool=settings.pool))
-        common = settings.headers
-        limits = limits or Limits()
-        edits = _Edits(settings)
-        shared = splits or Splits(ClosedTable())
-        self.splits = {
-            weights: Split(weights.name, dict(weights), pools, shared)
-            for weights in dict.fromkeys(route.split for route in routes if route.split)
-        }
-        made = [
-            _route(route, n, settings, edits, pools, self.splits, make_own, limits, users)
-            for n, route in enumerate(routes)
-        ]
-        made = _clearing(made, set(map(id, pools.values())))
+        numbers = itertools.count()
+        made = _clearing(list(map(make, routes, numbers)), set(map(id, pools.values())))
         if settings.first_route_wins:
-            made = list(_completed_in_order(made))
+            made = list(_completed_in_order(made, numbers))
         else:
             made += _completing(made)
-        if settings.protocol == "http":
-            made = [*_for_authorities(answers), *made]
-        nowhere = Route(
-            answer_edits=edits_for_clients(common, says=from_node),
+        self._own_routes = made
+        self._nowhere = Route(
+            answer_edits=edits_for_clients(settings.headers, says=from_node),
             error_pages=_levels(settings.error_pages),
         )
-        self.routes = own or RouteTable(made, nowhere, first_wins=settings.first_route_wins)
+
+    def _make_sites(
+        self,
+        settings: ListenerSettings,
+        make: "_MakeRoute",
+        before: "tuple[ListenerPools, SitesChange] | None",
+        stale: set[PoolName],
+    ) -> None:
+        """Make the routes of the sites that have changed, or that use a pool which has."""
+        sites = self._sites.hosts
+        self._by_host: dict[str, Sequence[Route]] = {}
+        self._closing: set[str] = set()
+        self.outdated = 0
+        changed = set(sites) if before is None else set(before[1].hosts if settings.ingress else ())
+        if before is not None:
+            self._by_host, self._closing = dict(before[0]._by_host), set(before[0]._closing)
+            if stale:
+                changed.update(h for h, site in sites.items() if not stale.isdisjoint(site.pools))
+        for host in changed:
+            self._closing.discard(host)
+            self.outdated += len(self._by_host.pop(host, ()))
+            if host in sites:
+                numbers = itertools.count(len(self._own_routes) + 1)
+                made = list(map(make, _routes_at(settings, sites[host]), numbers))
+                if not settings.pools:
+                    made = _clearing(made, [id(self.every[name]) for name in sites[host].pools])
+                self._by_host[host] = list(_completed_in_order(made, numbers))
+                if any(route.refuses or route.login is not None for route in made):
+                    self._closing.add(host)
+        self.has_new_guards = before is not None and before[0].passes_through and bool(changed)
+        self.has_new_guards |= any(
+            route.refuses or route.login is not None or route.conditions is not None
+            for host in changed
+            for route in self._by_host.get(host) or self._of_host(host)
+        )
+
+    def _of_host(self, host: str) -> Sequence[Route]:
+        key = self._sites.key_of(host)
+        return () if key is None else self._by_host[key]
+
+    def _table(
+        self, settings: ListenerSettings, answers: Mapping[str, Sequence[ChallengeResponse]]
+    ) -> RouteTable:
+        routes = self._own_routes
+        if settings.protocol == "http":
+            routes = [*_for_authorities(answers), *routes]
+        if not self._by_host:
+            return RouteTable(routes, self._nowhere, first_wins=settings.first_route_wins)
+        end = len(routes) - (settings.pool is not None)
+        sites, by_host, last = self._sites, self._by_host, routes[end:]
+
+        def further(host: bytes) -> Sequence[Route]:
+            key = sites.key_of(host.decode("latin-1"))
+            return last if key is None else [*by_host[key], *last]
+
+        closes = bool(self._closing)
+        return RouteTable(
+            routes[:end], self._nowhere, first_wins=True, further=further, further_close=closes
+        )
 
     def passed_through(self, name: str) -> Pool | None:
         """Return the pool to which TLS is passed through for clients that ask for `name`."""
-        return self.by_server_name.find(name)
+        key = self._sites.key_of(name.lower().removesuffix("."))
+        of_site = self._sites.hosts[key].passthrough if key else None
+        return self.by_server_name.find(name) or (self.every[of_site] if of_site else None)
 
     @property
     def main(self) -> Pool:
         """The listener's own `pool`, which may be missing only if the listener has routes."""
         assert self._main is not None
         return self._main
+
+
+def all_routes(listener: ListenerSettings, sites: Sites) -> tuple[RouteSettings, ...]:
+    """Return the listener's own routes and those of its sites, the most specific hosts first."""
+    hosts = sorted(sites.hosts, key=lambda host: (not host, "*" in host, host))
+    served = (sites.hosts[host] for host in hosts if listener.ingress)
+    return (*listener.routes, *(route for site in served for route in _routes_at(listener, site)))
+
+
+def _routes_at(listener: ListenerSettings, site: Site) -> Sequence[RouteSettings]:
+    """Return the routes of `site` at `listener`; a proxy in front of it may have ended TLS."""
+    if listener.tls is not None:
+        return site.secure
+    if (listener.trusted_proxies or listener.proxy_protocol) and site.secure != site.plain:
+        secure = (route.model_copy(update={"scheme": "https"}) for route in site.secure)
+        return (*secure, *site.plain)
+    return site.plain
+
+
+def _login_pools(listener: ListenerSettings, sites: Sites) -> frozenset[PoolName]:
+    """Return `ListenerSettings.login_pools`, with those of the sites."""
+    special = sites.special.values()
+    asked = listener.login_pools.union(*(site.asked_pools for site in special))
+    return asked.difference(*(site.guarded_pools for site in special))
 
 
 _REQUEST_ID: Final = ("X-Request-ID", "{request_id}")
@@ -163,8 +285,8 @@ class _Edits:
     give.
     """
 
-    def __init__(self, listener: ListenerSettings) -> None:
-        self._common, self._login_pools = listener.headers, listener.login_pools
+    def __init__(self, listener: ListenerSettings, login_pools: frozenset[PoolName]) -> None:
+        self._common, self._login_pools = listener.headers, login_pools
         self._has_pages = bool(listener.error_pages)
         self._for_clients: dict[Callable[[int], Matches], HeaderEdits | None] = {}
         self._for_backends: dict[bool, HeaderEdits | None] = {}
@@ -369,9 +491,8 @@ def _clearing(routes: Sequence[Route], pools: Collection[int]) -> list[Route]:
     ]
 
 
-def _completed_in_order(routes: Sequence[Route]) -> Iterator[Route]:
+def _completed_in_order(routes: Sequence[Route], further: Iterator[int]) -> Iterator[Route]:
     """Yield `routes`; before each one that strips its own prefix, yield one for the bare prefix."""
-    further = itertools.count(len(routes))
     for route in routes:
         if _takes_bare_prefix(route):
             path, number = route.path.rstrip(b"/"), next(further)

@@ -87,6 +87,7 @@ class RouteTable:
         "_at_place",
         "_exact",
         "_found",
+        "_further",
         "_in_order",
         "_numbers",
         "_patterns",
@@ -100,14 +101,24 @@ class RouteTable:
     )
 
     def __init__(
-        self, routes: Sequence[Route], nowhere: Route = NOWHERE, *, first_wins: bool = False
+        self,
+        routes: Sequence[Route],
+        nowhere: Route = NOWHERE,
+        *,
+        first_wins: bool = False,
+        further: Callable[[bytes], Sequence[Route]] | None = None,
+        further_close: bool = False,
     ) -> None:
         """Take `routes`; the first one applies if two are for the same requests.
 
         Their order does not matter otherwise, except with `first_wins`: then the first route that
         matches a request applies.
+
+        Args:
+            further: returns the routes of a host that come after `routes`; requires `first_wins`.
+            further_close: whether some of these refuse requests or require a login.
         """
-        self.nowhere = nowhere
+        self.nowhere, self._further = nowhere, further
         self.secure: Callable[[], Iterable[RouteTable]] = tuple
         self._in_order = list(routes) if first_wins else []
         self._numbers: dict[bytes, list[int]] = {}
@@ -120,11 +131,14 @@ class RouteTable:
             (
                 route
                 for route in routes
-                if len(routes) == 1 and route.is_final and not (route.host or route.path)
+                if len(routes) == 1
+                and route.is_final
+                and not (route.host or route.path)
+                and further is None
             ),
             None,
         )
-        self.closes = any(
+        self.closes = further_close or any(
             route.refuses or route.login is not None
             for first in routes
             for route in _at_place_of(first)
@@ -139,7 +153,10 @@ class RouteTable:
         self._at_place: dict[tuple[bytes, bytes], list[Route]] = {}
         """Caches the result of `_candidates`."""
         self.hosts: Memo[tuple[Paths, ...]] = Memo()
-        for route in routes if not self._in_order else ():
+        self._index(() if self._in_order else routes)
+
+    def _index(self, routes: Iterable[Route]) -> None:
+        for route in routes:
             if is_host_pattern(route.host):
                 paths = self._patterns.setdefault(route.host, Paths())
             elif route.host.startswith(b"**."):
@@ -221,7 +238,8 @@ class RouteTable:
         path, host = compared_path(request.target.partition(b"?")[0]), host_of(request.host)
         if taken is PATH_TOO_COSTLY or taken is FIELDS_TOO_COSTLY:
             return
-        found = self._in_order or (r for p in self._places(request.host) for r in p.matching(path))
+        listed = [*self._in_order, *(self._further(host) if self._further else ())]
+        found = listed or (r for p in self._places(request.host) for r in p.matching(path))
         for route in found:
             if route.id == taken.id:
                 return
@@ -286,7 +304,7 @@ class RouteTable:
         places = self.hosts.get(authority)
         if places is None:
             host = host_of(authority)
-            if self._in_order:
+            if self._in_order or self._further:
                 return self._keep(authority, (Paths.of(self._ordered_for(host), host),))
             found = [self._exact.get(host), self._wildcards.get(host.partition(b".")[2])]
             if self._suffixes:
@@ -300,7 +318,9 @@ class RouteTable:
     def _ordered_for(self, host: bytes) -> Iterator[Route]:
         """Return the routes that may be for `host`, in order; there may be thousands of others."""
         numbers = sorted((*self._numbers.get(host, ()), *self._numbers.get(b"", ())))
-        return (self._in_order[number] for number in dict.fromkeys(numbers))
+        yield from (self._in_order[number] for number in dict.fromkeys(numbers))
+        if self._further is not None:
+            yield from self._further(host)
 
     def _keep(self, authority: bytes, places: "tuple[Paths, ...]") -> "tuple[Paths, ...]":
         self.hosts.keep(authority, places)

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 import trio
 
 from meshlb.config.schema import ListenerSettings
+from meshlb.config.schema.sites import Sites
 from meshlb.model import BackendName, PoolName, SessionKey
 from meshlb.net.sockets.tcp import is_receive_queue_empty
 from meshlb.proxy.exchange.exchange import Exchange
@@ -24,6 +25,7 @@ from meshlb.proxy.http2.connection import Http2Connection
 from meshlb.proxy.listeners.guards import Admission, Guards
 from meshlb.proxy.listeners.listener import Frontend
 from meshlb.proxy.plane import DataPlane
+from meshlb.proxy.routing.listener_pools import all_routes
 from meshlb.upstream.backend import Backend
 
 ARRIVING_S: Final = 0.5
@@ -60,21 +62,22 @@ class LoginTerms(NamedTuple):
         if backend is None or not backend.takes_pinned or not self.fingerprint:
             return False
         named = (each for each in plane.settings.listeners if each.name == self.listener)
-        return any(fingerprints.of(settings) == self.fingerprint for settings in named)
+        return any(fingerprints.of(settings, plane) == self.fingerprint for settings in named)
 
 
 class Fingerprints:
     """The fingerprints of listeners, computed when needed: thousands of routes take a while."""
 
     def __init__(self) -> None:
-        self._known: dict[str, tuple[ListenerSettings, bytes]] = {}
+        self._known: dict[str, tuple[ListenerSettings, Sites, bytes]] = {}
 
-    def of(self, settings: ListenerSettings) -> bytes:
+    def of(self, settings: ListenerSettings, plane: DataPlane) -> bytes:
         """Return the fingerprint of a listener with these settings."""
-        known = self._known.get(settings.name)
-        if known is None or known[0] is not settings:
-            known = self._known[settings.name] = settings, _fingerprint_of(settings)
-        return known[1]
+        known, sites = self._known.get(settings.name), plane.settings.sites
+        if known is None or known[0] is not settings or known[1] is not sites:
+            whole = settings.model_copy(update={"routes": all_routes(settings, sites)})
+            known = self._known[settings.name] = settings, sites, _fingerprint_of(whole)
+        return known[2]
 
 
 def _fingerprint_of(settings: ListenerSettings) -> bytes:
@@ -221,7 +224,7 @@ class LingeringPlane:
                 if isinstance(client, Http1Connection) and (backend := client.login_backend):
                     place = self._places.get(backend, gone)
                     terms = LoginTerms(
-                        frontend.name, self._fingerprints.of(frontend.settings), place
+                        frontend.name, self._fingerprints.of(frontend.settings, self._plane), place
                     )
                     found.setdefault(terms, []).append(client)
         return found

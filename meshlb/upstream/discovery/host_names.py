@@ -22,7 +22,7 @@ from meshlb.net.dns.host_names import NO_SUCH_NAME, ONLY_LOOPBACK, is_loopback, 
 from meshlb.net.sockets.tcp import describe
 from meshlb.records import dataclass
 from meshlb.upstream.backend import Backend, set_addresses
-from meshlb.upstream.pool import Pool
+from meshlb.upstream.pool import Among, Pool
 
 LOOK_UP_EVERY_S: Final = 2.0
 """The pause between an answer and the next look-up.
@@ -108,10 +108,11 @@ class BackendResolver:
                         watch = _Watch(pool.name, pool.settings.allows_loopback)
                         nursery.start_soon(self._look_up_in_time, backend, watch)
 
-    def follow(self, pools: Iterable[Pool]) -> None:
-        """Look up the names of these backends from now on, and no others."""
+    def follow(self, pools: Iterable[Pool], among: Among = None) -> None:
+        """Look up the names of these backends from now on, and no others of the pools `among`."""
         wanted = {b: pool for pool in pools for b in pool.backends.values() if b.is_named}
-        for backend in [b for b in self._watches if b not in wanted]:
+        before = (b for b, watch in self._watches.items() if among is None or watch.pool in among)
+        for backend in [b for b in before if b not in wanted]:
             self._watches.pop(backend).scope.cancel()
         assert self._nursery is not None, "`run` comes first"
         for backend, pool in wanted.items():

@@ -44,7 +44,7 @@ from meshlb.records import dataclass
 from meshlb.upstream.backend import NOT_PROBED, Backend, DnsPresence
 from meshlb.upstream.discovery.pod_source import PodSource
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
-from meshlb.upstream.pool import Pool
+from meshlb.upstream.pool import Among, Pool
 
 if TYPE_CHECKING:
     from meshlb.net.dns.service_records import DnsAnswer, ServiceAddress
@@ -82,6 +82,10 @@ STALE_S_MAX: Final = 600.0
 
 FOUND_MAX: Final = 1_024
 """The most backends of one name; the others are ignored, and all nodes ignore the same ones."""
+
+PREPARED_PODS_MAX: Final = 500
+"""About how many pods the new pools of changed sites get before they are in use, as all clients
+wait while these are put in use. Further pools get theirs a moment later, one at a time."""
 
 _is_name = re.compile(r"[a-z0-9._-]+").fullmatch
 _ends_with_port = re.compile(r"[a-z0-9._-]+-[0-9]{1,5}").fullmatch
@@ -238,7 +242,7 @@ class Discoverer:
     def __init__(
         self,
         pools: Callable[[], Mapping[PoolName, Pool]],
-        on_change: Callable[[], None],
+        on_change: Callable[[Collection[PoolName]], None],
         table_now: Callable[[], float],
         *,
         look_up: LookUp = _look_up,
@@ -247,7 +251,7 @@ class Discoverer:
         """Use these parts.
 
         Args:
-            on_change: called when the backends of a pool have changed.
+            on_change: called with the pools whose backends have changed.
             table_now: the clock that gives pins their time.
         """
         self._pools = pools
@@ -256,6 +260,9 @@ class Discoverer:
         self.find_listed: FindListed | None = None
         self.open_pods: Callable[[], PodSource] | None = None
         self._by_pods: dict[PoolName, PodDiscovery] = {}
+        self._due: dict[PoolName, None] = {}
+        """The pools whose pods may have changed, in the order in which they are updated."""
+        self._has_due = trio.Event()
         self._table_now = table_now
         self._look_up = look_up
         self._find_host = find_host
@@ -266,7 +273,12 @@ class Discoverer:
         """Look up until cancelled."""
         async with trio.open_nursery() as self._nursery:
             task_status.started()
-            await trio.sleep_forever()
+            while True:
+                await self._has_due.wait()
+                self._has_due = trio.Event()
+                while self._due:
+                    self._update_next()
+                    await trio.lowlevel.checkpoint()
 
     def of(self, pool: PoolName) -> PoolDiscovery | PodDiscovery | None:
         """Return the state of discovery for a pool; None if it has no `discover`."""
@@ -276,7 +288,12 @@ class Discoverer:
         discovery.answered_at = None if age_s is None else self._table_now() - age_s
         return discovery
 
-    async def look_up_new(self, pools: Collection[Pool]) -> None:
+    def left_out(self) -> dict[PoolName, int]:
+        """Return how many backends beyond `FOUND_MAX` are not used, for each pool that has any."""
+        known: dict[PoolName, PoolDiscovery | PodDiscovery] = {**self._followed, **self._by_pods}
+        return {name: discovery.left_out for name, discovery in known.items() if discovery.left_out}
+
+    async def look_up_new(self, pools: Collection[Pool], among: Among = None) -> None:
         """Look up, at the same time, names that are not followed yet; takes at most `FIRST_S_MAX`.
 
         The pools are not in use yet; afterwards they have the backends.
@@ -289,9 +306,12 @@ class Discoverer:
                         nursery.start_soon(self._look_first, pool, source)
                 if new := self._new_services(pools):
                     await self._pods.wait_for(new.values())
+        room = math.inf if among is None else PREPARED_PODS_MAX
         for pool, service in self._new_services(pools).items():
-            if not pool.router.is_notified:  # At the start it is in use, and `follow` fills it.
-                self._list_pods(pool, PodDiscovery(service))
+            # At the start it is in use, and `follow` fills it.
+            if not pool.router.is_notified and room > 0:
+                room -= len(self._list_pods(pool, PodDiscovery(service)))
+                await trio.lowlevel.checkpoint()
 
     async def _look_first(self, pool: Pool, source: BackendSource) -> None:
         discovery = PoolDiscovery(source, pool.settings.resolvers)
@@ -304,11 +324,13 @@ class Discoverer:
             for backend in pool.set_discovered(list(found.values())):
                 arrive(backend)
 
-    def follow(self, pools: Collection[Pool]) -> None:
-        """Discover the backends of these pools from now on, and of no others."""
-        self._follow_pods(pools)
+    def follow(self, pools: Collection[Pool], among: Among = None) -> None:
+        """Discover the backends of these pools from now on, and of no others `among` those."""
+        self._follow_pods(pools, among)
         wanted = {p.name: p for p in pools if isinstance(p.settings.discover, BackendSource)}
         for name, discovery in list(self._followed.items()):
+            if among is not None and name not in among:
+                continue
             if name not in wanted or not discovery.is_of(wanted[name]):
                 self._followed.pop(name).scope.cancel()
         assert self._nursery is not None, "`run` comes first"
@@ -336,29 +358,45 @@ class Discoverer:
             and not (pool.name in self._by_pods and self._by_pods[pool.name].source == source)
         }
 
-    def _follow_pods(self, pools: Collection[Pool]) -> None:
+    def _follow_pods(self, pools: Collection[Pool], among: Among) -> None:
         new = {
             pool.name: PodDiscovery(source) for pool, source in self._new_services(pools).items()
         }
         if not (new or self._by_pods):
             return
-        known = self._by_pods | new
-        self._by_pods = {
-            pool.name: known[pool.name]
-            for pool in pools
-            if isinstance(pool.settings.discover, ServicePort)
-        }
-        self._pods.follow(each.source for each in self._by_pods.values())
+        wanted = {pool.name for pool in pools if isinstance(pool.settings.discover, ServicePort)}
+        for name in set(self._by_pods if among is None else among) - wanted:
+            self._by_pods.pop(name, None)
+        self._by_pods |= new
+        sources = {each.source.namespace: each.source for each in self._by_pods.values()}
+        self._pods.follow(sources.values())
         # A pool whose protocol has changed has new backends, which do not know that they end.
-        self._update([name for name, each in self._by_pods.items() if name in new or each.leaving])
+        due = sorted(name for name in wanted if name in new or self._by_pods[name].leaving)
+        self._update(name for name in due if among is None or name not in new)
+        if among is not None:
+            self._make_due(new)
 
     def update_pods(self, services: Collection[tuple[str, str]]) -> None:
-        """Apply the current pods of these Services, each given by its namespace and name."""
-        self._update(
+        """Apply the current pods of these Services, each given by its namespace and name.
+
+        One pool is updated at once. Clients are served before each further one.
+        """
+        self._make_due(
             name
             for name, each in self._by_pods.items()
             if (each.source.namespace, each.source.service) in services
         )
+        if self._due:
+            self._update_next()
+
+    def _make_due(self, names: Iterable[PoolName]) -> None:
+        self._due |= dict.fromkeys(names)
+        self._has_due.set()
+
+    def _update_next(self) -> None:
+        del self._due[name := next(iter(self._due))]
+        if name in self._by_pods:
+            self._update([name])
 
     def _update(self, names: Iterable[PoolName]) -> None:
         pools, changed = self._pools(), []
@@ -370,7 +408,7 @@ class Discoverer:
                 _log_change(pool, new, discovery.leaving)
                 changed.append((pool, new))
         if changed:
-            self._on_change()
+            self._on_change({pool.name for pool, _ in changed})
         for pool, new in changed:
             self.on_found(pool, new)
 
@@ -502,7 +540,7 @@ class Discoverer:
                 backend.set_presence(DnsPresence.PRESENT)
         if new or _standing_of(pool) != before:
             _log_change(pool, new, discovery.leaving)
-            self._on_change()
+            self._on_change({pool.name})
             self.on_found(pool, new)
 
     # Pins to backends that are not in the answer
@@ -551,7 +589,7 @@ class Discoverer:
                 pool=pool_name,
                 backend=name,
             )
-            self._on_change()
+            self._on_change({pool.name})
             self.on_found(pool, new)
         pool.unknown.decide(name, gone_before=asked_at)
 

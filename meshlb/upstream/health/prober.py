@@ -35,7 +35,7 @@ from meshlb.config.values.kinds import ServicePort
 from meshlb.core.protocols.proxy_protocol import AddressPair, ProxyVersion, write_own_header
 from meshlb.core.rise_fall import Health
 from meshlb.errors import UpstreamError
-from meshlb.model import Address, UnixAddress
+from meshlb.model import Address, PoolName, UnixAddress
 from meshlb.net import own_time
 from meshlb.net.descriptors import left_to_probes
 from meshlb.net.sockets.connecting import describe_address, status_of
@@ -48,7 +48,7 @@ from meshlb.upstream.discovery.service_discovery import arrive
 from meshlb.upstream.health.http1_probe import check_status, probe_page
 from meshlb.upstream.health.http2_probe import check_health, get_page
 from meshlb.upstream.health.outage import RESTART_S_MAX
-from meshlb.upstream.pool import Pool
+from meshlb.upstream.pool import Among, Pool
 
 JITTER_FRACTION: Final = 0.1
 """The part by which intervals vary, so that the probes of many nodes do not coincide."""
@@ -69,6 +69,10 @@ BEGINNING_S_MAX: Final = 0.1
 POD_INTERVAL_S: Final = 60.0
 """The time between two probes of a healthy pod that would only connect to it. Kubernetes probes it
 too, and a cluster has thousands."""
+
+POD_PAUSE_S: Final = 0.2
+"""The average time between probes of any two such pods, at least; with hundreds of pods each is
+probed less often. Nothing waits for their first probe, as Kubernetes says that they are ready."""
 
 RETRY_S_MAX: Final = 1.0
 """The longest pause after a probe that could not be made because this node was out of
@@ -95,8 +99,8 @@ class HealthSource(Protocol):
     async def probe_new(self, pools: Iterable[Pool]) -> None:
         """Find out the state of those backends of `pools` that are not followed yet."""
 
-    def follow(self, pools: Iterable[Pool]) -> None:
-        """Follow all backends of `pools` from now on, and no others."""
+    def follow(self, pools: Iterable[Pool], among: Among = None) -> None:
+        """Follow all backends of `pools` from now on, and no others of the pools `among`."""
 
 
 class ProbeTarget(NamedTuple):
@@ -168,6 +172,7 @@ class Prober:
 
     def __init__(self, pools: Iterable[Pool]) -> None:
         self._watches: dict[Backend, _Watch] = {}
+        self._by_pool: dict[PoolName, set[Backend]] = {}
         self._unprobed: set[Backend] = set()
         self._inherited: dict[ProbeTarget, ProbeState] = {}
         self._all_probed = trio.Event()
@@ -185,6 +190,7 @@ class Prober:
 
     def _begin(self, backend: Backend, watch: _Watch) -> None:
         self._watches[backend] = watch
+        self._by_pool.setdefault(watch.pool.name, set()).add(backend)
         self._inherit(backend, watch)
         self._begun.append((backend, watch))
         self._changed.set()
@@ -223,7 +229,8 @@ class Prober:
         backend.failures = state.failures
         watch.health = Health(rise=settings.rise, fall=settings.fall, up=state.healthy)
         watch.health.against = state.against
-        watch.due_at = now + min(state.due_in_s, settings.interval_s)
+        is_left = state.healthy and _is_left_to_kubernetes(watch.pool)
+        watch.due_at = now + min(state.due_in_s, math.inf if is_left else settings.interval_s)
         watch.rests_until = now + state.rests_for_s
         watch.failing_since = now - state.failing_for_s
         self._unprobed.discard(backend)
@@ -244,7 +251,10 @@ class Prober:
 
     def _end(self, backend: Backend) -> None:
         """Stop probing `backend`; ignore what the current probe finds, whose task ends soon."""
-        self._ended.append(self._watches.pop(backend))
+        self._ended.append(watch := self._watches.pop(backend))
+        self._by_pool[watch.pool.name].remove(backend)
+        if not self._by_pool[watch.pool.name]:
+            del self._by_pool[watch.pool.name]
         self._changed.set()
 
     async def wait_first_round(self) -> None:
@@ -274,6 +284,7 @@ class Prober:
         new = [
             (backend, pool)
             for pool in pools
+            if not _is_left_to_kubernetes(pool)
             for backend in probe_targets(pool.backends.values())
             if backend not in self._watches and ProbeTarget.of(backend, pool) not in self._inherited
         ]
@@ -291,12 +302,14 @@ class Prober:
             backend.reason = reason
             backend.set_healthy(not reason)
 
-    def follow(self, pools: Iterable[Pool]) -> None:
-        """Probe the backends of `pools` from now on, and no others; known states are kept."""
+    def follow(self, pools: Iterable[Pool], among: Among = None) -> None:
+        """Probe the backends of `pools` from now on; known states are kept. See `HealthSource`."""
         wanted = {
             backend: pool for pool in pools for backend in probe_targets(pool.backends.values())
         }
-        for backend in [b for b in self._watches if b not in wanted]:
+        names, delay_s = self._by_pool if among is None else among, 0.0
+        before = (backend for name in names for backend in self._by_pool.get(name, ()))
+        for backend in [b for b in before if b not in wanted]:
             self._end(backend)
             self._unprobed.discard(backend)
         for backend, pool in wanted.items():
@@ -314,7 +327,11 @@ class Prober:
             up = backend.healthy if is_known else None
             settings = pool.settings.health
             health = Health(rise=settings.rise, fall=settings.fall, up=up)
-            self._begin(backend, _Watch(pool, health))
+            watch = _Watch(pool, health)
+            if up and _is_left_to_kubernetes(pool):
+                watch.due_at = trio.current_time() + delay_s
+                delay_s += POD_PAUSE_S
+            self._begin(backend, watch)
         self._probed()
 
     async def run(self) -> None:
@@ -347,8 +364,15 @@ class Prober:
                     return
                 if not (watch.is_resting or watch.is_too_early(good=not reason)):
                     self._record(backend, watch, reason)
-                interval_s = _interval_s(watch.pool, is_well=backend.healthy and not reason)
+                interval_s = self._interval_s(watch.pool, is_well=backend.healthy and not reason)
                 watch.due_at = trio.current_time() + interval_s
+
+    def _interval_s(self, pool: Pool, *, is_well: bool) -> float:
+        """Return the time until the next probe of a backend of `pool`."""
+        interval_s = pool.settings.health.interval_s
+        if is_well and _is_left_to_kubernetes(pool):
+            interval_s = max(interval_s, POD_INTERVAL_S, len(self._watches) * POD_PAUSE_S)
+        return interval_s * (1 + JITTER_FRACTION * random.uniform(-1, 1))
 
     async def _probe(self, backend: Backend, pool: Pool) -> str | None:
         """Call `probe` once it is this probe's turn."""
@@ -446,13 +470,9 @@ def _probes_alike(one: Pool, other: Pool) -> bool:
     )
 
 
-def _interval_s(pool: Pool, *, is_well: bool) -> float:
-    """Return the time until the next probe of a backend of `pool`."""
-    settings = pool.settings.health
-    interval_s = settings.interval_s
-    if is_well and settings.path is None and isinstance(pool.settings.discover, ServicePort):
-        interval_s = max(interval_s, POD_INTERVAL_S)
-    return interval_s * (1 + JITTER_FRACTION * random.uniform(-1, 1))
+def _is_left_to_kubernetes(pool: Pool) -> bool:
+    """Return whether the backends are pods, and a probe would only connect to them."""
+    return pool.settings.health.path is None and isinstance(pool.settings.discover, ServicePort)
 
 
 async def _pause(watch: _Watch) -> bool:

@@ -11,9 +11,10 @@ import pytest
 from meshlb.config import parse
 from meshlb.config.schema import Settings
 from meshlb.kubernetes.hosts import HostTranslator
-from meshlb.kubernetes.ingresses import ClusterObjects, IngressTranslator
+from meshlb.kubernetes.ingresses import IngressTranslator
 from meshlb.kubernetes.kinds import INGRESSES, SECRETS, SERVICES, Name
 from meshlb.kubernetes.secret_files import SecretFiles
+from meshlb.proxy.routing.listener_pools import all_routes
 from tests.fakes.certificates import Authority
 from tests.unit.migration.importing import http_answer
 
@@ -40,11 +41,11 @@ COOKIE = {"affinity": "cookie", "session-cookie-name": "route"}
 class Cluster:
     """Objects as the API server sends them, each newer than the one before."""
 
-    def __init__(self, folder: Path, *, allows_snippets: bool = False) -> None:
+    def __init__(self, folder: Path, *, allows_snippets: bool = False, **options: Any) -> None:
         self.folder, self.files = folder, SecretFiles(folder / "secrets")
-        self.objects = ClusterObjects({}, {}, {})
         self.hosts = HostTranslator(self.files, allows_snippets, [7900])
-        self.translator = IngressTranslator(self.hosts)
+        self.translator = IngressTranslator(self.hosts, **options)
+        self.objects = self.translator.objects
 
     def ingress(
         self, name: str, places: str, says: dict[str, str] | None = None, **spec: Any
@@ -74,10 +75,20 @@ class Cluster:
         self.secret(name, {"tls.crt": files.cert.read_bytes(), "tls.key": files.key.read_bytes()})
 
     def settings(self, more: str = "") -> Settings:
-        self.routes, found = self.translator.translate(self.objects)
+        """The settings after all objects have been read again, with sites among the routes."""
+        translator = self.translator
+        translator.changed.ingresses.update(translator.findings.objects, self.objects.ingresses)
+        translator.translate()
+        translator.check_certificates(100)
+        self.routes, found = translator.routes, translator.findings
         self.rejected = {str(name): why for name, why in found.rejected.items()}
         self.notes = {str(name): " ".join(notes) for name, notes in found.notes.items()}
-        return self.routes.add_to(parse(NODE.format(more=more), directory=self.folder))
+        whole = self.routes.add_to(parse(NODE.format(more=more), directory=self.folder))
+        flat = (
+            each.model_copy(update={"routes": all_routes(each, whole.sites)})
+            for each in whole.listeners
+        )
+        return whole.model_copy(update={"listeners": tuple(flat)})
 
     def table(self, listener: int = 0, more: str = "") -> list[str]:
         """The routes in their order, such as `shop.test/api shop_app_80`."""
@@ -97,15 +108,14 @@ def cluster(tmp_path: Path) -> Cluster:
     return Cluster(tmp_path)
 
 
-def test_exact_hosts_come_before_wildcards_and_keep_their_own_paths(cluster: Cluster) -> None:
+def test_exact_hosts_come_before_wildcards(cluster: Cluster) -> None:
     cluster.ingress("any", "/=any")
     cluster.ingress("wild", "*.a.test/=wild")
     cluster.ingress("root", "b.test/")
     cluster.ingress("api", "b.test/api=api x.a.test/api=api")
     assert cluster.table() == [
-        *("b.test/api shop_api_80", "b.test shop_app_80", "b.test 404"),
-        *("x.a.test/api shop_api_80", "x.a.test 404"),
-        *("*.a.test shop_wild_80", "*.a.test 404", " shop_any_80"),
+        *("b.test/api shop_api_80", "b.test shop_app_80", "x.a.test/api shop_api_80"),
+        *("*.a.test shop_wild_80", " shop_any_80"),
     ]
 
 
@@ -219,28 +229,14 @@ def test_a_certificate_serves_only_the_hosts_that_its_object_names(cluster: Clus
     )
     cluster.ingress("b", "b.test/", tls=[{"hosts": ["b.test"], "secretName": "cert"}])
     cluster.ingress("c", "c.test/")
-    (pair,) = cluster.settings().listeners[1].tls.pairs
-    assert (pair.names, pair.cert.stat().st_mode & 0o777) == (("a.test",), 0o600)
+    sites = cluster.settings().sites.hosts
+    assert [host for host, site in sites.items() if site.certificates] == ["a.test"]
+    assert sites["a.test"].certificates[0].stat().st_mode & 0o777 == 0o600
     assert "there is no Secret shop/cert" in cluster.notes["shop/b"]
     assert cluster.table(0)[1:] == ["b.test https://{host}", "c.test shop_app_80"]
     assert cluster.table(1)[1:] == ["b.test shop_app_80", "c.test shop_app_80"]
     behind_proxy = cluster.table(0, 'trusted_proxies = ["10.0.0.1"]')
     assert behind_proxy[:2] == ["https a.test evil_app_80", "a.test https://{host}"]
-
-
-def test_an_unusable_certificate_is_left_out_and_a_renewed_one_replaces_its_file(
-    cluster: Cluster,
-) -> None:
-    one, two = (Authority(cluster.folder).sign(name) for name in ("one", "two"))
-    cluster.secret("cert", {"tls.crt": one.cert.read_bytes(), "tls.key": two.key.read_bytes()})
-    cluster.ingress("a", "a.test/", tls=[{"secretName": "cert"}])
-    assert cluster.settings().listeners[1].tls.pairs == ()
-    assert "expected a certificate and its key in the Secret shop/cert" in cluster.notes["shop/a"]
-    cluster.certificate("cert", "a.test")
-    (pair,) = cluster.settings().listeners[1].tls.pairs
-    (cluster.folder / "secrets/notes.txt").touch()
-    cluster.files.keep_only(cluster.routes.files)
-    assert {path.name for path in pair.cert.parent.iterdir()} == {pair.cert.name, "notes.txt"}
 
 
 def test_users_come_from_the_secret_in_the_namespace_of_the_object(cluster: Cluster) -> None:

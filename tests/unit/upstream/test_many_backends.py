@@ -31,7 +31,9 @@ def pool(address: str) -> SimpleNamespace:
     health = HealthSettings.model_validate({"interval": "10m"})
     return SimpleNamespace(
         name="app",
-        settings=SimpleNamespace(health=health, proxy_protocol=None, protocol="http/1.1"),
+        settings=SimpleNamespace(
+            discover=None, health=health, proxy_protocol=None, protocol="http/1.1"
+        ),
         tls=None,
         probe_tls=lambda scheme: None,
         backends={each.name: Backend(each) for each in settings},

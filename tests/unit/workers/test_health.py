@@ -3,7 +3,7 @@ from typing import Any
 
 import trio
 
-from meshlb.model import BackendState
+from meshlb.model import BackendState, PoolName
 from meshlb.workers import health as feed_module
 from meshlb.workers.health import HealthFeed
 from meshlb.workers.messages import BackendSeen, States
@@ -71,7 +71,7 @@ async def test_a_change_is_sent_automatically(nursery: trio.Nursery) -> None:
     member.health_feed.restart()
     nursery.start_soon(member.health_feed.run)
     member.s1.admin_state = BackendState.DRAINING
-    member.health_feed.notice_change()
+    member.health_feed.notice_change(PoolName("app"))
     await trio.testing.wait_all_tasks_blocked()
     (states,) = worker.told
     assert states.backends == (BackendSeen(("app", "s1"), True, BackendState.DRAINING, ()),)

@@ -160,7 +160,7 @@ def test_backends_that_a_reload_prepares_share_no_place(
     places.have(backends("s1"))
     prepared = {place_of(places, APP, "s4"), place_of(places, OTHER, "s5")}
     assert len(prepared) == 2
-    places.have_in(APP, backends("s1"))  # The name of the pool is looked up meanwhile.
+    places.have_in({APP}, backends("s1"))  # The name of the pool is looked up meanwhile.
     assert places.of(APP, BackendName("s6")) is None
 
 
@@ -175,7 +175,7 @@ def test_new_names_each_minute_fill_no_board(
         names = [f"pod-{minute}", f"pod-{minute + 1}"]
         taken = {place_of(places, APP, name) for name in names}
         assert len(taken) == 2
-        places.have_in(APP, backends(*names))
+        places.have_in({APP}, backends(*names))
     for number in range(100):
         pool = PoolName(f"pool-{number}")
         place_of(places, pool, "s1")

@@ -44,7 +44,7 @@ class Scene:
         self.new: list[list[str]] = []
         self.discoverer = Discoverer(
             lambda: {APP: self.pool},
-            lambda: None,
+            lambda pools: None,
             trio.current_time,
             look_up=self.look_up,
             find_host=self.find_host,

@@ -1,0 +1,143 @@
+"""Sites: the routes and certificates of hosts that do not come from the file, such as an Ingress.
+
+Owns which site a host has. A site is the unit of change: it is never modified, so what was made
+from it stays valid for as long as the settings have the very same object. Must not know where sites
+come from.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import field
+from functools import cached_property
+from pathlib import Path
+from typing import Final, TypeVar
+
+from meshlb.config.schema.route import RouteSettings
+from meshlb.config.values.pool_weights import PoolWeights
+from meshlb.core.protocols.http import path_patterns
+from meshlb.model import PoolName
+from meshlb.records import dataclass
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+@dataclass(frozen=True)
+class Site:
+    """What listeners with `ingress` do for one host.
+
+    Attributes:
+        plain: the routes for clients without TLS, in order.
+        secure: the routes for clients with TLS.
+        certificates: files with a chain and its key, which nobody has checked. Clients get the
+            first usable one that is valid for their name.
+        named_certificates: how many of the first ones are used even if they are not valid for it.
+        passthrough: the pool to which TLS is passed through, in place of `secure`.
+    """
+
+    plain: tuple[RouteSettings, ...] = ()
+    secure: tuple[RouteSettings, ...] = ()
+    certificates: tuple[Path, ...] = ()
+    named_certificates: int = 0
+    passthrough: PoolName | None = None
+
+    @property
+    def _routes(self) -> tuple[RouteSettings, ...]:
+        return (*self.plain, *self.secure)
+
+    @cached_property
+    def pools(self) -> frozenset[PoolName]:
+        """All pools that it uses."""
+        return self.unsplit_pools.union(*(split.pools for split in self.splits))
+
+    @cached_property
+    def unsplit_pools(self) -> frozenset[PoolName]:
+        """The pools that it uses other than through a split."""
+        named = (self.passthrough, *(route.pool for route in self._routes))
+        return self.asked_pools.union(filter(None, named))
+
+    @cached_property
+    def asked_pools(self) -> frozenset[PoolName]:
+        """The pools that authorize its requests."""
+        return frozenset(route.auth.pool for route in self._routes if route.auth is not None)
+
+    @cached_property
+    def guarded_pools(self) -> frozenset[PoolName]:
+        """The pools whose requests these authorize."""
+        return frozenset(pool for route in self._routes if route.auth for pool in route.pools)
+
+    @cached_property
+    def users_files(self) -> frozenset[Path]:
+        """The files with the users whom it admits."""
+        return frozenset(route.users_file for route in self._routes if route.users_file)
+
+    @cached_property
+    def splits(self) -> tuple[PoolWeights, ...]:
+        """The splits of its routes."""
+        return tuple(dict.fromkeys(route.split for route in self._routes if route.split))
+
+    @cached_property
+    def is_simple(self) -> bool:
+        """Whether it has neither logins nor splits nor `passthrough`, like most sites."""
+        return not (self.asked_pools or self.users_files or self.splits or self.passthrough)
+
+
+@dataclass(frozen=True, eq=False)
+class Sites:
+    """All sites.
+
+    Attributes:
+        hosts: the sites by their host in lower case; it may have stars, and is empty for any host.
+        pools: the names of all pools that they use.
+        default_certificate: a file like those of a site, for clients that get no other certificate.
+    """
+
+    hosts: Mapping[str, Site] = field(default_factory=dict)
+    pools: frozenset[PoolName] = frozenset()
+    default_certificate: Path | None = None
+
+    def key_of(self, host: str) -> str | None:
+        """Return the most specific of `hosts` that matches `host`, or None."""
+        for key in (host, f"*.{host.partition('.')[2]}"):
+            if key in self.hosts and (key != host or "*" not in host):
+                return key
+        asked = host.encode()
+        matching = (key for key, pieces in self._patterns if path_patterns.matches(pieces, asked))
+        return next(matching, "" if "" in self.hosts else None)
+
+    @cached_property
+    def _patterns(self) -> list[tuple[str, list[bytes]]]:
+        """The hosts with a star that does not stand for the first label."""
+        keys = sorted(key for key in self.hosts if "*" in key and "*" in key.removeprefix("*."))
+        return [(key, path_patterns.pieces_of(key.encode())) for key in keys]
+
+    @cached_property
+    def special(self) -> Mapping[str, Site]:
+        """The sites that are not simple."""
+        return {host: site for host, site in self.hosts.items() if not site.is_simple}
+
+    @property
+    def splits(self) -> Iterator[PoolWeights]:
+        """The splits of all sites."""
+        return (split for site in self.special.values() for split in site.splits)
+
+
+NO_SITES: Final = Sites()
+
+
+def differing(old: Mapping[K, V], new: Mapping[K, V]) -> dict[K, V | None]:
+    """Return the values of `new` that are not the very objects in `old`; None for missing ones."""
+    found: dict[K, V | None] = {key: each for key, each in new.items() if old.get(key) is not each}
+    if len(old) + sum(key not in old for key in found) > len(new):
+        found.update(dict.fromkeys(old.keys() - new.keys()))
+    return found
+
+
+def patched(old: Mapping[K, V], changes: Mapping[K, V | None]) -> dict[K, V]:
+    """Return a copy of `old` with `changes`; the inverse of `differing`."""
+    new = dict(old)
+    for key, each in changes.items():
+        if each is None:
+            new.pop(key, None)
+        else:
+            new[key] = each
+    return new

@@ -1,0 +1,133 @@
+"""Which Secrets are the certificates of an Ingress, and whether they can be used.
+
+Owns the order in which a host's Secrets are tried, and their check. A listener reads a certificate
+only when a client asks for it, so routes never wait for the check: it finds the faults to report,
+and the dates. Must not know routes.
+"""
+
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import field
+from pathlib import Path
+from typing import Final
+
+from meshlb.config.certificates.dates import Lifetime
+from meshlb.kubernetes.api import Object
+from meshlb.kubernetes.kinds import Name
+from meshlb.kubernetes.secret_files import SecretFiles
+from meshlb.records import dataclass
+
+CANDIDATES_MAX: Final = 16
+"""The most Secrets that are tried for one host: its first handshake may have to read them all."""
+
+
+@dataclass(slots=True)
+class IngressCertificates:
+    """The `tls` of one Ingress.
+
+    Attributes:
+        files: for the file of each Secret, its name and the hosts that a note is about.
+        named: the files by the hosts of their entries; those without hosts are under the empty one.
+        notes: a note for each Secret that has no file.
+    """
+
+    files: dict[Path, tuple[Name, str]] = field(default_factory=dict)
+    named: dict[str, list[Path]] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+
+    @classmethod
+    def of(
+        cls, name: Name, kept: Object, files: SecretFiles, read: Callable[[Name], Object | None]
+    ) -> "IngressCertificates":
+        """Write the files of an object's Secrets, which `read` returns; raises `OSError`."""
+        made = cls()
+        for entry in kept["spec"].get("tls", ()):
+            if entry.get("secretName"):
+                secret, hosts = Name(name.namespace, entry["secretName"]), entry.get("hosts", ())
+                shown = ", ".join(hosts[:3]) + " and others" * (len(hosts) > 3) or "its hosts"
+                try:
+                    path = files.certificate(secret, read(secret))
+                except ValueError as error:
+                    made.notes.append(_note(str(error), shown))
+                    continue
+                made.files.setdefault(path, (secret, shown))
+                for host in hosts or [""]:
+                    made.named.setdefault(host, []).append(path)
+        return made
+
+    def naming(self, host: str) -> Iterator[Path]:
+        """Yield the files of the entries that are meant for `host`."""
+        for key in (host, f"*.{host.partition('.')[2]}", ""):
+            yield from self.named.get(key, ())[:CANDIDATES_MAX]
+
+
+def candidates(host: str, objects: Collection[IngressCertificates]) -> tuple[tuple[Path, ...], int]:
+    """Return `Site.certificates` and `Site.named_certificates` for a host of these objects.
+
+    As with ingress-nginx, any other Secret of these objects serves the host if it is valid for it.
+    """
+    found = dict.fromkeys(path for each in objects for path in each.naming(host))
+    named = min(len(found), CANDIDATES_MAX)
+    for path in (path for each in objects for path in each.files):
+        if len(found) >= CANDIDATES_MAX:
+            break
+        found[path] = None
+    return tuple(found)[:CANDIDATES_MAX], named
+
+
+def _note(fault: str, hosts: str) -> str:
+    return f"tls: {fault}; clients of {hosts} get the default certificate"
+
+
+class CertificateChecks:
+    """The results of checking the files of Secrets.
+
+    Attributes:
+        lifetimes: those of the usable ones. It is replaced, so another thread may read it.
+        faults: why the others cannot be used.
+    """
+
+    def __init__(self) -> None:
+        """Begin without files."""
+        self.lifetimes: dict[Path, Lifetime] = {}
+        self.faults: dict[Path, str] = {}
+        self._due: dict[Path, Name] = {}
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether some files have not been checked yet."""
+        return bool(self._due)
+
+    def add(self, path: Path, secret: Name) -> None:
+        """Have the file of a Secret checked, unless it has been."""
+        if path not in self.lifetimes and path not in self.faults:
+            self._due[path] = secret
+
+    def check(self, count: int) -> list[Name]:
+        """Check up to `count` files, and return the Secrets among them that are faulty."""
+        from meshlb.config.certificates.loading import read_site_certificate
+
+        lifetimes, faulty = dict(self.lifetimes), []
+        for _ in range(min(count, len(self._due))):
+            path, secret = self._due.popitem()
+            try:
+                own = read_site_certificate(path)[0]
+                lifetimes[path] = Lifetime(path, own.not_valid_before_utc, own.not_valid_after_utc)
+            except ValueError as error:
+                reason = str(error).removeprefix(f"{path}: ").replace(str(path), "tls.crt")
+                expected = f"expected a certificate and its key in the Secret {secret}"
+                self.faults[path] = f"{expected}: {reason}"
+                faulty.append(secret)
+        self.lifetimes = lifetimes
+        return faulty
+
+    def notes(self, certificates: IngressCertificates) -> list[str]:
+        """Return the notes on the Secrets of an Ingress, as far as they have been checked."""
+        listed = certificates.files.items()
+        found = (_note(self.faults[p], hosts) for p, (_, hosts) in listed if p in self.faults)
+        return [*certificates.notes, *found]
+
+    def keep_only(self, used: Collection[Path]) -> None:
+        """Forget all other files."""
+        self.lifetimes = {path: each for path, each in self.lifetimes.items() if path in used}
+        self.faults = {path: each for path, each in self.faults.items() if path in used}
+        self._due = {path: each for path, each in self._due.items() if path in used}

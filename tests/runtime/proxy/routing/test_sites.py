@@ -1,0 +1,106 @@
+"""A data plane whose sites change: what applies at once, and what stays as it is."""
+
+import pickle
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+from meshlb.config.changes import SitesChange
+from meshlb.config.schema import RouteSettings, Settings
+from meshlb.config.schema.pool import StickySettings
+from meshlb.config.schema.sites import Site, Sites
+from tests.runtime.proxy.messages import head
+from tests.runtime.proxy.rig import Rig, scripted
+from tests.runtime.proxy.wire import Message
+
+
+class Hosts:
+    """Sites in front of the rig's backends: `s1` in the pool `one`, and `s2` in `two`."""
+
+    def __init__(self, rig: Rig) -> None:
+        self.rig, self.sites = rig, dict[str, Site]()
+        app, cookie = rig.plane.settings.pools["app"], (StickySettings(by="cookie"),)
+        self.pools = {"app": app} | {
+            name: app.model_copy(update={"backends": (backend,), "sticky": cookie})
+            for name, backend in zip(("one", "two"), app.backends, strict=True)
+        }
+
+    async def put(self, host: str, **route: Any) -> Settings:
+        self.sites[host] = Site(plain=(RouteSettings(host=host, **route),))
+        sites = Sites(dict(self.sites), frozenset(("one", "two")))
+        settings = self.rig.plane.settings.with_sites(sites, dict(self.pools))
+        await self.rig.plane.apply(settings)
+        return settings
+
+    async def ask(
+        self, host: bytes, backend: str = "", *fields: bytes, path: bytes = b"/"
+    ) -> Message:
+        client = await self.rig.exchange(head(b"GET %b HTTP/1.1" % path, b"Host: " + host, *fields))
+        if not backend:
+            return await client.message()
+        origin = await self.rig.accept_request(backend)
+        return await origin.answer(client, b"", b"Connection: close")
+
+
+@asynccontextmanager
+async def serving(folder: Path) -> AsyncIterator[Hosts]:
+    async with scripted(folder, "s1", "s2") as rig:
+        (own,) = rig.plane.settings.listeners
+        listener = own.model_copy(update={"ingress": True, "first_route_wins": True})
+        await rig.plane.apply(rig.plane.settings.model_copy(update={"listeners": (listener,)}))
+        yield Hosts(rig)
+
+
+async def test_a_session_stays_remembered_until_its_own_pool_is_replaced(tmp_path: Path) -> None:
+    async with serving(tmp_path) as hosts:
+        await hosts.put("a.test", pool="one")
+        cookie = (
+            b"Cookie: " + (await hosts.ask(b"a.test", "s1")).all("set-cookie")[0].split(b";")[0]
+        )
+        await hosts.ask(b"a.test", "s1", cookie)
+        context, pool = hosts.rig.plane.frontends[0].context, hosts.rig.plane.pools["one"]
+        (remembered,) = context.decisions.sessions.values()
+        await hosts.put("b.test", pool="two")
+        await hosts.ask(b"b.test", "s2")
+        await hosts.ask(b"a.test", "s1", cookie)
+        assert [each is remembered for each in context.decisions.sessions.values()] == [True]
+        hosts.pools["one"] = hosts.pools["one"].model_copy(update={"response_timeout_s": 99.0})
+        await hosts.put("b.test", pool="two")
+        await hosts.ask(b"a.test", "s1", cookie)
+        *_, renewed = context.decisions.sessions.values()
+        assert renewed.connector is hosts.rig.plane.pools["one"].connector is not pool.connector
+
+
+async def test_only_the_most_specific_site_applies_and_a_new_refusal_at_once(
+    tmp_path: Path,
+) -> None:
+    async with serving(tmp_path) as hosts:
+        await hosts.put("*.a.test", answer={"status": 201})
+        await hosts.put("*.a.*", answer={"status": 202})
+        assert (await hosts.ask(b"x.a.test")).status == 201
+        assert (await hosts.ask(b"x.a.other")).status == 202
+        await hosts.put("x.a.test", path="/admin", refuse=403)
+        assert (await hosts.ask(b"x.a.test", path=b"/admin;a")).status == 403
+        assert (await hosts.ask(b"x.a.test", "s1")).status == 200, "from the listener's own pool"
+
+
+async def test_a_tunnel_ends_when_its_site_refuses_it(tmp_path: Path) -> None:
+    async with serving(tmp_path) as hosts:
+        await hosts.put("a.test", pool="one")
+        upgrade = b"Connection: upgrade", b"Upgrade: websocket"
+        client, origin = await hosts.rig.asked(head(b"GET / HTTP/1.1", b"Host: a.test", *upgrade))
+        await origin.say(head(b"HTTP/1.1 101 Switching Protocols", *upgrade))
+        assert (await client.head()).status == 101
+        await hosts.put("a.test", refuse=403)
+        await client.gone()
+
+
+async def test_a_worker_needs_only_what_has_changed(tmp_path: Path) -> None:
+    async with serving(tmp_path) as hosts:
+        old = await hosts.put("a.test", pool="one")
+        del hosts.sites["a.test"]
+        new = await hosts.put("b.test", pool="two")
+        change = pickle.loads(pickle.dumps(SitesChange.between(old, new)))
+        assert (change.hosts, change.pools) == ({"a.test": None, **hosts.sites}, {})
+        assert change.applied_to(old).sites.hosts == new.sites.hosts
