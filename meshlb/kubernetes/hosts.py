@@ -10,10 +10,12 @@ result, and when people who write an Ingress are not the operators of the nodes:
 Must not know other hosts, nor where objects come from.
 """
 
+import base64
 import hashlib
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import field
+from functools import cached_property
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -30,7 +32,13 @@ from meshlb.kubernetes.translation.annotations import PREFIXES, TABLE
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.host import HostDraft, translate_host
 from meshlb.kubernetes.translation.locations import paths_in
-from meshlb.kubernetes.translation.objects import Finding, HostIngress, Options, RejectedError
+from meshlb.kubernetes.translation.objects import (
+    OTHER_TLS,
+    Finding,
+    HostIngress,
+    Options,
+    RejectedError,
+)
 from meshlb.model import PoolName, UnixAddress
 from meshlb.net.dns.host_names import is_loopback
 from meshlb.records import dataclass
@@ -256,14 +264,10 @@ def parts_of(name: Name, kept: Object, objects: NamedObjects) -> Iterator[tuple[
     annotations, fault = _annotations_of(kept, len(rules))
     users = [annotations.get(f"{each}auth-secret", "").strip() for each in PREFIXES]
     users = [each.rpartition("/")[2] for each in users if each]
-    named: dict[str, Object] = {}
-    for entry in spec.get("tls", ()):
-        for host in entry.get("hosts") or ():
-            named.setdefault(host, {**entry, "hosts": [host]})
-    unnamed = [{"secretName": each.get("secretName")} for each in spec.get("tls", ())]
+    tls_for = _TlsEntries(namespace, spec.get("tls", ()), objects).of
     for host, own in rules.items():
-        tls = [named[host]] if host in named else unnamed[: CERTIFICATES_MAX * bool(host)]
-        part = {**spec, "rules": own, "tls": tls}
+        tls = tls_for(host) if host else []
+        part = {**spec, "rules": own, "tls": tls, OTHER_TLS: bool(spec.get("tls") and not tls)}
         wanted = (*filter(None, (each.get("secretName") for each in tls)), *users)
         secrets = {each: objects.secrets.get(Name(namespace, each)) for each in wanted}
         backends = (spec.get("defaultBackend", {}), *(path.backend for path in paths_in(part)))
@@ -271,6 +275,37 @@ def parts_of(name: Name, kept: Object, objects: NamedObjects) -> Iterator[tuple[
         found = {each: objects.external.get(Name(namespace, each)) for each in services}
         external = {service: each for service, each in found.items() if each is not None}
         yield host, HostIngress(name, annotations, part, external, secrets, fault)
+
+
+class _TlsEntries:
+    """The entries in `tls` of one object."""
+
+    def __init__(self, namespace: str, entries: Sequence[Object], objects: NamedObjects) -> None:
+        self._namespace, self._entries, self._secrets = namespace, entries, objects.secrets
+        self._named: dict[str, Object] = {}
+        for entry in entries:
+            for host in entry.get("hosts") or [""]:
+                self._named.setdefault(host, {"secretName": entry.get("secretName")})
+
+    def of(self, host: str) -> list[Object]:
+        """Return the entry that names a host, or else the first one that fits it; at most one."""
+        names = host, f"*.{host.partition('.')[2]}"
+        entry = next(filter(None, map(self._named.get, names)), None)
+        if entry is None and self._entries:
+            entry = next(filter(None, map(self._certified.get, names)), self._named.get(""))
+        return [] if entry is None else [entry]
+
+    @cached_property
+    def _certified(self) -> dict[str, Object]:
+        """The entries by the names in their certificates, which few objects need to have read."""
+        from meshlb.config.certificates.loading import names_in
+
+        found: dict[str, Object] = {}
+        for name in filter(None, (e.get("secretName") for e in self._entries[:CERTIFICATES_MAX])):
+            secret = self._secrets.get(Name(self._namespace, name)) or {}
+            for each in names_in(base64.b64decode(secret.get("tls.crt", ""))):
+                found.setdefault(each.lower(), {"secretName": name})
+        return found
 
 
 def _annotations_of(kept: Object, hosts: int) -> tuple[Mapping[str, str], str]:

@@ -21,6 +21,7 @@ from meshlb.kubernetes.translation.config_map import CHALLENGES, ControllerConfi
 from meshlb.kubernetes.translation.locations import EXACT, PREFIX, UNSPECIFIED, IngressPath
 from meshlb.kubernetes.translation.logins import LoginService, login_service, password_login
 from meshlb.kubernetes.translation.objects import (
+    OTHER_TLS,
     Finding,
     HostIngress,
     Options,
@@ -182,7 +183,7 @@ class _Host:
         if not self.objects:
             self._add_canaries()
             return self.draft
-        self.draft.has_tls = any(each.ingress.spec["tls"] for each in self.objects)
+        self._read_tls()
         self._read_aliases()
         self._limit_sizes()
         self.has_expressions = any(
@@ -244,6 +245,19 @@ class _Host:
             if not surroundings.allows_snippets:
                 raise RejectedError(name, "remove it, or set `kubernetes.allow_snippets`")
             each.snippets[name] = snippets.routes_of(name, ingress, asked, surroundings)
+
+    def _read_tls(self) -> None:
+        """Find out whether the host has TLS.
+
+        ingress-nginx also redirects a host for which `tls` has nothing, to its default certificate.
+        The conformance tests of Kubernetes expect plain HTTP there.
+        """
+        self.draft.has_tls = any(each.ingress.spec["tls"] for each in self.objects)
+        for each in self.objects if self.host and not self.draft.has_tls else ():
+            policy = each.policy
+            if each.ingress.spec.get(OTHER_TLS) and policy.wants_https and not policy.forces_https:
+                advice = "is not in `tls`, so its clients are not redirected to HTTPS"
+                each.asked.add(Finding(f"host {self.host}", advice))
 
     def _first_with(self, name: str) -> _Object | None:
         """Return the oldest object with an annotation for the whole host; others get a note."""

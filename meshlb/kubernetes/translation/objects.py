@@ -13,6 +13,9 @@ from meshlb.records import dataclass
 Options = dict[str, Any]
 """The options of a route or a pool, as the configuration file has them."""
 
+OTHER_TLS: Final = "otherTls"
+"""The key in the `spec` of a `HostIngress` that is true if its `tls` is only for other hosts."""
+
 SHOWN_CHARACTERS_MAX: Final = 120
 """The most characters of an object's text that a finding quotes."""
 

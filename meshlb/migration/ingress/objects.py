@@ -17,7 +17,7 @@ from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.fields import usual_fields
 from meshlb.kubernetes.translation.host import HostDraft, RouteDraft, translate_host
 from meshlb.kubernetes.translation.locations import EXACT, UNSPECIFIED, WILDCARDS
-from meshlb.kubernetes.translation.objects import Finding, HostIngress, RejectedError
+from meshlb.kubernetes.translation.objects import OTHER_TLS, Finding, HostIngress, RejectedError
 from meshlb.migration import defaults
 from meshlb.migration.addresses import backend_address
 from meshlb.migration.draft import NOT_FOUND, Draft, Options, Row, fits, label, parse_number
@@ -180,7 +180,7 @@ class _Reader:
         self.objects[name] = ingress
         annotations = self._annotations(name, ingress)
         default = spec["defaultBackend"] or spec["backend"]
-        shared = {"defaultBackend": self._backend(name, default)} if default else {}
+        shared: Options = {"defaultBackend": self._backend(name, default)} if default else {}
         self.places[name, "defaultBackend"] = default
         rules: dict[str, list[Options]] = {"": []} if default else {}
         for rule in spec["rules"].each():
@@ -188,9 +188,12 @@ class _Reader:
             own = rules.setdefault(rule["host"].text.lower(), [])
             own.append({"http": {"paths": list(filter(None, paths))}})
         passes = _annotation(ingress, "ssl-passthrough").text.lower() == "true"
-        tls: list[Options] = [] if passes else [{}] * self._read_tls(name, spec)
+        secure = set() if passes else self._read_tls(name, spec)
         for host, own in rules.items():
-            part = HostIngress(name, annotations, {**shared, "rules": own, "tls": tls}, {}, {})
+            has_tls = not secure.isdisjoint(("", host, f"*.{host.partition('.')[2]}"))
+            own_spec = {**shared, "rules": own, "tls": [{}] * has_tls}
+            own_spec[OTHER_TLS] = bool(secure) and not has_tls
+            part = HostIngress(name, annotations, own_spec, {}, {})
             self.hosts.setdefault(host, []).append(self._passing(host, part) if passes else part)
 
     def _annotations(self, name: Name, ingress: YamlNode) -> dict[str, str]:
@@ -237,13 +240,15 @@ class _Reader:
         options = clouds.action_of(annotations, service, self.notes)
         return None if options is None else {"options": options}
 
-    def _read_tls(self, name: Name, spec: YamlNode) -> bool:
-        """Collect the Secrets with certificates, and return whether the object asks for TLS."""
+    def _read_tls(self, name: Name, spec: YamlNode) -> set[str]:
+        """Collect the Secrets with certificates, and return the hosts with TLS; "" is any host."""
+        hosts: set[str] = set()
         for each in spec["tls"].each():
+            hosts.update([host.text.lower() for host in each["hosts"].each()] or [""])
             if secret := each["secretName"]:
                 folder = self._mounted(name.namespace, secret.text)
                 self.certificates.setdefault(folder, secret.place)
-        return any(spec["tls"].each())
+        return hosts
 
     def _passing(self, host: str, part: HostIngress) -> HostIngress:
         """Pass the TLS of a host on, and return its object for clients without TLS."""

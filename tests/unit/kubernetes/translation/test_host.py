@@ -1,8 +1,12 @@
 """What the objects of one host, and their namespaces, can do to each other."""
 
+import base64
+from pathlib import Path
+
 import pytest
 
 from meshlb.kubernetes.hosts import ANNOTATIONS_MAX, parts_of
+from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation.host import (
     ALIASED_PATHS_MAX,
     EXPRESSIONS_MAX,
@@ -11,6 +15,7 @@ from meshlb.kubernetes.translation.host import (
 )
 from meshlb.kubernetes.translation.objects import SHOWN_CHARACTERS_MAX
 from meshlb.kubernetes.translation.policy import NETWORKS_MAX
+from tests.fakes.certificates import Authority
 from tests.unit.kubernetes.translation.cluster import (
     OFFICE,
     PATTERN,
@@ -79,3 +84,15 @@ def test_an_object_with_too_many_guarded_paths_closes_its_own_namespace() -> Non
 def test_a_finding_quotes_only_the_beginning_of_a_long_value() -> None:
     made = translated(ingress("app", "/", {"load-balance": "x" * 100_000}))
     assert len(told(made)["app"]) < 2 * SHOWN_CHARACTERS_MAX
+
+
+@pytest.mark.parametrize(("valid_for", "is_redirected"), [("*.test", True), ("b.test", False)])
+def test_a_host_that_tls_does_not_name_has_https_if_a_certificate_is_valid_for_it(
+    tmp_path: Path, valid_for: str, *, is_redirected: bool
+) -> None:
+    named, content = Named(), Authority(tmp_path).sign(valid_for).cert.read_bytes()
+    named.secrets[Name("shop", "cert")] = {"tls.crt": base64.b64encode(content).decode()}
+    tls = [{"hosts": ["b.test"], "secretName": "cert"}]
+    made = translated(ingress("app", "/", tls=tls), named=named)
+    assert answers(made, "/") == ["https://a.test/" if is_redirected else "app"]
+    assert ("not redirected" in told(made).get("app", "")) != is_redirected
