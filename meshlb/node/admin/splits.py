@@ -59,6 +59,8 @@ def _routes_of_splits(settings: Settings) -> dict[PoolWeights, dict[str, None]]:
             if route.split is not None:
                 place = (route.host or "") + (route.path or "")
                 shown = f"{listener.name}: {place}" if place else listener.name
+                # A canary has further splits for testers, at the same place.
+                shown += " (with a condition)" if route.also else ""
                 routes.setdefault(route.split, {})[shown] = None
     return routes
 
