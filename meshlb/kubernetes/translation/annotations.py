@@ -10,7 +10,7 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from meshlb.kubernetes.translation import other_controllers
-from meshlb.kubernetes.translation.objects import Finding
+from meshlb.kubernetes.translation.objects import Finding, may_refuse
 
 PREFIXES: Final = ("nginx.ingress.kubernetes.io/", "ingress.kubernetes.io/")
 """The prefix of ingress-nginx, and its earlier one."""
@@ -175,7 +175,8 @@ class Annotations:
         rule = TABLE.get(name)
         if rule is None:
             # It may be misspelt, or for another controller that uses the same prefix.
-            if why := other_controllers.why_open(name, value):
+            is_harmless = name.endswith("-snippets") and not may_refuse(value)
+            if not is_harmless and (why := other_controllers.why_open(name, value)):
                 self.add(Finding(name, why, is_guard=True))
             elif value.lower() not in _OFF:
                 self.add(Finding(name, "is not an annotation of ingress-nginx; ignored"))

@@ -4,13 +4,12 @@ Every key is applied, not needed, or named. If one guards something that meshlb 
 objects are rejected. Must not know where the ConfigMap comes from.
 """
 
-import re
 from collections.abc import Mapping
 from dataclasses import field
 from typing import Final
 
 from meshlb.kubernetes.translation.annotations import TABLE, Treatment
-from meshlb.kubernetes.translation.objects import Finding
+from meshlb.kubernetes.translation.objects import Finding, may_refuse
 from meshlb.records import dataclass
 
 CHALLENGES: Final = "/.well-known/acme-challenge"
@@ -52,12 +51,6 @@ _OPTIONS: Final = {
     "worker-processes": "`node.workers`",
 }
 """The keys whose counterparts are options of the node's own file."""
-
-may_refuse: Final = re.compile(
-    r"\b(?:deny|auth_\w+|ssl_verify_client|return\s+[45]\d\d|internal|include|modsecurity|"
-    r"(?:access|rewrite)_by_lua\w*)\b"
-).search
-"""Finds a directive of nginx that may refuse clients."""
 
 _OFF: Final = ("false", "off", "0")
 

@@ -17,7 +17,7 @@ from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation import locations, snippets
 from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.canaries import Canary, canary_of
-from meshlb.kubernetes.translation.config_map import CHALLENGES, ControllerConfig, may_refuse
+from meshlb.kubernetes.translation.config_map import CHALLENGES, ControllerConfig
 from meshlb.kubernetes.translation.locations import EXACT, PREFIX, UNSPECIFIED, IngressPath
 from meshlb.kubernetes.translation.logins import LoginService, login_service, password_login
 from meshlb.kubernetes.translation.objects import (
@@ -28,6 +28,7 @@ from meshlb.kubernetes.translation.objects import (
     RejectedError,
     Surroundings,
     fault_of,
+    may_refuse,
 )
 from meshlb.kubernetes.translation.policy import Policy, blocked_networks, policy_of, redirect_to
 from meshlb.kubernetes.translation.pools import pool_of
@@ -557,7 +558,7 @@ class _Host:
     def _add_canaries(self) -> None:
         """Give each canary its part of the Services at its paths, or else reject it."""
         served = [e for e in self.locations if "pool" in e.target and e.owner.rejected is None]
-        by_path = {(each.path.text, each.path.kind): each for each in reversed(served)}
+        by_path = {(each.path.text, each.path.kind == EXACT): each for each in reversed(served)}
         by_service: dict[object, list[_Location]] = {}
         for each in served if self.canaries else ():
             by_service.setdefault(each.service, []).append(each)
@@ -567,7 +568,7 @@ class _Host:
             if not paths and (default := canary.ingress.spec.get("defaultBackend")):
                 paths = [IngressPath("/", PREFIX, default)]
             for path in paths:
-                primary = by_path.get((path.text, path.kind))
+                primary = by_path.get((path.text, path.kind == EXACT))
                 fault = self._fault_of_canary(canary, path, primary, taken)
                 # Argo Rollouts and Flagger also copy the paths of other Services.
                 is_copy = primary is None or _service_of(path) == _service_of(primary.path)

@@ -1,6 +1,7 @@
 """What the translation reads and finds: the objects of one host, and the findings about them."""
 
 import functools
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
@@ -18,6 +19,12 @@ OTHER_TLS: Final = "otherTls"
 
 SHOWN_CHARACTERS_MAX: Final = 120
 """The most characters of an object's text that a finding quotes."""
+
+may_refuse: Final = re.compile(
+    r"\b(?:deny|auth_\w+|ssl_verify_client|return\s+[45]\d\d|internal|include|modsecurity|"
+    r"(?:access|rewrite)_by_lua\w*)\b"
+).search
+"""Finds a directive of nginx that may refuse clients."""
 
 
 @dataclass(frozen=True, slots=True)

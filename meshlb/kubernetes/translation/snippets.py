@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Final
 
 from meshlb.kubernetes.translation.annotations import Annotations
-from meshlb.kubernetes.translation.config_map import may_refuse
 from meshlb.kubernetes.translation.objects import (
     Finding,
     HostIngress,
     Options,
     RejectedError,
     Surroundings,
+    may_refuse,
 )
 from meshlb.migration import toml_text
 from meshlb.migration.draft import Draft
@@ -38,13 +38,19 @@ _PODS: Final = "pods-of-the-ingress"
 _TO_PODS: Final = f"proxy_pass http://{_PODS};"
 _SERVER: Final = (
     f"upstream {_PODS} {{ server 192.0.2.1; }} proxy_redirect off; proxy_buffering off;"
-    " server { listen 80; proxy_set_header Host $host; "
+    " server { proxy_set_header Host $host; "
 )
 _FRAMES: Final = {
     LOCATION: ("location / { proxy_set_header Host $host; ", f"{_TO_PODS} }} }}"),
     SERVER: ("", f"location / {{ {_TO_PODS} }} }}"),
 }
 """The text before and after each kind of snippet."""
+
+_LISTEN: Final = {
+    "http": "listen 80; ",
+    "https": "listen 443 ssl; ssl_certificate /none; ssl_certificate_key /none; ",
+}
+_depends_on_scheme = re.compile(r"\$\{?(?:scheme|https|server_port|ssl_protocol)\b").search
 
 _OF_THE_NODE: Final = frozenset(("users_file", "status_page", "ca", "cert", "key", "client_ca"))
 _OF_FILES: Final = ("files", "fallback", "listing", "ending", "error_pages", "pass_password")
@@ -55,11 +61,31 @@ def routes_of(
     name: str, ingress: HostIngress, asked: Annotations, surroundings: Surroundings
 ) -> list[Options]:
     """Return the routes for the snippet in an annotation; see `combined`."""
+    plain = _routes_for("http", name, ingress, asked, surroundings)
+    if not _depends_on_scheme(asked.text(name)):
+        return plain
+    # The reader takes such variables for constants of a listener.
+    secure = _routes_for("https", name, ingress, asked, surroundings)
+    if secure == plain:
+        return plain
+    halves = {"http": parted(plain), "https": parted(secure)}
+    return [
+        {**route, "scheme": scheme}
+        for half in (0, 1)
+        for scheme, both in halves.items()
+        for route in both[half]
+        if route.get("scheme", scheme) == scheme
+    ]
+
+
+def _routes_for(
+    scheme: str, name: str, ingress: HostIngress, asked: Annotations, surroundings: Surroundings
+) -> list[Options]:
     text = asked.text(name)
     if len(text) > SNIPPET_CHARACTERS_MAX:
         raise RejectedError(name, f"expected at most {SNIPPET_CHARACTERS_MAX:,} characters")
     try:
-        draft = _read(name, text)
+        draft = _read(name, text, scheme)
     except (UnreadableError, RecursionError) as error:
         asked.add(Finding(name, f"left out: {error}", is_guard=bool(may_refuse(text))))
         return [{"pool": _PODS}]
@@ -91,7 +117,7 @@ def routes_of(
     return list(routes)
 
 
-def _read(name: str, text: str) -> Draft:
+def _read(name: str, text: str, scheme: str) -> Draft:
     from meshlb.migration.nginx import http as nginx  # Few nodes need it.
 
     if re.search(r"\binclude\b", text):
@@ -101,7 +127,10 @@ def _read(name: str, text: str) -> Draft:
     before, after = _FRAMES[name]
     # The reader fills undefined variables in capitals from the node's environment.
     defined = "".join(f" set ${each};" for each in sorted(set(_in_capitals(text))))
-    nginx.read(f"{_SERVER}{before}{text}\n{after}\n#{defined}", start, draft)
+    nginx.read(f"{_SERVER}{_LISTEN[scheme]}{before}{text}\n{after}\n#{defined}", start, draft)
+    for listener in draft.listeners if scheme == "https" else ():
+        listener.options.pop("tls", None)  # Its certificate is only a stand-in.
+        listener.certificates.clear()
     draft.finish(Path())
     return draft
 

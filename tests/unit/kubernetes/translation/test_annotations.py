@@ -34,3 +34,9 @@ def test_a_snippet_for_the_login_service_may_ask_for_the_fields_that_it_gets_any
     for snippet, answer in ((usual, "app"), (f"{usual}proxy_set_header X-Group a;", "503")):
         made = translated(ingress("app", "/", {**LOGIN, "auth-snippet": snippet}))
         assert answers(made, "/") == [answer]
+
+
+def test_a_misspelt_snippet_is_rejected_only_if_it_may_refuse_clients() -> None:
+    texts = ("proxy_http_version 1.1;", "deny all;")
+    made = [translated(ingress("app", "/", {"server-snippets": text})) for text in texts]
+    assert [answers(each, "/") for each in made] == [["app"], ["503"]]

@@ -1,6 +1,17 @@
 """Snippets together with the other annotations of a host."""
 
-from tests.unit.kubernetes.translation.cluster import LOGIN, OFFICE, answers, ingress, translated
+import pytest
+
+from meshlb.config.schema import ListenerSettings
+from tests.unit.kubernetes.translation.cluster import (
+    LOGIN,
+    OFFICE,
+    answers,
+    ingress,
+    told,
+    translated,
+)
+from tests.unit.migration.importing import http_answer
 
 
 def test_a_snippet_keeps_the_guards_of_its_object() -> None:
@@ -18,3 +29,25 @@ def test_a_shorter_location_of_a_snippet_does_not_bypass_the_guard_of_a_path() -
         translated(*objects, allows_snippets=True), "/a/admin", "/a/b", "/"
     )
     assert (admin, other[:10], page) == ("403", "_b.example", "web")
+
+
+@pytest.mark.parametrize("name", ["configuration-snippet", "server-snippet"])
+@pytest.mark.parametrize(
+    ("snippet", "plain", "secure"),
+    [
+        ("return 301 $scheme://b.test/;", "http://b.test/", "https://b.test/"),
+        ("if ($scheme = https) { return 403; }", "app", "403"),
+        ("if ($scheme != https) { return 403; }", "403", "app"),
+        ('if ($https = "") { return 403; }', "403", "app"),
+        ("if ($server_port = 443) { return 403; }", "app", "403"),
+    ],
+)
+def test_a_snippet_sees_the_scheme_of_each_request(
+    name: str, snippet: str, plain: str, secure: str
+) -> None:
+    made = translated(ingress("app", "/", {name: snippet}), allows_snippets=True)
+    listener = ListenerSettings.model_construct(
+        name="https", routes=tuple(made.secure), first_route_wins=True, tls=True
+    )
+    assert http_answer(listener, "a.test", "/x").replace("shop_app_80", "app") == secure
+    assert (answers(made, "/x"), told(made)) == ([plain], {})
