@@ -136,14 +136,12 @@ class Api:
         version: str,
         take: Callable[[str, Object], None],
         accepted: Callable[[], None],
-    ) -> str:
+    ) -> None:
         """Pass the type and object of each event after `version` to `take`, until the watch ends.
 
-        `accepted` is called when the server has accepted the request.
-
-        Returns:
-            The version at which the next watch begins. If the server has forgotten it by then,
-            that watch fails with status 410, and the caller has to list again.
+        `accepted` is called when the server has accepted the request. The next watch begins at the
+        version of the last event. If the server has forgotten it, that watch fails with status 410,
+        and the caller has to list again.
         """
         lasts_s = random.randrange(WATCH_S, 2 * WATCH_S)
         params = {"watch": "1", "allowWatchBookmarks": "true", "resourceVersion": version}
@@ -151,16 +149,13 @@ class Api:
         timeout = httpx.Timeout(lasts_s + CONNECT_S_MAX, connect=CONNECT_S_MAX)
 
         def hear(event: Object) -> None:
-            nonlocal version
             if event["type"] == "ERROR":
                 raise _refusal(event["object"], event["object"].get("code", 0))
             take(event["type"], event["object"])
-            version = event["object"]["metadata"]["resourceVersion"]
 
         async with self._request("GET", path, params=params, timeout=timeout) as response:
             accepted()
             await _read(response, EventStream().feed, hear)
-        return version
 
     async def patch(self, path: str, changes: Object) -> None:
         """Merge `changes` into an object (RFC 7386)."""

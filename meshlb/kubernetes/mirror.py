@@ -241,7 +241,7 @@ class Mirror:
                 if trio.current_time() > began_at + 2 * RETRY_S_MAX:
                     pause_s = RETRY_S_MIN
                 await trio.sleep(max(asked_s, min(pause_s, pause_s_max) * random.uniform(0.5, 1)))
-                pause_s = min(2 * pause_s, RELIST_S_MAX)
+                pause_s = min(2 * pause_s, pause_s_max)
 
     async def _list(self, collection: MirroredCollection) -> None:
         """Replace the objects in one step, so that no route is made from half a list."""
@@ -272,10 +272,9 @@ class Mirror:
         kind, hear = collection.kind, partial(self._hear, collection)
         path, accepted = kind.path(collection.namespace), partial(self._set_fault, collection, "")
         while True:
-            earliest = trio.current_time() + RETRY_S_MIN
-            version = await self.api.watch(path, kind.query, collection.version, hear, accepted)
-            collection.version, before = version, collection.version
-            if version == before and trio.current_time() < earliest:
+            earliest, version = trio.current_time() + RETRY_S_MIN, collection.version
+            await self.api.watch(path, kind.query, version, hear, accepted)
+            if collection.version == version and trio.current_time() < earliest:
                 return
             await trio.sleep_until(earliest)
 
@@ -319,7 +318,7 @@ class Mirror:
         )
 
     def _hear(self, collection: MirroredCollection, event: str, whole: Object) -> None:
-        collection.heard_at = time.time()
+        collection.heard_at, collection.version = time.time(), whole["metadata"]["resourceVersion"]
         if event != "BOOKMARK":
             now = None if event == "DELETED" else collection.kind.reduce(whole)
             self._set(collection, Name.of(whole), now)

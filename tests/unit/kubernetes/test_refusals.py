@@ -186,6 +186,18 @@ async def test_a_broken_watch_is_followed_by_a_list(
         assert ([name for name, _ in mirror.all(INGRESSES)], mirror.fault) == (server.names, "")
 
 
+async def test_an_overloaded_watch_resumes_after_its_last_event(
+    autojump_clock: MockClock, tmp_path: Path
+) -> None:
+    bookmark = {"type": "BOOKMARK", "object": {"metadata": {"resourceVersion": "9"}}}
+    responses = iter([events(bookmark, {"type": "ERROR", "object": {"code": 429}})])
+    server = Server(tmp_path)
+    server.refuse("watch", lambda: next(responses, None))
+    async with mirrored(server, [(INGRESSES, "")]) as mirror:
+        await trio.sleep(1)
+    assert (server.asked[-1][1].url.params["resourceVersion"], mirror.fault) == ("9", "")
+
+
 async def test_a_role_without_watch_is_a_steady_fault_and_causes_few_lists(
     autojump_clock: MockClock, tmp_path: Path
 ) -> None:
