@@ -49,8 +49,8 @@ NO_ANSWER: Final = 444
 """The status by which nginx means: close the connection without a response."""
 
 PATTERN_REFUSED: Final = (
-    "routes match paths, prefixes and patterns with `*`: add a route with `refuse` for each such "
-    "path, or refuse them in the application"
+    "`path_regex` has the syntax of RE2, without lookahead and backreferences: add a route with "
+    "`refuse` and `unless` for these paths, or refuse them in the application"
 )
 
 MISSES_CAPITALS: Final = "paths are case-sensitive: add a route for each spelling"
@@ -62,7 +62,8 @@ TAKES_CAPITALS: Final = (
 _TARGETS: Final = frozenset(("files", "pool", "split"))
 _CONDITIONS: Final = (
     *("from", "not_from", "method"),
-    *("header", "cookie", "query", "unless"),
+    *("header", "cookie", "query", "unless", "also"),
+    *("host_regex", "path_regex", "header_regex", "cookie_regex", "query_regex"),
 )
 """Options that distinguish routes for the same host and path."""
 
@@ -381,7 +382,8 @@ class Draft:
         places: dict[str, set[str]] = {}
         for row in listener.routes:
             if "limit" in row.options and "group" not in row.options["limit"]:
-                place = repr([row.options.get(key) for key in ("host", "path", "exact", "method")])
+                keys = ("host", "host_regex", "path", "path_regex", "exact", "method")
+                place = repr([row.options.get(key) for key in keys])
                 places.setdefault(repr(row.options["limit"]), set()).add(place)
         most = max(map(len, places.values()), default=0)
         if most > 1:

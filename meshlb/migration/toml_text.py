@@ -131,7 +131,9 @@ def _key(text: str) -> str:
 
 
 def _string(text: str) -> str:
-    """Return a basic string of TOML, with escapes for unprintable characters."""
+    """Return a string of TOML, with escapes for unprintable characters."""
+    if "\\" in text and "'" not in text and text.isprintable():
+        return f"'{text}'"  # Regular expressions are easier to read so.
     return '"' + "".join(map(_character, text)) + '"'
 
 

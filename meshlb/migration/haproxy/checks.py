@@ -8,9 +8,11 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from meshlb.core.expressions import ExpressionError
 from meshlb.migration.draft import Options, PoolDraft, fits, parse_number
 from meshlb.migration.haproxy.syntax import Line, after, last_line
 from meshlb.migration.notes import Notes
+from meshlb.migration.routing.expressions import is_found
 from meshlb.records import dataclass
 
 _IS_GET: Final = "meshlb probes with a GET, and accepts any status from 200 to 399"
@@ -144,8 +146,8 @@ def _expected(words: Sequence[str]) -> set[int] | None:
         found = _listed(pattern.split(","))
     elif kind == "rstatus":
         try:
-            found = {status for status in range(100, 600) if re.search(pattern, str(status))}
-        except re.error:
+            found = {status for status in range(100, 600) if is_found(pattern, str(status))}
+        except ExpressionError:
             return None
     else:
         return None

@@ -7,11 +7,12 @@ value is the advice for a note.
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain, takewhile
+from itertools import takewhile
 from operator import eq, ge, gt, le, lt
 from pathlib import Path
 from typing import Final
 
+from meshlb.core.protocols.http.path_patterns import is_pattern
 from meshlb.migration.draft import parse_number
 from meshlb.migration.haproxy.syntax import Line, patterns_in
 from meshlb.migration.haproxy.users import UserLists
@@ -27,7 +28,8 @@ from meshlb.migration.routing.criteria import (
     network,
     one_of,
 )
-from meshlb.migration.routing.expressions import ROOT, hosts_of, path_of, paths_of, values_of
+from meshlb.migration.routing.expressions import hosts_of, paths_of, values_of
+from meshlb.migration.routing.path_globs import sample_of
 from meshlb.migration.source import SourceLine, UnreadableError
 from meshlb.records import dataclass
 
@@ -61,6 +63,9 @@ _SAME_HOST: Final = frozenset({"lower", "host_only", "field(1,:)", "word(1,:)"})
 
 _SAME_PATH: Final = frozenset({"lower", "url_dec", "url_dec(0)"})
 """Converters of a path that make no difference: `refuse` also catches other spellings of it."""
+
+_ROOT: Final = ("/", "/*", "/**")
+"""Paths of routes that match every path."""
 
 _ALWAYS_WORDS: Final = frozenset({"TRUE", "HTTP", "WAIT_END"})
 _METHODS: Final = ("CONNECT", "DELETE", "GET", "HEAD", "OPTIONS", "POST", "PUT", "TRACE")
@@ -241,10 +246,20 @@ def _known(words: Sequence[str], client: ClientContext) -> Condition | None:
         return _paths(method, values, ignores_case=ignores_case) if is_same else None
     if converters or not name or name.startswith(("x-forwarded", "forwarded")):
         return None
+    option = _OPTION_OF_SAMPLE.get(what, "")
+    if option and method == "reg":
+        ignores_case = arguments.ignores_case
+        return _any(values_of(option, match["name"], v, ignores_case=ignores_case) for v in values)
     is_secret = _IDENTIFIES_CLIENT.match(text) is not None and method != "found"
     if is_secret and not arguments.ignores_case:
         return None  # Routes ignore case, and would also accept other spellings of the secret.
-    return _named_values(_OPTION_OF_SAMPLE.get(what, ""), match["name"], method, values)
+    return _named_values(option, match["name"], method, values)
+
+
+def _any(conditions: Iterable[Condition | None]) -> Condition | None:
+    """Do as `any_of`; None if routes cannot express one of `conditions`."""
+    found = list(conditions)
+    return None if None in found else any_of(each for each in found if each is not None)
 
 
 def _networks(arguments: "AclArguments") -> Condition | None:
@@ -269,10 +284,6 @@ def _methods(arguments: "AclArguments") -> Condition | None:
 
 def _named_values(option: str, name: str, method: str, values: Sequence[str]) -> Condition | None:
     """Return the condition of a test of a header field, a cookie or a query parameter."""
-    if method == "reg":
-        texts = [values_of(value) for value in values]
-        is_said = bool(option) and all(each and "" not in each for each in texts)
-        return one_of(Criterion(option, each, name) for each in chain(*texts)) if is_said else None
     form = _AS_PATTERN.get(method)
     if form and name.lower() == "connection":
         form = "*%s*"  # The value of this field is a list.
@@ -314,13 +325,10 @@ def arguments_of(words: Sequence[str]) -> AclArguments | None:
 
 
 def _hosts(method: str, values: Sequence[str]) -> Condition | None:
+    if method == "reg":
+        return _any(map(hosts_of, values))
     patterns: dict[str, None] = {}
     for value in values:
-        if method == "reg":
-            if not (found := hosts_of(value)):
-                return None
-            patterns |= dict.fromkeys(found)
-            continue
         host = re.sub(r":\d+\Z", "", value.lower())  # Routes match a host on all ports.
         if method == "end" and host.startswith("."):
             found = [f"**{host}"]
@@ -341,26 +349,37 @@ def _hosts(method: str, values: Sequence[str]) -> Condition | None:
 
 
 def _paths(method: str, values: Sequence[str], *, ignores_case: bool) -> Condition | None:
+    if method == "reg":
+        return _any(paths_of(value, ignores_case=ignores_case) for value in values)
     found: list[Condition] = []
     for value in values:
-        if method == "reg":
-            where = paths_of(value, ignores_case=ignores_case)
-            if where is None:
-                return None
-            found.append(where)
-            continue
         own = _patterns(method, value, ignores_case=ignores_case)
         if not own:
             return None
-        if any(text in ROOT and not is_exact for text, is_exact in own):
+        if any(text in _ROOT and not is_exact for text, is_exact in own):
             return ALWAYS
         found.append(
             one_of(
-                path_of(text, is_exact=is_exact, asked=value, ignores_case=ignores_case)
+                _path_of(text, is_exact=is_exact, asked=value, ignores_case=ignores_case)
                 for text, is_exact in own
             )
         )
     return any_of(found)
+
+
+def _path_of(text: str, *, is_exact: bool, asked: str, ignores_case: bool) -> Criterion:
+    """Return the criterion for a path.
+
+    Patterns ignore case and all other paths do not; where the old condition differs, the criterion
+    has a counterexample.
+    """
+    has_letters = re.search("[A-Za-z]", asked) is not None
+    is_same = not has_letters or ignores_case == (is_pattern(text) and not is_exact)
+    sample = sample_of(text) if "*" in text else text
+    counterexample = (
+        "" if is_same else sample.upper() if sample.upper() != sample else sample.lower()
+    )
+    return Criterion("path", text, is_exact=is_exact, counterexample=counterexample)
 
 
 def _patterns(method: str, value: str, *, ignores_case: bool) -> list[tuple[str, bool]]:

@@ -18,7 +18,6 @@ from meshlb.migration.draft import (
     ListenerDraft,
     Options,
     Row,
-    fits,
 )
 from meshlb.migration.haproxy.answers import (
     answer_options,
@@ -45,10 +44,10 @@ from meshlb.migration.routing.criteria import (
     one_of,
     options_of,
 )
-from meshlb.migration.routing.expressions import at, place_of
+from meshlb.migration.routing.expressions import path_expression
 from meshlb.migration.routing.limits import add_limit
 from meshlb.migration.routing.ordered_rules import OrderedRules
-from meshlb.migration.routing.path_prefixes import prefixes, rewritten, strip_by_groups
+from meshlb.migration.routing.path_prefixes import prefixes, stripping
 from meshlb.migration.source import SourceLine, UnreadableError
 from meshlb.records import dataclass
 
@@ -174,19 +173,16 @@ class ListenerRoutes:
         for criterion in in_order(case):
             if criterion.counterexample:
                 self._note_capitals(criterion, target)
-        asked, lead = options_of(case), target.options or self._pool_options(target)
-        if lead.pop("path", asked.get("path")) != asked.get("path"):
-            del lead["rewrite"]  # Its `{1}` would stand for another part of the path.
-            self._note(target, _KEPT_PATH, kept_clients_out=False)
+        lead = target.options or self._pool_options(target)
         if target.login.users is not None:
             lead = self.known.users.guarded(
                 lead, target.login.users, target.login.realm, target.place, self.draft
             )
-        elif "status_page" in lead and "from" not in asked:
+        elif "status_page" in lead and "from" not in options_of(case):
             lead = {**lead, "from": [*PRIVATE]}
             instead = "has no password, so the page is now visible only from private networks"
             self.draft.notes.add(target.place, target.title, instead)
-        return Row(target.place, {**asked, **lead}, comments.get(target.place, ""))
+        return Row(target.place, options_of(case, lead), comments.get(target.place, ""))
 
     # Conditions ------------------------------------------------------------------------------
 
@@ -199,7 +195,7 @@ class ListenerRoutes:
 
     def _looks_at_path(self, line: Line, section: ProxySection) -> bool:
         condition = self._condition(line, section)
-        return any(each.option == "path" for case in condition for each in case)
+        return any(each.option in ("path", "path_regex") for case in condition for each in case)
 
     def _add(
         self, target: Target, condition: Condition, changes: Sequence[tuple[Case, TargetEdit]] = ()
@@ -459,23 +455,12 @@ class ListenerRoutes:
         changing = [(line, served) for line in served.lines if rewrite_of(line) is not None]
         for line, section in (*((line, self.own) for line in self.rewrites), *changing):
             own = Target(served.name, title=line.text, place=line.place)
-            pattern, new = rewrite_of(line) or ("", "")
-            taken = prefixes(pattern)
-            for prefix in taken:
-                place, strip = prefix, strip_by_groups(prefix, new)
-                options: Options = {"strip_prefix": strip, "map_locations": False}
-                if strip is None:
-                    text = re.sub(r"\\(\d)", r"$\1", new)
-                    place, become = rewritten(prefix, text) or (prefix, "")
-                    options = {"rewrite": become, "path": place_of(place)[0]}
-                    if not fits("listener.*.routes.*.rewrite", become):
-                        taken = []
-                        break
-                if strip != "":
-                    holds = all_of([at(place), self._condition(line, section)])
-                    where = self._expressible(holds, own)
+            ways = _path_changes(line)
+            for there, options in ways:
+                if options.get("strip_prefix") != "":
+                    where = self._expressible(all_of([there, self._condition(line, section)]), own)
                     yield from ((case, adding("path", options)) for case in where)
-            if not taken:
+            if not ways:
                 self.draft.notes.about(line, _KEPT_PATH)
 
     # Header fields ---------------------------------------------------------------------------
@@ -520,6 +505,20 @@ class ListenerRoutes:
             instead = [*advice, "set the field in `headers` of the routes that need it"][0]
         is_open = instead == header_fields.FORGED and self.is_open
         self.draft.notes.about(line, instead, exposes=is_open)
+
+
+def _path_changes(line: Line) -> list[tuple[Condition, Options]]:
+    """Return the options by which routes change paths as `line` does; empty if they cannot."""
+    pattern, new = rewrite_of(line) or ("", "")
+    if stripped := stripping(pattern, new):
+        return [(where, {"strip_prefix": each, "map_locations": False}) for where, each in stripped]
+    # The other actions also read the query, which makes no difference behind a prefix.
+    is_of_path = line.words[1:2] == ("replace-path",) or prefixes(pattern)
+    expression = path_expression(pattern, ignores_case=line.words[0] == "reqirep")
+    if expression is None or not is_of_path or re.search(r"[$?]|%[\[{a-z]|\\(?![1-9])", new):
+        return []
+    options = expression.rewrite_to(re.sub(r"\\([1-9])", r"$\1", new))
+    return [] if options is None else [(expression.where, options)]
 
 
 def _comment_of(line: Line, acls: Acls) -> str:

@@ -12,6 +12,7 @@ from itertools import groupby
 from operator import itemgetter
 from typing import Final
 
+from meshlb.core.expressions import ExpressionError
 from meshlb.migration.nginx.syntax import Directive
 from meshlb.migration.routing.criteria import (
     ALL,
@@ -26,7 +27,7 @@ from meshlb.migration.routing.criteria import (
     network,
     one_of,
 )
-from meshlb.migration.routing.expressions import hosts_of, paths_of, values_of
+from meshlb.migration.routing.expressions import hosts_of, is_found, paths_of, values_of
 
 CASES_MAX: Final = 1_000
 """The most routes for one `if`, which may list some hundreds of bots. One that needs more becomes a
@@ -74,14 +75,24 @@ def known_at(port: int, *, has_tls: bool) -> dict[str, str]:
 
 
 def host_patterns(name: str) -> list[str]:
-    """Return the hosts of a route for a `server_name`; empty if it names none."""
+    """Return the hosts of a route for a `server_name`; empty if it names none.
+
+    An expression keeps its `~`; see `host_criterion`.
+    """
     if name.startswith("~"):
-        return hosts_of(name.lstrip("~*"))
+        return [name] if hosts_of(name.lstrip("~*")) else []
+    name = name.lower()
     if name.startswith("."):
         return [name[1:], f"**{name}"]
     if name == "_" or not re.fullmatch(r"(?:\*\.)?[\w-]+(?:\.[\w-]+)*(?:\.\*)?", name, re.ASCII):
         return []
     return [f"*{name}" if name.startswith("*") else name]
+
+
+def host_criterion(host: str) -> Criterion:
+    """Return the criterion for one of the `host_patterns`."""
+    is_expression = host.startswith("~")
+    return Criterion("host_regex", host.lstrip("~*")) if is_expression else Criterion("host", host)
 
 
 class Variables:
@@ -144,6 +155,14 @@ class Variables:
     def _where(
         self, name: str, operator: str, value: str, known: Mapping[str, str]
     ) -> Condition | None:
+        try:
+            return self._condition_on(name, operator, value, known)
+        except ExpressionError:
+            return None
+
+    def _condition_on(
+        self, name: str, operator: str, value: str, known: Mapping[str, str]
+    ) -> Condition | None:
         if name in known:
             return ALWAYS if _holds(operator, value, known[name]) else NEVER
         if (values := self.values_of(name, known)) is not None:
@@ -167,7 +186,7 @@ def _holds(operator: str, value: str, actual: str) -> bool:
     if operator.endswith("="):
         found = actual == value
     else:
-        found = re.search(value, actual, re.IGNORECASE if "*" in operator else 0) is not None
+        found = is_found(value, actual, ignores_case="*" in operator)
     return found != operator.startswith("!")
 
 
@@ -184,12 +203,16 @@ def _methods(is_taken: Callable[[str], bool], text: str) -> Condition:
 def _comparison(name: str, operator: str, value: str) -> Condition | None:
     """Return the condition that a variable has a value; without an `operator`, any value."""
     if name in _HOSTS:
-        hosts = host_patterns(value.lower()) if operator == "=" else hosts_of(value)
-        return one_of(Criterion("host", each) for each in hosts) if operator and hosts else None
+        if operator == "=":
+            return one_of(map(host_criterion, host_patterns(value))) or None
+        return hosts_of(value) if operator else None
     if name in _PATHS:
         if operator == "=":
             return one_of([Criterion("path", value, is_exact=True)]) if value[:1] == "/" else None
-        return paths_of(value, ignores_case="*" in operator) if operator else None
+        reads_query = name == "request_uri" and "\\?" in value
+        return (
+            paths_of(value, ignores_case="*" in operator) if operator and not reads_query else None
+        )
     if name in ADDRESSES:
         return addresses([value]) if operator == "=" else None
     kind, _, rest = name.partition("_")
@@ -198,14 +221,16 @@ def _comparison(name: str, operator: str, value: str) -> Condition | None:
     if operator == "=" and value and _IS_SECRET.search(rest):
         return None  # Routes ignore case, and would also accept other spellings of the secret.
     rest = rest.replace("_", "-").title() if kind == "http" else rest
-    texts = ["*"] if not operator else [value] if operator == "=" else values_of(value)
-    if not texts or "*" in texts[0][1:-1] or not all(map(str.isprintable, texts)):
+    option = _OPTION_OF_VARIABLE[kind]
+    is_missing = negated(one_of([Criterion(option, "*", rest)]))
+    if operator.startswith("~"):
+        found = values_of(option, rest, value, ignores_case="*" in operator)
+        # For nginx, a missing value is empty.
+        return any_of([found, is_missing]) if found and is_found(value, "") else found
+    text = value if operator else "*"
+    if "*" in text[1:-1] or not text.isprintable():
         return None
-    is_there = one_of([Criterion(_OPTION_OF_VARIABLE[kind], "*", rest)])
-    return any_of(
-        one_of([Criterion(_OPTION_OF_VARIABLE[kind], text, rest)]) if text else negated(is_there)
-        for text in texts
-    )
+    return one_of([Criterion(option, text, rest)]) if text else is_missing
 
 
 def _entries(made: Directive, *, has_methods: bool) -> Iterator[tuple[tuple[str, str] | None, str]]:

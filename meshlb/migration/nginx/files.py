@@ -8,11 +8,10 @@ from typing import Final
 from meshlb.core.protocols.http.file_response import MEDIA_TYPES
 from meshlb.migration.draft import Options, is_error_page
 from meshlb.migration.nginx.directives import REFUSING
-from meshlb.migration.nginx.locations import locations_of
+from meshlb.migration.nginx.locations import expression_in, locations_of
 from meshlb.migration.nginx.pools import seconds_of
 from meshlb.migration.nginx.syntax import Directive, Scope
 from meshlb.migration.routing.header_fields import GOOD, edit_on_status
-from meshlb.migration.routing.path_prefixes import prefixes, rewritten
 
 RUN: Final = (
     *("content_by_lua", "content_by_lua_block", "content_by_lua_file", "fastcgi_pass"),
@@ -51,7 +50,7 @@ def files_for(scope: Scope) -> Options | None:
     folder = scope.value("root").rstrip("/")
     options: Options | None = {"files": folder} if _is_folder(folder) else None
     if alias is not None:
-        options = _aliased(alias.value, *location.words)
+        options = _aliased(alias.value, location)
     if options is None:
         return None
     if scope.value("autoindex") == "on":
@@ -92,14 +91,14 @@ def _page(target: str, scope: Scope, folder: str) -> str:
     return str(page.relative_to(folder))
 
 
-def _aliased(target: str, *place: str) -> Options | None:
-    """Return the options for the `alias` of a location; `place` are the location's arguments."""
-    *modifiers, path = place
-    if "".join(modifiers).startswith("~"):
-        found = [rewritten(each, target) for each in prefixes(path)]
-        if len(found) != 1 or found[0] is None or not found[0][1].endswith("{1}"):
-            return None
-        path, target = found[0][0].path, found[0][1].removesuffix("{1}")
+def _aliased(target: str, location: Directive) -> Options | None:
+    """Return the options for the `alias` of a location."""
+    *modifiers, path = location.words
+    if (expression := expression_in(location)) is not None:
+        folder = target.partition("$")[0].rpartition("/")[0]
+        rewrite = expression.rewrite_to(target.removeprefix(folder))
+        is_good = "$" in target and _is_folder(folder)
+        return {"files": folder, **rewrite} if rewrite and is_good else None
     options: Options = {}
     if modifiers == ["="]:
         target, _, file = target.rpartition("/")

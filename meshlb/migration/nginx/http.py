@@ -28,7 +28,7 @@ from meshlb.migration.draft import (
 )
 from meshlb.migration.nginx import stream as nginx_stream
 from meshlb.migration.nginx.access import closing_status, refuses
-from meshlb.migration.nginx.conditions import host_patterns
+from meshlb.migration.nginx.conditions import host_criterion, host_patterns
 from meshlb.migration.nginx.directives import REFUSING, instead_of, instead_of_refusing
 from meshlb.migration.nginx.files import lifetime_of, page_of
 from meshlb.migration.nginx.locations import all_within
@@ -41,10 +41,8 @@ from meshlb.migration.routing.criteria import (
     ALWAYS,
     Case,
     Condition,
-    Criterion,
     TooManyCasesError,
     all_of,
-    covers,
     joined,
     one_of,
     options_of,
@@ -171,7 +169,7 @@ class _Http:
         """Yield the hosts of a server, except names such as `_`, which no request has."""
         for directive in server.all("server_name"):
             for name in directive.words:
-                found = host_patterns(name.lower())
+                found = host_patterns(name)
                 yield from found
                 if not found and name and not re.fullmatch(r"_|\$hostname|\[.*\]", name):
                     is_closed = refuses(server)
@@ -264,16 +262,15 @@ class _Http:
     def _read_routes(self, socket: ListenSocket, listener: ListenerDraft) -> None:
         """Add the routes of all servers, in the order in which nginx looks for hosts."""
         found: list[tuple[tuple[int, int], Condition, Sequence[RouteDraft]]] = []
-        patterns = [each for each in socket.owners if "*" in each]
+        patterns = [each for each in socket.owners if "*" in each or each.startswith("~")]
         for server in {id(each): each for each in socket.servers}.values():
             answers = ServerRoutes(self.common, server.scope, listener).read()
             is_default = server is socket.servers[0]
             names = [each for each in server.names if socket.owners[each] is server]
             for turn, group in groupby(sorted(names, key=_lookup_order), _lookup_order):
-                own = [Criterion("host", each) for each in group]
-                if is_default:  # It answers for all other hosts anyway.
-                    own = [each for each in own if _is_among(each, patterns)]
-                found.append((turn, one_of(own), answers))
+                # The default server answers for all other hosts anyway.
+                own = [each for each in group if not is_default or _is_among(each, patterns)]
+                found.append((turn, one_of(map(host_criterion, own)), answers))
             if is_default:
                 found.append((_LAST, ALWAYS, answers))
         rules = OrderedRules[RouteDraft](ROUTES_MAX)
@@ -284,7 +281,7 @@ class _Http:
                 place = self.http.place
                 rules.add(hosts, RouteDraft(hosts, refusal(NOT_FOUND), place, "", ()))
         for case, answer in _needed(rules.routes):
-            row = Row(answer.place, {**options_of(case), **answer.options}, answer.comment)
+            row = Row(answer.place, options_of(case, answer.options), answer.comment)
             listener.routes.append(row)
             self.common.add_route(row, answer.blocks)
         listener.options["first_route_wins"] = True
@@ -381,18 +378,21 @@ def _lookup_order(host: str) -> tuple[int, int]:
     """Return when nginx looks for a host, as a sort key.
 
     Exact names come first, then `*.name` and `name.*`, each with the longest ones first, and last
-    all other patterns.
+    expressions.
     """
+    if host.startswith("~"):
+        return 3, 0
     if "*" not in host:
         return 0, 0
     if "*" not in host.lstrip("*"):
         return 1, -len(host)
-    return (2, -len(host)) if "*" not in host.removesuffix(".*") else (3, 0)
+    return 2, -len(host)
 
 
-def _is_among(host: Criterion, patterns: Iterable[str]) -> bool:
-    """Return whether another pattern matches every host that `host` does."""
-    return any(covers(Criterion("host", each), host) for each in patterns if each != host.value)
+def _is_among(host: str, patterns: Iterable[str]) -> bool:
+    """Return whether another pattern may match the hosts that `host` does."""
+    own = frozenset([host_criterion(host)])
+    return any(joined(own, frozenset([host_criterion(each)])) for each in patterns if each != host)
 
 
 def _needed(routes: Sequence[tuple[Case, RouteDraft]]) -> Sequence[tuple[Case, RouteDraft]]:

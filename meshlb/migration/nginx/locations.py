@@ -10,9 +10,9 @@ from dataclasses import field
 from typing import Final
 from urllib.parse import quote
 
-from meshlb.migration.nginx.syntax import Scope
+from meshlb.migration.nginx.syntax import Directive, Scope
 from meshlb.migration.routing.criteria import ALWAYS, Condition, Criterion, all_of, one_of
-from meshlb.migration.routing.expressions import paths_of
+from meshlb.migration.routing.expressions import PathExpression, path_expression
 from meshlb.records import dataclass
 
 _HANDLERS: Final = ("proxy_pass", "grpc_pass", "fastcgi_pass", "uwsgi_pass", "scgi_pass")
@@ -43,7 +43,6 @@ class _Location:
     inner: "Locations"
     is_last: bool = False
     """Whether nginx tries no patterns after it."""
-    ignores_case: bool = False
 
 
 @dataclass(slots=True)
@@ -51,7 +50,7 @@ class Locations:
     """The locations of a server, or those inside a location.
 
     Attributes:
-        unsupported: patterns for paths that no route can match.
+        unsupported: regular expressions that RE2 cannot express.
     """
 
     exact: dict[str, Scope] = field(default_factory=dict)
@@ -111,7 +110,7 @@ class Locations:
             if is_certain or longest.is_last:
                 return found, is_certain
         for each in self.patterns:
-            if re.search(each.text, path, re.IGNORECASE if each.ignores_case else 0):
+            if all_of([_at(path), each.where]):
                 return each.inner.find(path) or each.scope, True
         return found, False
 
@@ -124,13 +123,10 @@ def locations_of(scope: Scope) -> Locations:
         modifier = "".join(modifiers)
         own = scope.within(location)
         if modifier in ("~", "~*"):
-            ignores_case = modifier == "~*"
-            where = paths_of(path, ignores_case=ignores_case)
-            if where is None:
+            if (expression := expression_in(location)) is None:
                 found.unsupported.append(own)
             else:
-                inner = locations_of(own)
-                found.patterns.append(_Location(path, own, where, inner, ignores_case=ignores_case))
+                found.patterns.append(_Location(path, own, expression.where, locations_of(own)))
         elif path.startswith("/"):
             # Routes have escapes for these characters, while nginx compares the decoded path.
             path = re.sub(r"[^!-)+-~]", lambda letter: quote(letter[0]), path)
@@ -142,6 +138,14 @@ def locations_of(scope: Scope) -> Locations:
                 each = _Location(path, own, where, inner, is_last=modifier == "^~")
                 found.prefixes.setdefault(path, each)
     return found
+
+
+def expression_in(location: Directive) -> PathExpression | None:
+    """Return the regular expression of a location; None if it has none that RE2 can express."""
+    *modifiers, path = location.words or ("",)
+    if location.name != "location" or modifiers not in (["~"], ["~*"]):
+        return None
+    return path_expression(path, ignores_case=modifiers == ["~*"])
 
 
 def named(server: Scope) -> dict[str, Scope]:

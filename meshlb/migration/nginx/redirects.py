@@ -7,8 +7,7 @@ from typing import Final
 from meshlb.migration.draft import Options, fits, fixed_answer, refusal
 from meshlb.migration.nginx.syntax import Directive
 from meshlb.migration.routing.criteria import ALWAYS, Condition
-from meshlb.migration.routing.expressions import at, paths_of
-from meshlb.migration.routing.path_prefixes import prefixes, rewritten
+from meshlb.migration.routing.expressions import PathExpression, path_expression
 
 _CODES: Final = {
     "permanent": 301,
@@ -50,12 +49,17 @@ def is_for_tls(directive: Directive) -> bool:
 
 
 def answers_of(
-    directive: Directive, scheme: str, names: Sequence[str] = (), *, kind: str = ""
+    directive: Directive,
+    scheme: str,
+    names: Sequence[str] = (),
+    *,
+    kind: str = "",
+    groups: PathExpression | None = None,
 ) -> Sequence[tuple[Condition, Options]]:
     """Return the answers of a `return` or `rewrite` with their conditions.
 
     Empty if routes cannot answer so. `scheme` is that of the listener, `names` are those of the
-    server, and `kind` is the media type of a text.
+    server, and `kind` is the media type of a text. `groups` is the expression to which `$1` refers.
     """
     if directive.name == "rewrite":
         return _rewritten(directive, scheme, names)
@@ -63,7 +67,7 @@ def answers_of(
     if len(directive.words) == 1 and ":" in code:
         code, url = "302", code
     if code in _CODES:
-        return _redirected(ALWAYS, url, code, scheme, names)
+        return _redirected(ALWAYS, url, code, scheme, names, groups)
     is_fixed = "$" not in url and bool(url or not is_error(directive))
     if is_fixed and (answer := fixed_answer(code, url, kind)) is not None:
         return [(ALWAYS, {"answer": answer})]
@@ -75,31 +79,38 @@ def _rewritten(
 ) -> Sequence[tuple[Condition, Options]]:
     pattern, url, code = (*directive.words, "", "", "")[:3]
     code = code if code in _CODES else "redirect"
-    found: list[tuple[Condition, str]] = []
     if (match := _ANY_PATH.fullmatch(pattern)) is not None:
-        url = re.sub(rf"/?\$\{{?(?:1|{match['name']})\b\}}?", "$request_uri", url)
-        found = [(ALWAYS, url)]
-    elif not re.search(r"\$\{?\d", url):
-        where = paths_of(pattern)
-        found = [] if where is None else [(where, url)]
-    else:
-        there = filter(None, (rewritten(prefix, url) for prefix in prefixes(pattern)))
-        found = [(at(place), text) for place, text in there]
-    answers: list[tuple[Condition, Options]] = []
-    for where, text in found:
-        if not text.endswith("?") and "$request_uri" not in text:
-            text += "$is_args$args"  # nginx appends the query automatically.
-        answers += _redirected(where, text.removesuffix("?"), code, scheme, names)
-    return answers
+        whole = re.sub(rf"/?\$\{{?(?:1|{match['name']})\b\}}?", "$request_uri", url)
+        if found := _redirected(ALWAYS, _with_query(whole), code, scheme, names):
+            return found
+    expression = path_expression(pattern)
+    if expression is None:
+        return []
+    return _redirected(expression.where, _with_query(url), code, scheme, names, expression)
+
+
+def _with_query(url: str) -> str:
+    """Return the address of a `rewrite` with the query, which nginx appends automatically."""
+    return (
+        url.removesuffix("?")
+        if url.endswith("?") or "$request_uri" in url
+        else f"{url}$is_args$args"
+    )
 
 
 def _redirected(
-    where: Condition, url: str, code: str, scheme: str, names: Sequence[str]
+    where: Condition,
+    url: str,
+    code: str,
+    scheme: str,
+    names: Sequence[str],
+    groups: PathExpression | None = None,
 ) -> Sequence[tuple[Condition, Options]]:
-    target = target_of(url, scheme, names)
+    target = target_of(url if groups is None else groups.filled(url), scheme, names)
     if target is None:
         return []
-    return [(where, {"redirect": target, "redirect_status": _CODES[code]})]
+    options: Options = {"redirect": target, "redirect_status": _CODES[code]}
+    return [(where, options if groups is None else groups.with_groups(options))]
 
 
 def target_of(url: str, scheme: str, names: Sequence[str] = ()) -> str | None:

@@ -11,15 +11,12 @@ from itertools import count, takewhile
 from typing import Final
 
 from meshlb.config.schema.route import OWN_PLACES
-from meshlb.core.protocols.http.path_patterns import is_pattern
 from meshlb.migration import defaults
 from meshlb.migration.addresses import address_fault
 from meshlb.migration.draft import (
-    MISSES_CAPITALS,
     NOT_FOUND,
     PATTERN_REFUSED,
     REFUSED,
-    TAKES_CAPITALS,
     ListenerDraft,
     Options,
     PoolDraft,
@@ -43,6 +40,7 @@ from meshlb.migration.nginx.locations import (
     LocationRule,
     Locations,
     all_within,
+    expression_in,
     locations_of,
     named,
 )
@@ -65,13 +63,11 @@ from meshlb.migration.routing.criteria import (
     Condition,
     Criterion,
     all_of,
-    in_order,
     one_of,
 )
-from meshlb.migration.routing.expressions import at
+from meshlb.migration.routing.expressions import path_expression
 from meshlb.migration.routing.limits import ONE_LIMIT, add_limit, by_zone, bytes_of
-from meshlb.migration.routing.path_globs import common, sample_of
-from meshlb.migration.routing.path_prefixes import prefixes, rewritten, strip_by_groups, strip_for
+from meshlb.migration.routing.path_prefixes import strip_for, stripping
 from meshlb.migration.source import SourceLine
 from meshlb.records import dataclass
 
@@ -85,8 +81,8 @@ _STATIC: Final = (
 )
 _STATUS_PAGES: Final = ("api", "status", "stub_status", "upstream_conf")
 _ONLY_PATTERNS: Final = (
-    "routes match only paths, prefixes and patterns with `*`, so other locations answer these "
-    "requests"
+    "`path_regex` has the syntax of RE2, without lookahead and backreferences, so other locations "
+    "answer these requests"
 )
 _ACCEL: Final = "meshlb ignores X-Accel-Redirect: have the application send the files itself"
 _ALL_LOG_IN: Final = (
@@ -176,7 +172,6 @@ class ServerRoutes:
                 self._note_internal(scope.blocks[0])
         if "/" not in self.locations.prefixes:
             self._read_place(rules[-1])
-        self._note_capitals([each for each in rules if each.where])
         return self.answers
 
     # Without a backend ------------------------------------------------------------------------
@@ -202,7 +197,9 @@ class ServerRoutes:
                     self.http.notes.about(does, _STAYS)
                 continue
             kind = nginx_files.media_type_of(scope)
-            answers = answers_of(does, self.known["scheme"], names, kind=kind)
+            # An expression in an `if` would replace the groups of the location.
+            groups = expression_in(scope.blocks[0]) if does is each else None
+            answers = answers_of(does, self.known["scheme"], names, kind=kind, groups=groups)
             if not answers:
                 is_open = is_for_tls(does) and self.http.lets_in(scope.blocks[0])
                 self.http.notes.about(does, _NO_ANSWER, exposes=is_open)
@@ -212,7 +209,7 @@ class ServerRoutes:
                 if "answer" in options:
                     self._edit_fields(options, own)
                 for case in all_of([where, there]):
-                    self._add((case,), _with_matched_path(case, there, options), own)
+                    self._add((case,), options, own)
             if where == here and answers and answers[0][0] == ALWAYS:
                 return True
         return False
@@ -372,45 +369,11 @@ class ServerRoutes:
             self.http.notes.about(location, _STATIC)
 
     def _note_unsupported(self, scope: Scope) -> None:
-        """Add a note on a pattern for paths that no route can match."""
+        """Add a note on a regular expression that RE2 cannot express."""
         if not self._note_lost_restrictions(
             _restrictions(scope), _restrictions(self.scope), PATTERN_REFUSED, self.scope
         ):
             self.http.notes.about(scope.blocks[0], _ONLY_PATTERNS)
-
-    def _note_capitals(self, rules: Sequence[LocationRule]) -> None:
-        """Add notes on refusals and logins that paths in upper or lower case now escape."""
-        restrictions = [_restrictions(each.scope) for each in rules]
-        guarded = [(n, own) for n, own in enumerate(restrictions) if own]
-        for number, rule in enumerate(rules):
-            odd = [
-                each
-                for case in rule.where
-                for each in in_order(case)
-                if each.holds and each.counterexample
-            ]
-            wide = [each.value for each in odd if is_pattern(each.value)]
-            if odd[len(wide) :] and not self._note_lost_restrictions(
-                restrictions[number], restrictions[-1], MISSES_CAPITALS, self.scope
-            ):
-                self.http.notes.about(rule.scope.blocks[0], MISSES_CAPITALS)
-            for other, own in guarded if wide else ():
-                if other > number and own.keys() - restrictions[number].keys():
-                    there = rules[other]
-                    samples = (
-                        each
-                        for path in map(_path_of, there.where)
-                        for pattern in wide
-                        for each in _in_capitals(pattern, path)
-                    )
-                    found = (each for each in samples if self._find(each) is there.scope)
-                    if sample := next(found, ""):
-                        self._note_lost_restrictions(
-                            own, restrictions[number], TAKES_CAPITALS % sample, rule.scope
-                        )
-
-    def _find(self, path: str) -> Scope:
-        return self.locations.find(path) or self.scope
 
     def _note_lost_restrictions(
         self, old: Restrictions, new: Restrictions, instead: str, opened: Scope
@@ -504,17 +467,17 @@ class ServerRoutes:
         # nginx rewrites only redirects to the name by which it knows the application.
         is_kept = scope.value("proxy_redirect") == "off"
         ways = [*self._path_changes(scope, passed, match[3])]
-        cookies = self._place_cookies(scope, {strip for _, _, strip, _ in ways if strip})
-        for where, begins, strip, become in ways:
+        cookies = self._place_cookies(scope, {change.get("strip_prefix") for _, change in ways})
+        for where, change in ways:
             for case in all_of([here, where]):
-                own = dict(options)
-                if strip:
-                    places = False if is_kept else OWN_PLACES
-                    own |= {"strip_prefix": strip, "map_locations": places, **cookies}
+                own = {**options, **change}
+                if "strip_prefix" in change:
+                    own |= {"map_locations": False if is_kept else OWN_PLACES, **cookies}
                 elif tells_host and not is_kept:
                     own["map_locations"] = OWN_PLACES
-                if become:
-                    own["rewrite"] = become.replace("{1}", _path_after(case, begins) or "$")
+                if "rewrite" in change and "path_regex" not in change:
+                    rest = _path_after(case, "".join(scope.blocks[0].words[-1:]))
+                    own["rewrite"] = change["rewrite"].replace("{1}", rest or "{}")
                     if not fits("listener.*.routes.*.rewrite", own["rewrite"]):
                         self.http.notes.about(passed, _STAYS)
                         del own["rewrite"]
@@ -522,46 +485,51 @@ class ServerRoutes:
 
     def _path_changes(
         self, scope: Scope, passed: Directive, uri: str | None
-    ) -> Iterator[tuple[Condition, str, str, str]]:
-        """Yield how a backend gets other paths than clients send; the first match is in force.
+    ) -> Iterator[tuple[Condition, Options]]:
+        """Yield the options by which a backend gets other paths; the first match is in force.
 
-        Each has a condition, the beginning of the path, and the prefix to strip or a template for
-        the new path.
+        Without a `path_regex`, `{1}` stands for the path behind that of the location.
         """
-        text = "".join(scope.blocks[0].words[-1:])
-        changes = [
-            (each, each.value, "".join(each.words[1:2]))
-            for each in scope.blocks[0].all("rewrite")
-            if not redirects(each)
-        ]
+        location = scope.blocks[0]
+        text, own = "".join(location.words[-1:]), expression_in(location)
+        for each in location.all("rewrite"):
+            if redirects(each):
+                continue
+            new = "".join(each.words[1:2])
+            if own is None and (stripped := stripping(each.value, new)):
+                yield from ((where, _strips(strip)) for where, strip in stripped)
+                continue
+            expression = path_expression(each.value)
+            options = None if expression is None else expression.rewrite_to(new)
+            if expression is None or options is None or self._leaves(scope, each):
+                self.http.notes.about(each, _STAYS)
+            else:
+                yield expression.where, options
         if uri is not None and "$" in uri:  # It refers to groups in the pattern of the location.
-            changes.append((passed, text, uri))
-            uri = None
-        for rewrite, pattern, new in changes:
-            taken = prefixes(pattern)
-            for prefix in taken:
-                place, become = rewritten(prefix, new) or (prefix, "")
-                strip = strip_by_groups(prefix, new)
-                if strip is None and not become:
-                    taken = []
-                else:
-                    yield at(place), place.path, strip or "", "" if strip is not None else become
-            if not taken:
-                self.http.notes.about(rewrite, _STAYS)
+            options, uri = None if own is None else own.rewrite_to(uri), None
+            if options is not None:
+                yield ALWAYS, options
+                return
+            self.http.notes.about(passed, _STAYS)
         if uri is None:
-            yield ALWAYS, "", "", ""
-        elif scope.blocks[0].words[:1] == ("=",):
-            yield ALWAYS, text, "", uri if uri != text else ""
+            yield ALWAYS, {}
+        elif location.words[:1] == ("=",):
+            yield ALWAYS, {"rewrite": uri} if uri != text else {}
         else:
             strip = strip_for(text, uri)
             # If `/a` becomes `http://app/a/`, a backend gets `/a/b` for `/ab`.
             is_joined = uri.endswith("/") and not text.endswith("/") and uri != "/"
             if strip is not None:
-                yield one_of([Criterion("path", text)]) if is_joined else ALWAYS, text, strip, ""
+                yield one_of([Criterion("path", text)]) if is_joined else ALWAYS, _strips(strip)
             if strip is None or is_joined:
-                yield one_of([Criterion("path", f"{text}*")]), text, "", f"{uri}{{1}}"
+                yield one_of([Criterion("path", f"{text}*")]), {"rewrite": f"{uri}{{1}}"}
 
-    def _place_cookies(self, scope: Scope, prefixes: Container[str]) -> Options:
+    def _leaves(self, scope: Scope, rewrite: Directive) -> bool:
+        """Return whether nginx lets another location answer after a `rewrite`."""
+        path = re.sub(r"\$\{?\d\}?", "x", "".join(rewrite.words[1:2]).partition("?")[0])
+        return rewrite.words[2:] != ("break",) and self.locations.find(path) is not scope
+
+    def _place_cookies(self, scope: Scope, prefixes: Container[object]) -> Options:
         """Return the option that puts cookie paths below the stripped prefix, if nginx does so."""
         order = scope.last("proxy_cookie_path")
         if order is None or order.words == ("off",):
@@ -651,22 +619,8 @@ def _answers(directive: Directive) -> bool:
     return directive.name == "return" or redirects(directive)
 
 
-def _with_matched_path(case: Case, where: Condition, options: Options) -> Options:
-    """Return the options of an answer whose redirect fits the path of the route for a case."""
-    if "{1}" not in options.get("redirect", ""):
-        return options
-    begins = next(each.value for own in where for each in own if each.option == "path")
-    become = options["redirect"].replace("{1}", _path_after(case, begins.removesuffix("*")) or "")
-    return {**options, "redirect": become}
-
-
-def _in_capitals(pattern: str, path: str) -> Iterator[str]:
-    """Yield paths of a route that another one takes first, because its `pattern` ignores case."""
-    path = path if "*" in path else f"{path}/*"
-    begun = path.partition("*")[0]
-    yield from map(sample_of, common(pattern.upper(), path))
-    for both in common(pattern, path.lower()):
-        yield begun + sample_of(both)[len(begun) :].upper()
+def _strips(prefix: str) -> Options:
+    return {"strip_prefix": prefix} if prefix else {}
 
 
 def _path_of(case: Case) -> str:

@@ -12,8 +12,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
+from meshlb.core.expressions import host_expression_of, path_expression_of
 from meshlb.core.protocols.http import path_patterns
 from meshlb.core.protocols.http.path_patterns import is_pattern
+from meshlb.core.protocols.http.paths import compared_path
 from meshlb.migration.draft import Options
 from meshlb.migration.routing import path_globs
 from meshlb.records import dataclass
@@ -21,11 +23,14 @@ from meshlb.records import dataclass
 CASES_MAX: Final = 20_000
 """The most cases in the conditions of one listener; real files need some hundreds."""
 
-NAMED_VALUES: Final = ("header", "cookie", "query")
+NAMED_VALUES: Final = (
+    *("header", "cookie", "query"),
+    *("header_regex", "cookie_regex", "query_regex"),
+)
 """Options that match a named part of a request by its value."""
 
 
-_ORDER: Final = ("host", "path", "from", "method", *NAMED_VALUES)
+_ORDER: Final = ("host", "host_regex", "path", "path_regex", "from", "method", *NAMED_VALUES)
 
 
 class TooManyCasesError(ValueError):
@@ -106,15 +111,19 @@ def joined(case: Case, other: Case) -> list[Case]:
 def _intersection(case: Case, new: Criterion) -> Iterator[Case]:
     """Yield the cases for requests that match `case` and `new`."""
     for known in in_order(case):
+        for plain, expression in ((known, new), (new, known)):
+            is_matched = _is_matched(plain, expression)
+            if is_matched is None:
+                continue
+            if is_matched == expression.holds:  # The expression adds nothing.
+                yield from [case] if plain is known else _intersection(case - {known}, new)
+            return
         if (known.option, known.name) != (new.option, new.name):
             continue
         if replace(known, holds=new.holds) == new:
             if known.holds == new.holds:
                 yield case
             return
-        if known.holds and new.holds and new.option in NAMED_VALUES:
-            new = Criterion("unknown", f"a route has one value for `{new.name}`; left out")
-            break
         relate = _RELATED.get(new.option)
         if relate is None or not (known.holds or new.holds):
             continue
@@ -127,6 +136,22 @@ def _intersection(case: Case, new: Criterion) -> Iterator[Case]:
                 yield from _intersection(case - {known}, each)
             return
     yield case | {new}
+
+
+def _is_matched(plain: Criterion, expression: Criterion) -> bool | None:
+    """Return whether an expression matches all that `plain` does, or nothing; None: unknown."""
+    if not plain.holds or expression.option != f"{plain.option}_regex":
+        return None
+    if plain.option == "host" and "*" not in plain.value:
+        return host_expression_of(expression.value).matches(plain.value.encode())
+    if plain.option != "path":
+        return None
+    compiled, path = path_expression_of(expression.value), plain.value.encode(errors="replace")
+    if plain.is_exact:
+        return compiled.groups_in(compared_path(path)) is not None
+    begun = re.split(rb"[*%]", path.lower().rstrip(b"/"))[0]
+    is_apart = not (begun.startswith(compiled.beginning) or compiled.beginning.startswith(begun))
+    return False if is_apart else None
 
 
 def _remainder(asked: Criterion, left_out: Criterion) -> Sequence[Criterion] | None:
@@ -256,19 +281,27 @@ _RELATED: Final[dict[str, Callable[[Criterion, Criterion], list[Criterion]]]] = 
 """Functions that return the criteria for what two criteria both match, by option."""
 
 
-def options_of(case: Case) -> Options:
-    """Return the options by which a route matches the requests of a case."""
+def options_of(case: Case, lead: Options | None = None) -> Options:
+    """Return the options by which a route matches the requests of a case, and those of its `lead`.
+
+    A `path_regex` in `lead` has the groups to which it refers, so other paths go to `also`.
+    """
     options: Options = {}
-    unless: list[Options] = []
-    for each in in_order(case):
+    lead = lead or {}
+    own = [Criterion("path_regex", lead["path_regex"])] if "path_regex" in lead else []
+    tested: set[tuple[str, str]] = set()
+    for each in dict.fromkeys((*own, *in_order(case))):
+        subject = each.option.removesuffix("_regex"), each.name
         if each.option == "from" and not each.holds:
             options["not_from"] = sorted({*options.get("not_from", ()), *each.value})
-        elif each.holds:
+        elif each.holds and subject not in tested:
+            tested.add(subject)
             _set_option(options, each)
         else:
-            unless.append({})
-            _set_option(unless[-1], each)
-    return {**options, **({"unless": unless} if unless else {})}
+            table: Options = {}
+            _set_option(table, each)
+            options.setdefault("also" if each.holds else "unless", []).append(table)
+    return options | lead
 
 
 def in_order(case: Case) -> Sequence[Criterion]:

@@ -1,122 +1,147 @@
-"""Converts regular expressions into what routes can match: paths, hosts, and values of fields.
+"""Converts the regular expressions of other proxies into conditions and rewrites of routes.
 
-Owns which expressions a route can express at all. Must not know from which proxy they come.
+Owns the few differences between PCRE and RE2 that have an exact translation. Must not know from
+which proxy an expression comes.
 """
 
 import re
-from collections.abc import Sequence
 from typing import Final
 
-from meshlb.core.protocols.http.path_patterns import is_pattern
-from meshlb.migration.routing import path_globs
-from meshlb.migration.routing.criteria import (
-    ALWAYS,
-    Condition,
-    Criterion,
-    all_of,
-    covers,
-    negated,
-    one_of,
+from meshlb.core.expressions import ExpressionError, expression_of, path_expression_of
+from meshlb.migration.draft import Options, fits
+from meshlb.migration.routing.criteria import ALWAYS, Condition, Criterion, all_of, negated, one_of
+from meshlb.records import dataclass
+
+WORDS_BYTES_MAX: Final = 200
+"""The longest list of words in a lookahead that is spelt out. A longer one becomes a note."""
+
+_EVERY_PATH: Final = re.compile(r"\^?/?|\^?/?(?:\.\*|\(\.\*\))\$?")
+_LETTER: Final = r"(?:[\w/~-]|\\[./_-])"
+_LOOKAHEAD: Final = re.compile(
+    r"(?P<before>(?:\\.|[^\\(|])*)\(\?!(?P<excluded>(?:\\.|[^\\()]|\([^()]*\))*)\)(?P<after>.*)"
 )
-from meshlb.migration.routing.path_prefixes import Prefix, prefixes
-
-ROOT: Final = ("/", "/*", "/**")
-"""Paths of routes that match every path."""
-
-_NAMED: Final = re.compile(r"\(\?p?<\w+>")
-_LABEL: Final = re.compile(r"\((?:\[\^\.\]|\\w|\[[\w\\-]+\])\+\)|(?:\[\^\.\]|\\w|\[[\w\\-]+\])\+")
-"""Matches the part of an expression that accepts any label of a host name."""
-
-_ANY_LABEL: Final = "\2"
-_ANYTHING: Final = (".", ".+")
-
-_HOST: Final = re.compile(r"[a-z0-9_*-]+(?:\.[a-z0-9_*-]+)*", re.ASCII)
+_is_fixed_beginning = re.compile(rf"\^{_LETTER}*", re.ASCII).fullmatch
+_are_words = re.compile(rf"{_LETTER}+(?:\|{_LETTER}+)*", re.ASCII).fullmatch
+_GROUP: Final = re.compile(r"\$(?:([1-9])|\{([1-9])\})")
+_OPTIONAL_PORT: Final = re.compile(r"\((?:\?:)?:[^()]*\)\?|\(\?:|\[[^]]*\]")
 
 
-def paths_of(expression: str, *, ignores_case: bool = False) -> Condition | None:
-    """Return the condition that `expression` matches a path; None if routes cannot express it."""
-    found = _paths_of(expression, ignores_case=ignores_case)
-    if found and expression.startswith("^") and expression.rstrip("$)").endswith(".+"):
-        # The beginning itself does not match, and may belong to a rule with a guard.
-        bare = (Criterion("path", each.path, is_exact=True) for each in prefixes(expression))
-        return all_of([found, negated(one_of(bare))])
-    return found
+@dataclass(frozen=True, slots=True)
+class PathExpression:
+    """An expression for paths.
 
-
-def _paths_of(expression: str, *, ignores_case: bool) -> Condition | None:
-    own = _places_of(expression, ignores_case=ignores_case)
-    if not own:
-        return None
-    if any(path in ROOT and not is_exact for path, is_exact in own):
-        return ALWAYS
-    criteria = [
-        path_of(path, is_exact=is_exact, asked=expression, ignores_case=ignores_case)
-        for path, is_exact in own
-    ]
-    if not any(is_pattern(path) for path, _ in own):
-        return one_of(criteria)
-    # The route may match more than the expression, which itself tells which paths to exclude.
-    search = re.compile(expression, re.IGNORECASE if ignores_case else 0).search
-    taken = [each for each in criteria if search(path_globs.sample_of(each.value))]
-    others = [each for each in criteria if each not in taken]
-    taken = [
-        each for n, each in enumerate(taken) if not any(covers(one, each) for one in taken[:n])
-    ]
-    return all_of([one_of(taken), negated(one_of(others))])
-
-
-def _places_of(expression: str, *, ignores_case: bool) -> Sequence[tuple[str, bool]]:
-    """Return the paths of routes for an expression, and for each whether it is the whole path."""
-    found = prefixes(expression) if expression.startswith("^") else []
-    places = [place_of(each) for each in found]
-    # Patterns ignore case, but a pattern cannot match one whole path.
-    if places and not (ignores_case and all(path.endswith("*") for path, _ in places)):
-        return places
-    return [(each, "*" not in each) for each in path_globs.globs_of(expression)]
-
-
-def path_of(text: str, *, is_exact: bool, asked: str, ignores_case: bool) -> Criterion:
-    """Return the criterion for a path.
-
-    Patterns ignore case and all other paths do not; where the old condition differs, the criterion
-    has a counterexample.
+    Attributes:
+        text: the `path_regex`, with the same groups as the original.
+        where: the condition that the original matches.
     """
-    has_letters = re.search("[A-Za-z]", asked) is not None
-    is_same = not has_letters or ignores_case == (is_pattern(text) and not is_exact)
-    sample = path_globs.sample_of(text) if "*" in text else text
-    counterexample = (
-        "" if is_same else sample.upper() if sample.upper() != sample else sample.lower()
-    )
-    return Criterion("path", text, is_exact=is_exact, counterexample=counterexample)
+
+    text: str
+    where: Condition
+
+    def filled(self, template: str) -> str:
+        """Return `template` with `{1}` for `$1`, and nothing for a group that does not exist."""
+        groups = path_expression_of(self.text).groups
+
+        def placeholder(found: re.Match[str]) -> str:
+            number = int(found[1] or found[2])
+            return f"{{{number}}}" if number <= groups else ""
+
+        return _GROUP.sub(placeholder, template)
+
+    def with_groups(self, options: Options) -> Options:
+        """Return `options` of a route, with the expression if they refer to its groups."""
+        text = options.get("rewrite") or options.get("redirect") or ""
+        return {**options, "path_regex": self.text} if re.search(r"\{\d\}", text) else options
+
+    def rewrite_to(self, template: str) -> Options | None:
+        """Return the options that rewrite paths to `template`; None if a route cannot."""
+        path = self.filled(template)
+        is_good = "$" not in path and fits("listener.*.routes.*.rewrite", path)
+        return self.with_groups({"rewrite": path}) if is_good else None
 
 
-def place_of(prefix: Prefix) -> tuple[str, bool]:
-    """Return the path of a route for `prefix`, and whether it is the whole path."""
-    is_open = prefix.is_beginning or (prefix.path.endswith("/") and not prefix.is_exact)
-    return f"{prefix.path}*" if is_open else prefix.path, prefix.is_exact
+def path_expression(text: str, *, ignores_case: bool = False) -> PathExpression | None:
+    """Return an expression of PCRE for paths; None if RE2 cannot express it."""
+    if text.startswith("(?i)"):
+        text, ignores_case = text.removeprefix("(?i)"), True
+    if _EVERY_PATH.fullmatch(text):
+        return PathExpression(text or "^", ALWAYS)
+    text, excluded = _without_lookahead(text)
+    tests = [_flagged(each, ignores_case=ignores_case) for each in (text, *excluded)]
+    if not all(fits("listener.*.routes.*.path_regex", each) for each in tests):
+        return None
+    taken, *others = (one_of([Criterion("path_regex", each)]) for each in tests)
+    return PathExpression(tests[0], all_of([taken, *map(negated, others)]))
 
 
-def at(prefix: Prefix) -> Condition:
-    """Return the condition that the path of a request has this prefix."""
-    path, is_exact = place_of(prefix)
-    return one_of([Criterion("path", path, is_exact=is_exact)])
+def paths_of(text: str, *, ignores_case: bool = False) -> Condition | None:
+    """Return the condition that an expression matches a path; None if RE2 cannot express it."""
+    found = path_expression(text, ignores_case=ignores_case)
+    return None if found is None else found.where
 
 
-def hosts_of(expression: str) -> list[str]:
-    """Return the hosts of routes that `expression` matches; empty if routes cannot express it."""
-    expression = _LABEL.sub(_ANY_LABEL, _NAMED.sub("(", expression.lower()))
-    found = [re.sub(r"^\*\.", "**.", each) for each in path_globs.texts_of(expression)]
-    found = [each.replace(_ANY_LABEL, "*") for each in found]
-    return found if all(map(_HOST.fullmatch, found)) else []
+def hosts_of(text: str) -> Condition | None:
+    """Return the condition that an expression matches a host; None also if it needs a port."""
+    if not fits("listener.*.routes.*.host_regex", text) or ":" in _OPTIONAL_PORT.sub("", text):
+        return None
+    return one_of([Criterion("host_regex", text)])
 
 
-def values_of(expression: str) -> list[str]:
-    """Return patterns for the value of a field or cookie; empty if they cannot express it."""
-    if expression in _ANYTHING:
-        return ["*"]
-    found = path_globs.texts_of(expression)
-    if "*" in found:
-        return []  # The expression also matches requests without the field.
-    search = re.compile(expression, re.IGNORECASE).search if found else None
-    samples = [each.replace("*", path_globs.STANDS_FOR_ANY) for each in found]
-    return found if search is not None and all(map(search, samples)) else []
+def values_of(option: str, name: str, text: str, *, ignores_case: bool) -> Condition | None:
+    """Return the condition that an expression matches a `header`, a `cookie` or a `query` value."""
+    text = _flagged(text, ignores_case=ignores_case)
+    if option == "query" and "%" in text:
+        return None  # Routes match the decoded value.
+    if not fits(f"listener.*.routes.*.{option}_regex", {name: text}):
+        return None
+    return one_of([Criterion(f"{option}_regex", text, name)])
+
+
+def is_found(text: str, value: str, *, ignores_case: bool = False) -> bool:
+    """Return whether an expression matches a known `value`.
+
+    Raises:
+        ExpressionError: RE2 cannot express it.
+    """
+    expression = expression_of(_flagged(text, ignores_case=ignores_case))
+    return expression.matches(value.encode(errors="replace"))
+
+
+def _flagged(text: str, *, ignores_case: bool) -> str:
+    return f"(?i){text}" if ignores_case else text
+
+
+def _without_lookahead(text: str) -> tuple[str, list[str]]:
+    """Return an expression without its one `(?!…)`, and those for the paths that it excluded.
+
+    An expression for which that would change the meaning is returned as it is.
+    """
+    found = _LOOKAHEAD.fullmatch(text)
+    if found is None:
+        return text, []
+    before, excluded, after = found.group("before", "excluded", "after")
+    if "|" in re.sub(r"\\.|\([^()]*\)", "", after) or after.startswith(("?", "*", "+", "{")):
+        return text, []
+    if _is_fixed_beginning(before):
+        try:
+            groups = "()" * expression_of(excluded).groups
+        except ExpressionError:
+            return text, []
+        return before + groups + after, [
+            before + (f"(?:{excluded})" if "|" in excluded else excluded)
+        ]
+    if after in ("", ".*", ".*$") and len(excluded) <= WORDS_BYTES_MAX and _are_words(excluded):
+        # `unless` would also exclude `/.well-known/.git` from `/\.(?!well-known)`.
+        return before + _none_of(excluded.replace("\\", "").split("|")), []
+    return text, []
+
+
+def _none_of(words: list[str]) -> str:
+    """Return an expression for the beginning of a text that begins with none of `words`."""
+    firsts = sorted({word[0] for word in words})
+    ways = ["$", f"[^{re.escape(''.join(firsts))}]"]
+    for first in firsts:
+        rests = [word[1:] for word in words if word[0] == first]
+        if all(rests):
+            ways.append(re.escape(first) + _none_of(rests))
+    return f"(?:{'|'.join(ways)})"

@@ -1,12 +1,13 @@
 """Recognises regular expressions and rewritten paths that mean no more than a prefix, as most do.
 
 Owns the ways in which people write "this path and all below it", and "without its first segments".
-An expression that means more has no counterpart here.
+They become `strip_prefix`; for all others, see `expressions`.
 """
 
 import re
 from typing import Final
 
+from meshlb.migration.routing.criteria import Condition, Criterion, one_of
 from meshlb.records import dataclass
 
 ALTERNATIVES_MAX: Final = 50
@@ -99,20 +100,17 @@ def prefixes(pattern: str) -> list[Prefix]:
     ]
 
 
-def rewritten(prefix: Prefix, target: str) -> tuple[Prefix, str] | None:
-    """Return the prefix for a route, and the path that the route makes of it, with `{1}`.
+def stripping(pattern: str, target: str) -> list[tuple[Condition, str]]:
+    """Return the prefixes to strip for a rewrite, each with its paths; empty: it does more."""
+    found = [(_at(each), strip_by_groups(each, target)) for each in prefixes(pattern)]
+    known = [(where, strip) for where, strip in found if strip is not None]
+    return known if len(known) == len(found) else []
 
-    `target` is a template such as `/new/$1`. None if it refers to more than what is below the
-    prefix.
-    """
-    named = set(re.findall(r"\$\{?(\d)\b\}?", target, re.ASCII))
-    if not named:
-        return prefix, target
-    is_whole = prefix.is_beginning or prefix.path.endswith("/")
-    if not is_whole or named != {str(prefix.rest)}:
-        return None
-    place = Prefix(prefix.path, is_beginning=True)
-    return place, re.sub(r"\$\{?\d\b\}?", "{1}", target, flags=re.ASCII)
+
+def _at(prefix: Prefix) -> Condition:
+    is_open = prefix.is_beginning or (prefix.path.endswith("/") and not prefix.is_exact)
+    path = f"{prefix.path}*" if is_open else prefix.path
+    return one_of([Criterion("path", path, is_exact=prefix.is_exact)])
 
 
 def strip_for(path: str, become: str) -> str | None:

@@ -146,8 +146,8 @@ server {
 @pytest.mark.parametrize(
     "line",
     [
-        "location ~ /[a-f0-9]+/ { return 404; }",
-        "if ($http_user_agent ~* 'bot/[0-9]+') { return 403; }",
+        "location ~ /(?=[a-f0-9]) { return 404; }",
+        "if ($http_user_agent ~* 'bot(?!tle)') { return 403; }",
         "location /a { if ($arg_key != x) { return 403; } proxy_pass http://10.0.0.1; }",
         "location /a { limit_except GET { auth_basic a; } proxy_pass http://10.0.0.1; }",
         "location /a { access_by_lua_block { ngx.exit(403) } proxy_pass http://10.0.0.1; }",

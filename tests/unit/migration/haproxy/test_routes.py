@@ -142,9 +142,9 @@ def test_a_redirection_behind_a_changed_path_is_noted() -> None:
     assert "routes match the path that the client sent" in note
 
 
-@pytest.mark.parametrize("test", ["path_dir b", "path_beg /old/b", "req.hdr_cnt(x) gt 1"])
-def test_a_path_that_no_route_can_change_stays_and_is_noted(test: str) -> None:
-    text = f"{HAPROXY % ''}    http-request replace-path /old/(.*) /x/\\1 if {{ {test} }}\n"
+@pytest.mark.parametrize("rest", [r"/x/\1 if { req.hdr_cnt(x) gt 1 }", r"/%[src]/\1"])
+def test_a_path_that_no_route_can_change_stays_and_is_noted(rest: str) -> None:
+    text = f"{HAPROXY % ''}    http-request replace-path /old/(.*) {rest}\n"
     found = imported(text)
     assert "rewrite = " not in found.text
     assert found.notes

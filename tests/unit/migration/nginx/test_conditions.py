@@ -105,10 +105,8 @@ def test_an_unsupported_condition_is_noted(condition: str) -> None:
         ("*.a.example", ["**.a.example"]),
         (".a.example", ["a.example", "**.a.example"]),
         ("wiki.*", ["wiki.*"]),
-        (r"~^(www\.)?a\.example$", ["a.example", "www.a.example"]),
-        (r"~^(?<tenant>[^.]+)\.a\.example$", ["*.a.example"]),
-        (r"~^shop-.*$", ["shop-*"]),
-        (r"~^www\d+\.a\.example$", []),
+        (r"~^(?<tenant>\D+)\.a\.example$", [r"~^(?<tenant>\D+)\.a\.example$"]),
+        (r"~^(?!www)", []),
         ("_", []),
     ],
 )

@@ -84,9 +84,8 @@ server {
         "location /a { if ($known = 0) { rewrite ^ /login last; } proxy_pass http://b; }",
         "location /a { if ($remote_addr != 10.0.0.1) { set $to c; } proxy_pass http://b; }",
         "location /a { if ($cookie_session = 'A') { return 302 /login; } proxy_pass http://b; }",
-        "location ~ \\d\\.php$ { deny all; }",
-        "location ~ /private[0-9]/ { internal; }",
-        "location ~* ^/admin$ { return 403; }",
+        "location ~ (?<!index)\\.php$ { deny all; }",
+        "location ~ /private(?=[0-9]) { internal; }",
         "location /a { auth_basic $realm; proxy_pass http://b; }",
         "location /a { location /a/b { auth_request /c$x; proxy_pass http://b; } }",
     ],
@@ -113,12 +112,12 @@ def test_a_redirection_keeps_the_path_only_where_it_did(line: str, options: dict
     assert f'redirect = "{options["redirect"]}"' in found.text
 
 
-def test_a_rewrite_to_a_redirect_keeps_one_capture_and_a_complex_one_is_noted() -> None:
+def test_a_rewrite_to_a_redirect_keeps_its_groups_and_a_named_one_is_noted() -> None:
     line = "rewrite ^/docs/(.*)$ https://docs.example/$1 permanent;"
     found = imported(SERVER.replace("location", f"{line} location") % "")
-    assert 'path = "/docs/*", redirect = "https://docs.example/{1}{query}"' in found.text
+    assert 'path_regex = "^/docs/(.*)$", redirect = "https://docs.example/{1}{query}"' in found.text
     assert not found.notes
-    line = line.replace("$1", "$1/$1x").replace("(.*)", "([a-z]+)/(.*)")
+    line = line.replace("$1", "$page").replace("(.*)", "(?<page>.*)")
     (note,) = imported(SERVER.replace("location", f"{line} location") % "").notes.lines()
     assert "a route can redirect to one address" in note
 

@@ -36,7 +36,10 @@ def routes(line: str, root: Path) -> tuple[dict[str, Any], int]:
     text = (SERVER % line).replace("ROOT", str(root))
     found = imported(text, root)
     listener = listener_of(found)
-    by_path = {each.pop("path", "/").rstrip("*"): each for each in listener.get("routes", ())}
+    by_path = {
+        each.pop("path", each.get("path_regex", "/")).rstrip("*"): each
+        for each in listener.get("routes", ())
+    }
     by_path.pop("/app/", None)
     common = {key: listener[key] for key in ("headers",) if key in listener}
     by_path = {path: {**common, **options} for path, options in by_path.items()}
@@ -61,7 +64,7 @@ location = /start { index x; try_files /index.html =404; }
 location /s { alias ROOT/static/; }
     path = "/s", files = "ROOT/static", strip_prefix = "/s"
 location ~ ^/s/(.*)$ { alias ROOT/static/$1; }
-    path = "/s/", files = "ROOT/static", strip_prefix = "/s"
+    path = "^/s/(.*)$", path_regex = "^/s/(.*)$", files = "ROOT/static", rewrite = "/{1}"
 location /s/ { alias ROOT/static/; try_files $uri /s/app.html; }
     path = "/s/", files = "ROOT/static", strip_prefix = "/s", fallback = "app.html"
 location /static/ { autoindex on; }
@@ -118,7 +121,7 @@ def test_a_lifetime_that_depends_on_the_answer_is_noted(root) -> None:
 @pytest.mark.parametrize(
     "line",
     [
-        "location / { } location ~ /private[0-9]/ { internal; }",
+        "location / { } location ~ /private(?=[0-9]) { internal; }",
         "auth_jwt staff; location / { }",
     ],
 )
@@ -131,7 +134,7 @@ def test_files_that_a_route_cannot_guard_are_left_to_a_web_server(root, line) ->
 @pytest.mark.parametrize(
     ("line", "path", "guard"),
     [
-        ("location ~ \\.php$ { fastcgi_pass unix:/run/php.sock; }", "*.php", {"refuse": 404}),
+        ("location ~ \\.php$ { fastcgi_pass unix:/run/php.sock; }", r"\.php$", {"refuse": 404}),
         ("location /static/ { auth_basic a; auth_basic_user_file ROOT/users; }", "/static/", None),
         (
             "location /static/ { allow 10.0.0.0/8; deny all; }",
@@ -145,8 +148,8 @@ def test_files_are_guarded_as_before(root, line, path, guard) -> None:
     text = (SERVER % f"location / {{ }} {line}").replace("ROOT", str(root))
     found = imported(text, root)
     listener = listener_of(found)
-    first = next(each for each in listener["routes"] if each.get("path", "").startswith(path))
-    others = {key: value for key, value in first.items() if key != "path"}
+    first = next(r for r in listener["routes"] if path in r.get("path", r.get("path_regex", "")))
+    others = {key: value for key, value in first.items() if not key.startswith("path")}
     assert others == guard if guard else others["users_file"] == str(root / "users")
 
 

@@ -43,10 +43,9 @@ def test_an_exact_one_comes_first_and_patterns_before_prefixes(
         (["/", "/a"], ["/a*", ""]),
         (["/", "/a/"], ["/a", "/a/*", ""]),
         (["/a/", "/a"], ["/a/*", "/a*"]),
-        (["/", "~ ^/a/"], ["/a/*", ""]),
-        (["/a/b", "~ ^/a"], ["/a*", "/a/b*"]),
-        (["^~ /a", "/a/b", "~ b$"], ["/a/b", "/a/b*b", "/a/b*", "/a*", "*b"]),
-        (["~ ^/a(/|$)"], ["/a"]),
+        (["/", "~ ^/a/"], ["^/a/", ""]),
+        (["/a/b", "~ ^/a"], ["^/a", "/a/b*"]),
+        (["^~ /a", "/a/b", "~ b$"], ["/a/b*", "/a/b*", "/a*", "b$"]),
         (["/", "= /"], ["/", ""]),
     ],
 )
@@ -54,12 +53,14 @@ def test_locations_become_rules_in_the_order_of_nginx_precedence(
     kinds: list[str], paths: list[str]
 ) -> None:
     cases = [case for rule in locations(*kinds).rules() for case in rule.where]
-    assert [options_of(case).get("path", "") for case in cases] == paths
+    assert [
+        each.get("path", each.get("path_regex", "")) for each in map(options_of, cases)
+    ] == paths
 
 
 def test_a_pattern_that_no_route_can_name_is_left_to_the_reader() -> None:
-    found = locations("/", r"~ \d\.php$", "~ /hidden/")
-    assert [each.blocks[0].words[-1] for each in found.unsupported] == [r"\d\.php$"]
+    found = locations("/", r"~ (?<=a)\.php$", "~ /hidden/")
+    assert [each.blocks[0].words[-1] for each in found.unsupported] == [r"(?<=a)\.php$"]
     assert len([*found.rules()]) == 2
 
 

@@ -105,7 +105,7 @@ def test_an_authority_that_is_not_there_is_named() -> None:
     assert "found no such file; put it there, and import again" in note
 
 
-BOT = "if ($http_user_agent ~ 'bot[0-9]') { return 403; }"
+BOT = "if ($http_user_agent ~* 'bot(?!tle)') { return 403; }"
 
 
 @pytest.mark.parametrize(
@@ -117,10 +117,10 @@ BOT = "if ($http_user_agent ~ 'bot[0-9]') { return 403; }"
         (f"location / {{ proxy_pass http://app; }} location /a {{ {BOT} return 404; }}", False),
         (f"location / {{ proxy_pass http://app; }} location /a {{ {BOT} root /none; }}", False),
         (
-            "rewrite ^/a(.)(.*) https://$host/b$1 permanent; location / { proxy_pass http://app; }",
+            "rewrite ^/(?=a)(.*) https://$host/$1 permanent; location / { proxy_pass http://app; }",
             True,
         ),
-        ("rewrite ^/a(.)(.*) https://$host/b$1 permanent; location / { return 404; }", False),
+        ("rewrite ^/(?=a)(.*) https://$host/$1 permanent; location / { return 404; }", False),
     ],
 )
 def test_an_untranslatable_refusal_is_flagged_open_only_if_a_backend_is_reachable(

@@ -20,17 +20,10 @@ def test_locations_hand_a_request_on_as_often_as_with_nginx(more: int) -> None:
     assert ('pool = "last-80"' in found.text) == (not more)
 
 
-def test_a_location_for_one_path_in_any_letter_case_is_noted() -> None:
-    text = "location / { proxy_pass http://a; } location ~* %s { proxy_pass http://b; }"
-    (note,) = imported(f"server {{ {text % '^/Login$'} }}").notes.lines()
-    assert "location ~* ^/Login$" in note
-    assert not list(imported(f"server {{ {text % '^/login/'} }}").notes.lines())
-
-
 @pytest.mark.parametrize(
     ("place", "is_known"),
     [
-        ("location ~ ^/a/[a-z]+$ { %s proxy_pass http://a; }", False),
+        ("location ~ ^/a/(?=[a-z]) { %s proxy_pass http://a; }", False),
         ("location /a { %s fastcgi_pass 10.0.0.1:9000; }", True),
         ("location /a { %s proxy_pass http://$arg_a; }", True),
         ("location /a { %s try_files $uri =404; }", True),
@@ -66,25 +59,6 @@ def test_a_condition_on_the_host_is_for_those_of_its_server_alone() -> None:
     listener = served(imported(text))
     hosts = ("a.example", "b.example", "c.example")
     assert [http_answer(listener, host, "/") for host in hosts] == ["app-80", "410", "app-80"]
-
-
-@pytest.mark.parametrize(
-    "does",
-    [
-        "deny all;",
-        "auth_request /login; proxy_pass http://app;",
-        "limit_except GET { deny all; } proxy_pass http://app;",
-    ],
-)
-@pytest.mark.parametrize("refused", ["/", "/b/"])
-def test_a_restriction_that_a_pattern_bypasses_by_letter_case_is_flagged_open(
-    refused: str, does: str
-) -> None:
-    text = f"location {refused} {{ {does} }} location ~ shop$ {{ proxy_pass http://app; }}"
-    text += "location = /login { proxy_pass http://login; }"
-    found = imported(f"server {{ {text} }}")
-    (note,) = found.notes.warnings()
-    assert f"OPEN NOW: {does.partition(' proxy')[0].partition(' {')[0].rstrip(';')}" in note
 
 
 SITES = r"""

@@ -1,48 +1,8 @@
-"""What people write as regular expressions is a pattern of a route, where that says the same."""
+"""What two patterns of routes both match."""
 
 import pytest
 
-from meshlb.migration.routing.path_globs import common, globs_of
-
-
-@pytest.mark.parametrize(
-    ("expression", "globs"),
-    [
-        (r"\.php$", ["*.php"]),
-        (r"\.(JPG|css)$", ["*.jpg", "*.css"]),
-        (r"/\.ht", ["*/.ht*"]),
-        (r"/\.(?!well-known)", ["*/.*", "*/.well-known*"]),
-        (r"^/api/.*\.json$", ["/api/*.json"]),
-        (r"^/(?:a|b)?x", ["/x**", "/ax**", "/bx**"]),
-        (r"\.php(/|$)", ["*.php/*", "*.php"]),
-        (r"(?:^|/)\.git", ["*/.git*"]),
-        (r"(?:#.*#|\.(?:in[ci]|sql)|~)$", ["*.inc", "*.ini", "*.sql", "*~"]),
-    ],
-)
-def test_a_regular_expression_is_a_pattern_where_it_says_no_more(
-    expression: str, globs: list[str]
-) -> None:
-    assert globs_of(expression) == globs
-
-
-@pytest.mark.parametrize(
-    "expression",
-    [
-        "",
-        ".*",
-        r"\d+",
-        "/[a-z]+",
-        "a{2}",
-        "(a",
-        "a)",
-        "(?i)a",
-        "%2e",
-        "[a-f]",
-        "^/(" + "a|" * 200 + "b)",
-    ],
-)
-def test_an_untranslatable_expression_yields_no_pattern(expression: str) -> None:
-    assert globs_of(expression) == []
+from meshlb.migration.routing.path_globs import common
 
 
 @pytest.mark.parametrize(
