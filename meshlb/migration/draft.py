@@ -329,7 +329,7 @@ class Draft:
             is_exact = bool(options.get("exact"))
             host = str(options.get("host", "")).lower()
             is_whole = is_exact or is_pattern(path)
-            conditions = [repr(options.get(key)) for key in ("path_regex", *_CONDITIONS)]
+            conditions = [repr(options.get(key)) for key in _CONDITIONS]
             place = (host, path if is_whole else path.rstrip("/"), is_exact, *conditions)
             if place not in kept:
                 kept[place] = route

@@ -112,6 +112,9 @@ def _routes_for(
             asked.add(Finding(name, "its files belong to the old controller: let a pod serve them"))
             if "pool" not in route:
                 route["refuse"] = 404
+        if "host_regex" in route:  # The object gives the route its host.
+            route |= _with_condition(route, {"host_regex": route["host_regex"]})
+            del route["host_regex"]
         for option in _OF_FILES:
             route.pop(option, None)
     return list(routes)
@@ -181,6 +184,8 @@ def within(match: Options, route: Options) -> Options | None:
     """Return a route for the path of `match`; None if a snippet has limited it to other paths."""
     if not match or route.keys().isdisjoint(_PATH_OPTIONS):
         return {**match, **route}
+    if "path_regex" in route and not ("path_regex" in match and "rewrite" in route):
+        return _with_condition(route, match)  # Its groups are those of the snippet.
     text, own = route.get("path", ""), match.get("path", "*")
     if "*" not in own and not match.get("exact") and text.startswith("/"):
         if f"{text}/".startswith(f"{own}/"):
@@ -188,6 +193,10 @@ def within(match: Options, route: Options) -> Options | None:
         if not f"{own}/".startswith(text.partition("*")[0]):
             return None
     raise RejectedError(LOCATION, "has a condition on the path, which only works for the path /")
+
+
+def _with_condition(route: Options, condition: Options) -> Options:
+    return {**route, "also": [*route.get("also", ()), condition]}
 
 
 def _merged(name: str, added: Options, own: Options) -> Options:

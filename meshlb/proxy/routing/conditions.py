@@ -108,6 +108,7 @@ class Place(Protocol):
 
     paths: Any
     expression: Expression | None
+    host_expression: Expression | None
 
     def has(self, request: RequestHead, path: bytes) -> bool:
         """Return whether `request` is for this place; `path` is as routes compare it."""
@@ -187,7 +188,10 @@ class RouteConditions:
         self.says, self.unless = says, tuple(unless)
         self.path_expressions = tuple(filter(None, (each.place.expression for each in unless)))
         of_fields = (says, *(each.says for each in unless))
-        self.field_expressions = tuple(found for each in of_fields for found in each.expressions())
+        self.field_expressions = (
+            *(found for each in of_fields for found in each.expressions()),
+            *((b"host", found) for each in unless if (found := each.place.host_expression)),
+        )
         self._clients: dict[bytes, bool] = {}
 
     def failing(self, request: RequestHead, path: bytes, client: bytes, *, secure: bool) -> str:

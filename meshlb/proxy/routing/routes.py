@@ -478,6 +478,8 @@ class RoutePlace:
 
     def __init__(self, route: Route) -> None:
         self._host, self.expression = route.host, route.expression
+        is_marked = route.host.startswith(EXPRESSION_MARK)
+        self.host_expression = host_expression_of(route.host[1:].decode()) if is_marked else None
         self.paths = Paths()
         self.paths._add_next(route)
 

@@ -8,7 +8,14 @@ from hypothesis import strategies as st
 
 from meshlb.migration.routing.criteria import Criterion, all_of, one_of
 from meshlb.migration.routing.expressions import hosts_of, paths_of
-from tests.unit.migration.importing import HAPROXY, ends, imported, whole_listener
+from tests.unit.migration.importing import (
+    HAPROXY,
+    ends,
+    http_answer,
+    imported,
+    served,
+    whole_listener,
+)
 
 NGINX = "http { upstream app { server 10.0.0.1; } server { listen 80; %s } }"
 PASS = "proxy_pass http://app"
@@ -88,3 +95,25 @@ def test_expressions_for_hosts_and_fields_are_written_as_they_are():
         {"host_regex": r"^a\d", "header_regex": {"user-agent": "(?i)bot|crawl"}, "refuse": 403}
     ]
     assert r"'^a\d'" in found.text
+
+
+def test_expressions_in_a_snippet_apply_only_to_the_host_and_path_of_their_ingress():
+    text = r"""
+kind: Ingress
+metadata:
+  name: app
+  annotations:
+    nginx.ingress.kubernetes.io/configuration-snippet: |
+      if ($host ~ ^b) { return 410; }
+      rewrite /(\d+)$ /item?id=$1 break;
+spec:
+  rules:
+  - host: a.test
+    http:
+      paths:
+      - {path: /app, pathType: Prefix, backend: {service: {name: app, port: {number: 80}}}}
+"""
+    listener = served(imported(text))
+    assert http_answer(listener, "a.test", "/app/7").endswith(":/item?id=7")
+    assert http_answer(listener, "a.test", "/other/7") == "404"
+    assert http_answer(listener, "b.test", "/app") == "404"
