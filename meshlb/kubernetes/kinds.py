@@ -110,7 +110,7 @@ def _endpoint(whole: Object) -> Object:
         "name": whole.get("targetRef", {}).get("name", ""),
         "ip": whole["addresses"][0],  # Kubernetes gives further ones no meaning.
         "serves": serves(conditions),
-        "is_terminating": is_terminating(conditions),
+        "is_ending": is_terminating(conditions),  # Saved copies have this key.
     }
 
 

@@ -126,7 +126,7 @@ def _in_slices(slices: Iterable[Object], port_name: str | None) -> Iterator[tupl
             for endpoint in each["endpoints"]:
                 if endpoint["serves"] and _is_ip(ip := endpoint["ip"]):
                     name = endpoint["name"] or ip.replace(":", "-")
-                    yield Pod(name, ip, port), endpoint["is_terminating"]
+                    yield Pod(name, ip, port), endpoint["is_ending"]
 
 
 def _is_ip(text: str) -> bool:

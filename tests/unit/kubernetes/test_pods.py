@@ -145,3 +145,8 @@ async def test_a_pin_to_a_pod_that_the_watch_has_not_brought_moves_only_if_the_p
     await unknown.decided.wait()
     found = scene.pool.find(BackendName("n"), made_at)
     assert ("unknown" if isinstance(found, UnknownBackend) else found and found.name) == outcome
+
+
+def test_endpoints_keep_the_form_in_which_earlier_releases_have_saved_them() -> None:
+    saved = {"name": "a", "ip": "10.0.0.97", "serves": True, "is_ending": True}
+    assert SLICES.reduce(slice_of({"a": ENDING}))["endpoints"] == [saved]
