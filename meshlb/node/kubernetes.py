@@ -12,6 +12,7 @@ import trio
 
 from meshlb.config.certificates.dates import Lifetime
 from meshlb.config.schema import KubernetesSettings, Settings
+from meshlb.net.garbage import keep_pauses_short
 from meshlb.upstream.discovery.service_discovery import Discoverer
 
 if TYPE_CHECKING:
@@ -96,6 +97,7 @@ class NodeKubernetes:
     ) -> None:
         """Keep the routes current during a membership; see `IngressController.run`."""
         if self.controller is not None:
+            keep_pauses_short()
             await self.controller.run(apply, is_writer)
 
     async def wait_applied(self) -> None:

@@ -40,6 +40,7 @@ from meshlb.logs.recent_events import recent
 from meshlb.model import BackendId, PoolName
 from meshlb.net.dns.host_names import use_own_threads
 from meshlb.net.fd_passing import ParcelService
+from meshlb.net.garbage import keep_pauses_short
 from meshlb.net.reactor import Reactor
 from meshlb.proxy.factory import ProcessRole
 from meshlb.proxy.plane import DataPlane
@@ -306,6 +307,7 @@ class Worker:
         self._given = dict(zip(change.listeners, sockets, strict=True))
         sent = pickle.loads(change.settings)
         if isinstance(sent, SitesChange):
+            keep_pauses_short()
             self._replace_places(sent.pools, change.places)
             await self._plane.apply(sent.applied_to(self._plane.settings))
         else:

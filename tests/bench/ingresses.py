@@ -85,6 +85,9 @@ ROUND_PAUSE_S = 0.5
 QUIET_S = 3.0
 """How long the proxies get to take in a change before a measurement begins."""
 
+SETTLE_S = 8.0
+"""How long the proxies get to take in the heaviest objects."""
+
 LOOK_S = 0.02
 """The pause between two requests for a host that is not served yet."""
 
@@ -448,6 +451,21 @@ def measure_cost(stage: Stage, sizes: Sequence[int], trials: int) -> None:
     stage.clear("cost")
 
 
+def longest_wait_s(
+    stage: Stage, instance: Child, entrance: Entrance, host: str, is_done: Callable[[], bool]
+) -> float:
+    """Send requests until `SETTLE_S` after `is_done`; return the most CPU time during one."""
+    longest_s, done_at = 0.0, time.monotonic()
+    while time.monotonic() < done_at + SETTLE_S:
+        before_s = cpu_s(instance)
+        assert entrance.status(host, tls=stage.trust) == 200
+        longest_s = max(longest_s, cpu_s(instance) - before_s)
+        time.sleep(LOOK_S)
+        if not is_done():
+            done_at = time.monotonic()
+    return longest_s
+
+
 def measure_neighbours(stage: Stage, objects: int) -> None:
     cluster, host = stage.cluster, host_of("quiet/app")
     cluster.create(*map(namespace, ("quiet", *HEAVY)))
@@ -456,13 +474,8 @@ def measure_neighbours(stage: Stage, objects: int) -> None:
     for proxy in stage.proxies:
         with alone(stage, proxy, host) as (instance, entrance), ThreadPoolExecutor(1) as thread:
             for kind, apply in heavy_objects(cluster, "heavy", pods, objects).items():
-                done = thread.submit(lambda apply=apply: (apply(), cpu_until_idle_s(instance)))
-                longest_s = 0.0
-                while not done.done():
-                    before_s = cpu_s(instance)
-                    assert entrance.status(host, tls=stage.trust) == 200
-                    longest_s = max(longest_s, cpu_s(instance) - before_s)
-                    time.sleep(LOOK_S)
+                done = thread.submit(apply)
+                longest_s = longest_wait_s(stage, instance, entrance, host, done.done)
                 done.result()
                 row = f"longest wait of another host: {kind}"
                 stage.note(row, "≤ 0.1 s", proxy.name, f"{longest_s:.2f} s")

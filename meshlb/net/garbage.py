@@ -1,0 +1,60 @@
+"""Keeps the pauses of Python's garbage collector short in a process whose heap grows as it runs.
+
+A full collection looks at every object, and stops all clients meanwhile: half a second with 20,000
+pods. So the survivors of a slow one are exempt from the next ones. Some of them become garbage
+later, which is why all are looked at again from time to time. Must not know what the objects are.
+"""
+
+import gc
+import time
+from typing import Final
+
+PAUSE_S_MAX: Final = 0.02
+"""The CPU time of a full collection from which on its survivors are exempt."""
+
+EXEMPT_S_MAX: Final = 3.0
+"""How many objects may become exempt before all are looked at again, as the time that it took to
+look at them. They take some 500 MB, which is the most that garbage can then keep."""
+
+FULL_EVERY: Final = 5
+"""After how many collections of the middle generation a full one follows, once objects are exempt.
+It then looks only at newer objects, and the sooner it comes, the shorter it is."""
+
+_FULL: Final = 2
+
+
+class ShortPauses:
+    """A callback for `gc.callbacks`."""
+
+    def __init__(self) -> None:
+        """Begin without exempt objects."""
+        self._began_at = self._exempt_s = 0.0
+        self._looks_at_all = False
+
+    def __call__(self, phase: str, collection: dict[str, int]) -> None:
+        """Note the start of a collection, or act on its end."""
+        if collection["generation"] != _FULL:
+            return
+        if phase == "start":
+            self._began_at = time.thread_time()
+        else:
+            self.after_full(time.thread_time() - self._began_at)
+
+    def after_full(self, took_s: float) -> None:
+        """Decide which objects the next full collection looks at."""
+        if self._looks_at_all:
+            self._looks_at_all, self._exempt_s = False, 0.0
+            gc.freeze()
+        elif self._exempt_s + took_s > EXEMPT_S_MAX:
+            self._looks_at_all = True
+            gc.unfreeze()
+        elif took_s > PAUSE_S_MAX:
+            self._exempt_s += took_s
+            gc.freeze()
+            gc.set_threshold(*gc.get_threshold()[:2], FULL_EVERY)
+
+
+def keep_pauses_short() -> None:
+    """Use `ShortPauses` in this process from now on."""
+    if not any(isinstance(each, ShortPauses) for each in gc.callbacks):
+        gc.callbacks.append(ShortPauses())
