@@ -105,7 +105,7 @@ def test_a_request_that_matches_no_rule_gets_404() -> None:
         "http-request deny if { hdr(host),word(1,.) -i admin }",
         "http-request deny if { path,regsub(/+,/,g) -m beg /a/ }",
         "http-request deny if { hdr(host),map(hosts.map) -m str closed }",
-        "http-request deny if { path_reg -i /[a-z]+\\.git }",
+        "http-request deny if { path_reg -i (?<!a)\\.git }",
         "http-request deny if { path_sub %2e }",
         "http-request set-path %[path,regsub(^/v1/,/)]\n    http-request deny if { path_beg /a }",
         "http-request replace-path /v1(/.*)? \\1\n    use_backend closed if { path_beg /a }",
@@ -129,8 +129,8 @@ def test_an_untranslatable_deny_rule_is_flagged_open(rule: str) -> None:
 @pytest.mark.parametrize(
     "rule",
     [
-        "use_backend login if { hdr(user-agent) -m reg Mobile/[0-9] }",
-        "http-request redirect prefix https://m.example if { hdr(user-agent) -m reg Mobile/[0-9] }",
+        "use_backend login if { hdr(user-agent) -m reg Mobile(?!/) }",
+        "http-request redirect prefix https://m.example if { hdr(user-agent) -m reg Mobile(?!/) }",
         "http-request return status 200 file /ok.txt if { path /up }",
     ],
 )
