@@ -30,7 +30,8 @@ from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.secret_files import SecretFiles
 from meshlb.kubernetes.translation.annotations import PREFIXES, TABLE
 from meshlb.kubernetes.translation.config_map import ControllerConfig
-from meshlb.kubernetes.translation.host import HostDraft, translate_host
+from meshlb.kubernetes.translation.drafts import HostDraft
+from meshlb.kubernetes.translation.host import translate_host
 from meshlb.kubernetes.translation.locations import paths_in
 from meshlb.kubernetes.translation.objects import (
     OTHER_TLS,

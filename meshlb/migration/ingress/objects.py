@@ -14,8 +14,9 @@ from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation import other_controllers
 from meshlb.kubernetes.translation.annotations import PREFIXES
 from meshlb.kubernetes.translation.config_map import ControllerConfig
+from meshlb.kubernetes.translation.drafts import HostDraft, RouteDraft
 from meshlb.kubernetes.translation.fields import usual_fields
-from meshlb.kubernetes.translation.host import HostDraft, RouteDraft, translate_host
+from meshlb.kubernetes.translation.host import translate_host
 from meshlb.kubernetes.translation.locations import EXACT, UNSPECIFIED, WILDCARDS
 from meshlb.kubernetes.translation.objects import OTHER_TLS, Finding, HostIngress, RejectedError
 from meshlb.migration import defaults

@@ -1,0 +1,177 @@
+"""A host while it is translated: its objects, its locations, and the routes made so far.
+
+The steps of `host` share these. Must not know the steps.
+"""
+
+from collections.abc import Mapping
+from dataclasses import field
+from functools import cached_property
+from typing import Any, Final, NamedTuple
+
+from meshlb.kubernetes.kinds import Name
+from meshlb.kubernetes.translation import locations
+from meshlb.kubernetes.translation.annotations import Annotations
+from meshlb.kubernetes.translation.canaries import Canary
+from meshlb.kubernetes.translation.config_map import CHALLENGES, ControllerConfig
+from meshlb.kubernetes.translation.locations import EXACT, IngressPath
+from meshlb.kubernetes.translation.logins import LoginService
+from meshlb.kubernetes.translation.objects import (
+    Finding,
+    HostIngress,
+    Options,
+    Surroundings,
+    may_refuse,
+)
+from meshlb.kubernetes.translation.policy import Policy
+from meshlb.kubernetes.translation.pools import pool_of
+from meshlb.records import dataclass
+
+CLOSED: Final = {"refuse": 503}
+_GUARDS: Final = (
+    *("auth-type", "auth-url"),
+    *("allowlist-source-range", "whitelist-source-range", "denylist-source-range"),
+)
+
+
+class RouteDraft(NamedTuple):
+    """The options of a route, and the object and the path that it comes from."""
+
+    owner: Name
+    path: str
+    options: Options
+
+
+@dataclass(slots=True)
+class HostDraft:
+    """The translation of one host, before the schema has read it.
+
+    Attributes:
+        plain: the routes for clients without TLS, in order; they include those of aliases.
+        secure: the routes for clients with TLS.
+        has_tls: an object asks for TLS.
+        passthrough: the pool to which TLS is passed through; empty: it ends at the nodes.
+        rejected: why objects are not served.
+        findings: what is not served of each object.
+    """
+
+    plain: list[RouteDraft] = field(default_factory=list)
+    secure: list[RouteDraft] = field(default_factory=list)
+    has_tls: bool = False
+    passthrough: str = ""
+    rejected: dict[Name, Finding] = field(default_factory=dict)
+    findings: dict[Name, list[Finding]] = field(default_factory=dict)
+
+
+class HostObject:
+    """An Ingress while it is translated.
+
+    Attributes:
+        snippets: the routes of its snippets, by annotation.
+        is_unplaced: it is rejected, and not all of its paths can be closed one by one.
+    """
+
+    def __init__(self, ingress: HostIngress, asked: Annotations, rejected: Finding | None) -> None:
+        """Take `rejected` if the object is already known to be faulty."""
+        self.ingress, self.name, self.asked, self.rejected = ingress, ingress.name, asked, rejected
+        self.paths = list(locations.paths_in(ingress.spec))
+        self.policy = Policy()
+        self.service: LoginService | None = None
+        self.snippets: dict[str, list[Options]] = {}
+        self.is_unplaced = False
+        self._uses_regex = asked.flag("use-regex")
+
+    def rewrites(self, text: str) -> bool:
+        """Return whether the object rewrites the requests for a path."""
+        return self.asked.text("rewrite-target") not in ("", text)
+
+    def wants_expression(self, text: str) -> bool:
+        """Return whether the object asks for a path to be a regular expression."""
+        return self._uses_regex or self.rewrites(text)
+
+    @cached_property
+    def pool(self) -> Options:
+        """The options of its pools."""
+        return pool_of(self.asked)
+
+    @cached_property
+    def guards(self) -> bool:
+        """Whether ingress-nginx refuses some clients at its paths."""
+        return bool(
+            any(map(self.asked.text, _GUARDS))
+            or may_refuse(self.asked.text("configuration-snippet"))
+            or self.asked.unenforced
+            or self.service
+        )
+
+    @cached_property
+    def guards_host(self) -> bool:
+        """Whether ingress-nginx applies a restriction of this object to the whole host."""
+        text = self.asked.text
+        return bool(text("auth-tls-secret") or may_refuse(text("server-snippet")))
+
+
+@dataclass(slots=True)
+class Location:
+    """A path, the options that match it, and those that say who answers.
+
+    Attributes:
+        canary: what a canary of its Service asks for, and that canary's pool.
+    """
+
+    owner: HostObject
+    path: IngressPath
+    match: Options
+    target: Options = field(default_factory=dict)
+    canary: tuple[Canary, str] | None = None
+
+    @property
+    def service(self) -> object:
+        """The namespace, name and port of its Service."""
+        return self.owner.name.namespace, service_of(self.path)
+
+
+@dataclass(slots=True)
+class Host:
+    """The state of one host's translation.
+
+    Attributes:
+        name: empty for any host.
+        objects: those that are not canaries, the oldest one first.
+        passed_to: the object whose Service gets all TLS.
+        has_expressions: all paths are regular expressions.
+        locations: in the order in which nginx tries them.
+    """
+
+    name: str
+    surroundings: Surroundings
+    config: ControllerConfig
+    draft: HostDraft = field(default_factory=HostDraft)
+    objects: list[HostObject] = field(default_factory=list)
+    canaries: list[HostObject] = field(default_factory=list)
+    passed_to: HostObject | None = None
+    has_expressions: bool = False
+    aliases: list[str] = field(default_factory=list)
+    aliased_by: HostObject | None = None
+    locations: list[Location] = field(default_factory=list)
+
+    def first_with(self, name: str) -> HostObject | None:
+        """Return the oldest object with an annotation for the whole host; others get a note."""
+        having = [each for each in self.objects if each.asked.has(name)]
+        for each in having[1:]:
+            if each.asked.text(name) != having[0].asked.text(name):
+                each.asked.add(Finding(name, f"that of {having[0].name} applies to the host"))
+        return having[0] if having else None
+
+    def is_exempt(self, location: Location, key: str) -> bool:
+        """Return whether a location is among the paths that the ConfigMap lists under `key`."""
+        text = location.path.text
+        below = f"{text}/" if location.path.kind != EXACT else text
+        return below.startswith(self.config.listed(key, CHALLENGES))
+
+
+def service_of(path: IngressPath) -> tuple[str, str] | None:
+    """Return the name and the port of the Service at `path`; None if it has another backend."""
+    service: Mapping[str, Any] = path.backend.get("service", {})
+    port = service.get("port", {})
+    name = service.get("name")
+    return (name, str(port.get("number") or port.get("name", ""))) if name else None

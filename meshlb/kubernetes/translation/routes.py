@@ -1,0 +1,187 @@
+"""Turns the locations of a host into routes.
+
+A rejected object closes its paths. If these were left out, a broader path could lead to the same
+application without its login.
+"""
+
+import re
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from meshlb.config.schema import RouteSettings
+from meshlb.kubernetes.translation import snippets
+from meshlb.kubernetes.translation.drafts import CLOSED, Host, HostObject, Location, RouteDraft
+from meshlb.kubernetes.translation.objects import (
+    Finding,
+    Options,
+    RejectedError,
+    fault_of,
+)
+from meshlb.kubernetes.translation.passthrough import misdirected
+from meshlb.kubernetes.translation.policy import blocked_networks, redirect_to
+
+_TWIN: Final = "from-to-www-redirect"
+
+
+def add_routes(host: Host) -> bool:
+    """Make the routes of the draft; return False if that has rejected a further object."""
+    _close_neighbours(host)
+    if host.passed_to is not None and host.passed_to.rejected is not None:
+        host.draft.passthrough = ""
+    served = [each for each in host.objects if each.rejected is None]
+    secure = [*_host_routes(host, served)]
+    plain, to_https, redirected = [*secure], _to_https(host), 0
+    for location, routes in _steps(host, served):
+        secure += routes
+        if location is not None and _needs_https(host, location):
+            redirected += 1
+            options = {**location.match, **to_https}
+            plain.append(RouteDraft(location.owner.name, location.path.text, options))
+        else:
+            plain += routes
+    if host.draft.has_tls and 0 < redirected == len(host.locations):
+        plain = [RouteDraft(host.locations[-1].owner.name, "/", to_https)]
+    named = [*_at_all_names(host, secure)]
+    host.draft.secure = [*misdirected(host, named), *_twin(host, "https")]
+    host.draft.plain = [
+        *(_at_all_names(host, plain) if redirected else named),
+        *_twin(host, "http"),
+    ]
+    return all(each.rejected is None for each in served)
+
+
+def _steps(
+    host: Host, served: Sequence[HostObject]
+) -> Iterator[tuple[Location | None, list[RouteDraft]]]:
+    """Yield each location with its routes, and between them the routes that belong to none."""
+    waiting, around = [], None
+    host.first_with(snippets.SERVER)
+    if server := next((each for each in served if snippets.SERVER in each.snippets), None):
+        own, around = snippets.parted(server.snippets[snippets.SERVER])
+        waiting = [RouteDraft(server.name, "/", each) for each in own]
+    for location in host.locations:
+        owner, text = location.owner, location.path.text
+        if ahead := [each for each in waiting if snippets.precedes(each.options, text)]:
+            waiting = [each for each in waiting if each not in ahead]
+            yield None, ahead
+        try:
+            routes = _routes_at(host, location, around)
+        except RejectedError as error:
+            owner.rejected = error.finding
+        else:
+            yield location, [RouteDraft(owner.name, text, each) for each in routes]
+    yield None, waiting
+    if unplaced := next((each for each in host.objects if each.is_unplaced), None):
+        yield None, [RouteDraft(unplaced.name, "/", CLOSED)]
+
+
+def _to_https(host: Host) -> Options:
+    status = host.config.values.get("http-redirect-code", "")
+    chosen = {"redirect_status": int(status)} if status in ("301", "302", "307") else {}
+    return {"redirect": "https://{host}", **chosen}
+
+
+def _needs_https(host: Host, location: Location) -> bool:
+    policy = location.owner.policy
+    return (
+        (policy.forces_https or (policy.wants_https and host.draft.has_tls))
+        and not policy.redirect
+        and not host.is_exempt(location, "no-tls-redirect-locations")
+    )
+
+
+def _host_routes(host: Host, served: Sequence[HostObject]) -> Iterator[RouteDraft]:
+    """Yield the routes that come before all locations."""
+    if served and (blocked := blocked_networks(host.config)):
+        yield RouteDraft(served[0].name, "/", {"from": blocked, "refuse": 403})
+    for each in served:
+        if not (root := each.asked.text("app-root")) or root == "/":
+            continue
+        try:
+            options = redirect_to("app-root", root if root.startswith("/") else "$")
+        except RejectedError:
+            each.asked.note("app-root", "expected a path without variables; ignored")
+        else:
+            options |= {"path": "/", "exact": True, "redirect_status": 302}
+            yield RouteDraft(each.name, "/", options)
+            break
+
+
+def _routes_at(host: Host, location: Location, around: list[Options] | None) -> list[Options]:
+    """Return the routes of a location; `around` are those of the host's `server-snippet`."""
+    owner, match = location.owner, location.match
+    policy = owner.policy
+    if owner.rejected is not None:
+        return [{**match, **CLOSED}]
+    if policy.redirect:
+        return [_redirecting(match, policy.redirect)]
+    if "redirect" in location.target:
+        return [_redirecting(match, location.target)]
+    needs_login = not host.is_exempt(location, "no-auth-locations")
+    routes = list(policy.routes(location.target, needs_login=needs_login))
+    if (snippet := owner.snippets.get(snippets.LOCATION)) is not None:
+        routes = snippets.combined(snippets.LOCATION, snippet, routes, policy.login)
+    if around is not None:
+        routes = snippets.combined(snippets.SERVER, around, routes, policy.login)
+    routes = [{**each, **policy.cors} for each in _with_canary(location, routes)]
+    return [route for each in routes if (route := snippets.within(match, each)) is not None]
+
+
+def _at_all_names(host: Host, routes: Sequence[RouteDraft]) -> Iterator[RouteDraft]:
+    for name in (host.name, *host.aliases):
+        for each in routes:
+            if not name:
+                yield each
+            elif each.options.get("host", name) == name:
+                yield each._replace(options={"host": name, **each.options})
+
+
+def _twin(host: Host, scheme: str) -> Iterator[RouteDraft]:
+    """Yield the route that redirects to the host from its name with or without `www.`."""
+    name = host.name
+    owner = next((e for e in host.objects if not e.rejected and e.asked.flag(_TWIN)), None)
+    twin = name.removeprefix("www.") if name.startswith("www.") else f"www.{name}"
+    if owner and name and "*" not in name and not fault_of(RouteSettings, "host", twin):
+        options = {**_to_https(host), "host": twin, "redirect": f"{scheme}://{name}"}
+        yield RouteDraft(owner.name, "/", options)
+
+
+def _close_neighbours(host: Host) -> None:
+    """Reject the objects through which clients could get around a rejected guard.
+
+    Older objects of other namespaces stay: they do not lead to that namespace's Services.
+    """
+    namespaces: dict[str, HostObject] = {}
+    for each in host.objects:
+        if each.rejected and (each.guards_host or (each.is_unplaced and each.guards)):
+            namespaces.setdefault(each.name.namespace, each)
+    whole_host = None
+    for each in host.objects if namespaces else ():
+        if each.rejected is not None:
+            whole_host = whole_host or (each if each.guards_host else None)
+        elif guard := whole_host or namespaces.get(each.name.namespace):
+            subject = f"{guard.name} restricts access to all of {host.name or 'any host'}"
+            each.rejected = Finding(subject, "it is rejected, so this object is closed too")
+
+
+def _with_canary(location: Location, routes: list[Options]) -> Iterator[Options]:
+    """Yield the routes of a location, with those for its canary in place of each to its pool."""
+    for route in routes:
+        if location.canary is None or route.get("pool") != location.target["pool"]:
+            yield route
+        else:
+            canary, pool = location.canary
+            has_keys = any(rule["by"] != "cookie" for rule in location.owner.pool.get("sticky", ()))
+            yield from canary.routes(route, pool, has_keys=has_keys)
+
+
+def _redirecting(match: Options, redirect: Options) -> Options:
+    """Return the route for a redirect, whose own expression captures the whole path."""
+    if "path_regex" not in redirect or not match:
+        return {**match, **redirect}
+    if "path_regex" in match:
+        expression = f"(?i)^/((?:{match['path_regex'].removeprefix('(?i)^/')}).*)"
+    else:
+        ending = "" if match.get("exact") else "(?:/.*)?"
+        expression = f"^/({re.escape(match['path'][1:])}{ending})$"
+    return {**redirect, "path_regex": expression}
