@@ -194,10 +194,10 @@ def test_a_limit_that_no_route_can_have_is_open_now(rule: str) -> None:
 @pytest.mark.parametrize(
     ("annotations", "limits"),
     [
-        ("limit-rps: '5'", {"limit": {"requests": 5, "burst": 26}}),
+        ("limit-rps: '5'", {"limit": {"requests": 5, "burst": 26, "group": "default_app"}}),
         (
             "limit-rpm: '60', nginx.ingress.kubernetes.io/limit-burst-multiplier: '2'",
-            {"limit": {"requests": 60, "per": "1m", "burst": 121}},
+            {"limit": {"requests": 60, "per": "1m", "burst": 121, "group": "default_app"}},
         ),
         ("proxy-body-size: 50m", {"max_body": "50MiB"}),
         ("proxy-body-size: '0'", {}),
