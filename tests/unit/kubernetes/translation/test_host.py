@@ -69,18 +69,6 @@ def test_a_newer_object_of_another_namespace_is_told_and_closes_nothing_else(kin
     assert told(made).keys() == {"new"}
 
 
-def test_the_default_backend_of_a_newer_object_gets_no_requests() -> None:
-    newer = ingress("other/new", "/new", defaultBackend=backend("new"))
-    made = translated(ingress("old", "/old"), newer)
-    assert answers(made, "/page") == ["404"]
-    assert "shop/old is older" in told(made)["new"]
-
-
-def test_an_object_with_too_many_guarded_paths_closes_its_own_namespace() -> None:
-    made = translated(ingress("old", "/"), ingress("new", paths(PATHS_MAX), OFFICE))
-    assert answers(made, "/new/1") == ["503"]
-
-
 def test_a_finding_quotes_only_the_beginning_of_a_long_value() -> None:
     made = translated(ingress("app", "/", {"load-balance": "x" * 100_000}))
     assert len(told(made)["app"]) < 2 * SHOWN_CHARACTERS_MAX

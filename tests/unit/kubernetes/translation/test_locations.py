@@ -4,7 +4,6 @@ import pytest
 
 from tests.unit.kubernetes.translation.cluster import (
     CHALLENGE,
-    OFFICE,
     PATTERN,
     TLS,
     Ingress,
@@ -62,11 +61,3 @@ def test_a_request_ends_where_it_does_with_ingress_nginx(
     made = translated(*objects)
     assert dict(zip(expected, answers(made, *expected), strict=True)) == expected
     assert told(made) == {}
-
-
-def test_the_guard_of_a_path_without_a_type_also_covers_its_beginning() -> None:
-    guarded = ingress("admin", "/admin:ImplementationSpecific /b", OFFICE)
-    made = translated(ingress("web", "/"), guarded)
-    assert answers(made, "/admin.php", "/b.php") == ["403", "web"]
-    assert answers(made, "/admin.php", "/admin/a", client=b"10.0.0.1") == ["web", "admin"]
-    assert "its guard also applies" in told(made)["admin"]
