@@ -59,15 +59,13 @@ def _places(settings: KubernetesSettings) -> list[Place]:
     return [*places, (INGRESS_CLASSES, "")]
 
 
-def _without_status(ingress: Object | None) -> Object | None:
-    return ingress and {**ingress, "addresses": None}
+def _without_status(kept: Object | None) -> Object | None:
+    return kept and {**kept, "addresses": None}
 
 
 def _is_served(kind: Kind, kept: Object, classes: Collection[str | None]) -> bool:
     """Return whether an object belongs to the `ClusterObjects`."""
-    if kind is INGRESSES:
-        return kept["class"] in classes
-    return kind is not SERVICES or bool(kept["external"])
+    return kind is not INGRESSES or kept["class"] in classes
 
 
 class IngressController:
@@ -89,7 +87,10 @@ class IngressController:
         default = self._settings.default_certificate
         self._translator = IngressTranslator(
             HostTranslator(
-                SecretFiles(folder / "secrets"), self._settings.allow_snippets, own_ports
+                SecretFiles(folder / "secrets"),
+                self._settings.allow_snippets,
+                own_ports,
+                is_in_cluster=self._settings.api is None,
             ),
             shares_hosts=self._settings.shared_hosts,
             default=None if default is None else Name(*default.split("/")),
@@ -115,8 +116,8 @@ class IngressController:
         return self._fault or self._reports.fault or self._default_fault
 
     def _note_change(self, kind: Kind, name: Name, old: Object | None, new: Object | None) -> None:
-        if kind is SERVICES and any(each is not None and each["external"] for each in (old, new)):
-            self._noted.external.add(name)
+        if kind is SERVICES and _without_status(old) != _without_status(new):
+            self._noted.services.add(name)
         elif kind is SECRETS:
             self._noted.secrets.add(name)
         elif kind is INGRESSES and _without_status(old) != _without_status(new):
@@ -149,8 +150,8 @@ class IngressController:
 
         for name in noted.ingresses:
             take(INGRESSES, name, objects.ingresses, changed.ingresses)
-        for name in noted.external:
-            take(SERVICES, name, objects.external, changed.external)
+        for name in noted.services:
+            take(SERVICES, name, objects.services, changed.services)
         for name in noted.secrets:
             take(SECRETS, name, objects.secrets, changed.secrets)
 

@@ -30,11 +30,11 @@ from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.secret_files import SecretFiles
 from meshlb.kubernetes.translation.annotations import PREFIXES, TABLE
 from meshlb.kubernetes.translation.config_map import ControllerConfig
-from meshlb.kubernetes.translation.drafts import HostDraft
+from meshlb.kubernetes.translation.drafts import HostDraft, services_in
 from meshlb.kubernetes.translation.host import translate_host
-from meshlb.kubernetes.translation.locations import paths_in
 from meshlb.kubernetes.translation.objects import (
     OTHER_TLS,
+    SERVICE_UPSTREAM,
     Finding,
     HostIngress,
     Options,
@@ -85,12 +85,14 @@ class HostTranslator:
 
     Attributes:
         own_ports: ports at which this node trusts clients on its own machine.
+        is_in_cluster: the node can reach the addresses of Services.
     """
 
     files: SecretFiles
     allows_snippets: bool = False
     own_ports: Collection[int] = ()
     config: ControllerConfig = field(default_factory=ControllerConfig)
+    is_in_cluster: bool = True
 
     def translate(self, host: str, objects: Sequence[HostIngress]) -> HostRoutes:
         """Return the routes of a host, from its objects with the oldest one first.
@@ -131,33 +133,40 @@ class _NodeSurroundings:
     def __init__(self, translator: HostTranslator) -> None:
         self._files, self._own_ports = translator.files, translator.own_ports
         self.allows_snippets = translator.allows_snippets
+        self.is_in_cluster = translator.is_in_cluster
         self.pools: list[tuple[Name, PoolName, PoolSettings]] = []
 
-    def users_file(self, ingress: HostIngress, secret: str) -> Path:
+    def users_file(self, ingress: HostIngress, secret: str, *, is_map: bool) -> Path:
         namespace = ingress.name.namespace
         there, _, name = secret.rpartition("/")
         if there not in ("", namespace):
             raise ValueError(
                 f"expected a Secret in the namespace {namespace}, and found {secret}; copy it"
             )
-        return self._files.users(Name(namespace, name), ingress.secrets.get(name))
+        return self._files.users(Name(namespace, name), ingress.secrets.get(name), is_map=is_map)
 
     def service_pool(self, ingress: HostIngress, service: str, port: str, pool: Options) -> str:
         source = f"k8s:{ingress.name.namespace}/{service}:{port}"
-        if (external := ingress.external.get(service)) is not None:
-            number = next((str(n) for name, n in external["ports"] if name == port), port)
+        pool, known = dict(pool), ingress.services.get(service, {})
+        wants_address = pool.pop(SERVICE_UPSTREAM, False) and self.is_in_cluster
+        number = next((str(n) for name, n in known.get("ports", ()) if name == port), port)
+        if known.get("external"):
             if not number.isdecimal():
                 raise RejectedError(f"service {service}", "has no port of this name", port)
-            target = str(external.get("targets", {}).get(number))
+            target = str(known.get("targets", {}).get(number))
             number = target if target.isdecimal() and int(target) else number
-            source = f"dns:{external['external'].rstrip('.')}:{number}"
-        return self.listed_pool(ingress, {**pool, "discover": source})
+            source = f"dns:{known['external'].rstrip('.')}:{number}"
+        settings = _pool_of({**pool, "discover": source})
+        name = self._name_of(settings)
+        # For a Service without an address, ingress-nginx falls back to the pods too.
+        if wants_address and (ip := known.get("cluster_ip")) and number.isdecimal():
+            address = f"[{ip}]:{number}" if ":" in ip else f"{ip}:{number}"
+            settings = _pool_of({**pool, "backend": [{"name": service, "address": address}]})
+        self.pools.append((ingress.name, name, settings))
+        return name
 
     def listed_pool(self, ingress: HostIngress, pool: Options) -> str:
-        try:
-            settings = RemotePoolSettings.model_validate(pool)
-        except ValidationError as error:
-            raise RejectedError(*_fault_in(error)) from None
+        settings = _pool_of(pool)
         name = self._name_of(settings)
         self.pools.append((ingress.name, name, settings))
         return name
@@ -196,6 +205,13 @@ class _NodeSurroundings:
                 "expected a port, and not one that the nodes use for operators or Redis clients"
             )
             raise RejectedError(subject, advice)
+
+
+def _pool_of(options: Options) -> PoolSettings:
+    try:
+        return RemotePoolSettings.model_validate(options)
+    except ValidationError as error:
+        raise RejectedError(*_fault_in(error)) from None
 
 
 def _routes_of(
@@ -243,8 +259,8 @@ class NamedObjects(Protocol):
     """The objects that an Ingress may name."""
 
     @property
-    def external(self) -> _ByName:
-        """The Services that stand for a DNS name."""
+    def services(self) -> _ByName:
+        """The Services."""
 
     @property
     def secrets(self) -> _ByName:
@@ -271,11 +287,9 @@ def parts_of(name: Name, kept: Object, objects: NamedObjects) -> Iterator[tuple[
         part = {**spec, "rules": own, "tls": tls, OTHER_TLS: bool(spec.get("tls") and not tls)}
         wanted = (*filter(None, (each.get("secretName") for each in tls)), *users)
         secrets = {each: objects.secrets.get(Name(namespace, each)) for each in wanted}
-        backends = (spec.get("defaultBackend", {}), *(path.backend for path in paths_in(part)))
-        services = (each["service"]["name"] for each in backends if "service" in each)
-        found = {each: objects.external.get(Name(namespace, each)) for each in services}
-        external = {service: each for service, each in found.items() if each is not None}
-        yield host, HostIngress(name, annotations, part, external, secrets, fault)
+        found = {each: objects.services.get(Name(namespace, each)) for each, _ in services_in(part)}
+        services = {service: each for service, each in found.items() if each is not None}
+        yield host, HostIngress(name, annotations, part, services, secrets, fault)
 
 
 class _TlsEntries:

@@ -33,7 +33,10 @@ from meshlb.kubernetes.hosts import (
     parts_of,
 )
 from meshlb.kubernetes.kinds import Name
+from meshlb.kubernetes.pods import fault_of_port
+from meshlb.kubernetes.translation.annotations import FINDINGS_MAX
 from meshlb.kubernetes.translation.config_map import ControllerConfig
+from meshlb.kubernetes.translation.drafts import services_in
 from meshlb.kubernetes.translation.fields import headers_of
 from meshlb.model import PoolName
 from meshlb.records import dataclass
@@ -58,11 +61,10 @@ class ClusterObjects:
 
     Attributes:
         ingresses: those of the node's class.
-        external: the Services that stand for a DNS name.
     """
 
     ingresses: dict[Name, Object] = field(default_factory=dict)
-    external: dict[Name, Object] = field(default_factory=dict)
+    services: dict[Name, Object] = field(default_factory=dict)
     secrets: dict[Name, Object] = field(default_factory=dict)
 
 
@@ -71,7 +73,7 @@ class ChangedObjects:
     """The names of the `ClusterObjects` that have changed, appeared or gone."""
 
     ingresses: set[Name] = field(default_factory=set)
-    external: set[Name] = field(default_factory=set)
+    services: set[Name] = field(default_factory=set)
     secrets: set[Name] = field(default_factory=set)
 
 
@@ -173,6 +175,8 @@ class _Ingress:
     age: Age
     parts: Mapping[str, HostIngress]
     certificates: IngressCertificates
+    missing: Sequence[str]
+    """The notes about its Services and ports that do not exist."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,7 +211,7 @@ class IngressTranslator:
         self.checks = CertificateChecks()
         self._ingresses: dict[Name, _Ingress] = {}
         self._hosts: dict[str, _Host] = {}
-        self._secrets, self._external = _Index[Name, Name](), _Index[Name, Name]()
+        self._secrets, self._services = _Index[Name, Name](), _Index[Name, Name]()
         self._hosts_of, self._aliases = _Index[Name, str](), _Index[str, str]()
         self._pools_of = _Index[str, PoolName]()
         self._paths: dict[str, Counter[Name]] = {}
@@ -217,7 +221,8 @@ class IngressTranslator:
         """The hosts that have to be translated, by the namespace that has caused that."""
         self._stale_sites, self._stale_pools = set[str](), set[PoolName]()
         self._host_faults: dict[str, tuple[Mapping[Name, str], Mapping[Name, list[str]]]] = {}
-        self._tls_notes: dict[Name, list[str]] = {}
+        self._object_notes: dict[Name, list[str]] = {}
+        """The notes about the Services and certificates that each object names."""
         self._default_file: Path | None = None
         self._default_fault = ""
         self._has_leftovers = True
@@ -275,7 +280,7 @@ class IngressTranslator:
         """Check up to `count` certificates, and add the notes on them to `findings`."""
         if faulty := self.checks.check(count):
             for name in self._secrets.keys_of(faulty):
-                self._note_tls(name)
+                self._note_object(name)
             self._publish_findings()
 
     def remove_leftovers(self) -> None:
@@ -295,9 +300,9 @@ class IngressTranslator:
         if self._default in changed.secrets:
             self._read_default(self._default)
         changed.ingresses.update(self._secrets.keys_of(changed.secrets))
-        changed.ingresses.update(self._external.keys_of(changed.external))
+        changed.ingresses.update(self._services.keys_of(changed.services))
         changed.secrets.clear()
-        changed.external.clear()
+        changed.services.clear()
         for name in changed.ingresses:
             self._count_paths(name)
         for namespace in {name.namespace for name in changed.ingresses}:
@@ -346,20 +351,22 @@ class IngressTranslator:
     def _read_ingress(self, name: Name) -> None:
         """Split an object into its hosts, and make those due whose part has changed."""
         kept, old, new = self.objects.ingresses.get(name), self._ingresses.get(name), None
-        external, secrets = _Reading(self.objects.external), _Reading(self.objects.secrets)
+        services, secrets = _Reading(self.objects.services), _Reading(self.objects.secrets)
         if kept is not None and name not in self._left_out.get(name.namespace, ()):
+            parts = dict(parts_of(name, kept, ClusterObjects({}, services, secrets)))
             new = self._ingresses[name] = _Ingress(
                 self._age(name),
-                dict(parts_of(name, kept, ClusterObjects({}, external, secrets))),
+                parts,
                 IngressCertificates.of(name, kept, self._translator.files, secrets.get),
+                _missing(parts.values()),
             )
             for path, (secret, _) in new.certificates.files.items():
                 self.checks.add(path, secret)
         else:
             self._ingresses.pop(name, None)
         self._secrets.relate(name, secrets.asked)
-        self._external.relate(name, external.asked)
-        self._note_tls(name)
+        self._services.relate(name, services.asked)
+        self._note_object(name)
         self._has_leftovers |= old is not None
         for host in self._hosts_of.relate(name, () if new is None else new.parts.keys()):
             self._make_due(host, name.namespace)
@@ -375,11 +382,13 @@ class IngressTranslator:
                 if _wildcard_of(other) == host:
                     self._make_due(other, namespace)
 
-    def _note_tls(self, name: Name) -> None:
-        self._tls_notes.pop(name, None)
+    def _note_object(self, name: Name) -> None:
+        self._object_notes.pop(name, None)
         known = self._ingresses.get(name)
-        if known is not None and (notes := self.checks.notes(known.certificates)):
-            self._tls_notes[name] = notes
+        if known is not None and (
+            notes := [*known.missing, *self.checks.notes(known.certificates)]
+        ):
+            self._object_notes[name] = notes
 
     # From hosts to sites and pools
 
@@ -465,7 +474,7 @@ class IngressTranslator:
 
     def _publish_findings(self) -> None:
         found = IngressFindings(dict(self.objects.ingresses))
-        merged = {name: dict.fromkeys(notes) for name, notes in self._tls_notes.items()}
+        merged = {name: dict.fromkeys(notes) for name, notes in self._object_notes.items()}
         for _, (rejected, noted) in sorted(self._host_faults.items()):
             found.rejected.update(rejected)
             for name, notes in noted.items():
@@ -479,6 +488,19 @@ class IngressTranslator:
         found.rejected = {n: why for n, why in found.rejected.items() if n in found.objects}
         found.notes = {n: list(notes) for n, notes in merged.items() if n in found.objects}
         self.findings = found
+
+
+def _missing(parts: Iterable[HostIngress]) -> list[str]:
+    """Return a note for each Service or port that an object names, and that does not exist."""
+    notes: dict[str, None] = {}
+    for part in parts:
+        for name, port in dict.fromkeys(services_in(part.spec)):
+            service = part.services.get(name)
+            if len(notes) == FINDINGS_MAX or (service and service["external"]):
+                continue
+            if fault := fault_of_port(Name(part.name.namespace, name), service, port):
+                notes[f"service {name}: {fault}"] = None
+    return list(notes)
 
 
 def _wildcard_of(host: str) -> str:

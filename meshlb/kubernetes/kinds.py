@@ -5,11 +5,13 @@ kept parts are saved by `mirror`, so changing their form needs a new `mirror.FOR
 does not, if its readers can do without it.
 """
 
+import base64
 from collections.abc import Callable, Mapping
 from functools import cache
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from meshlb.core import password_hashes
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.terminating_pods import is_terminating, serves
 from meshlb.records import dataclass
@@ -19,6 +21,8 @@ SERVICE_LABEL: Final = "kubernetes.io/service-name"
 _CLASS_ANNOTATION: Final = "kubernetes.io/ingress.class"
 _DEFAULT_ANNOTATION: Final = "ingressclass.kubernetes.io/is-default-class"
 _SECRET_KEYS: Final = ("tls.crt", "tls.key", "auth")
+_HASH_CHARACTERS_MAX: Final = 256
+"""More than the longest hash of a password has in Base64."""
 
 
 class Name(NamedTuple):
@@ -91,6 +95,7 @@ def _service(whole: Object) -> Object:
         "ports": [[each.get("name", ""), each["port"]] for each in ports],
         "targets": {str(each["port"]): each.get("targetPort") for each in reversed(ports)},
         "external": spec.get("externalName", "") if spec.get("type") == "ExternalName" else "",
+        "cluster_ip": "" if spec.get("clusterIP") == "None" else spec.get("clusterIP", ""),
         "addresses": _addresses(whole) or sorted(spec.get("externalIPs", ())),
     }
 
@@ -115,7 +120,17 @@ def _endpoint(whole: Object) -> Object:
 
 
 def _secret(whole: Object) -> Object:
-    return {key: value for key, value in whole.get("data", {}).items() if key in _SECRET_KEYS}
+    values = whole.get("data", {})
+    kept = {key: value for key, value in values.items() if key in _SECRET_KEYS}
+    # With `auth-secret-type: auth-map` each key is a user. Other secrets stay out of memory.
+    users = {key: value if _is_password_hash(value) else "" for key, value in values.items()}
+    return {**kept, "users": users} if any(users.values()) else kept
+
+
+def _is_password_hash(encoded: str | None) -> bool:
+    if not encoded or len(encoded) > _HASH_CHARACTERS_MAX:
+        return False
+    return not password_hashes.fault_of(base64.b64decode(encoded).strip())
 
 
 def _config_map(whole: Object) -> Object:

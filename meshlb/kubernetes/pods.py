@@ -78,11 +78,7 @@ class ServicePods:
         if len(times) < len(both):
             return None, fault or "the API server has not answered yet"
         name = Name(source.namespace, source.service)
-        if (service := self.mirror.get(SERVICES, name)) is None:
-            fault = fault or f"there is no Service {name}"
-        elif self._port_name(source) is None:
-            known = ", ".join(f"{port} {number}".strip() for port, number in service["ports"])
-            fault = fault or f"the Service {name} has no port {source.port}; it has: {known}"
+        fault = fault or fault_of_port(name, self.mirror.get(SERVICES, name), source.port)
         return max(0.0, time.time() - min(times)), fault
 
     async def fetch(self, source: ServicePort) -> Collection[Pod] | None:
@@ -98,13 +94,25 @@ class ServicePods:
     def _port_name(self, source: ServicePort) -> str | None:
         """Return the name that slices have for a port, which may be empty; None if it has none."""
         service = self.mirror.get(SERVICES, Name(source.namespace, source.service))
-        if service is None:
-            return None
-        ports, targets = service["ports"], service.get("targets", {})
-        found = [name for name, number in ports if source.port in (name, str(number))]
-        # ingress-nginx also accepts the port of the pods.
-        found += [name for name, number in ports if source.port == str(targets.get(str(number)))]
-        return next(iter(found), None)
+        return None if service is None else _port_name(service, source.port)
+
+
+def fault_of_port(name: Name, service: Object | None, port: str) -> str:
+    """Return why a port of a Service cannot lead to pods; empty if it can."""
+    if service is None:
+        return f"there is no Service {name}"
+    if _port_name(service, port) is not None:
+        return ""
+    known = ", ".join(f"{each} {number}".strip() for each, number in service["ports"])
+    return f"the Service {name} has no port {port}; it has: {known or 'none'}"
+
+
+def _port_name(service: Object, port: str) -> str | None:
+    ports, targets = service["ports"], service.get("targets", {})
+    found = [name for name, number in ports if port in (name, str(number))]
+    # ingress-nginx also accepts the port of the pods.
+    found += [name for name, number in ports if port == str(targets.get(str(number)))]
+    return next(iter(found), None)
 
 
 def _serving(slices: Collection[Object], port_name: str | None) -> list[Pod]:

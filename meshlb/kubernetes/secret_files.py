@@ -7,7 +7,7 @@ while a listener or a worker may read it. Must not know which Ingress asks for a
 import base64
 import hashlib
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -53,8 +53,14 @@ class SecretFiles:
             )
         return self._write(name, secret, keys, _CERTIFICATE)
 
-    def users(self, name: Name, secret: Object | None) -> Path:
-        """Return a file with the users in a Secret; raises the same as `certificate`."""
+    def users(self, name: Name, secret: Object | None, *, is_map: bool = False) -> Path:
+        """Return a file with the users in a Secret; raises the same as `certificate`.
+
+        Args:
+            is_map: each key is a user; otherwise all users are in the key `auth`.
+        """
+        if is_map and secret is not None:
+            secret = {"auth": _as_lines(name, secret.get("users", {}))}
         path = self._write(name, secret, ("auth",), _USERS)
         try:
             read_users(path)
@@ -103,3 +109,18 @@ class SecretFiles:
         # No flush is needed: after a crash the file is compared, and written again.
         with open(path, "wb", opener=partial(os.open, mode=0o600)) as file:
             file.write(content)
+
+
+def _as_lines(name: Name, users: Mapping[str, str]) -> bytes:
+    """Return the users of a Secret as htpasswd writes them, in Base64."""
+    if not (users and all(users.values())):
+        found = next((f"`{user}`" for user, hashed in users.items() if not hashed), "each one")
+        raise ValueError(
+            f"expected the hash of a password in each key of the Secret {name}, but {found} has"
+            " something else; make the hashes with `htpasswd -B`"
+        )
+    lines = (
+        b"%b:%b\n" % (user.encode(), base64.b64decode(hashed).strip())
+        for user, hashed in sorted(users.items())
+    )
+    return base64.b64encode(b"".join(lines))

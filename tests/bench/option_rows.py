@@ -290,7 +290,8 @@ ROUTE_ROWS = {
     "users-file": Row(route=f'{USERS}\nrealm = "shop"\npass_password = true', load=LOGGED_IN),
     "auth": Row(
         route='auth = { pool = "login", path = "/verify", fields = ["X-Note=Remote-User"],'
-        ' host = "login.test", sign_in = "/start?rd={path}", timeout = "30s" }',
+        ' host = "login.test", sign_in = "/start?rd={path}", timeout = "30s",'
+        ' method = "POST" }',
         more='[[pool.login.backend]]\nname = "login"\naddress = "127.0.0.1:$plain_1"',
         shows="note=ann",
         excuse=ASKS_A_SERVICE,

@@ -20,6 +20,9 @@ _PATH: Final = public_text(
     r"(?:/|\{target\})[!\"$-~]{0,1023}",
     "a path that begins with `/`, with or without a query, such as /verify",
 )
+_METHOD: Final = public_text(
+    "GET|POST|PUT|PATCH|DELETE|OPTIONS", "GET, POST, PUT, PATCH, DELETE or OPTIONS"
+)
 _SITE: Final = host_text(
     r"(?:[A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.]+\])(?::[0-9]{1,5})?",
     'a host with or without a port, such as "login.example"',
@@ -34,9 +37,9 @@ _SIGN_IN: Final = host_text(
 class AuthSettings(Table):
     """An authentication service, such as oauth2-proxy, Authelia or one of your own.
 
-    For each request, the service gets a GET without a body, with the request's header fields and
-    cookies. If it responds with 2xx, the request proceeds. Any other response, such as 401, 403 or
-    a redirect to a login page, is passed to the client. Cookies that the service sets reach the
+    For each request, the service gets a request without a body, with the client's header fields
+    and cookies. If it responds with 2xx, the request proceeds. Any other response, such as 401, 403
+    or a redirect to a login page, is passed to the client. Cookies that the service sets reach the
     client either way. While the service is down, clients get 503 and the log says why.
 
     These fields describe the original request: `X-Forwarded-Method`, `-Proto`, `-Host`, `-Uri` and
@@ -55,6 +58,9 @@ class AuthSettings(Table):
     `/api/authz/forward-auth` for Authelia. If it is not set, `/` is requested. Many services show a
     public page there, so an HTML response then admits nobody. It may have the placeholders of
     `sign_in`."""
+
+    method: Annotated[str, _METHOD] = "GET"
+    """The method of the request to the service, which never has a body."""
 
     fields: tuple[Annotated[str, _FIELD], ...] = ()
     """Header fields to copy from the service's response into the request to the backend, such as

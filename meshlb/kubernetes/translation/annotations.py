@@ -82,7 +82,7 @@ _ROWS: Final = {
     use-regex rewrite-target server-alias
     allowlist-source-range whitelist-source-range denylist-source-range satisfy
     auth-type auth-secret auth-realm auth-url auth-signin auth-signin-redirect-param
-    auth-response-headers enable-global-auth
+    auth-response-headers enable-global-auth auth-method auth-secret-type service-upstream
     limit-rps limit-rpm limit-burst-multiplier limit-allowlist limit-whitelist proxy-body-size
     upstream-vhost x-forwarded-prefix configuration-snippet server-snippet
     enable-cors cors-allow-origin cors-allow-methods cors-allow-headers cors-expose-headers
@@ -102,7 +102,6 @@ _ROWS: Final = {
     "session-cookie-path": _noted("the cookie is valid for its whole host", "/", needs="affinity"),
     "session-cookie-conditional-samesite-none": _noted("old browsers get `SameSite=None` too"),
     "upstream-hash-by-subset upstream-hash-by-subset-size": _noted("each key leads to one pod"),
-    "service-upstream": _noted("meshlb connects to the pods, and not to the Service's address"),
     "default-backend": _noted("clients get 503 if the Service has no pod"),
     "custom-http-errors custom-headers proxy-cookie-domain proxy-cookie-path": _noted(_UNCHANGED),
     "proxy-redirect-from proxy-redirect-to": _noted(_UNCHANGED),
@@ -131,12 +130,6 @@ _ROWS: Final = {
         "a listener of its own, with `client_ca`",
         needs="auth-tls-secret",
     ),
-    "auth-secret-type": _rejected(
-        "expected the users in the key `auth` of the Secret, as htpasswd writes them",
-        "auth-file",
-        needs="auth-type",
-    ),
-    "auth-method": _rejected(_ANOTHER_REQUEST, "get", needs="auth-url"),
     "auth-proxy-set-headers auth-snippet": _rejected(_ANOTHER_REQUEST, needs="auth-url"),
     "proxy-ssl-secret": _rejected(
         "meshlb neither shows pods a certificate nor verifies them by a Secret: define the pool "

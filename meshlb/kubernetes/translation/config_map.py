@@ -19,7 +19,8 @@ APPLIED: Final = frozenset(
         *("whitelist-source-range", "denylist-source-range", "ssl-redirect", "force-ssl-redirect"),
         *("proxy-body-size", "proxy-connect-timeout", "proxy-read-timeout", "load-balance"),
         *("global-auth-url", "global-auth-signin", "global-auth-signin-redirect-param"),
-        *("global-auth-response-headers", "block-cidrs", "http-redirect-code"),
+        *("global-auth-method", "global-auth-response-headers"),
+        *("block-cidrs", "http-redirect-code"),
         *("no-auth-locations", "no-tls-redirect-locations", "hide-headers"),
         *("hsts", "hsts-max-age", "hsts-include-subdomains", "hsts-preload"),
     )
@@ -28,7 +29,7 @@ APPLIED: Final = frozenset(
 
 _GUARDS: Final = frozenset(
     (
-        *("global-auth-method", "global-auth-snippet", "block-user-agents", "block-referers"),
+        *("global-auth-snippet", "block-user-agents", "block-referers"),
         *("enable-modsecurity", "enable-owasp-modsecurity-crs", "plugins"),
     )
 )

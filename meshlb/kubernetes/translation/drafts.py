@@ -3,7 +3,7 @@
 The steps of `host` share these. Must not know the steps.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import field
 from functools import cached_property
 from typing import Any, Final, NamedTuple
@@ -175,3 +175,9 @@ def service_of(path: IngressPath) -> tuple[str, str] | None:
     port = service.get("port", {})
     name = service.get("name")
     return (name, str(port.get("number") or port.get("name", ""))) if name else None
+
+
+def services_in(spec: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield the name and the port of the Service at each path of an object, and of its default."""
+    default = IngressPath("/", locations.PREFIX, spec.get("defaultBackend", {}))
+    return filter(None, map(service_of, (*locations.paths_in(spec), default)))

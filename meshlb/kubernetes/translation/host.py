@@ -119,6 +119,8 @@ def _read_annotations(host: Host, each: HostObject) -> None:
         advice = "a route can ask for only one login, and there is a login service too"
         asked.note("auth-type", advice, is_guard=True)
         each.policy.login = {}
+    if asked.flag("service-upstream") and not surroundings.is_in_cluster:
+        asked.note("service-upstream", "a node with `kubernetes.api` connects to the pods")
     for name in filter(asked.has, snippets.ANNOTATIONS):
         if not surroundings.allows_snippets:
             raise RejectedError(name, "remove it, or set `kubernetes.allow_snippets`")

@@ -25,7 +25,7 @@ FIELDS_MAX: Final = 64
 """The most `auth-response-headers`. An object with more is rejected."""
 
 _URL: Final = re.compile(r"(https?)://((?:[^/?$@{]|\{host\})+)([^$@][^$]*|)")
-_SERVICE_PARTS: Final = ("url", "signin", "signin-redirect-param", "response-headers")
+_SERVICE_PARTS: Final = ("url", "method", "signin", "signin-redirect-param", "response-headers")
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,10 +61,14 @@ def password_login(ingress: HostIngress, asked: Annotations, surroundings: Surro
         if kind:
             asked.note("auth-type", "expected basic", is_guard=True)
         return {}
+    form, secret = asked.text("auth-secret-type"), asked.text("auth-secret")
+    if form not in ("", "auth-file", "auth-map"):
+        raise RejectedError("auth-secret-type", "expected auth-file or auth-map", form)
     try:
-        login = {"users_file": str(surroundings.users_file(ingress, asked.text("auth-secret")))}
+        path = surroundings.users_file(ingress, secret, is_map=form == "auth-map")
     except ValueError as error:
         raise RejectedError("auth-secret", str(error)) from None
+    login = {"users_file": str(path)}
     if realm := asked.text("auth-realm"):
         if fault := fault_of(RouteSettings, "realm", realm):
             asked.note("auth-realm", f"{fault}; ignored")
@@ -76,11 +80,13 @@ def password_login(ingress: HostIngress, asked: Annotations, surroundings: Surro
 def login_service(host: str, asked: Annotations, config: ControllerConfig) -> LoginService | None:
     """Return the service that an object names, or else the one of the ConfigMap."""
     if asked.has("auth-url"):
-        url, page, parameter, fields = (asked.text(f"auth-{each}") for each in _SERVICE_PARTS)
+        url, method, page, parameter, fields = (
+            asked.text(f"auth-{each}") for each in _SERVICE_PARTS
+        )
     elif config.values.get("global-auth-url"):
         if not asked.flag("enable-global-auth", default=True):
             return None
-        url, page, parameter, fields = (
+        url, method, page, parameter, fields = (
             config.values.get(f"global-auth-{each}", "") for each in _SERVICE_PARTS
         )
     else:
@@ -95,6 +101,11 @@ def login_service(host: str, asked: Annotations, config: ControllerConfig) -> Lo
         asked.add(Finding("auth-url", advice, url, is_guard=True))
         return None
     options: Options = {"path": path}
+    if method.upper() not in ("", "GET"):
+        if fault := fault_of(RouteSettings, "auth.method", method):
+            asked.add(Finding("auth-method", fault, method, is_guard=True))
+        else:
+            options["method"] = method
     if names := _granted(fields):
         options["fields"] = names
     if page and (sign_in := _sign_in(page, parameter or "rd")):

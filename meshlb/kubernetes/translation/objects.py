@@ -17,6 +17,9 @@ Options = dict[str, Any]
 OTHER_TLS: Final = "otherTls"
 """The key in the `spec` of a `HostIngress` that is true if its `tls` is only for other hosts."""
 
+SERVICE_UPSTREAM: Final = "service_upstream"
+"""The key among the options of a pool that asks for the Service's address in place of its pods."""
+
 SHOWN_CHARACTERS_MAX: Final = 120
 """The most characters of an object's text that a finding quotes."""
 
@@ -34,7 +37,7 @@ class HostIngress:
     Attributes:
         annotations: those of ingress-nginx, and of other controllers if it is for one of these.
         spec: its `spec`, with only the rules and the `tls` that can matter for this host.
-        external: its Services that stand for a DNS name.
+        services: the Services that it names, by their names, as far as they exist.
         secrets: the Secrets that it names, by their names; None for those that do not exist.
         fault: why the object is rejected as a whole; empty if it is not.
     """
@@ -42,7 +45,7 @@ class HostIngress:
     name: Name
     annotations: Mapping[str, str]
     spec: Mapping[str, Any]
-    external: Mapping[str, Mapping[str, Any]]
+    services: Mapping[str, Mapping[str, Any]]
     secrets: Mapping[str, Mapping[str, Any] | None]
     fault: str = ""
 
@@ -96,8 +99,16 @@ class Surroundings(Protocol):
     def allows_snippets(self) -> bool:
         """Whether objects may have directives of nginx."""
 
-    def users_file(self, ingress: HostIngress, secret: str) -> Path:
-        """Return the file with the users in a Secret, or raise `ValueError` with the reason."""
+    @property
+    def is_in_cluster(self) -> bool:
+        """Whether the nodes can reach the addresses of Services."""
+
+    def users_file(self, ingress: HostIngress, secret: str, *, is_map: bool) -> Path:
+        """Return the file with the users in a Secret, or raise `ValueError` with the reason.
+
+        Args:
+            is_map: each key of the Secret is a user; otherwise all users are in the key `auth`.
+        """
 
     def service_pool(self, ingress: HostIngress, service: str, port: str, pool: Options) -> str:
         """Add a pool for a port of a Service, and return its name; may raise `RejectedError`."""

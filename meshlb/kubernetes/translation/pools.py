@@ -6,7 +6,13 @@ from meshlb.config.schema import PoolSettings
 from meshlb.config.values.kinds import show_duration
 from meshlb.core.affinity.session_key import SOURCES
 from meshlb.kubernetes.translation.annotations import Annotations
-from meshlb.kubernetes.translation.objects import Options, RejectedError, fault_of, kind_of
+from meshlb.kubernetes.translation.objects import (
+    SERVICE_UPSTREAM,
+    Options,
+    RejectedError,
+    fault_of,
+    kind_of,
+)
 from meshlb.migration.nginx.pools import rules_for
 
 _PROTOCOLS: Final[dict[str, Options]] = {
@@ -28,6 +34,10 @@ def pool_of(asked: Annotations) -> Options:
     for name, option in _TIMEOUTS.items():
         if seconds := asked.number(name):
             pool[option] = _duration(asked, name, option, seconds)
+    if asked.flag("service-upstream") and "sticky" in pool:
+        asked.note("service-upstream", "sticky sessions need the addresses of the pods; ignored")
+    elif asked.flag("service-upstream"):
+        pool[SERVICE_UPSTREAM] = True
     return pool
 
 

@@ -18,7 +18,13 @@ from meshlb.kubernetes.translation.drafts import HostDraft, RouteDraft
 from meshlb.kubernetes.translation.fields import usual_fields
 from meshlb.kubernetes.translation.host import translate_host
 from meshlb.kubernetes.translation.locations import EXACT, UNSPECIFIED, WILDCARDS
-from meshlb.kubernetes.translation.objects import OTHER_TLS, Finding, HostIngress, RejectedError
+from meshlb.kubernetes.translation.objects import (
+    OTHER_TLS,
+    SERVICE_UPSTREAM,
+    Finding,
+    HostIngress,
+    RejectedError,
+)
 from meshlb.migration import defaults
 from meshlb.migration.addresses import backend_address
 from meshlb.migration.draft import NOT_FOUND, Draft, Options, Row, fits, label, parse_number
@@ -132,6 +138,7 @@ def _service_of(backend: YamlNode) -> tuple[str, str]:
 class _Reader:
     """Reads all objects of a file; implements `Surroundings`."""
 
+    is_in_cluster = True
     is_reviewed = allows_snippets = True
 
     def __init__(self, draft: Draft, services: dict[Name, YamlNode], secrets: PurePath) -> None:
@@ -273,7 +280,9 @@ class _Reader:
         is_first = self.mounted.setdefault(name, namespace) == namespace
         return self.secrets / label(name if is_first else f"{name}-{namespace}")
 
-    def users_file(self, ingress: HostIngress, secret: str) -> Path:
+    def users_file(self, ingress: HostIngress, secret: str, *, is_map: bool) -> Path:
+        if is_map:
+            raise ValueError("expected the users in the key `auth`, as htpasswd writes them")
         path = Path(self._mounted(ingress.name.namespace, secret) / "auth")
         try:
             read_users(path)
@@ -309,7 +318,9 @@ class _Reader:
         title = f"service {name}"
         is_first = service not in self.draft.pools or self.draft.pools[service].title == title
         wanted = service if is_first else f"{service}-{name.namespace}"
-        return self._pool(place, wanted, title, {**pool, "discover": source})
+        # The name in DNS leads to the address of the Service in any case.
+        options = {option: each for option, each in pool.items() if option != SERVICE_UPSTREAM}
+        return self._pool(place, wanted, title, {**options, "discover": source})
 
     def listed_pool(self, ingress: HostIngress, pool: Options) -> str:
         addresses = [each["address"] for each in pool["backend"]]

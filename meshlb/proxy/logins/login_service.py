@@ -1,7 +1,7 @@
 """Implements forward authentication: the operator's service admits each request or answers it.
 
 Owns what the service is told and what its response means. The service gets the head of the request
-as a GET without a body, with the fields that nginx's `auth_request`, Traefik's ForwardAuth and the
+without a body, and with the fields that nginx's `auth_request`, Traefik's ForwardAuth and the
 services behind them agree on. A 2xx admits the request; any other response is forwarded to the
 client as it arrives, by the client's own exchange. If anything goes wrong, the request is refused.
 
@@ -97,7 +97,9 @@ class ServiceLogin:
 
     def __init__(self, settings: AuthSettings, pool: Pool, edits: HeaderEdits | None) -> None:
         """Apply `edits`, which the listener makes to all requests, to the service's as well."""
-        self.key = settings.pool, settings.path, settings.host
+        self.key: tuple[str | None, ...] = settings.pool, settings.path, settings.host
+        if settings.method != "GET":
+            self.key += (settings.method,)
         self._settings = settings
         self._pool = pool
         self._edits = edits
@@ -203,7 +205,8 @@ class ServiceLogin:
             path = IN_SIGN_IN.fill(path, ReturnAddress(site, target, request.method))
         return b"".join(
             (
-                b"GET %b HTTP/1.1\r\n" % path,
+                b"%b %b HTTP/1.1\r\n" % (settings.method.encode(), path),
+                b"" if settings.method == "GET" else b"Content-Length: 0\r\n",
                 b"" if settings.host is None else b"Host: %b\r\n" % settings.host.encode(),
                 fields,
                 b"X-Forwarded-Method: %b\r\n" % request.method,

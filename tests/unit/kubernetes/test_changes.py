@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.kubernetes.ingresses import NAMESPACE_PATHS_MAX, IngressTranslator
 from meshlb.kubernetes.translation.config_map import ControllerConfig
-from tests.unit.kubernetes.test_ingresses import USER, Cluster, named
+from tests.unit.kubernetes.test_ingresses import PORT_80, USER, Cluster, named
 
 HOSTS = ("a.test", "b.test", "x.a.test", "*.a.test", "")
 ANNOTATIONS = (
@@ -125,3 +125,31 @@ def test_a_change_of_the_config_map_reaches_all_hosts_and_the_listeners(tmp_path
     after = cluster.translator.routes
     assert any(route.from_ or route.not_from for route in after.sites.hosts["a.test"].plain)
     assert after.listeners is not before.listeners
+
+
+@pytest.mark.parametrize(
+    ("service", "note"),
+    [
+        (None, "there is no Service shop/app"),
+        (
+            {**PORT_80, "ports": [["web", 81]]},
+            "the Service shop/app has no port 80; it has: web 81",
+        ),
+    ],
+)
+def test_an_object_has_a_note_while_its_service_or_port_is_missing(
+    tmp_path: Path, service, note
+) -> None:
+    cluster = Cluster(tmp_path)
+    translator = cluster.translator
+    put(cluster, "a", "a.test/ a.test/b")
+    put(cluster, "b", "b.test/=other")
+    translator.translate()
+    routes = translator.routes
+    for kept, notes in ((service, {named("a"): [f"service app: {note}"]}), (PORT_80, {})):
+        cluster.objects.services.pop(named("app"), None)
+        cluster.objects.services.update({named("app"): kept} if kept else {})
+        translator.changed.services.add(named("app"))
+        translator.translate()
+        assert translator.findings.notes == notes
+        assert translator.routes is routes

@@ -36,6 +36,7 @@ USER = b"ann:{SHA}qUqP5cyxm6YcTAhz05Hph5gvu9M="
 SERVICE = {"auth-url": "http://login.test/verify"}
 OFFICE = {"allowlist-source-range": "10.0.0.0/8"}
 COOKIE = {"affinity": "cookie", "session-cookie-name": "route"}
+PORT_80 = SERVICES.reduce({"spec": {"ports": [{"port": 80}]}})
 
 
 class Cluster:
@@ -56,6 +57,7 @@ class Cluster:
             where, _, service = place.partition("=")
             host, _, path = where.partition("/")
             backend = {"service": {"name": service or "app", "port": {"number": 80}}}
+            self.objects.services.setdefault(Name(named(name).namespace, service or "app"), PORT_80)
             paths = [{"path": f"/{path}", "pathType": "Prefix", "backend": backend}]
             rules.append({**({"host": host} if host else {}), "http": {"paths": paths}})
         notes = {f"nginx.ingress.kubernetes.io/{key}": text for key, text in (says or {}).items()}
@@ -166,7 +168,7 @@ def test_long_names_stay_apart(cluster: Cluster) -> None:
         ({"auth-url": "http://0.0.0.0:81/"}, "leads to the node's loopback"),
         ({"auth-url": "http://[::ffff:7f00:1]:81/"}, "leads to the node's loopback"),
         ({"auth-url": "http://Login.LOCALHOST:81/"}, "leads to the node's loopback"),
-        ({**SERVICE, "auth-method": "POST"}, "cannot enforce auth-method"),
+        ({**SERVICE, "auth-method": "HEAD"}, "cannot enforce auth-method"),
         ({**SERVICE, "auth-proxy-set-headers": "shop/group"}, "cannot enforce auth-proxy-set"),
         ({"enable-global-auth": "true"}, "cannot enforce enable-global-auth"),
         ({"enable-owasp-core-rules": "true"}, "cannot enforce enable-owasp-core-rules"),
@@ -250,7 +252,7 @@ def test_users_come_from_the_secret_in_the_namespace_of_the_object(cluster: Clus
 
 def test_an_external_name_is_looked_up_in_dns(cluster: Cluster) -> None:
     spec = {"type": "ExternalName", "externalName": "db.example."}
-    cluster.objects.external[named("app")] = SERVICES.reduce({"spec": spec})
+    cluster.objects.services[named("app")] = SERVICES.reduce({"spec": spec})
     cluster.ingress("a", "a.test/")
     (pool,) = cluster.settings().pools.values()
     assert (str(pool.discover), pool.allows_loopback) == ("dns:db.example:80", False)

@@ -277,6 +277,13 @@ async def test_any_other_answer_of_the_service_is_the_clients(rig: Rig, method):
         await (await rig.accept()).message()
 
 
+async def test_the_service_is_asked_with_its_own_method_and_without_the_body(tmp_path):
+    async with asking(tmp_path, ', method = "PUT"') as rig:
+        _, _, question = await asked(rig, post(b"abc", path=b"/app"))
+        assert question.line.startswith(b"PUT /verify")
+        assert (question.all("content-length"), question["x-original-method"]) == ([b"0"], b"POST")
+
+
 async def test_clients_without_a_login_are_sent_to_sign_in(tmp_path):
     sign_in = ', sign_in = "https://{host}/start?rd={path}&u={url}"'
     async with asking(tmp_path, sign_in) as rig:

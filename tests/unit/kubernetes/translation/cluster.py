@@ -23,9 +23,9 @@ Ingress = tuple[Name, dict[str, Any]]
 class Named:
     """The Services and Secrets that objects may name."""
 
-    def __init__(self, **external: Any) -> None:
+    def __init__(self, **services: Any) -> None:
         self.secrets: dict[Name, Any] = {}
-        self.external = {Name("shop", name): kept for name, kept in external.items()}
+        self.services = {Name("shop", name): kept for name, kept in services.items()}
 
 
 def backend(service: str) -> dict[str, Any]:

@@ -1,8 +1,12 @@
 """Which paths ask for which login."""
 
+from pathlib import Path
+
 import pytest
 
+from meshlb.config.loader import read_users
 from meshlb.kubernetes.translation.config_map import ControllerConfig
+from tests.unit.kubernetes.test_ingresses import USER, Cluster, named
 from tests.unit.kubernetes.translation.cluster import CHALLENGE, LOGIN, ingress, translated
 
 
@@ -35,3 +39,26 @@ def test_the_global_login_applies_unless_an_object_has_its_own_or_opts_out() -> 
 def test_the_url_of_a_login_service_may_have_the_usual_variables(url: str, path: str) -> None:
     made = translated(ingress("app", "/", {"auth-url": url}))
     assert (made.secure[0].auth.path, made.notes) == (path, {})
+
+
+def test_a_login_service_is_asked_with_the_method_of_its_object_or_of_the_config_map() -> None:
+    config = ControllerConfig.of(
+        {"global-auth-url": "http://sso.test", "global-auth-method": "PUT"}
+    )
+    own = ingress("b", "/b", {**LOGIN, "auth-method": "POST"})
+    made = translated(ingress("a", "/a"), own, ingress("c", "/c", LOGIN), config=config)
+    methods = {route.path: route.auth.method for route in made.secure}
+    assert methods == {"/a": "PUT", "/b": "POST", "/c": "GET"}
+
+
+def test_each_key_of_a_secret_may_be_a_user(tmp_path: Path) -> None:
+    cluster, hashed = Cluster(tmp_path), USER.partition(b":")[2]
+    says = {"auth-type": "basic", "auth-secret": "users", "auth-secret-type": "auth-map"}
+    cluster.ingress("app", "a.test/", says)
+    cluster.secret("users", {"ann": hashed + b"\n", "bob": hashed})
+    (route,) = cluster.settings().listeners[0].routes
+    assert read_users(route.users_file) == {"ann": hashed, "bob": hashed}
+    cluster.secret("users", {"ann": hashed, "bob": b"no hash"})
+    assert cluster.objects.secrets[named("users")]["users"]["bob"] == ""
+    assert cluster.table() == ["a.test 503"]
+    assert "`bob` has something else" in cluster.rejected["shop/app"]

@@ -2,6 +2,7 @@
 
 import pytest
 
+from meshlb.kubernetes.kinds import SERVICES
 from tests.unit.kubernetes.translation.cluster import Named, answers, ingress, told, translated
 
 
@@ -32,3 +33,25 @@ def test_pools_have_the_names_that_earlier_releases_gave_them() -> None:
     says = {"auth-url": "https://login.test/v", "affinity": "cookie", "backend-protocol": "HTTPS"}
     made = translated(ingress("app", "/", says))
     assert made.pools.keys() == {"shop_app_80_MESHLB_tls", "_login.test_3cefceda7600_verified"}
+
+
+@pytest.mark.parametrize(
+    ("ip", "says", "is_in_cluster", "place", "is_noted"),
+    [
+        ("10.96.0.7", {}, True, "10.96.0.7:80", False),
+        ("fd00::7", {}, True, "[fd00::7]:80", False),
+        ("None", {}, True, "k8s:shop/app:80", False),
+        ("10.96.0.7", {"service-upstream": "false"}, True, "k8s:shop/app:80", False),
+        ("10.96.0.7", {"affinity": "cookie"}, True, "k8s:shop/app:80", True),
+        ("10.96.0.7", {}, False, "k8s:shop/app:80", True),
+    ],
+)
+def test_service_upstream_leads_to_the_address_of_the_service(
+    ip, says, is_in_cluster, place, is_noted
+) -> None:
+    named = Named(app=SERVICES.reduce({"spec": {"clusterIP": ip, "ports": [{"port": 80}]}}))
+    app = ingress("app", "/", {"service-upstream": "true", **says})
+    made = translated(app, named=named, is_in_cluster=is_in_cluster)
+    ((name, pool),) = made.pools.items()
+    assert name.startswith("shop_app_80")
+    assert (str(pool.discover or pool.backends[0].address), bool(told(made))) == (place, is_noted)
