@@ -19,6 +19,7 @@ from meshlb.kubernetes.translation.objects import (
 )
 from meshlb.kubernetes.translation.passthrough import misdirected
 from meshlb.kubernetes.translation.policy import blocked_networks, redirect_to
+from meshlb.kubernetes.translation.server_rewrites import rewritten_locations
 
 _TWIN: Final = "from-to-www-redirect"
 
@@ -31,15 +32,17 @@ def add_routes(host: Host) -> bool:
     served = [each for each in host.objects if each.rejected is None]
     secure = [*_host_routes(host, served)]
     plain, to_https, redirected = [*secure], _to_https(host), 0
+    count = 0
     for location, routes in _steps(host, served):
         secure += routes
+        count += location is not None
         if location is not None and _needs_https(host, location):
             redirected += 1
             options = {**location.match, **to_https}
             plain.append(RouteDraft(location.owner.name, location.path.text, options))
         else:
             plain += routes
-    if host.draft.has_tls and 0 < redirected == len(host.locations):
+    if host.draft.has_tls and 0 < redirected == count:
         plain = [RouteDraft(host.locations[-1].owner.name, "/", to_https)]
     named = [*_at_all_names(host, secure)]
     host.draft.secure = [*misdirected(host, named), *_twin(host, "https")]
@@ -54,14 +57,16 @@ def _steps(
     host: Host, served: Sequence[HostObject]
 ) -> Iterator[tuple[Location | None, list[RouteDraft]]]:
     """Yield each location with its routes, and between them the routes that belong to none."""
-    waiting, around = [], None
+    waiting, around, rewritten = [], None, []
     host.first_with(snippets.SERVER)
     if server := next((each for each in served if snippets.SERVER in each.snippets), None):
         own, around = snippets.parted(server.snippets[snippets.SERVER])
         waiting = [RouteDraft(server.name, "/", each) for each in own]
-    for location in host.locations:
+        rewritten = [*rewritten_locations(host, server)]
+    for index, location in enumerate((*rewritten, *host.locations)):
         owner, text = location.owner, location.path.text
-        if ahead := [each for each in waiting if snippets.precedes(each.options, text)]:
+        ahead = [each for each in waiting if snippets.precedes(each.options, text)]
+        if ahead and index >= len(rewritten):
             waiting = [each for each in waiting if each not in ahead]
             yield None, ahead
         try:

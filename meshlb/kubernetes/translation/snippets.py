@@ -6,12 +6,13 @@ The routes to that stand-in are then combined with the object's own.
 
 import re
 import tomllib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
 from meshlb.kubernetes.translation.annotations import Annotations
+from meshlb.kubernetes.translation.drafts import services_in
 from meshlb.kubernetes.translation.objects import (
     Finding,
     HostIngress,
@@ -22,12 +23,15 @@ from meshlb.kubernetes.translation.objects import (
 )
 from meshlb.migration import toml_text
 from meshlb.migration.draft import Draft
-from meshlb.migration.nginx.syntax import Files
+from meshlb.migration.nginx.syntax import Directive, Files
 from meshlb.migration.source import SourceLine, UnreadableError
 
 SNIPPET_CHARACTERS_MAX: Final = 32_768
 SNIPPET_ROUTES_MAX: Final = 256
 """The longest snippet, and the most routes for it. Beyond them its object is rejected."""
+
+SERVER_REWRITES_MAX: Final = 32
+"""The most rewrites of paths in a `server-snippet`. With more, each one gets a note."""
 
 LOCATION: Final = "configuration-snippet"
 SERVER: Final = "server-snippet"
@@ -54,6 +58,8 @@ _depends_on_scheme = re.compile(r"\$\{?(?:scheme|https|server_port|ssl_protocol)
 
 _OF_THE_NODE: Final = frozenset(("users_file", "status_page", "ca", "cert", "key", "client_ca"))
 _OF_FILES: Final = ("files", "fallback", "listing", "ending", "error_pages", "pass_password")
+_is_word = re.compile(r"[\w.-]+", re.ASCII).fullmatch
+_has_include = re.compile(r"\binclude\b").search
 _in_capitals = re.compile(r"\$\{?([A-Z][A-Z0-9_]*)", re.ASCII).findall
 
 
@@ -85,12 +91,14 @@ def _routes_for(
     if len(text) > SNIPPET_CHARACTERS_MAX:
         raise RejectedError(name, f"expected at most {SNIPPET_CHARACTERS_MAX:,} characters")
     try:
-        draft = _read(name, text, scheme)
+        draft = _read(name, text, scheme, _variables(name, ingress))
     except (UnreadableError, RecursionError) as error:
         asked.add(Finding(name, f"left out: {error}", is_guard=bool(may_refuse(text))))
         return [{"pool": _PODS}]
+    elsewhere = tuple(f"{each.text}: " for each in rewrites_in(text)) if name == SERVER else ()
     for place, note, is_guard in draft.notes.each():
-        asked.add(Finding(name, note, is_guard=is_guard, line=place.line))
+        if not note.startswith(elsewhere):
+            asked.add(Finding(name, note, is_guard=is_guard, line=place.line))
     document = tomllib.loads(toml_text.written(draft, source=name))
     listener, *others = document.get("listener", [{}])
     routes, pools = listener.get("routes", []), document.get("pool", {})
@@ -120,14 +128,48 @@ def _routes_for(
     return list(routes)
 
 
-def _read(name: str, text: str, scheme: str) -> Draft:
+def rewrites_in(text: str) -> Sequence[Directive]:
+    """Return the rewrites of a `server-snippet` that `server_rewrites` translates.
+
+    There are none if other directives, whose order would matter, run before a location is chosen.
+    """
+    if _has_include(text):
+        return ()
+    try:
+        found = Files(Draft(is_part=True).notes).read(text, SourceLine(SERVER, 1))
+    except (UnreadableError, RecursionError):
+        return ()
+    early = [each for each in found if each.name in ("rewrite", "if", "return", "break")]
+    change_paths = all(
+        each.name == "rewrite"
+        and "".join(each.words[1:2]).startswith("/")
+        and each.words[2:] in ((), ("last",), ("break",))
+        for each in early
+    )
+    return early if change_paths and len(early) <= SERVER_REWRITES_MAX else ()
+
+
+def _variables(name: str, ingress: HostIngress) -> Mapping[str, str]:
+    """Return the variables that ingress-nginx sets in a location, if all paths agree on them."""
+    if name != LOCATION:
+        return {}
+    found = {"namespace": ingress.name.namespace, "ingress_name": ingress.name.name}
+    services = {*services_in(ingress.spec)}
+    for index, variable in enumerate(("service_name", "service_port")):
+        if len(values := {each[index] for each in services}) == 1:
+            found[variable] = values.pop()
+    return {variable: value for variable, value in found.items() if _is_word(value)}
+
+
+def _read(name: str, text: str, scheme: str, variables: Mapping[str, str]) -> Draft:
     from meshlb.migration.nginx import http as nginx  # Few nodes need it.
 
-    if re.search(r"\binclude\b", text):
+    if _has_include(text):
         raise UnreadableError("it may include files that only the old controller has")
     draft, start = Draft(is_part=True), SourceLine(name, 1)
     Files(draft.notes).read(text, start)  # Its braces must not close the blocks around it.
     before, after = _FRAMES[name]
+    before += "".join(f"set ${each} {variables[each]}; " for each in variables if each in text)
     # The reader fills undefined variables in capitals from the node's environment.
     defined = "".join(f" set ${each};" for each in sorted(set(_in_capitals(text))))
     nginx.read(f"{_SERVER}{_LISTEN[scheme]}{before}{text}\n{after}\n#{defined}", start, draft)

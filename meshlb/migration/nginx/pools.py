@@ -249,12 +249,13 @@ class HttpBlock:
         upstreams: the `upstream` blocks by name.
         variables: the variables that the block defines.
         zones: the limits to which `limit_req` refers.
+        is_snippet: the block is only the frame around a snippet of an Ingress.
     """
 
     def __init__(self, draft: Draft, http: Directive, directory: Path) -> None:
         """Read the block; `draft` gets each pool once a server passes requests on to it."""
         self.notes, self.defaults = draft.notes, draft.defaults
-        self.directory = directory
+        self.directory, self.is_snippet = directory, draft.is_part
         self.upstreams = {each.value: each for each in http.all("upstream")}
         self.variables = Variables(http)
         self.zones = zones_of(http)

@@ -324,7 +324,7 @@ class ServerRoutes:
                 return
             found = self._fallback_of(scope)
             if found is None:
-                self._note_unserved(scope.blocks[0])
+                self._note_unserved(scope)
                 break
             files, scope = found
             if not nginx_files.files_before(rule.scope):
@@ -350,8 +350,9 @@ class ServerRoutes:
                     return each, there
         return None
 
-    def _note_unserved(self, location: Directive) -> None:
+    def _note_unserved(self, scope: Scope) -> None:
         """Add a note on a location that nobody answers any more."""
+        location = scope.blocks[0]
         for each in location.all(*nginx_files.RUN):
             instead = (
                 "backends must speak HTTP: keep a web server in front of this application, and "
@@ -365,6 +366,8 @@ class ServerRoutes:
         elif location is self.scope.blocks[0]:
             if location.last("root") and not self.answers:
                 self.http.notes.add(location.place, "a server with files", _STATIC)
+        elif self.http.is_snippet and not any(map(scope.last, ("root", "alias", "try_files"))):
+            return  # ingress-nginx has no files of its own, so it responds with 404 too.
         elif "".join(location.words[-1:]) not in errors:
             self.http.notes.about(location, _STATIC)
 

@@ -51,3 +51,21 @@ def test_a_snippet_sees_the_scheme_of_each_request(
     )
     assert http_answer(listener, "a.test", "/x").replace("shop_app_80", "app") == secure
     assert (answers(made, "/x"), told(made)) == ([plain], {})
+
+
+def test_a_snippet_knows_the_names_of_its_object_and_its_service() -> None:
+    snippet = "proxy_set_header X-To $ingress_name/$service_name.$namespace.svc:$service_port;"
+    made = translated(ingress("app", "/", {"configuration-snippet": snippet}), allows_snippets=True)
+    assert (dict(made.plain[0].headers.set_request), told(made)) == (
+        {"X-To": "app/app.shop.svc:80"},
+        {},
+    )
+
+
+@pytest.mark.parametrize(("inside", "is_noted"), [("expires 1y;", False), ("root /srv;", True)])
+def test_a_location_without_a_backend_is_noted_if_it_had_files(
+    inside: str, *, is_noted: bool
+) -> None:
+    says = {"server-snippet": f"location /a {{ {inside} }}"}
+    made = translated(ingress("app", "/", says), allows_snippets=True)
+    assert (answers(made, "/a"), bool(told(made))) == (["404"], is_noted)
