@@ -185,7 +185,8 @@ def _redirecting(match: Options, redirect: Options) -> Options:
     if "path_regex" not in redirect or not match:
         return {**match, **redirect}
     if "path_regex" in match:
-        expression = f"(?i)^/((?:{match['path_regex'].removeprefix('(?i)^/')}).*)"
+        flags, _, rest = match["path_regex"].partition("^/")
+        expression = f"{flags}^/((?:{rest}).*)"
     else:
         ending = "" if match.get("exact") else "(?:/.*)?"
         expression = f"^/({re.escape(match['path'][1:])}{ending})$"
