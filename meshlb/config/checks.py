@@ -339,6 +339,16 @@ def _something_listens(document: Document) -> Iterator[str]:
         yield "listener: missing; a node without [cluster] needs at least one [[listener]]"
 
 
+def _hashed_requests(document: Document) -> Iterator[str]:
+    for place, pool in paths.find(document, "pool.*"):
+        options = _keys(pool)
+        if "hash_by" in options and (
+            options.get("balance") != "rendezvous" or options.get("sticky")
+        ):
+            shown = paths.show(place, "hash_by")
+            yield f'{shown}: requires `balance = "rendezvous"`, and a pool without `sticky` rules'
+
+
 def _sticky_rules(document: Document) -> Iterator[str]:
     for place, rules in paths.find(document, "pool.*.sticky"):
         seen: dict[tuple[Any, Any], int] = {}
@@ -646,6 +656,7 @@ CHECKS: Final[tuple[Callable[[Document], Iterator[str]], ...]] = (
     _udp_listeners,
     _pools_have_backends,
     _sticky_rules,
+    _hashed_requests,
     _http2_pools,
     _kubernetes,
     _witness_has_no_clients,

@@ -231,6 +231,7 @@ class Pool:
             draw=os.urandom,
             meets_tls=meets_tls,
             takes_connections=takes_connections,
+            hash_by=self.settings.hash_by,
             find_unknown=self.find,
         )
 

@@ -248,6 +248,11 @@ class PoolSettings(Table):
     the one with the fewest connections. `"rendezvous"` hashes the session key, so even nodes that
     cannot reach each other choose the same backend."""
 
+    hash_by: Literal["target", "path"] | None = unset("the session key")
+    """The part of a request that `balance = "rendezvous"` hashes in a pool without `sticky` rules.
+    `"target"` is the path with its query, as the client has sent them, and `"path"` is only the
+    path. Use it for caches: all nodes send an address to the same backend, and store no pins."""
+
     slow_start_s: Annotated[float, duration("0s", "1h")] = Field(default=0.0, alias="slow_start")
     """How long it takes until a backend that is new, up again or back from `meshlb drain` gets its
     full share of the new sessions. The share grows evenly, with every `balance`, and existing

@@ -32,6 +32,7 @@ from meshlb.core.affinity.session_key import (
     extract,
     extract_given,
     hash_key,
+    hash_request,
 )
 from meshlb.core.affinity.table import StickTable, moves_of
 from meshlb.core.affinity.version_pins import first_version_pin, pool_named_by
@@ -162,6 +163,7 @@ class Router(Generic[B]):
         draw: Callable[[int], bytes],
         meets_tls: bool = False,
         takes_connections: bool = False,
+        hash_by: str | None = None,
         find_unknown: Callable[[BackendName, float], B | None] = _know_all,
     ) -> None:
         """Create a router.
@@ -177,6 +179,7 @@ class Router(Generic[B]):
             meets_tls: whether clients may use TLS, even if only to another pool of the host.
             takes_connections: whether clients without HTTP come here too. Then a `source-ip` rule
                 after a `cookie` rule applies only to them.
+            hash_by: the part of a request that the policy gets if no rule finds a key.
             find_unknown: called with the backend of a pin if it is not among `backends`, and with
                 the table time at which the pin was made. It returns a stand-in for a backend that
                 other nodes may already know, or None if the backend is gone and the pin has to
@@ -190,6 +193,7 @@ class Router(Generic[B]):
         self._key_secret = key_secret
         self._draw = draw
         self._meets_tls = meets_tls
+        self._hash_by = hash_by
         self._find_unknown = find_unknown
         self._near: B | None = None
         self.splits: Sequence[str] = ()
@@ -255,7 +259,9 @@ class Router(Generic[B]):
                 if pin is not None:
                     return self._follow(rule, key, pin, now, moves=moves)
                 return self._claim(rule, key)
-        return Decision(self._choose(b""))
+        if self._hash_by is None or request is None:
+            return Decision(self._choose(b""))
+        return Decision(self._choose(hash_request(request, self._hash_by)))
 
     def follow(self, request: RequestHead, client: bytes, now: float) -> Decision[B] | None:
         """Do as `route` if a pin leads to a backend; else take no turn, and return None."""

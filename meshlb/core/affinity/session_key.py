@@ -231,6 +231,12 @@ def hash_key(secret: bytes, pool: PoolName, by: KeySource, name: str, value: byt
     return SessionKey(digest.digest())
 
 
+def hash_request(request: RequestHead, part: str) -> bytes:
+    """Return the key for a pool's `hash_by`. It is never stored or sent, so it needs no secret."""
+    value = request.target.partition(b"?")[0] if part == "path" else request.target
+    return hashlib.blake2b(value, digest_size=SESSION_KEY_BYTES).digest()
+
+
 @lru_cache(HASHES_BEGUN_MAX)
 def _begun(secret: bytes, pool: PoolName, by: KeySource, name: str) -> "hashlib.blake2b":
     """Return the hash up to the value, whose copy costs a third of a new hash."""

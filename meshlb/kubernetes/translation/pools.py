@@ -76,12 +76,14 @@ def _balance(asked: Annotations) -> Options:
     elif asked.text("affinity").lower() not in ("", "none", "false"):
         asked.note("affinity", "expected cookie; ignored")
     if (key := asked.text("upstream-hash-by")) and not pool:
+        if key in ("$request_uri", "${request_uri}"):
+            return {"balance": "rendezvous", "hash_by": "target"}
         rules = rules_for(key)
         if rules and all(_is_valid_name(rule["by"], rule.get("name")) for rule in rules):
             sticky = [{**rule, "ttl": show_duration(rule["ttl"])} for rule in rules]
             return {"sticky": sticky, "balance": "rendezvous"}
-        advice = "expected one variable for the address, a header, a cookie or an argument; ignored"
-        asked.note("upstream-hash-by", advice)
+        advice = "expected one variable for the address, the URI, a header, a cookie or an argument"
+        asked.note("upstream-hash-by", f"{advice}; ignored")
     if (method := asked.text("load-balance")) in ("ewma", "least_conn"):
         pool["balance"] = "least-connections"
     elif method not in ("", "round_robin"):

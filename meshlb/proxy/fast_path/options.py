@@ -101,6 +101,7 @@ _POOL: Final[Mapping[str, Entry]] = {
     **dict.fromkeys(("connect_timeout_s", "response_timeout_s", "queue_timeout_s"), Without.TIMER),
     **dict.fromkeys(("balance", "protocol", "tls", "max_connections"), (Do.SEND,)),
     **dict.fromkeys(("proxy_protocol", "slow_start_s"), (Do.SEND,)),
+    "hash_by": Without.PYTHON,
     "sticky": {
         **dict.fromkeys(("by", "name", "ttl_s", "max_age_s"), (Do.SEND,)),
         **dict.fromkeys(("persistent", "same_site", "partitioned", "domain"), (Do.SEND,)),

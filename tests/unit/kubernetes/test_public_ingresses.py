@@ -91,6 +91,7 @@ def applied(route: RouteSettings, pool: PoolSettings, expected: str) -> set[str]
         "cors": route.cors,
         "h2": pool.protocol == "h2",
         "tls": pool.tls,
+        "hash": pool.hash_by,
         f"canary={100 * canary / (sum(shares.values()) or 1):g}": canary,
         f"body={(route.max_body_bytes or 0) >> 20}": "body=" in expected,
         f"wait={pool.response_timeout_s:g}": "wait=" in expected,
