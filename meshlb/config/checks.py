@@ -356,12 +356,15 @@ def _sticky_rules(document: Document) -> Iterator[str]:
             here = (*place, index)
             yield from _sticky_name(here, rule.get("by"), rule.get("name"))
             yield from _sticky_times(here, rule)
-            for option in ("persistent", "same_site", "partitioned", "domain"):
+            for option in ("persistent", "same_site", "partitioned", "domain", "path"):
                 if option in rule and rule.get("by") != "cookie":
                     yield f'{paths.show(here, option)}: only for `by = "cookie"`; remove it'
             if "domain" in rule and str(rule.get("name")).lower().startswith("__host-"):
                 shown = paths.show(here, "domain")
                 yield f"{shown}: browsers reject a `__Host-` cookie that has a domain; remove it"
+            if rule.get("path", "/") != "/" and str(rule.get("name")).lower().startswith("__host-"):
+                shown = paths.show(here, "path")
+                yield f"{shown}: browsers reject a `__Host-` cookie with another path than /"
             if rule.get("partitioned") and rule.get("same_site") != "none":
                 shown = paths.show(here, "partitioned")
                 yield f'{shown}: requires `same_site = "none"`'

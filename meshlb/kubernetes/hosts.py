@@ -245,10 +245,17 @@ def _fault_in(error: ValidationError) -> tuple[str, str, str]:
 
 
 def add_pool(pools: dict[PoolName, PoolSettings], name: PoolName, pool: PoolSettings) -> None:
-    """Add a pool. If there is one of that name, it stays, and waits as long as either would."""
+    """Add a pool. If there is one of that name, it stays.
+
+    It then waits as long as either would, and its cookie is valid for the paths of both.
+    """
     known = pools.setdefault(name, pool)
     if pool.response_timeout_s > known.response_timeout_s:
-        pools[name] = known.model_copy(update={"response_timeout_s": pool.response_timeout_s})
+        known = known.model_copy(update={"response_timeout_s": pool.response_timeout_s})
+    if any(old.path != new.path for old, new in zip(known.sticky, pool.sticky, strict=False)):
+        rules = tuple(rule.model_copy(update={"path": "/"}) for rule in known.sticky)
+        known = known.model_copy(update={"sticky": rules})
+    pools[name] = known
 
 
 class _ByName(Protocol):

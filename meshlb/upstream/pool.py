@@ -391,6 +391,7 @@ def _rules(settings: PoolSettings) -> list[KeyRule]:
             same_site=s.same_site,
             partitioned=s.partitioned,
             domain=s.domain,
+            path=s.path,
         )
         for s in settings.sticky
     ]

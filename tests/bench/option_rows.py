@@ -329,7 +329,7 @@ ROUTE_ROWS = {
 POOL_ROWS = {
     "sticky-cookie-options": Row(
         sticky='{ by = "cookie", name = "LB", ttl = "1h", max_age = "1d", persistent = true,'
-        f' same_site = "none", partitioned = true, domain = "{HOST}" }}',
+        f' same_site = "none", partitioned = true, domain = "{HOST}", path = "/" }}',
         shows="Partitioned",
     ),
     "sticky-app-cookie": Row(
@@ -358,6 +358,10 @@ POOL_ROWS = {
     "balance-round-robin": Row(sticky=""),
     "balance-least-connections": Row(sticky="", pool='balance = "least-connections"'),
     "balance-rendezvous": Row(sticky="", pool='balance = "rendezvous"'),
+    **{
+        f"hash-by-{part}": Row(sticky="", pool=f'balance = "rendezvous"\nhash_by = "{part}"')
+        for part in ("target", "path")
+    },
     "weight-and-zone": Row(sticky="", backend='weight = 3\nzone = "east"'),
     "backup": Row(backend="backup = true\nsticky = false"),
     "backend-not-sticky": Row(

@@ -40,6 +40,9 @@ _STICKY_NAME = public_text(
 _DOMAIN = host_text(
     r"(?=.{1,253}\Z)[A-Za-z0-9-]+(\.[A-Za-z0-9-]+)+", "a domain, such as shop.example"
 )
+_COOKIE_PATH = public_text(
+    r"/[A-Za-z0-9._~%/-]{0,255}", "a path of letters, digits and `._~%/-`, such as /shop"
+)
 
 
 class StickySettings(Table):
@@ -109,6 +112,10 @@ class StickySettings(Table):
     With `"shop.example"`, a client that moves from `www.shop.example` to `my.shop.example` keeps
     its backend. Browsers reject the cookie if the requested host is outside the domain. Only for
     `by = "cookie"`."""
+
+    path: Annotated[str, _COOKIE_PATH] = "/"
+    """The cookie's `Path` attribute. Browsers send the cookie only with requests for this path and
+    those below it, so each other request begins a new session. Only for `by = "cookie"`."""
 
     @property
     def key_name(self) -> str:

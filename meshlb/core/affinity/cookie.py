@@ -209,7 +209,7 @@ def around_value(
 
 def _line(rule: KeyRule, name: bytes, *, secure: bool) -> bytes:
     """Return a Set-Cookie line with `_VALUE` in place of the value."""
-    attributes = b""
+    path, attributes = rule.path.encode(), b""
     if rule.same_site is not None and (secure or rule.same_site != "none"):
         attributes = b"; SameSite=" + rule.same_site.capitalize().encode()
     if rule.domain is not None:
@@ -219,7 +219,7 @@ def _line(rule: KeyRule, name: bytes, *, secure: bool) -> bytes:
         attributes += b"; Max-Age=%d" % (rule.ttl_s + rule.reseal_s)
     if secure:
         attributes += b"; Secure; Partitioned" if rule.partitioned else b"; Secure"
-    return b"Set-Cookie: %b=%b; Path=/; HttpOnly%b\r\n" % (name, _VALUE, attributes)
+    return b"Set-Cookie: %b=%b; Path=%b; HttpOnly%b\r\n" % (name, _VALUE, path, attributes)
 
 
 def _derive(secret: bytes, *, is_older: bool) -> _SealingKey:

@@ -92,6 +92,8 @@ class KeyRule:
     domain: str | None = None
     """The domain to whose hosts browsers send a load-balancer cookie; None for only the requested
     host."""
+    path: str = "/"
+    """The path below which browsers send a load-balancer cookie."""
     token: bytes = field(init=False, repr=False, compare=False)
     """`name` as the bytes to look for, in lower case for a header."""
     quiet_s: float = field(init=False, repr=False, compare=False)

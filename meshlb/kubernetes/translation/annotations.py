@@ -76,7 +76,7 @@ _NOT_REPEATED: Final = "meshlb tries another pod only if the first cannot have b
 _ROWS: Final = {
     """affinity session-cookie-name session-cookie-max-age session-cookie-expires
     session-cookie-samesite session-cookie-domain upstream-hash-by load-balance backend-protocol
-    proxy-ssl-verify proxy-ssl-name proxy-connect-timeout proxy-read-timeout
+    session-cookie-path proxy-ssl-verify proxy-ssl-name proxy-connect-timeout proxy-read-timeout
     ssl-redirect force-ssl-redirect app-root from-to-www-redirect permanent-redirect
     permanent-redirect-code temporal-redirect temporal-redirect-code
     use-regex rewrite-target server-alias
@@ -99,7 +99,6 @@ _ROWS: Final = {
     preserve-trailing-slash relative-redirects disable-proxy-intercept-errors""": Rule(
         Treatment.NOT_NEEDED
     ),
-    "session-cookie-path": _noted("the cookie is valid for its whole host", "/", needs="affinity"),
     "session-cookie-conditional-samesite-none": _noted("old browsers get `SameSite=None` too"),
     "upstream-hash-by-subset upstream-hash-by-subset-size": _noted("each key leads to one pod"),
     "default-backend": _noted("clients get 503 if the Service has no pod"),

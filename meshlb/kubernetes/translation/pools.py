@@ -119,4 +119,11 @@ def _cookie(asked: Annotations) -> Options:
             asked.note("session-cookie-domain", "browsers would reject the cookie; ignored")
         else:
             rule["domain"] = domain
+    if (path := asked.text("session-cookie-path")) not in ("", "/"):
+        if fault := fault_of(PoolSettings, "sticky.*.path", path):
+            asked.note("session-cookie-path", f"{fault}; ignored")
+        elif name.lower().startswith("__host-"):
+            asked.note("session-cookie-path", "browsers would reject the cookie; ignored")
+        else:
+            rule["path"] = path
     return rule

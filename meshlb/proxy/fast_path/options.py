@@ -103,7 +103,7 @@ _POOL: Final[Mapping[str, Entry]] = {
     **dict.fromkeys(("proxy_protocol", "slow_start_s"), (Do.SEND,)),
     "hash_by": Without.PYTHON,
     "sticky": {
-        **dict.fromkeys(("by", "name", "ttl_s", "max_age_s"), (Do.SEND,)),
+        **dict.fromkeys(("by", "name", "ttl_s", "max_age_s", "path"), (Do.SEND,)),
         **dict.fromkeys(("persistent", "same_site", "partitioned", "domain"), (Do.SEND,)),
     },
     "backends": {

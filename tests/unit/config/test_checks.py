@@ -214,6 +214,8 @@ by = "source-ip"; same_site = "none"
     .same_site: only for `by = "cookie"`; remove it
 by = "cookie"; name = "__Host-a"; domain = "a.b"
     .domain: browsers reject a `__Host-` cookie that has a domain; remove it
+by = "cookie"; name = "__Host-a"; path = "/a"
+    .path: browsers reject a `__Host-` cookie with another path than /
 by = "cookie"; partitioned = true
     .partitioned: requires `same_site = "none"`
 by = "header"; name = "a:b"
@@ -227,6 +229,8 @@ by = "soap"; name = "syn:ClientID"
 TABLES = """
 [pool.empty]
     pool.empty: has no backend; it needs at least one [[pool.empty.backend]], or `discover`
+[pool.app]; hash_by = "path"
+    pool.app.hash_by: requires `balance = "rendezvous"`, and a pool without `sticky` rules
 [pool.app]; resolvers = ["10.0.0.2:53"]
     pool.app.resolvers: has no effect without `discover`; remove it
 [[pool.app.backend]]; name = "s1"; address = "127.0.0.1:9002"

@@ -4,7 +4,13 @@ import base64
 from dataclasses import replace
 
 from meshlb.core.affinity import cookie
-from meshlb.core.affinity.cookie import COOKIE_BYTES_MAX, CookieSealer, LbCookie, set_cookie_lines
+from meshlb.core.affinity.cookie import (
+    COOKIE_BYTES_MAX,
+    CookieSealer,
+    LbCookie,
+    around_value,
+    set_cookie_lines,
+)
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.model import BackendName, KeySource, PoolName, SessionKey
 
@@ -136,6 +142,11 @@ def test_secure_and_same_site_become_cookie_attributes():
     assert lines(secure=True) == ["MESHLB; Secure"]
     assert lines(same_site="lax") == ["MESHLB; SameSite=Lax"]
     assert lines(same_site="strict", secure=True) == ["MESHLB; SameSite=Strict; Secure"]
+
+
+def test_a_cookie_may_be_for_a_part_of_the_site():
+    rule = KeyRule(KeySource.COOKIE, "LB", 60.0, path="/shop")
+    assert around_value(rule, "app", False, False, False)[1] == b"; Path=/shop; HttpOnly\r\n"
 
 
 def test_a_cookie_may_be_for_all_hosts_of_a_domain():

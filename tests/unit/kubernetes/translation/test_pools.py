@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.kubernetes.kinds import SERVICES
+from meshlb.kubernetes.kinds import SERVICES, Name
 from tests.unit.kubernetes.translation.cluster import Named, answers, ingress, told, translated
 
 
@@ -55,3 +55,13 @@ def test_service_upstream_leads_to_the_address_of_the_service(
     ((name, pool),) = made.pools.items()
     assert name.startswith("shop_app_80")
     assert (str(pool.discover or pool.backends[0].address), bool(told(made))) == (place, is_noted)
+
+
+@pytest.mark.parametrize(("other", "path"), [("/a", "/a"), ("/b", "/")])
+def test_the_cookie_of_a_pool_is_valid_for_the_paths_of_all_its_objects(
+    other: str, path: str
+) -> None:
+    first = ingress("app", "/a", {"affinity": "cookie", "session-cookie-path": "/a"})
+    _, second = ingress("app", "/b", {"affinity": "cookie", "session-cookie-path": other})
+    (pool,) = translated(first, (Name("shop", "second"), second)).pools.values()
+    assert pool.sticky[0].path == path
