@@ -130,7 +130,10 @@ def _secret(whole: Object) -> Object:
 def _is_password_hash(encoded: str | None) -> bool:
     if not encoded or len(encoded) > _HASH_CHARACTERS_MAX:
         return False
-    return not password_hashes.fault_of(base64.b64decode(encoded).strip())
+    try:
+        return not password_hashes.fault_of(base64.b64decode(encoded).strip())
+    except ValueError:  # One odd value must not end the watch of all Secrets.
+        return False
 
 
 def _config_map(whole: Object) -> Object:
