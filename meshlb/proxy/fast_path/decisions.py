@@ -11,13 +11,14 @@ from collections.abc import Sequence
 from random import randrange
 from typing import Any, Final, NamedTuple, TypeVar
 
+from meshlb.bounded import Memo
 from meshlb.core.affinity.router import Decision
 from meshlb.core.affinity.split import Split
 from meshlb.core.affinity.table import place_of_moves
 from meshlb.core.protocols.http.request import RequestHead, plain_name
 from meshlb.proxy.fast_path.facts import READERS, Fact, Piece, fact_of_rule, key_template
 from meshlb.proxy.fast_path.steps import Count
-from meshlb.proxy.routing.routes import RouteTable
+from meshlb.proxy.routing.listener_pools import ListenerPools
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.connector import Connector
 from meshlb.upstream.pool import Pool
@@ -135,6 +136,17 @@ class _FactsByPool(dict[Pool | Split[Pool], SessionFacts]):
         return self.setdefault(target, SessionFacts(target))
 
 
+class _CookieNamesByHost(Memo[bytes]):
+    def __init__(self, pools: ListenerPools) -> None:
+        super().__init__()
+        self._pools = pools
+
+    def __missing__(self, authority: bytes) -> bytes:
+        names = packed_names(self._pools.cookie_names_at(authority))
+        self.keep(authority, names)
+        return names
+
+
 class Decisions:
     """The remembered decisions of one listener, and all else that the C code needs to know of it.
 
@@ -145,7 +157,8 @@ class Decisions:
         moves: see `StickTable.moves`.
         counts: by `Count`, since `take_counts`.
         only, nowhere, hosts, closes: see `RouteTable`.
-        cookie_names: the names of the load-balancer cookies; see `packed_names`.
+        cookie_names: the names of the load-balancer cookies, see `packed_names`; at a listener with
+            sites, a mapping to them from the host as clients write it.
         has_proxies: some clients are trusted proxies.
     """
 
@@ -166,25 +179,28 @@ class Decisions:
 
     def __init__(
         self,
-        routes: RouteTable,
+        pools: ListenerPools,
         *,
-        cookies: Sequence[bytes],
         has_proxies: bool,
         head_bytes_max: int,
         moves: memoryview,
     ) -> None:
         """Start without any decision."""
-        self.use_routes(routes, cookies)
+        self.use_routes(pools)
         self.has_proxies, self.head_bytes_max, self.moves = has_proxies, head_bytes_max, moves
         self.sessions: Remembered[KnownSession] = Remembered()
         self.answers: Remembered[tuple[float, Any]] = Remembered()
         self.counts = memoryview(array("Q", [0] * len(Count)))
         self.facts = _FactsByPool()
 
-    def use_routes(self, routes: RouteTable, cookies: Sequence[bytes]) -> None:
+    def use_routes(self, pools: ListenerPools) -> None:
         """Use other routes; the decisions of routes and pools that stay are still found."""
+        routes = pools.routes
         self.only, self.hosts, self.closes = routes.only, routes.hosts, routes.closes
-        self.nowhere, self.cookie_names = routes.nowhere, packed_names(cookies)
+        self.nowhere = routes.nowhere
+        self.cookie_names = (
+            _CookieNamesByHost(pools) if pools.has_sites else packed_names(pools.cookie_names)
+        )
 
     def recall(self, key: bytes, now: float) -> KnownSession | None:
         """Return the decision on a session while it holds; `session_holds` does the same in C."""

@@ -89,7 +89,6 @@ class ListenerContext:
     __slots__ = (
         "_access_logs",
         "_clients",
-        "_cookies",
         "_emptied",
         "_outdated",
         "_pools",
@@ -185,13 +184,11 @@ class ListenerContext:
     ) -> None:
         """Use other settings from now on; exchanges in progress keep the old ones."""
         needs = {pool.needs for pool in pools.every.values()}
-        cookies = sorted({each.cookie_name.encode() for each in needs if each.cookie_name})
         is_kept = hasattr(self, "_pools") and self._pools.lineage is pools.lineage
         is_kept = is_kept and self._outdated + pools.outdated <= OUTDATED_ROUTES_MAX
-        if not is_kept or cookies != self._cookies:
+        if not is_kept or pools.cookie_names != self._pools.cookie_names:
             self._leave_fast_path()
-            self._cookies: list[bytes] = cookies
-            self._make_parsers(settings, address)
+        self._make_parsers(settings, pools, address)
         self.settings = settings
         self._pools: ListenerPools = pools
         self.has_tls = has_tls
@@ -206,6 +203,7 @@ class ListenerContext:
         )
         self.head_bytes_max = settings.max_head_bytes
         self.aborts_on_close = settings.abort_on_close
+        cookies = (each.cookie_name.encode() for each in needs if each.cookie_name)
         self.session_cookies = frozenset(cookies).union(*(each.app_cookies for each in needs))
         self.access_log = self._access_logs.at(settings.access_log)
         self.access_line = FORMS[settings.access_log_format]
@@ -213,18 +211,21 @@ class ListenerContext:
         self.routes = pools.routes
         if is_kept:
             self._outdated += pools.outdated
-            self.decisions.use_routes(self.routes, cookies)
+            self.decisions.use_routes(pools)
         else:
             self._outdated = 0
             self.forwarding = Forwarding(settings.trusted_proxies)
             self._turns: dict[Pool | Split[Pool], Turns] = {}
             self.forget_sessions()
 
-    def _make_parsers(self, settings: ListenerSettings, address: Address) -> None:
+    def _make_parsers(
+        self, settings: ListenerSettings, pools: ListenerPools, address: Address
+    ) -> None:
         make_parser = partial(
             ForwardRequestParser if settings.protocol == "forward" else RequestParser,
             head_bytes_max=settings.max_head_bytes,
-            drop_cookies=self._cookies,
+            drop_cookies=pools.cookie_names,
+            drop_cookies_at=pools.cookie_names_at if pools.has_sites else None,
             default_host=str(address).encode(),
         )
         self.parser, self.http2_parser = make_parser(), make_parser(minor=2)
@@ -247,8 +248,7 @@ class ListenerContext:
         self._count_answers()
         self._tallies.clear()
         self.decisions = Decisions(
-            self.routes,
-            cookies=self._cookies,
+            self._pools,
             has_proxies=bool(self.settings.trusted_proxies),
             head_bytes_max=self.head_bytes_max,
             moves=self.table.moves,

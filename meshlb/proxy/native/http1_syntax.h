@@ -305,6 +305,8 @@ lower_case(char c)
 
 typedef struct {
     Span host;
+    Span cookies[COOKIE_FIELDS_MAX]; /* The values of its Cookie fields. */
+    int cookie_count;
     Span lb_cookies; /* The values of the load-balancer cookies, with a semicolon between them. */
     Span body;       /* As much of it as has come. */
     Rest rest;       /* What is to come of the body. */
@@ -404,12 +406,12 @@ write_cookie(Span field, Span names, char *out, Taken *taken)
 
 /* Writes the Cookie fields of `request`, and notes its `lb_cookies`; NULL: for Python. */
 static char *
-write_cookies(const Span *fields, int count, Span names, char *out, Request *request)
+write_cookies(Request *request, Span names, char *out)
 {
     char *session = request->key, *to = session;
     Taken taken = {.count = 0};
-    for (int i = 0; i < count && out != NULL; i++)
-        out = write_cookie(fields[i], names, out, &taken);
+    for (int i = 0; i < request->cookie_count && out != NULL; i++)
+        out = write_cookie(request->cookies[i], names, out, &taken);
     for (int i = 0; i < taken.count; i++) {
         Span value = taken.at[i].value;
         if (to - session + value.size + 1 > (size_t)heads.session_bytes_max)
@@ -484,9 +486,10 @@ is_between_proxies(Span name)
 }
 
 /* Reads `chunk`, a request with nothing behind it, whose body may go on. Writes its head to `out`
- * as `RequestHead.line` and `forward` have it; returns the end of that, or NULL: for Python. */
+ * as `RequestHead.line` and `forward` have it, up to what `write_cookies` adds; returns the end of
+ * that, or NULL: for Python. */
 static char *
-read_request(const char *chunk, size_t size, Span names, char *out, Request *request)
+read_request(const char *chunk, size_t size, char *out, Request *request)
 {
     const char *p = chunk, *end = chunk + size;
     long long length = -1;
@@ -502,10 +505,9 @@ read_request(const char *chunk, size_t size, Span names, char *out, Request *req
         return NULL;
     p += 11;
     out = append(out, chunk, p - chunk);
-    Span cookies[COOKIE_FIELDS_MAX];
     request->host.at = NULL;
-    request->drops_upgrade = request->opens_websocket = 0;
-    int cookie_count = 0, is_chunked = 0, versions = 0, is_version_13 = 0;
+    request->drops_upgrade = request->opens_websocket = request->cookie_count = 0;
+    int is_chunked = 0, versions = 0, is_version_13 = 0;
     int lines = 0, found, takes_trailers = 0, options = 0;
     Span name, value, item;
     for (const char *line = p; (found = read_line(&p, end, &name, &value)) == 1; line = p) {
@@ -542,9 +544,9 @@ read_request(const char *chunk, size_t size, Span names, char *out, Request *req
             if (NAMED(name, "expect"))
                 return NULL;
             if (NAMED(name, "cookie")) {
-                if (cookie_count == COOKIE_FIELDS_MAX)
+                if (request->cookie_count == COOKIE_FIELDS_MAX)
                     return NULL;
-                cookies[cookie_count++] = value;
+                request->cookies[request->cookie_count++] = value;
                 continue;
             }
             break;
@@ -628,7 +630,7 @@ read_request(const char *chunk, size_t size, Span names, char *out, Request *req
     if (takes_trailers)
         out = APPEND(out, "TE: trailers\r\nConnection: TE\r\n");
     request->is_repeatable &= length <= 0 && !is_chunked;
-    return write_cookies(cookies, cookie_count, names, out, request);
+    return out;
 }
 
 typedef struct {

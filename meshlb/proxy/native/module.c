@@ -82,7 +82,9 @@ module_read_request(PyObject *module, PyObject *args)
     if (out == NULL)
         return PyErr_NoMemory();
     Request request = {.key = out + out_bytes()};
-    char *end = read_request(head, size, span_of(names), out, &request);
+    char *end = read_request(head, size, out, &request);
+    if (end != NULL)
+        end = write_cookies(&request, span_of(names), end);
     if (end != NULL && request.opens_websocket)
         end = APPEND(end, WEBSOCKET_LINES);
     PyObject *result =

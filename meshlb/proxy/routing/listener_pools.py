@@ -7,7 +7,7 @@ remembered decisions. `routes` decides which route a request takes.
 """
 
 import itertools
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from http import HTTPStatus
 from pathlib import Path
@@ -49,7 +49,7 @@ from meshlb.proxy.rewriting.headers import (
     from_redirection,
 )
 from meshlb.proxy.routing.conditions import FieldConditions, RouteConditions, UnlessConditions
-from meshlb.proxy.routing.route import CHALLENGES_PATH, EXPRESSION_MARK, Route
+from meshlb.proxy.routing.route import CHALLENGES_PATH, EXPRESSION_MARK, Route, host_of
 from meshlb.proxy.routing.routes import Paths, RoutePlace, RouteTable
 from meshlb.text.host_port import in_brackets
 from meshlb.upstream.pool import Pool
@@ -71,6 +71,7 @@ class ListenerPools:
         by_server_name: the pools to which TLS is passed through, by the name in the ClientHello.
         routes: the pools for HTTP requests, by host and path.
         every: all of these pools, by their names.
+        cookie_names: the load-balancer cookies of the pools that the listener itself names.
         splits: the splits of the routes; those with the same weights share one.
         own: the routes of a forward proxy, which has no pools; otherwise None.
         limit: limits the rate at which each client opens connections; None: there is no limit.
@@ -114,6 +115,8 @@ class ListenerPools:
         )
         self._sites = sites = sites if settings.ingress else NO_SITES
         self.every = {name: pools[name] for name in (*settings.pools, *sites.pools)}
+        self.has_sites = bool(sites.hosts)
+        self.cookie_names = self._cookie_names_of(settings.pools)
         passed = (site.passthrough for site in sites.special.values() if settings.tls is not None)
         self.passes_through = bool(settings.sni) or any(passed)
         self._login_pools = _login_pools(settings, sites)
@@ -237,6 +240,18 @@ class ListenerPools:
         return RouteTable(
             routes[:end], self._nowhere, first_wins=True, further=further, further_close=closes
         )
+
+    def cookie_names_at(self, authority: bytes) -> list[bytes]:
+        """Return the names of the load-balancer cookies in a request for `authority`.
+
+        Those of a site apply only to its own host: at another one, an application may use the name.
+        """
+        key = self._sites.key_of(host_of(authority).decode("latin-1"))
+        of_site = () if key is None else self._cookie_names_of(self._sites.hosts[key].pools)
+        return sorted({*self.cookie_names, *of_site})
+
+    def _cookie_names_of(self, pools: Iterable[PoolName]) -> list[bytes]:
+        return sorted({name.encode() for pool in pools if (name := self.every[pool].cookie_name)})
 
     def passed_through(self, name: str) -> Pool | None:
         """Return the pool to which TLS is passed through for clients that ask for `name`."""

@@ -19,7 +19,7 @@ dicts.
 """
 
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final
 
 from meshlb.bounded import MEMO_KEY_BYTES_MAX, Memo
@@ -542,6 +542,7 @@ class RequestParser:
         *,
         head_bytes_max: int = HEAD_BYTES_MAX,
         drop_cookies: Collection[bytes] = (),
+        drop_cookies_at: Callable[[bytes], Collection[bytes]] | None = None,
         default_host: bytes = b"",
         minor: int = 1,
     ) -> None:
@@ -550,6 +551,7 @@ class RequestParser:
         Args:
             head_bytes_max: the largest head; a larger one gets 431.
             drop_cookies: the names of load-balancer cookies, which are not forwarded.
+            drop_cookies_at: returns them for a request's `host`, in place of `drop_cookies`.
             default_host: the Host to send upstream for an HTTP/1.0 client that sent none.
             minor: the `RequestHead.minor` of HTTP/1.1 heads; 2 if they represent HTTP/2 requests.
         """
@@ -557,7 +559,7 @@ class RequestParser:
         self._reader = FieldReader(
             NOTED, passed=PASSED, fields_max=FIELDS_MAX, too_many=431, fault=client_fault
         )
-        self._drop_cookies = tuple(drop_cookies)
+        self._drop_cookies, self._drop_cookies_at = tuple(drop_cookies), drop_cookies_at
         self._default_host = default_host
         self._minor = minor
         self._fields: Memo[RequestFields] = Memo()
@@ -596,7 +598,7 @@ class RequestParser:
         start = parse_unusual_line(head)
         line = b"%b %b HTTP/1.1\r\n" % (start.method, start.target)
         block = head[start.size_bytes - 1 :]
-        request = self._build(start.method, start.target, start.minor == 1, line, block)
+        request = self._build(start.method, start.target, start.minor == 1, line, block, start.host)
         if start.host is not None:
             # The target takes precedence over the field (RFC 9112 3.2.2).
             request.host = start.host
@@ -605,13 +607,19 @@ class RequestParser:
         return request
 
     def _build(
-        self, method: bytes, target: bytes, is_http11: bool, line: bytes, block: bytes
+        self,
+        method: bytes,
+        target: bytes,
+        is_http11: bool,
+        line: bytes,
+        block: bytes,
+        host: bytes | None = None,
     ) -> RequestHead:
         if method == b"TRACE":
             raise DownstreamError(
                 405, "TRACE is refused: it would reveal what proxies add to a request"
             )
-        fields, cookies = self._read(block)
+        fields, cookies = self._read(block, host)
         request = RequestHead(method, target, line, fields, cookies)
         request.minor = self._minor
         controls = fields.controls
@@ -644,7 +652,8 @@ class RequestParser:
         if controls.host is None:
             request.forward = b"Host: %b\r\n%b" % (self._default_host, request.forward)
 
-    def _read(self, block: bytes) -> tuple[RequestFields, RequestCookies]:
+    def _read(self, block: bytes, host: bytes | None) -> tuple[RequestFields, RequestCookies]:
+        """Read the fields; `host` is that of the target, if it has one."""
         at = block.rfind(b"\nCookie: ")  # browsers send it last, or nearly so
         if at < 0:
             at = block.rfind(b"\ncookie: ")  # the form in which proxies that speak HTTP/2 send it
@@ -652,9 +661,12 @@ class RequestParser:
             begin, end = at + len(b"\nCookie: "), block.find(b"\r", at)
             fields = self._fields_of(block[:begin] + block[end:])
             if len(fields.cookies) == 1:
-                return fields, self._cookies_of(block[begin:end])
+                return fields, self._cookies_of(block[begin:end], host or fields.controls.host)
         fields = self._fields_of(block)
-        return fields, self._read_cookies(fields.cookies)
+        names = self._drop_cookies
+        if fields.cookies and self._drop_cookies_at is not None:
+            names = tuple(self._drop_cookies_at(host or fields.controls.host or b""))
+        return fields, _read_cookies(fields.cookies, names)
 
     def _fields_of(self, block: bytes) -> RequestFields:
         fields = self._fields.get(block)
@@ -670,27 +682,32 @@ class RequestParser:
                 self._fields.keep(block, fields)
         return fields
 
-    def _cookies_of(self, value: bytes) -> RequestCookies:
-        cookies = self._cookies.get(value)
+    def _cookies_of(self, value: bytes, host: bytes | None) -> RequestCookies:
+        key, names = value, self._drop_cookies
+        if self._drop_cookies_at is not None:
+            names = tuple(self._drop_cookies_at(host or b""))
+            key = b"%b\r%b" % (b";".join(names), value)
+        cookies = self._cookies.get(key)
         if cookies is None:
             if not is_field_value(value):
                 raise DownstreamError(400, "a field line is malformed")
-            cookies = self._read_cookies([value.strip(b" \t")])
-            self._cookies.keep(value, cookies)
+            cookies = _read_cookies([value.strip(b" \t")], names)
+            self._cookies.keep(key, cookies)
         return cookies
 
-    def _read_cookies(self, values: list[bytes]) -> RequestCookies:
-        lb_cookies: list[bytes] = []
-        passed = values
-        for name in self._drop_cookies:
-            taken, passed = split_lb_cookies(passed, name)
-            lb_cookies += taken
-        return RequestCookies(
-            came=b", ".join(values) if values else None,
-            passed=tuple(passed),
-            lines=b"".join([b"Cookie: %b\r\n" % value for value in passed]),
-            lb_cookies=lb_cookies,
-        )
+
+def _read_cookies(values: list[bytes], lb_names: Iterable[bytes]) -> RequestCookies:
+    lb_cookies: list[bytes] = []
+    passed = values
+    for name in lb_names:
+        taken, passed = split_lb_cookies(passed, name)
+        lb_cookies += taken
+    return RequestCookies(
+        came=b", ".join(values) if values else None,
+        passed=tuple(passed),
+        lines=b"".join([b"Cookie: %b\r\n" % value for value in passed]),
+        lb_cookies=lb_cookies,
+    )
 
 
 class ForwardRequestParser(RequestParser):

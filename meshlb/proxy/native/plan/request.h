@@ -238,6 +238,27 @@ follow_plan(FastPath *self, Passage *passage)
     return done;
 }
 
+/* Does as `write_cookies`, with the names that `decisions` has for the request's host. */
+static char *
+write_cookies_of_host(PyObject *decisions, Request *request, char *out)
+{
+    PyObject *names = GET(decisions, cookie_names, decisions);
+    if (!request->cookie_count)
+        return write_cookies(request, NO_SPAN, out);
+    if (PyBytes_Check(names))
+        return write_cookies(request, span_of(names), out);
+    PyObject *host = PyBytes_FromStringAndSize(request->host.at, request->host.size);
+    names = host == NULL ? NULL : PyObject_GetItem(names, host);
+    Py_XDECREF(host);
+    if (names == NULL) {
+        PyErr_Clear(); /* Python carries the request, and meets the same error. */
+        return NULL;
+    }
+    out = write_cookies(request, span_of(names), out);
+    Py_DECREF(names);
+    return out;
+}
+
 /* Reads `message`, a head with the start of its body, into `outgoing`; 0: for Python. */
 static int
 read_outgoing(FastPath *self, const Client *client, Span message, Outgoing *outgoing)
@@ -245,9 +266,8 @@ read_outgoing(FastPath *self, const Client *client, Span message, Outgoing *outg
     PyObject *decisions = GET(context, decisions, client->context);
     Request *request = &outgoing->request;
     request->key = self->key;
-    Span cookie_names = span_of(GET(decisions, cookie_names, decisions));
-    char *end = read_request(message.at, message.size, cookie_names, self->out, request);
-    if (end == NULL)
+    char *end = read_request(message.at, message.size, self->out, request);
+    if (end == NULL || (end = write_cookies_of_host(decisions, request, end)) == NULL)
         return 0;
     outgoing->head = (Span){message.at, message.size - request->body.size};
     outgoing->unsent = (Span){self->out, end - self->out};

@@ -6,6 +6,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from meshlb.config.changes import SitesChange
 from meshlb.config.schema import RouteSettings, Settings
 from meshlb.config.schema.pool import StickySettings
@@ -70,6 +72,29 @@ async def test_a_session_stays_remembered_until_its_own_pool_is_replaced(tmp_pat
         await hosts.ask(b"a.test", "s1", cookie)
         *_, renewed = context.decisions.sessions.values()
         assert renewed.connector is hosts.rig.plane.pools["one"].connector is not pool.connector
+
+
+@pytest.mark.parametrize("absolute", [False, True])
+async def test_the_cookie_name_of_one_site_takes_no_cookie_from_another(tmp_path, absolute) -> None:
+    async def passed(host: bytes, backend: str) -> list[bytes]:
+        target, named = (b"http://%b/" % host, b"other.test") if absolute else (b"/", host)
+        fields = b"Host: " + named, b"Cookie: JSESSIONID=1; MESHLB=2; a=3"
+        client = await hosts.rig.exchange(head(b"GET %b HTTP/1.1" % target, *fields))
+        origin = await hosts.rig.accept(backend)
+        request = await origin.message()
+        await origin.answer(client, b"", b"Connection: close")
+        return request.all("cookie")
+
+    async with serving(tmp_path) as hosts:
+        await hosts.put("a.test", pool="one")
+        await hosts.put("*.b.test", pool="two")
+        assert await passed(b"x.b.test", "s2") == [b"JSESSIONID=1; a=3"]
+        rule = StickySettings(by="cookie", name="JSESSIONID")
+        hosts.pools["two"] = hosts.pools["two"].model_copy(update={"sticky": (rule,)})
+        await hosts.put("*.b.test", pool="two")
+        for _ in range(2):  # The compiled part carries a request once it knows the host.
+            assert await passed(b"A.test:80", "s1") == [b"JSESSIONID=1; a=3"]
+            assert await passed(b"x.b.test", "s2") == [b"MESHLB=2; a=3"]
 
 
 async def test_only_the_most_specific_site_applies_and_a_new_refusal_at_once(
