@@ -26,6 +26,7 @@ from tests.peers.harness.workloads import (
     path,
     rule,
     secret,
+    service,
     site,
     tls_secret,
 )
@@ -205,6 +206,15 @@ def test_a_host_with_tls_redirects_to_it_unless_that_is_switched_off(
 def warnings_about(app: App, name: str) -> list[Object]:
     query = f"involvedObject.kind=Ingress,involvedObject.name={name},type=Warning"
     return app.cluster.items("Event", app.namespace, fieldSelector=query)
+
+
+def test_an_object_is_told_until_its_service_exists(nodes: IngressNodes, app: App) -> None:
+    name = f"{app.namespace}/early"
+    app.cluster.create(site(name, "late"))
+    wait_until(lambda: bool(warnings_about(app, "early")), "the Ingress has a warning")
+    assert f"there is no Service {app.namespace}/late" in warnings_about(app, "early")[0]["message"]
+    app.cluster.create(service(f"{app.namespace}/late", app.name))
+    wait_until(lambda: all(name not in view["notes"] for view in nodes.views()), "the note is gone")
 
 
 @pytest.mark.parametrize(
