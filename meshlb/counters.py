@@ -147,6 +147,8 @@ class ProxyCounters:
     """WebSockets that were closed so that their clients spread over the nodes."""
     access_lines_lost: int = 0
     """Lines of access logs that could not be written."""
+    spans_lost: int = 0
+    """Spans that no collector has taken."""
     response_heads_refused: int = 0
     """Responses whose head was larger than `RESPONSE_HEAD_BYTES_MAX`."""
     log_lines_dropped: int = 0

@@ -21,6 +21,7 @@ MeshlbError
     └── SealError        bytes that none of our keys decrypts
 """
 
+import enum
 from collections.abc import Collection
 
 
@@ -113,6 +114,26 @@ class WorkerGoneError(WorkerError):
     """Another process of this node has ended."""
 
 
+class Cause(enum.StrEnum):
+    """Why an exchange has ended badly, in the one word that its log line and its span have."""
+
+    BAD_REQUEST = enum.auto()
+    DENIED = enum.auto()
+    CLIENT_CLOSED = enum.auto()
+    CLIENT_TIMEOUT = enum.auto()
+    LOGIN_UNAVAILABLE = enum.auto()
+    NO_QUORUM = enum.auto()
+    NO_BACKEND = enum.auto()
+    QUEUE_FULL = enum.auto()
+    QUEUE_TIMEOUT = enum.auto()
+    CONNECT_FAILED = enum.auto()
+    CONNECT_TIMEOUT = enum.auto()
+    BACKEND_FAILED = enum.auto()
+    BACKEND_TIMEOUT = enum.auto()
+    OVERLOADED = enum.auto()
+    ABORTED = enum.auto()
+
+
 class DownstreamError(MeshlbError):
     """The client is at fault; `status` is the HTTP status of the response."""
 
@@ -127,6 +148,7 @@ class UpstreamError(MeshlbError):
     `code`: the HTTP/2 error code by which a backend has refused or cancelled the request; else 0.
     `is_untouched`: whether the backend has said that it has not begun with the request.
     `may_be_restart`: whether nothing answers at the backend's address, as during a restart.
+    `cause`: the word for the access log, if the status and the phase do not tell it.
     `took_s`: how long a failed attempt to connect has waited for the network.
     """
 
@@ -138,12 +160,14 @@ class UpstreamError(MeshlbError):
         code: int = 0,
         is_untouched: bool = False,
         may_be_restart: bool = False,
+        cause: Cause | None = None,
     ) -> None:
         super().__init__(reason)
         self.status = status
         self.code = code
         self.is_untouched = is_untouched
         self.may_be_restart = may_be_restart
+        self.cause = cause
         self.took_s = 0.0
 
 

@@ -94,6 +94,7 @@ def check(config: Path) -> None:
     """
     from meshlb.config import advice, load
     from meshlb.config.certificates.dates import out_of_date, utc_now
+    from meshlb.proxy.traces.tracers import tracing_faults
 
     try:
         settings = load(config)
@@ -104,6 +105,8 @@ def check(config: Path) -> None:
                 raise ConfigError(stale)
         if homeless := list(_logs_without_directory(settings)):
             raise ConfigError(homeless)
+        if untraced := list(tracing_faults(settings.listeners)):
+            raise ConfigError(untraced)
     except ConfigError as error:
         report(config, error)
     for warning in (

@@ -514,7 +514,12 @@ def _transports(document: Document, place: Place) -> str:
 
 
 PROTOCOL_OPTIONS: Final = (
-    ("http forward", "access_log", 'only for `protocol = "http"` or "forward"; remove it'),
+    ("http", "tracing", 'only for `protocol = "http"`; remove it'),
+    (
+        "http forward",
+        "access_log access_log_only",
+        'only for `protocol = "http"` or "forward"; remove it',
+    ),
     ("http forward", "error_pages", 'only for `protocol = "http"`; remove it'),
     ("tcp", "from not_from", 'only for `protocol = "tcp"`; for HTTP, set it in a route'),
     (

@@ -40,6 +40,7 @@ from meshlb.proxy.listeners.udp import UdpFrontend
 from meshlb.proxy.logins.users import Users
 from meshlb.proxy.logs.access_log import AccessLogs
 from meshlb.proxy.routing.listener_pools import ListenerPools
+from meshlb.proxy.traces.tracers import Tracers
 from meshlb.proxy.upgrade.plane_table import PlaneTable
 from meshlb.records import dataclass
 from meshlb.tunnel.registry import Tunnels
@@ -173,6 +174,7 @@ class DataPlaneFactory(PoolContext):
     table: PlaneTable
     tunnels: Tunnels
     access_logs: AccessLogs
+    tracers: Tracers
     role: ProcessRole
     on_failure: Callable[[Backend], None]
     identify: Callable[[Pool, UnknownBackend], None]
@@ -330,6 +332,7 @@ class DataPlaneFactory(PoolContext):
             nursery=nursery,
             tunnels=self.tunnels,
             access_logs=self.access_logs,
+            tracers=self.tracers,
             table=self.table,
             table_ahead_s=self.table_ahead_s(),
             counters=self.counters,

@@ -41,6 +41,7 @@ from meshlb.proxy.logins.users import Users
 from meshlb.proxy.logs.access_log import AccessLogs, try_out
 from meshlb.proxy.routing.listener_pools import ListenerPools
 from meshlb.proxy.routing.routes import RouteTable
+from meshlb.proxy.traces.tracers import Tracers
 from meshlb.proxy.upgrade.plane_table import PlaneTable
 from meshlb.tunnel.backend_closing import BackendClosing
 from meshlb.tunnel.kernel_relay import PAIRS_MAX, RelayChoice, open_relay
@@ -116,6 +117,7 @@ class DataPlane:
             counters=self._counters,
             tunnels=self.tunnels,
             access_logs=self._access_logs,
+            tracers=Tracers(self._counters),
             role=role,
             table=self.table,
             table_now=self.table.now,
@@ -136,6 +138,7 @@ class DataPlane:
         self._users: Mapping[Path, Users] = users_of(settings.listeners, {}, settings.sites)
         if role.is_first:
             try_out(settings.listeners)
+        self._factory.tracers.prepare(settings.listeners)
         self._prepare_run(known_backends)
 
     def _prepare_run(self, known_backends: Mapping[str, Any] | None) -> None:
@@ -251,6 +254,8 @@ class DataPlane:
             # A thousand certificates take a second or two. The thread keeps clients served.
             make_tls = partial(self._factory.tls, settings.listeners, tls, settings.sites)
             tls = await trio.to_thread.run_sync(make_tls)
+            if any(each.tracing for each in settings.listeners):
+                await trio.to_thread.run_sync(self._factory.tracers.prepare, settings.listeners)
             forward = self._factory.forward(settings, before=forward)
             if self._role.is_first:
                 try_out(settings.listeners)
@@ -330,6 +335,7 @@ class DataPlane:
         if change.issued is not made.issued:
             self.use_issued(made.issued)
         self.splits.keep_only(change.settings.splits)
+        made.tracers.keep_only(change.settings.listeners)
         self._review(guards, change)
 
     def _guards(self) -> dict[str, tuple[object, ...]]:
@@ -649,3 +655,4 @@ class DataPlane:
             backend.close_idle()
         self.tunnels.relays.close()
         self._access_logs.close()
+        self._factory.tracers.close()

@@ -17,11 +17,12 @@ import os
 import shutil
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 from rich.console import Console
 from rich.table import Table
@@ -42,6 +43,7 @@ from tests.bench.proxies import (
 )
 from tests.bench.usage import Scheduling
 from tests.peers.harness.backends import Backend
+from tests.peers.harness.collector import collecting
 
 NEEDS_DEBIAN_13 = True
 """All proxies are to use the same OpenSSL; see `debian_root`."""
@@ -66,6 +68,8 @@ class Site:
     is_behind_proxy: bool = False
     """The client's address is in X-Forwarded-For."""
     paths: tuple[str, ...] = PAGES.paths
+    is_traced: bool = False
+    """meshlb samples 1 % of the requests; the rivals trace nothing."""
 
 
 INGRESS = Site(has_log=True, has_fields=True, routes=20)
@@ -80,6 +84,7 @@ ROWS = {
     "bare": Site(),
     "access-log": Site(has_log=True),
     "request-id": Site(has_fields=True),
+    "traced": Site(is_traced=True),
     "no-sticky-rule": Site("none"),
     "app-cookie": Site("app-cookie"),
     "header-key": Site("header"),
@@ -187,6 +192,8 @@ def as_meshlb(site: Site) -> Start:
             'headers.set_request = { X-Request-ID = "{request_id}", X-Real-IP = "{client}" }',
             'headers.set_response = { Strict-Transport-Security = "max-age=31536000" }',
         ]
+    if site.is_traced:
+        lines += ['tracing = { sample = "1%" }']
     if site.compresses:
         lines += ["compress = true"]
     lines += [route(f'path = "/team-{n}"') for n in range(site.routes)]
@@ -247,15 +254,30 @@ def bench(
     for number, (name, site) in enumerate(wanted.items(), 1):
         print(f"[{number}/{len(wanted)}] {name} ", end="", flush=True)
         load = load_of(site, sessions)
-        started = start(application, name, site, load, kinds, workers=workers)
-        with ending([*started.values()]):
-            result = measure(started, site, load, root, rounds=rounds, seconds=seconds)
+        with collector_for(site):
+            started = start(application, name, site, load, kinds, workers=workers)
+            with ending([*started.values()]):
+                result = measure(started, site, load, root, rounds=rounds, seconds=seconds)
         shutil.rmtree(root / name, ignore_errors=True)  # Logs are large.
         print(result.ratio, flush=True)
         figures = (f"{us:.1f}" for us in result.cpu_us.values())
         table.add_row(name, *figures, result.ratio, result.reasons)
     Console(width=140).print(table)
     print(debian_root.describe())
+
+
+@contextmanager
+def collector_for(site: Site) -> Iterator[None]:
+    """Run a collector for the nodes that start meanwhile, if `site` is traced."""
+    if not site.is_traced:
+        yield
+        return
+    with collecting() as collector:
+        # Spans are sent within the round that has made them.
+        variables = {"OTEL_EXPORTER_OTLP_ENDPOINT": collector.url, "OTEL_BSP_SCHEDULE_DELAY": "900"}
+        with patch.dict(os.environ, variables):
+            yield
+    print(f"({len(collector.spans):,} spans) ", end="")
 
 
 def start(
@@ -293,7 +315,7 @@ def measure(
         proxy, clients = subject
         before = Scheduling.of(proxy)
         count = clients.run(seconds).requests
-        if site.has_log and proxy is node:
+        if (site.has_log or site.is_traced) and proxy is node:
             time.sleep(LOG_FLUSH_S)
         requests[proxy.name] += count
         return [1e6 * (Scheduling.of(proxy) - before).running_s / count]
@@ -306,7 +328,7 @@ def measure(
         for _, clients in subjects.values():
             clients.warm_up(load, min(WARM_UP_S, seconds))
         in_python = python_requests(node) if node else Counter()
-        if site.has_log or load.sessions:
+        if site.has_log or site.is_traced or load.sessions:
             time.sleep(LOG_FLUSH_S)
         medians = in_turn(rounds, subjects, cpu_us, warm_up=False)
     reasons = (

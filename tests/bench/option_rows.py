@@ -141,6 +141,16 @@ AMPLE = "requests = 1000000"
 LISTENER_ROWS = {
     "default-pool": Row(listener='pool = "app"', route='path = "/other"'),
     "log-json": Row(listener='access_log = "access.log"'),
+    "log-only-errors": Row(
+        listener='access_log = "access.log"\n'
+        'access_log_only = { status_from = 400, slower_than = "1s" }'
+    ),
+    "tracing": Row(
+        listener='tracing = { sample = "0%", follow = "none", by_default = false, service = "lb", '
+        'endpoint = "http://127.0.0.1:${plain_1}" }',
+        route="trace = true",
+    ),
+    "tracing-follows-all": Row(listener='tracing = { sample = "0%", follow = "all" }'),
     "log-combined": Row(listener='access_log = "access.log"\naccess_log_format = "combined"'),
     "compress": Row(
         listener="compress = true", load=HTML, shows="Content-Encoding", excuse=COMPRESSES

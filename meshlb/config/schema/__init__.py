@@ -35,6 +35,7 @@ from meshlb.config.schema.tls import (
     PoolTlsSettings,
     TlsSettings,
 )
+from meshlb.config.schema.tracing import TracingSettings
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.model import Address, PoolName
 
@@ -62,6 +63,7 @@ __all__ = [
     "Settings",
     "Table",
     "TlsSettings",
+    "TracingSettings",
 ]
 
 Pools = Annotated[

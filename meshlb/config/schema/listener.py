@@ -8,6 +8,7 @@ from pydantic import Field
 from meshlb.config.schema.route import REQUESTS_MAX, HeaderSettings, RouteSettings
 from meshlb.config.schema.table import LABEL, Table, unset
 from meshlb.config.schema.tls import SniSettings, TlsSettings
+from meshlb.config.schema.tracing import LogFilterSettings, TracingSettings
 from meshlb.config.values.error_pages import ERROR_PAGES, NO_PAGES
 from meshlb.config.values.kinds import (
     COMMON_FILE,
@@ -222,7 +223,15 @@ class ListenerSettings(Table):
     Some lines also have `user` (if one logged in with a password), `failed_backend` (the last
     backend that was unreachable, timed out or broke off) and `reason` (why the request failed). A
     forward proxy logs the whole URL as `target`, and the address that it connected to as `backend`.
+    [Following a request](monitoring/requests.md) explains `pin`, `pin_ms`, `queue_ms`,
+    `connect_ms`, `error`, `tried`, `moved_from` and `trace_id`.
     """
+
+    access_log_only: LogFilterSettings | None = None
+    """Which requests are logged. By default all are."""
+
+    tracing: TracingSettings | None = None
+    """The export of spans. By default there is none."""
 
     error_pages: Annotated[ErrorPages, ERROR_PAGES] = NO_PAGES
     """Custom pages for the errors that the node itself generates; errors from backends pass

@@ -488,6 +488,10 @@ class RouteSettings(Table):
     compress: Annotated[bool, FLAG] | None = unset("the same as for the listener")
     """Overrides the listener's `compress` for this route."""
 
+    trace: Annotated[bool, FLAG] | None = unset("`by_default` of the listener's `tracing`")
+    """Whether the listener's [`tracing`](#listenertracing) applies to this route. Set `false` for
+    health checks: they get no span, and their `traceparent` passes unchanged."""
+
     users_file: Annotated[Path, COMMON_FILE] | None = None
     """Require a login with HTTP Basic authentication, for the users in this file. Other clients get
     401, which makes browsers ask for a name and password. The login is also required before a

@@ -12,6 +12,7 @@ import functools
 import ipaddress
 import re
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import field
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -210,6 +211,13 @@ class ValueKind:
     `public_kind`."""
     is_common: bool = False
     """Whether it names files that are distributed with the configuration, see `common_files`."""
+    json: Mapping[str, Any] | None = field(default=None, compare=False)
+    """The JSON Schema of the values, if it says more than `is_text`; see `shape`."""
+
+    @property
+    def shape(self) -> Mapping[str, Any]:
+        """A JSON Schema that accepts at least the allowed values."""
+        return self.json or ({"type": "string"} if self.is_text else {})
 
     def __get_pydantic_core_schema__(
         self, source: object, handler: GetCoreSchemaHandler
@@ -241,6 +249,10 @@ def _with_host(raw: Any) -> str:
         raise _fault(str(error)) from None
 
 
+def _matching(pattern: re.Pattern[str]) -> dict[str, Any]:
+    return {"type": "string", "pattern": rf"^\s*{pattern.pattern}\s*$"}
+
+
 def duration(least: str, most: str) -> ValueKind:
     """Return a kind for durations, with a unit in the file and seconds as a float in Python."""
 
@@ -251,8 +263,10 @@ def duration(least: str, most: str) -> ValueKind:
         return seconds
 
     allowed = f"a duration from {least} to {most} (units: ms, s, m, h, d)"
-    between = (parse_duration(least), parse_duration(most))
-    return public_kind(allowed, read, lambda seconds: f'"{show_duration(seconds)}"', between)
+    between, shape = (parse_duration(least), parse_duration(most)), _matching(_DURATION)
+    return public_kind(
+        allowed, read, lambda seconds: f'"{show_duration(seconds)}"', between, json=shape
+    )
 
 
 def size(least: str, most: str) -> ValueKind:
@@ -265,8 +279,10 @@ def size(least: str, most: str) -> ValueKind:
         return size_bytes
 
     allowed = f"a size from {least} to {most} (units: B, KiB, MiB)"
-    between = (parse_size(least), parse_size(most))
-    return public_kind(allowed, read, lambda size_bytes: f'"{show_size(size_bytes)}"', between)
+    between, shape = (parse_size(least), parse_size(most)), _matching(_SIZE)
+    return public_kind(
+        allowed, read, lambda size_bytes: f'"{show_size(size_bytes)}"', between, json=shape
+    )
 
 
 def whole(least: int, most: int, *, or_word: str = "", or_flag: bool = False) -> ValueKind:
@@ -289,7 +305,10 @@ def whole(least: int, most: int, *, or_word: str = "", or_flag: bool = False) ->
     allowed = f"a whole number from {least} to {most}"
     allowed += f', or "{or_word}"' if or_word else ""
     allowed = f"true, false, or {allowed}" if or_flag else allowed
-    return public_kind(allowed, read, str, (least, most), is_text=False)
+    shape: dict[str, Any] = {"type": "integer", "minimum": least, "maximum": most}
+    if others := [or_word] * bool(or_word) + [True, False] * or_flag:
+        shape = {"anyOf": [shape, {"enum": others}]}
+    return public_kind(allowed, read, str, (least, most), is_text=False, json=shape)
 
 
 def one_of(*numbers: int) -> ValueKind:
@@ -300,7 +319,8 @@ def one_of(*numbers: int) -> ValueKind:
             raise ValueError("not one of the numbers")
         return int(raw)
 
-    return public_kind("one of " + ", ".join(map(str, numbers)), read, str, is_text=False)
+    allowed = "one of " + ", ".join(map(str, numbers))
+    return public_kind(allowed, read, str, is_text=False, json={"enum": numbers})
 
 
 def flag(*, or_word: str = "") -> ValueKind:
@@ -312,10 +332,26 @@ def flag(*, or_word: str = "") -> ValueKind:
         return raw
 
     allowed = f'true, false or "{or_word}"' if or_word else "true or false"
-    return public_kind(allowed, read, lambda value: str(value).lower(), is_text=False)
+    shape = {"enum": [True, False, or_word]} if or_word else {"type": "boolean"}
+    return public_kind(allowed, read, lambda value: str(value).lower(), is_text=False, json=shape)
 
 
 FLAG: Final = flag()
+
+
+def _read_percentage(raw: Any, directory: Path) -> float:
+    match = re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]{1,6})?) ?%", _text(raw), re.ASCII)
+    if match is None or float(match[1]) > 100:
+        raise ValueError("not a percentage")
+    return float(match[1]) / 100
+
+
+PERCENTAGE: Final = public_kind(
+    'a percentage from "0%" to "100%", such as "0.5%"',
+    _read_percentage,
+    lambda share: f'"{100 * share:g}%"',
+)
+"""Its values are shares, from 0 to 1."""
 
 
 def choice(words: Iterable[str], become: type[str] = str) -> ValueKind:
@@ -327,7 +363,9 @@ def choice(words: Iterable[str], become: type[str] = str) -> ValueKind:
             raise ValueError("not one of the words")
         return become(raw)
 
-    return public_kind("one of " + ", ".join(f'"{word}"' for word in known), read)
+    return public_kind(
+        "one of " + ", ".join(f'"{word}"' for word in known), read, json={"enum": known}
+    )
 
 
 def text(pattern: str, allowed: str, *, is_public: bool = False) -> ValueKind:

@@ -112,6 +112,7 @@ counter meshlb_requests_moved: Requests and flows sent to another backend becaus
 counter meshlb_requests_repeated: Requests sent again because their keep-alive connection had
   already been closed, or the backend had not started to process them.
 counter meshlb_access_log_lines_lost: Access log lines that could not be written.
+counter meshlb_spans_lost: Spans that were dropped because the collector was slow or away.
 counter meshlb_log_lines_dropped: Lines of the node's log that were dropped, because writing failed
   or the log's reader was too slow.
 gauge meshlb_backend_state{pool, backend, state}: 1 for the backend's current state as this node
@@ -361,6 +362,7 @@ def _of_listeners(proxy: ProxyCounters) -> dict[str, Numbers]:
             "downstream": proxy.relayed_down_bytes,
         },
         "meshlb_access_log_lines_lost": proxy.access_lines_lost,
+        "meshlb_spans_lost": proxy.spans_lost,
         "meshlb_log_lines_dropped": proxy.log_lines_dropped + log_output.dropped(),
     }
 

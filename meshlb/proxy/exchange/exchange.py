@@ -39,7 +39,7 @@ from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import CONTINUE, ResponseHead
 from meshlb.core.protocols.http.soap import Envelope
 from meshlb.core.protocols.http.websocket import agreed_protocols
-from meshlb.errors import DownstreamError, NoQuorumError, UpstreamError
+from meshlb.errors import Cause, DownstreamError, NoQuorumError, UpstreamError
 from meshlb.net.reactor import end_failed
 from meshlb.proxy.exchange.client_connection import ClientConnection
 from meshlb.proxy.exchange.kept_connection import KeptConnection
@@ -75,6 +75,7 @@ from meshlb.upstream.connections.reuse import ANNOUNCED_MAX, ClientKey, release,
 from meshlb.upstream.outcome import FAILED, UNUSED, VisitOutcome
 from meshlb.upstream.pool import Pool
 from meshlb.upstream.queueing import ELSEWHERE, ROOM, QueuedRequest
+from meshlb.upstream.waits import Wait, Waits
 
 RETRY_AFTER_S: Final = 1
 """The `Retry-After` that clients get when no backend is available."""
@@ -152,6 +153,8 @@ class Exchange(ResponseReceiver):
             return
         # A decision made under one configuration is not carried out under another.
         route = state.route = state.find_route(request)
+        if context.tracer is not None:
+            state.begin_trace(request)
         if route.cors is not None and route.cors.is_preflight(request):
             answer(context, self._connection, state, 204, goes_on=True)
             return
@@ -231,6 +234,7 @@ class Exchange(ResponseReceiver):
             if route.split is not None:
                 state.route = route.versions[known.connector]
             self._connector, state.decision = known.connector, known.decision
+            state.pinned_to = known.backend.whole.name
             self._await_connection(known.decision, request)
         elif route.split is not None:
             self._await_version(route.split, request, client)
@@ -278,7 +282,7 @@ class Exchange(ResponseReceiver):
         if self.closed:
             return
         if refusal:
-            self.state.log_failure(UpstreamError(503, refusal))
+            self.state.log_failure(UpstreamError(503, refusal, cause=Cause.NO_QUORUM))
             self.refuse(503)
         else:
             self._use_version(pool, request, client)
@@ -357,12 +361,14 @@ class Exchange(ResponseReceiver):
         backend = decision.backend
         if backend is None and decision.proposal is None:
             reason = decision.refusal or "no backend is available"
-            self._fail_unserved(UpstreamError(503, reason), request)
+            cause = Cause.NO_QUORUM if decision.refusal else Cause.NO_BACKEND
+            self._fail_unserved(UpstreamError(503, reason, cause=cause), request)
         elif backend is None or self.kept is not None or not backend.is_full:
             self._connect(decision, request, None)
         elif turn := self._connector.join_queue(backend, decision, self._after_queue, self):
             self._turn = turn
             self.state.enter(AWAITING_CONNECTION)
+            self.state.wait_for(Wait.QUEUE)
         else:
             assert backend.capacity is not None
             self._fail_unserved(backend.capacity.refusal(has_waited=False), request)
@@ -468,6 +474,7 @@ class Exchange(ResponseReceiver):
                 waited_s=waited_s,
                 turn=turn,
                 on_failed=state.note_unreachable,
+                waits=state.waits,
             )
         except UpstreamError as error:
             if state.decision is decision and not self.closed:
@@ -545,6 +552,8 @@ class Exchange(ResponseReceiver):
                 state.count_retry(upstream.backend)
                 self._connect_in_task(fresh=True)
                 return
+        if upstream.connect_s:
+            state.wait_for(Wait.CONNECTION)  # Until `resume_upload`.
         if state.retries is not None and state.retries.body:
             # An earlier attempt has taken this part from the client.
             upstream.send(b"".join(state.retries.body))
@@ -556,6 +565,8 @@ class Exchange(ResponseReceiver):
         self._sent_head = state.route.head(request, state.client_of(request).lines, state.variables)
         # If the route has changed the head, the next request needs a new one.
         self._sent_request = None if state.route.rewrites else request
+        if state.trace is not None:
+            self._sent_head, self._sent_request = state.with_trace(self._sent_head, request), None
         if request.is_noteworthy:
             self._note_unusual(request, upstream)
 
@@ -587,7 +598,8 @@ class Exchange(ResponseReceiver):
         state.reset(request, begun.asked_at)
         state.received_bytes = begun.body_bytes
         state.take_over(request, begun.route, request_id=begun.request_id, user=begun.user)
-        state.decision = session.decision
+        waits = Waits(queue_s=begun.queue_s, connect_s=begun.connect_s)
+        state.take_over_record(session, begun.traceparent, waits)
         self._context.resumed += 1
         self.method = request.method
         self.takes_chunks, self._owes_continue = request.minor == 1, False
@@ -597,6 +609,8 @@ class Exchange(ResponseReceiver):
             state.retries = Retries()
             state.retries.body.append(bytes(begun.kept_body))
         if upstream is None or not begun.is_sent:
+            wait = Wait.QUEUE if upstream is None else Wait.CONNECTION
+            waits.change_to(wait, begun.asked_at + begun.queue_s)
             self._resume_waiting(request, begun)
             return
         state.enter(AWAITING_RESPONSE)
@@ -626,6 +640,7 @@ class Exchange(ResponseReceiver):
         assert turn is not None
         turn.on_end, turn.owner, self._turn = self._after_queue, self, turn
         self.state.enter(AWAITING_CONNECTION)
+        self.state.wait_for(Wait.QUEUE)
         if turn.result is not None:
             self._after_queue(turn)
 
@@ -669,6 +684,8 @@ class Exchange(ResponseReceiver):
 
     def resume_upload(self) -> None:
         """Continue with the body, because the backend accepts more of it."""
+        if self.upstream is not None and self.upstream.connect_s:
+            self.state.wait_for(None)
         if self._connection.uploading:
             self._connection.read_body()
         elif self.state.phase is AWAITING_UPLOAD:
@@ -692,7 +709,10 @@ class Exchange(ResponseReceiver):
 
     def learn(self, response: ResponseHead, upstream: Upstream) -> bool:
         """Return whether to hold the response until the session that it begins is pinned."""
-        return self._connector.holds(response, self.state.request, upstream)
+        holds = self._connector.holds(response, self.state.request, upstream)
+        if holds:
+            self.state.wait_for(Wait.PIN)
+        return holds
 
     def learn_from(self, response: ResponseHead, envelope: Envelope, upstream: Upstream) -> bool:
         """Do as `learn`, once the `envelope` of the response has been read."""
@@ -843,6 +863,7 @@ class Exchange(ResponseReceiver):
         if upstream is None:
             connection.close()
         elif connection.backlog or self.state.phase is AWAITING_UPLOAD:
+            self.state.note_end(Cause.CLIENT_TIMEOUT)
             connection.abort()
         elif upstream.answering:
             reason = "the backend sent nothing for `timeouts.idle` in the middle of its response"
@@ -975,6 +996,7 @@ class Exchange(ResponseReceiver):
     def client_left(self) -> None:
         """Record that the client has left, or can never complete its request."""
         upstream = self.upstream
+        self.state.note_end(Cause.CLIENT_CLOSED)
         if self.state.phase in DECIDING or (upstream is not None and not upstream.answering):
             self.state.finish_unanswered(None if upstream is None else upstream.backend)
 
@@ -990,6 +1012,8 @@ class Exchange(ResponseReceiver):
         upstream = self.upstream
         if upstream is not None:
             self._detach_upstream()
+            if upstream.answering:
+                self.state.note_end(Cause.ABORTED)
             said = self.state.finish(upstream.backend) if upstream.answering else UNUSED
             release(upstream, outcome or said, reusable=False)
 

@@ -17,22 +17,22 @@ from meshlb.core.protocols.http.forwarded import ClientFacts
 from meshlb.core.protocols.http.placeholders import NO_VARIABLES, RequestVariables
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead, date_line
-from meshlb.errors import DownstreamError, LongResponseHeadError, UpstreamError
+from meshlb.core.protocols.http.trace_context import TraceParent, with_parent
+from meshlb.errors import Cause, DownstreamError, LongResponseHeadError, UpstreamError
 from meshlb.proxy.exchange.client_connection import ClientConnection
 from meshlb.proxy.exchange.retries import Retries
 from meshlb.proxy.fast_path.decisions import KnownSession
+from meshlb.proxy.fast_path.steps import Count
 from meshlb.proxy.listeners.context import ListenerContext
 from meshlb.proxy.logins.route_login import LoginDecision, LoginRequest, Proof
-from meshlb.proxy.logs.access_line import PROTOCOLS, AccessLine
+from meshlb.proxy.logs.access_line import CLIENT_CLOSED_REQUEST, PROTOCOLS, AccessLine, PinResult
 from meshlb.proxy.rewriting.headers import new_request_id
 from meshlb.proxy.routing.route import NOWHERE, Route, host_of
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import BegunResponse, ResponseReceiver, Upstream
 from meshlb.upstream.outcome import VisitOutcome
 from meshlb.upstream.pool import Pool
-
-CLIENT_CLOSED_REQUEST: Final = 499
-"""The status in the access log if the client disconnected before its response, as in nginx."""
+from meshlb.upstream.waits import Wait, Waits
 
 
 class RequestPhase(enum.IntEnum):
@@ -69,6 +69,8 @@ AWAITING_UPLOAD: Final = RequestPhase.AWAITING_UPLOAD
 DECIDING: Final = frozenset({AWAITING_LOGIN, AWAITING_FILE, AWAITING_PIN, AWAITING_CONNECTION})
 """The phases in which a request waits, and no backend has it."""
 
+_WAITS: Final = {AWAITING_PIN: Wait.PIN, AWAITING_CONNECTION: Wait.CONNECTION}
+
 NEXT: Final[Mapping[RequestPhase, Collection[RequestPhase]]] = MappingProxyType(
     {
         IDLE: (AWAITING_RESPONSE, *DECIDING),
@@ -81,6 +83,10 @@ NEXT: Final[Mapping[RequestPhase, Collection[RequestPhase]]] = MappingProxyType(
 )
 
 
+_NO_WAITS: Final = (0.0, 0.0, 0.0)
+_LEFT: Final = (PinResult.MOVED, PinResult.BYPASSED)
+
+
 class RequestState:
     """The state of one request at a time.
 
@@ -89,7 +95,10 @@ class RequestState:
         request: None before the first request, and if the head could not be parsed.
         decision: the choice of a backend; None: this node answers itself.
         known_variables: the result of `variables`, once it has been called.
-        failed_backend, reason: see `AccessLine`.
+        failed_backend, reason, error: see `AccessLine`.
+        pinned_to: the backend that the session had when the request arrived; empty: it had none.
+        waits: None until the request has had to wait.
+        trace: the `traceparent` for the backend; None: the request is not traced.
         failed_pools: the pools of a split that could not serve the request.
         retries: the data for sending the request again; None until there is some.
         asked_at, answered_at: when the request, and the head of its response, arrived.
@@ -102,13 +111,16 @@ class RequestState:
         "_described",
         "_facts",
         "_secure",
+        "_tried",
         "answered_at",
         "asked_at",
         "decision",
+        "error",
         "failed_backend",
         "failed_pools",
         "known_variables",
         "phase",
+        "pinned_to",
         "reason",
         "received_bytes",
         "request",
@@ -116,6 +128,8 @@ class RequestState:
         "route",
         "sent_bytes",
         "status",
+        "trace",
+        "waits",
     )
 
     def __init__(self, context: ListenerContext, client: bytes, *, secure: bool) -> None:
@@ -137,7 +151,11 @@ class RequestState:
         self.received_bytes = 0
         self.route = NOWHERE
         self.known_variables = NO_VARIABLES
-        self.failed_backend = self.reason = ""
+        self.failed_backend = self.reason = self.pinned_to = ""
+        self.error: Cause | None = None
+        self.waits: Waits | None = None
+        self.trace: TraceParent | None = None
+        self._tried: tuple[str, ...] = ()
         self.failed_pools: tuple[Pool, ...] = ()
         self._described: RequestHead | None = None
 
@@ -150,6 +168,15 @@ class RequestState:
         if request_id or user:
             self.known_variables = self._variables(request, request_id, user)
 
+    def take_over_record(
+        self, session: KnownSession | None, traceparent: bytes, waits: Waits
+    ) -> None:
+        """Continue with what the C code has noted for the log line and the span."""
+        self.waits, self.trace = waits, TraceParent.parse(traceparent)
+        if session is not None:
+            self.decision = session.decision
+            self.pinned_to = session.backend.whole.name if session.counted is Count.PINS_HIT else ""
+
     def reset_unread(self) -> None:
         """Begin with a request whose head could not be parsed."""
         self.reset(None, self._context.reactor.now)
@@ -160,12 +187,23 @@ class RequestState:
         """Change to `phase`."""
         assert phase in NEXT[self.phase], f"{phase.name} after {self.phase.name}"
         self.phase = phase
+        if phase in _WAITS or self.waits is not None:
+            self.wait_for(_WAITS.get(phase))
+
+    def wait_for(self, wait: Wait | None) -> Waits:
+        """Note what the request waits for from now on; None: nothing that is measured."""
+        if self.waits is None:
+            self.waits = Waits()
+        self.waits.change_to(wait, self._context.reactor.now)
+        return self.waits
 
     def answer_begins(self, status: int, sent_bytes: int) -> None:
         """Record that the response has begun, so that the request is not sent again."""
         self.status, self.answered_at = status, self._context.reactor.now
         self.sent_bytes = sent_bytes
         self.retries = None
+        if self.waits is not None:
+            self.wait_for(None)
 
     def answer_has_begun(self, begun: BegunResponse) -> None:
         """Do as `answer_begins`, for a response of which the fast path has sent the first part."""
@@ -209,6 +247,7 @@ class RequestState:
         elif decision.pin is not None:
             self._context.counters.pins_hit += 1
         self.decision = decision
+        self.pinned_to = "" if decision.minted else _pinned_backend(decision)
 
     def note_issued(self, ids: Mapping[str, bytes]) -> None:
         """Keep the session `ids` that the response issues alive for as long as it lasts."""
@@ -283,6 +322,19 @@ class RequestState:
         """Whether the request has been finished."""
         return self.phase is IDLE
 
+    # The trace
+
+    def begin_trace(self, request: RequestHead) -> None:
+        """Continue the trace of the caller or begin one, if the route is traced."""
+        if (tracer := self._context.tracer_of(self.route)) is not None:
+            is_relayed = self.client_of(request).is_relayed
+            self.trace = tracer.begin(_caller(request), is_relayed=is_relayed)
+
+    def with_trace(self, head: bytes, request: RequestHead) -> bytes:
+        """Return the `head` for the backend of a traced request with its `traceparent`."""
+        assert self.trace is not None
+        return with_parent(head, self.trace, is_continued=_caller(request) is not None)
+
     # The login of the route
 
     def question(
@@ -316,6 +368,8 @@ class RequestState:
             request_lines=ruling.request_lines,
             response_lines=ruling.response_lines,
         )
+        if isinstance(ruling.error, UpstreamError):
+            self.note_end(Cause.LOGIN_UNAVAILABLE)
         if ruling.error is not None:
             self.log_failure(ruling.error)
 
@@ -341,8 +395,8 @@ class RequestState:
             self.sent_bytes,
         )
         context.requests.add(self.route.pool, backend or failed, outcome)
-        if context.access_log is not None:
-            self._log(backend)
+        if context.access_log is not None or self.trace is not None:
+            self.record(backend)
         return outcome
 
     def finish_at_once(
@@ -368,17 +422,32 @@ class RequestState:
         self._context.listener_counters.aborted += 1
         self.status, self.answered_at = CLIENT_CLOSED_REQUEST, self._context.reactor.now
         self.sent_bytes = 0
-        self._log(backend)
+        self.record(backend)
 
-    def _log(self, backend: Backend | None) -> None:
-        context = self._context
-        if context.access_log is not None:
-            context.access_log.note(context.access_line(self.access_line(backend)))
+    def record(self, backend: Backend | None) -> None:
+        """Log the request and export its span, as far as the settings ask for either."""
+        context, request, trace = self._context, self.request, self.trace
+        log, line = context.access_log, None
+        if log is not None and (
+            self.status >= context.logs_from_status
+            or self.error is not None
+            or context.reactor.now - self.asked_at > context.logs_beyond_s
+        ):
+            line = self.access_line(backend)
+            log.note(context.access_line(line))
+        export = None if context.tracer is None else context.tracer.export
+        if trace is not None and trace.is_sampled and export is not None and request is not None:
+            line = line or self.access_line(backend)
+            export.add(line, trace, _caller(request), request.field(b"tracestate"))
 
     def access_line(self, backend: Backend | None) -> AccessLine:
         """Return the line for the access log; `backend` has answered, or would have."""
         context, request, decision = self._context, self.request, self.decision
         now, variables = context.reactor.now, self.variables()
+        pin_s, queue_s, connect_s = _NO_WAITS if self.waits is None else self.wait_for(None).took_s
+        pin, tried, trace = self._pin_result(), self._tried, self.trace
+        if tried and backend is not None and tried[-1] != backend.name:
+            tried += (backend.name,)
         return AccessLine(
             at=time.time() - (now - self.answered_at),
             listener=context.name,
@@ -401,23 +470,57 @@ class RequestState:
             user=variables.user.decode(),
             failed_backend=self.failed_backend,
             reason=self.reason,
+            error=self.error,
+            tried=tried,
+            pin_s=pin_s,
+            queue_s=queue_s,
+            connect_s=connect_s,
+            pin=pin,
+            moved_from=self.pinned_to if pin in _LEFT else "",
+            trace_id=trace.trace_id.decode() if trace is not None and trace.is_sampled else "",
+            is_secure=request is not None and self.client_of(request).secure,
         )
+
+    def _pin_result(self) -> PinResult | None:
+        decision = self.decision
+        if decision is None or decision.key is None:
+            return None
+        serving = "" if decision.backend is None else decision.backend.name
+        pinned = serving if decision.pin is None else decision.pin.backend
+        if not self.pinned_to:
+            return PinResult.NEW if pinned else None
+        if pinned not in ("", self.pinned_to):
+            return PinResult.MOVED
+        return PinResult.KEPT if serving in ("", pinned) else PinResult.BYPASSED
 
     def count_retry(self, backend: Backend) -> None:
         """Count that the request is sent again, because `backend` has not begun to process it."""
         self._context.counters.retries += 1
+        self._note_tried(backend.name)
         self._context.requests.add_retry(self.route.pool, backend)
 
     def note_unreachable(self, backend: Backend) -> None:
         """Count that `backend` has not accepted a connection, so that another one is tried."""
         self.failed_backend = backend.name
+        self._note_tried(backend.name)
         self._context.requests.add_retry(self.route.pool, backend)
+
+    def _note_tried(self, name: str) -> None:
+        if self._tried[-1:] != (name,):
+            self._tried += (name,)
+
+    def note_end(self, cause: Cause) -> None:
+        """Note why the exchange ends badly, unless it has failed before."""
+        self.error = self.error or cause
 
     def log_failure(self, error: DownstreamError | UpstreamError, backend: str = "") -> None:
         """Log why the request fails, and keep that for the access log; call it before `finish`."""
         context = self._context
         self.failed_backend = backend or self.failed_backend
         self.reason = str(error).replace("`", "")
+        self.note_end(_cause_of(error, has_backend=bool(backend)))
+        if backend:
+            self._note_tried(backend)
         failure_log, now = context.failure_log, context.reactor.now
         if isinstance(error, UpstreamError):
             context.counters.response_heads_refused += isinstance(error, LongResponseHeadError)
@@ -426,3 +529,30 @@ class RequestState:
             failure_log.about_client(
                 self._client.decode(), str(error), status=error.status, now=now
             )
+
+
+def _caller(request: RequestHead) -> TraceParent | None:
+    return TraceParent.parse(request.field(b"traceparent"))
+
+
+def _pinned_backend(decision: Decision[Backend]) -> str:
+    """Return the backend that the session of a new `decision` has had so far, if any."""
+    if decision.pin is not None:
+        return decision.pin.backend
+    if decision.proposal is not None and decision.proposal.moved_from:
+        return decision.proposal.moved_from
+    return "" if decision.client_cookie is None else decision.client_cookie.backend
+
+
+def _cause_of(error: DownstreamError | UpstreamError, *, has_backend: bool) -> Cause:
+    """Return the word for `error`; `has_backend`: a backend had the request."""
+    if isinstance(error, DownstreamError):
+        if error.status in (401, 403, 407):
+            return Cause.DENIED
+        return Cause.CLIENT_TIMEOUT if error.status == 408 else Cause.BAD_REQUEST
+    if error.cause is not None:
+        return error.cause
+    if has_backend:
+        return Cause.BACKEND_TIMEOUT if error.status == 504 else Cause.BACKEND_FAILED
+    by_status = {503: Cause.OVERLOADED, 504: Cause.CONNECT_TIMEOUT}
+    return by_status.get(error.status, Cause.CONNECT_FAILED)

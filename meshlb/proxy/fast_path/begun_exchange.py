@@ -42,3 +42,8 @@ class BegunExchange(NamedTuple):
     request_id: bytes
     """The id that has been drawn for the request; empty if none has."""
     user: bytes
+    queue_s: float
+    connect_s: float
+    """The waits that are over."""
+    traceparent: bytes
+    """The value for the backend; empty if the request is not traced."""

@@ -71,6 +71,10 @@ class Fact(IntEnum):
     """What a function returns for the Unix second in which the response began."""
     MILLISECOND = auto()
     """The three digits that follow that second."""
+    QUEUE_MS = auto()
+    CONNECT_MS = auto()
+    PIN = auto()
+    """One of some texts, by the `Count` of the session; absent if this node has answered."""
 
 
 class Escape(IntEnum):

@@ -68,9 +68,11 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
     if obstacle := _obstacle(context, route):
         leave = Step(Do.LEAVE, Count.OPTION)
         return Plan(conditions=conditions, request=(leave,), obstacle=obstacle)
+    tracer = context.tracer_of(route)
+    begin = (*([] if tracer is None else [Step(Do.TRACE, tracer.sampling)]), *_admit(route))
     if not route.pools:
-        return Plan(conditions=conditions, request=(*_admit(route), *_answer(route)), log=log)
-    request = (*_admit(route), *_change_request(route), *_send(context, route))
+        return Plan(conditions=conditions, request=(*begin, *_answer(route)), log=log)
+    request = (*begin, *_change_request(route), *_send(context, route))
     if pool is None:  # The response follows the plan of one of the split's versions.
         return Plan(conditions=conditions, request=request, log=log)
     return Plan(

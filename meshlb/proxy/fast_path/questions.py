@@ -28,6 +28,7 @@ from meshlb.proxy.limits.rate_and_body_size import RefusalResponse, key_of_addre
 from meshlb.proxy.listeners.context import ListenerContext
 from meshlb.proxy.routing.route import Route
 from meshlb.proxy.routing.routes import hindrance
+from meshlb.upstream.waits import Waits
 
 Answer = tuple[float, Any]
 """Until when a decision holds on the reactor's clock, and the decision."""
@@ -287,3 +288,32 @@ def response_head(
         response, body = changed.begin(response, body)
     response, added = state.head_for_client(response, body, session)
     return response.status, response.line + response.forward + added, body
+
+
+def end_sampled(
+    context: ListenerContext,
+    route: Route,
+    head: bytes,
+    peer: bytes,
+    secure: bool,
+    request_id: bytes,
+    user: bytes,
+    traceparent: bytes,
+    is_http2: bool,
+    session: KnownSession | None,
+    status: int,
+    sent_bytes: int,
+    queue_s: float,
+    connect_s: float,
+    first_byte_s: float,
+    total_s: float,
+) -> None:
+    """Make the span and the log line of an exchange that has ended in the C code."""
+    state = RequestState(context, peer, secure=secure)
+    request = (context.http2_parser if is_http2 else context.parser).parse(head)
+    state.take_over(request, route, request_id=request_id, user=user)
+    state.take_over_record(session, traceparent, Waits(queue_s=queue_s, connect_s=connect_s))
+    state.asked_at = context.reactor.now - total_s
+    state.answered_at = state.asked_at + first_byte_s
+    state.status, state.sent_bytes = status, sent_bytes
+    state.record(None if session is None else session.backend)

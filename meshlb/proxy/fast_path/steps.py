@@ -17,6 +17,8 @@ class Do(IntEnum):
     # Admit a request.
     LEAVE = 0
     """Leave the exchange to Python (`Count`)."""
+    TRACE = auto()
+    """Continue or begin the trace, and sample it (`Sampling`). `SEND` writes `traceparent`."""
     LIMIT_BODY = auto()
     """Leave if the body may be too large (bytes)."""
     LOG_IN = auto()

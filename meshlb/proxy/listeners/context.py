@@ -39,6 +39,7 @@ from meshlb.proxy.logs.failure_log import FailureLog
 from meshlb.proxy.logs.request_counts import RequestCounts
 from meshlb.proxy.routing.listener_pools import ListenerPools
 from meshlb.proxy.routing.route import Route
+from meshlb.proxy.traces.tracers import Tracer, Tracers
 from meshlb.proxy.upgrade.plane_table import PlaneTable
 from meshlb.tunnel.registry import RENEWALS_PER_TTL, Tunnels
 from meshlb.tunnel.tunnel import TunnelState, TunnelTerms
@@ -73,6 +74,8 @@ class ListenerContext:
         routes: choose the pool that answers a request, by the current settings.
         guards: decide which clients may stay, by the current settings.
         judged_at: when the connected clients were last checked because the guards had changed.
+        logs_from_status, logs_beyond_s: see `LogFilterSettings`.
+        tracer: None if the listener does not trace; see `tracer_of`.
         reads_soap: a rule of a pool needs the SOAP Header of requests.
         takes_plans: the C code may carry requests; those of a forward proxy have another syntax.
         decisions: the decisions that further requests may follow.
@@ -93,6 +96,7 @@ class ListenerContext:
         "_outdated",
         "_pools",
         "_tallies",
+        "_tracers",
         "_tunnels",
         "_turns",
         "aborts_on_close",
@@ -112,6 +116,8 @@ class ListenerContext:
         "judged_at",
         "keeps_logins",
         "listener_counters",
+        "logs_beyond_s",
+        "logs_from_status",
         "name",
         "newcomers",
         "nursery",
@@ -132,6 +138,7 @@ class ListenerContext:
         "table_ahead_s",
         "takes_plans",
         "timeouts",
+        "tracer",
         "tunnels_open",
     )
 
@@ -143,14 +150,15 @@ class ListenerContext:
         nursery: trio.Nursery,
         tunnels: Tunnels,
         access_logs: AccessLogs,
+        tracers: Tracers,
         table: PlaneTable,
         table_ahead_s: float,
         counters: ProxyCounters,
     ) -> None:
         """Start without clients. Call `apply` next.
 
-        `tunnels` takes over upgraded connections, and `access_logs` has the log that the settings
-        name.
+        `tunnels` takes over upgraded connections, and `access_logs` and `tracers` have the log and
+        the tracer that the settings name.
         """
         self.name = name
         self.reactor = reactor
@@ -165,7 +173,7 @@ class ListenerContext:
         self.draining = self.allows_first_request = self.parking = self.keeps_logins = False
         self.judged_at = -math.inf
         self._tunnels = tunnels
-        self._access_logs = access_logs
+        self._access_logs, self._tracers = access_logs, tracers
         self._clients: set[ReactorStream] = set()
         self._emptied = trio.Event()
         self._emptied.set()
@@ -207,6 +215,10 @@ class ListenerContext:
         self.session_cookies = frozenset(cookies).union(*(each.app_cookies for each in needs))
         self.access_log = self._access_logs.at(settings.access_log)
         self.access_line = FORMS[settings.access_log_format]
+        only = settings.access_log_only
+        self.logs_from_status = 0 if only is None else only.status_from
+        self.logs_beyond_s = (only and only.slower_than_s) or math.inf
+        self.tracer = self._tracers.of(settings.tracing)
         self.reads_soap = any(each.reads_soap for each in needs)
         self.routes = pools.routes
         if is_kept:
@@ -229,6 +241,12 @@ class ListenerContext:
             default_host=str(address).encode(),
         )
         self.parser, self.http2_parser = make_parser(), make_parser(minor=2)
+
+    def tracer_of(self, route: Route) -> Tracer | None:
+        """Return the tracer for the requests of `route`; None: they are not traced."""
+        tracing, own = self.settings.tracing, route.settings and route.settings.trace
+        is_traced = (tracing is not None and tracing.by_default) if own is None else own
+        return self.tracer if is_traced else None
 
     def _leave_fast_path(self) -> None:
         """Take all requests back from the fast path, while the settings can still parse them."""

@@ -161,7 +161,9 @@ class ForwardedRequest(RequestState):
             ip = address.ip if isinstance(address, ResolvedAddress) else address.host
             reached = str(Address(ip, address.port))
         # The key belongs to no pool, so `meshlb explain` could not use it.
-        return replace(line, key=None, target=target, backend=reached, user=self.user)
+        return replace(
+            line, key=None, pin=None, moved_from="", target=target, backend=reached, user=self.user
+        )
 
 
 class ForwardExchange(Exchange):

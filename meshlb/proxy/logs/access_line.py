@@ -7,6 +7,7 @@ Each format also has a template, from which the C code writes the same line for 
 not failed.
 """
 
+import enum
 import json
 import re
 from collections.abc import Callable, Mapping
@@ -14,16 +15,34 @@ from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Final
 
+from meshlb.errors import Cause
 from meshlb.proxy.fast_path.facts import Escape, Fact, Piece, Template, template
 from meshlb.records import dataclass
 
 PROTOCOLS: Final = ("HTTP/1.0", "HTTP/1.1", "HTTP/2")
 """The names of the protocols, indexed by `RequestHead.minor`."""
 
+CLIENT_CLOSED_REQUEST: Final = 499
+"""The status in the access log if the client disconnected before its response, as in nginx."""
+
 SECONDS_KEPT: Final = 8
 """How many seconds have their text cached; most responses end soon after they have begun."""
 
 _unsafe = re.compile(rb"[^ !#-\[\]-~]")
+
+
+class PinResult(enum.StrEnum):
+    """What a request has done with the pin of its session."""
+
+    KEPT = enum.auto()
+    NEW = enum.auto()
+    MOVED = enum.auto()
+    BYPASSED = enum.auto()
+    """The pin stays, but this node could not use its backend."""
+
+
+_BY_COUNT: Final = (b"", b'"kept"', b'"new"')
+"""The `pin` of a request that the C code has carried, by the `Count` of its session."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,6 +67,12 @@ class AccessLine:
         user: the user that a forward proxy has authenticated; empty if there is none.
         failed_backend: the last backend that was unreachable or failed; empty if none did.
         reason: why the request failed or was refused; empty if it did not, or the status says it.
+        error: the same in one word; None if the exchange has ended well.
+        tried: the backends that were tried, in order; empty unless one of them has failed.
+        pin_s, queue_s, connect_s: the parts of `first_byte_s` that were spent in each `Wait`.
+        pin: None if the request has no session.
+        moved_from: the backend that the session had before it was moved or bypassed.
+        trace_id: empty unless the request has a span.
     """
 
     at: float
@@ -71,6 +96,15 @@ class AccessLine:
     user: str = ""
     failed_backend: str = ""
     reason: str = ""
+    error: Cause | None = None
+    tried: tuple[str, ...] = ()
+    pin_s: float = 0.0
+    queue_s: float = 0.0
+    connect_s: float = 0.0
+    pin: PinResult | None = None
+    moved_from: str = ""
+    trace_id: str = ""
+    is_secure: bool = False
 
 
 def as_json(line: AccessLine) -> bytes:
@@ -93,9 +127,17 @@ def as_json(line: AccessLine) -> bytes:
         "host": line.host.decode("latin-1"),
         "pool": line.pool,
         "request_id": line.request_id.decode("latin-1"),
+        "pin": line.pin,
+        "pin_ms": round(1_000 * line.pin_s),
+        "queue_ms": round(1_000 * line.queue_s),
+        "connect_ms": round(1_000 * line.connect_s),
         **({"user": line.user} if line.user else {}),
         **({"failed_backend": line.failed_backend} if line.failed_backend else {}),
         **({"reason": line.reason} if line.reason else {}),
+        **({"error": line.error} if line.error else {}),
+        **({"tried": line.tried} if line.tried else {}),
+        **({"moved_from": line.moved_from} if line.moved_from else {}),
+        **({"trace_id": line.trace_id} if line.trace_id else {}),
     }
     return json.dumps(fields).encode() + b"\n"
 
@@ -175,6 +217,9 @@ def json_template(listener: str, route: str, pool: str | None, *, has_user: bool
         *(b', "key": ', text(Fact.SESSION_KEY, b"null")),
         *(b', "host": ', text(Fact.HOST), b', "pool": ', _json_text(pool)),
         *(b', "request_id": ', text(Fact.REQUEST_ID)),
+        *(b', "pin": ', Piece(Fact.PIN, _BY_COUNT, default=b"null")),
+        *(b', "pin_ms": 0, "queue_ms": ', Piece(Fact.QUEUE_MS)),
+        *(b', "connect_ms": ', Piece(Fact.CONNECT_MS)),
         *((b', "user": ', Piece(Fact.USER, escape=_json_text)) if has_user else ()),
         b"}\n",
     )

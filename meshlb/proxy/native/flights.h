@@ -34,7 +34,8 @@ typedef struct Flight {
     BackendStream backend;
     Waiting waiting;
     double asked_at, answered_at;
-    double uploaded_at; /* When the latest piece of a request of HTTP/2 arrived. */
+    double queue_s, connect_s; /* The waits that are over. */
+    double uploaded_at;        /* When the latest piece of a request of HTTP/2 arrived. */
     unsigned long batch;
     int client_fd, upstream_fd; /* The latter is -1 without an `upstream`. */
     int is_last;                /* It is the last request on its connection. */
@@ -309,17 +310,19 @@ describe_flight(const Flight *flight, Span unsent)
                              (Py_ssize_t)response->body_bytes, boolean(response->rest.is_chunked),
                              (Py_ssize_t)response->rest.left_bytes, idle_s_max(response),
                              boolean(!response->closes)));
-    return begun == NULL ? NULL
-                         : PyObject_CallFunction(
-                               BegunExchange_OBJECT, "y#nOOny#OOdkNNOOOy#y#", flight->head,
-                               (Py_ssize_t)flight->head_bytes, (Py_ssize_t)flight->body_bytes,
-                               boolean(!flight->rest.is_over), boolean(flight->rest.is_chunked),
-                               (Py_ssize_t)flight->rest.left_bytes, unsent.at,
-                               (Py_ssize_t)unsent.size, or_none(flight->upstream), flight->session,
-                               flight->asked_at, flight->batch, begun, kept_body_of(flight),
-                               boolean(is_sent(flight)), or_none(flight->waiting.turn),
-                               facts->route, facts->request_id, (Py_ssize_t)facts->request_id_bytes,
-                               user_of(facts).at, (Py_ssize_t)user_of(facts).size);
+    return begun == NULL
+               ? NULL
+               : PyObject_CallFunction(
+                     BegunExchange_OBJECT, "y#nOOny#OOdkNNOOOy#y#ddy#", flight->head,
+                     (Py_ssize_t)flight->head_bytes, (Py_ssize_t)flight->body_bytes,
+                     boolean(!flight->rest.is_over), boolean(flight->rest.is_chunked),
+                     (Py_ssize_t)flight->rest.left_bytes, unsent.at, (Py_ssize_t)unsent.size,
+                     or_none(flight->upstream), flight->session, flight->asked_at, flight->batch,
+                     begun, kept_body_of(flight), boolean(is_sent(flight)),
+                     or_none(flight->waiting.turn), facts->route, facts->request_id,
+                     (Py_ssize_t)facts->request_id_bytes, user_of(facts).at,
+                     (Py_ssize_t)user_of(facts).size, flight->queue_s, flight->connect_s,
+                     facts->trace.own, (Py_ssize_t)facts->trace.own_bytes);
 }
 
 /* Lets the place of `flight` take its stream back, if it has one; -1 with an exception. */

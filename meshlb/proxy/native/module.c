@@ -36,6 +36,7 @@
 #include "plan/paths.h"
 #include "plan/facts.h"
 #include "plan/heads.h"
+#include "plan/traces.h"
 #include "plan/rate_limits.h"
 #include "flights.h"
 #include "exchange.h"

@@ -27,6 +27,8 @@
     LIMIT(long, SESSION_BYTES_MAX, "proxy.fast_path.decisions") \
     LIMIT(long, WORK_MAX, "proxy.routing.matching_work") \
     LIMIT(long, REQUEST_ID_BYTES, "proxy.rewriting.headers") \
+    LIMIT(long, SAMPLED, "core.protocols.http.trace_context") \
+    LIMIT(long, RANDOM_ID, "core.protocols.http.trace_context") \
     LIMIT(long, LEAST_BYTES, "proxy.rewriting.compression") \
     LIMIT(long, RECORD_BYTES, "net.tls.channel") \
     LIMIT(long, BULKY_BYTES_MIN, "tunnel.tunnel") \
@@ -67,6 +69,9 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(LOG_UPGRADE, "proxy.fast_path.questions") \
     OBJECT(WHO_ASKS, "proxy.fast_path.questions") \
     OBJECT(WHICH_ROUTE, "proxy.fast_path.questions") \
+    OBJECT(end_sampled, "proxy.fast_path.questions") \
+    OBJECT(PARENT_FIELD, "core.protocols.http.trace_context") \
+    OBJECT(TRACE_FIELDS, "core.protocols.http.trace_context") \
     OBJECT(NOTE, "proxy.logs.access_log") \
     OBJECT(ID_PARAMETERS, "core.affinity.issued_session_ids") \
     OBJECT(EVENT_STREAM, "core.affinity.issued_session_ids") \
@@ -220,6 +225,7 @@ static PyObject *ssl_class;    /* The class of `TlsChannel.tls`. */
     SLOT(decisions, head_bytes_max) \
     SLOT(context, decisions) SLOT(context, draining) SLOT(context, parking) \
     SLOT(context, takes_plans) SLOT(context, access_log) SLOT(context, requests) \
+    SLOT(context, logs_from_status) SLOT(context, logs_beyond_s) \
     SLOT(requests, latest) \
     SLOT(latest, quick) SLOT(latest, quick_s) SLOT(latest, quick_bytes) SLOT(latest, ended) \
     SLOT(limit, _buckets) SLOT(limit, _rate_per_s) SLOT(limit, _brim) SLOT(limit, _credit_max) \

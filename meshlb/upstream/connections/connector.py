@@ -42,7 +42,7 @@ from meshlb.core.protocols.proxy_protocol import (
     write_own_header,
 )
 from meshlb.counters import ProxyCounters
-from meshlb.errors import NoQuorumError, UpstreamError
+from meshlb.errors import Cause, NoQuorumError, UpstreamError
 from meshlb.logs.throttle import LogThrottle
 from meshlb.model import BackendName, PoolName
 from meshlb.net import own_time
@@ -62,6 +62,7 @@ from meshlb.upstream.discovery.unknown_backends import UnknownBackend
 from meshlb.upstream.health.outage import RESTART_S_MAX
 from meshlb.upstream.outcome import BackendVerdict, VisitOutcome
 from meshlb.upstream.queueing import QueuedRequest
+from meshlb.upstream.waits import Wait, Waits
 
 ATTEMPTS_MAX = 4
 """How many backends are tried for one request, which limits its cost when all of them fail."""
@@ -399,6 +400,7 @@ class Connector:
         waited_s: float = 0.0,
         turn: QueuedRequest | None = None,
         on_failed: Callable[[Backend], None] = lambda _: None,
+        waits: Waits | None = None,
     ) -> Upstream:
         """Return a connection to the backend of `decision`, or to the one that it moves to.
 
@@ -411,6 +413,7 @@ class Connector:
             waited_s: how long the request has already waited for the backend, see `take`.
             turn: holds a place that the request has already waited for.
             on_failed: called with each backend that could not be reached.
+            waits: is told what the request waits for.
 
         Raises:
             UpstreamError: status 503 if no backend is left to try, if this node has run out of
@@ -418,7 +421,9 @@ class Connector:
                 last failure.
         """
         try:
-            wish = _Requirements(fresh, client, upgrades, ends, turn, is_free=False, roams=False)
+            wish = _Requirements(
+                fresh, client, upgrades, ends, turn, waits or Waits(), is_free=False, roams=False
+            )
             return await self._obtain(decision, wish, waited_s, on_failed)
         finally:
             self._reactor.catch_up()
@@ -434,14 +439,16 @@ class Connector:
         timeout_s = self._connect_timeout_s - waited_s
         for attempt in range(ATTEMPTS_MAX):
             if decision.proposal is not None:
+                wish.waits.change_to(Wait.PIN, trio.current_time())
                 try:
                     await self._claim(decision, failed)
                 except NoQuorumError as error:
-                    raise UpstreamError(503, str(error)) from error
+                    raise UpstreamError(503, str(error), cause=Cause.NO_QUORUM) from error
             backend = decision.backend
             if backend is None:
                 break
             if isinstance(backend, UnknownBackend):
+                wish.waits.change_to(Wait.PIN, trio.current_time())
                 await self.identify(decision, backend)
                 continue
             is_free = _is_free(decision)
@@ -470,7 +477,7 @@ class Connector:
                 self._router.redirect(decision, failed)
         if failed:
             raise next(reversed(failed.values()))
-        raise UpstreamError(503, "no backend is available")
+        raise UpstreamError(503, "no backend is available", cause=Cause.NO_BACKEND)
 
     async def identify(self, decision: Decision[Backend], unknown: UnknownBackend) -> None:
         """Wait until this node knows the backend `unknown`, and direct `decision` to it.
@@ -587,8 +594,11 @@ class Connector:
     async def _reach(self, backend: Backend, wish: "_Requirements", timeout_s: float) -> Upstream:
         capacity, turn = backend.whole.capacity, wish.turn
         has_place = turn is not None and turn.leave() and turn.capacity is capacity
-        if capacity is not None and not has_place and not await capacity.wait(roams=wish.roams):
-            raise _ElsewhereError
+        if capacity is not None and not has_place:
+            wish.waits.change_to(Wait.QUEUE, trio.current_time())
+            if not await capacity.wait(roams=wish.roams):
+                raise _ElsewhereError
+        wish.waits.change_to(Wait.CONNECTION, trio.current_time())
         announces = backend.whole.announces
         if not (wish.fresh or wish.upgrades or announces):
             idle = take_idle(
@@ -654,6 +664,7 @@ class _Requirements:
     upgrades: bool
     ends: AddressPair | None
     turn: QueuedRequest | None
+    waits: Waits
     is_free: bool
     """Whether the request may go to any backend: none knows the session yet, or the one that did
     was given up."""

@@ -30,6 +30,7 @@ HANDLED: dict[str, Collection[str]] = {
     "HealthSettings.protocol": {"tcp", "grpc", "udp"},
     "ListenerSettings.protocol": {"http", "tcp", "udp", "forward"},
     "PoolSettings.protocol": {"http/1.1", "h2"},
+    "TracingSettings.follow": {"trusted_proxies", "all", "none"},
     "same_site": {"lax", "strict", "none"},
     "scheme": {"http", "https"},
     "workers": {"auto"},

@@ -44,6 +44,7 @@ def plans_to_pools(settings: Settings, reactor: Reactor, nursery: trio.Nursery) 
             reactor=reactor,
             nursery=nursery,
             tunnels=plane.tunnels,
+            tracers=plane._factory.tracers,
             access_logs=plane._access_logs,
             table=plane.table,
             table_ahead_s=0,

@@ -77,6 +77,7 @@ take_writable(FastPath *self, Flight *flight, uint32_t mask)
     if (!sent)
         return resume_python(self, flight) < 0 ? -1 : 1;
     flight->waiting.held = (Span){NULL, 0};
+    flight->connect_s = self->now_s - flight->asked_at - flight->queue_s;
     flight->batch = self->batch;
     int failed =
         sent < held.size && resume_python_with(self, flight, without_first(held, sent)) < 0;
@@ -140,6 +141,7 @@ static int
 take_turn(FastPath *self, Flight *flight)
 {
     PyObject *connection = flight->connection;
+    flight->queue_s = self->now_s - flight->asked_at;
     if (GET(backend, takes_pinned, PyTuple_GET_ITEM(flight->session, BACKEND)) != Py_True)
         return 0; /* The backend's name no longer has this address. */
     Client client = {.fd = flight->client_fd,

@@ -3,13 +3,30 @@
  * See `fast_path/repeated_answers.py`. For the results of functions, see `../exchange.h`.
  */
 
+/* Lets Python make the span of a sampled exchange, and its line; -1 with an exception. */
+static int
+end_sampled(FastPath *self, Facts *facts, const Ending *ending)
+{
+    if (sync_reactor(self) < 0)
+        return -1;
+    return succeeded(PyObject_CallFunction(
+        end_sampled_OBJECT, ASKING VARIABLES "y#OOindddd", ASKING_OF(facts), VARIABLES_OF(facts),
+        facts->trace.own, (Py_ssize_t)facts->trace.own_bytes, boolean(facts->is_http2),
+        or_none(ending->session), ending->status, (Py_ssize_t)ending->sent_bytes, ending->queue_s,
+        ending->connect_s, ending->first_byte_s, ending->total_s));
+}
+
 /* Writes the line for an exchange whose response began `ago_s` ago; -1 with an exception. */
 static int
 log_ending(FastPath *self, Facts *facts, Ending ending, double ago_s)
 {
+    if (facts->trace.is_sampled)
+        return end_sampled(self, facts, &ending);
     PyObject *template = GET(plan, log, GET(route, plan, facts->route));
     PyObject *log = GET(context, access_log, facts->context);
-    if (template == Py_None || log == Py_None)
+    if (template == Py_None || log == Py_None ||
+        (ending.status < INTEGER(context, logs_from_status, facts->context) &&
+         ending.total_s <= NUMBER(context, logs_beyond_s, facts->context)))
         return 0;
     struct timespec now;
     clock_gettime(CLOCK_REALTIME, &now);
@@ -31,6 +48,8 @@ log_exchange(FastPath *self, Flight *flight)
     Ending ending = {.session = flight->session,
                      .status = flight->response.status,
                      .sent_bytes = flight->response.body_bytes,
+                     .queue_s = flight->queue_s,
+                     .connect_s = flight->connect_s,
                      .first_byte_s = flight->answered_at - flight->asked_at,
                      .total_s = self->now_s - flight->asked_at};
     return log_ending(self, &flight->facts, ending, self->now_s - flight->answered_at);

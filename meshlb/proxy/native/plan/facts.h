@@ -8,6 +8,15 @@
 #define REQUEST_ID_ROOM 32
 #define RANDOM_ROOM 4096
 
+#define TRACEPARENT_BYTES 55
+
+/* The place of a request in its trace; see `traces.h`. */
+typedef struct {
+    size_t own_bytes; /* 0: the request is not traced. */
+    int is_sampled, is_continued;
+    char own[TRACEPARENT_BYTES]; /* The `traceparent` for the backend. */
+} Trace;
+
 /* All that is known about one exchange. It owns its objects. */
 typedef struct {
     Span head; /* The head of the request, as HTTP/1.1. */
@@ -18,6 +27,7 @@ typedef struct {
     int is_peer_secure, is_http2;
     size_t request_id_bytes; /* 0: none has been drawn yet. */
     char request_id[REQUEST_ID_ROOM];
+    Trace trace;
     Span lb_cookies; /* Only until the request has been sent. */
 } Facts;
 
@@ -26,7 +36,7 @@ typedef struct {
     PyObject *session; /* NULL: this node has answered. */
     int status;
     size_t sent_bytes;
-    double first_byte_s, total_s;
+    double queue_s, connect_s, first_byte_s, total_s;
     double answered_unix_s;
 } Ending;
 
@@ -115,6 +125,20 @@ path_of(Scratch *scratch, const Facts *facts)
     return plain_path(before(target_of(facts->head), '?'), scratch->path);
 }
 
+/* Returns `size` random bytes, which last until the next call; absent if the kernel has none. */
+static Span
+draw(Scratch *scratch, size_t size)
+{
+    if (scratch->random_bytes < size) {
+        ssize_t drawn = getrandom(scratch->random, RANDOM_ROOM, 0);
+        scratch->random_bytes = Py_MAX(drawn, 0);
+    }
+    if (scratch->random_bytes < size)
+        return NO_SPAN;
+    scratch->random_bytes -= size;
+    return (Span){scratch->random + scratch->random_bytes, size};
+}
+
 /* Does as `RequestState.variables` for the id: a trusted proxy's, or else a new one. */
 static int
 read_request_id(Scratch *scratch, Facts *facts, Span *value)
@@ -122,15 +146,9 @@ read_request_id(Scratch *scratch, Facts *facts, Span *value)
     if (is_relayed(facts) && (*value = stated_request_id(facts->head, scratch->value)).size)
         return 1;
     if (!facts->request_id_bytes) {
-        size_t size = REQUEST_ID_BYTES;
-        if (scratch->random_bytes < size) {
-            ssize_t drawn = getrandom(scratch->random, RANDOM_ROOM, 0);
-            scratch->random_bytes = Py_MAX(drawn, 0);
-        }
-        if (scratch->random_bytes < size || 2 * size > REQUEST_ID_ROOM)
+        Span drawn = draw(scratch, REQUEST_ID_BYTES);
+        if (drawn.at == NULL || 2 * drawn.size > REQUEST_ID_ROOM)
             return 0;
-        scratch->random_bytes -= size;
-        Span drawn = {scratch->random + scratch->random_bytes, size};
         facts->request_id_bytes = in_hex(drawn, facts->request_id).size;
     }
     *value = (Span){facts->request_id, facts->request_id_bytes};
@@ -203,6 +221,15 @@ read_fact_of_ending(Scratch *scratch, const Ending *ending, Fact fact, PyObject 
         *value = in_decimal(
             llrint(1000 * (fact == FACT_TOTAL_MS ? ending->total_s : ending->first_byte_s)), 1,
             room);
+        return 1;
+    case FACT_QUEUE_MS:
+    case FACT_CONNECT_MS:
+        *value = in_decimal(
+            llrint(1000 * (fact == FACT_QUEUE_MS ? ending->queue_s : ending->connect_s)), 1, room);
+        return 1;
+    case FACT_PIN:
+        if (ending->session != NULL)
+            *value = span_at(argument, integer_at(ending->session, COUNTED));
         return 1;
     case FACT_MILLISECOND:
         *value = in_decimal(answered_ms % 1000, 3, room);

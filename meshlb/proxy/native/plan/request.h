@@ -108,6 +108,8 @@ complete_request(FastPath *self, Passage *passage)
     }
     else if (passage->outgoing->request.opens_websocket)
         head->end = APPEND(head->end, WEBSOCKET_LINES);
+    if (facts->trace.own_bytes)
+        write_parent(head, &facts->trace);
     Span body = passage->outgoing->request.body;
     char *end = append(APPEND(head->end, "\r\n"), body.at, body.size);
     passage->outgoing->unsent = (Span){head->begin, end - head->begin};
@@ -169,6 +171,8 @@ take_request_step(FastPath *self, Passage *passage, PyObject *step)
     switch ((Do)integer_at(step, STEP_DO)) {
     case DO_LEAVE:
         return count(facts, PyLong_AsLong(first));
+    case DO_TRACE:
+        return begin_trace(&self->scratch, facts, first);
     case DO_ANSWER:
         return answer_request(self, passage, first, COUNT_OWN_ANSWER);
     case DO_LIMIT_BODY:
@@ -290,7 +294,7 @@ forward_request(FastPath *self, const Client *client, Outgoing *outgoing)
     Head head = {.begin = self->out,
                  .end = self->out + outgoing->unsent.size,
                  .limit = self->out + out_bytes() - sizeof(WEBSOCKET_LINES "\r\n") -
-                          outgoing->request.body.size,
+                          PARENT_LINE_BYTES - outgoing->request.body.size,
                  .is_request = 1};
     Passage passage = {.client = client, .outgoing = outgoing, .facts = &facts, .head = head};
     outgoing->facts = &facts;

@@ -41,6 +41,7 @@ LEFT_OUT = {
     r"listener\.ingress|listener\.tls\.acme": "needs another server, and only makes other options",
     r"listener\.routes\.status_page": "shows times",
     r"pool\.(discover|resolvers)": "needs a name server, and only makes backends",
+    r"listener\.tracing\.(endpoint|service)": "the twins sample nothing, and have no collector",
     r".*\.port|pool\.health\.protocol": "the backends of the test would not answer such probes",
 }
 """The options that are not drawn, and why."""
@@ -81,6 +82,9 @@ VALUES: Mapping[str, tuple[Any, ...]] = {
     r".*\.pool": POOLS,
     r".*\.split": tuple(dict(zip(POOLS, each, strict=True)) for each in _WEIGHTS),
     r".*\.access_log": (ACCESS_LOG,),
+    r".*\.slower_than": ("1d",),
+    r".*\.status_from": (300, 500),
+    r".*\.tracing\.sample": ("0%",),
     r".*\.trusted_proxies": ("127.0.0.2", "127.0.0.0/30", "10.0.0.0/8"),
     r".*\.(from|not_from)": _NETWORKS,
     r".*\.(set|add|default)_request": _TO_BACKENDS,
@@ -127,12 +131,14 @@ VALUES: Mapping[str, tuple[Any, ...]] = {
 
 CHANCES = {
     r".*\.tls\.(cert|key|ca)|pool\.tls\.server_name|.*\.(per|rest|interval|backend)": 1.0,
+    r".*\.tracing\.sample": 1.0,
     r".*timeout|listener\.timeouts.*|pool\.health": 1.0,
     r".*\.access_log|.*\.routes\.pool|listener\.pool|pool\.sticky": 0.85,
     r".*\.(routes|http2|path)": 0.65,
     r".*\.(headers|trusted_proxies|access_log_format|set_request|failures)|pool\.protocol": 0.4,
     r".*\.(limit|auth|cors|answer|unless|also|certificates)\.\w+": 0.4,
     r".*\.(map_cookies|realm|pass_password)": 0.4,
+    r".*\.(tracing|trace|follow)": 0.25,
     r".*\.(tls|compress|strip_prefix|set_response|balance|same_site|split)": 0.25,
     r".*\.routes\.(path_regex|rewrite)": 0.25,
     r".*\.routes\.(answer|redirect|refuse|files|auth|unless|also)": 0.07,

@@ -231,7 +231,8 @@ class Playback:
             self.transcript.add(self._described(arrival), arrival.message)
         for response in exchange.call.responses:
             self.transcript.add("the client gets", response)
-            self.lines_due += bool(response.head.start) and "access_log" in self._listener
+            logs_all = "access_log" in self._listener and "access_log_only" not in self._listener
+            self.lines_due += bool(response.head.start) and logs_all
             self._client.keep_cookies(exchange.request, response)
 
     # The backends ---------------------------------------------------------------------------

@@ -276,6 +276,8 @@ FACTS: Mapping[str, tuple[str, ...]] = {
     ),
     "other": (
         "", "Connection: close", "Connection: keep-alive", "Connection: X-Tier, X-Session",
+        f"traceparent: 00-{'1a' * 16}-{'2b' * 8}-02\ntracestate: a=1",
+        f"TraceParent: 00-{'0' * 32}-{'2b' * 8}-01\ntracestate: a=1",
         "Accept: text/html", "TE: trailers", "Expect: 100-continue", "Range: bytes=0-1",
         "Content-Type: text/xml", "Content-Type: application/grpc\nTE: trailers",
         "Destination: http://shop.test/api/b\nIf: <http://shop.test/api/a> (<token>)",

@@ -20,6 +20,8 @@ _TIMES = re.compile(
     r"\w{3}, \d\d \w{3} \d{4} [\d:]{8} GMT|\d\d/\w{3}/\d{4}:[\d:]{8} \+0000"
     r'|\d{4}-\d\d-\d\dT[\d:]{8}\.\d{3}\+00:00|(?<=ms": )\d+|(?<=(?i:retry-after): )\d{3,}'
 )
+_TRACE_IDS = re.compile(r"(?<=-)(?!(?:1a|2b|00){8})(?:[0-9a-f]{16}){1,2}(?=-[0-9a-f]{2})")
+"""Matches the ids in a `traceparent` that a node has drawn, and not those of the traffic."""
 
 
 class Transcript:
@@ -38,7 +40,7 @@ class Transcript:
 
         So a request id must be the same at the backend, in the response and in the log.
         """
-        numbers = self._numbers
+        numbers, text = self._numbers, _TRACE_IDS.sub("<id>", text)
         text = _RANDOM.sub(lambda found: numbers.setdefault(found[0], f"<{len(numbers)}>"), text)
         return _TIMES.sub("<time>", text.replace(f"{self._network}.", "127.x.y."))
 

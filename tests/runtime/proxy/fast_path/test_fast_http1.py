@@ -602,7 +602,7 @@ async def test_the_access_log_has_the_same_line(tmp_path):
         fast, slow = [json.loads(line) for line in log.read_text().splitlines()[-2:]]
         assert fast.keys() == slow.keys()
         differs = {name for name in fast if fast[name] != slow[name]}
-        assert differs <= {"at", "ms", "total_ms", "request_id"}
+        assert differs <= {"at", "ms", "total_ms", "connect_ms", "request_id"}
 
 
 async def test_a_pin_that_moves_takes_its_client_along(tmp_path):

@@ -30,7 +30,8 @@ async def test_a_line_names_the_client_the_request_and_the_backend(tmp_path):
         (key,) = rig.table.pins
     at = datetime.fromisoformat(line.pop("at"))
     assert abs((datetime.now(UTC) - at).total_seconds()) < 600
-    assert 0 <= line.pop("ms") <= line.pop("total_ms")
+    waits_ms = [line.pop(name) for name in ("pin_ms", "queue_ms", "connect_ms")]
+    assert 0 <= max(waits_ms) <= line.pop("ms") <= line.pop("total_ms")
     assert len(line.pop("request_id")) == 32
     assert line == {
         "listener": "web",
@@ -45,6 +46,7 @@ async def test_a_line_names_the_client_the_request_and_the_backend(tmp_path):
         "key": key.hex(),
         "host": "shop",
         "pool": "app",
+        "pin": "new",
     }
 
 

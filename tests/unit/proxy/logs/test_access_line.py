@@ -53,6 +53,10 @@ def test_the_json_has_every_field() -> None:
         "host": "shop.example",
         "pool": "app",
         "request_id": "4f2a",
+        "pin": None,
+        "pin_ms": 0,
+        "queue_ms": 0,
+        "connect_ms": 0,
     }
 
 

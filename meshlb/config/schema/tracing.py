@@ -1,0 +1,58 @@
+"""The tables of a listener that say which requests are logged and traced."""
+
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from meshlb.config.schema.table import Table, unset
+from meshlb.config.values.kinds import FLAG, PERCENTAGE, duration, public_text, text, whole
+
+COLLECTOR_URL = text(
+    r"https?://(?:[A-Za-z0-9_.-]{1,253}|\[[0-9A-Fa-f:.]+\])(?::[0-9]{1,5})?(?:/[\w./~%-]{0,512})?",
+    'a URL without credentials or a query, such as "http://collector:4318"',
+)
+
+
+class LogFilterSettings(Table):
+    """Limits the `access_log` to errors and slow requests.
+
+    For example: `access_log_only = { slower_than = "1s" }`. An exchange that has ended badly, and
+    so has an `error`, is always logged.
+    """
+
+    status_from: Annotated[int, whole(200, 599)] = 500
+    """Log responses with this status or a higher one."""
+
+    slower_than_s: Annotated[float, duration("1ms", "1d")] | None = Field(
+        default=None, alias="slower_than"
+    )
+    """Also log requests whose response has ended more than this long after they arrived."""
+
+
+class TracingSettings(Table):
+    """Exports an OpenTelemetry span for each sampled request: `tracing = { sample = "1%" }`.
+
+    Backends get a `traceparent` field with every request. Only for `protocol = "http"`. See
+    [following a request](monitoring/requests.md#traces).
+    """
+
+    endpoint: Annotated[str, COLLECTOR_URL] | None = unset(
+        "`OTEL_EXPORTER_OTLP_ENDPOINT`, or else port 4318 of this machine"
+    )
+    """The collector, which has to take OTLP over HTTP. A URL without a path gets `/v1/traces`."""
+
+    service: Annotated[str, public_text(r"[ -~]{1,255}", "1 to 255 characters of ASCII")] | None = (
+        unset('`OTEL_SERVICE_NAME`, or else `"meshlb"`')
+    )
+    """The `service.name` of the spans."""
+
+    sample: Annotated[float, PERCENTAGE] | None = unset("by `OTEL_TRACES_SAMPLER`, or else all")
+    """The share of requests that get a span, of those whose caller is not followed."""
+
+    follow: Literal["trusted_proxies", "all", "none"] = "trusted_proxies"
+    """The callers whose `traceparent` decides whether a request is sampled. The trace of any other
+    caller is continued too, but `sample` decides, so that it cannot fill your collector. Choose
+    `"none"` if a trusted proxy passes on the `traceparent` of its clients unchanged."""
+
+    by_default: Annotated[bool, FLAG] = True
+    """Whether routes are traced unless they set [`trace`](#trace)."""

@@ -1,0 +1,1 @@
+"""Traces requests with OpenTelemetry: decides which are sampled, and exports their spans."""

@@ -1,0 +1,81 @@
+"""Describes a request by OpenTelemetry's semantic conventions for HTTP servers.
+
+Reads the same `AccessLine` as the access log. Spans leave the machine, and URLs may have session
+ids, so the values of all parameters are redacted. Must not know the SDK.
+"""
+
+import re
+from typing import Final
+
+from meshlb.errors import Cause
+from meshlb.proxy.logs.access_line import CLIENT_CLOSED_REQUEST, AccessLine
+
+TEXT_BYTES_MAX: Final = 1_024
+"""The longest text of a client in a span; a longer one is cut, to limit the size of the queue."""
+
+METHODS: Final = frozenset(b"CONNECT DELETE GET HEAD OPTIONS PATCH POST PUT QUERY TRACE".split())
+"""The methods that may be in the name of a span; others would make the names unlimited."""
+
+_OF_CLIENTS: Final = (Cause.BAD_REQUEST, Cause.DENIED, Cause.CLIENT_CLOSED, Cause.CLIENT_TIMEOUT)
+
+_in_query = re.compile(rb"=[^&]*")
+_in_path = re.compile(rb"(;[^;/=]*)=[^;/]*")
+
+Attributes = dict[str, str | int | float | tuple[str, ...]]
+
+
+def span_name(line: AccessLine) -> str:
+    """Return the method, and the path of the route if it has one."""
+    method = line.method.decode() if line.method in METHODS else "HTTP"
+    return f"{method} {_route_path(line)}".rstrip()
+
+
+def error_type(line: AccessLine) -> str:
+    """Return why the span has failed; empty if it has not, or only because of the client."""
+    if line.error and line.error not in _OF_CLIENTS:
+        return str(line.error)
+    return str(line.status) if line.status >= 500 else ""
+
+
+def attributes_of(line: AccessLine) -> Attributes:
+    """Return the attributes of the span, without those that are empty."""
+    path, _, query = line.target[:TEXT_BYTES_MAX].partition(b"?")
+    is_known, is_answered = line.method in METHODS, line.status != CLIENT_CLOSED_REQUEST
+    found: Attributes = {
+        "http.request.method": line.method.decode() if is_known else "_OTHER",
+        "http.request.method_original": "" if is_known else _text(line.method),
+        "http.route": _route_path(line),
+        "http.response.status_code": line.status if is_answered else "",
+        "http.response.body.size": line.sent_bytes,
+        "url.scheme": "https" if line.is_secure else "http",
+        "url.path": _text(_in_path.sub(rb"\1=REDACTED", path) if b";" in path else path),
+        "url.query": _text(query and _in_query.sub(b"=REDACTED", query)),
+        "server.address": _text(line.host),
+        "client.address": line.client,
+        "network.protocol.version": line.protocol.removeprefix("HTTP/"),
+        "user_agent.original": _text(line.user_agent or b""),
+        "error.type": error_type(line),
+        "meshlb.listener": line.listener,
+        "meshlb.pool": line.pool or "",
+        "meshlb.backend": line.backend or "",
+        "meshlb.tried": line.tried or "",
+        "meshlb.key": line.key or "",
+        "meshlb.pin": line.pin or "",
+        "meshlb.moved_from": line.moved_from,
+        "meshlb.request_id": _text(line.request_id),
+        "meshlb.error": str(line.error or ""),
+        "meshlb.pin_ms": round(1_000 * line.pin_s, 3),
+        "meshlb.queue_ms": round(1_000 * line.queue_s, 3),
+        "meshlb.connect_ms": round(1_000 * line.connect_s, 3),
+        "meshlb.first_byte_ms": round(1_000 * line.first_byte_s, 3),
+    }
+    return {name: value for name, value in found.items() if value != ""}
+
+
+def _route_path(line: AccessLine) -> str:
+    _, slash, rest = line.route.partition("/")
+    return slash + rest
+
+
+def _text(said: bytes) -> str:
+    return said[:TEXT_BYTES_MAX].decode("utf-8", "backslashreplace")

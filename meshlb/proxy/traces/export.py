@@ -1,0 +1,143 @@
+"""Sends spans to one collector, with OpenTelemetry's SDK and its OTLP exporter.
+
+A request only queues its span. The SDK's thread encodes and sends them, and reads the standard
+environment variables. Spans are made as finished ones, not by a tracer of the SDK, because the C
+code has drawn their ids and sampled them long before.
+"""
+
+import logging
+import os
+import socket
+import threading
+from collections.abc import Sequence
+from typing import Final
+from urllib.parse import urlsplit
+
+import structlog
+from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+from opentelemetry.sdk.resources import OTELResourceDetector, Resource
+from opentelemetry.sdk.trace import ReadableSpan
+from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
+from opentelemetry.sdk.util.instrumentation import InstrumentationScope
+from opentelemetry.trace import SpanContext, SpanKind, Status, StatusCode, TraceFlags, TraceState
+
+from meshlb import __version__
+from meshlb.core.protocols.http.trace_context import TraceParent
+from meshlb.counters import ProxyCounters
+from meshlb.proxy.logs.access_line import AccessLine
+from meshlb.proxy.traces.attributes import TEXT_BYTES_MAX, attributes_of, error_type, span_name
+
+SPANS_MAX: Final = 2_048
+"""The most spans that wait for one collector, unless `OTEL_BSP_MAX_QUEUE_SIZE` says otherwise.
+
+Further ones are dropped and counted.
+"""
+
+_SCOPE: Final = InstrumentationScope("meshlb", __version__)
+_UNSET: Final = Status()
+
+log = structlog.get_logger()
+
+
+class _LastMessage(logging.Handler, threading.local):
+    """Keeps what the SDK has logged last in each thread, in place of printing every attempt."""
+
+    text = ""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.text = record.getMessage()
+
+
+_last_message = _LastMessage()
+logging.getLogger("opentelemetry").addHandler(_last_message)
+logging.getLogger("opentelemetry").propagate = False
+
+
+class SpanExport(SpanExporter):
+    """The spans on their way to one collector. The SDK's thread calls `export` and `shutdown`."""
+
+    def __init__(self, endpoint: str | None, service: str | None, counters: ProxyCounters) -> None:
+        """Start the thread; the environment decides on the arguments that are None.
+
+        Raises:
+            ValueError, OSError: an environment variable cannot be used.
+        """
+        if endpoint is not None and urlsplit(endpoint).path in ("", "/"):
+            endpoint = endpoint.removesuffix("/") + "/v1/traces"
+        self._counters = counters
+        self._resource = _resource(service)
+        self._exporter = OTLPSpanExporter(endpoint)
+        self._spans_max = int(os.environ.get("OTEL_BSP_MAX_QUEUE_SIZE") or SPANS_MAX)
+        self._queued = self._taken = 0  # Each of the two threads writes one of them.
+        self._is_failing = False
+        self._batches = BatchSpanProcessor(self, max_queue_size=self._spans_max)
+        self._closing = threading.Thread(target=self._batches.shutdown, daemon=True)
+
+    def add(
+        self, line: AccessLine, own: TraceParent, caller: TraceParent | None, state: bytes | None
+    ) -> None:
+        """Queue the span of a request that has ended; `state` is the caller's `tracestate`."""
+        if self._queued - self._taken >= self._spans_max:
+            self._counters.spans_lost += 1
+            return
+        self._queued += 1
+        vendors = None
+        if caller is not None and state and len(state) <= TEXT_BYTES_MAX:
+            vendors = TraceState.from_header([state.decode("latin-1")])
+        began_ns = int(1e9 * (line.at - line.first_byte_s))
+        span = ReadableSpan(
+            span_name(line),
+            context=_context(own, vendors, is_remote=False),
+            parent=None if caller is None else _context(caller, vendors, is_remote=True),
+            resource=self._resource,
+            attributes=attributes_of(line),
+            kind=SpanKind.SERVER,
+            status=Status(StatusCode.ERROR, line.reason or None) if error_type(line) else _UNSET,
+            start_time=began_ns,
+            end_time=began_ns + int(1e9 * line.duration_s),
+            instrumentation_scope=_SCOPE,
+        )
+        self._batches.on_end(span)
+
+    def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
+        """Send a batch, and log when that begins or ceases to fail."""
+        self._taken += len(spans)
+        result = self._exporter.export(spans)
+        has_failed = result is not SpanExportResult.SUCCESS
+        if has_failed:
+            self._counters.spans_lost += len(spans)
+        if has_failed and not self._is_failing:
+            log.warning("cannot export spans; dropping them", reason=_last_message.text)
+        elif self._is_failing and not has_failed:
+            log.info("exporting spans works again")
+        self._is_failing = has_failed
+        return result
+
+    def shutdown(self) -> None:
+        """End the exporter, after the last batch."""
+        self._exporter.shutdown()  # type: ignore[no-untyped-call]  # The SDK lacks a type here.
+
+    def close_soon(self) -> None:
+        """Begin to send the last spans, without waiting for the collector."""
+        self._closing.start()
+
+    def wait_closed(self, timeout_s: float) -> bool:
+        """Return whether the last spans have been sent or dropped, after `close_soon`."""
+        self._closing.join(timeout_s)
+        return not self._closing.is_alive()
+
+
+def _resource(service: str | None) -> Resource:
+    """Describe this process: by `service`, else by the environment, else by our defaults."""
+    own = {
+        "service.name": "meshlb",
+        "service.version": __version__,
+        "host.name": socket.gethostname(),
+    }
+    given = Resource({"service.name": service} if service else {})
+    return Resource.create(own).merge(OTELResourceDetector().detect()).merge(given)
+
+
+def _context(parent: TraceParent, vendors: TraceState | None, *, is_remote: bool) -> SpanContext:
+    trace_id, span_id = int(parent.trace_id, 16), int(parent.span_id, 16)
+    return SpanContext(trace_id, span_id, is_remote, TraceFlags(parent.flags), vendors)

@@ -1,0 +1,208 @@
+"""A trace is continued, sampled requests get a span, and the collector delays nothing."""
+
+import random
+import re
+import sys
+
+import pytest
+from opentelemetry.proto.trace.v1.trace_pb2 import Span
+from structlog.testing import capture_logs
+
+from meshlb.core.protocols.http.trace_context import TraceParent
+from meshlb.errors import ConfigError
+from meshlb.native import is_compiled
+from tests.runtime.proxy.fast_path.test_plans import TRUSTED, by_python, exchange, warmed_up
+from tests.runtime.proxy.listeners.test_reload import Scene
+from tests.runtime.proxy.messages import get, ok
+from tests.runtime.proxy.rig import eventually, scripted
+
+TRACE, CALLER = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
+SAMPLED = f"00-{TRACE}-{CALLER}-01"
+
+
+def traced(*parents: str, target: bytes = b"/") -> bytes:
+    return get(target, *(f"traceparent: {each}".encode() for each in parents), b"tracestate: a=1")
+
+
+def parent_in(forwarded) -> tuple[str, str, str]:
+    (found,) = re.findall(r"(?im)^traceparent: (.*)\r$", forwarded.raw.decode())
+    version, trace_id, span_id, flags = found.split("-")
+    assert version == "00"
+    assert TraceParent.parse(found.encode())
+    return trace_id, span_id, flags
+
+
+async def test_a_span_continues_its_caller(tmp_path, collector, either_way, monkeypatch):
+    monkeypatch.setenv("OTEL_SERVICE_NAME", "edge")
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "x-team=shop")
+    listener = 'tracing = {}\nroutes = [{ path = "/a", pool = "app" }]'
+    async with scripted(tmp_path, listener=listener) as rig:
+        client, backend = await warmed_up(rig, get(), ok())
+        request = traced(SAMPLED, target=b"/a/b;sid=secret?token=secret&c")
+        forwarded, _ = await exchange(client, backend, request, ok(b"one"))
+        assert by_python(rig) == ({} if is_compiled() else {"not_compiled": 1})
+    root, child = collector.spans
+    assert (root.span.name, root.span.parent_span_id) == ("GET", b"")
+    span = child.span
+    assert parent_in(forwarded) == (TRACE, span.span_id.hex(), "01")
+    assert b"tracestate: a=1\r\n" in forwarded.raw
+    assert (span.trace_id.hex(), span.parent_span_id.hex()) == (TRACE, CALLER)
+    assert (span.name, span.kind, span.trace_state) == ("GET /a", Span.SPAN_KIND_SERVER, "a=1")
+    assert {name: value for name, value in child.attributes.items() if "meshlb" not in name} == {
+        "http.request.method": "GET",
+        "http.route": "/a",
+        "http.response.status_code": 200,
+        "http.response.body.size": 3,
+        "url.scheme": "http",
+        "url.path": "/a/b;sid=REDACTED",
+        "url.query": "token=REDACTED&c",
+        "server.address": "shop",
+        "client.address": "127.0.0.1",
+        "network.protocol.version": "1.1",
+    }
+    path, fields = collector.requests[0]
+    assert (path, fields["x-team"], child.resource["service.name"]) == (
+        "/v1/traces",
+        "shop",
+        "edge",
+    )
+
+
+async def test_only_a_valid_traceparent_is_continued(tmp_path, collector, either_way):
+    valid = [SAMPLED, f"01-{TRACE}-{CALLER}-09", f"cc-{TRACE}-{CALLER}-01-more"]
+    invalid = [
+        *([], [""], [SAMPLED] * 2, [valid[2]] * 2, [SAMPLED.upper()], [SAMPLED[:-1]]),
+        *([f"{SAMPLED}-more"], [f"ff{SAMPLED[2:]}"], [f"cc{SAMPLED[2:]}.more"]),
+        *([SAMPLED.replace(TRACE, "0" * 32)], [SAMPLED.replace(CALLER, "0" * 16)]),
+    ]
+    draw = random.Random(1)
+    changed = [
+        f"{text[:at]}{draw.choice('0f-g,A')}{text[at + draw.randrange(2) :]}"
+        for text in draw.choices(valid, k=100)
+        for at in [draw.randrange(len(text))]
+    ]
+    cases = [
+        *(([each], True) for each in valid),
+        *((each, False) for each in invalid),
+        *(([each], TraceParent.parse(each.encode()) is not None) for each in changed),
+    ]
+    async with scripted(tmp_path, listener='tracing = { sample = "0%" }') as rig:
+        client, backend = await warmed_up(rig, get(), ok())
+        for parents, is_valid in cases:
+            forwarded, _ = await exchange(client, backend, traced(*parents))
+            is_continued = parent_in(forwarded)[0] in "".join(parents).lower()
+            assert (is_continued, b"tracestate" in forwarded.raw) == (is_valid, is_valid), parents
+        assert by_python(rig).keys() <= {"not_compiled"}
+    assert not collector.spans
+
+
+@pytest.mark.parametrize(
+    ("trust", "tracing", "given", "expected"),
+    [
+        ("", 'sample = "0%"', "01", "00"),
+        ("", 'sample = "100%"', "02", "03"),
+        ("", 'sample = "0%", follow = "all"', "01", "01"),
+        (TRUSTED, 'sample = "0%"', "01", "01"),
+        (TRUSTED, 'sample = "100%"', "00", "00"),
+        (TRUSTED, 'sample = "0%", follow = "none"', "01", "00"),
+    ],
+)
+async def test_only_a_followed_caller_decides_on_sampling(
+    tmp_path, collector, either_way, trust, tracing, given, expected
+):
+    request = traced(SAMPLED[:-2] + given)
+    async with scripted(tmp_path, listener=f"{trust}tracing = {{ {tracing} }}") as rig:
+        client, backend = await warmed_up(rig, request, ok())
+        forwarded, _ = await exchange(client, backend, request)
+    assert parent_in(forwarded)[::2] == (TRACE, expected)
+    assert len(collector.spans) == 2 * (int(expected) & 1)
+
+
+async def test_a_share_is_sampled_whatever_trace_id_a_client_chooses(
+    tmp_path, collector, either_way, monkeypatch
+):
+    monkeypatch.setenv("OTEL_TRACES_SAMPLER", "parentbased_traceidratio")
+    monkeypatch.setenv("OTEL_TRACES_SAMPLER_ARG", "0.25")
+    async with scripted(tmp_path, listener="tracing = {}") as rig:
+        client, backend = await rig.asked(traced(SAMPLED))
+        await backend.answer(client)
+        for _ in range(200):
+            await exchange(client, backend, traced(SAMPLED))
+    assert 12 < len(collector.spans) < 95  # Chance alone fails this once in billions of runs.
+
+
+async def test_routes_choose_whether_they_are_traced(tmp_path, collector, either_way):
+    routes = '{ path = "/off", pool = "app" }, { path = "/own", refuse = 404, trace = true }'
+    listener = f"tracing = {{ by_default = false }}\nroutes = [{routes}]"
+    async with scripted(tmp_path, listener=listener) as rig:
+        client, backend = await warmed_up(rig, get(), ok())
+        forwarded, _ = await exchange(client, backend, traced(SAMPLED, target=b"/off"))
+        assert SAMPLED.encode() in forwarded.raw
+        for _ in range(2):
+            await client.say(get(b"/own"))
+            await client.message()
+    assert [each.span.name for each in collector.spans] == ["GET /own"] * 2
+
+
+async def test_a_reload_turns_tracing_on_and_off(tmp_path, collector):
+    tracing = f'tracing = {{ endpoint = "{collector.url}/own", service = "lb" }}'
+    async with scripted(tmp_path, listener="compress = false") as rig:
+        client, backend = await warmed_up(rig, get(), ok())
+        scene = Scene(rig, tmp_path)
+        await scene.change(("compress = false", tracing))
+        await exchange(client, backend, get(b"/on"))
+        await client.say(get(b"/meanwhile"))
+        await backend.message()
+        await scene.change((tracing, ""))
+        await backend.answer(client)
+        forwarded, _ = await exchange(client, backend, get())
+        assert b"traceparent" not in forwarded.raw
+    (only,) = collector.spans
+    assert (only.attributes["url.path"], only.resource["service.name"]) == ("/on", "lb")
+    assert collector.requests[0][0] == "/own"
+
+
+async def test_requests_go_on_while_the_collector_stalls(tmp_path, collector, monkeypatch):
+    monkeypatch.setenv("OTEL_BSP_MAX_QUEUE_SIZE", "4")
+    monkeypatch.setenv("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "1")
+    collector.answers.clear()
+    collector.status = 400
+    with capture_logs() as logged:
+        async with scripted(tmp_path, listener="tracing = {}") as rig:
+            client, backend = await warmed_up(rig, get(), ok())
+            await eventually(lambda: bool(collector.requests))
+            for _ in range(10):
+                await exchange(client, backend, get())
+            assert rig.plane.counters.spans_lost == 6
+            collector.answers.set()
+            await eventually(lambda: rig.plane.counters.spans_lost == 11)
+            collector.status = 200
+            await exchange(client, backend, get())
+    failed, again = [each for each in logged if "spans" in each["event"]]
+    assert "400" in failed["reason"]
+    assert (again["event"], len(collector.spans)) == ("exporting spans works again", 1)
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "advice"),
+    [
+        ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc", "http/protobuf"),
+        ("OTEL_TRACES_EXPORTER", "zipkin", '"otlp" or "none"'),
+        ("OTEL_TRACES_SAMPLER", "xray", "or set `sample`"),
+        ("OTEL_TRACES_SAMPLER_ARG", "nan", "from 0 to 1"),
+        ("OTEL_BSP_MAX_QUEUE_SIZE", "-1", "`OTEL_` environment variables"),
+    ],
+)
+async def test_a_wrong_variable_is_named(tmp_path, collector, monkeypatch, name, value, advice):
+    monkeypatch.setenv("OTEL_TRACES_SAMPLER", "traceidratio")
+    monkeypatch.setenv(name, value)
+    async with scripted(tmp_path, listener="compress = false") as rig:
+        with pytest.raises(ConfigError, match=advice):
+            await Scene(rig, tmp_path).change(("compress = false", "tracing = {}"))
+
+
+async def test_the_error_for_a_missing_sdk_names_the_extra(tmp_path, collector, monkeypatch):
+    monkeypatch.setitem(sys.modules, "opentelemetry.sdk.trace", None)
+    async with scripted(tmp_path, listener="compress = false") as rig:
+        with pytest.raises(ConfigError, match=r"pip install '\.\[tracing\]'"):
+            await Scene(rig, tmp_path).change(("compress = false", "tracing = {}"))
