@@ -5,6 +5,7 @@ Owns the format of the document. All text about an option comes from the schema 
 
 import ast
 import inspect
+import re
 import sys
 from collections.abc import Iterator
 from itertools import pairwise
@@ -25,6 +26,7 @@ HEAD = """\
 A node reads one TOML file: `meshlb run CONFIG`. `meshlb check CONFIG` reports all errors in a file
 at once, each with its line and the allowed values. It opens no port, so you can run it while the
 node is running. A key that is not listed here is an error.
+[Editors](operating.md#editors-and-shells) can complete and explain the options.
 
 Durations need a unit: `ms`, `s`, `m`, `h` or `d`. So do sizes: `B`, `KiB` or `MiB`. Relative paths
 start at the directory of the file. A host name may be in any alphabet: `bücher.example` stands for
@@ -58,8 +60,8 @@ def _table(table: type[Table], header: str) -> Iterator[str]:
     inner: list[tuple[str, FieldInfo]] = []
     if header:
         brackets = f"[[{header}]]" if header.startswith("*") else f"[{header}]"
-        yield f"\n## `{brackets.replace('*', '')}`\n\n{_prose(table.__doc__)}\n"
-    docstrings = _docstrings(table)
+        yield f"\n## `{brackets.replace('*', '')}`\n\n{prose(table.__doc__)}\n"
+    docstrings = docstrings_of(table)
     for name, field in table.model_fields.items():
         key = paths.toml_key(name, field)
         if isinstance(paths.option(field), ValueKind):
@@ -78,7 +80,7 @@ def _sub_table(key: str, field: FieldInfo, header: str) -> Iterator[str]:
     yield from _table(paths.option(field), marks[many])
 
 
-def _docstrings(table: type[Table]) -> dict[str, str]:
+def docstrings_of(table: type[Table]) -> dict[str, str]:
     """Return the docstring below each field in the source; Python itself does not keep it."""
     found: dict[str, str] = {}
     for cls in reversed(table.__mro__[: table.__mro__.index(Table)]):
@@ -96,12 +98,13 @@ def _option(key: str, field: FieldInfo, docstring: str) -> Iterator[str]:
     allowed = kind.allowed
     if paths.is_many(field) == "list":
         allowed = f"a list, each {allowed}"
-    yield f"\n### `{key}`\n\n{_prose(docstring)}\n\n"
+    yield f"\n### `{key}`\n\n{prose(docstring)}\n\n"
     yield f"- Allowed: {allowed}.\n"
-    yield f"- Default: {_default(field, kind)}.\n"
+    yield f"- Default: {default_of(field, kind)}.\n"
 
 
-def _default(field: FieldInfo, kind: ValueKind) -> str:
+def default_of(field: FieldInfo, kind: ValueKind) -> str:
+    """Return the default of an option in words."""
     extra = field.json_schema_extra
     if isinstance(extra, dict) and "shown" in extra:
         return str(extra["shown"])
@@ -113,12 +116,17 @@ def _default(field: FieldInfo, kind: ValueKind) -> str:
     return "an empty list" if value == () else f"`{kind.show(value)}`"
 
 
-def _prose(text: str | None) -> str:
+def prose(text: str | None) -> str:
     """Return each paragraph as one line, and code blocks unchanged."""
     blocks = inspect.cleandoc(text or "").split("\n\n")
     return "\n\n".join(
         block if block.startswith("```") else " ".join(block.split()) for block in blocks
     )
+
+
+def without_links(text: str) -> str:
+    """Return `text` with only the words of its links, for readers without the manual."""
+    return re.sub(r"\[([^][]+)\]\([^()]*\)", r"\1", text)
 
 
 if __name__ == "__main__":

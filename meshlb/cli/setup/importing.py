@@ -105,6 +105,7 @@ def import_(
 
 def _write(output: Path, text: str, others: Mapping[Path, str]) -> None:
     """Write the new file and its companion files: all of them, or none."""
+    from meshlb.config import json_schema
     from meshlb.config.drafts import NewFile, drafts
 
     try:
@@ -116,7 +117,9 @@ def _write(output: Path, text: str, others: Mapping[Path, str]) -> None:
             path: NewFile.in_place_of(path, secret.encode(), mode=SECRET_MODE)
             for path, secret in others.items()
         }
-        new[output] = NewFile.in_place_of(output, text.encode())
+        if not os.path.lexists(schema := output.with_name(json_schema.FILE_NAME)):
+            new[schema] = NewFile.in_place_of(schema, json_schema.render().encode())
+        new[output] = NewFile.in_place_of(output, (json_schema.LINK + text).encode())
         with drafts(output, new) as made:
             made.commit()
     except OSError as error:

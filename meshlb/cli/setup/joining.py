@@ -144,6 +144,8 @@ def init(
     Writes its configuration and secrets, starts it if the systemd unit is installed, and prints the
     command to run on the next machine.
     """
+    from meshlb.config.json_schema import LINK
+
     refuse_second(folder)
     for option, place, given in (
         ("name", ("cluster", "name"), name),
@@ -152,12 +154,16 @@ def init(
     ):
         _check_option(option, place, given)
     own = _own(address)
-    text = FIRST.format(
-        data_dir="/var/lib/meshlb" if folder == HOME else "data", name=name, address=own
-    ) + listener_and_pool(
-        f"0.0.0.0:{port}",
-        backends,
-        pool_lines=[f"health = {{ path = {json.dumps(health)} }}"] if health else [],
+    text = (
+        LINK
+        + FIRST.format(
+            data_dir="/var/lib/meshlb" if folder == HOME else "data", name=name, address=own
+        )
+        + listener_and_pool(
+            f"0.0.0.0:{port}",
+            backends,
+            pool_lines=[f"health = {{ path = {json.dumps(health)} }}"] if health else [],
+        )
     )
     files = {
         "secret": (0o640, _secret(folder / "secret")),
@@ -287,6 +293,7 @@ def _witness_files(
     Raises:
         NodeRefusedError: the member's files have become invalid since its node read them.
     """
+    from meshlb.config.json_schema import LINK
     from meshlb.config.own_file import lay_over
     from meshlb.text.saved_files import text_of
 
@@ -302,7 +309,7 @@ def _witness_files(
         )
         raise NodeRefusedError(f"{told}. Nothing was written") from None
     seeds = [*cluster.get("join", ()), f"{in_brackets(files.own)}:{port}"]
-    text = WITNESS.format(
+    text = LINK + WITNESS.format(
         data_dir="/var/lib/meshlb" if folder == HOME else "data", bind=_toml(f"{own}:{port}")
     )
     kept = {key: cluster[key] for key in WITNESS_KEEPS if key in cluster}

@@ -42,11 +42,14 @@ def new_node(folder: Path, files: Mapping[str, tuple[int, bytes]]) -> Iterator["
     Raises:
         NodeRefusedError, CommandUsageError: the node cannot be set up; nothing was written.
     """
-    from meshlb.config import load
+    from meshlb.config import json_schema, load
     from meshlb.config.drafts import DraftPath, NewFile, drafts
     from meshlb.errors import ConfigError
 
     config, there = folder / CONFIG, os.path.exists(folder)
+    is_linked = files[CONFIG][1].startswith(json_schema.LINK.encode())
+    if is_linked and not os.path.lexists(folder / json_schema.FILE_NAME):
+        files = {**files, json_schema.FILE_NAME: (0o644, json_schema.render().encode())}
     try:
         if taken := [name for name in files if _is_another(folder / name, files[name][1])]:
             raise NodeRefusedError(

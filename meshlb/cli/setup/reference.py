@@ -22,20 +22,25 @@ _POOL: Final = re.compile(r"^pool\.[^.]+")
 _INDEX: Final = re.compile(r"\[[0-9]+\]")
 """Matches an index, as in the `listener[0].bind` of an error message."""
 
-_LINK: Final = re.compile(r"\[([^][]+)\]\([^()]*\)")
-
 
 @click.command()
 @click.argument("name", required=False)
-def options(name: str | None) -> None:
+@click.option("--schema", is_flag=True, help="Print all options as a JSON Schema, for editors.")
+def options(name: str | None, schema: bool) -> None:
     """Explain the configuration options and their defaults.
 
     NAME is a table or an option, such as `listener.routes` or `max_connections`. Without it, all
     options are listed.
     """
-    from meshlb.config.reference import render
+    from meshlb.config import json_schema
+    from meshlb.config.reference import render, without_links
 
-    text = _LINK.sub(r"\1", render())
+    if schema:
+        if name is not None:
+            raise CommandUsageError(f"--schema describes the whole file; leave out {name}")
+        click.echo(json_schema.render().encode(), nl=False)
+        return
+    text = without_links(render())
     if name is not None:
         stated = _POOL.sub("pool.NAME", _INDEX.sub("", name).strip("[]`"))
         text = "".join(_chapters_of(stated, text))

@@ -1,0 +1,54 @@
+"""A real validator accepts the manual's examples by the JSON Schema, and finds mistakes."""
+
+import json
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+from jsonschema import Draft7Validator
+
+from meshlb.config import json_schema
+
+ROOT = Path(__file__).parents[3]
+SCHEMA = json.loads(json_schema.render())
+VALIDATOR = Draft7Validator(SCHEMA)
+
+
+def test_the_schema_is_valid_and_explains_options() -> None:
+    Draft7Validator.check_schema(SCHEMA)
+    option = SCHEMA["definitions"]["Listener"]["properties"]["max_head"]
+    assert "gets 431" in option["description"]
+    assert 'Default: `"32KiB"`' in option["description"]
+
+
+def test_every_example_of_the_manual_is_accepted() -> None:
+    pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
+    blocks = [
+        (page.name, tomllib.loads(text))
+        for page in pages
+        for text in re.findall(r"```toml\n(.*?)```", page.read_text(encoding="utf-8"), re.DOTALL)
+    ]
+    files = [(name, each) for name, each in blocks if each.keys() & SCHEMA["properties"].keys()]
+    assert len(files) > 20
+    # An example may leave out what has been shown before.
+    for _, each in files:
+        if isinstance(each.get("listener"), dict):
+            each["listener"] = [each["listener"]]
+    faults = [(name, fault) for name, each in files for fault in VALIDATOR.iter_errors(each)]
+    assert [(name, each.message) for name, each in faults if each.validator != "required"] == []
+
+
+@pytest.mark.parametrize(
+    ("text", "keyword"),
+    [
+        ("[nodes]", "additionalProperties"),
+        ('[[listener]]\nname = "web"', "required"),
+        ('pool.app.balance = "fastest"', "enum"),
+        ('pool.app.connect_timeout = "5"', "pattern"),
+        ("pool.app.connect_timeout = 5", "type"),
+        ("pool.app.max_connections = -1", "minimum"),
+    ],
+)
+def test_a_mistake_is_found(text: str, keyword: str) -> None:
+    assert [each.validator for each in VALIDATOR.iter_errors(tomllib.loads(text))] == [keyword]
