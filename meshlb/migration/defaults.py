@@ -24,6 +24,9 @@ UNDERSCORES: Final = (
     "`remove_request` those that they trust"
 )
 LOGS: Final = "set `access_log` of the listener to log each request"
+LOG_FORMAT: Final = (
+    "the lines of an `access_log` are JSON with meshlb's own fields: see `access_log_format`"
+)
 HALF_CLOSE: Final = (
     "meshlb aborts a request when its client closes: set `abort_on_close = false` to finish it"
 )

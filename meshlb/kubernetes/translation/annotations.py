@@ -84,7 +84,7 @@ _ROWS: Final = {
     auth-type auth-secret auth-realm auth-url auth-signin auth-signin-redirect-param
     auth-response-headers enable-global-auth auth-method auth-secret-type service-upstream
     limit-rps limit-rpm limit-burst-multiplier limit-allowlist limit-whitelist proxy-body-size
-    upstream-vhost x-forwarded-prefix configuration-snippet server-snippet
+    upstream-vhost x-forwarded-prefix configuration-snippet server-snippet enable-opentelemetry
     enable-cors cors-allow-origin cors-allow-methods cors-allow-headers cors-expose-headers
     cors-allow-credentials cors-max-age ssl-passthrough
     canary canary-weight canary-weight-total canary-by-header canary-by-header-value
@@ -116,9 +116,8 @@ _ROWS: Final = {
     ),
     "mirror-target mirror-host mirror-request-body": _noted("each request goes to one pod"),
     "enable-access-log": _noted("`access_log` of the listener applies to all requests", "true"),
-    "enable-opentelemetry opentelemetry-operation-name opentelemetry-trust-incoming-span": _noted(
-        "meshlb records no spans, and passes `traceparent` on"
-    ),
+    "opentelemetry-operation-name": _noted("spans are named after the method and the route"),
+    "opentelemetry-trust-incoming-span": _noted("see `tracing.follow` of the listener", "true"),
     "use-port-in-redirects": _noted("redirects to HTTPS lead to port 443"),
     "auth-request-redirect": _noted("the login service gets the address that was requested"),
     "fastcgi-index fastcgi-params-configmap": _noted("meshlb does not speak FastCGI"),

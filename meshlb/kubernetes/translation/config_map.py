@@ -23,6 +23,7 @@ APPLIED: Final = frozenset(
         *("block-cidrs", "http-redirect-code"),
         *("no-auth-locations", "no-tls-redirect-locations", "hide-headers"),
         *("hsts", "hsts-max-age", "hsts-include-subdomains", "hsts-preload"),
+        "enable-opentelemetry",
     )
 )
 """The keys that are applied."""
@@ -48,6 +49,13 @@ _OPTIONS: Final = {
     "large-client-header-buffers": "`max_head` of the listeners",
     "add-headers": "`headers` of the listeners",
     "proxy-set-headers": "`headers` of the listeners",
+    **dict.fromkeys(
+        ("otlp-collector-host", "otlp-collector-port"), "`tracing.endpoint` of the listeners"
+    ),
+    **dict.fromkeys(("otel-sampler", "otel-sampler-ratio"), "`tracing.sample` of the listeners"),
+    "otel-sampler-parent-based": "`tracing.follow` of the listeners",
+    "otel-service-name": "`tracing.service` of the listeners",
+    "enable-syslog": "`access_log` of the listeners",
     "allow-snippet-annotations": "`kubernetes.allow_snippets`",
     "worker-processes": "`node.workers`",
 }

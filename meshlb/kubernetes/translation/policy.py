@@ -100,7 +100,7 @@ def policy_of(asked: Annotations) -> Policy:
         unlimited=_networks(asked, "limit-allowlist", "limit-whitelist"),
         satisfies_any=asked.text("satisfy") == "any",
         cors=cors_of(asked),
-        options={**_limit(asked), **_max_body(asked)},
+        options={**_limit(asked), **_max_body(asked), **_trace(asked)},
     )
     if not policy.satisfies_any and {*policy.allowed} == _EVERYBODY:
         policy.allowed = _NOBODY
@@ -188,6 +188,11 @@ def _limit(asked: Annotations) -> Options:
     burst = requests * (asked.number("limit-burst-multiplier") or BURST_MULTIPLIER) + 1
     limit: Options = {"requests": min(requests, REQUESTS_MAX), "burst": min(burst, REQUESTS_MAX)}
     return {"limit": {**limit, "per": "1m"} if per_minute else limit}
+
+
+def _trace(asked: Annotations) -> Options:
+    name = "enable-opentelemetry"
+    return {"trace": asked.flag(name)} if asked.text(name) else {}
 
 
 def _max_body(asked: Annotations) -> Options:

@@ -43,6 +43,7 @@ class Globals:
         users: the sections `userlist`.
         stored: the certificate and key files of sections `crt-store`, by the name that `crt` uses.
         resolvers: the name servers of each section `resolvers`.
+        lines: those of the sections `global`.
     """
 
     def __init__(self, directory: Path, sections: Sequence[Section] = ()) -> None:
@@ -56,6 +57,7 @@ class Globals:
         self.users = UserLists(sections)
         self.stored: dict[str, tuple[str, str]] = {}
         self.resolvers: dict[str, list[str]] = {}
+        self.lines = [line for each in sections if each.kind == "global" for line in each.lines]
         lines = [line.words for section in sections for line in section.lines]
         self.has_tls = any(words[0] == "bind" and "ssl" in words for words in lines)
         for section in sections:

@@ -19,6 +19,7 @@ from meshlb.migration.draft import (
 from meshlb.migration.haproxy.answers import error_pages_of
 from meshlb.migration.haproxy.binds import BindReader, Globals, addresses_of
 from meshlb.migration.haproxy.conditions import ClientContext
+from meshlb.migration.haproxy.logs import log_options
 from meshlb.migration.haproxy.routes import NO_ROUTES, ListenerRoutes, ProxySection
 from meshlb.migration.haproxy.rules import Target
 from meshlb.migration.haproxy.syntax import Section, last_line, last_seconds, seconds_of
@@ -67,6 +68,8 @@ def add_listeners(
         if known.connections:
             listener.options["max_connections"] = known.connections
         _read_settings(own, listener, is_http=is_http)
+        if is_http:
+            listener.options |= log_options(own.lines, known.lines, draft.notes)
         reader.read(line, listener)
         client = _client_of(section, own, served, listener)
         routes = ListenerRoutes(draft, listener, client, own, served, known, is_open)
@@ -124,6 +127,8 @@ def _read_settings(own: ProxySection, listener: ListenerDraft, *, is_http: bool)
                     listener.options["max_connections"] = most
             case ("compression", "algo" | "algo-res", *_) if is_http:
                 listener.options["compress"] = True
+            case ("filter", "opentelemetry" | "opentracing", *_) if is_http:
+                listener.options["tracing"] = {}
             case ("tcp-request", "connection", "expect-proxy", "layer4"):
                 listener.options["proxy_protocol"] = True
 

@@ -28,7 +28,7 @@ _MEMBERS: Final = "use `/readyz` of the admin API instead"
 _PROBES: Final = (
     "probes only open a connection, so a backend that fails the old check still gets clients"
 )
-_OWN_LOG: Final = "meshlb logs to stderr, and requests to the `access_log` of a listener"
+_OWN_LOG: Final = "only requests go to the `access_log` of a listener; all else goes to stderr"
 _ENCODING: Final = "meshlb always answers malformed requests with 400"
 _NAMES: Final = "meshlb passes the names of header fields on unchanged"
 _MARKS: Final = "meshlb does not mark packets"
@@ -81,7 +81,7 @@ PROXY: Final = table(
         "force-persist": "use `meshlb drain`, which keeps the sessions of a backend",
         "http-send-name-header": "meshlb does not tell backends their names",
         "ignore-persist": "stickiness applies to every request of a pool",
-        "log-format": defaults.LOGS,
+        "log-format": defaults.LOG_FORMAT,
         "monitor monitor-net monitor-uri": _MEMBERS,
         "persist": KNOWN_BY,
         "rate-limit": NO_RATE,
@@ -109,6 +109,7 @@ GLOBAL: Final = table(
 
 _ARGUMENTS: Final = {
     r"compression (?:algo-req|direction (?:request|both))": "meshlb compresses only responses",
+    r"filter opent(?:elemetry|racing)": "the filter's file is not read: see `tracing`",
     r"http-check disable-on-404": "a backend that answers 404 is down: use `meshlb drain`",
     r"http-check send-state": "probes do not tell backends their state",
     r"mode (?!http|tcp)": "listeners serve HTTP, or pass TCP on",
@@ -134,7 +135,7 @@ OPTIONS: Final = table(
         "forwarded": "applications get X-Forwarded-For and X-Forwarded-Proto instead",
         "http-buffer-request": defaults.BODY_IS_STREAMED,
         "persist": "a session moves when its backend is down",
-        "httplog httpslog": defaults.LOGS,
+        "httplog httpslog": defaults.LOG_FORMAT,
         "originalto": "meshlb does not tell applications to which address a client connected",
         "tcplog": NOT_LOGGED,
     },

@@ -177,6 +177,9 @@ class _Reader:
         if secure:
             self._add_https(place, secure, usual_fields(config, has_tls=True))
         self._read_client_certificates(secure.keys())
+        for listener in self.draft.listeners:
+            if any(row.options.get("trace") for row in listener.routes):
+                listener.options["tracing"] = {"by_default": False}
         self._add_passthrough(place, HTTPS + bool(secure))
 
     # Objects ---------------------------------------------------------------------------------

@@ -39,7 +39,9 @@ _TLS: Final = {
 
 _NOTED: Final = {
     **_TLS,
-    "access_log": defaults.LOGS,
+    "otel_span_attr otel_span_name": "spans have meshlb's own names and attributes",
+    "otel_resource_attr": "set `OTEL_RESOURCE_ATTRIBUTES` in the node's environment",
+    "opentelemetry_config": "set `endpoint` and `sample` in `tracing` of the listener",
     "grpc_next_upstream proxy_next_upstream": defaults.NOT_REPEATED,
     "grpc_intercept_errors proxy_intercept_errors": "meshlb passes the errors of backends on",
     "limit_req_status": "clients over a limit get 429",
@@ -111,6 +113,8 @@ _READ_WORDS: Final = """
     proxy_ssl_verify real_ip_header return rewrite root satisfy scgi_pass server server_name set
     set_real_ip_from ssl ssl_certificate ssl_certificate_key ssl_client_certificate ssl_protocols
     ssl_verify_client stub_status try_files upstream upstream_conf uwsgi_pass
+    access_log opentelemetry opentelemetry_propagate otel_exporter otel_service_name otel_trace
+    otel_trace_context
 """
 
 _HTTP: Final = table(f"{_READ_WORDS} {_REFUSING_WORDS}", _NOTED)

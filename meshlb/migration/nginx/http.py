@@ -33,6 +33,7 @@ from meshlb.migration.nginx.directives import REFUSING, instead_of, instead_of_r
 from meshlb.migration.nginx.files import lifetime_of, page_of
 from meshlb.migration.nginx.locations import all_within
 from meshlb.migration.nginx.logins import LOGINS, leads_to_sign_in
+from meshlb.migration.nginx.logs import read_log, read_tracing
 from meshlb.migration.nginx.pools import HttpBlock, seconds_of
 from meshlb.migration.nginx.routes import RouteDraft, ServerRoutes
 from meshlb.migration.nginx.syntax import Directive, Files, Scope
@@ -227,6 +228,8 @@ class _Http:
             listener.options["compress"] = True
         for scope in scopes:
             self._read_client_limits(scope, listener)
+        read_log(scopes, listener, self.notes)
+        read_tracing(scopes, listener, self.notes)
         if socket.has_tls:
             self._read_tls(address, socket, listener)
         try:
@@ -365,6 +368,8 @@ class _Http:
                     self.common.note_refusal(scope.blocks[0], each, instead)
             elif each.name == "error_page" and page_of(each, scope) is not None:
                 continue  # Routes carry it over.
+            elif each.name == "split_clients" and value == "$otel_trace_id":
+                continue  # It samples traces.
             elif each.name == "limit_req_dry_run" or (each.name == "expires" and lifetime_of(each)):
                 continue  # Routes read these.
             elif instead := instead_of(each):

@@ -51,6 +51,7 @@ from meshlb.migration.nginx.logins import (
     login_for,
     passes_cookie,
 )
+from meshlb.migration.nginx.logs import trace_of
 from meshlb.migration.nginx.pools import HttpBlock, seconds_of
 from meshlb.migration.nginx.redirects import answers_of, is_error, is_for_tls, redirects
 from meshlb.migration.nginx.syntax import Directive, Scope
@@ -462,6 +463,7 @@ class ServerRoutes:
         tells_host = self._set_upstream_host(scope, options, match[2], module)
         self._read_timeouts(scope, pool, module)
         self._limit(scope, options)
+        options |= trace_of(scope, self.listener)
         if module == "proxy_":
             self._note_defaults(scope, pool)
         self._edit_headers(scope, options, match[2], module)

@@ -1,4 +1,4 @@
-"""A trace is continued, sampled requests get a span, and the collector delays nothing."""
+"""A trace is continued, and sampled requests get a span."""
 
 import random
 import re
@@ -6,7 +6,6 @@ import sys
 
 import pytest
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
-from structlog.testing import capture_logs
 
 from meshlb.core.protocols.http.trace_context import TraceParent
 from meshlb.errors import ConfigError
@@ -14,7 +13,7 @@ from meshlb.native import is_compiled
 from tests.runtime.proxy.fast_path.test_plans import TRUSTED, by_python, exchange, warmed_up
 from tests.runtime.proxy.listeners.test_reload import Scene
 from tests.runtime.proxy.messages import get, ok
-from tests.runtime.proxy.rig import eventually, scripted
+from tests.runtime.proxy.rig import scripted
 
 TRACE, CALLER = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 SAMPLED = f"00-{TRACE}-{CALLER}-01"
@@ -160,27 +159,6 @@ async def test_a_reload_turns_tracing_on_and_off(tmp_path, collector):
     (only,) = collector.spans
     assert (only.attributes["url.path"], only.resource["service.name"]) == ("/on", "lb")
     assert collector.requests[0][0] == "/own"
-
-
-async def test_requests_go_on_while_the_collector_stalls(tmp_path, collector, monkeypatch):
-    monkeypatch.setenv("OTEL_BSP_MAX_QUEUE_SIZE", "4")
-    monkeypatch.setenv("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "1")
-    collector.answers.clear()
-    collector.status = 400
-    with capture_logs() as logged:
-        async with scripted(tmp_path, listener="tracing = {}") as rig:
-            client, backend = await warmed_up(rig, get(), ok())
-            await eventually(lambda: bool(collector.requests))
-            for _ in range(10):
-                await exchange(client, backend, get())
-            assert rig.plane.counters.spans_lost == 6
-            collector.answers.set()
-            await eventually(lambda: rig.plane.counters.spans_lost == 11)
-            collector.status = 200
-            await exchange(client, backend, get())
-    failed, again = [each for each in logged if "spans" in each["event"]]
-    assert "400" in failed["reason"]
-    assert (again["event"], len(collector.spans)) == ("exporting spans works again", 1)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,28 @@
+"""A collector that is slow, or refuses spans, delays no request."""
+
+from structlog.testing import capture_logs
+
+from tests.runtime.proxy.fast_path.test_plans import exchange, warmed_up
+from tests.runtime.proxy.messages import get, ok
+from tests.runtime.proxy.rig import eventually, scripted
+
+
+async def test_requests_go_on_while_the_collector_stalls(tmp_path, collector, monkeypatch):
+    monkeypatch.setenv("OTEL_BSP_MAX_QUEUE_SIZE", "4")
+    monkeypatch.setenv("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "1")
+    collector.answers.clear()
+    collector.status = 400
+    with capture_logs() as logged:
+        async with scripted(tmp_path, listener="tracing = {}") as rig:
+            client, backend = await warmed_up(rig, get(), ok())
+            await eventually(lambda: bool(collector.requests))
+            for _ in range(10):
+                await exchange(client, backend, get())
+            assert rig.plane.counters.spans_lost == 6
+            collector.answers.set()
+            await eventually(lambda: rig.plane.counters.spans_lost == 11)
+            collector.status = 200
+            await exchange(client, backend, get())
+    failed, again = [each for each in logged if "spans" in each["event"]]
+    assert "400" in failed["reason"]
+    assert (again["event"], len(collector.spans)) == ("exporting spans works again", 1)
