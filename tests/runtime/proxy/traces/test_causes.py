@@ -55,8 +55,9 @@ async def test_a_backend_that_never_accepts_is_told(tmp_path, collector, unhurri
     assert collector.spans[0].attributes["error.type"] == "connect_timeout"
 
 
-async def test_a_wait_in_the_queue_is_told(tmp_path, collector, unhurried):
-    async with scripted(tmp_path, listener=RECORDED, pool="max_connections = 1") as rig:
+@pytest.mark.parametrize("listener", [RECORDED, LOGGED], ids=["sampled", "only logged"])
+async def test_a_wait_in_the_queue_is_told(tmp_path, collector, unhurried, listener):
+    async with scripted(tmp_path, listener=listener, pool="max_connections = 1") as rig:
         client, backend = await rig.asked()
         await backend.answer(client)
         await client.say(get())
@@ -66,10 +67,9 @@ async def test_a_wait_in_the_queue_is_told(tmp_path, collector, unhurried):
         await backend.answer(client)
         await backend.message()
         await backend.answer(waiting)
-    assert told(tmp_path, collector)[1:] == [
-        {"backend": "s1"},
-        {"backend": "s1", "waits": ["queue_ms"]},
-    ]
+    assert [line["queue_ms"] >= 1_000 for line in lines(tmp_path)] == [False, False, True]
+    if listener == RECORDED:
+        assert told(tmp_path, collector)[-1] == {"backend": "s1", "waits": ["queue_ms"]}
 
 
 @pytest.mark.parametrize(

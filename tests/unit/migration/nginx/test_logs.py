@@ -9,6 +9,16 @@ from tests.unit.migration.importing import imported, listener_of
 NGINX = "http { %s server { listen 80; location / { proxy_pass http://10.0.0.1; } %s } }"
 ERRORS = "map $status $bad { %s } access_log /dev/stdout combined if=$bad;"
 COMBINED = {"access_log": "stdout", "access_log_format": "combined"}
+INGRESS = """
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: app, annotations: {nginx.ingress.kubernetes.io/enable-opentelemetry: "%s"}}
+spec:
+  rules:
+  - http:
+      paths:
+      - {path: /a, pathType: Prefix, backend: {service: {name: app, port: {number: 80}}}}
+"""
 SYSLOG = "syslog:server=192.0.2.1:514,facility=local0"
 
 
@@ -62,3 +72,10 @@ def test_a_location_of_nginx_has_its_own_switch_for_traces(around: str, within: 
     listener = listener_of(imported(NGINX % (f"otel_trace {around};", location)))
     assert listener["tracing"].get("by_default", True) is (around == "on")
     assert [each["trace"] for each in listener["routes"] if "trace" in each] == [within == "on"]
+
+
+@pytest.mark.parametrize(("value", "tracing"), [("true", {"by_default": False}), ("false", None)])
+def test_an_ingress_has_its_own_switch_for_traces(value: str, tracing: object) -> None:
+    listener = listener_of(imported(INGRESS % value))
+    assert listener.get("tracing") == tracing
+    assert listener["routes"][0]["trace"] is (value == "true")
