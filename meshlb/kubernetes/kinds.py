@@ -1,7 +1,7 @@
 """The kinds of objects that a node watches, and the part of each that it keeps.
 
 Owns their paths in the API. The node ignores changes to any other part of an object. The
-kept parts are saved by `mirror`, so changing their form needs a new `mirror.FORMAT`. A new key
+kept parts are saved, so changing their form needs a new `saved_copy.FORMAT`. A new key
 does not, if its readers can do without it.
 """
 

@@ -5,7 +5,6 @@ nothing, a list replaces a collection only once it is complete, and the copy is 
 can start from it. Must not know what the objects mean.
 """
 
-import json
 import random
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -22,11 +21,8 @@ import trio
 from meshlb.errors import StoreError
 from meshlb.kubernetes.api import WATCH_S, Api, ApiError, Object
 from meshlb.kubernetes.kinds import INGRESS_CLASSES, INGRESSES, SECRETS, Kind, Name
+from meshlb.kubernetes.saved_copy import SavedCopy
 from meshlb.records import dataclass
-from meshlb.store.files import write_private
-
-FORMAT: Final = 1
-"""The format of saved copies. A copy in another format is not used."""
 
 RETRY_S_MIN: Final = 0.25
 RETRY_S_MAX: Final = 4.0
@@ -74,7 +70,7 @@ class MirroredCollection:
         is_watch_failing: the fault is that of a watch, so a list does not end it.
         tried: set once a list has succeeded or failed.
         known: set once there are objects, from a list or a saved copy, or the node does without.
-        encoded: each saved object with its JSON; only the saving thread uses it.
+        saved: its copy on the disk; None if the node has no folder for it.
     """
 
     kind: Kind
@@ -87,7 +83,7 @@ class MirroredCollection:
     tried: trio.Event = field(default_factory=trio.Event)
     known: trio.Event = field(default_factory=trio.Event)
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
-    encoded: dict[Name, tuple[Object, bytes]] = field(default_factory=dict)
+    saved: SavedCopy | None = None
 
     def __str__(self) -> str:
         return self.kind.plural + (f" in {self.namespace}" if self.namespace else "")
@@ -104,26 +100,21 @@ class Snapshot:
 
     Attributes:
         only: the names of the objects to save; None for all.
+        as_whole: put all in one file, the only one that earlier releases read.
     """
 
-    collection: MirroredCollection
+    saved: SavedCopy
     objects: Mapping[Name, Object]
     heard_at: float
     only: Collection[Name] | None
+    as_whole: bool
 
-    def encode(self, api_url: str) -> bytes:
-        """Return the content of the file; only objects that have changed are encoded again."""
-        earlier, encoded = self.collection.encoded, {}
-        for name, kept in self.objects.items():
-            if self.only is None or name in self.only:
-                pair = earlier.get(name)
-                if pair is None or pair[0] is not kept:
-                    pair = kept, json.dumps((*name, kept)).encode()
-                encoded[name] = pair
-        self.collection.encoded = encoded
-        head = json.dumps({"format": FORMAT, "api": api_url, "heard_at": self.heard_at})
-        objects = b", ".join([text for _, text in encoded.values()])
-        return b'%b, "objects": [%b]}' % (head[:-1].encode(), objects)
+    def save(self) -> None:
+        """Write the objects; see `SavedCopy.save`."""
+        objects = self.objects
+        if self.only is not None:
+            objects = {name: kept for name, kept in objects.items() if name in self.only}
+        self.saved.save(objects, self.heard_at, as_whole=self.as_whole)
 
 
 class Mirror:
@@ -217,6 +208,8 @@ class Mirror:
                     await trio.sleep(SAVE_EVERY_S)
         finally:
             self._nursery = None
+            for each in self._collections.values():
+                self._note_split_copy(each)
             self._save(self._take_unsaved())
             with trio.CancelScope(deadline=trio.current_time() + RETRY_S_MIN, shield=True):
                 await self.api.aclose()
@@ -344,6 +337,8 @@ class Mirror:
         """Log only the first collection that fails, and the last one that recovers."""
         before, collection.fault, collection.is_watch_failing = self.fault, fault, False
         collection.tried.set()
+        if fault:
+            self._note_split_copy(collection)
         if self.fault and not before:
             log.warning("cannot watch Kubernetes; keeping the known objects", reason=self.fault)
         elif before and not self.fault:
@@ -356,24 +351,35 @@ class Mirror:
             self._unsaved.add(collection)
             self._has_unsaved.set()
 
+    def _note_split_copy(self, collection: MirroredCollection) -> None:
+        if collection.saved is not None and collection.saved.has_changes:
+            self._note_unsaved(collection)
+
     def _take_unsaved(self) -> list[Snapshot]:
-        """Return a snapshot of each collection whose file is outdated."""
+        """Return a snapshot of each collection whose copy is outdated.
+
+        A copy is made whole when the node stops or loses the API server, for a downgrade.
+        """
         unsaved, self._unsaved, self._has_unsaved = self._unsaved, set(), trio.Event()
         used = self._used_secrets
         return [
             Snapshot(
-                each, each.objects.copy(), each.heard_at, used if each.kind is SECRETS else None
+                each.saved,
+                each.objects.copy(),
+                each.heard_at,
+                only=used if each.kind is SECRETS else None,
+                as_whole=self._nursery is None or bool(each.fault),
             )
             for each in unsaved
-            if each.heard_at is not None and (each.kind is not SECRETS or used is not None)
+            if each.saved is not None
+            and each.heard_at is not None
+            and (each.kind is not SECRETS or used is not None)
         ]
 
     def _save(self, snapshots: Iterable[Snapshot]) -> None:
         for each in snapshots:
-            assert self._folder is not None
             try:
-                self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-                write_private(self._folder / each.collection.file_name, each.encode(self.api.url))
+                each.save()
             except (OSError, StoreError) as error:
                 log.warning(
                     "cannot save the objects of Kubernetes; a restart needs the API server",
@@ -385,13 +391,11 @@ class Mirror:
         """Fill a collection from its saved copy, if there is a usable one."""
         if self._folder is None:
             return
-        with suppress(OSError, ValueError, LookupError, TypeError):
-            saved = json.loads((self._folder / collection.file_name).read_bytes())
-            if (saved["format"], saved["api"]) == (FORMAT, self.api.url):
-                heard_at = float(saved["heard_at"])
-                objects = {
-                    Name(namespace, name): kept for namespace, name, kept in saved["objects"]
-                }
+        path, is_secret = self._folder / collection.file_name, collection.kind is SECRETS
+        collection.saved = SavedCopy(path, self.api.url, is_secret=is_secret)
+        if (found := collection.saved.load()) is not None:
+            objects, heard_at = found
+            with suppress(ValueError, LookupError, TypeError):  # An object is damaged.
                 self._replace(collection, objects)
                 self._unsaved.discard(collection)
                 collection.heard_at = heard_at

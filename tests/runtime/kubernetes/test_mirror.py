@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
+import pytest
 import trio
 
 from meshlb.config.schema import KubernetesSettings
@@ -162,3 +163,22 @@ async def test_the_saved_copy_has_only_used_secrets_and_belongs_to_its_server(
     assert held(server.mirror(path="/another")) == {}
     file.write_bytes(file.read_bytes()[:-9])
     assert held(server.mirror()) == {}
+
+
+@pytest.mark.parametrize("loses_server", [False, True])
+async def test_one_file_has_all_objects_once_the_node_stops_or_loses_the_server(
+    tmp_path: Path, loses_server: bool
+) -> None:
+    names, whole = [f"s{n}" for n in range(20)], tmp_path / "copy/secrets_shop.json"
+    async with watching(tmp_path) as (server, mirror):
+        mirror.use_secrets({Name("shop", name) for name in [*names, "new"]})
+        await (await server.next()).send(page(*names))
+        await eventually(whole.exists)
+        watch = await server.next()
+        await watch.send({"type": "ADDED", "object": secret("new", version="2")})
+        await eventually(lambda: "new" in held(server.mirror()))
+        assert b'"new"' not in whole.read_bytes()
+        if loses_server:
+            await (await server.next()).send({}, status=500)
+            await eventually(lambda: b'"new"' in whole.read_bytes())
+    assert (list(whole.parent.iterdir()), b'"new"' in whole.read_bytes()) == ([whole], True)
