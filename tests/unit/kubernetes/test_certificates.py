@@ -1,9 +1,12 @@
 """The Secrets of Ingress objects: which are tried for a host, and what is said of broken ones."""
 
+import ssl
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import rsa
 
+from meshlb.config.certificates.loading import read_site_certificate
 from meshlb.kubernetes.certificates import CANDIDATES_MAX
 from meshlb.kubernetes.secret_files import CERTIFICATE_BYTES_MAX
 from tests.fakes.certificates import Authority
@@ -45,6 +48,35 @@ def test_a_huge_chain_is_not_read(cluster: Cluster) -> None:
     cluster.ingress("a", "a.test/", tls=[{"secretName": "cert"}])
     assert cluster.settings().sites.hosts["a.test"].certificates == ()
     assert "expected at most 64 KiB in the Secret shop/cert" in cluster.notes["shop/a"]
+
+
+def rsa_key(bits: int) -> rsa.RSAPrivateKey:
+    """Return a key whose factors are not prime, as finding such large primes takes many seconds."""
+    p, q, e = 2 ** (bits - 4_096) - 5, 2**4_096 - 3, 65_537
+    d = pow(e, -1, (p - 1) * (q - 1))
+    public = rsa.RSAPublicNumbers(e, p * q)
+    numbers = rsa.RSAPrivateNumbers(p, q, d, d % (p - 1), d % (q - 1), pow(q, -1, p), public)
+    return numbers.private_key(unsafe_skip_rsa_key_validation=True)
+
+
+@pytest.mark.parametrize(("bits", "is_used"), [(8_192, True), (8_193, False)])
+def test_a_key_of_more_than_8192_bits_is_not_used(
+    cluster: Cluster, bits: int, is_used: bool
+) -> None:
+    files = Authority(cluster.folder).sign("a.test", private_key=rsa_key(bits))
+    cluster.secret("cert", {"tls.crt": files.cert.read_bytes(), "tls.key": files.key.read_bytes()})
+    cluster.ingress("a", "a.test/", tls=[{"secretName": "cert"}])
+    (file,) = cluster.settings().sites.hosts["a.test"].certificates
+    cluster.translator.check_certificates(1)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    if is_used:
+        assert cluster.translator.findings.notes == {}
+        assert read_site_certificate(file, context)[0].public_key().key_size == bits
+    else:
+        refusal = "expected a key of at most 8192 bits, but it has 8193"
+        assert refusal in cluster.translator.findings.notes[named("a")][0]
+        with pytest.raises(ValueError, match=refusal):
+            read_site_certificate(file, context)
 
 
 def test_the_secret_that_names_a_host_comes_first_among_a_limited_number(cluster: Cluster) -> None:
