@@ -16,9 +16,9 @@ EXEMPT_S_MAX: Final = 3.0
 """How many objects may become exempt before all are looked at again, as the time that it took to
 look at them. They take some 500 MB, which is the most that garbage can then keep."""
 
-FULL_EVERY: Final = 5
-"""After how many collections of the middle generation a full one follows, once objects are exempt.
-It then looks only at newer objects, and the sooner it comes, the shorter it is."""
+FULL_EVERY: Final = 1
+"""How many collections of the middle generation pass between two full ones, once objects are
+exempt. A full one then looks only at newer objects, and the sooner it comes, the shorter it is."""
 
 _FULL: Final = 2
 

@@ -223,13 +223,16 @@ class Serving:
         if (known := self.backend(*backend)) is not None:
             known.waiting_elsewhere = waiting
 
+    def idle_upstreams(self) -> int:
+        """Return the number of this process' idle connections, which takes a scan of all pools."""
+        return sum(backend.idle_count for _, backend in self.backends())
+
     def counters(self) -> WorkerCounters:
-        """Return the sum of the counters of all processes that serve clients."""
+        """Return the counters of all processes that serve clients, without `idle_upstreams()`."""
         own = WorkerCounters(
             self.plane.counters,
             tunnels=len(self.plane.tunnels),
             websockets=self.plane.tunnels.websockets,
-            idle_upstreams=sum(backend.idle_count for _, backend in self.backends()),
         )
         others = [self._workers.counters()] if self._workers.size else []
         others += [self.earlier.counters()] if self.earlier.has_had_any else []

@@ -184,6 +184,8 @@ class Pool:
 
     def queues(self) -> dict[str, QueueCounters]:
         """Return the queues, by `pool/backend`, of backends whose connections are limited."""
+        if self.settings.max_connections is None:
+            return {}
         return {
             f"{self.name}/{name}": backend.capacity.counters
             for name, backend in self.backends.items()

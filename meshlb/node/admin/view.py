@@ -7,7 +7,6 @@ HTTP. Queries are local and change nothing; commands go to the part that carries
 import os
 import re
 import time
-from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -26,6 +25,7 @@ from meshlb.admin.view import (
     BackendView,
     CertificateFileView,
     CertificateView,
+    ClusterLoadView,
     ConfigView,
     CountedNodesView,
     DiscoveryView,
@@ -98,6 +98,7 @@ from meshlb.node.config.pushing import ConfigPusher
 from meshlb.node.monitoring.events import event_views
 from meshlb.node.monitoring.health import Health
 from meshlb.node.monitoring.metrics import FAMILIES, members_by_state, numbers
+from meshlb.node.monitoring.pool_states import PoolStates, portions
 from meshlb.node.monitoring.reached_limits import ReachedLimits
 from meshlb.node.monitoring.response_statistics import ClusterResponseStatistics, ResponseStatistics
 from meshlb.node.monitoring.traffic import Traffic, quantile
@@ -171,11 +172,21 @@ class LiveNode:
         """Look for findings while nobody asks, so that it is known since when they exist."""
         while True:
             await trio.sleep(HEALTH_EVERY_S)
-            self.status()
+            states = PoolStates()
+            for pools in portions(self._serving.plane.pools.values()):
+                self._scan(pools, states)
+                await trio.lowlevel.checkpoint()
+            states.keep_only(self._serving.plane.pools)
+            self._status_with(states)
 
     def status(self) -> StatusView:
         """Return an overview of the node, with what is wrong."""
-        facts = self._facts()
+        states = PoolStates()
+        self._scan(self._serving.plane.pools.values(), states)
+        return self._status_with(states)
+
+    def _status_with(self, states: PoolStates) -> StatusView:
+        facts = self._facts(states)
         return replace(facts, findings=self._health.findings(facts, self.members()))
 
     def events(self, match: str, limit: int) -> list[EventView]:
@@ -206,8 +217,7 @@ class LiveNode:
             for each in self.node.reloader.dates.lifetimes
         ]
 
-    def _facts(self) -> StatusView:
-        states = Counter(backend.state for _, backend in self._serving.backends())
+    def _facts(self, states: PoolStates) -> StatusView:
         ready, reason = self.ready()
         cluster, addresses = self.node.settings.cluster, self._address_watch.view()
         return StatusView(
@@ -218,7 +228,7 @@ class LiveNode:
             zone=self.node.settings.node.zone,
             uptime_s=time.monotonic() - self.node.parts.started_at,
             members=members_by_state(self._mesh.members()),
-            backends={state.value: states[state] for state in BackendState},
+            backends={state.value: states.backends[state] for state in BackendState},
             pins=len(self.node.store)
             - sum(n for (_, name), n in self.node.store.counts().items() if is_endpoint(name)),
             in_sync=self._mesh.readiness()[0],
@@ -226,8 +236,8 @@ class LiveNode:
             reason=reason,
             quorate=self._mesh.is_quorate,
             unserved=self._unserved(addresses),
-            unserved_pools=self._unserved_pools(),
-            backends_down=self._backends_down(),
+            unserved_pools=states.unserved,
+            backends_down=states.down,
             limits=self.limits.view(),
             unmet=tuple(sorted(map(str, self._mesh.membership.unmet))),
             minority=why_minority(self._mesh.membership),
@@ -406,8 +416,8 @@ class LiveNode:
         """Return which nodes the figures of `pools` include."""
         return self.node.usage.counted()
 
-    def _views_of(self, pools: Iterable[Pool]) -> tuple[PoolView, ...]:
-        counts, loads = self.node.store.counts(), self.node.usage.everywhere()
+    def _views_of(self, pools: Iterable[Pool], *, with_loads: bool = True) -> tuple[PoolView, ...]:
+        counts, loads = self.node.store.counts(), self.node.usage.everywhere() if with_loads else {}
         lately, waiting = self.traffic.answers.everywhere(), self._serving.waiting()
         protocols = protocols_by_pool(self.node.settings.listeners)
         covered = covered_pools(self._serving.plane)
@@ -425,7 +435,7 @@ class LiveNode:
                     connections_elsewhere=backend.elsewhere,
                     waiting=waiting.get((pool.name, backend.name), 0),
                     waiting_elsewhere=backend.waiting_elsewhere,
-                    cluster=loads[pool.name, backend.name],
+                    cluster=loads[pool.name, backend.name] if with_loads else ClusterLoadView(),
                     pins=counts.get((pool.name, backend.name), 0),
                     reason=_reason(pool, backend),
                     reserve=reserve.get(backend.name, ""),
@@ -454,27 +464,17 @@ class LiveNode:
 
         return tuple(map(view, pools))
 
-    def _unserved_pools(self) -> dict[str, str]:
-        """Return why requests for some pools fail or are queued."""
+    def _scan(self, pools: Collection[Pool], states: PoolStates) -> None:
+        """Add `pools` to `states`."""
+        states.add(pools, covered_pools(self._serving.plane))
         suspects = [
             pool
-            for pool in self._serving.plane.pools.values()
+            for pool in pools
             if pool.settings.max_connections is not None
             or not any(backend.takes_new for backend in pool.backends.values())
         ]
-        views = self._views_of(suspects) if suspects else ()
-        return {view.name: view.unserved for view in views if view.unserved}
-
-    def _backends_down(self) -> dict[str, tuple[str, ...]]:
-        """Return the backends that are down in pools whose clients are still served."""
-        covered = covered_pools(self._serving.plane)
-        found: dict[str, tuple[str, ...]] = {}
-        for pool in self._serving.plane.pools.values():
-            states = {name: backend.state for name, backend in pool.backends.items()}
-            down = tuple(str(name) for name, state in states.items() if state is BackendState.DOWN)
-            if down and (BackendState.UP in states.values() or pool.name in covered):
-                found[pool.name] = down
-        return found
+        views = self._views_of(suspects, with_loads=False) if suspects else ()
+        states.unserved.update((view.name, view.unserved) for view in views if view.unserved)
 
     def _discovery(self, pool: Pool) -> DiscoveryView | None:
         known = self._serving.plane.backend_watch.discoverer.of(pool.name)

@@ -398,7 +398,7 @@ def _of_certificates(node: "Node") -> dict[str, Numbers]:
 
 def _of_backends(node: "Node", counted: WorkerCounters) -> dict[str, Numbers]:
     serving, proxy = node.serving, counted.proxy
-    connections = serving.connections()
+    connections, idle = serving.connections(), counted.idle_upstreams + serving.idle_upstreams()
     queues = [
         ((pool, backend), queue)
         for name, queue in proxy.queues.items()
@@ -407,7 +407,7 @@ def _of_backends(node: "Node", counted: WorkerCounters) -> dict[str, Numbers]:
     return {
         "meshlb_connections": {
             "downstream": sum(each.connections for each in proxy.listeners.values()),
-            "upstream": counted.idle_upstreams + sum(connections.values()),
+            "upstream": idle + sum(connections.values()),
             "tunnels": counted.tunnels,
         },
         "meshlb_websockets": counted.websockets,

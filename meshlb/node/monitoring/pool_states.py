@@ -1,0 +1,59 @@
+"""What the backends of all pools add up to in the status of a node.
+
+Owns the portions in which a periodic scan goes through them. Must not know how a status is built.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import field
+from typing import Final
+
+from meshlb.model import BackendState, PoolName
+from meshlb.records import dataclass
+from meshlb.upstream.pool import Pool
+
+PORTION_MAX: Final = 500
+"""About how many pools and backends are scanned before clients get their turn."""
+
+
+@dataclass(slots=True)
+class PoolStates:
+    """The result of a scan.
+
+    Attributes:
+        backends: the number of backends in each state.
+        down: the backends that are down in pools whose clients are still served.
+        unserved: why requests for some pools fail or are queued.
+    """
+
+    backends: Counter[BackendState] = field(default_factory=Counter)
+    down: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    unserved: dict[str, str] = field(default_factory=dict)
+
+    def add(self, pools: Iterable[Pool], covered: Collection[PoolName]) -> None:
+        """Count the backends of `pools`; no client needs those that are `covered`."""
+        states: list[BackendState] = []
+        for pool in pools:
+            own = [backend.state for backend in pool.backends.values()]
+            states += own
+            if BackendState.DOWN in own and (BackendState.UP in own or pool.name in covered):
+                named = zip(pool.backends, own, strict=True)
+                self.down[pool.name] = tuple(n for n, state in named if state is BackendState.DOWN)
+        self.backends.update(states)
+
+    def keep_only(self, pools: Collection[str]) -> None:
+        """Forget the faults of pools that were removed during the scan."""
+        self.down = {name: each for name, each in self.down.items() if name in pools}
+        self.unserved = {name: each for name, each in self.unserved.items() if name in pools}
+
+
+def portions(pools: Iterable[Pool]) -> Iterator[list[Pool]]:
+    """Yield all of `pools`, which may change between two portions."""
+    portion, size = list[Pool](), 0
+    for pool in list(pools):
+        portion.append(pool)
+        size += 1 + len(pool.backends)
+        if size >= PORTION_MAX:
+            yield portion
+            portion, size = [], 0
+    yield portion
