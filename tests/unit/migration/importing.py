@@ -63,7 +63,10 @@ def http_answer(
     client: bytes = b"192.0.2.1",
     method: str = "GET",
 ) -> str:
-    pools: Any = {name: SimpleNamespace(name=name, connector=name) for name in listener.pools}
+    pools: Any = {
+        name: SimpleNamespace(name=name, connector=name, cookie_name=None)
+        for name in listener.pools
+    }
     request = RequestParser().parse(f"{method} {path} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
     assert request is not None
     is_secure = listener.tls is not None
