@@ -131,7 +131,7 @@ class BackendState(enum.StrEnum):
 
 
 class KeySource(enum.StrEnum):
-    """Where a session key is read from: the `by` of the configuration.
+    """Where a session key is read from, as pins record it.
 
     The store numbers them in this order: append only.
     """
@@ -143,3 +143,16 @@ class KeySource(enum.StrEnum):
     QUERY = "query"
     PATH = "path"
     SOAP = "soap"
+
+
+class StickyBy(enum.StrEnum):
+    """The `by` of the configuration: a `KeySource`, or one that pins record as another."""
+
+    COOKIE = "cookie"
+    APP_COOKIE = "app-cookie"
+    SOURCE_IP = "source-ip"
+    HEADER = "header"
+    QUERY = "query"
+    PATH = "path"
+    SOAP = "soap"
+    CERTIFICATE = "certificate"

@@ -16,7 +16,7 @@ from meshlb.config.certificates.dates import lifetimes
 from meshlb.config.schema import ClusterSettings, Settings
 from meshlb.config.values.log_destinations import looks_foreign
 from meshlb.core.destinations import ANY
-from meshlb.model import Address, KeySource, PoolName, UnixAddress
+from meshlb.model import Address, PoolName, StickyBy, UnixAddress
 
 _THIS_MACHINE: Final = {"0.0.0.0": ("127.0.0.1", "localhost"), "::": ("::1", "localhost")}
 """Addresses of this machine, by the wildcard that a listener is bound to."""
@@ -69,7 +69,8 @@ def _no_stickiness(settings: Settings) -> Iterator[str]:
         for name in listener.pools:
             by_bytes.add(name)
             rules = settings.pools[name].sticky
-            if rules and all(rule.by is not KeySource.SOURCE_IP for rule in rules):
+            working = {StickyBy.SOURCE_IP, *[StickyBy.CERTIFICATE] * (listener.tls is not None)}
+            if rules and working.isdisjoint(rule.source for rule in rules):
                 yield (
                     f'listener[{index}]: pool.{name} has no rule `by = "source-ip"`, the only kind '
                     f'that works with `protocol = "{listener.protocol}"`, so the clients of this '
@@ -79,7 +80,7 @@ def _no_stickiness(settings: Settings) -> Iterator[str]:
         if name not in by_http - by_bytes:
             continue
         for index, rule in enumerate(pool.sticky[:-1]):
-            if rule.by is KeySource.SOURCE_IP:
+            if rule.source is StickyBy.SOURCE_IP:
                 yield (
                     f"pool.{name}.sticky[{index + 1}]: is never used, because sticky[{index}] "
                     "matches every client by its address; put that rule last"

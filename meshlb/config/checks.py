@@ -196,6 +196,7 @@ _CONDITIONS: Final = (
     *("from", "not_from", "scheme", "method"),
     *("header", "cookie", "query", "unless", "also"),
     *("host_regex", "path_regex", "header_regex", "cookie_regex", "query_regex"),
+    *("certificate", "certificate_regex"),
 )
 """The conditions of a route other than `host` and `path`."""
 

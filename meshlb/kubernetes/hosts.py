@@ -24,6 +24,7 @@ from pydantic import ValidationError
 from meshlb.config.schema import PoolSettings, RouteSettings
 from meshlb.config.schema.pool import RemotePoolSettings
 from meshlb.config.schema.table import shortened
+from meshlb.config.schema.tls import ClientCheckSettings
 from meshlb.config.values.kinds import ServicePort
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.kinds import Name
@@ -67,6 +68,7 @@ class HostRoutes:
         plain: the routes for clients without TLS, in order; they may include aliases of the host.
         secure: the routes for clients with TLS.
         passthrough: the pool to which TLS is passed through; None: it ends at the nodes.
+        client_check: see `Site`.
         rejected: why objects are not served.
         notes: the parts of objects that have no effect.
     """
@@ -75,6 +77,7 @@ class HostRoutes:
     secure: Sequence[RouteSettings] = ()
     pools: dict[PoolName, PoolSettings] = field(default_factory=dict)
     passthrough: PoolName | None = None
+    client_check: ClientCheckSettings | None = None
     rejected: dict[Name, str] = field(default_factory=dict)
     notes: dict[Name, list[str]] = field(default_factory=dict)
 
@@ -108,6 +111,8 @@ class HostTranslator:
             if len(faulty) == count:
                 break
         made.passthrough = PoolName(draft.passthrough) if draft.passthrough else None
+        if draft.client_check:
+            made.client_check = ClientCheckSettings.model_validate(draft.client_check)
         routes = (*made.secure, *made.plain)
         used = {made.passthrough, *(name for route in routes for name in route.pools)}
         used.update(route.auth.pool for route in routes if route.auth is not None)
@@ -137,13 +142,10 @@ class _NodeSurroundings:
         self.pools: list[tuple[Name, PoolName, PoolSettings]] = []
 
     def users_file(self, ingress: HostIngress, secret: str, *, is_map: bool) -> Path:
-        namespace = ingress.name.namespace
-        there, _, name = secret.rpartition("/")
-        if there not in ("", namespace):
-            raise ValueError(
-                f"expected a Secret in the namespace {namespace}, and found {secret}; copy it"
-            )
-        return self._files.users(Name(namespace, name), ingress.secrets.get(name), is_map=is_map)
+        return self._files.users(*_own_secret(ingress, secret), is_map=is_map)
+
+    def authority_files(self, ingress: HostIngress, secret: str) -> Options:
+        return self._files.authorities(*_own_secret(ingress, secret))
 
     def service_pool(self, ingress: HostIngress, service: str, port: str, pool: Options) -> str:
         source = f"k8s:{ingress.name.namespace}/{service}:{port}"
@@ -212,6 +214,17 @@ def _pool_of(options: Options) -> PoolSettings:
         return RemotePoolSettings.model_validate(options)
     except ValidationError as error:
         raise RejectedError(*_fault_in(error)) from None
+
+
+def _own_secret(ingress: HostIngress, secret: str) -> tuple[Name, Object | None]:
+    """Return a Secret that an annotation names; raise `ValueError` for another namespace's."""
+    namespace = ingress.name.namespace
+    there, _, name = secret.rpartition("/")
+    if there not in ("", namespace):
+        raise ValueError(
+            f"expected a Secret in the namespace {namespace}, and found {secret}; copy it"
+        )
+    return Name(namespace, name), ingress.secrets.get(name)
 
 
 def _routes_of(
@@ -286,13 +299,13 @@ def parts_of(name: Name, kept: Object, objects: NamedObjects) -> Iterator[tuple[
     if not rules and "defaultBackend" in spec:
         rules[""] = []
     annotations, fault = _annotations_of(kept, len(rules))
-    users = [annotations.get(f"{each}auth-secret", "").strip() for each in PREFIXES]
-    users = [each.rpartition("/")[2] for each in users if each]
+    keys = [prefix + key for prefix in PREFIXES for key in ("auth-secret", "auth-tls-secret")]
+    logins = [annotations[key].strip().rpartition("/")[2] for key in keys if annotations.get(key)]
     tls_for = _TlsEntries(namespace, spec.get("tls", ()), objects).of
     for host, own in rules.items():
         tls = tls_for(host) if host else []
         part = {**spec, "rules": own, "tls": tls, OTHER_TLS: bool(spec.get("tls") and not tls)}
-        wanted = (*filter(None, (each.get("secretName") for each in tls)), *users)
+        wanted = (*filter(None, (each.get("secretName") for each in tls)), *logins)
         secrets = {each: objects.secrets.get(Name(namespace, each)) for each in wanted}
         found = {each: objects.services.get(Name(namespace, each)) for each, _ in services_in(part)}
         services = {service: each for service, each in found.items() if each is not None}

@@ -287,7 +287,7 @@ class IngressTranslator:
         """Remove the files of Secrets that are no longer used; `routes` must be in force."""
         if self._has_leftovers and not self._due:
             used = {path for each in self._ingresses.values() for path in each.certificates.files}
-            used.update(*(site.users_files for site in self.routes.sites.special.values()))
+            used.update(*(site.guard_files for site in self.routes.sites.special.values()))
             used.update(filter(None, [self._default_file]))
             self._translator.files.keep_only(used)
             self.checks.keep_only(used)
@@ -527,7 +527,12 @@ def _sites(host: str, made: HostRoutes, objects: Sequence[_Ingress]) -> dict[str
     files, named = candidates(host, [each.certificates for each in objects]) if host else ((), 0)
     return {
         name: Site(
-            tuple(plain), tuple(secure), files, named, made.passthrough if name == host else None
+            tuple(plain),
+            tuple(secure),
+            files,
+            named,
+            made.passthrough if name == host else None,
+            made.client_check,
         )
         for name, (plain, secure) in routes.items()
     }

@@ -7,6 +7,7 @@ while a listener or a worker may read it. Must not know which Ingress asks for a
 import base64
 import hashlib
 import os
+import ssl
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import partial
@@ -24,6 +25,8 @@ listener reads it. The hosts of a larger one get the default certificate."""
 
 _CERTIFICATE: Final = ".pem"
 _USERS: Final = ".users"
+_AUTHORITIES: Final = ".ca"
+_REVOKED: Final = ".crl"
 
 
 class SecretFiles:
@@ -70,12 +73,30 @@ class SecretFiles:
             ) from None
         return path
 
+    def authorities(self, name: Name, secret: Object | None) -> dict[str, str]:
+        """Return `client_ca` and `client_crl` for a Secret; raises the same as `certificate`."""
+        from meshlb.config.certificates.loading import Authorities
+
+        ca, crl = self._write(name, secret, ("ca.crt",), _AUTHORITIES), None
+        if secret and secret.get("ca.crl"):
+            crl = self._write(name, secret, ("ca.crl",), _REVOKED)
+        try:
+            Authorities(ca, revoked=crl).load(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+        except ValueError as error:
+            fault = str(error).replace(str(ca), f"`ca.crt` of the Secret {name}")
+            if crl is not None:
+                fault = fault.replace(str(crl), f"`ca.crl` of the Secret {name}")
+            raise ValueError(fault) from None
+        return {"client_ca": str(ca), **({} if crl is None else {"client_crl": str(crl)})}
+
     def keep_only(self, used: Collection[Path]) -> None:
         """Remove the files of Secrets that have changed, or are no longer used."""
         self._written = {key: each for key, each in self._written.items() if each[1] in used}
         if self._present is None:
             self._present = {
-                p for end in (_CERTIFICATE, _USERS) for p in self._folder.glob(f"*{end}")
+                p
+                for end in (_CERTIFICATE, _USERS, _AUTHORITIES, _REVOKED)
+                for p in self._folder.glob(f"*{end}")
             }
         for path in self._present.difference(used):
             with suppress(OSError):

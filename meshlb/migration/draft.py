@@ -14,7 +14,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from meshlb.config import paths
-from meshlb.config.certificates.loading import are_a_pair, read_certificates, read_key
+from meshlb.config.certificates.loading import (
+    are_a_pair,
+    read_certificates,
+    read_key,
+    read_revocation_lists,
+)
 from meshlb.config.schema import Settings
 from meshlb.config.schema.route import REFUSALS
 from meshlb.config.schema.table import LABEL_CHARACTERS_MAX
@@ -64,6 +69,7 @@ _CONDITIONS: Final = (
     *("from", "not_from", "method"),
     *("header", "cookie", "query", "unless", "also"),
     *("host_regex", "path_regex", "header_regex", "cookie_regex", "query_regex"),
+    *("certificate", "certificate_regex"),
 )
 """Options that distinguish routes for the same host and path."""
 
@@ -121,7 +127,7 @@ class PoolDraft:
         """
         unlike: dict[object, Options] = {}
         for rule in rules:
-            named = rule["by"] not in ("cookie", "source-ip")
+            named = rule["by"] not in ("cookie", "source-ip", "certificate")
             unlike.setdefault((rule["by"], rule["name"] if named else ""), rule)
             if rule["by"] == "source-ip":
                 break
@@ -406,20 +412,29 @@ class Draft:
         if missing and not usable:
             listener.waits_for = "its certificate"
             usable = missing
-        if (authority := listener.options.get("tls", {}).get("client_ca")) is not None:
-            try:
-                read_certificates(directory / authority)
-            except ValueError as error:
-                # Without the authority the listener would let everybody in.
-                listener.waits_for = "the certificate authority of its clients"
-                fault = str(error).removeprefix(f"{directory / authority}: ")
-                what = f"certificate authority of clients {authority}"
-                self.notes.add(listener.place, what, f"{fault}; put it there, and import again")
+        demands = listener.options.get("tls", {})
+        for each in (demands, *demands.get("hosts", ())):
+            self._check_client_files(listener, each, directory)
         if usable:
             tls = listener.options.setdefault("tls", {})
             tls.update(usable[0].options)
             if usable[1:]:
                 tls["certificates"] = [row.options for row in usable[1:]]
+
+    def _check_client_files(self, listener: ListenerDraft, tls: Options, directory: Path) -> None:
+        """Write the listener as a comment if it lacks a file without which it admits too many."""
+        for option, read, what in (
+            ("client_ca", read_certificates, "certificate authority"),
+            ("client_crl", read_revocation_lists, "revocation list"),
+        ):
+            try:
+                if option in tls:
+                    read(directory / tls[option])
+            except ValueError as error:
+                listener.waits_for = f"the {what} of its clients"
+                fault = str(error).removeprefix(f"{directory / tls[option]}: ")
+                instead = f"{fault}; put it there, and import again"
+                self.notes.add(listener.place, f"{what} of clients {tls[option]}", instead)
 
     def _finish_protocols(self) -> None:
         """Resolve conflicts with HTTP/2 to backends.
@@ -505,7 +520,8 @@ def _share_headers(listener: ListenerDraft) -> None:
             own = listener.options.get("headers", {}).get(action, ())
             alike = [row.get("headers", {}).get(action, {}).get(name) == value for row in rows]
             if name not in own and all(alike):
-                listener.options.setdefault("headers", {}).setdefault(action, {})[name] = value
+                shared = own if isinstance(own, dict) else dict.fromkeys(own, "")
+                listener.options.setdefault("headers", {})[action] = {**shared, name: value}
                 for row in rows:
                     _unset(row, action, name)
 

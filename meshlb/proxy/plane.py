@@ -39,6 +39,7 @@ from meshlb.proxy.listeners.ports import find_sockets, is_bound
 from meshlb.proxy.logins.login_settings import users_of
 from meshlb.proxy.logins.users import Users
 from meshlb.proxy.logs.access_log import AccessLogs, try_out
+from meshlb.proxy.rewriting.identity_fields import identity_fields_of
 from meshlb.proxy.routing.listener_pools import ListenerPools
 from meshlb.proxy.routing.routes import RouteTable
 from meshlb.proxy.traces.tracers import Tracers
@@ -413,6 +414,7 @@ class DataPlane:
         def make_own(route: RouteSettings, pages: tuple[ErrorPages, ...]) -> Pool:
             return trio.from_thread.run_sync(self._make_own, route, pages)
 
+        identity_fields = identity_fields_of(change.settings)
         made = {
             listener.name: ListenerPools(
                 listener,
@@ -426,6 +428,7 @@ class DataPlane:
                 self.splits,
                 change.settings.sites,
                 None if change.only is None else (before[listener.name], change.only),
+                identity_fields,
             )
             for listener in change.settings.listeners
         }
@@ -457,6 +460,7 @@ class DataPlane:
             self._settings.admin,
             self.splits,
             self._settings.sites,
+            identity_fields=identity_fields_of(self._settings),
         )
         made.routes.secure = self._routes_by_tls
         return made

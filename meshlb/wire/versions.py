@@ -42,6 +42,8 @@ class Feature(enum.IntFlag):
     """This member reports what it has of a backend, and closes its tunnels on request."""
     SETTINGS = 128
     """This member applies and passes on operators' overrides of settings, such as weights."""
+    CERTIFICATES = 1024
+    """This member can pin its clients by their certificates."""
 
 
 ALL_FEATURES: Final = (
@@ -53,6 +55,7 @@ ALL_FEATURES: Final = (
     | Feature.REBALANCE
     | Feature.DRAIN
     | Feature.SETTINGS
+    | Feature.CERTIFICATES
 )
 NO_FEATURES: Final = Feature(0)
 

@@ -86,6 +86,7 @@ class Application:
         https_load.build(root)
         authority = Authority(root)
         files = authority.sign("bench", names=(HOST,))
+        authority.sign("client")
         ports = {way: [free_port(), free_port()] for way in WAYS}
         places = [f"127.0.0.1:{port} {WAYS[way]}" for way in WAYS for port in ports[way]]
         places += [f"{SECOND_ADDRESS}:{port}" for port in ports["plain"]]

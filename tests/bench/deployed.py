@@ -67,6 +67,8 @@ class Site:
     routes: int = 0
     is_behind_proxy: bool = False
     """The client's address is in X-Forwarded-For."""
+    authority: Path = Path()
+    """With the rule `certificate`, the CA of clients, which are then described to backends."""
     paths: tuple[str, ...] = PAGES.paths
     is_traced: bool = False
     """meshlb samples 1 % of the requests; the rivals trace nothing."""
@@ -97,6 +99,7 @@ ROWS = {
     "compressed": Site(compresses=True, paths=("/html/{page}",)),
     "tls-backend": Site(backend="tls"),
     "h2-backend": Site(backend="h2"),
+    "client-certificate": Site("certificate"),
     "ingress": INGRESS,
     "everything": EVERYTHING,
     "everything-plain-backend": replace(EVERYTHING, backend="plain"),
@@ -114,8 +117,10 @@ def as_haproxy(site: Site) -> Start:
         "stick match req.cook(JSESSIONID)",
         "header": f"{strings}stick on req.hdr(x-session)",
         "source-ip": "stick-table type ip size 1m expire 30m\nstick on src",
+        "certificate": "stick-table type binary len 20 size 1m expire 30m\nstick on ssl_c_sha1",
         "none": "",
     }
+    bind = f"ca-file {site.authority} verify required" * (site.sticky == "certificate")
     lines = ["http-request set-header X-Forwarded-Proto https"]
     if site.is_behind_proxy:
         lines += ["http-request set-src req.hdr_ip(x-forwarded-for) if { src 127.0.0.0/8 }"]
@@ -127,11 +132,19 @@ def as_haproxy(site: Site) -> Start:
             "http-request set-header X-Real-IP %[src]",
             "http-response set-header Strict-Transport-Security max-age=31536000",
         ]
+    if bind:
+        lines += [
+            "http-request set-header X-Client-Verify %[ssl_c_verify]",
+            "http-request set-header X-Client-Subject %[ssl_c_s_dn(,0,rfc2253)]",
+            "http-request set-header Client-Cert :%[ssl_c_der,base64]:",
+        ]
     if site.compresses:
         lines += ["compression algo gzip", "compression type text/html"]
     lines += [f"use_backend app if {{ path_beg /team-{n}/ }}" for n in range(site.routes)]
     server = {"plain": "", "tls": "ssl verify none", "h2": "proto h2"}[site.backend]
-    return partial(haproxy, frontend="\n".join(lines), sticky=sticky[site.sticky], server=server)
+    return partial(
+        haproxy, frontend="\n".join(lines), sticky=sticky[site.sticky], server=server, bind=bind
+    )
 
 
 NGINX_LOG = """
@@ -147,6 +160,7 @@ def as_nginx(site: Site) -> Start:
         "app-cookie": "$cookie_jsessionid",
         "header": "$http_x_session",
         "source-ip": "$remote_addr",
+        "certificate": "$ssl_client_fingerprint",
         "none": "",
     }[site.sticky]
     forward = {
@@ -167,11 +181,19 @@ def as_nginx(site: Site) -> Start:
             f"{set_header} X-Request-ID $request_id; {set_header} X-Real-IP $remote_addr;",
             "add_header Strict-Transport-Security max-age=31536000;",
         ]
+    http = NGINX_LOG
+    if site.sticky == "certificate":
+        http += f"ssl_client_certificate {site.authority}; ssl_verify_client on;"
+        lines += [
+            f"{set_header} X-Client-Verify $ssl_client_verify;",
+            f"{set_header} X-Client-Subject $ssl_client_s_dn;",
+            f"{set_header} Client-Cert $ssl_client_escaped_cert;",
+        ]
     if site.compresses:
         lines += ["gzip on; gzip_comp_level 1;"]
     lines += [f"location /team-{n}/ {{ {forward} }}" for n in range(site.routes)]
     sticky = f"hash {key} consistent;" if key else ""
-    return partial(nginx, http=NGINX_LOG, location="\n".join(lines), sticky=sticky, forward=forward)
+    return partial(nginx, http=http, location="\n".join(lines), sticky=sticky, forward=forward)
 
 
 def as_meshlb(site: Site) -> Start:
@@ -180,6 +202,7 @@ def as_meshlb(site: Site) -> Start:
         "app-cookie": '{ by = "app-cookie", name = "JSESSIONID" }',
         "header": '{ by = "header", name = "X-Session" }',
         "source-ip": '{ by = "source-ip" }',
+        "certificate": '{ by = "certificate" }',
         "none": "",
     }[site.sticky]
     lines = []
@@ -194,11 +217,19 @@ def as_meshlb(site: Site) -> Start:
         ]
     if site.is_traced:
         lines += ['tracing = { sample = "1%" }']
+    in_tls = f', client_ca = "{site.authority}"' * (site.sticky == "certificate")
+    if in_tls:
+        lines += [
+            'headers.set_request = { X-Client-Verify = "{cert_verify}",'
+            ' X-Client-Subject = "{cert_subject}", Client-Cert = ":{cert_base64}:" }'
+        ]
     if site.compresses:
         lines += ["compress = true"]
     lines += [route(f'path = "/team-{n}"') for n in range(site.routes)]
     pool = {"plain": "", "tls": "tls = { verify = false }", "h2": 'protocol = "h2"'}[site.backend]
-    return partial(meshlb, listener="\n".join(lines), sticky=sticky, pool=pool, has_disk=True)
+    return partial(
+        meshlb, listener="\n".join(lines), sticky=sticky, pool=pool, has_disk=True, in_tls=in_tls
+    )
 
 
 PROXIES = {"haproxy": as_haproxy, "nginx": as_nginx, "meshlb": as_meshlb}
@@ -213,6 +244,8 @@ def load_of(site: Site, sessions: int) -> Load:
         request = replace(request, own_fields=(("X-Forwarded-For", "{address}"),))
     login = "/login/{page}" if site.sticky == "app-cookie" else ""
     load = replace(BROWSERS, request=request, sessions=sessions, login=login)
+    if site.sticky == "certificate":
+        return replace(load, keeps_cookies=False, is_certified=True)
     if sessions and site.sticky == "source-ip" and not site.is_behind_proxy:
         return replace(load, addresses=sessions, closes=True, tls=False, http2=False, streams=1)
     return load
@@ -290,6 +323,7 @@ def start(
     workers: int = 0,
 ) -> dict[str, Backend]:
     """Start the proxies of one row, in a folder of that name."""
+    site = replace(site, authority=application.authority)
     return side_by_side(
         application.root / name,
         {kind: configure(site) for kind, configure in kinds.items()},

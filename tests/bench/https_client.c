@@ -494,6 +494,10 @@ main(int argc, char **argv)
     if (!SSL_CTX_set1_groups_list(context, "*X25519MLKEM768:*X25519"))
         SSL_CTX_set1_groups_list(context, "X25519");
     ERR_clear_error();
+    if (has_word(argv, "certified")) { /* The files are in the working directory. */
+        SSL_CTX_use_certificate_chain_file(context, "client.pem");
+        SSL_CTX_use_PrivateKey_file(context, "client.key", SSL_FILETYPE_PEM);
+    }
     SSL_CTX_set_read_ahead(context, 1);
     SSL_CTX_set_options(context, SSL_OP_IGNORE_UNEXPECTED_EOF);
     SSL_CTX_set_mode(context, SSL_MODE_ENABLE_PARTIAL_WRITE | SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER);

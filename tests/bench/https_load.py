@@ -155,6 +155,8 @@ class Load:
     """Whether connections begin with a header of the PROXY protocol."""
     is_refused: bool = False
     """Whether every status is another one than 200; only by HTTP/2."""
+    is_certified: bool = False
+    """Whether clients present `client.pem` of the bench's folder."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,12 +236,15 @@ def clients_of(proxy: Backend, load: Load, root: Path) -> Iterator[Clients]:
         "grpc": load.request is CALL,
         "proxied": load.is_proxied,
         "refused": load.is_refused,
+        "certified": load.is_certified,
     }
     numbers = load.streams, load.request.answer_bytes, load.addresses
     given = root / "https_client", proxy.port, script, *numbers
     argv = pinned(LOAD_CORE, [*map(str, given), *(word for word in words if words[word])])
     pipe = subprocess.PIPE
-    with subprocess.Popen(argv, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as process:
+    with subprocess.Popen(
+        argv, stdin=pipe, stdout=pipe, stderr=pipe, text=True, cwd=root
+    ) as process:
         try:
             yield Clients(proxy, process)
         finally:

@@ -14,7 +14,7 @@ from typing import Any, Literal, get_args, get_origin
 from meshlb.config import paths
 from meshlb.config.schema import ListenerSettings, PoolSettings
 from meshlb.config.schema.table import Table
-from meshlb.core.protocols.http.placeholders import IN_FIELDS
+from meshlb.core.protocols.http.placeholders import IN_FIELDS, OF_CERTIFICATE
 from tests.bench.application import BROWSERS, PAGES
 from tests.bench.https_load import ANY_SIZE, BROWSER, HOST, Load
 from tests.fakes.soap import CLIENT_ID, element, envelope
@@ -423,7 +423,15 @@ NOT_MEASURED = {
     "These affect only the handshake": (
         *("listener.tls.certificates", "listener.tls.acme", "listener.tls.min_version"),
         *("listener.tls.client_ca", "listener.tls.resumption"),
+        *("listener.tls.client_verify", "listener.tls.client_crl"),
     ),
+    "These need clients with certificates, as in the row `client-certificate` of `deployed`": (
+        *("listener.tls.hosts", "listener.routes.require_certificate"),
+        *("listener.routes.certificate", "listener.routes.certificate_regex"),
+        *("listener.routes.unless.certificate", "listener.routes.unless.certificate_regex"),
+        "pool.sticky.by = certificate",
+    ),
+    "Python carries these requests": ("pool.tls.use_request_host",),
     "These affect only probes": (
         *("pool.health.scheme", "pool.health.port", "pool.health.protocol"),
         *("pool.health.rise", "pool.health.fall", "pool.backend.health"),
@@ -449,7 +457,9 @@ def unaccounted(rows: Mapping[str, Row]) -> list[str]:
     excused = tuple(name + mark for each in NOT_MEASURED.values() for name in each for mark in ". ")
     missing = [name for name in wanted if name not in used and not f"{name} ".startswith(excused)]
     fields = "".join(line for text in texts for line in text.splitlines() if "headers." in line)
-    return missing + [each for each in IN_FIELDS.values if each not in fields]
+    return missing + [
+        each for each in IN_FIELDS.values if each not in fields and each not in OF_CERTIFICATE
+    ]
 
 
 def _options(table: type[Table], place: str, names: dict[type[Table], str]) -> Iterator[str]:

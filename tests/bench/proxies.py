@@ -229,9 +229,10 @@ def meshlb(
     has_disk: bool = False,
     environment: Mapping[str, str] | None = None,
     module: str = "meshlb",
+    in_tls: str = "",
 ) -> Backend:
     """One node that stands alone, sticky by its sealed cookie; tables of routes end `listener`."""
-    tls = f'tls = {{ cert = "{files.cert}", key = "{files.key}" }}' if files is not None else ""
+    tls = f'tls = {{ cert = "{files.cert}", key = "{files.key}"{in_tls} }}' if files else ""
     tls += "\nhttp2 = true" if http2 else ""
     servers = "\n".join(
         f'[[pool.app.backend]]\nname = "{backend.name}"\naddress = "127.0.0.1:{backend.port}"'

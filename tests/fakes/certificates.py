@@ -76,12 +76,13 @@ class Authority:
         ends: timedelta = 9 * DAY,
         roles: tuple[x509.ObjectIdentifier, ...] = (),
         issuer_url: str = "",
+        subject: x509.Name | None = None,
         passphrase: bytes | None = None,
         private_key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey | None = None,
     ) -> Files:
         """A certificate of node `name`, with its own name or `names` as alternative ones."""
         key = private_key or ec.generate_private_key(ec.SECP256R1())
-        builder = _builder(_name(name), self.subject, key, begins, ends)
+        builder = _builder(subject or _name(name), self.subject, key, begins, ends)
         builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), True)
         builder = builder.add_extension(self._key_id, False)
         if alternatives := [x509.DNSName(each) for each in ((name,) if names is None else names)]:
@@ -100,6 +101,18 @@ class Authority:
             encryption = BestAvailableEncryption(passphrase)
         files.key.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, encryption))
         return files
+
+    def revoking(self, *revoked: Files) -> bytes:
+        """A revocation list with these certificates, as PEM."""
+        now = datetime.now(UTC)
+        builder = x509.CertificateRevocationListBuilder(
+            self.subject, last_update=now - DAY, next_update=now + DAY
+        )
+        for files in revoked:
+            serial = x509.load_pem_x509_certificate(files.cert.read_bytes()).serial_number
+            entry = x509.RevokedCertificateBuilder(serial, now - DAY)
+            builder = builder.add_revoked_certificate(entry.build())
+        return builder.sign(self.key, hashes.SHA256()).public_bytes(Encoding.PEM)
 
 
 BOTH_ROLES = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)

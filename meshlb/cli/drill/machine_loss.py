@@ -69,7 +69,7 @@ def read(path: Path, pool: str | None) -> DrilledConfig:
         remarks.append("cluster.addresses is not set: the drill uses three sample addresses")
     backends = [str(backend.name) for backend in chosen.backends[:BACKENDS_MAX]]
     sticky = {"by": "cookie"}
-    rule = next((rule for rule in chosen.sticky if rule.by in _KNOWN), None)
+    rule = next((rule for rule in chosen.sticky if rule.source.value in _KNOWN), None)
     if rule is None:
         remarks.append(
             f"the drill pins the sessions of pool {name} by a cookie, unlike its configuration"

@@ -7,6 +7,7 @@ shows a key, and must not know the tables that name the files (see `tls_faults`)
 """
 
 import hashlib
+import re
 import ssl
 from collections.abc import Sequence
 from datetime import datetime
@@ -25,6 +26,9 @@ from meshlb.files.memory_files import file_with
 
 PEM_BYTES_MAX: Final = 1 << 20
 """The largest file of certificates; those of all public authorities take a quarter of it."""
+
+LISTS_BYTES_MAX: Final = 16 << 20
+"""The largest file of revocation lists, which has room for some 300,000 certificates."""
 
 CHAIN_MAX: Final = 10
 """The longest chain of certificates between a server's own and its CA that is followed; two are
@@ -52,6 +56,8 @@ _MALFORMED: Final = (
     x509.UnsupportedGeneralNameType,
 )
 """What `cryptography` raises for a faulty part of a certificate, which it parses on first use."""
+
+_lists_in = re.compile(rb"-----BEGIN X509 CRL-----[^-]*(?:-----END X509 CRL-----)?").findall
 
 Certificates = Sequence[x509.Certificate]
 
@@ -150,8 +156,8 @@ class Authorities:
         has_root: whether one of them is self-signed.
     """
 
-    def __init__(self, path: Path) -> None:
-        """Read the file.
+    def __init__(self, path: Path, *, revoked: Path | None = None) -> None:
+        """Read the file, and the revocation lists in `revoked`.
 
         Raises:
             ValueError: it cannot be read, or has no certificate; the message names the path.
@@ -159,6 +165,7 @@ class Authorities:
         found = certificates_in(path, _read(path))
         self._path = path
         self._pem = b"".join(each.pem for each in found)
+        self._lists = b"" if revoked is None else read_revocation_lists(revoked)
         self.certificates: Certificates = [each.parsed for each in found]
         self.digests = frozenset(
             hashlib.sha256(each.public_bytes(Encoding.DER)).digest() for each in self.certificates
@@ -173,12 +180,35 @@ class Authorities:
             ValueError: OpenSSL refuses one of them; the message names the path.
         """
         try:
-            with file_with(self._pem) as path:
+            with file_with(self._pem + self._lists) as path:
                 context.load_verify_locations(path)
         except ssl.SSLError as error:
             raise _refusal(self._path, error) from None
         if not self.has_root:  # Otherwise OpenSSL would accept no peer at all.
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        if self._lists:  # Without a root, no list could vouch for the last CA of a chain.
+            is_whole = self.has_root
+            context.verify_flags |= (
+                ssl.VERIFY_CRL_CHECK_CHAIN if is_whole else ssl.VERIFY_CRL_CHECK_LEAF
+            )
+
+
+def read_revocation_lists(path: Path) -> bytes:
+    """Return the revocation lists in a file as PEM, without anything else that it has.
+
+    Raises:
+        ValueError: the file cannot be read, or has no list; the message names the path.
+    """
+    content = _read(path, LISTS_BYTES_MAX)
+    try:
+        lists = [x509.load_pem_x509_crl(each) for each in _lists_in(content)]
+        lists = lists or [x509.load_der_x509_crl(content)]
+    except (ValueError, x509.InvalidVersion):
+        raise ValueError(
+            f"{path}: expected revocation lists in PEM or DER, but found something else; get the"
+            " current list from the CA"
+        ) from None
+    return b"".join(each.public_bytes(Encoding.PEM) for each in lists)
 
 
 def trusting(ca_file: Path | None) -> ssl.SSLContext:
@@ -202,14 +232,14 @@ def _refusal(path: Path, error: ssl.SSLError) -> ValueError:
     return ValueError(f"{path}: {_TOO_WEAK.get(reason, unknown)}")
 
 
-def _read(path: Path) -> bytes:
+def _read(path: Path, bytes_max: int = PEM_BYTES_MAX) -> bytes:
     try:
         with path.open("rb") as file:
-            content = file.read(PEM_BYTES_MAX + 1)
+            content = file.read(bytes_max + 1)
     except OSError as error:
         raise ValueError(f"{path}: {error.strerror or error}") from None
-    if len(content) > PEM_BYTES_MAX:
-        raise ValueError(f"{path}: larger than {PEM_BYTES_MAX >> 20} MiB")
+    if len(content) > bytes_max:
+        raise ValueError(f"{path}: larger than {bytes_max >> 20} MiB")
     return content
 
 

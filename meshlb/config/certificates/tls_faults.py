@@ -25,6 +25,7 @@ from meshlb.config.certificates.loading import (
     load_certificate,
     read_certificates,
     read_key,
+    read_revocation_lists,
     server_names,
     subject_of,
 )
@@ -56,6 +57,9 @@ def faults(document: Document, directory: Path, *, node_name: str) -> Iterator[s
         if isinstance(table, Mapping):
             yield from _optional_pair(place, table, directory)
             yield from _read(_authorities, (*place, "ca"), table, directory)
+            if table.get("use_request_host") and document["pool"][place[1]].get("protocol") == "h2":
+                shown = paths.show(place, "use_request_host")
+                yield f'{shown}: not for `protocol = "h2"`; set `server_name` instead'
     for place, table in paths.find(document, "kubernetes"):
         if isinstance(table, Mapping):
             yield from _read(_authorities, (*place, "ca_file"), table, directory)
@@ -120,7 +124,20 @@ def _listener(place: Place, listener: Mapping[str, Any], directory: Path) -> Ite
     for index, pair in enumerate(pairs if isinstance(pairs, list) else []):
         if isinstance(pair, Mapping):
             yield from _optional_pair((*place, "certificates", index), pair, directory)
-    yield from _read(_authorities, (*place, "client_ca"), tls, directory)
+    yield from _client_check(place, tls, directory)
+    if tls.get("hosts") and protocol != "http":
+        yield f'{paths.show(place, "hosts")}: only for `protocol = "http"`; set `client_ca` instead'
+    for below, host in paths.find(tls, "hosts.*"):
+        if isinstance(host, Mapping):
+            yield from _client_check((*place, *below), host, directory)
+
+
+def _client_check(place: Place, table: Mapping[str, Any], directory: Path) -> Iterator[str]:
+    yield from _read(_authorities, (*place, "client_ca"), table, directory)
+    yield from _read(read_revocation_lists, (*place, "client_crl"), table, directory)
+    for option in ("client_crl", "client_verify"):
+        if option in table and "client_ca" not in table:
+            yield f"{paths.show(place, option)}: requires `client_ca`; set that, or remove this"
 
 
 def _acme(document: Document, directory: Path) -> Iterator[str]:
@@ -139,7 +156,9 @@ def _acme(document: Document, directory: Path) -> Iterator[str]:
             yield f"{shown}.names: expected 1 to {ACME_NAMES_MAX} names, but found {len(names)}"
         usual = "http-01" if _serves_plain_http(document, at=":80") else "tls-alpn-01"
         challenge = acme.get("challenge", usual)
-        if challenge == "tls-alpn-01" and "client_ca" in document["listener"][place[1]]["tls"]:
+        tls = document["listener"][place[1]]["tls"]
+        is_required = "client_ca" in tls and tls.get("client_verify") != "optional"
+        if challenge == "tls-alpn-01" and is_required:
             yield (
                 f"{shown}: the CA cannot validate through this listener, because `client_ca`"
                 " requires a client certificate; add a plain HTTP listener, and set"
@@ -163,7 +182,8 @@ def _serves_plain_http(document: Document, *, at: str = "") -> bool:
 
 
 def _names_are_unique(document: Document) -> Iterator[str]:
-    for place, routes in paths.find(document, "listener.*.sni"):
+    tables = (paths.find(document, f"listener.*.{each}") for each in ("sni", "tls.hosts"))
+    for place, routes in (found for each in tables for found in each):
         seen: dict[str, Place] = {}
         for below, name in paths.find({"sni": routes}, "sni.*.names.*"):
             here = (*place, *below[1:])

@@ -18,8 +18,9 @@ from meshlb.config.values.kinds import (
     public_text,
     whole,
 )
+from meshlb.core.affinity.session_key import CERTIFICATE_NAME
 from meshlb.core.protocols.proxy_protocol import ProxyVersion
-from meshlb.model import WEIGHT_MAX, Address, BackendName, KeySource
+from meshlb.model import WEIGHT_MAX, Address, BackendName, KeySource, StickyBy
 
 BACKUPS_MAX: Final = 100
 """The highest `backup`; nobody needs more tiers."""
@@ -56,11 +57,12 @@ class StickySettings(Table):
     Without any rule, requests are balanced and no client is pinned.
     """
 
-    by: KeySource
+    source: StickyBy = Field(alias="by")
     """Where the session key comes from: meshlb's own encrypted cookie (`cookie`), a cookie of the
     application (`app-cookie`), the client's address (`source-ip`), a header field (`header`), a
-    query parameter (`query`), a path parameter (`path`), or an element in the SOAP Header of the
-    body (`soap`).
+    query parameter (`query`), a path parameter (`path`), an element in the SOAP Header of the body
+    (`soap`), or the SHA-256 fingerprint of the client's certificate (`certificate`), which also
+    works at TCP listeners with `tls`.
 
     Keys are also learned from responses, and pinned to the backend that sent them: from
     `Set-Cookie: NAME=` for `app-cookie`, `query` and `path` rules with that name, from the
@@ -70,7 +72,7 @@ class StickySettings(Table):
     name: Annotated[str, _STICKY_NAME] | None = unset("`MESHLB` for `cookie`, else none")
     """The name of the cookie, header field or parameter (`jsessionid` for `;jsessionid=`). For
     `soap` it is the element's name, as `{namespace}local`. It is optional for `cookie`, not allowed
-    for `source-ip`, and required otherwise.
+    for `source-ip` and `certificate`, and required otherwise.
 
     If several pools use the same cookie name on the same host name, even on different ports, the
     second cookie is named `NAME+POOL`. If a site is served by both HTTPS and plain HTTP, the cookie
@@ -118,8 +120,15 @@ class StickySettings(Table):
     those below it, so each other request begins a new session. Only for `by = "cookie"`."""
 
     @property
+    def by(self) -> KeySource:
+        """The source that the rule's pins record."""
+        return KeySource.HEADER if self.source is StickyBy.CERTIFICATE else KeySource(self.source)
+
+    @property
     def key_name(self) -> str:
         """The name to look for; empty for a source that has none."""
+        if self.source is StickyBy.CERTIFICATE:
+            return CERTIFICATE_NAME
         return self.name or ("MESHLB" if self.by is KeySource.COOKIE else "")
 
 

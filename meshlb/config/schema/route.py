@@ -11,6 +11,8 @@ from meshlb.config.schema.cors import CorsSettings
 from meshlb.config.schema.table import LABEL, Table, unset
 from meshlb.config.values.error_pages import ERROR_PAGES, NO_PAGES
 from meshlb.config.values.kinds import (
+    CERTIFICATE_EXPRESSIONS,
+    CERTIFICATE_VALUES,
     COMMON_FILE,
     FILE_PATH,
     FLAG,
@@ -99,13 +101,18 @@ class HeaderSettings(Table):
     A listener's changes apply to all of its routes, and a route's changes are applied on top.
     """
 
-    set_request: Annotated[HeaderFields, _VALUES] = NO_HEADERS
+    set_request: Annotated[HeaderFields, header_values(of_certificate=True)] = NO_HEADERS
     """Fields to set in requests to backends. They replace the client's fields of the same name, and
     those that applications may confuse with it: `X-User` also replaces `X_User` and `X.User`.
 
     In a value, `{client}` is the client's address and `{host}` the requested host. `{request_id}`
     is the `X-Request-ID` from a trusted proxy, or else a new ID. `{user}` is the user who logged in
     through the route's `users_file`.
+
+    These [describe the client's certificate](security.md#client-certificates): `{cert_verify}`,
+    `{cert_subject}`, `{cert_issuer}`, `{cert_common_name}`, `{cert_serial}`, `{cert_names}`,
+    `{cert_fingerprint}`, `{cert_sha1}`, `{cert_pem}` and `{cert_base64}`. All routes to the same
+    pool remove such a field from what clients send.
     """
 
     add_request: Annotated[HeaderFields, _VALUES] = NO_HEADERS
@@ -243,10 +250,16 @@ class UnlessSettings(Table):
     query_regex: Annotated[HeaderFields, NAMED_EXPRESSIONS] = NO_HEADERS
     """Like the route's `query_regex`."""
 
+    certificate: Annotated[HeaderFields, CERTIFICATE_VALUES] = NO_HEADERS
+    """Like the route's `certificate`."""
+
+    certificate_regex: Annotated[HeaderFields, CERTIFICATE_EXPRESSIONS] = NO_HEADERS
+    """Like the route's `certificate_regex`."""
+
     def __repr_args__(self) -> Iterator[tuple[str | None, Any]]:
-        """Leave out unset expressions: a limit's id has this text, and older nodes share it."""
+        """Leave out unset newer options: a limit's id has this text, and older nodes share it."""
         for name, value in super().__repr_args__():
-            if value or not str(name).endswith("_regex"):
+            if value or not str(name).endswith(("_regex", "certificate")):
                 yield name, value
 
 
@@ -262,10 +275,10 @@ class RouteSettings(Table):
     prefix. If several patterns or expressions match, the first one in the file wins.
 
     Routes may share a host and path if they differ in `from`, `not_from`, `scheme`, `method`,
-    `header`, `cookie`, `query`, `unless` or `also`. They are tried in the order of the file, except
-    that a route without these options is tried last. If none of them matches, the next less
-    specific host and path are tried. So this route blocks a path for everybody outside an office
-    network:
+    `header`, `cookie`, `query`, `certificate`, `unless` or `also`. They are tried in the order of
+    the file, except that a route without these options is tried last. If none of them matches, the
+    next less specific host and path are tried. So this route blocks a path for everybody outside an
+    office network:
 
     ```toml
     [[listener.routes]]
@@ -350,6 +363,14 @@ class RouteSettings(Table):
 
     query_regex: Annotated[HeaderFields, NAMED_EXPRESSIONS] = NO_HEADERS
     """Like `query`, but with regular expressions, as for `header_regex`."""
+
+    certificate: Annotated[HeaderFields, CERTIFICATE_VALUES] = NO_HEADERS
+    """Match only clients whose certificate has [these texts](security.md#client-certificates), such
+    as `{ common_name = "agent-*" }`. Values are matched as for `header`. `{ verify = "NONE" }`
+    matches the clients without a certificate, and no other text does."""
+
+    certificate_regex: Annotated[HeaderFields, CERTIFICATE_EXPRESSIONS] = NO_HEADERS
+    """Like `certificate`, but with regular expressions, as for `header_regex`."""
 
     unless: tuple[UnlessSettings, ...] = ()
     """Exceptions: requests that this route does not match."""
@@ -491,6 +512,10 @@ class RouteSettings(Table):
     trace: Annotated[bool, FLAG] | None = unset("`by_default` of the listener's `tracing`")
     """Whether the listener's [`tracing`](#listenertracing) applies to this route. Set `false` for
     health checks: they get no span, and their `traceparent` passes unchanged."""
+
+    require_certificate: Annotated[bool, FLAG] = False
+    """Respond with 403 to clients without a certificate, also for other spellings of the path, as
+    with `refuse`. Use it where `client_verify` of the listener is `"optional"`."""
 
     users_file: Annotated[Path, COMMON_FILE] | None = None
     """Require a login with HTTP Basic authentication, for the users in this file. Other clients get

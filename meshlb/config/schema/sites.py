@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from meshlb.config.schema.route import RouteSettings
+from meshlb.config.schema.tls import ClientCheckSettings
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.core.protocols.http import path_patterns
 from meshlb.model import PoolName
@@ -32,6 +33,7 @@ class Site:
             first usable one that is valid for their name.
         named_certificates: how many of the first ones are used even if they are not valid for it.
         passthrough: the pool to which TLS is passed through, in place of `secure`.
+        client_check: what its clients have to present; None: the same as the listener's others.
     """
 
     plain: tuple[RouteSettings, ...] = ()
@@ -39,6 +41,7 @@ class Site:
     certificates: tuple[Path, ...] = ()
     named_certificates: int = 0
     passthrough: PoolName | None = None
+    client_check: ClientCheckSettings | None = None
 
     @property
     def _routes(self) -> tuple[RouteSettings, ...]:
@@ -70,6 +73,14 @@ class Site:
         """The files with the users whom it admits."""
         return frozenset(route.users_file for route in self._routes if route.users_file)
 
+    @property
+    def guard_files(self) -> frozenset[Path]:
+        """These, and the files of its `client_check`."""
+        check = self.client_check
+        return self.users_files.union(
+            filter(None, (check.client_ca, check.client_crl) if check else ())
+        )
+
     @cached_property
     def splits(self) -> tuple[PoolWeights, ...]:
         """The splits of its routes."""
@@ -77,8 +88,9 @@ class Site:
 
     @cached_property
     def is_simple(self) -> bool:
-        """Whether it has neither logins nor splits nor `passthrough`, like most sites."""
-        return not (self.asked_pools or self.users_files or self.splits or self.passthrough)
+        """Whether it has no logins, splits, `passthrough` or `client_check`, like most sites."""
+        has_login = self.asked_pools or self.users_files or self.client_check
+        return not (has_login or self.splits or self.passthrough)
 
 
 @dataclass(frozen=True, eq=False)

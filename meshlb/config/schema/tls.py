@@ -118,7 +118,36 @@ class CertificateSettings(Table):
     listener's certificates have `names`, other clients get a self-signed one."""
 
 
-class TlsSettings(Table):
+class ClientCheckSettings(Table):
+    """What clients have to present."""
+
+    client_ca: Annotated[Path, COMMON_FILE] | None = None
+    """Ask clients for certificates, and verify them against the CA certificates in this file.
+    Clients are told the names of these CAs, so that those with several certificates present the
+    right one. If it is not set, clients need no certificate."""
+
+    client_verify: Literal["required", "optional"] = "required"
+    """With `"optional"`, clients without a certificate may connect too, and routes decide with
+    `require_certificate` or `certificate`. An invalid certificate ends the handshake either way."""
+
+    client_crl: Annotated[Path, COMMON_FILE] | None = None
+    """A file with revocation lists, in PEM or DER. As in nginx and HAProxy, each CA in a client's
+    chain needs a list that has not expired, or else the client is refused. A reload reads the file
+    again, and disconnects the clients that it revokes."""
+
+
+class TlsHostSettings(ClientCheckSettings):
+    """Other demands on the clients of some hosts, in place of those in `[listener.tls]`.
+
+    The server name (SNI) of a connection chooses the table. A request for a host with another
+    table gets 421, after which browsers open a new connection. Only for `protocol = "http"`.
+    """
+
+    names: tuple[Annotated[str, _SERVER_NAMES], ...]
+    """The hosts. `*.` matches one label; an exact name takes precedence."""
+
+
+class TlsSettings(ClientCheckSettings):
     """TLS for a listener's clients. With this table, the listener refuses plain text."""
 
     cert: Annotated[Path, COMMON_FILE] | None = None
@@ -140,10 +169,8 @@ class TlsSettings(Table):
     """The lowest TLS version to accept. Clients from before about 2019 need TLS 1.2. With either
     version, connections have forward secrecy and authenticated encryption."""
 
-    client_ca: Annotated[Path, COMMON_FILE] | None = None
-    """Require client certificates, and verify them against the CA certificates in this file.
-    Clients are told the names of these CAs, so that those with several certificates present the
-    right one. If it is not set, clients need no certificate."""
+    hosts: tuple[TlsHostSettings, ...] = ()
+    """Hosts that have their own `client_ca`, or none."""
 
     resumption: Annotated[bool, FLAG] = True
     """Let clients resume a TLS session at any node of the cluster, which is cheaper than a full
@@ -176,6 +203,12 @@ class PoolTlsSettings(Table):
     server_name: Annotated[str, _SERVER_NAME] | None = unset("the host of the backend's `address`")
     """The server name to send (SNI), which the backend's certificate must match. Set it if a
     backend's `address` is an IP address but its certificate has a DNS name."""
+
+    # The name of an Ingress's pool has a digest of this table's text, which must not change.
+    use_request_host: Annotated[bool, FLAG] = Field(default=False, repr=False)
+    """Send the `Host` that the backend gets as the server name, which its certificate must then
+    match. Apache answers 421 otherwise. A connection is reused only for the same name. Probes, TCP
+    listeners and requests for an IP address use `server_name`. Not for `protocol = "h2"`."""
 
     cert: Annotated[Path, COMMON_FILE] | None = None
     """A client certificate chain to present to backends."""

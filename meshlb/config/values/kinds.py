@@ -24,7 +24,8 @@ from meshlb.core.destinations import AllowedDestination
 from meshlb.core.expressions import ExpressionError, expression_of
 from meshlb.core.networks import Networks, network_text
 from meshlb.core.protocols.http.forwarded import as_ip
-from meshlb.core.protocols.http.placeholders import IN_FIELDS
+from meshlb.core.protocols.http.placeholders import IN_FIELDS, OF_CERTIFICATE, names_certificate
+from meshlb.core.protocols.tls.client_identity import MATCHED
 from meshlb.core.protocols.tls.names_and_tickets import is_dns_name
 from meshlb.model import CLUSTER_SECRET_BYTES, Address, UnixAddress
 from meshlb.records import dataclass
@@ -596,9 +597,13 @@ def _with_host_field(fields: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def header_values() -> ValueKind:
-    """Return a kind for header fields by name, in the order of the file."""
-    known = ", ".join(f"`{placeholder}`" for placeholder in IN_FIELDS.values)
+def header_values(*, of_certificate: bool = False) -> ValueKind:
+    """Return a kind for header fields by name, in the order of the file.
+
+    `of_certificate`: values may describe the client's certificate.
+    """
+    usable = (name for name in IN_FIELDS.values if of_certificate or name not in OF_CERTIFICATE)
+    known = ", ".join(f"`{placeholder}`" for placeholder in usable)
 
     def read(raw: Any, directory: Path) -> HeaderFields:
         if not isinstance(raw, Mapping):
@@ -614,6 +619,11 @@ def header_values() -> ValueKind:
             if len(value) > HEADER_VALUE_BYTES_MAX:
                 most = show_size(HEADER_VALUE_BYTES_MAX)
                 raise _fault(f"`{name}` has {len(value)} bytes: expected at most {most}")
+            if not of_certificate and (found := names_certificate(value)):
+                raise _fault(
+                    f"`{name}` has {found[0]}, which is only for `set_request`, where clients"
+                    " cannot send the field themselves; move it there"
+                )
             if unknown := sorted(set(_placeholders(value)) - IN_FIELDS.values.keys()):
                 raise _fault(f"`{name}` has the unknown placeholder {unknown[0]}: expected {known}")
         return HeaderFields(raw.items())
@@ -698,6 +708,18 @@ def _named_expressions(names: str, is_name: Callable[[str], object]) -> ValueKin
 
 HEADER_EXPRESSIONS: Final = _named_expressions("header names", _is_header_name)
 NAMED_EXPRESSIONS: Final = _named_expressions("names", _is_name)
+
+_TEXTS: Final = f"texts of a certificate ({', '.join(f'`{name}`' for name in MATCHED)})"
+
+
+def _is_text_of_certificate(name: str) -> bool:
+    if name not in MATCHED:
+        raise entry_fault(name, f"expected one of the {_TEXTS}")
+    return True
+
+
+CERTIFICATE_VALUES: Final = _named_values(_TEXTS, _is_text_of_certificate)
+CERTIFICATE_EXPRESSIONS: Final = _named_expressions(_TEXTS, _is_text_of_certificate)
 
 
 def _read_secret(raw: Any, directory: Path) -> bytes:

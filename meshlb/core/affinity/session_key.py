@@ -19,7 +19,8 @@ from typing import Final
 from meshlb.core.pins.pin import touch_interval_s
 from meshlb.core.protocols.http.request import RequestHead, find_cookie
 from meshlb.core.protocols.http.set_cookie import SetCookie, kept_cookies, parse_cookie_date
-from meshlb.model import SESSION_KEY_BYTES, KeySource, PoolName, SessionKey
+from meshlb.core.protocols.tls.client_identity import identity_of
+from meshlb.model import SESSION_KEY_BYTES, KeySource, PoolName, SessionKey, StickyBy
 from meshlb.records import dataclass
 
 HASH_PURPOSE = b"meshlb-key"
@@ -32,6 +33,12 @@ that, the least recently used one is forgotten."""
 COOKIE_REFRESH_FRACTION: Final = 0.25
 """The fraction of its ttl after which a load-balancer cookie is sealed again, to record its last
 use."""
+
+CERTIFICATE_NAME: Final = "(certificate)"
+"""The name in a rule by the client's certificate; no header field can have it.
+
+Its `by` is `header`, because earlier releases refuse pins with a source that they do not know.
+"""
 
 NOTHING_SAID: Final[Mapping[str, bytes]] = {}
 """The elements of a message without a SOAP Header."""
@@ -100,12 +107,15 @@ class KeyRule:
     """The remaining lifetime above which a pin need not be touched."""
     reseal_s: float = field(init=False, repr=False, compare=False)
     """The time after which a load-balancer cookie is sealed again."""
+    is_by_certificate: bool = field(init=False, repr=False, compare=False)
     source: SourceRules = field(init=False, repr=False, compare=False)
     pattern: re.Pattern[bytes] = field(init=False, repr=False, compare=False)
     """The compiled `SourceRules.parameter` for this name."""
 
     def __post_init__(self) -> None:
-        source = SOURCES[self.by]
+        is_by_certificate = (self.by, self.name) == (KeySource.HEADER, CERTIFICATE_NAME)
+        source = SOURCES[StickyBy.CERTIFICATE if is_by_certificate else self.by]
+        object.__setattr__(self, "is_by_certificate", is_by_certificate)
         token = (self.name if source.has_case else self.name.lower()).encode()
         object.__setattr__(self, "token", token)
         object.__setattr__(self, "quiet_s", self.ttl_s - touch_interval_s(self.ttl_s))
@@ -118,13 +128,15 @@ def extract(rule: KeyRule, request: RequestHead | None, client: bytes) -> bytes 
     """Return the raw session key that `rule` finds, exactly as the client sent it.
 
     Args:
-        request: the head; None for a plain TCP connection, which has only an address.
+        request: the head; None for a plain TCP connection, which has only its `client`.
 
     Returns:
         The value; None if it is missing or empty.
     """
     if rule.by is KeySource.SOURCE_IP:
         return client or None
+    if rule.is_by_certificate:
+        return identity_of(client).fingerprint or None
     return None if request is None else rule.source.find(rule, request) or None
 
 
@@ -196,6 +208,7 @@ SOURCES: Final[Mapping[str, SourceRules]] = {
         names=_TOKEN,
     ),
     KeySource.SOURCE_IP: SourceRules(names=None, needs_name=False),
+    StickyBy.CERTIFICATE: SourceRules(names=None, needs_name=False),
     KeySource.HEADER: SourceRules(
         find=lambda rule, request: request.field(rule.token),
         given=lambda rule, _, said: [said.get(rule.name, b"")],

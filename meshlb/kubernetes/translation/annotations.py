@@ -83,6 +83,8 @@ _ROWS: Final = {
     allowlist-source-range whitelist-source-range denylist-source-range satisfy
     auth-type auth-secret auth-realm auth-url auth-signin auth-signin-redirect-param
     auth-response-headers enable-global-auth auth-method auth-secret-type service-upstream
+    auth-tls-secret auth-tls-verify-client auth-tls-match-cn auth-tls-error-page
+    auth-tls-pass-certificate-to-upstream
     limit-rps limit-rpm limit-burst-multiplier limit-allowlist limit-whitelist proxy-body-size
     upstream-vhost x-forwarded-prefix configuration-snippet server-snippet enable-opentelemetry
     enable-cors cors-allow-origin cors-allow-methods cors-allow-headers cors-expose-headers
@@ -122,11 +124,8 @@ _ROWS: Final = {
     "auth-request-redirect": _noted("the login service gets the address that was requested"),
     "fastcgi-index fastcgi-params-configmap": _noted("meshlb does not speak FastCGI"),
     "stream-snippet": _noted('add a listener with `protocol = "tcp"`'),
-    """auth-tls-secret auth-tls-verify-client auth-tls-verify-depth auth-tls-match-cn
-    auth-tls-error-page auth-tls-pass-certificate-to-upstream""": _rejected(
-        "a listener cannot ask only the clients of one host for certificates; serve this host by "
-        "a listener of its own, with `client_ca`",
-        needs="auth-tls-secret",
+    "auth-tls-verify-depth": _noted(
+        "meshlb accepts chains of any length to the CAs of the Secret", needs="auth-tls-secret"
     ),
     "auth-proxy-set-headers auth-snippet": _rejected(_ANOTHER_REQUEST, needs="auth-url"),
     "proxy-ssl-secret": _rejected(

@@ -12,6 +12,7 @@ from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation import locations
 from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.canaries import Canary
+from meshlb.kubernetes.translation.client_certificates import ClientCertificates
 from meshlb.kubernetes.translation.config_map import CHALLENGES, ControllerConfig
 from meshlb.kubernetes.translation.locations import EXACT, IngressPath
 from meshlb.kubernetes.translation.logins import LoginService
@@ -50,6 +51,7 @@ class HostDraft:
         secure: the routes for clients with TLS.
         has_tls: an object asks for TLS.
         passthrough: the pool to which TLS is passed through; empty: it ends at the nodes.
+        client_check: the options for its handshakes; None: no object has any.
         rejected: why objects are not served.
         findings: what is not served of each object.
     """
@@ -58,6 +60,7 @@ class HostDraft:
     secure: list[RouteDraft] = field(default_factory=list)
     has_tls: bool = False
     passthrough: str = ""
+    client_check: Options | None = None
     rejected: dict[Name, Finding] = field(default_factory=dict)
     findings: dict[Name, list[Finding]] = field(default_factory=dict)
 
@@ -140,6 +143,7 @@ class Host:
         passed_to: the object whose Service gets all TLS.
         has_expressions: all paths are regular expressions.
         locations: in the order in which nginx tries them.
+        certificates: what is demanded of its clients; None: no object asks for certificates.
     """
 
     name: str
@@ -153,6 +157,7 @@ class Host:
     aliases: list[str] = field(default_factory=list)
     aliased_by: HostObject | None = None
     locations: list[Location] = field(default_factory=list)
+    certificates: ClientCertificates | None = None
 
     def first_with(self, name: str) -> HostObject | None:
         """Return the oldest object with an annotation for the whole host; others get a note."""

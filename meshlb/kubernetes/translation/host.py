@@ -13,6 +13,7 @@ from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation import snippets
 from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.canary_paths import add_canaries
+from meshlb.kubernetes.translation.client_certificates import SECRET, ClientCertificates
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.drafts import Host, HostDraft, HostObject
 from meshlb.kubernetes.translation.logins import login_service, password_login
@@ -62,6 +63,7 @@ def translate_host(
         add_canaries(host)
         return host.draft
     _read_tls(host)
+    _read_client_certificates(host)
     _read_aliases(host)
     _limit_sizes(host)
     host.has_expressions = any(
@@ -139,6 +141,30 @@ def _read_tls(host: Host) -> None:
         if each.ingress.spec.get(OTHER_TLS) and policy.wants_https and not policy.forces_https:
             advice = "is not in `tls`, so its clients are not redirected to HTTPS"
             each.asked.add(Finding(f"host {host.name}", advice))
+
+
+def _read_client_certificates(host: Host) -> None:
+    """Read the demands of the oldest object with any, if it is of the host's namespace."""
+    oldest, owner = host.objects[0].name, None
+    for each in (each for each in host.objects if each.asked.has(SECRET)):
+        if each.name.namespace != oldest.namespace and not host.surroundings.is_reviewed:
+            advice = f"would apply to the whole host, but {oldest} is older; use another host"
+            each.rejected = each.rejected or Finding(SECRET, advice)
+        elif owner is None:
+            owner = each
+        elif each.asked.text(SECRET) != owner.asked.text(SECRET):
+            each.asked.add(Finding(SECRET, f"that of {owner.name} applies to the host"))
+    if owner is None or owner.rejected is not None:
+        return
+    try:
+        demands = ClientCertificates(owner.ingress, owner.asked, host.surroundings)
+    except RejectedError as error:
+        owner.rejected = error.finding
+        return
+    host.certificates, host.draft.client_check = demands, demands.check
+    if demands.for_tls and not (host.draft.has_tls or owner.policy.forces_https):
+        advice = "the host is not in `tls`, so clients get in by plain HTTP without one"
+        owner.asked.note(SECRET, advice)
 
 
 def _read_aliases(host: Host) -> None:

@@ -110,6 +110,9 @@ class Surroundings(Protocol):
             is_map: each key of the Secret is a user; otherwise all users are in the key `auth`.
         """
 
+    def authority_files(self, ingress: HostIngress, secret: str) -> Options:
+        """Return `client_ca` of a Secret, and its `client_crl` if any; raise as `users_file`."""
+
     def service_pool(self, ingress: HostIngress, service: str, port: str, pool: Options) -> str:
         """Add a pool for a port of a Service, and return its name; may raise `RejectedError`."""
 

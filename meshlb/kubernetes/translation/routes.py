@@ -45,7 +45,12 @@ def add_routes(host: Host) -> bool:
     if host.draft.has_tls and 0 < redirected == count:
         plain = [RouteDraft(host.locations[-1].owner.name, "/", to_https)]
     named = [*_at_all_names(host, secure)]
-    host.draft.secure = [*misdirected(host, named), *_twin(host, "https")]
+    demands = host.certificates
+    first = [RouteDraft(demands.owner, "/", each) for each in demands.for_tls] if demands else []
+    host.draft.secure = [
+        *misdirected(host, [*_at_all_names(host, first), *named]),
+        *_twin(host, "https"),
+    ]
     host.draft.plain = [
         *(_at_all_names(host, plain) if redirected else named),
         *_twin(host, "http"),
@@ -99,6 +104,8 @@ def _host_routes(host: Host, served: Sequence[HostObject]) -> Iterator[RouteDraf
     """Yield the routes that come before all locations."""
     if served and (blocked := blocked_networks(host.config)):
         yield RouteDraft(served[0].name, "/", {"from": blocked, "refuse": 403})
+    if (demands := host.certificates) is not None:
+        yield from (RouteDraft(demands.owner, "/", each) for each in demands.for_all)
     for each in served:
         if not (root := each.asked.text("app-root")) or root == "/":
             continue
@@ -129,6 +136,8 @@ def _routes_at(host: Host, location: Location, around: list[Options] | None) -> 
     if around is not None:
         routes = snippets.combined(snippets.SERVER, around, routes, policy.login)
     routes = [{**each, **policy.cors} for each in _with_canary(location, routes)]
+    if host.certificates is not None:
+        routes = list(map(host.certificates.telling, routes))
     return [route for each in routes if (route := snippets.within(match, each)) is not None]
 
 

@@ -166,15 +166,14 @@ class BindReader:
         named = [options[word] for word in ("ca-file", "ca-verify-file") if word in options]
         if not named:
             return
-        if options.get("verify") != "required":
-            instead = (
-                "meshlb cannot ask for optional certificates: set `client_ca` in `tls` to "
-                "require one, or no certificate is asked for"
-            )
-            self._notes.add(line.place, f"ca-file {named[0]}", instead)
+        if options.get("verify") not in ("required", "optional"):
             return
-        authority = self._known.authorities / named[0]
-        listener.options.setdefault("tls", {})["client_ca"] = str(authority)
+        authority, tls = self._known.authorities / named[0], listener.options.setdefault("tls", {})
+        tls["client_ca"] = str(authority)
+        if options["verify"] == "optional":
+            tls["client_verify"] = "optional"
+        if "crl-file" in options:
+            tls["client_crl"] = str(self._known.authorities / options["crl-file"])
         if named[1:]:
             instead = f"add its certificates to {authority}"
             self._notes.add(line.place, f"ca-verify-file {named[1]}", instead)
@@ -184,8 +183,7 @@ class BindReader:
         if (opening := BIND_OPENING.get(word)) is not None:
             # An interface does not matter if the listener is bound to one of its addresses.
             is_kept = word == "interface" and listener.bind.host not in ("0.0.0.0", "::")
-            asks = word != "crl-file" or "verify" in line.words
-            is_open = asks and not is_kept and partial(getattr, listener, "is_open")
+            is_open = not is_kept and partial(getattr, listener, "is_open")
             self._notes.add(line.place, what, opening, exposes=is_open)
         elif instead := advice_for(BIND, word, f"bind: {word} {value}"):
             self._notes.add(line.place, what, instead)
@@ -223,6 +221,6 @@ class BindReader:
                 continue
             self._add_certificates(line, listener, words[0])
             if re.search(r"\[.*\bverify (?:required|optional)\b.*\]", raw):
-                instead = "meshlb cannot ask for client certificates for single host names"
+                instead = "list these names with their `client_ca` in `hosts` of `tls`"
                 is_open = partial(getattr, listener, "is_open")
                 self._notes.add(line.place, f"crt-list {name}: {raw}", instead, exposes=is_open)

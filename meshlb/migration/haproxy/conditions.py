@@ -12,10 +12,17 @@ from operator import eq, ge, gt, le, lt
 from pathlib import Path
 from typing import Final
 
+from meshlb.core.expressions import ExpressionError
 from meshlb.core.protocols.http.path_patterns import is_pattern
 from meshlb.migration.draft import parse_number
 from meshlb.migration.haproxy.syntax import Line, patterns_in
 from meshlb.migration.haproxy.users import UserLists
+from meshlb.migration.routing.client_certificates import (
+    HAS_CERTIFICATE,
+    OF_HAPROXY,
+    equal_to,
+    matching,
+)
 from meshlb.migration.routing.criteria import (
     ALWAYS,
     NEVER,
@@ -227,6 +234,8 @@ def _known(words: Sequence[str], client: ClientContext) -> Condition | None:
     if sample in ("always_true", "always_false"):
         return ALWAYS if sample == "always_true" else NEVER
     values += [value for file in arguments.files for value in patterns_in(file, client.directory)]
+    if sample.startswith(("ssl_c_", "ssl_fc_has_crt")) and client.is_http:
+        return _of_certificate(words[0].lower(), arguments)
     if sample == "src":
         return _networks(arguments) if client.knows_address and not converters else None
     if sample == "status" and (statuses := statuses_of(values)):
@@ -260,6 +269,26 @@ def _any(conditions: Iterable[Condition | None]) -> Condition | None:
     """Do as `any_of`; None if routes cannot express one of `conditions`."""
     found = list(conditions)
     return None if None in found else any_of(each for each in found if each is not None)
+
+
+def _of_certificate(sample: str, arguments: "AclArguments") -> Condition | None:
+    values = arguments.values
+    if sample in ("ssl_c_used", "ssl_fc_has_crt"):
+        return (
+            HAS_CERTIFICATE if values in ([], ["1"]) and arguments.method in ("", "bool") else None
+        )
+    if sample == "ssl_c_verify":  # Clients with an invalid certificate cannot connect.
+        return ALWAYS if values == ["0"] else None
+    compare = {"": equal_to, "str": equal_to, "reg": matching}.get(arguments.method)
+    if compare is None or sample not in OF_HAPROXY or not values:
+        return None
+    try:
+        name, ignores_case = OF_HAPROXY[sample], arguments.ignores_case
+        found = _any(compare(name, each, ignores_case=ignores_case) for each in values)
+    except ExpressionError:
+        return None
+    # A pattern that also matches an empty text does not match a missing sample here.
+    return found if found is not None and len(found) <= len(values) else None
 
 
 def _networks(arguments: "AclArguments") -> Condition | None:

@@ -6,6 +6,7 @@ from typing import Final
 from meshlb.core.protocols.http.placeholders import CLIENT, HOST, REQUEST_ID, USER
 from meshlb.migration.haproxy.conditions import ClientContext
 from meshlb.migration.haproxy.syntax import Line
+from meshlb.migration.routing.client_certificates import OF_HAPROXY
 
 EXPRESSIONS: Final = {
     CLIENT: re.compile(r"%\[src\]|%ci\b"),
@@ -30,6 +31,16 @@ _PATTERNS: Final = {"str": "_", "beg": "_*", "end": "*_", "sub": "*_*"}
 
 _HOST_LINE: Final = re.compile(r"\^host:(?: ?\.\*)?\$?", re.IGNORECASE)
 """Matches the pattern by which the old syntax finds the field Host."""
+
+
+_SAMPLE: Final = re.compile(r"%(?P<quoted>\{\+Q\})?\[(?P<sample>ssl_c_[^\]]*)\]")
+
+
+def _of_certificate(found: re.Match[str]) -> str:
+    """Return the placeholder for a sample of the client's certificate, or else the sample."""
+    if (name := OF_HAPROXY.get(found["sample"].lower())) is None:
+        return found[0]
+    return f'"{{cert_{name}}}"' if found["quoted"] else f"{{cert_{name}}}"
 
 
 def is_edit(line: Line) -> bool:
@@ -67,6 +78,7 @@ def edit_of(line: Line, client: ClientContext) -> tuple[str, str, str] | None:
     value = re.sub(r"%\[dst_port\]|%fp\b", str(client.port), value)
     for placeholder, pattern in EXPRESSIONS.items():
         value = pattern.sub(placeholder, value)
+    value = _SAMPLE.sub(_of_certificate, value)
     scheme = "https" if client.has_tls else "http"
     known = {"x-forwarded-for": CLIENT, "x-forwarded-host": HOST, "x-forwarded-proto": scheme}
     if action in ("add_request", "set_request") and known.get(name.lower()) == value:

@@ -212,10 +212,6 @@ BIND, BIND_WITH_VALUE = _with_values(
 """Options after the address of a `bind`."""
 
 BIND_OPENING: Final = {
-    "crl-file": (
-        "clients with revoked certificates are let in: issue new certificates to all others, "
-        "from another authority"
-    ),
     "interface": (
         "everybody who can reach the address is let in: bind to the address of the interface"
     ),

@@ -39,6 +39,10 @@ from meshlb.migration.routing.limits import limit_connections, start_slowly
 from meshlb.model import UnixAddress
 from meshlb.records import dataclass
 
+_REQUESTED_HOST: Final = re.compile(
+    r"(?:ssl_fc_sni|(?:req\.)?f?hdr\(host\))(?:,(?:lower|host_only|field\(1,:\)))*", re.IGNORECASE
+)
+
 _KEYS: Final = re.compile(
     r"(?:req\.|req_)?(?P<kind>cook|cookie|hdr|fhdr|urlp|url_param)\((?P<name>[^(),]+)(?:,[^)]*)?\)"
 )
@@ -251,6 +255,8 @@ class _Reader:
                     f"here {tls['server_name']}"
                 )
                 self.notes.add(line.place, f"{server_name} of a server", instead)
+        elif _REQUESTED_HOST.fullmatch(given.get("sni", "")) and "h2" not in given.values():
+            tls["use_request_host"] = True
         elif "sni" in given:
             self.notes.add(
                 line.place,
@@ -368,6 +374,8 @@ class _Reader:
                 "of their clients"
             )
             self.notes.about(line, instead)
+        elif key in ("ssl_c_sha1", "ssl_c_der"):
+            rules.append({"by": "certificate", "ttl": ttl})
         elif match is not None:
             rules.append({"by": _RULES[match["kind"]], "name": match["name"], "ttl": ttl})
         else:

@@ -5,7 +5,7 @@ A guard that cannot be enforced becomes a warning, as an operator reads the resu
 """
 
 import re
-from collections.abc import Iterator, Sequence, Set
+from collections.abc import Iterator, Sequence
 from pathlib import Path, PurePath
 from typing import Final
 
@@ -44,12 +44,7 @@ SECRETS: Final = PurePath("/etc/meshlb/tls")
 ROUTES_MAX: Final = 100_000
 """The most paths in all Ingress objects together. An import with more of them fails."""
 
-_CERTIFICATE_FIELDS: Final = tuple(
-    f"ssl-client-{each}" for each in ("verify", "subject-dn", "issuer-dn", "cert")
-)
-"""The fields in which ingress-nginx describes a client's certificate."""
-
-_OF_LISTENERS: Final = ("auth-tls-", "ssl-passthrough")
+_OF_LISTENERS: Final = ("ssl-passthrough",)
 """The beginnings of the annotations that become options of a listener."""
 
 _is_near = re.compile(r"localhost:|127\.|\[::1\]|unix:|/").match
@@ -176,7 +171,7 @@ class _Reader:
         secure = {host: made.secure for host, made in drafts.items() if made.has_tls}
         if secure:
             self._add_https(place, secure, usual_fields(config, has_tls=True))
-        self._read_client_certificates(secure.keys())
+            self._add_client_checks([drafts[host] for host in secure])
         for listener in self.draft.listeners:
             if any(row.options.get("trace") for row in listener.routes):
                 listener.options["tracing"] = {"by_default": False}
@@ -293,6 +288,11 @@ class _Reader:
             raise ValueError(f"{error}. Mount the Secret there, and import again") from None
         return path
 
+    def authority_files(self, ingress: HostIngress, secret: str) -> Options:
+        folder = Path(self._mounted(ingress.name.namespace, secret))
+        revoked = {"client_crl": str(folder / "ca.crl")} if (folder / "ca.crl").exists() else {}
+        return {"client_ca": str(folder / "ca.crt"), **revoked}
+
     def service_pool(self, ingress: HostIngress, service: str, port: str, pool: Options) -> str:
         name, place = Name(ingress.name.namespace, service), self._place(ingress.name, service)
         known = self.services.get(name, YamlNode(place))
@@ -408,31 +408,22 @@ class _Reader:
             listener.options["tls"] = {"cert": "tls/cert.pem", "key": "tls/key.pem"}
             self.notes.add(place, "TLS without a Secret", "set `cert` and `key` of the listener")
 
-    def _read_client_certificates(self, secure: Set[str]) -> None:
-        """Ask clients for certificates, if all hosts with TLS ask for the same ones."""
-        demands: dict[str, tuple[PurePath, SourceLine]] = {}
-        for host, parts in self.hosts.items():
-            for name in (part.name for part in parts):
-                if not (secret := _annotation(self.objects[name], "auth-tls-secret")):
-                    continue
-                for listener in self.draft.listeners:
-                    removed = listener.options["headers"]["remove_request"]
-                    removed += [each for each in _CERTIFICATE_FIELDS if each not in removed]
-                instead = "applications get no fields `ssl-client-*`, and `ca.crl` is not checked"
-                self.notes.add(secret.place, "auth-tls-secret", instead)
-                if wanted := _annotation(self.objects[name], "auth-tls-match-cn"):
-                    instead = "meshlb accepts every certificate that the authority has signed"
-                    self.notes.add(wanted.place, "auth-tls-match-cn", instead, exposes=True)
-                mode = _annotation(self.objects[name], "auth-tls-verify-client").text
-                if mode not in ("off", "optional", "optional_no_ca"):
-                    file = self._mounted(name.namespace, secret.text) / "ca.crt"
-                    demands.setdefault(host, (file, secret.place))
-        if demands.keys() == secure and len(files := {f for f, _ in demands.values()}) == 1:
-            self.draft.listeners[-1].options.setdefault("tls", {})["client_ca"] = str(files.pop())
-            return
-        for host, (_, place) in demands.items():
-            instead = "give this host a listener of its own, with TLS and `client_ca`"
-            self.notes.add(place, f"auth-tls-secret of {host}", instead, exposes=True)
+    def _add_client_checks(self, drafts: Sequence[HostDraft]) -> None:
+        """Give each host of the listener with TLS the CAs that its objects name."""
+        hosts: list[Options] = []
+        tls: Options = {}
+        taken: set[str] = set()
+        for made in drafts:
+            names = {each.options.get("host", "") for each in made.secure} - taken
+            taken |= names
+            if "" in names:
+                tls |= made.client_check or {}
+            elif names:
+                hosts.append({"names": sorted(names), **(made.client_check or {})})
+        if hosts := [each for each in hosts if tls or "client_ca" in each]:
+            tls["hosts"] = hosts
+        if tls:
+            self.draft.listeners[-1].options.setdefault("tls", {}).update(tls)
 
     def _add_passthrough(self, place: SourceLine, port: int) -> None:
         """Add a listener for all hosts whose backends terminate TLS."""
@@ -461,4 +452,6 @@ def _as_text(options: Options) -> Options:
     copy = dict(options)
     for option in copy.keys() & {"from", "not_from"}:
         copy[option] = [re.sub(r"(\.\d+)/32$|/128$", r"\1", str(each)) for each in copy[option]]
+    if removed := copy.get("headers", {}).get("remove_request"):  # Drafts have them as a table.
+        copy["headers"] = {**copy["headers"], "remove_request": dict.fromkeys(removed, "")}
     return copy

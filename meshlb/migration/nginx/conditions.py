@@ -14,6 +14,7 @@ from typing import Final
 
 from meshlb.core.expressions import ExpressionError
 from meshlb.migration.nginx.syntax import Directive
+from meshlb.migration.routing.client_certificates import OF_NGINX, equal_to, matching
 from meshlb.migration.routing.criteria import (
     ALL,
     ALWAYS,
@@ -215,6 +216,10 @@ def _comparison(name: str, operator: str, value: str) -> Condition | None:
         )
     if name in ADDRESSES:
         return addresses([value]) if operator == "=" else None
+    if name in OF_NGINX:
+        if operator == "=":
+            return equal_to(OF_NGINX[name], value)
+        return matching(OF_NGINX[name], value or ".", ignores_case="*" in operator)
     kind, _, rest = name.partition("_")
     if kind not in _OPTION_OF_VARIABLE or not rest:
         return None

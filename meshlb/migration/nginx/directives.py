@@ -88,14 +88,14 @@ _REFUSING_WORDS: Final = """
     access_by_lua access_by_lua_block access_by_lua_file app_protect_enable auth_basic auth_digest
     auth_gss auth_jwt auth_jwt_require auth_ldap auth_oidc auth_pam auth_request auth_require deny
     js_access modsecurity rewrite_by_lua rewrite_by_lua_block rewrite_by_lua_file secrulesenabled
-    ssl_crl ssl_ocsp testcookie
+    ssl_ocsp testcookie
 """
 REFUSING: Final = frozenset(_REFUSING_WORDS.split())
 """Directives that refuse some requests. Others, such as `valid_referers`, leave that to an `if`."""
 
 _REVOKED: Final = (
-    "revoked certificates of clients are accepted: have the authority issue short-lived ones, or "
-    "refuse them in the application"
+    "revoked certificates of clients are accepted: name the authority's revocation list in "
+    "`client_crl` of `tls`"
 )
 
 _READ_WORDS: Final = """
@@ -112,7 +112,7 @@ _READ_WORDS: Final = """
     proxy_ssl_certificate_key proxy_ssl_crl proxy_ssl_name proxy_ssl_trusted_certificate
     proxy_ssl_verify real_ip_header return rewrite root satisfy scgi_pass server server_name set
     set_real_ip_from ssl ssl_certificate ssl_certificate_key ssl_client_certificate ssl_protocols
-    ssl_verify_client stub_status try_files upstream upstream_conf uwsgi_pass
+    ssl_crl ssl_verify_client stub_status try_files upstream upstream_conf uwsgi_pass
     access_log opentelemetry opentelemetry_propagate otel_exporter otel_service_name otel_trace
     otel_trace_context
 """
@@ -124,7 +124,7 @@ _STREAM: Final = table(
     allow include listen map proxy_connect_timeout proxy_next_upstream proxy_pass proxy_protocol
     proxy_ssl proxy_ssl_certificate proxy_ssl_certificate_key proxy_ssl_crl proxy_ssl_name
     proxy_ssl_verify proxy_timeout server set set_real_ip_from ssl_certificate ssl_certificate_key
-    ssl_client_certificate ssl_protocols ssl_verify_client upstream
+    ssl_client_certificate ssl_crl ssl_protocols ssl_verify_client upstream
     """,
     {
         **_TLS,
@@ -149,19 +149,19 @@ _STREAM: Final = table(
 )
 """The directives of the `stream` modules."""
 
-STREAM_REFUSING: Final = ("deny", "js_access", "ssl_crl", "ssl_ocsp", "ssl_reject_handshake")
+STREAM_REFUSING: Final = ("deny", "js_access", "ssl_ocsp", "ssl_reject_handshake")
 
 
 def instead_of_refusing(name: str) -> str:
     """Return the advice for a directive that refused some requests."""
-    return _REVOKED if name in ("ssl_crl", "ssl_ocsp") else REFUSED
+    return _REVOKED if name == "ssl_ocsp" else REFUSED
 
 
 def instead_of(directive: Directive, *, in_stream: bool = False) -> str:
     """Return the advice for a directive; empty if it is read elsewhere, or has no effect."""
     name, words = directive.name, directive.words
-    if name == "ssl_verify_client" and directive.value.startswith("optional"):
-        return "meshlb cannot ask for a certificate that is optional: see `client_ca` in `tls`"
+    if name == "ssl_verify_client" and directive.value == "optional_no_ca":
+        return "meshlb asks only for certificates that it verifies: see `client_ca` in `tls`"
     if name == "ssl_protocols" and {"SSLv3", "TLSv1", "TLSv1.1"}.intersection(words):
         return "clients need at least TLS 1.2"
     if has_no_effect(SourceKind.NGINX, directive.text):

@@ -34,7 +34,7 @@ from meshlb.migration.nginx.files import lifetime_of, page_of
 from meshlb.migration.nginx.locations import all_within
 from meshlb.migration.nginx.logins import LOGINS, leads_to_sign_in
 from meshlb.migration.nginx.logs import read_log, read_tracing
-from meshlb.migration.nginx.pools import HttpBlock, seconds_of
+from meshlb.migration.nginx.pools import HttpBlock, demands_on_clients, seconds_of
 from meshlb.migration.nginx.routes import RouteDraft, ServerRoutes
 from meshlb.migration.nginx.syntax import Directive, Files, Scope
 from meshlb.migration.notes import NO_HTTP3, unset
@@ -63,8 +63,8 @@ _IN_ENVIRONMENT: Final = re.compile(r"\$(?:([A-Z][A-Z0-9_]*)\b|\{([A-Z][A-Z0-9_]
 _DEFINED: Final = re.compile(r"\b(?:geo|map|set)\s[^;{}]*?\$\{?([A-Z][A-Z0-9_]*)", re.ASCII)
 _NO_NAME: Final = "expected a host name, or `*.` and a name: write a route for each host"
 _ONE_SITE: Final = (
-    "`client_ca` in `tls` applies to all hosts of a listener, and not all sites at this port "
-    "asked for the same client certificates: give this site a listener of its own"
+    "`hosts` in `tls` cannot have this server's patterns of names: list each name there, or give "
+    "this site a listener of its own"
 )
 _ONE_IDLE_TIME: Final = "a listener has one time for all silent clients: see `timeouts.idle`"
 _READ_AS_ROUTES: Final = (*LOGINS, "allow", "deny", "if", "limit_except")
@@ -332,28 +332,25 @@ class _Http:
             self.notes.add(socket.place, f"listen {address} without a certificate", instead)
 
     def _read_clients(self, socket: ListenSocket, tls: Options) -> None:
-        """Read which authority has to have signed the certificates of clients.
-
-        A listener asks all clients for the same, so if the servers differ, each of their demands
-        becomes a note.
-        """
-        demands: dict[str, Directive] = {}
-        verify_at: dict[int, Directive] = {}
+        """Read what the servers demand of clients; the default one also decides for other names."""
         serving = [each for each in socket.servers if not _is_closed(each)]
-        for server in serving:
-            verify = server.scope.last("ssl_verify_client")
-            if verify is not None and verify.words[:1] == ("on",):
-                authority = server.scope.value("ssl_client_certificate")
-                demands.setdefault(authority, verify)
-                verify_at.setdefault(id(verify), server.block)
-            else:
-                demands.setdefault("", verify or server.block)
-        if len(demands) == 1 and "" not in demands:
-            tls["client_ca"] = str(self.directory / next(iter(demands)))
-            return
-        for verify in demands.values():
-            if verify.name == "ssl_verify_client" and verify.words[:1] == ("on",):
-                self.common.note_refusal(verify_at[id(verify)], verify, _ONE_SITE)
+        demands = [demands_on_clients(each.scope, self.directory) for each in serving]
+        is_default = bool(serving) and serving[0] is socket.servers[0]
+        are_alike = bool(demands) and all(each == demands[0] for each in demands)
+        usual = demands[0] if is_default or are_alike else {}
+        tls |= usual
+        hosts: dict[str, Options] = {}
+        for server, own in zip(serving, demands, strict=True):
+            names = [name for name in server.names if socket.owners[name] is server]
+            exact = [name for name in names if fits("listener.*.tls.hosts.*.names", name)]
+            if own != usual and exact:
+                hosts[exact[0]] = {"names": exact, **own}
+            if own and own != usual and exact != names:
+                verify = server.scope.last("ssl_verify_client")
+                assert verify is not None
+                self.common.note_refusal(server.block, verify, _ONE_SITE)
+        if hosts:
+            tls["hosts"] = [*hosts.values()]
 
     def _note(self, scope: Scope) -> None:
         """Add notes on the directives of any kind of block that have no counterpart."""

@@ -79,6 +79,8 @@ def _rule_for(variable: str, ttl: float) -> Options | None:
     name = variable.strip().strip("${}")
     if name in ADDRESSES:
         return {"by": "source-ip", "ttl": ttl}
+    if name in ("ssl_client_fingerprint", "ssl_client_escaped_cert", "ssl_client_raw_cert"):
+        return {"by": "certificate", "ttl": ttl}
     kind, _, rest = name.partition("_")
     if kind not in _SOURCES or re.fullmatch(r"[A-Za-z0-9_]+", rest, re.ASCII) is None:
         return None
@@ -233,10 +235,26 @@ def tls_to_backends(
     name = scope.value(f"{module}ssl_name") or upstream
     if verifies and fits("pool.*.tls.server_name", name):
         tls["server_name"] = name
+    if name in ("$host", "$http_host", "$ssl_server_name") and module == "proxy_":
+        tls["use_request_host"] = True
     cert, key = (scope.value(f"{module}ssl_certificate{each}") for each in ("", "_key"))
     if cert and key:
         tls |= {"cert": str(directory / cert), "key": str(directory / key)}
     return tls
+
+
+def demands_on_clients(scope: Scope, directory: Path) -> Options:
+    """Return the options of `tls` by which a server asks its clients for certificates."""
+    mode = scope.value("ssl_verify_client")
+    if mode not in ("on", "optional"):
+        return {}
+    authority = scope.value("ssl_client_certificate") or scope.value("ssl_trusted_certificate")
+    demands: Options = {"client_ca": str(directory / authority)}
+    if mode == "optional":
+        demands["client_verify"] = mode
+    if revoked := scope.value("ssl_crl"):
+        demands["client_crl"] = str(directory / revoked)
+    return demands
 
 
 class HttpBlock:

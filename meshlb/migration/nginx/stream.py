@@ -8,7 +8,13 @@ from meshlb.migration.addresses import listener_addresses
 from meshlb.migration.draft import Draft, ListenerDraft, Options, PoolDraft, fits
 from meshlb.migration.nginx.access import clients_of, rules_of
 from meshlb.migration.nginx.directives import STREAM_REFUSING, instead_of
-from meshlb.migration.nginx.pools import add_address, add_upstream, seconds_of, tls_to_backends
+from meshlb.migration.nginx.pools import (
+    add_address,
+    add_upstream,
+    demands_on_clients,
+    seconds_of,
+    tls_to_backends,
+)
 from meshlb.migration.nginx.syntax import Directive, Scope
 from meshlb.migration.source import SourceLine
 from meshlb.model import Address
@@ -105,9 +111,8 @@ class _Stream:
                 for cert, key in zip(certificates, keys, strict=False):
                     files = [str(self.directory / each.value) for each in (cert, key)]
                     listener.add_certificate(cert.place, files[0], files[1])
-                if scope.value("ssl_verify_client") == "on":
-                    authority = self.directory / scope.value("ssl_client_certificate")
-                    listener.options["tls"] = {"client_ca": str(authority)}
+                if demands := demands_on_clients(scope, self.directory):
+                    listener.options["tls"] = demands
                 if (versions := scope.last("ssl_protocols")) and versions.words == ("TLSv1.3",):
                     listener.options.setdefault("tls", {})["min_version"] = "1.3"
             seconds = seconds_of(scope.value("proxy_timeout"))

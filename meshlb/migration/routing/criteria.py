@@ -26,6 +26,7 @@ CASES_MAX: Final = 20_000
 NAMED_VALUES: Final = (
     *("header", "cookie", "query"),
     *("header_regex", "cookie_regex", "query_regex"),
+    *("certificate", "certificate_regex"),
 )
 """Options that match a named part of a request by its value."""
 

@@ -7,6 +7,7 @@ from typing import Any, Final
 from meshlb.core.protocols.http.placeholders import CLIENT, HOST, IN_FIELDS, REQUEST_ID
 from meshlb.migration.draft import Options, fits
 from meshlb.migration.nginx.syntax import Directive
+from meshlb.migration.routing.client_certificates import OF_NGINX
 
 TRUST: Final = (
     "list the proxy in front in `trusted_proxies`, so that meshlb believes what it says about "
@@ -84,6 +85,7 @@ _VARIABLES: Final = {
     "http_host": HOST,
     "request_id": REQUEST_ID,
     "req_id": REQUEST_ID,
+    **{variable: f"{{cert_{name}}}" for variable, name in OF_NGINX.items()},
 }
 
 _forbids_cache: Final = re.compile(r"no-store|no-cache|private|max-age=0\b", re.IGNORECASE).search

@@ -94,9 +94,20 @@ class TlsChannel(socket.socket):
     Attributes:
         records: takes over reading and writing, at a client only once its handshake is done; None:
             `ssl` does both.
+        host: the server name that a client has sent, and the digests of the CA certificates that
+            apply to it; None if the listener has the same for all names.
+        requested_name: at a backend, the request's host that was sent as the server name, if any.
     """
 
-    __slots__ = ("_has_sent_close_notify", "_room_bytes", "_tls", "_was_cut", "records")
+    __slots__ = (
+        "_has_sent_close_notify",
+        "_room_bytes",
+        "_tls",
+        "_was_cut",
+        "host",
+        "records",
+        "requested_name",
+    )
 
     def __init__(
         self,
@@ -121,6 +132,8 @@ class TlsChannel(socket.socket):
         kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
         super().__init__(type=kind, proto=0, fileno=sock.detach())
         self.records: RecordLayer | None = None
+        self.host: tuple[bytes, frozenset[bytes]] | None = None
+        self.requested_name = ""
         self._was_cut = False
         self._has_sent_close_notify = False
         self._room_bytes = RECORD_BYTES

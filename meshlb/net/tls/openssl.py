@@ -50,8 +50,11 @@ _SEALED: Final = 1
 _UTF8, _OCTETS = 4, 5
 _CHOSEN, _ALERT = 0, 2
 _GO_ON: Final = 1
-_CURVES, _SCHEMES, _ALPN, _VERSIONS = 10, 13, 16, 43
+_SERVER_NAME, _CURVES, _SCHEMES, _ALPN, _VERSIONS = 0, 10, 13, 16, 43
 """The numbers of extensions in a ClientHello."""
+
+_BEFORE_NAME_BYTES: Final = 5
+"""Two lengths and a type precede the server name; OpenSSL refuses a list of several names."""
 
 
 class UnavailableError(Exception):
@@ -65,6 +68,17 @@ class Callbacks(NamedTuple):
     """It finds `_Tickets.find` in the application data of the context."""
     alpn: int
     """Its argument is the tuple of protocols."""
+
+
+class Hello(NamedTuple):
+    """The parts of a ClientHello that decide on certificates; empty bytes for missing ones."""
+
+    connection: int
+    """See `OpenSsl.connection_of`."""
+    server_name: bytes
+    protocols: bytes
+    """The content of the ALPN extension."""
+    offer: ClientOffer
 
 
 KeyParts = tuple[bytes, bytes, bytes]
@@ -212,15 +226,8 @@ class OpenSsl:
         self._clear_errors()
         self._set_client_cas(_word(context, 0), stack)  # The context owns them now.
 
-    def watch_offers(
-        self, context: ssl.SSLContext, note: Callable[[bytes, ClientOffer], None]
-    ) -> object:
-        """Call `note` with each ClientHello, before its server name is handled.
-
-        Args:
-            note: receives the content of the ALPN extension, or empty bytes if there is none; and
-                the algorithms that the client offers.
-        """
+    def watch_offers(self, context: ssl.SSLContext, note: Callable[[Hello], None]) -> object:
+        """Call `note` with each ClientHello, before its server name and ticket are handled."""
         start, size = c_void_p(), c_size_t()
 
         def extension(connection: int, number: int) -> bytes:
@@ -236,7 +243,8 @@ class OpenSsl:
                 schemes=extension(connection, _SCHEMES),
                 curves=extension(connection, _CURVES),
             )
-            note(extension(connection, _ALPN), offer)
+            name = extension(connection, _SERVER_NAME)[_BEFORE_NAME_BYTES:]
+            note(Hello(connection, name, extension(connection, _ALPN), offer))
             return _GO_ON
 
         callback = _HelloCallback(look)

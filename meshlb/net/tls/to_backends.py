@@ -28,12 +28,16 @@ from meshlb.net.tls.channel import (
 )
 
 SESSIONS_MAX: Final = 4_096
-"""How many addresses have their latest session kept.
+"""How many addresses and names have their latest session kept.
 
 Beyond that all are forgotten, as backends may come and go.
 """
 
 T = TypeVar("T")
+
+
+class ServerNameError(Exception):
+    """A backend has no certificate for a name that a client has chosen, which is not its fault."""
 
 
 class ClientTls:
@@ -62,8 +66,8 @@ class ClientTls:
         self._needs_http2 = protocol == "h2"
         if self._needs_http2:
             self.context.set_alpn_protocols([protocol])
-        self._sessions: dict[Address, ssl.SSLSession] = {}
-        self._latest: weakref.WeakValueDictionary[Address, TlsChannel] = (
+        self._sessions: dict[tuple[Address, str], ssl.SSLSession] = {}
+        self._latest: weakref.WeakValueDictionary[tuple[Address, str], TlsChannel] = (
             weakref.WeakValueDictionary()
         )
 
@@ -72,14 +76,21 @@ class ClientTls:
         return self._settings.server_name or address.host
 
     async def connect(
-        self, address: Address, *, timeout_s: float, first: First, ration: Ration | None = None
+        self,
+        address: Address,
+        *,
+        timeout_s: float,
+        first: First,
+        ration: Ration | None = None,
+        host: str = "",
     ) -> TlsChannel:
         """Return a TLS connection to a backend; see `connect` for arguments and errors."""
+        place = address, host or self.name_of(address)
         until = own_time.current_time() + timeout_s
         sock = await connect_tcp(address, timeout_s=timeout_s, first=first)
         left_s = until - own_time.current_time()
         try:
-            channel = await _in_turn(ration, partial(self._wrap, sock, address))
+            channel = await _in_turn(ration, partial(self._wrap, sock, place))
         except (OSError, ValueError) as error:
             sock.close()
             raise UpstreamError(
@@ -97,7 +108,10 @@ class ClientTls:
             raise UpstreamError(504, fault) from None
         except OSError as error:
             channel.close()
-            self._sessions.pop(address, None)
+            self._sessions.pop(place, None)
+            if host and _is_about_name(error):
+                fault = f"{describe_address(address)}: no certificate for {host}"
+                raise ServerNameError(f"{fault}: {handshake_fault(error)}") from error
             raise UpstreamError(
                 502,
                 f"{describe_address(address)}: TLS handshake failed: {handshake_fault(error)}",
@@ -113,25 +127,25 @@ class ClientTls:
                 " (ALPN)"
             )
             raise UpstreamError(502, fault)
-        self._latest[address] = channel
+        channel.requested_name = host
+        self._latest[place] = channel
         return channel
 
-    def _wrap(self, sock: socket.socket, address: Address) -> TlsChannel:
-        name, session = self.name_of(address), self._session(address)
-        return TlsChannel(self.context, sock, server_name=name, session=session)
+    def _wrap(self, sock: socket.socket, place: tuple[Address, str]) -> TlsChannel:
+        return TlsChannel(self.context, sock, server_name=place[1], session=self._session(place))
 
-    def _session(self, address: Address) -> ssl.SSLSession | None:
-        """Return the session to resume.
+    def _session(self, place: tuple[Address, str]) -> ssl.SSLSession | None:
+        """Return the session to resume at an address, for a server name.
 
         Tickets arrive after the handshake, on the latest connection.
         """
-        latest = self._latest.get(address)
+        latest = self._latest.get(place)
         if latest is not None and latest.fileno() >= 0:
             session = latest.tls.session
             if session is not None and session.has_ticket:
-                cache(self._sessions, address, session, SESSIONS_MAX)
-                del self._latest[address]  # Copying its session costs a tenth of a handshake.
-        return self._sessions.get(address)
+                cache(self._sessions, place, session, SESSIONS_MAX)
+                del self._latest[place]  # Copying its session costs a tenth of a handshake.
+        return self._sessions.get(place)
 
 
 async def connect(
@@ -141,18 +155,26 @@ async def connect(
     timeout_s: float,
     first: First = b"",
     ration: Ration | None = None,
+    host: str = "",
 ) -> socket.socket:
     """Return a connection to a backend, in plain text or with TLS; see `connect_tcp`.
 
     Args:
         ration: gives each step its turn; these waits are not part of `timeout_s`. None is for
             probes, which a crowd does not multiply and must not delay.
+        host: the server name that a request has chosen; see `ServerNameError`. Empty: the pool's.
     """
     if ration is not None:
         await ration.wait_turn(Stage.ADMITTED)
     if tls is None:
         return await connect_tcp(address, timeout_s=timeout_s, first=first)
-    return await tls.connect(address, timeout_s=timeout_s, first=first, ration=ration)
+    return await tls.connect(address, timeout_s=timeout_s, first=first, ration=ration, host=host)
+
+
+def _is_about_name(error: OSError) -> bool:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return True  # An unknown name gets the default certificate, which may have any fault.
+    return "UNRECOGNIZED_NAME" in (getattr(error, "reason", None) or "")
 
 
 def _context(settings: PoolTlsSettings) -> tuple[ssl.SSLContext, frozenset[bytes]]:

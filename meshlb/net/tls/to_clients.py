@@ -21,7 +21,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import structlog
 
 from meshlb.config.schema import CertificateSettings, TlsSettings
-from meshlb.config.schema.sites import Sites
+from meshlb.config.schema.client_checks import ChecksByHost, CheckTerms, terms_of
+from meshlb.config.schema.sites import NO_SITES, Sites
+from meshlb.config.schema.tls import ClientCheckSettings
 from meshlb.core.acme_schedule import NOTHING_ISSUED, IssuedCertificates
 from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.core.protocols.tls.certificate_choice import (
@@ -31,18 +33,20 @@ from meshlb.core.protocols.tls.certificate_choice import (
     choose,
     has_choice_of_keys,
 )
+from meshlb.core.protocols.tls.client_identity import TlsClient, first_certificate
 from meshlb.core.protocols.tls.names_and_tickets import TicketKeys
 from meshlb.errors import ConfigError
 from meshlb.net.sockets.tcp import address_of
 from meshlb.net.stream import SocketChannel
 from meshlb.net.tls.channel import TLS_VERSIONS, TlsChannel, openssl_of_python, verified_digests
-from meshlb.net.tls.client_chains import chain_of, is_trusted, keep_chains_in_tickets
-from meshlb.net.tls.openssl import Callbacks
+from meshlb.net.tls.client_chains import chain_of, keep_chains_in_tickets
+from meshlb.net.tls.client_checks import ClientCheck
+from meshlb.net.tls.openssl import Callbacks, Hello, OpenSsl
 from meshlb.net.tls.resumption_trial import resumes_at
 from meshlb.net.tls.site_contexts import SiteContexts
 
 if TYPE_CHECKING:
-    from meshlb.config.certificates.loading import Authorities, Certificates
+    from meshlb.config.certificates.loading import Certificates
 
 CIPHERS_1_2: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"
 """Ciphers of TLS 1.2; those of TLS 1.3 are all good and not restricted."""
@@ -52,12 +56,6 @@ TICKETS: Final = 1
 
 In TLS 1.3 a ticket is valid for one connection, which gets the next ticket; and encrypting a ticket
 costs as much as answering a request.
-"""
-
-AUTHORITY_NAMES_BYTES_MAX: Final = 30_000
-"""The most bytes in the names of `client_ca` that clients are told; beyond it they are told none.
-
-Java refuses a handshake message of more than 32 KiB. The names of all public CAs take half of that.
 """
 
 PROOF_PROTOCOL: Final = "acme-tls/1"
@@ -91,9 +89,15 @@ class TlsProof(NamedTuple):
     """The TLS version, as Python names it: `TLSv1.3`."""
     authorities: frozenset[bytes]
     """Digests of the trusted CA certificates that its certificate was verified with, or of all of
-    them if the session was resumed. Empty if no certificate was required."""
+    them if the session was resumed. Empty if it has presented no certificate."""
     chain: bytes = b""
     """The certificates that it has sent, see `client_chains`; earlier releases do not keep them."""
+    server_name: bytes = b""
+    """See `TlsClient.server_name`."""
+
+    def client_at(self, address: bytes) -> bytes:
+        """Do as the function `client_at`, for a connection that another process may have begun."""
+        return TlsClient.of(address, first_certificate(self.chain), self.server_name)
 
 
 @functools.cache
@@ -106,11 +110,29 @@ def proof_of(channel: SocketChannel) -> TlsProof | None:
     if not isinstance(channel, TlsChannel):
         return None
     tls = channel.tls
-    trusted: frozenset[bytes] = getattr(tls.context, "authorities", frozenset())
-    if not trusted:
-        return _without_certificate(tls.version())
+    name, trusted = _host_of(channel)
+    chain = chain_of(tls) if trusted else b""
+    if not chain and not (trusted and tls.getpeercert(True)):
+        proof = _without_certificate(tls.version())
+        return proof._replace(server_name=name) if name else proof
     used = trusted.intersection(verified_digests(tls))
-    return TlsProof(tls.version() or "", used or trusted, chain_of(tls))
+    return TlsProof(tls.version() or "", used or trusted, chain, name)
+
+
+def client_at(channel: SocketChannel, address: str) -> bytes:
+    """Return the client of an open connection: a `TlsClient` if it has more than its `address`."""
+    if type(channel) is not TlsChannel:
+        return address.encode()
+    name, trusted = _host_of(channel)
+    certificate = channel.tls.getpeercert(True) if trusted else None
+    if not (certificate or name):
+        return address.encode()
+    return TlsClient.of(address.encode(), certificate or b"", name)
+
+
+def _host_of(channel: TlsChannel) -> tuple[bytes, frozenset[bytes]]:
+    """Return `TlsChannel.host`, or else no name and the CAs of the listener."""
+    return channel.host or (b"", getattr(channel.tls.context, "authorities", frozenset()))
 
 
 class ServerTls:
@@ -118,6 +140,11 @@ class ServerTls:
 
     _is_asked_for_proof = False  # By the latest ClientHello; so is the offer.
     _offer: ClientOffer | None = None
+    _check: ClientCheck
+    _by_host: ChecksByHost
+    _checks_by_host = False
+    _named = 0, b""
+    """The connection of the latest ClientHello, and its server name."""
 
     def __init__(
         self,
@@ -153,12 +180,13 @@ class ServerTls:
         self._settings, self._protocols = settings, protocols
         self._now, self._wall_clock, self._compiled = now, wall_clock, compiled
         try:
-            purpose = _purpose(settings, listener)
+            self._read_checks(sites)
+            # A session that began without a certificate must not be resumed where one is required.
+            purpose = b"%b %b" % (listener.encode(), self._check.digest)
             self._keys: TicketKeys | None = (
                 TicketKeys(secrets, purpose=purpose) if settings.resumption else None
             )
             reusable = self._reusable(before, purpose)
-            self._client_ca = _client_ca(settings)
             with ExitStack() as files:
                 own = _issued_pairs(settings, issued, files)
                 self._lacks_default = not own and all(pair.names for pair in settings.pairs)
@@ -171,12 +199,11 @@ class ServerTls:
         except (OSError, ValueError) as error:
             raise ConfigError([f"listener {listener}: tls: {error}"]) from error
         self._default = self._for_other_names[0].context
-        self._authorities = self._default.authorities
         self._by_name = by_name(candidates)
         self._proofs: dict[str, ssl.SSLContext] = {}
         self._asked = _asked(issued) if settings.acme is not None else {}
         self._sites = None if sites is None else SiteContexts(sites, self._of_site)
-        if self._asked or len(candidates) > 1 or sites is not None:
+        if self._asked or self._by_host or len(candidates) > 1 or sites is not None:
             self._choose_in_handshakes(candidates)
 
     def _reusable(
@@ -196,6 +223,12 @@ class ServerTls:
         """Use other sites from now on, which differ only in the `changed` hosts."""
         if self._sites is not None:
             self._sites.use(sites, changed)
+            self._by_host = ChecksByHost(self._settings, sites)
+            used = (self._settings, *self._settings.hosts, *self._by_host.of_sites.values())
+            for terms in self._checks.keys() - map(terms_of, used):
+                del self._checks[terms]
+            if self._by_host:
+                self._check_by_host()
 
     def use_secrets(self, secrets: Sequence[bytes]) -> None:
         """Encrypt and decrypt tickets with other secrets from now on; see `__init__`."""
@@ -205,21 +238,47 @@ class ServerTls:
     @property
     def guard(self) -> tuple[object, ...]:
         """The requirements for clients, in a form that can be compared."""
-        return self._settings.min_version, self._authorities
+        hosts = [self._check_of(host).digest for host in self._settings.hosts]
+        return self._settings.min_version, self._check.digest, hosts
 
     def accepts(self, proof: TlsProof | None) -> bool:
         """Return whether `proof` of a client satisfies these settings.
 
         None stands for a client in plain text, which only earlier settings can have let in.
         """
-        needed = self._authorities
         if proof is None:
-            return not needed
+            return self._check.accepts(frozenset(), b"")
         if self._settings.min_version == "1.3" and proof.version != "TLSv1.3":
             return False
-        if not needed or (proof.authorities and proof.authorities <= needed):
-            return True
-        return is_trusted(proof.chain, self._default)
+        check = self._check_for(proof.server_name)
+        if check is None:
+            return False
+        if proof.server_name and proof.authorities and not check.authorities:
+            return False  # Its certificate would now pass for one of other hosts.
+        return check.accepts(proof.authorities, proof.chain)
+
+    def _check_for(self, server_name: bytes) -> ClientCheck | None:
+        """Return the demands for a name; None if the files of its site cannot be used."""
+        try:
+            return self._check_of(self._by_host.find(server_name))
+        except (OSError, ValueError):
+            return None
+
+    def _check_of(self, settings: ClientCheckSettings) -> ClientCheck:
+        terms = terms_of(settings)
+        if terms not in self._checks:
+            self._checks[terms] = ClientCheck(settings)
+        return self._checks[terms]
+
+    def _read_checks(self, sites: Sites | None) -> None:
+        """Read what is demanded of clients; the files of sites are read on demand."""
+        self._by_host = ChecksByHost(self._settings, sites or NO_SITES)
+        self._checks: dict[CheckTerms, ClientCheck] = {}
+        self._check = self._check_of(self._settings)
+        if self._settings.hosts and openssl_of_python() is None:
+            raise ValueError("`hosts` needs CPython with OpenSSL 3; give each host a listener")
+        for host in self._settings.hosts:
+            self._check_of(host)
 
     def wrap(self, sock: socket.socket) -> TlsChannel:
         """Return a TLS channel over `sock`; call its `shake_hands` next."""
@@ -262,15 +321,50 @@ class ServerTls:
 
     def _choose_in_handshakes(self, candidates: _Candidates) -> None:
         """Have `_choose` called, and tell it a client's offer if that can make a difference."""
-
-        def note(protocols: bytes, offer: ClientOffer) -> None:
-            self._is_asked_for_proof = bool(self._asked) and PROOF_OFFER in protocols
-            self._offer = offer
-
         self._default.sni_callback = self._choose  # type: ignore[assignment]  # no result
-        openssl = openssl_of_python()
-        if openssl is not None and (self._asked or has_choice_of_keys(candidates)):
-            self._default.kept += (openssl.watch_offers(self._default, note),)
+        if self._asked or has_choice_of_keys(candidates):
+            self._watch_hellos()
+        if self._by_host:
+            self._check_by_host()
+
+    def _check_by_host(self) -> None:
+        """Give each handshake from now on the demands of its server name."""
+        if not self._checks_by_host and openssl_of_python() is not None:
+            self._checks_by_host = True
+            self._default.sni_callback = self._choose_for_host  # type: ignore[assignment]  # owner
+            keep_chains_in_tickets(self._default)
+            self._watch_hellos()
+
+    def _watch_hellos(self) -> None:
+        if (openssl := openssl_of_python()) is not None:
+            self._default.kept += (openssl.watch_offers(self._default, self._note),)
+
+    def _note(self, hello: Hello) -> None:
+        self._is_asked_for_proof = bool(self._asked) and PROOF_OFFER in hello.protocols
+        self._offer = hello.offer
+        if self._checks_by_host:
+            self._named = hello.connection, hello.server_name.lower().rstrip(b".")
+            if (check := self._check_for(self._named[1])) is not None:
+                check.limit_resumption(hello.connection)
+
+    def _choose_for_host(
+        self, channel: TlsChannel, name: str | None, context: ssl.SSLContext
+    ) -> int | None:
+        """Do as `_choose`, and impose the demands of the host; return an alert to refuse."""
+        (connection, server_name), self._named = self._named, (0, b"")
+        if connection != OpenSsl.connection_of(channel.tls):
+            return None  # A second ClientHello, which only the default context notes.
+        if channel.host is not None:
+            # With another name than the first one, it could resume a session of that other host.
+            is_same = server_name == channel.host[0]
+            return None if is_same else ssl.ALERT_DESCRIPTION_ILLEGAL_PARAMETER
+        if (check := self._check_for(server_name)) is None:
+            return ssl.ALERT_DESCRIPTION_INTERNAL_ERROR
+        self._choose(channel, name, context)
+        channel.host = server_name, check.authorities
+        if not self.is_for_authorities(channel):
+            check.impose(connection)
+        return None
 
     def is_for_authorities(self, channel: TlsChannel) -> bool:
         """Return whether `channel` has only served an authority's challenge, which is complete."""
@@ -340,11 +434,9 @@ class ServerTls:
         context.minimum_version = TLS_VERSIONS[self._settings.min_version]
         if self._protocols:
             _speak(context, self._protocols, self._compiled)
-        if self._client_ca is not None:
-            self._client_ca.load(context)
-            context.verify_mode = ssl.CERT_REQUIRED
-            context.authorities = self._client_ca.digests
-            _name_authorities(context, self._client_ca)
+        self._check.load(context)
+        context.authorities = self._check.authorities
+        if context.authorities:
             keep_chains_in_tickets(context)
         elif (openssl := openssl_of_python()) is not None:
             openssl.send_chain_as_loaded(context)  # It has no CAs.
@@ -372,19 +464,6 @@ def _candidate(context: TicketContext, pair: CertificateSettings) -> Candidate[T
         ends=loading.usable_until(context.chain).timestamp(),
         is_last_resort=not served or not loading.is_for_servers(own) or is_made_here(own),
     )
-
-
-def _client_ca(settings: TlsSettings) -> "Authorities | None":
-    from meshlb.config.certificates.loading import Authorities
-
-    return None if settings.client_ca is None else Authorities(settings.client_ca)
-
-
-def _name_authorities(context: TicketContext, authorities: "Authorities") -> None:
-    """Tell clients with several certificates which one to present (RFC 8446 4.2.4)."""
-    openssl, names = openssl_of_python(), authorities.names
-    if openssl is not None and sum(len(name) + 2 for name in names) <= AUTHORITY_NAMES_BYTES_MAX:
-        openssl.name_authorities(context, names)
 
 
 def _issued_pairs(
@@ -481,13 +560,3 @@ def _can_share_tickets(pair: CertificateSettings, compiled: Callbacks | None) ->
             "self-test of shared TLS session tickets failed: sessions resume only where they began"
         )
     return works
-
-
-def _purpose(settings: TlsSettings, listener: str) -> bytes:
-    """Return the scope in which tickets are valid.
-
-    The CAs for client certificates are part of it: a session that began without a client
-    certificate must not be resumed where one is required.
-    """
-    demanded = settings.client_ca.read_bytes() if settings.client_ca is not None else b""
-    return listener.encode() + b" " + hashlib.sha256(demanded).digest()

@@ -14,10 +14,11 @@ from meshlb.config.schema.route import METRICS
 CONDITIONS: Final = (
     *("exact", "from_", "not_from", "scheme", "method", "header", "cookie", "query", "unless"),
     *("also", "host_regex", "path_regex", "header_regex", "cookie_regex", "query_regex"),
+    *("certificate", "certificate_regex"),
 )
 OPTIONS: Final = (
     *("users_file", "auth", "limit", "max_body_bytes", "strip_prefix", "rewrite", "compress"),
-    *("headers", "error_pages"),
+    *("require_certificate", "headers", "error_pages"),
 )
 
 

@@ -24,12 +24,13 @@ from meshlb.admin.view import AdminError, PushView
 from meshlb.cluster.membership.member_changes import why_minority
 from meshlb.cluster.membership.tags import Tag
 from meshlb.cluster.mesh import Mesh
+from meshlb.config import paths
 from meshlb.config.common_files import named_in
 from meshlb.core import common_file
 from meshlb.core.common_file import AgreedFile, AttachedFile, PushedFile
 from meshlb.core.membership.members import Member
 from meshlb.errors import ConfigError, StoreError, ValuesError
-from meshlb.model import BootId, MemberState, NodeName
+from meshlb.model import BootId, MemberState, NodeName, StickyBy
 from meshlb.node.config.common_file import TO_UPGRADE, CommonFile, FileVote, ProposalReply
 from meshlb.text.saved_files import text_of
 from meshlb.wire.versions import Feature
@@ -134,6 +135,7 @@ class ConfigPusher:
                 lambda: PushedFile.of(ident, content, by=by, asked=name, beside=files)
             )
             await self.common.check(file, is_forced=is_forced)
+            self._refuse_unknown_rules(tomllib.loads(text))
             if strange := beside.keys() - {*named_in(tomllib.loads(text))}:
                 raise ValueError(
                     f"the configuration does not refer to {', '.join(sorted(strange))}"
@@ -213,6 +215,16 @@ class ConfigPusher:
                 f" upgrade it first, or copy {', '.join(beside)} to each node and push"
                 " --without-files"
                 for name in lacking
+            )
+
+    def _refuse_unknown_rules(self, document: Mapping[str, object]) -> None:
+        """Raise `AdminError` if a member's release cannot apply a sticky rule of `document`."""
+        sources = (by for _, by in paths.find(document, "pool.*.sticky.*.by"))
+        if StickyBy.CERTIFICATE in sources and (older := self._mesh.lacking(Feature.CERTIFICATES)):
+            raise _refused(
+                f"{name}: runs {self._release_of(name)}, which has no sticky rule"
+                ' `by = "certificate"`: upgrade it first'
+                for name in older
             )
 
     def _silent(self) -> tuple[NodeName, ...]:

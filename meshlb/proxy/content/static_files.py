@@ -453,7 +453,9 @@ class FileConnector(Connector):
         backend.enter()
         return upstream
 
-    async def _connect(self, backend: Backend, announcement: bytes, timeout_s: float) -> Upstream:
+    async def _connect(
+        self, backend: Backend, announcement: bytes, timeout_s: float, host: str
+    ) -> Upstream:
         try:
             return self._open_file(backend)
         except OSError as error:

@@ -71,7 +71,14 @@ from meshlb.proxy.rewriting.body_changes import ChangedBody
 from meshlb.proxy.routing.route import Route
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import ResponseReceiver, Upstream
-from meshlb.upstream.connections.reuse import ANNOUNCED_MAX, ClientKey, release, take_kept
+from meshlb.upstream.connections.reuse import (
+    ANNOUNCED_MAX,
+    ClientKey,
+    release,
+    server_name_of,
+    take_kept,
+    take_named,
+)
 from meshlb.upstream.outcome import FAILED, UNUSED, VisitOutcome
 from meshlb.upstream.pool import Pool
 from meshlb.upstream.queueing import ELSEWHERE, ROOM, QueuedRequest
@@ -402,7 +409,9 @@ class Exchange(ResponseReceiver):
         backend, upstream, needs_task = decision.backend, None, False
         if backend is not None and backend.endpoints:
             backend = self._endpoint(decision, backend)
-        if backend is not None:  # Otherwise the cluster has yet to agree on one.
+        if backend is not None and self._connector.names_hosts:
+            upstream = self._take_named(backend, request)
+        elif backend is not None:  # Otherwise the cluster has yet to agree on one.
             if self.kept is not None:
                 kept, self.kept, now = self.kept.upstream, None, self._context.reactor.now
                 upstream = take_kept(kept, backend, now, is_repeatable=request.is_repeatable)
@@ -422,6 +431,18 @@ class Exchange(ResponseReceiver):
             self._connect_in_task(fresh=bool(request.upgrade), turn=turn)
         else:
             self._await_response(upstream, request)
+
+    def _take_named(self, backend: Backend, request: RequestHead) -> Upstream | None:
+        """Return an open connection whose server name is the host of `request`, if there is one."""
+        name, now = self.state.backend_host(request), self._context.reactor.now
+        kept, self.kept, upstream = self.kept, None, None
+        if kept is not None and server_name_of(kept.upstream) == name:
+            upstream = take_kept(kept.upstream, backend, now, is_repeatable=request.is_repeatable)
+        elif kept is not None:
+            kept.upstream.close()
+        if upstream is not None or request.upgrade or backend.is_full:
+            return upstream
+        return take_named(backend, name, now, is_repeatable=request.is_repeatable)
 
     def _client_key(self, request: RequestHead) -> ClientKey:
         """Return which other requests may share a backend connection with this one; see `reuse`."""
@@ -475,6 +496,7 @@ class Exchange(ResponseReceiver):
                 turn=turn,
                 on_failed=state.note_unreachable,
                 waits=state.waits,
+                host=state.backend_host(request) if self._connector.names_hosts else "",
             )
         except UpstreamError as error:
             if state.decision is decision and not self.closed:

@@ -6,6 +6,7 @@ object for each request.
 """
 
 import enum
+import re
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
@@ -13,11 +14,12 @@ from types import MappingProxyType
 from typing import Final
 
 from meshlb.core.affinity.router import Decision
-from meshlb.core.protocols.http.forwarded import ClientFacts
+from meshlb.core.protocols.http.forwarded import ClientFacts, as_ip
 from meshlb.core.protocols.http.placeholders import NO_VARIABLES, RequestVariables
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead, date_line
 from meshlb.core.protocols.http.trace_context import TraceParent, with_parent
+from meshlb.core.protocols.tls.names_and_tickets import DNS_NAME, DNS_NAME_BYTES_MAX
 from meshlb.errors import Cause, DownstreamError, LongResponseHeadError, UpstreamError
 from meshlb.proxy.exchange.client_connection import ClientConnection
 from meshlb.proxy.exchange.retries import Retries
@@ -33,6 +35,8 @@ from meshlb.upstream.connections.http1 import BegunResponse, ResponseReceiver, U
 from meshlb.upstream.outcome import VisitOutcome
 from meshlb.upstream.pool import Pool
 from meshlb.upstream.waits import Wait, Waits
+
+_is_dns_name = re.compile(rf"(?=.{{1,{DNS_NAME_BYTES_MAX}}}\Z)(?:{DNS_NAME})").fullmatch
 
 
 class RequestPhase(enum.IntEnum):
@@ -226,11 +230,18 @@ class RequestState:
     def find_route(self, request: RequestHead) -> Route:
         """Return the route of `request`, which may be the next one."""
         routes = self._context.routes
+        if routes.tls_hosts is not None and routes.is_misdirected(request, self._client):
+            return routes.refusing(421)
         route = routes.only or routes.find(request)
         if route.is_final:
             return route
         client = self.client_of(request)
         return routes.answering(request, client=client.address, secure=client.secure)
+
+    def backend_host(self, request: RequestHead) -> str:
+        """Return the host that the backend gets for `request`; empty unless it is a DNS name."""
+        host = host_of(self.route.backend_host or request.host).decode("latin-1")
+        return host if _is_dns_name(host) and as_ip(host) is None else ""
 
     def find_pool(self) -> Pool:
         """Return the request's pool, or the one that has the request if its route has changed."""

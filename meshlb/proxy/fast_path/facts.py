@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.protocols.http.request import RequestHead
+from meshlb.core.protocols.tls.client_identity import ClientIdentity, identity_of
 from meshlb.model import KeySource
 
 
@@ -26,6 +27,10 @@ class Fact(IntEnum):
     SCHEME = auto()
     """Present if the client uses TLS."""
     USER = auto()
+    CERTIFICATE = auto()
+    """The text with a number in its `ClientIdentity`; absent if it has no certificate."""
+    SERVER_NAME = auto()
+    """See `TlsClient.server_name`."""
 
     # The request.
     REQUEST_ID = auto()
@@ -101,6 +106,15 @@ class Piece(NamedTuple):
 
 Template = tuple[Piece, ...]
 
+IDENTITY: Final = "identity"
+SERVER_NAME: Final = "server_name"
+"""The attributes of a `TlsClient` that the C code reads."""
+
+FINGERPRINT: Final = Piece(Fact.CERTIFICATE, ClientIdentity._fields.index("fingerprint"))
+"""Stands for all of a client's certificate in the key of a decision."""
+
+VERIFIED: Final = Piece(Fact.CERTIFICATE, ClientIdentity._fields.index("verify"))
+
 
 def template(*parts: Piece | bytes) -> Template:
     """Return the template that consists of `parts`."""
@@ -127,6 +141,8 @@ _is_plain_name = re.compile(rb"[\w.~-]+").fullmatch
 
 def fact_of_rule(rule: KeyRule) -> Piece | None:
     """Return a fact that determines the key that `rule` finds; None if the head does not."""
+    if rule.is_by_certificate:
+        return FINGERPRINT
     if rule.by in (KeySource.QUERY, KeySource.PATH) and not _is_plain_name(rule.token):
         return Piece(Fact.TARGET)
     return {
@@ -157,6 +173,7 @@ def _path_parameter(start: bytes, request: RequestHead, address: bytes) -> bytes
 
 READERS: Final[Mapping[Fact, Callable[[Any, RequestHead, bytes], bytes | None]]] = {
     Fact.ADDRESS: lambda _, request, address: address,
+    Fact.CERTIFICATE: lambda at, request, address: identity_of(address)[at] or None,
     Fact.TARGET: lambda _, request, address: request.target,
     Fact.FIELD: lambda name, request, address: request.field(name),
     Fact.COOKIE: _cookie,

@@ -38,7 +38,7 @@ Entry = Without | tuple[Do, ...] | Mapping[str, Any]
 """What an option becomes: no step, some of these steps, or what its own options become."""
 
 _HEADERS: Final[Mapping[str, Entry]] = {
-    "set_request": (Do.REMOVE, Do.ADD),
+    "set_request": (Do.REMOVE, Do.ADD, Do.ADD_IF_CERTIFICATE),
     "add_request": (Do.ADD,),
     "default_request": (Do.ADD_IF_MISSING,),
     "remove_request": (Do.REMOVE,),
@@ -51,7 +51,8 @@ _HEADERS: Final[Mapping[str, Entry]] = {
 }
 
 _LISTENER: Final[Mapping[str, Entry]] = {
-    **dict.fromkeys(("name", "bind", "http2", "tls", "sni", "proxy_protocol"), Without.EFFECT),
+    **dict.fromkeys(("name", "bind", "http2", "sni", "proxy_protocol"), Without.EFFECT),
+    "tls": (Do.LEAVE_UNLESS,),
     **dict.fromkeys(("from_", "not_from", "limit", "max_connections"), Without.EFFECT),
     "error_pages": (Do.ANSWER,),
     **dict.fromkeys(("pool", "routes", "first_route_wins", "ingress"), Without.PLACE),
@@ -73,6 +74,7 @@ _PLACE: Final = ("host", "path", "exact", "host_regex", "path_regex")
 _FIELD_CONDITIONS: Final = (
     *("method", "header", "cookie", "query"),
     *("header_regex", "cookie_regex", "query_regex"),
+    *("certificate", "certificate_regex"),
 )
 
 _ROUTE: Final[Mapping[str, Entry]] = {
@@ -88,6 +90,7 @@ _ROUTE: Final[Mapping[str, Entry]] = {
     "map_locations": (Do.ASK_IF_FIELD, Do.LEAVE_IF_LINE_HAS),
     "map_cookies": (Do.ASK_IF_COOKIES_REPEAT, Do.ASK_IF_FIELD),
     "limit": dict.fromkeys(("requests", "per_s", "burst", "by", "name", "group"), (Do.LIMIT_RATE,)),
+    "require_certificate": (Do.LEAVE_UNLESS,),
     "max_body_bytes": (Do.LIMIT_BODY,),
     "trace": (Do.TRACE,),
     "compress": (Do.ASK_IF_COMPRESSIBLE,),
@@ -105,11 +108,15 @@ _ROUTE: Final[Mapping[str, Entry]] = {
 _POOL: Final[Mapping[str, Entry]] = {
     **dict.fromkeys(("health", "discover", "resolvers"), Without.EFFECT),
     **dict.fromkeys(("connect_timeout_s", "response_timeout_s", "queue_timeout_s"), Without.TIMER),
-    **dict.fromkeys(("balance", "protocol", "tls", "max_connections"), (Do.SEND,)),
+    **dict.fromkeys(("balance", "protocol", "max_connections"), (Do.SEND,)),
+    "tls": {
+        **dict.fromkeys(("ca", "verify", "server_name", "cert", "key", "min_version"), (Do.SEND,)),
+        "use_request_host": Without.PYTHON,
+    },
     **dict.fromkeys(("proxy_protocol", "slow_start_s"), (Do.SEND,)),
     "hash_by": Without.PYTHON,
     "sticky": {
-        **dict.fromkeys(("by", "name", "ttl_s", "max_age_s", "path"), (Do.SEND,)),
+        **dict.fromkeys(("source", "name", "ttl_s", "max_age_s", "path"), (Do.SEND,)),
         **dict.fromkeys(("persistent", "same_site", "partitioned", "domain"), (Do.SEND,)),
     },
     "backends": {

@@ -17,13 +17,15 @@ from meshlb.core.protocols.http.placeholders import (
     CLIENT,
     HOST,
     IN_TARGETS,
+    OF_CERTIFICATE,
     QUERY,
     REQUEST_ID,
     USER,
 )
+from meshlb.core.protocols.tls.client_identity import NO_IDENTITY
 from meshlb.model import KeySource
 from meshlb.proxy.fast_path import questions
-from meshlb.proxy.fast_path.facts import Fact, Piece, Template, key_template, template
+from meshlb.proxy.fast_path.facts import FINGERPRINT, Fact, Piece, Template, key_template, template
 from meshlb.proxy.fast_path.options import has_unlisted_option, obstacle_in
 from meshlb.proxy.fast_path.steps import Count, Do, Plan, Question, Step
 from meshlb.proxy.listeners.context import ListenerContext
@@ -40,6 +42,10 @@ _IN_FIELDS: Final[Mapping[str, Piece]] = {
     HOST: Piece(Fact.HOST),
     REQUEST_ID: Piece(Fact.REQUEST_ID),
     USER: Piece(Fact.USER),
+    **{
+        name: Piece(Fact.CERTIFICATE, at, default=NO_IDENTITY[at])
+        for name, at in OF_CERTIFICATE.items()
+    },
 }
 
 _WITH_URLS: Final = (b"location", b"content-location", b"link", b"refresh")
@@ -69,7 +75,10 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
         leave = Step(Do.LEAVE, Count.OPTION)
         return Plan(conditions=conditions, request=(leave,), obstacle=obstacle)
     tracer = context.tracer_of(route)
-    begin = (*([] if tracer is None else [Step(Do.TRACE, tracer.sampling)]), *_admit(route))
+    begin = (
+        *([] if tracer is None else [Step(Do.TRACE, tracer.sampling)]),
+        *_admit(context, route),
+    )
     if not route.pools:
         return Plan(conditions=conditions, request=(*begin, *_answer(route)), log=log)
     request = (*begin, *_change_request(route), *_send(context, route))
@@ -149,6 +158,8 @@ def _facts_of_fields(says: FieldConditions) -> Iterator[Piece]:
     yield from (Piece(Fact.FIELD, name) for name, _ in says.fields)
     yield from (Piece(Fact.COOKIE, name) for name, _ in says.cookies)
     yield from (Piece(Fact.PARAMETER, name.encode()) for name, _ in says.query)
+    if says.certificate:
+        yield FINGERPRINT
     if says.query:
         yield Piece(Fact.ESCAPED_PARAMETERS)
 
@@ -156,7 +167,11 @@ def _facts_of_fields(says: FieldConditions) -> Iterator[Piece]:
 # The steps for a request. Only those of `_send` have an effect that must be undone.
 
 
-def _admit(route: Route) -> Iterator[Step]:
+def _admit(context: ListenerContext, route: Route) -> Iterator[Step]:
+    if context.routes.tls_hosts is not None:
+        yield Step(Do.LEAVE_UNLESS, questions.IS_FOR_CONNECTION, Count.OWN_ANSWER)
+    if route.needs_certificate:
+        yield Step(Do.LEAVE_UNLESS, questions.IS_CERTIFIED, Count.LOGIN)
     if route.cors is not None:
         yield Step(Do.LEAVE_IF_LINE_HAS, (b"OPTIONS ",), Count.OWN_ANSWER)
     if route.max_body_bytes:
@@ -298,8 +313,9 @@ def _edit(edits: HeaderEdits | None, *, is_request: bool) -> Iterator[Step]:
         yield Step(Do.BY_STATUS, _StepsByStatus(edits))
         return
     varying = [_filled(parts, _IN_FIELDS) for parts in edits.varying_lines]
+    certified = [_filled(parts, _IN_FIELDS) for parts in edits.certified_lines]
     defaults = {name: _filled(parts, _IN_FIELDS) for name, parts in edits.defaults.items()}
-    if type(edits) is not HeaderEdits or None in (*varying, *defaults.values()):
+    if type(edits) is not HeaderEdits or None in (*varying, *certified, *defaults.values()):
         yield Step(Do.ASK)
         return
     if edits.removed:
@@ -308,6 +324,8 @@ def _edit(edits: HeaderEdits | None, *, is_request: bool) -> Iterator[Step]:
         yield Step(Do.ADD if is_request else Do.PREPEND, template(edits.constant))
     if varying:
         yield Step(Do.ADD, tuple(piece for line in varying for piece in line or ()))
+    if certified:
+        yield Step(Do.ADD_IF_CERTIFICATE, tuple(p for line in certified for p in line or ()))
     for name, line in defaults.items():
         yield Step(Do.ADD_IF_MISSING, line, (hyphenated(name) if is_request else name,))
 

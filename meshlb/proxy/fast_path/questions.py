@@ -14,9 +14,10 @@ from meshlb.core.protocols.http.fields import field_value
 from meshlb.core.protocols.http.forwarded import TELL_OF_TLS, ClientFacts
 from meshlb.core.protocols.http.paths import compared_path
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
+from meshlb.core.protocols.tls.client_identity import has_certificate
 from meshlb.proxy.exchange.request_state import RequestState
 from meshlb.proxy.fast_path.decisions import ANSWER_BYTES_MAX, KnownSession
-from meshlb.proxy.fast_path.facts import Fact, Piece, Template, key_template
+from meshlb.proxy.fast_path.facts import FINGERPRINT, VERIFIED, Fact, Piece, Template, key_template
 from meshlb.proxy.fast_path.repeated_answers import (
     RepeatedAnswer,
     render,
@@ -75,6 +76,7 @@ WHO_ASKS: Final = Question(
             *(Piece(Fact.ADDRESS), Piece(Fact.SCHEME), Piece(Fact.FIELDS_FROM, b"x-forwarded-")),
             *(Piece(Fact.FIELD, name) for name in (b"host", b"forwarded")),
             *(Piece(Fact.FIELD, name) for name in TELL_OF_TLS if b"forwarded" not in name),
+            *(FINGERPRINT, Piece(Fact.SERVER_NAME)),
         ],
     ),
     who_asks,
@@ -111,6 +113,28 @@ def takes(
     """Decide whether `route` takes a request for its place."""
     path = compared_path(request.target.partition(b"?")[0])
     return ALWAYS, not hindrance(route, request, path, client.address, secure=client.secure)
+
+
+def is_for_connection(
+    context: ListenerContext, route: Route, request: RequestHead, client: ClientFacts
+) -> Answer:
+    """Decide whether the host of a request may be served on its connection."""
+    return ALWAYS, not context.routes.is_misdirected(request, client.address)
+
+
+IS_FOR_CONNECTION: Final = Question(
+    key_template(b"@host", [Piece(Fact.HOST), Piece(Fact.SERVER_NAME)]), is_for_connection
+)
+
+
+def is_certified(
+    context: ListenerContext, route: Route, request: RequestHead, client: ClientFacts
+) -> Answer:
+    """Decide whether the client has a certificate."""
+    return ALWAYS, has_certificate(client.address)
+
+
+IS_CERTIFIED: Final = Question(key_template(b"@certified", [VERIFIED]), is_certified)
 
 
 def which_user(

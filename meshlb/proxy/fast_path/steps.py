@@ -23,6 +23,8 @@ class Do(IntEnum):
     """Leave if the body may be too large (bytes)."""
     LOG_IN = auto()
     """Find out the user, and leave if there is none (question)."""
+    LEAVE_UNLESS = auto()
+    """Leave unless the answer is True (question, `Count`)."""
     LOOK_FOR_FILE = auto()
     """Leave unless it is certain that the route has no file for the request."""
     LEAVE_IF_LINE_HAS = auto()
@@ -40,6 +42,8 @@ class Do(IntEnum):
     """Put lines behind all others (template)."""
     ADD_IF_MISSING = auto()
     """Add a line unless there is a field with its name (template, its one name)."""
+    ADD_IF_CERTIFICATE = auto()
+    """Do as `ADD` if the client has a certificate (template)."""
     BY_STATUS = auto()
     """Carry out the steps for the status of the response (steps by status)."""
 

@@ -35,7 +35,7 @@ from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import DownstreamError
 from meshlb.net.reactor import READ
 from meshlb.net.stream import FEW_BYTES, HUNG_UP, READ_BYTES, ReactorStream, SocketChannel
-from meshlb.net.tls.to_clients import proof_of
+from meshlb.net.tls.to_clients import client_at, proof_of
 from meshlb.proxy.exchange.client_connection import ClientConnection, RenderAnswer
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.proxy.exchange.request_state import AWAITING_UPLOAD, DECIDING
@@ -109,7 +109,7 @@ class Http1Connection(ReactorStream, ClientConnection):
     ) -> None:
         """Own `sock`, a new connection from `client`, which joins the reactor immediately."""
         super().__init__(context.reactor, sock)
-        self.client = client.encode()
+        self.client = client_at(sock, client) if context.has_tls else client.encode()
         self.ends = ends
         self.announced = []
         self.phase = HEAD

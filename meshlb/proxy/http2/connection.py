@@ -28,6 +28,7 @@ from meshlb.core.protocols.http2.translation import (
 )
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.net.stream import ReactorStream, SocketChannel
+from meshlb.net.tls.to_clients import client_at
 from meshlb.proxy.exchange.request_state import RequestState
 from meshlb.proxy.fast_path.begun_exchange import BegunExchange
 from meshlb.proxy.http2.departure import Departure
@@ -106,7 +107,7 @@ class Http2Connection(ReactorStream):
         """Own `sock`, from whose client `begun` has already arrived."""
         super().__init__(context.reactor, sock)
         self.context = context
-        self.client = client.encode()
+        self.client = client_at(sock, client) if context.has_tls else client.encode()
         self.ends = ends
         self.announced: list[Upstream] = []
         self.takes_requests = True

@@ -147,6 +147,7 @@ def _place_of(settings: RouteSettings) -> bytes:
     if limit.group is not None:
         return _id_of("group", limit.group, limit.by, limit.name)
     # Unset conditions are left out, so that the id is the same as in earlier releases.
+    newer = "_regex", "also", "certificate"
     further = (settings.header, settings.cookie, settings.query, settings.unless)
     return _id_of(
         settings.host,
@@ -161,7 +162,7 @@ def _place_of(settings: RouteSettings) -> bytes:
         limit.by,
         limit.name,
         *(each for each in further if each),
-        *((name, value) for name, value in settings if name.endswith(("_regex", "also")) and value),
+        *((name, value) for name, value in settings if name.endswith(newer) and value),
     )
 
 

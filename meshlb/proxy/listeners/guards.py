@@ -103,14 +103,14 @@ class Admission(NamedTuple):
     def pack(self) -> list[Any]:
         """Return the admission as another process takes it; `unpack` is the inverse."""
         proof = self.tls
-        tls = None if proof is None else [proof.version, sorted(proof.authorities), proof.chain]
-        return [*self[:3], tls, *self[4:]]
+        tls = None if proof is None else [proof.version, sorted(proof.authorities), *proof[2:]]
+        return [bytes(self.client), *self[1:3], tls, *self[4:]]
 
     @classmethod
     def unpack(cls, packed: Sequence[Any]) -> "Admission":
         """Return the admission that another process has packed."""
         client, is_announced, secure, tls, head, target, login = packed
-        proof = None if tls is None else TlsProof(tls[0], frozenset(tls[1]), *tls[2:3])
+        proof = None if tls is None else TlsProof(tls[0], frozenset(tls[1]), *tls[2:4])
         if field_value(head, b"sec-websocket-version") and not field_value(head, b"upgrade"):
             head = b"%b%b\r\n" % (head[:-2], _WEBSOCKET_LINES)
         return cls(client, is_announced, secure, proof, head, target, tuple(login))
@@ -256,7 +256,10 @@ class Guards:
             request = self._parser.parse(admission.head)
         except DownstreamError:
             return False  # The listener has become a forward proxy, or is no longer one.
-        client = context.forwarding.facts(admission.client, request, secure=admission.secure)
+        peer = (
+            admission.client if admission.tls is None else admission.tls.client_at(admission.client)
+        )
+        client = context.forwarding.facts(peer, request, secure=admission.secure)
         return context.routes.admits(
             request,
             client=client.address,

@@ -9,6 +9,7 @@ from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import UpstreamError
 from meshlb.net.reactor import end_failed
 from meshlb.net.stream import ReactorStream, SocketChannel
+from meshlb.net.tls.to_clients import client_at
 from meshlb.proxy.listeners.context import ListenerContext
 from meshlb.proxy.listeners.guards import Guards, admission_of
 from meshlb.proxy.listeners.handshakes import ServerNameResult
@@ -52,7 +53,7 @@ class TcpClient(ReactorStream):
         self._ends = ends
         self._pool = pool
         self._early = hello.early
-        self._client = client.encode()
+        self._client = client_at(sock, client)
         shown = admission_of(context, self._client, sock, secure=not self.is_plain)
         self._admission = shown._replace(target=hello.name or "")
         self._asked_at = self.progress_at

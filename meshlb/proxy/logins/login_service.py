@@ -33,7 +33,7 @@ from meshlb.proxy.logins.route_login import LoginDecision, LoginRequest, Proof
 from meshlb.proxy.rewriting.headers import HeaderEdits
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import ResponseReceiver, Upstream
-from meshlb.upstream.connections.reuse import release, take_idle
+from meshlb.upstream.connections.reuse import release, take_idle, take_named
 from meshlb.upstream.outcome import FAILED, UNUSED, BackendVerdict, VisitOutcome
 from meshlb.upstream.pool import Pool
 
@@ -245,7 +245,12 @@ async def _ask(
         if attempt == 1 and not (
             backend is None or backend.endpoints or backend.is_full or backend.announces
         ):
-            upstream = take_idle(backend, trio.current_time(), is_repeatable=True, has_waited=True)
+            now = trio.current_time()
+            upstream = (
+                take_named(backend, "", now, is_repeatable=True)
+                if connector.names_hosts
+                else take_idle(backend, now, is_repeatable=True, has_waited=True)
+            )
         if upstream is None:
             upstream = await connector.obtain(
                 decision,

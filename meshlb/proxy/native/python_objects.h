@@ -78,6 +78,9 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(ID_FIELDS, "core.affinity.issued_session_ids") \
     OBJECT(ADMIT, "core.rate_limits") \
     OBJECT(TAKE_BACK, "core.rate_limits") \
+    OBJECT(IDENTITY, "proxy.fast_path.facts") \
+    OBJECT(SERVER_NAME, "proxy.fast_path.facts") \
+    OBJECT(NO_IDENTITY, "core.protocols.tls.client_identity") \
     OBJECT(IS_FULL, "upstream.queueing") \
     OBJECT(ROOM, "upstream.queueing") \
     OBJECT(VisitOutcome, "upstream.outcome") \

@@ -12,8 +12,14 @@ from typing import Final
 from meshlb.bounded import Memo
 from meshlb.config.schema import HeaderSettings
 from meshlb.core.protocols.http.fields import hyphenated, without_fields
-from meshlb.core.protocols.http.placeholders import IN_FIELDS, RequestVariables
+from meshlb.core.protocols.http.placeholders import (
+    CERT_VERIFY,
+    IN_FIELDS,
+    OF_CERTIFICATE,
+    RequestVariables,
+)
 from meshlb.core.protocols.http.response import NOT_MODIFIED, ResponseHead
+from meshlb.core.protocols.tls.client_identity import has_certificate
 
 _FRAMING: Final = frozenset((b"content-length", b"transfer-encoding"))
 """Fields that no rule can remove, because they show where a body ends."""
@@ -55,10 +61,11 @@ class HeaderEdits:
         removed: the lower-case names of the fields that are removed first.
         constant: the lines that every message gets.
         varying_lines: the lines with placeholders, which are every second of their parts.
+        certified_lines: the same for lines that only clients with a certificate get.
         defaults: the same for lines that are added only if their lower-case name is missing.
     """
 
-    __slots__ = ("_edited", "constant", "defaults", "removed", "varying_lines")
+    __slots__ = ("_edited", "certified_lines", "constant", "defaults", "removed", "varying_lines")
 
     def __init__(
         self,
@@ -76,6 +83,7 @@ class HeaderEdits:
         self.removed: list[bytes] = [name for name in names if name not in _FRAMING]
         self.constant = b""
         self.varying_lines: list[list[str]] = []
+        self.certified_lines: list[list[str]] = []
         self._edited: Memo[tuple[ResponseHead, ResponseHead]] = Memo()
         by_name = {name.lower(): (name, value) for name, value in to_set}
         self.removed += [name.encode() for name in by_name if name.encode() not in self.removed]
@@ -86,6 +94,8 @@ class HeaderEdits:
             parts = _parts(name, value)
             if len(parts) == 1:
                 self.constant += parts[0].encode()
+            elif any(each in OF_CERTIFICATE and each != CERT_VERIFY for each in parts[1::2]):
+                self.certified_lines.append(parts)
             else:
                 self.varying_lines.append(parts)
 
@@ -96,12 +106,15 @@ class HeaderEdits:
     @property
     def is_constant(self) -> bool:
         """Whether every message gets the same fields."""
-        return not self.varying_lines and all(len(parts) == 1 for parts in self.defaults.values())
+        varies = self.varying_lines or self.certified_lines
+        return not varies and all(len(parts) == 1 for parts in self.defaults.values())
 
     def edit(self, lines: bytes, variables: RequestVariables) -> bytes:
         """Return the edited field `lines` of a request, each with its CRLF."""
         kept = without_fields(lines, self.removed, disguised=True)
         edited = kept + self.constant + self.varying(variables)
+        if self.certified_lines and has_certificate(variables.client):
+            edited += b"".join([_written(parts, variables) for parts in self.certified_lines])
         return edited + self._missing(edited, variables, hyphenated) if self.defaults else edited
 
     def concerns(self, name: bytes) -> bool:

@@ -14,6 +14,7 @@ from meshlb.core.networks import Networks
 from meshlb.core.protocols.http import path_patterns
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.core.protocols.http.request import RequestHead
+from meshlb.core.protocols.tls.client_identity import ClientIdentity, identity_of
 
 CLIENTS_MAX: Final = 65_536
 """The most clients whose result is cached; the cache is emptied when it is full."""
@@ -24,12 +25,12 @@ _Value = Sequence[bytes] | Expression
 
 
 class FieldConditions:
-    """Conditions on the header fields, cookies and query of a request; all of them have to hold.
+    """Conditions on the header fields, cookies, query and certificate of a request; all must hold.
 
     In a pattern, a `*` matches any characters, and case is ignored.
     """
 
-    __slots__ = ("cookies", "fields", "query")
+    __slots__ = ("certificate", "cookies", "fields", "query")
 
     def __init__(
         self,
@@ -38,14 +39,20 @@ class FieldConditions:
         query: Named = (),
         *,
         expressions: tuple[Named, Named, Named] = ((), (), ()),
+        certificate: tuple[Named, Named] = ((), ()),
     ) -> None:
-        """Take names, each with a pattern for its value; `expressions` has the same three parts."""
+        """Take names, each with a pattern for its value; `expressions` has the same three parts.
+
+        `certificate` has patterns and expressions, by the names in `ClientIdentity`.
+        """
+        place_of = ClientIdentity._fields.index
+        self.certificate = [(place_of(name), value) for name, value in _values(*certificate)]
         of_fields, of_cookies, self.query = map(_values, (fields, cookies, query), expressions)
         self.fields = [(name.lower().encode(), value) for name, value in of_fields]
         self.cookies = [(name.encode(), value) for name, value in of_cookies]
 
     def __bool__(self) -> bool:
-        return bool(self.fields or self.cookies or self.query)
+        return bool(self.fields or self.cookies or self.query or self.certificate)
 
     def expressions(self) -> Iterator[tuple[bytes, Expression]]:
         """Yield each expression, and the name of the field that it reads; empty: the query."""
@@ -55,8 +62,11 @@ class FieldConditions:
             if isinstance(value, Expression):
                 yield name, value
 
-    def hold(self, request: RequestHead) -> bool:
-        """Return whether `request` meets all conditions."""
+    def hold(self, request: RequestHead, client: bytes) -> bool:
+        """Return whether `request` of `client` meets all conditions."""
+        for place, pieces in self.certificate:
+            if not (text := identity_of(client)[place]) or not _is_like(pieces, text):
+                return False
         for name, pieces in self.fields:
             value = request.field(name)
             if value is None or not _is_like(pieces, value):
@@ -134,12 +144,12 @@ class UnlessConditions:
         self.place, self.says, self.is_reversed = place, says, is_reversed
         self.methods = frozenset(method.encode() for method in methods)
 
-    def have(self, request: RequestHead, path: bytes) -> bool:
+    def have(self, request: RequestHead, path: bytes, client: bytes) -> bool:
         """Return whether `request` is excluded."""
         return self.is_reversed != (
             (not self.methods or request.method in self.methods)
             and self.place.has(request, path)
-            and self.says.hold(request)
+            and self.says.hold(request, client)
         )
 
 
@@ -205,10 +215,10 @@ class RouteConditions:
             return "scheme"
         if not self.is_within(client):
             return "from"
-        if self.says and not self.says.hold(request):
-            return "header, cookie or query"
+        if self.says and not self.says.hold(request, client):
+            return "certificate or fields" if self.says.certificate else "header, cookie or query"
         for others in self.unless:
-            if others.have(request, path):
+            if others.have(request, path, client):
                 return "also" if others.is_reversed else "unless"
         return ""
 

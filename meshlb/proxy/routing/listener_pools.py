@@ -21,6 +21,7 @@ from meshlb.config.schema import (
     ListenerSettings,
     RouteSettings,
 )
+from meshlb.config.schema.client_checks import ChecksByHost
 from meshlb.config.schema.route import OWN_PLACES, UnlessSettings
 from meshlb.config.schema.sites import NO_SITES, Site, Sites
 from meshlb.config.values.pool_weights import PoolWeights
@@ -48,6 +49,7 @@ from meshlb.proxy.rewriting.headers import (
     from_node,
     from_redirection,
 )
+from meshlb.proxy.rewriting.identity_fields import IdentityFields, withholding
 from meshlb.proxy.routing.conditions import FieldConditions, RouteConditions, UnlessConditions
 from meshlb.proxy.routing.route import CHALLENGES_PATH, EXPRESSION_MARK, Route, host_of
 from meshlb.proxy.routing.routes import Paths, RoutePlace, RouteTable
@@ -94,6 +96,7 @@ class ListenerPools:
         splits: Splits | None = None,
         sites: Sites = NO_SITES,
         before: "tuple[ListenerPools, SitesChange] | None" = None,
+        identity_fields: IdentityFields = MappingProxyType({}),
     ) -> None:
         """Find the pools that `settings` name.
 
@@ -119,28 +122,39 @@ class ListenerPools:
         self.cookie_names = self._cookie_names_of(settings.pools)
         passed = (site.passthrough for site in sites.special.values() if settings.tls is not None)
         self.passes_through = bool(settings.sni) or any(passed)
-        self._login_pools = _login_pools(settings, sites)
-        old, stale = None, set[PoolName]()
-        if before is not None:
-            old = before[0]
-            stale = {name for name in before[1].pools if name in old.every}
-            stale |= (old._login_pools ^ self._login_pools) & old.every.keys()
+        self._login_pools, self._identity_fields = _login_pools(settings, sites), identity_fields
+        self._checks = None if settings.tls is None else ChecksByHost(settings.tls, sites)
+        has_new_checks = before is not None and self._identifies_otherwise(before[0])
+        before = None if has_new_checks else before  # The plans of all routes depend on these.
+        old, stale = (None, set()) if before is None else (before[0], self._stale_pools(*before))
         self.lineage: object = object() if old is None else old.lineage
         self._make_splits(settings, pools, splits or Splits(ClosedTable()), old, stale)
         edits, limits = _Edits(settings, self._login_pools), limits or Limits()
 
         def make(route: RouteSettings, number: int) -> Route:
-            return _route(
-                route, number, settings, edits, pools, self.splits, make_own, limits, users
-            )
+            own = withholding(route, identity_fields)
+            return _route(own, number, settings, edits, pools, self.splits, make_own, limits, users)
 
         if old is not None and stale.isdisjoint(settings.pools):
             self._own_routes: list[Route] = old._own_routes
             self._nowhere: Route = old._nowhere
         else:
             self._make_own_routes(settings, pools, admin or AdminSettings(), make)
-        self._make_sites(settings, make, before, stale)
+        self._make_sites(settings, make, before, stale, has_new_checks=has_new_checks)
         self.routes = own or self._table(settings, answers)
+        self.routes.tls_hosts = self._checks or None
+
+    def _stale_pools(self, old: "ListenerPools", change: SitesChange) -> set[PoolName]:
+        """Return the pools whose routes in `old` have to be made again."""
+        return {*change.pools, *(old._login_pools ^ self._login_pools)} & old.every.keys()
+
+    def _identifies_otherwise(self, old: "ListenerPools") -> bool:
+        """Return whether sites have changed what is demanded of clients, or told about them."""
+        was, now = ({} if each._checks is None else each._checks.of_sites for each in (old, self))
+        # A new host may leave the demands of a pattern, and a removed one come under them.
+        has_patterns = any(not host or "*" in host for host in now)
+        moves_hosts = has_patterns and old._sites.hosts.keys() != self._sites.hosts.keys()
+        return moves_hosts or was != now or old._identity_fields != self._identity_fields
 
     def _make_splits(
         self,
@@ -188,6 +202,8 @@ class ListenerPools:
         make: "_MakeRoute",
         before: "tuple[ListenerPools, SitesChange] | None",
         stale: set[PoolName],
+        *,
+        has_new_checks: bool,
     ) -> None:
         """Make the routes of the sites that have changed, or that use a pool which has."""
         sites = self._sites.hosts
@@ -208,10 +224,10 @@ class ListenerPools:
                 if not settings.pools:
                     made = _clearing(made, [id(self.every[name]) for name in sites[host].pools])
                 self._by_host[host] = list(_completed_in_order(made, numbers))
-                if any(route.refuses or route.login is not None for route in made):
+                if any(r.refuses or r.login is not None or r.needs_certificate for r in made):
                     self._closing.add(host)
         self.has_new_guards = before is not None and before[0].passes_through and bool(changed)
-        self.has_new_guards |= any(
+        self.has_new_guards |= has_new_checks or any(
             route.refuses or route.login is not None or route.conditions is not None
             for host in changed
             for route in self._by_host.get(host) or self._of_host(host)
@@ -371,6 +387,7 @@ def _route(
         rate_limit=rate_limit_of(settings, limits),
         max_body_bytes=settings.max_body_bytes or 0,
         compresses=listener.compress if settings.compress is None else settings.compress,
+        needs_certificate=settings.require_certificate,
         login=login_of(settings, common, pools, users),
         strip=plain_path((settings.strip_prefix or "").encode()).rstrip(b"/"),
         maps_locations=maps is not False,
@@ -464,7 +481,11 @@ def _levels(*pages: ErrorPages) -> tuple[ErrorPages, ...]:
 def _field_conditions(settings: RouteSettings | UnlessSettings) -> FieldConditions:
     expressions = settings.header_regex, settings.cookie_regex, settings.query_regex
     return FieldConditions(
-        settings.header, settings.cookie, settings.query, expressions=expressions
+        settings.header,
+        settings.cookie,
+        settings.query,
+        expressions=expressions,
+        certificate=(settings.certificate, settings.certificate_regex),
     )
 
 

@@ -107,6 +107,7 @@ class Route:
         error_pages: the pages that clients get instead of a short error; see `find_page`.
         behind: the next route of the same place, for requests that this one does not take.
         login: the login that is required first; None: there is none.
+        needs_certificate: clients without a certificate get 403.
         rewrite: the path that the backend gets, see `_rewritten`; empty: the client's.
         stars: the pattern whose stars `redirect` and `rewrite` refer to; see `path_patterns`.
         rate_limit: limits the request rate of each client; None: there is no limit.
@@ -153,6 +154,7 @@ class Route:
     error_pages: tuple[ErrorPages, ...] = ()
     behind: "Route | None" = None
     login: RouteLogin | None = None
+    needs_certificate: bool = False
     rewrite: bytes = b""
     stars: Sequence[bytes] = ()
     answers: tuple[ChallengeResponse, ...] = ()
@@ -181,7 +183,7 @@ class Route:
         object.__setattr__(self, "is_guarded", is_guarded)
         told = b"X-Forwarded-Prefix: %b\r\n" % self.strip if self.strip else b""
         object.__setattr__(self, "prefix_line", told)
-        is_final = not (self.redirect or self.conditions or self.answers)
+        is_final = not (self.redirect or self.conditions or self.answers or self.needs_certificate)
         object.__setattr__(self, "is_final", is_final)
         object.__setattr__(self, "changes_body", bool(self.strip) or self.compresses)
         object.__setattr__(self, "plan", None)

@@ -27,10 +27,12 @@ from operator import itemgetter
 from typing import Final
 
 from meshlb.bounded import Memo, cache
+from meshlb.config.schema.client_checks import ChecksByHost
 from meshlb.core.expressions import Expression, host_expression_of
 from meshlb.core.protocols.http import path_patterns
 from meshlb.core.protocols.http.paths import compared_path, is_ambiguous, plain_path, served_path
 from meshlb.core.protocols.http.request import RequestHead
+from meshlb.core.protocols.tls.client_identity import has_certificate, server_name_of
 from meshlb.proxy.logins.route_login import Proof
 from meshlb.proxy.logins.users import PasswordCheck
 from meshlb.proxy.routing.matching_work import TooCostlyError, WorkBudget, sizes_of
@@ -63,7 +65,14 @@ HOST_BYTES_MAX: Final = 253
 """The longest host that a regular expression may match; DNS allows no longer one."""
 
 
-OF_CLIENTS: Final = ("from", "scheme", "header, cookie or query", "unless", "also")
+OF_CLIENTS: Final = (
+    "from",
+    "scheme",
+    "header, cookie or query",
+    "certificate or fields",
+    "unless",
+    "also",
+)
 """The reasons of `RouteConditions.failing` that depend on the client and on what it sends."""
 
 _has_whole_labels = re.compile(rb"(?:\*\*?\.)?[^*~]*").fullmatch
@@ -79,6 +88,7 @@ class RouteTable:
         hosts: the `Paths` to search, by the host as clients write it. While the route of a place is
             cached, so is its host, because the fast path finds routes only through this cache.
         closes: some routes refuse requests or require a login, so all readings of a path matter.
+        tls_hosts: what the listener demands of each host's clients; None: the same of all.
         secure: returns the tables of listeners with TLS, to which redirects to HTTPS lead.
     """
 
@@ -98,6 +108,7 @@ class RouteTable:
         "nowhere",
         "only",
         "secure",
+        "tls_hosts",
     )
 
     def __init__(
@@ -119,6 +130,7 @@ class RouteTable:
             further_close: whether some of these refuse requests or require a login.
         """
         self.nowhere, self._further = nowhere, further
+        self.tls_hosts: ChecksByHost | None = None
         self.secure: Callable[[], Iterable[RouteTable]] = tuple
         self._in_order = list(routes) if first_wins else []
         self._numbers: dict[bytes, list[int]] = {}
@@ -139,7 +151,7 @@ class RouteTable:
             None,
         )
         self.closes = further_close or any(
-            route.refuses or route.login is not None
+            route.refuses or route.login is not None or route.needs_certificate
             for first in routes
             for route in _at_place_of(first)
         )
@@ -179,6 +191,15 @@ class RouteTable:
                 cache(self._found, place, route, PLACES_MAX)
         return route
 
+    def is_misdirected(self, request: RequestHead, client: bytes) -> bool:
+        """Return whether the host of `request` has other CAs than its connection was checked by."""
+        checks = self.tls_hosts
+        return checks is not None and checks.differ(host_of(request.host), server_name_of(client))
+
+    def refusing(self, status: int) -> Route:
+        """Return a route that answers with `status`, and with the listener's fields and pages."""
+        return replace(self.nowhere, id=b"refuses", status=status, refuses=True)
+
     def answering(self, request: RequestHead, *, client: bytes = b"", secure: bool) -> Route:
         """Return the route whose conditions `request` meets, and that does not redirect back."""
         route = self.only or self.find(request)
@@ -190,7 +211,7 @@ class RouteTable:
                 return bool(route.proof(request))
             return not hindrance(route, request, path, client, secure=secure)
 
-        found = self._search(request, takes)
+        found = self._search(request, takes, is_certified=has_certificate(client))
         if token_of(request) and found.leads_back(request, secure=True):
             # An application may need the challenge for its certificate, before it is reachable by
             # TLS.
@@ -200,7 +221,7 @@ class RouteTable:
                     return replace(followed, id=b"tls %b" % followed.id, settings=None)
             path = compared_path(request.target)
             behind = (route for route in _at_place_of(found) if route.pools and takes(route, path))
-            return next(behind, found)
+            return next((route for route in behind if not route.needs_certificate), found)
         return found
 
     def admits(
@@ -216,7 +237,7 @@ class RouteTable:
             login: the proof of the client's login; see `RouteLogin.accept`.
         """
         route = self.answering(request, client=client, secure=secure)
-        if route.refuses:
+        if route.refuses or self.is_misdirected(request, client):
             return False
         if target and not _leads_to(route, target):
             taken, reasons = route, set(OF_CLIENTS)
@@ -251,7 +272,11 @@ class RouteTable:
                 yield route, hindrance(route, request, path, client, secure=secure)
 
     def _search(
-        self, request: RequestHead, takes: Callable[[Route, bytes], bool] | None = None
+        self,
+        request: RequestHead,
+        takes: Callable[[Route, bytes], bool] | None = None,
+        *,
+        is_certified: bool = True,
     ) -> Route:
         """Find the first route that `takes` the request, without the cache.
 
@@ -272,7 +297,8 @@ class RouteTable:
                 if takes is not None and budget is not None and route.conditions is not None:
                     budget.charge_conditions(route.conditions, request, path)
                 if takes is None or takes(route, path):
-                    return route
+                    is_refused = route.needs_certificate and not is_certified
+                    return self.refusing(403) if is_refused else route
             return self.nowhere
 
         path = request.target.partition(b"?")[0]

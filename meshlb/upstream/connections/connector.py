@@ -51,12 +51,12 @@ from meshlb.net.reactor import Abortable, Reactor, end_failed
 from meshlb.net.sockets.connecting import begin_connecting
 from meshlb.net.sockets.tcp import ends_of, no_delay
 from meshlb.net.tls.channel import TlsChannel
-from meshlb.net.tls.to_backends import ClientTls, connect
+from meshlb.net.tls.to_backends import ClientTls, ServerNameError, connect
 from meshlb.records import dataclass
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.connections.http2_connector import Http2Connector
-from meshlb.upstream.connections.reuse import ClientKey, take_announced, take_idle
+from meshlb.upstream.connections.reuse import ClientKey, take_announced, take_idle, take_named
 from meshlb.upstream.discovery.endpoint_affinity import EndpointChooser
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
 from meshlb.upstream.health.outage import RESTART_S_MAX
@@ -135,6 +135,7 @@ class Connector:
     Attributes:
         endpoints: chooses among the addresses of a backend.
         announces: whether some backends get the client's address in a PROXY header.
+        names_hosts: whether the server name for TLS is the host of each request.
         learns: whether backends may begin sessions, so that `learn` has to see their responses.
     """
 
@@ -153,6 +154,7 @@ class Connector:
         )
         self.endpoints = EndpointChooser(pool, context.table, context.table_now, context.find_place)
         self.learns = router.learns or router.knows_handed_out
+        self.names_hosts = settings.tls is not None and settings.tls.use_request_host
         self._pool = pool
         self._reactor = context.reactor
         self._router = router
@@ -401,6 +403,7 @@ class Connector:
         turn: QueuedRequest | None = None,
         on_failed: Callable[[Backend], None] = lambda _: None,
         waits: Waits | None = None,
+        host: str = "",
     ) -> Upstream:
         """Return a connection to the backend of `decision`, or to the one that it moves to.
 
@@ -414,6 +417,7 @@ class Connector:
             turn: holds a place that the request has already waited for.
             on_failed: called with each backend that could not be reached.
             waits: is told what the request waits for.
+            host: the server name, if the connector `names_hosts`; empty: that of the pool.
 
         Raises:
             UpstreamError: status 503 if no backend is left to try, if this node has run out of
@@ -422,9 +426,19 @@ class Connector:
         """
         try:
             wish = _Requirements(
-                fresh, client, upgrades, ends, turn, waits or Waits(), is_free=False, roams=False
+                fresh,
+                client,
+                upgrades,
+                ends,
+                turn,
+                waits or Waits(),
+                is_free=False,
+                roams=False,
+                host=host,
             )
             return await self._obtain(decision, wish, waited_s, on_failed)
+        except ServerNameError as error:
+            raise UpstreamError(502, str(error)) from error
         finally:
             self._reactor.catch_up()
 
@@ -601,12 +615,16 @@ class Connector:
         wish.waits.change_to(Wait.CONNECTION, trio.current_time())
         announces = backend.whole.announces
         if not (wish.fresh or wish.upgrades or announces):
-            idle = take_idle(
-                backend,
-                trio.current_time(),
-                client=wish.client,
-                is_repeatable=False,
-                has_waited=True,
+            idle = (
+                take_named(backend, wish.host, trio.current_time(), is_repeatable=False)
+                if self.names_hosts
+                else take_idle(
+                    backend,
+                    trio.current_time(),
+                    client=wish.client,
+                    is_repeatable=False,
+                    has_waited=True,
+                )
             )
             if idle is not None:
                 return idle
@@ -615,7 +633,7 @@ class Connector:
         try:
             if self._http2 is None or wish.upgrades:
                 first = b"" if announces is None else _announcement(announces, wish.ends)
-                upstream = await self._connect(backend, first, timeout_s)
+                upstream = await self._connect(backend, first, timeout_s, wish.host)
             else:
                 upstream = await self._http2.obtain(
                     backend, wish.client, fresh=wish.fresh, timeout_s=timeout_s
@@ -630,11 +648,18 @@ class Connector:
         return upstream
 
     async def _open_socket(
-        self, tls: ClientTls | None, backend: Backend, timeout_s: float, announcement: bytes = b""
+        self,
+        tls: ClientTls | None,
+        backend: Backend,
+        timeout_s: float,
+        announcement: bytes = b"",
+        host: str = "",
     ) -> socket.socket:
         self._counters.connects += 1
         address, ration = backend.address, self._reactor.ration
-        sock = await connect(address, tls, timeout_s=timeout_s, first=announcement, ration=ration)
+        sock = await connect(
+            address, tls, timeout_s=timeout_s, first=announcement, ration=ration, host=host
+        )
         if sock.fileno() >= left_to_requests():
             sock.close()
             raise UpstreamError(503, f"{backend.address}: the node is out of descriptors")
@@ -642,8 +667,10 @@ class Connector:
             self._speed_up_tls(sock)
         return sock
 
-    async def _connect(self, backend: Backend, announcement: bytes, timeout_s: float) -> Upstream:
-        sock = await self._open_socket(self._tls, backend, timeout_s, announcement)
+    async def _connect(
+        self, backend: Backend, announcement: bytes, timeout_s: float, host: str
+    ) -> Upstream:
+        sock = await self._open_socket(self._tls, backend, timeout_s, announcement, host)
         kind = Upstream if self._http2 is None else UpgradingUpstream
         try:
             upstream = kind(
@@ -670,6 +697,7 @@ class _Requirements:
     was given up."""
     roams: bool
     """Whether another backend will do as well if the first one has no room."""
+    host: str
 
 
 def _is_free(decision: Decision[Backend]) -> bool:

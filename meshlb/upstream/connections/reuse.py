@@ -32,7 +32,8 @@ whether the request was processed. So before a request (the functions `take_…`
 11. Otherwise it is used.
 
 An upgrade and a second attempt take no idle connection. Nor does a request to a backend that gets a
-PROXY header, which names one client.
+PROXY header, which names one client. If the server name for TLS is the request's host, only
+connections with that name are considered (`take_named`).
 
 An HTTP/2 connection carries many requests at a time, but those of one client only. Servers take a
 connection for a client: they limit how many of its requests run, and end it if it misbehaves.
@@ -49,6 +50,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from meshlb.net.reactor import Reactor
+from meshlb.net.tls.channel import TlsChannel
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.connections.http2 import Http2Upstream, SharedConnection
@@ -162,6 +164,22 @@ def take_idle(
             upstream.close()
             break  # All others have been idle for longer.
     return None
+
+
+def take_named(backend: Backend, name: str, now: float, *, is_repeatable: bool) -> Upstream | None:
+    """Do as `take_kept`, with the latest idle connection that has the server name `name`."""
+    for upstream in reversed(backend.idle):
+        assert isinstance(upstream, Upstream)
+        if server_name_of(upstream) == name:
+            backend.idle.remove(upstream)
+            return take_kept(upstream, backend, now, is_repeatable=is_repeatable)
+    return None
+
+
+def server_name_of(upstream: Upstream) -> str:
+    """Return the host with which a request has opened `upstream`; empty if none has."""
+    sock = upstream.sock
+    return sock.requested_name if isinstance(sock, TlsChannel) else ""
 
 
 def take_kept(

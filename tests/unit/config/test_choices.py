@@ -10,7 +10,7 @@ from meshlb.config.schema import Settings
 from meshlb.core.affinity.session_key import SOURCES
 from meshlb.core.balancing import _POLICIES
 from meshlb.core.membership.timings import PROFILES
-from meshlb.model import KeySource
+from meshlb.model import StickyBy
 from meshlb.net.tls.channel import TLS_VERSIONS
 from meshlb.proxy.logs.access_line import FORMS
 
@@ -23,6 +23,7 @@ HANDLED: dict[str, Collection[str]] = {
     # The code compares these with some of their choices, and takes `else` for the last one.
     "LimitSettings.by": {"client", "session", "header"},
     "challenge": {"http-01", "tls-alpn-01"},
+    "client_verify": {"required", "optional"},
     "flush": {"always", "second"},
     "kernel_relay": {"auto", "off", "required"},
     "mode": {"available", "strict"},
@@ -61,4 +62,4 @@ def test_the_code_handles_each_choice_of_each_option() -> None:
 
 
 def test_each_source_of_session_keys_has_its_rules() -> None:
-    assert set(SOURCES) == set(KeySource)
+    assert set(SOURCES) == set(StickyBy)

@@ -381,3 +381,20 @@ def test_force_ssl_redirect_needs_no_certificate_and_leaves_other_paths_alone(
     assert cluster.table(0) == ["a.test/login https://{host}", "a.test shop_app_80"]
     assert cluster.table(1) == ["a.test/login shop_login_80", "a.test shop_app_80"]
     assert (cluster.notes, cluster.rejected) == ({}, {})
+
+
+def test_a_host_asks_for_the_certificates_of_its_own_secret(cluster: Cluster) -> None:
+    authority = Authority(cluster.folder)
+    cluster.secret("ca", {"ca.crt": authority.ca.read_bytes(), "ca.crl": authority.revoking()})
+    cluster.secret("other/ca", {"ca.crt": authority.ca.read_bytes()})
+    says = {"auth-tls-secret": "shop/ca", "auth-tls-error-page": "https://help.test/"}
+    cluster.ingress("a", "a.test/", says | {"auth-tls-match-cn": "CN=ann"})
+    cluster.ingress("b", "b.test/")
+    cluster.ingress("other/newer", "b.test/new", {"auth-tls-secret": "ca"})
+    cluster.settings()
+    asking, other = (cluster.routes.sites.hosts[host] for host in ("a.test", "b.test"))
+    assert other.client_check is None
+    assert "shop/b is older" in cluster.rejected["other/newer"]
+    assert {path.suffix for path in asking.guard_files} == {".ca", ".crl"}
+    assert [r.redirect or r.refuse for r in asking.secure] == ["https://help.test/", 400, 403, None]
+    assert dict(asking.secure[-1].headers.set_request)["ssl-client-verify"] == "{cert_verify}"

@@ -11,7 +11,7 @@ from urllib.parse import urljoin, urlsplit
 
 import pytest
 
-from meshlb.config.schema import ListenerSettings, PoolSettings, RouteSettings
+from meshlb.config.schema import ListenerSettings, PoolSettings, RouteSettings, TlsSettings
 from meshlb.kubernetes.hosts import HostRoutes, HostTranslator, parts_of
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.secret_files import SecretFiles
@@ -114,7 +114,10 @@ def answer(hosts: dict[str, HostRoutes], request: str, expected: str) -> set[str
         for number, each in enumerate(routes)
     )
     listener = ListenerSettings.model_construct(
-        name="web", routes=numbered, first_route_wins=True, tls=True if scheme == "https" else None
+        name="web",
+        routes=numbered,
+        first_route_wins=True,
+        tls=TlsSettings() if scheme == "https" else None,
     )
     target = path + f"?{query}" * bool(query)
     found = http_answer(listener, f"{host}.test", target, (client or "192.0.2.1").encode())

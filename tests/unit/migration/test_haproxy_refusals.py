@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from meshlb.migration.convert import Conversion, convert
+from meshlb.migration.source import UnreadableError
 from tests.fakes.certificates import Authority
 from tests.unit.migration.importing import ends, http_answer, imported, listener_of, served
 
@@ -224,7 +225,7 @@ def test_a_long_list_of_addresses_stands_in_the_file_once(tmp_path: Path) -> Non
 
 
 def test_a_field_that_haproxy_wrote_cannot_be_written_by_clients() -> None:
-    line = "http-request set-header X-SSL-Client-CN %{+Q}[ssl_c_s_dn(cn)]"
+    line = "http-request set-header X-SSL-Client-CN %{+Q}[ssl_c_s_dn(ou)]"
     found = imported(HAPROXY % line)
     listener = listener_of(found)
     assert listener["headers"] == {"remove_request": ["X-SSL-Client-CN"]}
@@ -267,11 +268,14 @@ def test_certificates_are_needed_as_before(tmp_path: Path) -> None:
     assert found["pool"]["app"]["tls"] == {"ca": str(tmp_path / "authority.pem")}
 
 
-def test_revoked_certificates_are_let_in_now(tmp_path: Path) -> None:
+def test_a_missing_revocation_list_closes_a_listener_and_that_of_backends_is_noted(
+    tmp_path: Path,
+) -> None:
     server = "verify required ca-file authority.pem crl-file revoked.pem"
-    _, notes = with_certificates(tmp_path, "required crl-file revoked.pem", server)
-    assert len(notes) == 2
-    assert all("OPEN NOW" in note and "crl-file revoked.pem" in note for note in notes)
+    with pytest.raises(UnreadableError, match="revocation list of clients"):
+        with_certificates(tmp_path, "required crl-file revoked.pem", server)
+    _, (note,) = with_certificates(tmp_path, "required", server)
+    assert "OPEN NOW: crl-file revoked.pem" in note
 
 
 def test_one_verified_server_has_all_of_its_pool_verified(tmp_path: Path) -> None:

@@ -87,7 +87,7 @@ def annotated(annotation: str) -> str:
         (NGINX % ("mail { }", "", ""), "mail"),
         (NGINX % ("", "drain", ""), "drain of a server"),
         (in_server("listen 443 quic;"), "HTTP/3"),
-        (in_server("ssl_verify_client optional;"), "a certificate that is optional"),
+        (in_server("ssl_verify_client optional_no_ca;"), "certificates that it verifies"),
         (in_server("ssl_protocols TLSv1 TLSv1.2;"), "at least TLS 1.2"),
         (in_server("merge_slashes off;"), "several slashes"),
         (in_server("limit_req_status 444;"), "get 429"),

@@ -15,7 +15,8 @@ from OpenSSL import SSL
 from meshlb.config.certificates.loading import common_names
 from meshlb.config.schema import AcmeSettings, TlsSettings
 from meshlb.net.sockets.tcp import connected_pair
-from meshlb.net.tls.to_clients import AUTHORITY_NAMES_BYTES_MAX, ServerTls
+from meshlb.net.tls.client_checks import AUTHORITY_NAMES_BYTES_MAX
+from meshlb.net.tls.to_clients import ServerTls
 from tests.fakes.certificates import BOTH_ROLES, DAY, Authority
 
 RSA_KEY = rsa.generate_private_key(65_537, 2_048)

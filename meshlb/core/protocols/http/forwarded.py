@@ -25,6 +25,7 @@ from meshlb.bounded import cache
 from meshlb.core.networks import Networks
 from meshlb.core.protocols.http.fields import TOKEN_CHAR, field_value, hyphenated
 from meshlb.core.protocols.http.request import RequestHead, is_host
+from meshlb.core.protocols.tls.client_identity import TlsClient
 from meshlb.records import dataclass
 
 Ip = IPv4Address | IPv6Address
@@ -93,7 +94,8 @@ class ClientFacts(NamedTuple):
     """
 
     address: bytes
-    """The address of the client itself; see `Forwarding.origin`."""
+    """The address of the client itself; see `Forwarding.origin`. It is a `TlsClient` if the
+    address of its connection is one."""
     secure: bool
     """Whether the client itself uses TLS."""
     lines: bytes
@@ -127,7 +129,12 @@ class Forwarding:
             if not request.forwarded:
                 return ClientFacts(peer, secure, _own(peer, request.host, secure), True)
             lines = _appended(peer, request, stated, account, secure)
-            return ClientFacts(self.origin(peer, request), secure, lines, True)
+            origin = self.origin(peer, request)
+            return ClientFacts(
+                peer.at(origin) if type(peer) is TlsClient else origin, secure, lines, True
+            )
+        if type(peer) is TlsClient:  # Others at the same address have other certificates.
+            return ClientFacts(peer, secure, _own(peer, request.host, secure), False)
         key = peer, request.host, secure
         facts = self._direct.get(key)
         if facts is None:

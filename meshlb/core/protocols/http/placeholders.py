@@ -11,6 +11,7 @@ from http import HTTPStatus
 from typing import Final, Generic, NamedTuple, TypeVar
 from urllib.parse import quote
 
+from meshlb.core.protocols.tls.client_identity import ClientIdentity, identity_of
 from meshlb.records import dataclass
 
 Facts = TypeVar("Facts")
@@ -20,6 +21,15 @@ HOST: Final = "{host}"
 QUERY: Final = "{query}"
 REQUEST_ID: Final = "{request_id}"
 USER: Final = "{user}"
+
+OF_CERTIFICATE: Final = {f"{{cert_{name}}}": at for at, name in enumerate(ClientIdentity._fields)}
+"""The placeholders for a client's certificate, each with its place in `ClientIdentity`."""
+
+CERT_VERIFY: Final = "{cert_verify}"
+"""The only one of them that has a value without a certificate."""
+
+names_certificate: Final = re.compile("|".join(map(re.escape, OF_CERTIFICATE))).search
+"""Finds one of these in a text."""
 
 
 class Placeholders(Generic[Facts]):
@@ -60,12 +70,18 @@ class RequestVariables:
 
 NO_VARIABLES: Final = RequestVariables(b"", b"", b"")
 
+
+def _of_certificate(at: int) -> Callable[[RequestVariables], bytes]:
+    return lambda request: identity_of(request.client)[at]
+
+
 IN_FIELDS: Final = Placeholders[RequestVariables](
     {
         CLIENT: lambda request: request.client,
         HOST: lambda request: request.host,
         REQUEST_ID: lambda request: request.request_id,
         USER: lambda request: request.user,
+        **{name: _of_certificate(at) for name, at in OF_CERTIFICATE.items()},
     }
 )
 """The placeholders in the values of header fields."""

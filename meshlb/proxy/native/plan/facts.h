@@ -166,6 +166,23 @@ read_result(Scratch *scratch, PyObject *result, Span *value)
     return 1;
 }
 
+/* Reads an attribute of a `TlsClient`, or its item number `at` unless that is negative. The value
+ * stays absent if it is empty, and for all other clients. */
+static int
+read_fact_of_tls(const Facts *facts, PyObject *attribute, Py_ssize_t at, Span *value)
+{
+    if (PyBytes_CheckExact(facts->peer))
+        return 1;
+    PyObject *found = PyObject_GetAttr(facts->peer, attribute);
+    if (found == NULL)
+        return -1;
+    Span text = at < 0 ? span_of(found) : span_at(found, at);
+    if (text.size && found != NO_IDENTITY_OBJECT)
+        *value = text;
+    Py_DECREF(found); /* The client keeps it. */
+    return 1;
+}
+
 static int
 read_fact_of_path(Scratch *scratch, const Facts *facts, Fact fact, PyObject *argument, Span *value)
 {
@@ -262,6 +279,10 @@ read_fact(Scratch *scratch, Facts *facts, const Ending *ending, Fact fact, PyObj
     case FACT_USER:
         *value = user_of(facts);
         return 1;
+    case FACT_CERTIFICATE:
+        return read_fact_of_tls(facts, IDENTITY_OBJECT, PyLong_AsSsize_t(argument), value);
+    case FACT_SERVER_NAME:
+        return read_fact_of_tls(facts, SERVER_NAME_OBJECT, -1, value);
     case FACT_REQUEST_ID:
         return read_request_id(scratch, facts, value);
     case FACT_METHOD:

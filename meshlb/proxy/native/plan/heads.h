@@ -102,6 +102,12 @@ change_head(Scratch *scratch, Facts *facts, Head *head, PyObject *step)
         if (has_field(head->searched, PyTuple_GET_ITEM(step, STEP_SECOND), head->is_request))
             return 0;
         return replace(scratch, facts, head, (Span){head->end, 0}, first);
+    case DO_ADD_IF_CERTIFICATE: {
+        Span verified = NO_SPAN;
+        if (read_fact_of_tls(facts, IDENTITY_OBJECT, 0, &verified) < 0)
+            return -1;
+        return verified.size ? replace(scratch, facts, head, (Span){head->end, 0}, first) : 0;
+    }
     case DO_ADD:
         return replace(scratch, facts, head, (Span){head->end, 0}, first);
     case DO_ASK_IF_FIELD:

@@ -22,6 +22,15 @@ log_in(FastPath *self, Facts *facts, PyObject *question)
 }
 
 static int
+leave_unless(FastPath *self, Facts *facts, PyObject *question, Count reason)
+{
+    PyObject *holds = decide(self, facts, question);
+    int done = holds == NULL ? -1 : holds == Py_True ? 1 : count(facts, reason);
+    Py_XDECREF(holds);
+    return done;
+}
+
+static int
 look_for_file(const Facts *facts)
 {
     Span method = method_of(facts->head), target = target_of(facts->head);
@@ -181,6 +190,8 @@ take_request_step(FastPath *self, Passage *passage, PyObject *step)
         return done ? 1 : count(facts, COUNT_LIMIT);
     case DO_LOG_IN:
         return log_in(self, facts, first);
+    case DO_LEAVE_UNLESS:
+        return leave_unless(self, facts, first, PyLong_AsLong(second));
     case DO_LOOK_FOR_FILE:
         return look_for_file(facts);
     case DO_LEAVE_IF_LINE_HAS:

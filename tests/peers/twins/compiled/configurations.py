@@ -57,6 +57,10 @@ _TO_BACKENDS = (
     {"X-Forwarded-Proto": "https", "X-Forwarded-For": "{client}"},
     {"Accept-Encoding": "identity", "Referer": "{host}"},
 )
+_OF_CERTIFICATES = (
+    {"X-Tier": "{cert_subject}", "X-Verify": "{cert_verify}"},
+    {"Client-Cert": ":{cert_base64}:", "X-Session": "{cert_serial} {cert_names} {client}"},
+)
 _TO_CLIENTS = (
     {"X-Request-ID": "{request_id}"},
     {"X-Seen": "{client} at {host} as {user}"},
@@ -87,7 +91,8 @@ VALUES: Mapping[str, tuple[Any, ...]] = {
     r".*\.tracing\.sample": ("0%",),
     r".*\.trusted_proxies": ("127.0.0.2", "127.0.0.0/30", "10.0.0.0/8"),
     r".*\.(from|not_from)": _NETWORKS,
-    r".*\.(set|add|default)_request": _TO_BACKENDS,
+    r".*\.set_request": (*_TO_BACKENDS, *_OF_CERTIFICATES),
+    r".*\.(add|default)_request": _TO_BACKENDS,
     r".*\.(set|add|default)_response": _TO_CLIENTS,
     r".*_on_status": tuple({key: each} for key in ("2xx", "304 5xx") for each in _TO_CLIENTS),
     r".*\.remove_request": ("X-Tier", "User-Agent", "X-Session", "X-Forwarded-For", "Cookie"),
@@ -124,6 +129,9 @@ VALUES: Mapping[str, tuple[Any, ...]] = {
     r".*\.realm": ("staff",),
     r".*\.users_file": (f"../{USERS_FILE}",),
     r".*\.(ca|client_ca)": ("../authority.pem",),
+    r".*\.client_crl": ("../revoked.pem",),
+    r".*\.certificate": ({"verify": "NONE"}, {"common_name": "shop.*"}, {"issuer": "CN=other"}),
+    r".*\.certificate_regex": ({"names": "DNS:api"}, {"subject": "^O="}),
     r".*\.cert": ("../shop.test.pem",),
     r".*\.key": ("../shop.test.key",),
 }
@@ -133,6 +141,7 @@ CHANCES = {
     r".*\.tls\.(cert|key|ca)|pool\.tls\.server_name|.*\.(per|rest|interval|backend)": 1.0,
     r".*\.tracing\.sample": 1.0,
     r".*timeout|listener\.timeouts.*|pool\.health": 1.0,
+    r".*\.client_ca": 0.6,
     r".*\.access_log|.*\.routes\.pool|listener\.pool|pool\.sticky": 0.85,
     r".*\.(routes|http2|path)": 0.65,
     r".*\.(headers|trusted_proxies|access_log_format|set_request|failures)|pool\.protocol": 0.4,
@@ -288,7 +297,7 @@ def _complete(document: Document) -> None:
         for number, backend in enumerate(pool["backend"], start=1):
             backend |= {"name": f"b{number}", "address": "unix:/nowhere"}
         for rule in pool.get("sticky", ()):
-            if rule["by"] not in ("cookie", "source-ip"):
+            if rule["by"] not in ("cookie", "source-ip", "certificate"):
                 rule.setdefault("name", "X-Session" if rule["by"] == "header" else "sid")
             if rule.get("partitioned"):
                 rule["same_site"] = "none"

@@ -18,6 +18,7 @@ class Stage:
         folder.mkdir(exist_ok=True)
         authority = Authority(folder)
         self._files = authority.sign("shop.test", names=("shop.test", "api.shop.test"))
+        (folder / "revoked.pem").write_bytes(authority.revoking())
         (folder / "site" / "api").mkdir(parents=True)
         (folder / "site" / "index.html").write_text("<p>a file</p>" * 200)
         (folder / "site" / "api" / "a b").write_text("another file")

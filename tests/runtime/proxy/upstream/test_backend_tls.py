@@ -299,3 +299,27 @@ async def test_a_backend_whose_tls_offers_no_http2_is_down(tmp_path, site):
         assert rig.backend().reason.endswith("speaks TLS but does not offer HTTP/2 (ALPN)")
         client = await rig.exchange(get())
         assert (await client.message()).status == 503
+
+
+async def test_a_connection_has_the_host_of_its_requests_as_its_server_name(tmp_path, site):
+    files = site.authority.sign("farm", names=(NAME, "a.test", "b.test"))
+    context, names = backend_context(files), []
+    context.sni_callback = lambda tls, name, _: names.append(name)
+    lines = pool(site, use_request_host="true")
+    health = 'interval = "10m"\nfailures = 1'
+    async with farm(tmp_path, site, context=context, pool=lines, health=health) as (rig, backends):
+        names.clear()
+        client = await rig.client()
+        wires: dict[str, Wire] = {}
+        for host in ("a.test", "b.test", "A.test:8443", "unknown.test", "192.0.2.1", "b.test"):
+            await client.say(f"GET / HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
+            if host == "unknown.test":  # That is not the backend's fault, so it stays up.
+                assert (await client.message()).status == 502
+                client = await rig.client()
+                continue
+            name = host.lower().partition(":")[0]
+            wires[name] = wires.get(name) or await backends.accept()
+            assert (await wires[name].message())["host"] == host.encode()
+            await wires[name].say(ok(b""))
+            assert (await client.message()).status == 200
+        assert names == ["a.test", "b.test", "unknown.test", NAME]

@@ -22,7 +22,7 @@ def test_the_manual_lists_each_annotation_as_the_table_does(treatment: Treatment
 def test_each_annotation_that_is_not_served_is_named_as_the_table_says() -> None:
     enabling = {"auth-url": LOGIN["auth-url"], "affinity": "cookie", "auth-type": "digest"}
     for name, rule in TABLE.items():
-        if rule.treatment is not Treatment.SERVED:
+        if rule.treatment is not Treatment.SERVED and rule.needs != "auth-tls-secret":
             needed = {rule.needs: enabling.get(rule.needs, "true")} if rule.needs else {}
             said = told(translated(ingress("app", "/", {name: "other", **needed}))).get("app", "")
             found = "rejected" if said.startswith("rejected") else "noted" if said else "not needed"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.config.schema import ListenerSettings
+from meshlb.config.schema import ListenerSettings, TlsSettings
 from tests.unit.kubernetes.translation.cluster import (
     LOGIN,
     OFFICE,
@@ -47,7 +47,7 @@ def test_a_snippet_sees_the_scheme_of_each_request(
 ) -> None:
     made = translated(ingress("app", "/", {name: snippet}), allows_snippets=True)
     listener = ListenerSettings.model_construct(
-        name="https", routes=tuple(made.secure), first_route_wins=True, tls=True
+        name="https", routes=tuple(made.secure), first_route_wins=True, tls=TlsSettings()
     )
     assert http_answer(listener, "a.test", "/x").replace("shop_app_80", "app") == secure
     assert (answers(made, "/x"), told(made)) == ([plain], {})

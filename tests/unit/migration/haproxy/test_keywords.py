@@ -62,7 +62,7 @@ accept; allow; sc-add-gpc; set-log-level; set-var; track-sc0; wait-for-handshake
 [bind carried]
 accept-proxy; maxconn
 [bind open]
-crl-file; interface; namespace; strict-sni; tcp-md5sig
+interface; namespace; strict-sni; tcp-md5sig
 [bind noted]
 accept-netscaler-cip; ca-ignore-err; ca-sign-file; crt; crt-ignore-err; crt-list;
 default-crt; force-sslv3; force-tlsv10; force-tlsv11; generate-certificates; no-tlsv13;
@@ -117,8 +117,6 @@ def lines_with(place: str, keyword: str) -> dict[str, str]:
     """The keyword where it belongs, with a value where it needs one."""
     if place == "http-request":
         return {"frontend": f"http-request {keyword} x y if HTTP_1.0"}
-    if keyword == "crl-file" and place == "bind":
-        return {place: "verify required crl-file a.pem"}
     if place in ("bind", "server"):
         needs_value = keyword in (BIND_WITH_VALUE if place == "bind" else SERVER_WITH_VALUE)
         return {place: f"{keyword} {VALUES.get(keyword, '3')}" if needs_value else keyword}

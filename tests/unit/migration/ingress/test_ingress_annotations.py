@@ -94,11 +94,8 @@ def test_clients_cannot_describe_a_certificate_in_fields_of_their_own(
 ) -> None:
     """The host has no TLS, so a certificate that was required is not asked for."""
     found = read("auth-tls-secret: default/ca", f"auth-tls-verify-client: '{mode}'")
-    assert {"ssl-client-verify", "ssl-client-subject-dn"} < {
-        *listener_of(found)["headers"]["remove_request"]
-    }
-    assert found.notes
-    assert any(found.notes.warnings()) == is_open
+    assert 'ssl-client-subject-dn = "{cert_subject}"' in found.text
+    assert any("without one" in note for note in found.notes.lines()) == is_open
 
 
 @pytest.mark.parametrize(

@@ -187,7 +187,7 @@ def test_backends_are_verified_where_they_were() -> None:
     assert "verify = false" in imported((SERVER % "").replace("http:", "https:")).text
 
 
-STREAM_OPEN_NOW = "deny js_access ssl_crl ssl_ocsp ssl_reject_handshake"
+STREAM_OPEN_NOW = "deny js_access ssl_ocsp ssl_reject_handshake"
 STREAM_NOTED = """
     access_log geo health_check js_filter js_preread limit_conn mqtt_set_connect pass proxy_bind
     proxy_download_rate proxy_requests proxy_responses proxy_session_drop proxy_upload_rate return
@@ -205,7 +205,7 @@ STREAM_SILENT = """
     proxy_protocol proxy_protocol_timeout proxy_socket_keepalive proxy_socket_rcvbuf
     proxy_socket_sndbuf proxy_ssl_name proxy_timeout
     resolver_timeout server_names_hash_bucket_size set set_real_ip_from
-    ssl_dhparam ssl_handshake_timeout ssl_preread ssl_protocols ssl_session_cache
+    ssl_crl ssl_dhparam ssl_handshake_timeout ssl_preread ssl_protocols ssl_session_cache
     tcp_nodelay variables_hash_max_size zone_sync zone_sync_server
 """
 

@@ -25,7 +25,7 @@ from meshlb.node.config.common_file import CommonFile, FileProposal, RunningConf
 from meshlb.node.config.pushing import ConfigPusher
 from meshlb.wire.seal import cluster_label
 from meshlb.wire.topics import Topic
-from meshlb.wire.versions import NO_FEATURES, OURS, Versions
+from meshlb.wire.versions import NO_FEATURES, OURS, Feature, Versions
 from tests.fakes.mesh import a_member
 from tests.unit.config.test_loader import MINIMAL
 
@@ -95,6 +95,9 @@ class Member:
             replace(a_member(name, state), versions=OLD if name in self.cluster.old else OURS)
             for name, state in states.items()
         ]
+
+    def lacking(self, feature: Feature) -> list[NodeName]:
+        return [each.name for each in self.proxies() if feature not in each.versions.features]
 
     def others(self) -> list[NodeName]:
         return self.cluster.live
@@ -407,6 +410,18 @@ async def test_a_push_with_files_names_members_that_are_too_old_for_them(
     assert users_at(cluster) == [None] * 3
     await first.push()
     assert cluster.all_run_by(OTHER)
+
+
+async def test_a_rule_by_certificate_is_not_pushed_to_members_that_are_too_old_for_it(
+    clock: MockClock, cluster: Cluster
+) -> None:
+    cluster.old = {NAMES[2]}
+    backend = 'backend = [{ name = "a", address = "127.0.0.1:1" }]'
+    rule = f'\n[pool.agents]\nsticky = [{{ by = "certificate" }}]\n{backend}\n'
+    with pytest.raises(AdminError) as caught:
+        await cluster.members[NAMES[0]].push(OTHER + rule.encode())
+    (fault,) = caught.value.faults
+    assert fault.startswith("lb-3: runs meshlb 0.1.0, which has no sticky rule")
 
 
 @pytest.mark.parametrize("name", ["../users", "/etc/passwd", "own.toml"])

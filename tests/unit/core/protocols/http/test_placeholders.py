@@ -18,11 +18,14 @@ from meshlb.core.protocols.http.placeholders import (
     ReturnAddress,
     UrlParts,
 )
+from meshlb.core.protocols.tls.client_identity import ClientIdentity, TlsClient
 from meshlb.migration.draft import fits
 
 STARRED = [b"star%d" % number for number in range(1, 10)]
+CLIENT = TlsClient.of(b"192.0.2.7", b"0", b"")
+CLIENT.identity = ClientIdentity(*(name.encode() for name in ClientIdentity._fields))
 TABLES = {
-    "fields": (IN_FIELDS, RequestVariables(b"192.0.2.7", b"shop", b"4711", b"ada")),
+    "fields": (IN_FIELDS, RequestVariables(CLIENT, b"shop", b"4711", b"ada")),
     "error pages": (IN_ERROR_PAGES, ErrorFacts(404, b"4711")),
     "targets": (IN_TARGETS, UrlParts(b"shop", b"?a=1", STARRED)),
     "sign_in": (IN_SIGN_IN, ReturnAddress(b"https://shop", b"/cart")),
@@ -31,7 +34,7 @@ TABLES = {
 
 def named_in(source: Any) -> set[str]:
     """Return the placeholders that the docstrings of a class or module mention."""
-    return set(re.findall(r"`(\{[a-z_]+\})`", inspect.getsource(source)))
+    return set(re.findall(r"`(\{[a-z_][a-z_\d]*\})`", inspect.getsource(source)))
 
 
 @pytest.mark.parametrize(("table", "facts"), TABLES.values(), ids=TABLES)

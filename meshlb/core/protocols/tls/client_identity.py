@@ -1,0 +1,194 @@
+"""Who a client is by its certificate, as texts for header fields, routes and sticky rules.
+
+Owns the form of these texts, which is that of nginx where it has one. Each is printable ASCII, so
+nothing in a certificate can end a header field. They depend on the certificate alone, and are
+therefore the same at every node, and after a resumption. Must not know how it was verified.
+"""
+
+import hashlib
+import re
+import warnings
+from base64 import b64encode
+from functools import cached_property, lru_cache
+from typing import TYPE_CHECKING, Final, NamedTuple
+from urllib.parse import quote
+
+if TYPE_CHECKING:
+    from cryptography import x509
+
+IDENTITIES_MAX: Final = 4_096
+"""The most certificates whose texts are cached for their next connection, at about 4 KiB each.
+
+Beyond that, the least recently used one is forgotten.
+"""
+
+_ATTRIBUTES: Final = {
+    "1.2.840.113549.1.9.1": "emailAddress",
+    "2.5.4.4": "SN",
+    "2.5.4.5": "serialNumber",
+    "2.5.4.9": "street",
+    "2.5.4.12": "title",
+    "2.5.4.13": "description",
+    "2.5.4.15": "businessCategory",
+    "2.5.4.17": "postalCode",
+    "2.5.4.42": "GN",
+    "2.5.4.46": "dnQualifier",
+    "2.5.4.65": "pseudonym",
+    "2.5.4.97": "organizationIdentifier",
+}
+"""OpenSSL's names for the attributes that RFC 4514 writes as numbers."""
+
+_unsafe_in_name = re.compile(rb"[^ -~]| \Z")
+_unsafe_in_value = re.compile(rb"[^ -~]|\\|\A | \Z")
+"""Match the bytes that a header field cannot have, or would lose at its ends."""
+
+
+class ClientIdentity(NamedTuple):
+    """The texts of one certificate; see `set_request`. The C code reads them by their numbers."""
+
+    verify: bytes = b"NONE"
+    subject: bytes = b""
+    issuer: bytes = b""
+    common_name: bytes = b""
+    serial: bytes = b""
+    names: bytes = b""
+    fingerprint: bytes = b""
+    sha1: bytes = b""
+    pem: bytes = b""
+    base64: bytes = b""
+
+
+NO_IDENTITY: Final = ClientIdentity()
+
+MATCHED: Final = ClientIdentity._fields[: ClientIdentity._fields.index("pem")]
+"""The texts that routes can match."""
+
+
+class TlsClient(bytes):
+    """The address of a client that was asked for a certificate, with what it has presented.
+
+    It takes the place of the address wherever that goes, so other clients cost nothing more. It
+    equals the bare address: a cache that is keyed by addresses must not return one.
+
+    Attributes:
+        certificate: its verified certificate in DER; empty if it has presented none.
+        server_name: the name by which its CAs were chosen; empty if all names have the same.
+    """
+
+    certificate: bytes
+    server_name: bytes
+
+    @classmethod
+    def of(cls, address: bytes, certificate: bytes, server_name: bytes) -> "TlsClient":
+        """Return the client with these attributes."""
+        client = cls(address)
+        client.certificate, client.server_name = certificate, server_name
+        return client
+
+    def at(self, address: bytes) -> "TlsClient":
+        """Return a client of the same connection, for which a trusted proxy states `address`."""
+        return self.of(address, self.certificate, self.server_name)
+
+    @cached_property
+    def identity(self) -> ClientIdentity:
+        """The texts of its certificate."""
+        return _read(self.certificate) if self.certificate else NO_IDENTITY
+
+
+def identity_of(client: bytes) -> ClientIdentity:
+    """Return the texts of the certificate of `client`, which is an address or a `TlsClient`."""
+    return client.identity if type(client) is TlsClient else NO_IDENTITY
+
+
+def has_certificate(client: bytes) -> bool:
+    """Return whether `client` has presented a valid certificate."""
+    return type(client) is TlsClient and bool(client.certificate)
+
+
+def server_name_of(client: bytes) -> bytes:
+    """Return `TlsClient.server_name`; empty for any other client."""
+    return client.server_name if type(client) is TlsClient else b""
+
+
+def first_certificate(chain: bytes) -> bytes:
+    """Return the first of some certificates in DER that follow each other."""
+    length_bytes = chain[1] - 0x80 if chain[1:] and chain[1] > 0x80 else 0
+    length = chain[2 : 2 + length_bytes] if length_bytes else chain[1:2]
+    return chain[: 2 + length_bytes + int.from_bytes(length)]
+
+
+@lru_cache(IDENTITIES_MAX)
+def _read(der: bytes) -> ClientIdentity:
+    encoded = b64encode(der)
+    lines = b"".join(encoded[at : at + 64] + b"\n" for at in range(0, len(encoded), 64))
+    pem = b"-----BEGIN CERTIFICATE-----\n%b-----END CERTIFICATE-----\n" % lines
+    with warnings.catch_warnings(action="ignore"):  # OpenSSL accepts more than RFC 5280 does.
+        content = _content_of(der)
+    return ClientIdentity(
+        verify=b"SUCCESS",
+        fingerprint=hashlib.sha256(der).hexdigest().encode(),
+        sha1=hashlib.sha1(der, usedforsecurity=False).hexdigest().encode(),
+        pem=quote(pem, safe="").encode(),
+        base64=encoded,
+        **content,
+    )
+
+
+def _content_of(der: bytes) -> dict[str, bytes]:
+    """Return the texts that need a parser, as far as it can read the certificate."""
+    from cryptography import x509  # Most nodes never need it.
+
+    found: dict[str, bytes] = {}
+    try:
+        certificate = x509.load_der_x509_certificate(der)
+        digits = b"%X" % abs(certificate.serial_number)
+        found["serial"] = b"-" * (certificate.serial_number < 0) + b"0" * (len(digits) % 2) + digits
+        found["issuer"] = _name_text(certificate.issuer)
+        found["subject"] = _name_text(certificate.subject)
+        for common_name in certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME):
+            found["common_name"] = _unsafe_in_value.sub(_in_hex, str(common_name.value).encode())
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        found["names"] = _names_text(names)
+    except (
+        ValueError,
+        TypeError,
+        KeyError,
+        x509.InvalidVersion,
+        x509.DuplicateExtension,
+        x509.ExtensionNotFound,
+        x509.UnsupportedGeneralNameType,
+    ):
+        pass
+    return found
+
+
+def _name_text(name: "x509.Name") -> bytes:
+    """Return a name by RFC 4514, which lets any byte be written as a backslash and two digits."""
+    from cryptography import x509
+
+    known = {x509.ObjectIdentifier(oid): text for oid, text in _ATTRIBUTES.items()}
+    text = name.rfc4514_string(known).encode()
+    if text.endswith(b"\\ "):
+        text = text[:-2] + b" "
+    return _unsafe_in_name.sub(_in_hex, text)
+
+
+def _in_hex(found: re.Match[bytes]) -> bytes:
+    return b"\\%02X" % found[0][0]
+
+
+def _names_text(names: "x509.SubjectAlternativeName") -> bytes:
+    from cryptography import x509
+
+    kinds: dict[type, str] = {
+        x509.DNSName: "DNS",
+        x509.IPAddress: "IP",
+        x509.RFC822Name: "email",
+        x509.UniformResourceIdentifier: "URI",
+    }
+    listed = (
+        f"{kinds[type(name)]}:{quote(str(name.value), safe=':/?#[]@!$&()*+=')}"
+        for name in names
+        if type(name) in kinds
+    )
+    return ",".join(listed).encode()

@@ -1,0 +1,122 @@
+"""What a listener demands of the certificates of its clients, for all its names or for some.
+
+Owns the CAs and revocation lists in a form that OpenSSL can use, and how one connection gets other
+ones than its context has. Must not know which certificate the listener presents itself.
+"""
+
+import functools
+import hashlib
+import ssl
+from ctypes import c_char_p, c_int, c_long, c_uint, c_ulong, c_void_p
+from typing import Final
+
+from meshlb.config.schema.tls import ClientCheckSettings
+from meshlb.net.tls.channel import openssl_of_python
+from meshlb.net.tls.client_chains import is_trusted
+from meshlb.net.tls.openssl import OpenSsl
+
+AUTHORITY_NAMES_BYTES_MAX: Final = 30_000
+"""The most bytes in the names of `client_ca` that clients are told; beyond it they are told none.
+
+Java refuses a handshake message of more than 32 KiB. The names of all public CAs take half of that.
+"""
+
+_SET_VERIFY_STORE: Final = 106
+_VERIFY_MODES: Final = {ssl.CERT_NONE: 0, ssl.CERT_OPTIONAL: 1, ssl.CERT_REQUIRED: 3}
+_ALL_FLAGS: Final = 0xFFFFFFFF
+
+
+def _digest_of(settings: ClientCheckSettings) -> bytes:
+    """Return a digest of all that decides which clients are admitted.
+
+    Tickets are bound to it, because nothing is verified when a session is resumed.
+    """
+    files = (path for path in (settings.client_ca, settings.client_crl) if path is not None)
+    optional = b"optional" * (settings.client_verify == "optional")
+    return hashlib.sha256(b"".join(path.read_bytes() for path in files) + optional).digest()
+
+
+class ClientCheck:
+    """One set of demands.
+
+    Attributes:
+        digest: stands for all of them.
+        authorities: digests of the trusted CA certificates; empty if clients are not asked.
+    """
+
+    def __init__(self, settings: ClientCheckSettings) -> None:
+        """Read the files; raise `OSError` or `ValueError` if one of them cannot be used."""
+        from meshlb.config.certificates.loading import Authorities
+
+        self.digest = _digest_of(settings)
+        self._is_optional = settings.client_verify == "optional"
+        self._has_lists = settings.client_crl is not None
+        self._trusted = None
+        self.authorities: frozenset[bytes] = frozenset()
+        if settings.client_ca is not None:
+            self._trusted = Authorities(settings.client_ca, revoked=settings.client_crl)
+            self.authorities = self._trusted.digests
+        self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self.load(self._context)
+
+    def load(self, context: ssl.SSLContext) -> None:
+        """Make `context` demand this of all its clients."""
+        if self._trusted is None:
+            return
+        self._trusted.load(context)
+        context.verify_mode = ssl.CERT_OPTIONAL if self._is_optional else ssl.CERT_REQUIRED
+        # Clients with several certificates choose one by these names (RFC 8446 4.2.4).
+        openssl, names = openssl_of_python(), self._trusted.names
+        if openssl is not None and sum(len(n) + 2 for n in names) <= AUTHORITY_NAMES_BYTES_MAX:
+            openssl.name_authorities(context, names)
+
+    def accepts(self, authorities: frozenset[bytes], chain: bytes) -> bool:
+        """Return whether a connected client would be admitted today; see `TlsProof`."""
+        if not authorities:
+            return self._is_optional or not self.authorities
+        if not self.authorities or (authorities <= self.authorities and not self._has_lists):
+            return True
+        return is_trusted(chain, self._context)
+
+    def limit_resumption(self, connection: int) -> None:
+        """Let `connection` resume only sessions that began under the same demands."""
+        _library().set_session_scope(connection, self.digest, len(self.digest))
+
+    def impose(self, connection: int) -> None:
+        """Demand this of the client of `connection`, whose context must not change afterwards."""
+        _library().copy_demands(connection, self._context)
+
+
+@functools.cache
+def _library() -> "_CheckLibrary":
+    openssl = openssl_of_python()
+    assert openssl is not None
+    return _CheckLibrary(openssl)
+
+
+class _CheckLibrary:
+    """The functions of OpenSSL that change the demands of one connection."""
+
+    def __init__(self, openssl: OpenSsl) -> None:
+        function, pointer = openssl.function, c_void_p
+        self.set_session_scope = function(
+            "SSL_set_session_id_context", c_int, pointer, c_char_p, c_uint
+        )
+        self._control = function("SSL_ctrl", c_long, pointer, c_int, c_long, pointer)
+        self._store_of = function("SSL_CTX_get_cert_store", pointer, pointer)
+        self._set_mode = function("SSL_set_verify", None, pointer, c_int, pointer)
+        self._parameters_of = function("SSL_get0_param", pointer, pointer)
+        self._clear_flags = function("X509_VERIFY_PARAM_clear_flags", c_int, pointer, c_ulong)
+        self._set_flags = function("X509_VERIFY_PARAM_set_flags", c_int, pointer, c_ulong)
+        self._names_of = function("SSL_CTX_get_client_CA_list", pointer, pointer)
+        self._copy_names = function("SSL_dup_CA_list", pointer, pointer)
+        self._set_names = function("SSL_set_client_CA_list", None, pointer, pointer)
+
+    def copy_demands(self, connection: int, context: ssl.SSLContext) -> None:
+        """Make `connection` verify its client as `context` would."""
+        source, parameters = OpenSsl.context_of(context), self._parameters_of(connection)
+        self._set_mode(connection, _VERIFY_MODES[context.verify_mode], None)
+        self._control(connection, _SET_VERIFY_STORE, 1, self._store_of(source))
+        self._clear_flags(parameters, _ALL_FLAGS)
+        self._set_flags(parameters, int(context.verify_flags))
+        self._set_names(connection, self._copy_names(self._names_of(source)))

@@ -1,0 +1,46 @@
+"""Keeps clients from sending the header fields in which a pool learns about their certificates.
+
+A route that sets such a field replaces the client's. But an application cannot tell by which route
+or listener a request has come, so all other routes to its pool have to remove the field.
+"""
+
+from collections.abc import Collection, Iterator, Mapping
+from itertools import chain
+
+from meshlb.config.schema import HeaderSettings, ListenerSettings, RouteSettings, Settings
+from meshlb.core.protocols.http.fields import hyphenated
+from meshlb.core.protocols.http.placeholders import names_certificate
+from meshlb.model import PoolName
+
+IdentityFields = Mapping[PoolName, Collection[str]]
+"""The names of these fields for each pool that gets any, as `hyphenated` writes them."""
+
+
+def identity_fields_of(settings: Settings) -> IdentityFields:
+    """Return the fields that any listener or site fills from certificates."""
+    found: dict[PoolName, set[str]] = {}
+    sites = (site for site in settings.sites.special.values() if site.client_check)
+    routes = (*(each.routes for each in settings.listeners), *(site.secure for site in sites))
+    owners: Iterator[ListenerSettings | RouteSettings] = chain(settings.listeners, *routes)
+    for owner in owners:
+        if names := set(_names_in(owner.headers)):
+            for pool in owner.pools:
+                found.setdefault(pool, set()).update(names)
+    return found
+
+
+def _names_in(headers: HeaderSettings) -> Iterator[str]:
+    for name, value in headers.set_request:
+        if names_certificate(value):
+            yield (folded := hyphenated(name.encode()).decode())
+            if folded == "client-cert":
+                yield "client-cert-chain"  # RFC 9440 2.4
+
+
+def withholding(route: RouteSettings, fields: IdentityFields) -> RouteSettings:
+    """Return `route` so that it removes the identity fields of its pools from requests."""
+    names = sorted({name for pool in route.pools for name in fields.get(pool, ())})
+    if not names:
+        return route
+    removed = {"remove_request": (*route.headers.remove_request, *names)}
+    return route.model_copy(update={"headers": route.headers.model_copy(update=removed)})

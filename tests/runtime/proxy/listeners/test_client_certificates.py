@@ -1,0 +1,300 @@
+"""What backends, routes and sticky rules learn from a client's certificate, and who is refused."""
+
+import base64
+import hashlib
+import ssl
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import unquote
+
+import pytest
+import trio
+from cryptography import x509
+from cryptography.x509.oid import NameOID
+
+from meshlb.config.loader import load
+from meshlb.config.schema import RouteSettings, Settings
+from meshlb.config.schema.sites import Site as SiteSettings
+from meshlb.config.schema.sites import Sites
+from meshlb.config.schema.tls import ClientCheckSettings
+from meshlb.errors import ConfigError
+from meshlb.model import PoolName
+from meshlb.native import is_compiled
+from tests.fakes.certificates import DAY, Authority, Files
+from tests.runtime.proxy.listeners.test_guards import goes_on
+from tests.runtime.proxy.messages import ok
+from tests.runtime.proxy.rig import Rig, running, scripted
+from tests.runtime.proxy.tls import NAME, Site, TlsEnd, pair
+from tests.runtime.proxy.upgrade.test_handover import SWITCHED, UPGRADE
+from tests.runtime.proxy.wire import Message, Wire
+
+VERSIONS = [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3]
+TELLING = """headers.set_request = { X-Subject = "{cert_subject}", X-Verify = "{cert_verify}", \
+Client-Cert = ":{cert_base64}:", X-Pem = "{cert_pem}", X-Name = "{cert_common_name}", \
+X-More = "{cert_issuer} {cert_names} {cert_fingerprint}" }"""
+FORGED = (
+    *("X-Subject", "x-subject", "X_Subject", "X.SUBJECT", "X~Subject", "X_Verify"),
+    *("Client-Cert", "client_cert", "Client-Cert-Chain"),
+)
+
+
+class Pki(Site):
+    """A listener's certificate, and two authorities of clients."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder)
+        self.files = self.authority.sign(NAME, names=(NAME, "a.test", "b.test", "open.test"))
+        self.one, self.other = Authority(folder, "one"), Authority(folder, "other")
+        self.ann, self.bob, self.eve = (
+            self.one.sign("ann"),
+            self.one.sign("bob"),
+            self.other.sign("eve"),
+        )
+
+    def tls(self, more: str = "") -> str:
+        return f'tls = {{ {pair(self.files)}, client_ca = "{self.one.ca}"{more} }}\n'
+
+    @property
+    def optional(self) -> str:
+        return self.tls(', client_verify = "optional"')
+
+    def showing(self, files: Files | None, version: ssl.TLSVersion | None = None) -> ssl.SSLContext:
+        context = self.trust(version=version)
+        if files is not None:
+            context.load_cert_chain(files.cert, files.key)
+        return context
+
+
+@pytest.fixture
+def pki(tmp_path: Path) -> Pki:
+    return Pki(tmp_path)
+
+
+async def connect(
+    rig: Rig, context: ssl.SSLContext, name: str = NAME, resuming: Wire | None = None
+) -> Wire:
+    tls = trio.SSLStream((await rig.client()).stream, context, server_hostname=name)
+    if resuming is not None:
+        tls.session = tls_of(resuming).session
+    return Wire(TlsEnd(tls))
+
+
+def tls_of(client: Wire):
+    assert isinstance(client.stream, TlsEnd)
+    return client.stream.tls
+
+
+def request(path: str = "/", host: str = NAME, *lines: str) -> bytes:
+    return "\r\n".join((f"GET {path} HTTP/1.1", f"Host: {host}", *lines, "\r\n")).encode()
+
+
+async def heard(rig: Rig, client: Wire, asked: bytes = request(), at: str = "s1") -> Message:
+    """The request as the backend gets it."""
+    await client.say(asked)
+    backend = await rig.accept(at)
+    message = await backend.message()
+    await backend.say(ok(b"", b"Connection: close"))
+    assert (await client.message()).status == 200
+    return message
+
+
+async def status(client: Wire, asked: bytes) -> int:
+    await client.say(asked)
+    return (await client.message()).status
+
+
+async def is_refused(client: Wire) -> bool:
+    """Whether the handshake fails; an admitted client gets 400 for this."""
+    with suppress(trio.BrokenResourceError):
+        await client.stream.send_all(b"?\r\n\r\n")
+        return not await client.stream.receive_some()
+    return True
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+async def test_the_backend_gets_the_same_identity_after_a_resumption(tmp_path, pki, version):
+    der = ssl.PEM_cert_to_DER_cert(pki.ann.cert.read_text())
+    async with scripted(tmp_path, listener=pki.tls() + TELLING) as rig:
+        context, client = pki.showing(pki.ann, version), None
+        for is_resumed in (False, True, True):
+            client = await connect(rig, context, resuming=client)
+            message = await heard(rig, client)
+            assert tls_of(client).session_reused == is_resumed
+            assert (message["x-subject"], message["x-verify"]) == (b"CN=ann", b"SUCCESS")
+            assert message["client-cert"] == b":%b:" % base64.b64encode(der)
+            assert unquote(message["x-pem"]) == pki.ann.cert.read_text()
+            assert message["x-more"].decode() == f"CN=one DNS:ann {hashlib.sha256(der).hexdigest()}"
+        await heard(rig, client)
+        rig.plane.frontends[0].context.sum_up()
+        assert not is_compiled() or rig.tally.by_python.total() < 4
+
+
+async def test_any_subject_stays_one_value(tmp_path, pki):
+    parts = {NameOID.ORGANIZATION_NAME: 'a, "b"é\\ ', NameOID.COMMON_NAME: " x\r\nX-Verify: {host}"}
+    subject = x509.Name([x509.NameAttribute(oid, text) for oid, text in parts.items()])
+    odd = pki.one.sign("odd", names=("a,DNS:b",), subject=subject)
+    async with scripted(tmp_path, listener=pki.tls() + TELLING) as rig:
+        message = await heard(rig, await connect(rig, pki.showing(odd)))
+    assert message["x-subject"] == rb"CN=\ x\0D\0AX-Verify: {host},O=a\, \"b\"\C3\A9\\\20"
+    assert message["x-name"] == rb"\20x\0D\0AX-Verify: {host}"
+    assert b" DNS:a%2CDNS:b " in message["x-more"]
+    assert message["x-verify"] == b"SUCCESS"
+
+
+@pytest.mark.parametrize("trusted", ["", 'trusted_proxies = ["127.0.0.0/8"]\n'])
+async def test_forged_fields_never_arrive_by_any_route_to_the_pool(tmp_path, pki, trusted):
+    routes = f'[[listener.routes]]\npath = "/told"\npool = "app"\n{TELLING}'
+    forged = [*(f"{name}: forged" for name in FORGED), "X-Forwarded-For: 192.0.2.1"]
+    async with scripted(tmp_path, listener=pki.optional + trusted + routes) as rig:
+        for files, subject in ((pki.ann, [b"CN=ann"]), (None, []), (pki.bob, [b"CN=bob"])):
+            client = await connect(rig, pki.showing(files))
+            for path in ("/told", "/other", "/told"):
+                message = await heard(rig, client, request(path, NAME, *forged))
+                assert b"forged" not in message.raw
+            assert message.all("x-subject") == subject
+            assert message["x-verify"] == (b"SUCCESS" if files else b"NONE")
+            assert ("client-cert" in message) == bool(files)
+
+
+@pytest.mark.parametrize(
+    ("lines", "fault"),
+    [
+        ('headers.add_request = { X = "{cert_subject}" }', "only for `set_request`"),
+        ('headers.default_request = { X = "{cert_verify}" }', "only for `set_request`"),
+        ('routes = [{ refuse = 403, certificate = { cn = "a" } }]', "`common_name`"),
+        ('tls = { client_verify = "optional" }', "requires `client_ca`"),
+        ('tls = { client_crl = "rig.toml" }', "expected revocation lists"),
+        ('tls.hosts = [{ names = ["a.test"] }, { names = ["A.test"] }]', "already has that name"),
+    ],
+)
+async def test_a_setting_that_would_protect_nothing_is_refused(tmp_path, lines, fault):
+    with pytest.raises(ConfigError, match=fault):
+        async with running(tmp_path, {"s1": 1}, listener=lines):
+            pass
+
+
+async def test_routes_require_and_match_certificates(tmp_path, pki):
+    routes = """routes = [
+        { path = "/agents", require_certificate = true, pool = "app" },
+        { path = "/ann", unless = [{ certificate = { common_name = "ann" } }], refuse = 404 },
+        { path = "/b", certificate_regex = { subject = '^CN=b' }, refuse = 410 },
+    ]"""
+    refusals = {
+        None: {"/agents": 403, "/agents;x": 403, "//agents/a": 403, "/ann": 404},
+        pki.ann: {},
+        pki.bob: {"/ann": 404, "/b": 410},
+    }
+    async with scripted(tmp_path, listener=pki.optional + routes) as rig:
+        for files, refused in (*refusals.items(), *refusals.items()):
+            client = await connect(rig, pki.showing(files))
+            for path in ("/", "/agents", "/agents;x", "//agents/a", "/ann", "/b"):
+                if path in refused:
+                    assert await status(client, request(path)) == refused[path], (files, path)
+                else:
+                    await heard(rig, client, request(path))
+        assert await is_refused(
+            await connect(rig, pki.showing(pki.one.sign("old", ends=-0.5 * DAY)))
+        )
+
+
+def by_host(pki: Pki) -> str:
+    return f"""{TELLING}
+    [listener.tls]
+    cert = "{pki.files.cert}"
+    key = "{pki.files.key}"
+    hosts = [
+        {{ names = ["a.test"], client_ca = "{pki.one.ca}" }},
+        {{ names = ["b.test"], client_ca = "{pki.other.ca}" }},
+    ]"""
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+async def test_neither_a_connection_nor_a_ticket_of_one_host_admits_to_another(
+    tmp_path, pki, version
+):
+    async with scripted(tmp_path, listener=by_host(pki)) as rig:
+        ann, nobody = pki.showing(pki.ann, version), pki.showing(None, version)
+        first = await connect(rig, ann, "a.test")
+        assert (await heard(rig, first, request("/", "A.test.:443")))["x-subject"] == b"CN=ann"
+        for host in ("b.test", "B.TEST.", "open.test", "b.test"):
+            assert await status(first, request("/", host)) == 421
+        again = await connect(rig, ann, "a.test", resuming=first)
+        assert (await heard(rig, again, request("/", "a.test")))["x-subject"] == b"CN=ann"
+        assert tls_of(again).session_reused
+        assert await is_refused(await connect(rig, ann, "b.test", resuming=again))
+        unasked = await connect(rig, nobody, "open.test")
+        assert (await heard(rig, unasked, request("/", NAME)))["x-verify"] == b"NONE"
+        assert await status(unasked, request("/", "a.test")) == 421
+        assert await is_refused(await connect(rig, nobody, "a.test", resuming=unasked))
+        elsewhere = await connect(rig, ann, "open.test", resuming=again)
+        assert (await heard(rig, elsewhere, request("/", "open.test")))["x-verify"] == b"NONE"
+        await heard(rig, await connect(rig, pki.showing(pki.eve), "b.test"), request("/", "b.test"))
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("is_by_host", [False, True])
+async def test_a_reload_revokes_connections_tunnels_and_tickets(tmp_path, pki, version, is_by_host):
+    lists = tmp_path / "revoked.pem"
+    lists.write_bytes(pki.one.revoking())
+    listener = pki.tls(f', client_crl = "{lists}"')
+    if is_by_host:
+        listener = listener.replace("client_ca", f'hosts = [{{ names = ["{NAME}"], client_ca')
+        listener = listener.replace(" }\n", " }] }\n")
+    async with scripted(tmp_path, listener=listener) as rig:
+        held = []
+        for context in (pki.showing(pki.ann, version), pki.showing(pki.bob, version)):
+            idle = await connect(rig, context)
+            await heard(rig, idle)
+            tunnel = await connect(rig, context, resuming=idle)
+            await tunnel.say(UPGRADE.replace(b"Host: ", b"Host: %b\r\nX-Was: " % NAME.encode()))
+            backend = await rig.accept_request()
+            await backend.say(SWITCHED)
+            await tunnel.head()
+            assert tls_of(tunnel).session_reused
+            held.append((await connect(rig, context, resuming=tunnel), idle, tunnel, backend))
+        lists.write_bytes(pki.one.revoking(pki.ann))
+        await rig.plane.apply(load(tmp_path / "rig.toml"))
+        assert [await goes_on(*each[2:]) for each in held] == [False, True]
+        await held[0][1].gone()
+        await heard(rig, held[1][1])
+        assert [await is_refused(each[0]) for each in held] == [True, False]
+
+
+@pytest.mark.parametrize("protocol", ["http", "tcp"])
+async def test_each_certificate_of_one_address_has_its_own_backend(tmp_path, pki, protocol):
+    sticky = 'sticky = [{ by = "certificate" }]'
+    async with scripted(
+        tmp_path, "s1", "s2", listener=pki.tls(), sticky=sticky, protocol=protocol
+    ) as rig:
+        ann, bob, client = pki.showing(pki.ann), pki.showing(pki.bob), None
+        for _ in range(3):
+            client = await connect(rig, ann, resuming=client)
+            await heard(rig, client, at="s1")
+        for _ in range(3):
+            await heard(rig, await connect(rig, bob), at="s2")
+        assert len(rig.table.pins) == 2
+
+
+async def test_a_site_that_begins_to_ask_for_certificates_refuses_older_connections(tmp_path, pki):
+    def serving(check: ClientCheckSettings | None) -> Settings:
+        site = SiteSettings(secure=(RouteSettings(pool=PoolName("app")),), client_check=check)
+        sites = Sites({"a.test": site, "b.test": unchanged}, frozenset(settings.pools))
+        return settings.with_sites(sites, settings.pools)
+
+    unchanged = SiteSettings(secure=(RouteSettings(pool=PoolName("app")),))
+    async with scripted(tmp_path, listener=pki.listener) as rig:
+        settings = load(tmp_path / "rig.toml")
+        listener = settings.listeners[0].model_copy(update={"ingress": True})
+        settings = settings.model_copy(update={"listeners": (listener,)})
+        await rig.plane.apply(serving(None))
+        nobody = pki.showing(None)
+        older = await connect(rig, nobody, "a.test")
+        for _ in range(2):
+            await heard(rig, older, request("/", "a.test"))
+        await rig.plane.apply(serving(ClientCheckSettings.model_construct(client_ca=pki.one.ca)))
+        assert await status(older, request("/", "a.test")) == 421
+        assert await is_refused(await connect(rig, nobody, "a.test", resuming=older))
+        ann = await connect(rig, pki.showing(pki.ann), "a.test")
+        await heard(rig, ann, request("/", "a.test"))
+        await rig.plane.apply(serving(ClientCheckSettings.model_construct(client_ca=pki.other.ca)))
+        await ann.gone()

@@ -1,0 +1,25 @@
+"""The texts of a certificate, whatever bytes it has."""
+
+import random
+import re
+import ssl
+from pathlib import Path
+
+from meshlb.core.protocols.tls.client_identity import TlsClient, first_certificate, identity_of
+from tests.fakes.certificates import Authority
+
+
+def test_every_text_of_a_damaged_certificate_is_one_printable_value(tmp_path: Path) -> None:
+    files = Authority(tmp_path).sign("an agent", names=("a.test", "b.test"))
+    der, dice = ssl.PEM_cert_to_DER_cert(files.cert.read_text()), random.Random(1)
+    for at in range(len(der)):
+        for byte in (*b"\n ", dice.randrange(256)):
+            damaged = der[:at] + bytes([byte]) + der[at + 1 :]
+            identity = identity_of(TlsClient.of(b"::1", damaged, b""))
+            assert identity.fingerprint
+            assert all(re.fullmatch(rb"(?! )[ -~]*(?<! )", text) for text in identity), identity
+
+
+def test_the_clients_own_certificate_is_the_first_of_its_chain(tmp_path: Path) -> None:
+    der = ssl.PEM_cert_to_DER_cert(Authority(tmp_path).ca.read_text())
+    assert (first_certificate(der + b"0\x01a"), first_certificate(b"")) == (der, b"")
