@@ -20,7 +20,7 @@ SERVICE_LABEL: Final = "kubernetes.io/service-name"
 
 _CLASS_ANNOTATION: Final = "kubernetes.io/ingress.class"
 _DEFAULT_ANNOTATION: Final = "ingressclass.kubernetes.io/is-default-class"
-_SECRET_KEYS: Final = ("tls.crt", "tls.key", "auth")
+_SECRET_KEYS: Final = ("tls.crt", "tls.key", "auth", "ca.crt", "ca.crl")
 _HASH_CHARACTERS_MAX: Final = 256
 """More than the longest hash of a password has in Base64."""
 
