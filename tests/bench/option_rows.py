@@ -203,7 +203,7 @@ CONDITION_ROWS = {
     ),
     "also": Row(route='also = [{ path = "/shop" }]', load=BELOW_SHOP),
     "unless-regex": Row(
-        route="unless = [{ host_regex = '^old' }, { path_regex = '[.]js$' },"
+        route="unless = [{ host_regex = '^old' }, { path_regex = '[.]js$$' },"
         " { query_regex = { debug = '1' } }, { header_regex = { User-Agent = 'bot' } },"
         " { cookie_regex = { beta = 'yes' } }]"
     ),
@@ -267,7 +267,7 @@ ROUTE_ROWS = {
         route='path = "/shop/*"\nrewrite = "/v2/{1}"', load=BELOW_SHOP, shows="Echo: /v2/"
     ),
     "rewrite-regex": Row(
-        route="path_regex = '(?i)^/shop(/|$)(.*)'\nrewrite = '/v2/{2}'",
+        route="path_regex = '(?i)^/shop(/|$$)(.*)'\nrewrite = '/v2/{2}'",
         load=BELOW_SHOP,
         shows="Echo: /v2/",
     ),
