@@ -3,7 +3,6 @@
 The oldest object gets a path, and the host's other requests. Must not know routes.
 """
 
-import re
 from collections.abc import Iterator
 from functools import partial
 from typing import Final
@@ -128,23 +127,17 @@ def target_of(
 
 
 def _settle_wildcards(host: Host) -> None:
-    """Take each `*` literally, as ingress-nginx does, unless it is in a guarded path.
-
-    The author of a guard for `/admin/*` expects it to cover the paths below, so it does.
-    """
+    """Name each path with a `*`, which ingress-nginx takes literally, and keep it harmless."""
     for location in list(host.locations):
         owner, path = location.owner, location.path
         if "*" not in path.text or path.kind in (EXACT, locations.WILDCARDS):
-            continue
-        is_open = not (owner.rejected or owner.guards)
-        if is_open and not host.surroundings.is_reviewed:
-            location.match = {"path_regex": f"^/{re.escape(path.text[1:].rstrip('/'))}(?:/|$)"}
             continue
         shorter = [
             each.owner
             for each in host.locations
             if each.owner is not owner and path.text.startswith(each.path.text)
         ]
+        is_open = not (owner.rejected or owner.guards)
         if any(e.name.namespace != owner.name.namespace for e in shorter) or (
             is_open and any(each.rejected or each.guards for each in shorter)
         ):
@@ -169,7 +162,7 @@ def _widen_guards(host: Host) -> None:
             continue
         if not owner.guards:
             continue
-        later = (e for e in host.locations[index + 1 :] if "path_regex" not in e.match)
+        later = host.locations[index + 1 :]
         broader = next((e for e in later if text.startswith(_below(e.match))), None)
         if broader is None or broader.owner.guards or broader.owner.rejected:
             continue

@@ -194,8 +194,7 @@ def _redirecting(match: Options, redirect: Options) -> Options:
     if "path_regex" not in redirect or not match:
         return {**match, **redirect}
     if "path_regex" in match:
-        flags, _, rest = match["path_regex"].partition("^/")
-        expression = f"{flags}^/((?:{rest}).*)"
+        expression = f"(?i)^/((?:{match['path_regex'].removeprefix('(?i)^/')}).*)"
     else:
         ending = "" if match.get("exact") else "(?:/.*)?"
         expression = f"^/({re.escape(match['path'][1:])}{ending})$"

@@ -49,7 +49,7 @@ NEWER = {
     "server snippet": lambda: ingress("other/new", "/new", {"server-snippet": "deny all;"}),
     "look-ahead": lambda: ingress("other/new", "/(?!new)", {**PATTERN, **OFFICE}),
     "repetition": lambda: ingress("other/new", "/x{9999}", PATTERN),
-    "star": lambda: ingress("other/new", "/*", OFFICE),
+    "star": lambda: ingress("other/new", "/*"),
     "paths": lambda: ingress("other/new", paths(PATHS_MAX + 1), OFFICE),
     "expressions": lambda: ingress("other/new", paths(EXPRESSIONS_MAX + 1), PATTERN),
     "long path": lambda: ingress("other/new", "/" + "x" * 5_000),

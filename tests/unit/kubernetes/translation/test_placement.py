@@ -23,9 +23,3 @@ def test_the_guard_of_a_path_without_a_type_also_covers_its_beginning() -> None:
     assert answers(made, "/admin.php", "/b.php") == ["403", "web"]
     assert answers(made, "/admin.php", "/admin/a", client=b"10.0.0.1") == ["web", "admin"]
     assert "its guard also applies" in told(made)["admin"]
-
-
-def test_a_star_is_an_ordinary_character_unless_its_path_has_a_guard() -> None:
-    made = translated(ingress("web", "/"), ingress("a", "/a/* /.*"), ingress("b", "/b/*", OFFICE))
-    assert answers(made, "/a/x", "/a/*", "/a/*/x", "/a/*x", "/.*") == ["web", "a", "a", "web", "a"]
-    assert (answers(made, "/b/x"), told(made).keys()) == (["403"], {"b"})
