@@ -25,6 +25,7 @@ HANDLED: dict[str, Collection[str]] = {
     "challenge": {"http-01", "tls-alpn-01"},
     "client_verify": {"required", "optional"},
     "flush": {"always", "second"},
+    "hash_by": {"path", "target"},
     "kernel_relay": {"auto", "off", "required"},
     "mode": {"available", "strict"},
     "on_unusable_store": {"stop", "empty"},

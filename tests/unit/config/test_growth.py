@@ -18,6 +18,10 @@ FEW, TIMES = 60, 4
 POOL = '[pool.app]\nsticky = [{ by = "cookie" }]\n'
 
 
+class StandInPool:
+    cookie_name = None
+
+
 def routes(count: int, more: str = "") -> str:
     text = '[[listener]]\nname = "web"\nbind = "127.0.0.1:80"\n'
     text += "".join(
@@ -61,7 +65,7 @@ def read(text: str) -> Settings:
 
 def make_routes(settings: Settings) -> None:
     """As a reload does, with pools of which routes need no more than that they differ."""
-    pools = {PoolName(name): object() for name in settings.pools}
+    pools = {PoolName(name): StandInPool() for name in settings.pools}
     limits = Limits().plan(contested(settings.listeners))
     for listener in settings.listeners:
         ListenerPools(listener, pools, limits=limits)  # type: ignore[arg-type]  # See above.
