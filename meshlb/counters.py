@@ -128,6 +128,21 @@ class ListenerCounters:
 
 
 @dataclass(slots=True)
+class BufferCounters:
+    """The counters of buffered bodies."""
+
+    memory_bytes: int = 0
+    """What they take in memory now."""
+    disk_bytes: int = 0
+    """What they take in files now."""
+    written_bytes: int = 0
+    refused: Counter[str] = field(default_factory=Counter)
+    """Requests for which there was no room, by `space.Overflow.why`."""
+    streamed: Counter[str] = field(default_factory=Counter)
+    """Responses for which there was no room, by the same reasons."""
+
+
+@dataclass(slots=True)
 class ProxyCounters:
     """The counters of the data plane of one process."""
 
@@ -156,6 +171,7 @@ class ProxyCounters:
     datagrams_dropped: Counter[str] = field(default_factory=Counter)
     """Datagrams of UDP listeners that were not passed on, by reason; also flows ended to make
     room."""
+    buffers: BufferCounters = field(default_factory=BufferCounters)
     listeners: dict[str, ListenerCounters] = field(default_factory=dict)
     queues: dict[str, QueueCounters] = field(default_factory=dict)
     """The queues of backends with a connection limit, by `pool/backend`."""
@@ -184,6 +200,7 @@ class WorkerCounters:
         """Add the counters of a worker that has ended; its connections are gone."""
         ended.tunnels = ended.websockets = ended.idle_upstreams = 0
         ended.tunnels_at.clear()
+        ended.proxy.buffers.memory_bytes = ended.proxy.buffers.disk_bytes = 0
         for listener in ended.proxy.listeners.values():
             listener.connections = listener.full_by_limit = listener.full_by_descriptors = 0
             listener.waiting = 0
@@ -266,7 +283,13 @@ class MeshCounters:
 
 
 Counters = (
-    Histogram | RequestCounters | QueueCounters | ListenerCounters | ProxyCounters | WorkerCounters
+    Histogram
+    | BufferCounters
+    | RequestCounters
+    | QueueCounters
+    | ListenerCounters
+    | ProxyCounters
+    | WorkerCounters
 )
 
 NAMED: Final = {

@@ -23,6 +23,7 @@ CHANGEABLE: Final[tuple[Place, ...]] = (
     ("node", "shutdown_timeout"),
     ("node", "linger_timeout"),
     ("node", "own_file"),
+    ("node", "buffers"),
     ("cluster", "join"),
     ("cluster", "size"),
     ("cluster", "rebalance"),

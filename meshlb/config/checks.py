@@ -228,6 +228,8 @@ REQUIRES: Final = {
     "strip_prefix": _TARGETS,
     "limit": _TARGETS,
     "max_body": _TARGETS,
+    "buffer_requests": ("pool", "split"),
+    "buffer_responses": ("pool", "split"),
     "realm": ("users_file",),
     "pass_password": ("users_file",),
 }

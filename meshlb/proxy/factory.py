@@ -29,6 +29,7 @@ from meshlb.core.rate_limits import LimitPlan, LimitSharing
 from meshlb.model import PoolName
 from meshlb.net.sockets.tcp import bind_tcp, bind_udp
 from meshlb.net.tls.to_clients import ServerTls
+from meshlb.proxy.buffers.space import BufferSpace, BufferUsage
 from meshlb.proxy.fast_path.loading import tls_callbacks
 from meshlb.proxy.listeners.acceptor import ACCEPTS_PER_EVENT_MAX, AcceptTurn
 from meshlb.proxy.listeners.context import ListenerContext
@@ -117,6 +118,8 @@ class ProcessRole:
     """Decides when to leave new clients to other processes; None: never."""
     part_of: Callable[[int], int] = _all
     """Returns this process's share of the connections that a listener may have."""
+    buffer_usage: BufferUsage | None = None
+    """The bytes that each process has buffered; None: there is only this one."""
     probing: Callable[[Iterable[Pool]], HealthSource] = _probe
     """Creates the source of the backends' health."""
     make_backend: MakeBackend = _plain
@@ -175,6 +178,7 @@ class DataPlaneFactory(PoolContext):
     tunnels: Tunnels
     access_logs: AccessLogs
     tracers: Tracers
+    buffers: BufferSpace
     role: ProcessRole
     on_failure: Callable[[Backend], None]
     identify: Callable[[Pool, UnknownBackend], None]
@@ -333,6 +337,7 @@ class DataPlaneFactory(PoolContext):
             tunnels=self.tunnels,
             access_logs=self.access_logs,
             tracers=self.tracers,
+            buffers=self.buffers,
             table=self.table,
             table_ahead_s=self.table_ahead_s(),
             counters=self.counters,

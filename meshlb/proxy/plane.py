@@ -29,6 +29,7 @@ from meshlb.errors import ConfigError
 from meshlb.model import Address, PoolName
 from meshlb.net.reactor import ENDS_MAX, Reactor
 from meshlb.net.tls.to_clients import ServerTls
+from meshlb.proxy.buffers.space import BufferSpace, try_directory
 from meshlb.proxy.factory import ALONE, DataPlaneFactory, PreparedChange, ProcessRole
 from meshlb.proxy.fast_path.loading import speed_up, speed_up_tls
 from meshlb.proxy.limits.rate_and_body_size import contested
@@ -119,6 +120,7 @@ class DataPlane:
             tunnels=self.tunnels,
             access_logs=self._access_logs,
             tracers=Tracers(self._counters),
+            buffers=BufferSpace(settings.node.buffers, self._counters.buffers, role.buffer_usage),
             role=role,
             table=self.table,
             table_now=self.table.now,
@@ -140,6 +142,7 @@ class DataPlane:
         if role.is_first:
             try_out(settings.listeners)
         self._factory.tracers.prepare(settings.listeners)
+            try_directory(settings.node.buffers)
         self._prepare_run(known_backends)
 
     def _prepare_run(self, known_backends: Mapping[str, Any] | None) -> None:
@@ -260,6 +263,7 @@ class DataPlane:
             forward = self._factory.forward(settings, before=forward)
             if self._role.is_first:
                 try_out(settings.listeners)
+            try_directory(settings.node.buffers)
         users = await trio.to_thread.run_sync(self._users_of, settings, only)
         pools = await self._factory.pools(settings, before=self.pools, among=among)
         sockets = find_sockets(
@@ -320,6 +324,7 @@ class DataPlane:
         self.backend_watch.follow_pools(change.among)
         self._settings = change.settings
         change.limits.apply()
+        self._factory.buffers.settings = change.settings.node.buffers
         # The secrets may have changed since the preparation.
         made = self._factory
         if change.only is None:

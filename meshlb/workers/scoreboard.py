@@ -9,7 +9,8 @@ without a message or a lock; it is aligned and written as a whole. The numbers a
 - the number of clients of each worker: the worker with the fewest accepts the next client, see
   `AcceptShare`;
 - the connections of each worker, and of the other nodes, to each backend: every process balances by
-  their sum.
+  their sum;
+- the memory and the disk that the buffered bodies of each worker take.
 
 Must not know the settings of pools, nor sockets.
 """
@@ -25,6 +26,7 @@ import trio
 from meshlb.core.affinity.table import MOVES_COUNTERS
 from meshlb.files.memory_files import memory_file
 from meshlb.model import BackendId, BackendName, PoolName
+from meshlb.proxy.buffers.space import BufferUsage
 
 WORKERS_MAX: Final = 256
 BACKENDS_MAX: Final = 4_096
@@ -39,7 +41,8 @@ _ROWS: Final = WORKERS_MAX + 2
 _HEADER_BYTES: Final = 4_096
 _CELL_BYTES: Final = 4
 _MOVES_AT: Final = _HEADER_BYTES + BACKENDS_MAX * _ROWS * _CELL_BYTES
-_BOARD_BYTES: Final = _MOVES_AT + 8 * MOVES_COUNTERS
+_BUFFERS_AT: Final = _MOVES_AT + 8 * MOVES_COUNTERS
+_BOARD_BYTES: Final = _BUFFERS_AT + 8 * 2 * _ROWS
 """Five megabytes of address space; pages that are never written take no memory."""
 
 _CHANGES: Final = 0
@@ -63,7 +66,8 @@ class Scoreboard:
         whole = memoryview(self._map)
         self._numbers = whole[:_HEADER_BYTES].cast("Q")
         self._cells = whole[_HEADER_BYTES:_MOVES_AT].cast("i")
-        self._moves = whole[_MOVES_AT:].cast("Q")
+        self._moves = whole[_MOVES_AT:_BUFFERS_AT].cast("Q")
+        self._buffers = whole[_BUFFERS_AT:].cast("Q")
 
     @classmethod
     def make(cls) -> Self:
@@ -79,6 +83,7 @@ class Scoreboard:
         self._numbers.release()
         self._cells.release()
         self._moves.release()
+        self._buffers.release()
         os.close(self.fd)
 
     # The store ---------------------------------------------------------------------------
@@ -132,6 +137,13 @@ class Scoreboard:
         first = _CLIENTS + 1
         return min(self._numbers[first : first + workers])
 
+    # Buffers -----------------------------------------------------------------------------
+
+    def buffer_usage(self, *, worker: int, workers: int) -> BufferUsage:
+        """Return the bytes that the workers have buffered, to be written as `worker`."""
+        memory, disk = self._buffers[:_ROWS], self._buffers[_ROWS:]
+        return BufferUsage(memory[: workers + 1], disk[: workers + 1], worker)
+
     # Connections -------------------------------------------------------------------------
 
     def occupancy(self, place: int, *, worker: int, workers: int) -> "SharedOccupancy":
@@ -152,7 +164,8 @@ class Scoreboard:
         return not any(self._cells[place * _ROWS + ELSEWHERE + 1 : (place + 1) * _ROWS])
 
     def clear(self, worker: int, places: Mapping[BackendId, int]) -> None:
-        """Clear the clients and connections of a worker that has ended."""
+        """Clear the clients, buffers and connections of a worker that has ended."""
+        self._buffers[worker] = self._buffers[_ROWS + worker] = 0
         self.set_clients(worker, VACANT)
         for place in places.values():
             self._cells[place * _ROWS + worker] = 0

@@ -135,6 +135,9 @@ class Worker:
                 accepts_max=ACCEPTS_PER_EVENT_MAX,
                 turn=self._share,
                 part_of=self._share.part_of,
+                buffer_usage=self._scoreboard.buffer_usage(
+                    worker=setup.number, workers=setup.workers
+                ),
                 probing=lambda pools: ReportedHealth(pools, channel.put),
                 make_backend=self._make_backend,
                 bind=self._bind,

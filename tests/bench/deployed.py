@@ -31,6 +31,7 @@ from tests.bench import debian_root
 from tests.bench.application import BROWSERS, PAGES, Application
 from tests.bench.frame import LOAD_CORE, chosen, ending, in_turn, rows_named
 from tests.bench.https_load import ANY_SIZE, Clients, Load, clients_of
+from tests.bench.option_rows import FORM
 from tests.bench.proxies import (
     Start,
     describe_reasons,
@@ -64,6 +65,8 @@ class Site:
     """Backends get a request id and the client's address, and clients get HSTS."""
     backend: str = "plain"
     compresses: bool = False
+    buffers: bool = False
+    """Clients post a small form, and both bodies are buffered, as nginx does by default."""
     routes: int = 0
     is_behind_proxy: bool = False
     """The client's address is in X-Forwarded-For."""
@@ -97,6 +100,7 @@ ROWS = {
     ),
     "chunked": Site(paths=("/stream/{page}",)),
     "compressed": Site(compresses=True, paths=("/html/{page}",)),
+    "buffered-form": Site(buffers=True),
     "tls-backend": Site(backend="tls"),
     "h2-backend": Site(backend="h2"),
     "client-certificate": Site("certificate"),
@@ -140,6 +144,8 @@ def as_haproxy(site: Site) -> Start:
         ]
     if site.compresses:
         lines += ["compression algo gzip", "compression type text/html"]
+    if site.buffers:
+        lines += ["option http-buffer-request"]
     lines += [f"use_backend app if {{ path_beg /team-{n}/ }}" for n in range(site.routes)]
     server = {"plain": "", "tls": "ssl verify none", "h2": "proto h2"}[site.backend]
     return partial(
@@ -227,6 +233,8 @@ def as_meshlb(site: Site) -> Start:
         lines += ["compress = true"]
     lines += [route(f'path = "/team-{n}"') for n in range(site.routes)]
     pool = {"plain": "", "tls": "tls = { verify = false }", "h2": 'protocol = "h2"'}[site.backend]
+    if site.buffers:
+        pool += "\nbuffer_requests = true\nbuffer_responses = true"
     return partial(
         meshlb, listener="\n".join(lines), sticky=sticky, pool=pool, has_disk=True, in_tls=in_tls
     )
@@ -237,6 +245,8 @@ PROXIES = {"haproxy": as_haproxy, "nginx": as_nginx, "meshlb": as_meshlb}
 
 def load_of(site: Site, sessions: int) -> Load:
     request = replace(PAGES, paths=site.paths)
+    if site.buffers:
+        request = replace(FORM.request, paths=site.paths)
     if site.compresses:
         fields = {**dict(request.fields), "Accept-Encoding": "gzip"}
         request = replace(request, fields=tuple(fields.items()), answer_bytes=ANY_SIZE)

@@ -6,17 +6,47 @@ from typing import Annotated, Final, Literal
 
 from pydantic import Field
 
-from meshlb.config.schema.table import LABEL, Table
+from meshlb.config.schema.table import LABEL, Table, unset
 from meshlb.config.values.kinds import (
     FILE_PATH,
     IP_PORT_OR_UNIX,
     UnixPath,
     duration,
+    size,
     whole,
 )
 from meshlb.model import Address, NodeName
 
 ADMIN_ADDRESS: Final = Address("127.0.0.1", 7900)
+
+
+class BufferSettings(Table):
+    """The room for the bodies that `buffer_requests` and `buffer_responses` hold.
+
+    The workers of a node share it. See [slow clients](slow-clients.md).
+    """
+
+    memory_bytes: Annotated[int, size("0B", "1048576MiB")] = Field(default=64 << 20, alias="memory")
+    """The memory for all bodies. Once half of it is in use, even small ones go to files."""
+
+    body_memory_bytes: Annotated[int, size("0B", "64MiB")] = Field(
+        default=1 << 20, alias="body_memory"
+    )
+    """The memory for one body. A body above a quarter of it goes to a file; the rest lets its
+    sender continue while the disk is busy."""
+
+    disk_bytes: Annotated[int, size("1MiB", "1048576MiB")] = Field(default=16 << 30, alias="disk")
+    """The size of all files. Beyond it, or if the disk is full, a request gets 503, and a response
+    continues at the pace of its client."""
+
+    body_disk_bytes: Annotated[int, size("1MiB", "1048576MiB")] = Field(
+        default=1 << 30, alias="body_disk"
+    )
+    """The size of one file. A larger request gets 413, unless its route has a `max_body`, which
+    then applies instead. A larger response continues at the pace of its client."""
+
+    directory: Annotated[Path, FILE_PATH] | None = unset("`$TMPDIR`, `/var/tmp` or `/tmp`")
+    """The directory for the files. They have no names, so not even a crash leaves any behind."""
 
 
 class NodeSettings(Table):
@@ -92,6 +122,9 @@ class NodeSettings(Table):
     [pushed](operating.md#one-file-for-all-nodes). The second file overrides the main file option by
     option. Listeners and backends are matched by name; any other list is replaced as a whole.
     Relative paths in both files start at the directory of the main file."""
+
+    buffers: BufferSettings = Field(default_factory=BufferSettings)
+    """The room for buffered bodies."""
 
 
 class AdminSettings(Table):

@@ -316,6 +316,16 @@ class PoolSettings(Table):
     gets 503, but keeps its pin. A client without a pin goes to the first backend that has
     capacity."""
 
+    buffer_requests: Annotated[bool, FLAG] = False
+    """Receive the whole body of an HTTP request before a backend is chosen, and send it with a
+    `Content-Length`. Set it for servers with few workers, such as gunicorn, uWSGI and Puma, so that
+    [slow clients](slow-clients.md) do not occupy them. gRPC calls and upgrades are not buffered."""
+
+    buffer_responses: Annotated[bool, FLAG] = False
+    """Read a response as fast as the backend writes it, and keep what the client has not taken yet.
+    No byte is delayed. Event streams, gRPC calls and responses with `X-Accel-Buffering: no` are not
+    buffered."""
+
     sticky: tuple[StickySettings, ...] = ()
     """The rules that recognize returning clients, in order. Without any, no client is pinned."""
 

@@ -504,7 +504,15 @@ class RouteSettings(Table):
         default=None, alias="max_body", json_schema_extra={"shown": "no limit"}
     )
     """The size limit for a request body, such as `"10MiB"`. A larger body gets 413. The size of a
-    chunked body is not known in advance, so the backend then sees an aborted request."""
+    chunked body is not known in advance, so the backend then sees an aborted request, unless
+    requests are buffered."""
+
+    buffer_requests: Annotated[bool, FLAG] | None = unset("the same as for the pool")
+    """Overrides the pool's `buffer_requests` for this route. Without it, a `split` buffers requests
+    if one of its pools does."""
+
+    buffer_responses: Annotated[bool, FLAG] | None = unset("the same as for the pool")
+    """Overrides the pool's `buffer_responses` for this route."""
 
     compress: Annotated[bool, FLAG] | None = unset("the same as for the listener")
     """Overrides the listener's `compress` for this route."""

@@ -111,6 +111,12 @@ counter meshlb_requests_moved: Requests and flows sent to another backend becaus
   unreachable.
 counter meshlb_requests_repeated: Requests sent again because their keep-alive connection had
   already been closed, or the backend had not started to process them.
+gauge meshlb_buffer_bytes{place}: The bytes of buffered bodies, in `memory` and on the `disk`.
+counter meshlb_buffer_written_bytes: The bytes of buffered bodies that were written to files.
+counter meshlb_buffer_requests_refused{reason}: Requests for whose bodies there was no room, because
+  of the `body_limit`, the `node_limit` or a `disk_error`.
+counter meshlb_buffer_responses_streamed{reason}: Responses that kept their backends waiting because
+  there was no room, for the same reasons.
 counter meshlb_access_log_lines_lost: Access log lines that could not be written.
 counter meshlb_spans_lost: Spans that were dropped because the collector was slow or away.
 counter meshlb_log_lines_dropped: Lines of the node's log that were dropped, because writing failed
@@ -416,6 +422,13 @@ def _of_backends(node: "Node", counted: WorkerCounters) -> dict[str, Numbers]:
         "meshlb_backend_connects_failed": proxy.connect_failures,
         "meshlb_requests_moved": proxy.redispatches,
         "meshlb_requests_repeated": proxy.retries,
+        "meshlb_buffer_bytes": {
+            "memory": proxy.buffers.memory_bytes,
+            "disk": proxy.buffers.disk_bytes,
+        },
+        "meshlb_buffer_written_bytes": proxy.buffers.written_bytes,
+        "meshlb_buffer_requests_refused": proxy.buffers.refused,
+        "meshlb_buffer_responses_streamed": proxy.buffers.streamed,
         "meshlb_backend_state": (
             ((*name, state), int(state == current))
             for name, current in [(name, each.state) for name, each in serving.backends()]

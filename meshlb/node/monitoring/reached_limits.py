@@ -16,6 +16,7 @@ from meshlb.admin.view import LimitView
 from meshlb.core.membership.members import MEMBERS_LIVE_MAX
 from meshlb.core.protocols.http.fields import RESPONSE_HEAD_BYTES_MAX
 from meshlb.logs import log_output
+from meshlb.proxy.buffers.space import NODE_LIMIT
 from meshlb.proxy.logs.access_log import LINES_MAX as ACCESS_LINES_MAX
 from meshlb.store.pins.lmdb_pins import UNWRITTEN_PINS_MAX
 from meshlb.upstream.discovery.host_names import ENDPOINTS_MAX
@@ -184,6 +185,14 @@ def _of_clients(node: "Node") -> Iterator[LimitUsage]:
             0,
             "further ones get 503 at once",
         )
+    yield LimitUsage(
+        "bytes of buffered bodies on the disk",
+        "",
+        node.settings.node.buffers.disk_bytes,
+        False,
+        (proxy.buffers.refused + proxy.buffers.streamed)[NODE_LIMIT],
+        "requests get 503, and responses continue at the pace of their clients",
+    )
     yield LimitUsage(
         "bytes in the head of a response",
         "",

@@ -4,18 +4,20 @@
     1. arrival     nothing: finds the route, applies its limits
     2. login       a password check, or a login service         `LoginRequest`
     3. file        whether the route has a file for the request
-    4. pin         the cluster's decision on a new session:     the `Proposal` of its `Decision`
+    4. body        the whole body, if the route buffers it      `BufferedRequest`
+    5. pin         the cluster's decision on a new session:     the `Proposal` of its `Decision`
                    on its pool if the route splits, and on its backend
-    5. connection  a backend with room that accepts it          `QueuedRequest`, task `_obtain`
-    6. response    the backend; a second attempt goes back to 5 `upstream`, `ChangedBody`, `Retries`
-    7. upload      the rest of a body whose response is complete
+    6. connection  a backend with room that accepts it          `QueuedRequest`, task `_obtain`
+    7. response    the backend; a second attempt goes back to 6 `upstream`, `ChangedBody`, `Retries`
+    8. upload      the rest of a body whose response is complete
+    9. download    the client, which takes a buffered response  `BufferedResponse`
     between requests                                            `KeptConnection`
 
 The class has one part for each phase, in this order. A request begins with `serve`, and a phase
 ends by calling the method that begins the next one, such as `_await_pin`. A request passes a phase
-at once if it has nothing to await there: one with a known cookie goes from 1 to 5, and waits only
-in 6. Only 2, 3, an unknown session id or a claim of a pool in 4, and a handshake or failure in 5
-cost a task. The data of a phase exists only while it is needed.
+at once if it has nothing to await there: one with a known cookie goes from 1 to 6, and waits only
+in 7. Only 2, 3, an unknown session id or a claim of a pool in 5, a handshake or failure in 6, and
+a buffer's file cost a task. The data of a phase exists only while it is needed.
 
 An `Exchange` belongs to one client connection, which reuses it for each request. The connection
 owns the client's wire protocol; the exchange only uses the interface `ClientConnection`. The facts
@@ -41,11 +43,16 @@ from meshlb.core.protocols.http.soap import Envelope
 from meshlb.core.protocols.http.websocket import agreed_protocols
 from meshlb.errors import Cause, DownstreamError, NoQuorumError, UpstreamError
 from meshlb.net.reactor import end_failed
+from meshlb.proxy.buffers.request import BufferedRequest
+from meshlb.proxy.buffers.response import BufferedResponse
+from meshlb.proxy.buffers.streams import is_conversation, is_stream
 from meshlb.proxy.exchange.client_connection import ClientConnection
 from meshlb.proxy.exchange.kept_connection import KeptConnection
 from meshlb.proxy.exchange.own_answers import answer, answer_by_route
 from meshlb.proxy.exchange.request_state import (
+    AWAITING_BODY,
     AWAITING_CONNECTION,
+    AWAITING_DOWNLOAD,
     AWAITING_FILE,
     AWAITING_LOGIN,
     AWAITING_PIN,
@@ -94,7 +101,7 @@ class Exchange(ResponseReceiver):
     Attributes:
         takes_chunks: the client speaks HTTP/1.1.
         kept: the backend connection on which this client has logged in, between its requests.
-        upstream: the connection that has the request, in the phases 6 and 7.
+        upstream: the connection that has the request, in the phases 7 and 8.
     """
 
     __slots__ = (
@@ -104,6 +111,7 @@ class Exchange(ResponseReceiver):
         "_connector",
         "_context",
         "_decisions",
+        "_download",
         "_forwarded_at",
         "_owes_continue",
         "_scope",
@@ -127,7 +135,7 @@ class Exchange(ResponseReceiver):
         # Set in phase 1.
         self.method = b""
         self.takes_chunks = True
-        # Set in phase 4.
+        # Set in phase 5.
         self._decisions: Decisions | None = None
         self._session_key = b""
         """Where the decision on this request may be remembered; None: it need not be."""
@@ -135,10 +143,11 @@ class Exchange(ResponseReceiver):
         self._scope: trio.CancelScope | None = None
         # Set while the request is in the queue of a backend.
         self._turn: QueuedRequest | None = None
-        # Used in the phases 6 and 7.
+        # Used in the phases 7 and 8.
         self.upstream: Upstream | None = None
         self.learns = self.wants_plain_body = self._owes_continue = False
         self._changed_body: ChangedBody | None = None
+        self._download: BufferedResponse | None = None
         self._forwarded_at = context.reactor.now
         # Kept for the next request.
         self.kept: KeptConnection | None = None
@@ -175,7 +184,7 @@ class Exchange(ResponseReceiver):
         elif route.files is not None:
             self._await_file(request)
         else:
-            self._await_pin(request)
+            self._await_body(request)
 
     # 2. Awaiting the login
 
@@ -215,7 +224,7 @@ class Exchange(ResponseReceiver):
     def _await_file(self, request: RequestHead) -> None:
         """Choose between the route's files, if it has one for `request`, and its pool."""
         if self.state.route.lacks_file(request.method, request.target):
-            self._await_pin(request)
+            self._await_body(request)
         else:
             self._wait_in_task(AWAITING_FILE, partial(self._look_for_file, request))
 
@@ -223,9 +232,50 @@ class Exchange(ResponseReceiver):
         self.state.route = await self.state.route.chosen(request)
         self._context.reactor.catch_up()
         if not self.closed:
-            self._await_pin(request)
+            self._await_body(request)
 
-    # 4. Awaiting the pin
+    # 4. Awaiting the body
+
+    def _await_body(self, request: RequestHead) -> None:
+        """Take the whole body from the client first, if the route buffers it."""
+        state = self.state
+        if (
+            request.body.kind is NONE
+            or not state.route.buffers_requests
+            or state.buffered is not None
+            or is_conversation(request)
+        ):
+            self._await_pin(request)
+            return
+        state.enter(AWAITING_BODY)
+        self._forwarded_at = self._context.reactor.now
+        state.buffered = BufferedRequest(
+            self._context, self._connection, self, request, state.route.max_body_bytes
+        )
+        state.buffered.begin()
+
+    def body_is_buffered(self, request: RequestHead) -> None:
+        """Find a backend for `request`, the head that states the length of the complete body."""
+        state = self.state
+        state.enter(IDLE)
+        state.request = request
+        route = state.find_route(request)
+        if route is state.route:
+            self._await_pin(request)
+            return
+        # The settings have changed meanwhile. A rate limit has already counted the request.
+        state.route = route
+        if route.login is not None:
+            self._await_login(route.login, request)
+        else:
+            self._await_file(request)
+
+    def buffer_failed(self, error: DownstreamError | UpstreamError) -> None:
+        """End a request whose body has no room, or cannot be read back."""
+        self.state.log_failure(error)
+        self._refuse_or_abort(error.status)
+
+    # 5. Awaiting the pin
 
     def _await_pin(self, request: RequestHead, *, has_inquired: bool = False) -> None:
         """Let the session router choose a backend, and claim a pin if the session is new."""
@@ -361,7 +411,7 @@ class Exchange(ResponseReceiver):
         if not self.closed and decision is not None and request is not None:
             self._await_connection(decision, request)
 
-    # 5. Awaiting a connection
+    # 6. Awaiting a connection
 
     def _await_connection(self, decision: Decision[Backend], request: RequestHead) -> None:
         """Wait for room at the backend if necessary, and then find a connection."""
@@ -539,12 +589,14 @@ class Exchange(ResponseReceiver):
         decision = state.decision
         if decision is None or decision.proposal or not is_waiting or state.received_bytes:
             return False  # The cluster is deciding, or a part of the body has been read.
+        if state.buffered is not None:
+            return False
         state.decision = None
         self._stop_waiting()
         state.enter(IDLE)
         return True
 
-    # 6. Awaiting the response: the request goes out
+    # 7. Awaiting the response: the request goes out
 
     def _await_response(self, upstream: Upstream, request: RequestHead) -> None:
         """Send the head, and the body received so far, to a connected upstream."""
@@ -576,7 +628,9 @@ class Exchange(ResponseReceiver):
                 return
         if upstream.connect_s:
             state.wait_for(Wait.CONNECTION)  # Until `resume_upload`.
-        if state.retries is not None and state.retries.body:
+        if state.buffered is not None:
+            state.buffered.send_to(upstream)
+        elif state.retries is not None and state.retries.body:
             # An earlier attempt has taken this part from the client.
             upstream.send(b"".join(state.retries.body))
         self._connection.read_body()
@@ -646,7 +700,8 @@ class Exchange(ResponseReceiver):
         if begun.response is not None:
             state.answer_has_begun(begun.response)
             upstream.resume_response(begun.response, wants_plain_body=self.wants_plain_body)
-            if begun.unsent and not self._connection.send(begun.unsent) and not self.closed:
+            is_flowing = not begun.unsent or self._connection.send(begun.unsent)
+            if not (self._buffer_response(None, is_flowing=is_flowing) or self.closed):
                 upstream.pause()
         elif begun.unsent and not upstream.send(begun.unsent):
             self._connection.watch_reading(False)
@@ -666,7 +721,7 @@ class Exchange(ResponseReceiver):
         if turn.result is not None:
             self._after_queue(turn)
 
-    # 6. Awaiting the response: the body of the request follows
+    # 7. Awaiting the response: the body of the request follows
 
     def takes_body(self, size_bytes: int) -> bool:
         """Return whether the body may grow by this much; if not, the request has been refused."""
@@ -687,8 +742,10 @@ class Exchange(ResponseReceiver):
     def send_body(self, chunk: bytes) -> bool:
         """Forward a piece of the request's body. Return False to pause the client."""
         upstream, state = self.upstream, self.state
-        assert upstream is not None
         state.received_bytes += len(chunk)
+        if state.buffered is not None:
+            return state.buffered.take(chunk)
+        assert upstream is not None
         if upstream.may_refuse and not upstream.answering:
             state.retries = state.retries or Retries()
             # Until the connection is open the client is paused, which limits the body.
@@ -697,30 +754,37 @@ class Exchange(ResponseReceiver):
 
     def end_request(self) -> None:
         """Pass on the end of the request, which in HTTP/2 may come after its last byte."""
-        if self.upstream is not None:
+        if self.state.buffered is not None:
+            self.state.buffered.look_for_end()
+        elif self.upstream is not None:
             self.upstream.end_request()
 
     def trailers_after_length(self) -> bytes | None:
         """Return the trailers behind a request with a stated length; None: it has not ended."""
-        return self._connection.trailers_after_length()
+        buffered = self.state.buffered
+        return self._connection.trailers_after_length() if buffered is None else buffered.trailers
 
     def resume_upload(self) -> None:
         """Continue with the body, because the backend accepts more of it."""
         if self.upstream is not None and self.upstream.connect_s:
             self.state.wait_for(None)
-        if self._connection.uploading:
+        if (buffered := self.state.buffered) is not None and buffered.is_sending:
+            buffered.send_on()
+        elif self._connection.uploading:
             self._connection.read_body()
         elif self.state.phase is AWAITING_UPLOAD:
             self.end_after_body()
 
     def stop_upload(self) -> None:
         """Stop sending the body, which the backend no longer takes; it may respond early."""
-        if self._connection.uploading:
+        if self.state.buffered is not None:
+            self.state.buffered.stop_sending()
+        elif self._connection.uploading:
             self._connection.give_up_body()
         if self.state.phase is AWAITING_UPLOAD and self.upstream is not None:
             self.response_ended(self.upstream, reusable=False)
 
-    # 6. Awaiting the response: it comes in
+    # 7. Awaiting the response: it comes in
 
     def interim(self, response: ResponseHead) -> None:
         """Forward a 1xx response."""
@@ -748,23 +812,47 @@ class Exchange(ResponseReceiver):
 
     def begin_response(self, response: ResponseHead, body: bytes) -> bool:
         """Send the client the head of `response` and the first part of its body; see `send`."""
+        state, original = self.state, response
         if self._changed_body is not None:
             response, body = self._changed_body.begin(response, body)
-        state = self.state
         response, added = state.head_for_client(response, body, self.upstream)
         state.answer_begins(response.status, len(body))
-        return self._connection.write_head(response, added, body)
+        is_flowing = self._connection.write_head(response, added, body)
+        if len(body) == response.body.length:
+            return is_flowing
+        return self._buffer_response(original, is_flowing=is_flowing)
+
+    def _buffer_response(self, response: ResponseHead | None, *, is_flowing: bool) -> bool:
+        """Begin to buffer the response, unless it has to stream. Return False to pause the backend.
+
+        Args:
+            response: None if the fast path has begun it, which leaves streams to Python.
+            is_flowing: the client takes more at once.
+        """
+        state, upstream = self.state, self.upstream
+        if not state.route.buffers_responses or upstream is None or state.request is None:
+            return is_flowing
+        if is_conversation(state.request) or (response is not None and is_stream(response)):
+            return is_flowing
+        self._download = BufferedResponse(
+            self._context, self._connection, state, upstream, is_flowing=is_flowing
+        )
+        return True
 
     def send(self, chunk: bytes) -> bool:
         """Forward a piece of the response's body. Return False to pause the backend."""
         if self._changed_body is not None and not (chunk := self._changed_body.feed(chunk)):
             return True
+        if self._download is not None:
+            return self._download.send(chunk)
         self.state.sent_bytes += len(chunk)
         return self._connection.send(chunk)
 
     def drained(self) -> None:
         """Resume the response, because the client has taken everything."""
-        if self.upstream is not None:
+        if self._download is not None:
+            self._download.drained()
+        elif self.upstream is not None:
             self.upstream.watch_reading(True)
 
     def response_ended(self, upstream: Upstream, *, reusable: bool) -> None:
@@ -775,9 +863,9 @@ class Exchange(ResponseReceiver):
                 self.send(rest)
         if self.closed:  # The last write closed it, which released the upstream.
             return
-        connection = self._connection
-        if connection.uploading:
-            if reusable and upstream.logs_in:
+        connection, buffered = self._connection, self.state.buffered
+        if connection.uploading or (buffered is not None and not buffered.is_sent):
+            if reusable and upstream.logs_in and (buffered is None or buffered.is_sending):
                 self._await_upload(upstream)
                 return
             reusable = False
@@ -787,13 +875,18 @@ class Exchange(ResponseReceiver):
             reusable = False
         self.state.enter(IDLE)
         self.upstream = None
+        if self._download is not None and self._await_download(
+            partial(self._end_download, upstream.trailers)
+        ):
+            release(upstream, self.state.outcome(), reusable=reusable)
+            return
         outcome = self.state.finish(upstream.backend)
         if not self.takes_chunks and (trailers := upstream.trailers):
             connection.write_trailers(trailers)
         release(upstream, outcome, reusable=reusable)
         connection.end_response()
 
-    # 6. Awaiting the response: it switches protocols
+    # 7. Awaiting the response: it switches protocols
 
     def switch(self, upstream: Upstream, response: ResponseHead, rest: bytes) -> None:
         """Turn the connections into a tunnel, because the backend has accepted the upgrade."""
@@ -824,34 +917,36 @@ class Exchange(ResponseReceiver):
         self._connection.become_tunnel(upstream, decision, is_websocket=is_websocket)
         self.close()
 
-    # 6. Awaiting the response: it fails, or takes too long
+    # 7. Awaiting the response: it fails, or takes too long
 
     def upstream_failed(
         self, upstream: Upstream, error: UpstreamError, *, unanswered: bool = False
     ) -> None:
         """Retry, answer or break off, because the backend broke off, sent nonsense or timed out."""
         state, answering, reused = self.state, upstream.answering, upstream.reused
-        end_is_stated = upstream.states_end and self.takes_chunks
+        break_off = partial(self._break_off, error, upstream.states_end and self.takes_chunks)
+        buffered = state.buffered
+        has_body = buffered is not None and buffered.is_sent and not upstream.backlog
         self._detach_upstream()
         repeats = False
         if not (answering or self.closed) and state.request is not None:
             state.retries = state.retries or Retries()
-            repeats = state.retries.may_follow(
-                error, state.request, state.received_bytes, unanswered=unanswered and reused
-            )
+            if buffered is not None:
+                is_cut_short = unanswered and not has_body
+                repeats = state.retries.may_follow_buffered(error, is_cut_short=is_cut_short)
+            else:
+                repeats = state.retries.may_follow(
+                    error, state.request, state.received_bytes, unanswered=unanswered and reused
+                )
         if not (repeats or self.closed):
             state.log_failure(error, upstream.backend.name)
-        if answering:
+        if answering and not self._await_download(break_off):
             state.finish(upstream.backend)
         release(upstream, UNUSED if repeats else FAILED, reusable=False)
-        if self.closed:
+        if self.closed or state.phase is AWAITING_DOWNLOAD:
             return
-        if answering and end_is_stated:
-            self._connection.linger()
-        elif answering:
-            # Only a reset tells this client that it does not have the whole response.
-            if not (error.code and self._connection.reset(error.code)):
-                self._connection.abort()
+        if answering:
+            break_off()
         elif repeats:
             state.count_retry(upstream.backend)
             self._connect_in_task(fresh=True)
@@ -860,20 +955,28 @@ class Exchange(ResponseReceiver):
         else:
             self.refuse(error.status, failed=upstream.backend)
 
+    def _break_off(self, error: UpstreamError, end_is_stated: bool) -> None:
+        """End the client's connection so that it sees that the response is incomplete."""
+        if end_is_stated:
+            self._connection.linger()
+        elif not (error.code and self._connection.reset(error.code)):
+            self._connection.abort()  # Only a reset tells this client.
+
     def keep_up(self, now: float) -> None:
         """Renew the session of a long response, and check that the backend gets the request."""
         upstream = self.upstream
-        if upstream is None:
-            return
-        self.state.renew_session(now)
-        if upstream.backlog and not upstream.closed:
+        if upstream is not None or self._download is not None:
+            self.state.renew_session(now)
+        if upstream is not None and upstream.backlog and not upstream.closed:
             upstream.look_at_delivery()
 
     def due_at(self) -> float:
         """Return when the exchange will have made no progress for too long."""
         upstream, connection, request = self.upstream, self._connection, self.state.request
         if upstream is None or request is None:
-            return math.inf
+            if self.state.phase not in (AWAITING_BODY, AWAITING_DOWNLOAD):
+                return math.inf
+            return max(connection.progress_at, self._forwarded_at) + self._context.timeouts.idle_s
         progress_at = max(connection.progress_at, upstream.progress_at, self._forwarded_at)
         if connection.owes_body() or upstream.answering or connection.backlog:
             return progress_at + self._context.timeouts.idle_s
@@ -882,7 +985,11 @@ class Exchange(ResponseReceiver):
     def time_out(self) -> None:
         """End an exchange that makes no progress; see `TimeoutSettings` for the time-outs."""
         upstream, connection = self.upstream, self._connection
-        if upstream is None:
+        if self.state.phase is AWAITING_BODY:
+            self.reject(DownstreamError(408, "the request body made no progress"))
+        elif self.state.phase is AWAITING_DOWNLOAD:
+            connection.abort()
+        elif upstream is None:
             connection.close()
         elif connection.backlog or self.state.phase is AWAITING_UPLOAD:
             self.state.note_end(Cause.CLIENT_TIMEOUT)
@@ -897,7 +1004,7 @@ class Exchange(ResponseReceiver):
         else:
             self.upstream_failed(upstream, UpstreamError(504, "the backend did not answer in time"))
 
-    # 7. Awaiting the rest of the upload
+    # 8. Awaiting the rest of the upload
 
     def _await_upload(self, upstream: Upstream) -> None:
         """Keep sending the body, although the response is complete; see `outlives_early_answer`."""
@@ -917,6 +1024,43 @@ class Exchange(ResponseReceiver):
         upstream = self.upstream
         if upstream is not None and not upstream.backlog:
             self.response_ended(upstream, reusable=True)
+
+    # 9. Awaiting the download
+
+    def _await_download(self, on_end: Callable[[], None]) -> bool:
+        """Return whether a buffer has more for the client, now that the backend has finished.
+
+        If so, the request is finished and `on_end` is called once the client has been given that.
+        """
+        download, state = self._download, self.state
+        if download is None or not download.is_behind:
+            self._drop_download()
+            return False
+
+        def end() -> None:
+            self._drop_download()
+            on_end()
+
+        state.enter(AWAITING_DOWNLOAD)
+        state.free_body()
+        self._forwarded_at = self._context.reactor.now
+        download.end_with(end)
+        if self._connection.uploading:
+            self._connection.give_up_body()
+        return True
+
+    def _end_download(self, trailers: bytes) -> None:
+        if trailers and not self.takes_chunks:
+            self._connection.write_trailers(trailers)
+        self._connection.end_response()
+
+    def _drop_download(self) -> None:
+        download, self._download = self._download, None
+        if download is not None:
+            download.close()
+            if self.state.phase is AWAITING_DOWNLOAD:
+                self.state.enter(IDLE)
+                self.state.finish(download.backend)
 
     # Between two requests: a backend connection that serves only this client
 
@@ -1013,25 +1157,31 @@ class Exchange(ResponseReceiver):
         if answering:
             self._connection.abort()
         else:
-            answer(self._context, self._connection, self.state, status)
+            if self.state.phase is AWAITING_BODY:
+                self.state.enter(IDLE)
+            self.refuse(status)
 
     def client_left(self) -> None:
         """Record that the client has left, or can never complete its request."""
-        upstream = self.upstream
         self.state.note_end(Cause.CLIENT_CLOSED)
-        if self.state.phase in DECIDING or (upstream is not None and not upstream.answering):
+        upstream, phase = self.upstream, self.state.phase
+        is_waiting = phase in DECIDING or phase is AWAITING_BODY
+        if is_waiting or (upstream is not None and not upstream.answering):
             self.state.finish_unanswered(None if upstream is None else upstream.backend)
 
     def is_answering(self) -> bool:
         """Return whether a backend's response has begun and is not complete."""
-        return self.upstream is not None and self.upstream.answering
+        upstream = self.upstream
+        return self.state.phase is AWAITING_DOWNLOAD if upstream is None else upstream.answering
 
     def drop_upstream(self, outcome: VisitOutcome | None = None) -> None:
-        """Drop the backend of the current request.
+        """Drop the backend of the current request, and what is buffered of its response.
 
         `outcome` says how it has served; None: judge by its response so far.
         """
         upstream = self.upstream
+        if self._download is not None:
+            self._drop_download()
         if upstream is not None:
             self._detach_upstream()
             if upstream.answering:
@@ -1042,6 +1192,8 @@ class Exchange(ResponseReceiver):
     def _detach_upstream(self) -> None:
         self.state.enter(IDLE)
         self.upstream = None
+        if self.state.buffered is not None:
+            self.state.buffered.stop_sending()
 
     def abort(self) -> None:
         """Abort the client's connection, and the exchange with it. This is the last resort."""
@@ -1051,6 +1203,7 @@ class Exchange(ResponseReceiver):
         """Release everything that the exchange holds, because the client's connection has ended."""
         self.closed = True
         self.drop_upstream()
+        self.state.free_body()
         self._drop_kept()
         self._stop_waiting()
 

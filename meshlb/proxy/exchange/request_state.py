@@ -21,6 +21,7 @@ from meshlb.core.protocols.http.response import ResponseHead, date_line
 from meshlb.core.protocols.http.trace_context import TraceParent, with_parent
 from meshlb.core.protocols.tls.names_and_tickets import DNS_NAME, DNS_NAME_BYTES_MAX
 from meshlb.errors import Cause, DownstreamError, LongResponseHeadError, UpstreamError
+from meshlb.proxy.buffers.request import BufferedRequest
 from meshlb.proxy.exchange.client_connection import ClientConnection
 from meshlb.proxy.exchange.retries import Retries
 from meshlb.proxy.fast_path.decisions import KnownSession
@@ -48,41 +49,49 @@ class RequestPhase(enum.IntEnum):
     """A task that checks a password, or asks a login service."""
     AWAITING_FILE = 3
     """A task that finds out whether the route has a file for the request."""
-    AWAITING_PIN = 4
+    AWAITING_BODY = 4
+    """The client, whose body is buffered before a backend is chosen."""
+    AWAITING_PIN = 5
     """The cluster, which decides on the first claim of the session."""
-    AWAITING_CONNECTION = 5
+    AWAITING_CONNECTION = 6
     """Room at the backend; or a task that connects, and tries other backends if necessary."""
-    AWAITING_RESPONSE = 6
+    AWAITING_RESPONSE = 7
     """The backend, whose `upstream` has the request. Both bodies stream independently."""
-    AWAITING_UPLOAD = 7
+    AWAITING_UPLOAD = 8
     """The client, which has the whole response but is still sending its body.
 
     The backend gets that body, because the client is logged in on that connection.
     """
+    AWAITING_DOWNLOAD = 9
+    """The client, which has yet to take a buffered response. The backend is free."""
 
 
 # The phases as globals, because looking one up in its class takes ten times as long.
 IDLE: Final = RequestPhase.IDLE
 AWAITING_LOGIN: Final = RequestPhase.AWAITING_LOGIN
 AWAITING_FILE: Final = RequestPhase.AWAITING_FILE
+AWAITING_BODY: Final = RequestPhase.AWAITING_BODY
 AWAITING_PIN: Final = RequestPhase.AWAITING_PIN
 AWAITING_CONNECTION: Final = RequestPhase.AWAITING_CONNECTION
 AWAITING_RESPONSE: Final = RequestPhase.AWAITING_RESPONSE
 AWAITING_UPLOAD: Final = RequestPhase.AWAITING_UPLOAD
+AWAITING_DOWNLOAD: Final = RequestPhase.AWAITING_DOWNLOAD
 
 DECIDING: Final = frozenset({AWAITING_LOGIN, AWAITING_FILE, AWAITING_PIN, AWAITING_CONNECTION})
-"""The phases in which a request waits, and no backend has it."""
+"""The phases in which a request waits for this node, and no backend has it."""
 
 _WAITS: Final = {AWAITING_PIN: Wait.PIN, AWAITING_CONNECTION: Wait.CONNECTION}
 
 NEXT: Final[Mapping[RequestPhase, Collection[RequestPhase]]] = MappingProxyType(
     {
-        IDLE: (AWAITING_RESPONSE, *DECIDING),
+        IDLE: (AWAITING_RESPONSE, AWAITING_BODY, AWAITING_DOWNLOAD, *DECIDING),
         # A request goes back to an earlier phase if a reload has changed its route, and to `IDLE`
         # if another process takes it over.
-        **dict.fromkeys(DECIDING, (AWAITING_RESPONSE, IDLE, *DECIDING)),
+        **dict.fromkeys(DECIDING, (AWAITING_RESPONSE, IDLE, AWAITING_BODY, *DECIDING)),
+        AWAITING_BODY: (IDLE,),
         AWAITING_RESPONSE: (IDLE, AWAITING_UPLOAD),
         AWAITING_UPLOAD: (IDLE,),
+        AWAITING_DOWNLOAD: (IDLE,),
     }
 )
 
@@ -105,6 +114,7 @@ class RequestState:
         trace: the `traceparent` for the backend; None: the request is not traced.
         failed_pools: the pools of a split that could not serve the request.
         retries: the data for sending the request again; None until there is some.
+        buffered: the body of the request, if it is buffered, until the request is finished.
         asked_at, answered_at: when the request, and the head of its response, arrived.
         received_bytes, sent_bytes: the sizes of the request's body and the response's.
     """
@@ -118,6 +128,7 @@ class RequestState:
         "_tried",
         "answered_at",
         "asked_at",
+        "buffered",
         "decision",
         "error",
         "failed_backend",
@@ -144,6 +155,7 @@ class RequestState:
         self.answered_at = context.reactor.now
         self.phase = IDLE
         self.retries: Retries | None = None
+        self.buffered: BufferedRequest | None = None
         self.sent_bytes = self.status = 0
         self.reset(None, context.reactor.now)
 
@@ -396,19 +408,30 @@ class RequestState:
         Returns:
             The outcome, for the backend that the request leaves.
         """
-        context = self._context
-        outcome = VisitOutcome(
-            self.status,
-            self.asked_at,
-            self.answered_at,
-            context.reactor.now,
-            self.received_bytes,
-            self.sent_bytes,
-        )
+        context, outcome = self._context, self.outcome()
+        if self.buffered is not None:
+            self.free_body()
         context.requests.add(self.route.pool, backend or failed, outcome)
         if context.access_log is not None or self.trace is not None:
             self.record(backend)
         return outcome
+
+    def outcome(self) -> VisitOutcome:
+        """Return how the request has been served so far."""
+        return VisitOutcome(
+            self.status,
+            self.asked_at,
+            self.answered_at,
+            self._context.reactor.now,
+            self.received_bytes,
+            self.sent_bytes,
+        )
+
+    def free_body(self) -> None:
+        """Free the buffered body of the request, if there is one."""
+        buffered, self.buffered = self.buffered, None
+        if buffered is not None:
+            buffered.close()
 
     def finish_at_once(
         self,

@@ -50,3 +50,11 @@ class Retries:
             self.refusals += 1
             return self.refusals <= REFUSALS_MAX and received_bytes <= REPEATED_BYTES_MAX
         return unanswered and request.is_repeatable
+
+    def may_follow_buffered(self, error: UpstreamError, *, is_cut_short: bool) -> bool:
+        """Do as `may_follow`, for a request whose body is buffered, and so may have any size.
+
+        `is_cut_short`: the connection has ended before it had the whole body, without an answer.
+        """
+        self.refusals += 1
+        return self.refusals <= REFUSALS_MAX and (error.is_untouched or is_cut_short)

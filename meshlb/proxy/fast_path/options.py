@@ -50,6 +50,11 @@ _HEADERS: Final[Mapping[str, Entry]] = {
     "add_on_status": (Do.BY_STATUS,),
 }
 
+_BUFFERS: Final[Mapping[str, Entry]] = {
+    "buffer_requests": (Do.LEAVE_UNLESS_WHOLE,),
+    "buffer_responses": (Do.LEAVE_IF_STREAM,),
+}
+
 _LISTENER: Final[Mapping[str, Entry]] = {
     **dict.fromkeys(("name", "bind", "http2", "sni", "proxy_protocol"), Without.EFFECT),
     "tls": (Do.LEAVE_UNLESS,),
@@ -93,6 +98,7 @@ _ROUTE: Final[Mapping[str, Entry]] = {
     "require_certificate": (Do.LEAVE_UNLESS,),
     "max_body_bytes": (Do.LIMIT_BODY,),
     "trace": (Do.TRACE,),
+    **_BUFFERS,
     "compress": (Do.ASK_IF_COMPRESSIBLE,),
     **dict.fromkeys(("users_file", "realm", "pass_password"), (Do.LOG_IN,)),
     "headers": _HEADERS,
@@ -115,6 +121,7 @@ _POOL: Final[Mapping[str, Entry]] = {
     },
     **dict.fromkeys(("proxy_protocol", "slow_start_s"), (Do.SEND,)),
     "hash_by": Without.PYTHON,
+    **_BUFFERS,
     "sticky": {
         **dict.fromkeys(("source", "name", "ttl_s", "max_age_s", "path"), (Do.SEND,)),
         **dict.fromkeys(("persistent", "same_site", "partitioned", "domain"), (Do.SEND,)),

@@ -24,6 +24,7 @@ from meshlb.core.protocols.http.placeholders import (
 )
 from meshlb.core.protocols.tls.client_identity import NO_IDENTITY
 from meshlb.model import KeySource
+from meshlb.proxy.buffers.streams import BUFFERING_FIELD, STREAM_TYPES
 from meshlb.proxy.fast_path import questions
 from meshlb.proxy.fast_path.facts import FINGERPRINT, Fact, Piece, Template, key_template, template
 from meshlb.proxy.fast_path.options import has_unlisted_option, obstacle_in
@@ -176,6 +177,8 @@ def _admit(context: ListenerContext, route: Route) -> Iterator[Step]:
         yield Step(Do.LEAVE_IF_LINE_HAS, (b"OPTIONS ",), Count.OWN_ANSWER)
     if route.max_body_bytes:
         yield Step(Do.LIMIT_BODY, route.max_body_bytes)
+    if route.buffers_requests:
+        yield Step(Do.LEAVE_UNLESS_WHOLE)
     if route.login is not None:
         yield Step(
             Do.LOG_IN, _question([Piece(Fact.FIELD, b"authorization")], questions.which_user)
@@ -270,6 +273,8 @@ def _look_at_response(route: Route, pool: Pool) -> Iterator[Step]:
     """Yield the steps that find the responses which Python has to see."""
     if pool.router.knows_handed_out:
         yield Step(Do.LEAVE_IF_EVENTS)
+    if route.buffers_responses:
+        yield Step(Do.LEAVE_IF_STREAM, STREAM_TYPES, (BUFFERING_FIELD,))
     if route.compresses:
         yield Step(Do.ASK_IF_COMPRESSIBLE)
     if route.completes:

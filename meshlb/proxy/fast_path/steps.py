@@ -21,6 +21,8 @@ class Do(IntEnum):
     """Continue or begin the trace, and sample it (`Sampling`). `SEND` writes `traceparent`."""
     LIMIT_BODY = auto()
     """Leave if the body may be too large (bytes)."""
+    LEAVE_UNLESS_WHOLE = auto()
+    """Leave unless all of the body has arrived, with a stated length."""
     LOG_IN = auto()
     """Find out the user, and leave if there is none (question)."""
     LEAVE_UNLESS = auto()
@@ -61,6 +63,9 @@ class Do(IntEnum):
     """Ask for head and body if the body may be compressed; leave if it is not complete."""
     LEAVE_IF_EVENTS = auto()
     """Leave if an event stream answers a GET, because its first event may issue a session id."""
+    LEAVE_IF_STREAM = auto()
+    """Leave if the response is incomplete and may be a stream, because Python buffers all that it
+    takes over later (beginnings of media types, lower-case names of fields)."""
 
     # Send a request.
     LIMIT_RATE = auto()
@@ -86,6 +91,7 @@ class Count(IntEnum):
     LOGIN = auto()
     FILE = auto()
     LIMIT = auto()
+    BUFFER = auto()
     ISSUED_ID = auto()
     NEW_PIN = auto()
     BACKEND = auto()

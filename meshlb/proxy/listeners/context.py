@@ -26,6 +26,7 @@ from meshlb.native import is_compiled
 from meshlb.net.dns.host_names import ResolvedAddress
 from meshlb.net.reactor import Reactor
 from meshlb.net.stream import ReactorStream
+from meshlb.proxy.buffers.space import BufferSpace
 from meshlb.proxy.fast_path.decisions import Decisions, KnownSession
 from meshlb.proxy.fast_path.repeated_answers import Tally
 from meshlb.proxy.fast_path.steps import Count
@@ -103,6 +104,7 @@ class ListenerContext:
         "access_line",
         "access_log",
         "allows_first_request",
+        "buffers",
         "counters",
         "decisions",
         "draining",
@@ -154,6 +156,7 @@ class ListenerContext:
         table: PlaneTable,
         table_ahead_s: float,
         counters: ProxyCounters,
+        buffers: BufferSpace,
     ) -> None:
         """Start without clients. Call `apply` next.
 
@@ -164,6 +167,7 @@ class ListenerContext:
         self.reactor = reactor
         self.nursery = nursery
         self.counters = counters
+        self.buffers = buffers
         self.listener_counters = counters.listeners.setdefault(name, ListenerCounters())
         self.newcomers = Newcomers(reactor, self.listener_counters)
         self.requests = RequestCounts(self.listener_counters)

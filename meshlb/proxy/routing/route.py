@@ -218,6 +218,25 @@ class Route:
         """Whether `location` may have to mend a path that would begin like another site's URL."""
         return self.redirect.startswith((b"/{", b"/\\"))
 
+    @property
+    def buffers_requests(self) -> bool:
+        """Whether bodies are complete before a backend is chosen; see `proxy.buffers`."""
+        own = None if self.settings is None else self.settings.buffer_requests
+        if own is None:
+            return any(pool.settings.buffer_requests for pool in self.pools)
+        return own
+
+    @property
+    def buffers_responses(self) -> bool:
+        """Whether responses of `pool` are buffered. Those of files and login services are not."""
+        pool, settings = self.pool, self.settings
+        if pool is None or settings is None:
+            return False
+        own = settings.buffer_responses
+        return (
+            pool.settings.buffer_responses if own is None else own
+        ) and pool.name in settings.pools
+
     def leads_to(self, pool: Pool | None) -> bool:
         """Return whether `pool` may answer requests for this route."""
         return not self.pools if pool is None else pool in self.pools or pool is self.files

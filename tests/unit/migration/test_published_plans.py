@@ -49,6 +49,7 @@ def plans_to_pools(settings: Settings, reactor: Reactor, nursery: trio.Nursery) 
             table=plane.table,
             table_ahead_s=0,
             counters=plane._counters,
+            buffers=plane._factory.buffers,
         )
         context.apply(listener, pools, address=listener.bind, has_tls=listener.tls is not None)
         plans = [plan_of(context, each) for each in pools.routes._in_order if not each.completes]

@@ -188,6 +188,8 @@ take_request_step(FastPath *self, Passage *passage, PyObject *step)
         done = !request->rest.is_chunked &&
                request->body.size + request->rest.left_bytes <= PyLong_AsSize_t(first);
         return done ? 1 : count(facts, COUNT_LIMIT);
+    case DO_LEAVE_UNLESS_WHOLE:
+        return request->rest.is_over && !request->rest.is_chunked ? 1 : count(facts, COUNT_BUFFER);
     case DO_LOG_IN:
         return log_in(self, facts, first);
     case DO_LEAVE_UNLESS:

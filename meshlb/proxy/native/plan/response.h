@@ -32,6 +32,15 @@ sets_cookie(Span lines, PyObject *names)
 }
 
 static int
+may_be_stream(const Response *response, Span lines, PyObject *kinds, PyObject *names)
+{
+    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(kinds); i++)
+        if (begins_in_lower_case(response->kind, span_at(kinds, i)))
+            return 1;
+    return has_field(lines, names, 0);
+}
+
+static int
 take_response_steps(FastPath *self, Flight *flight, Head *head, PyObject *steps)
 {
     const Response *response = &flight->response;
@@ -42,6 +51,10 @@ take_response_steps(FastPath *self, Flight *flight, Head *head, PyObject *steps)
         case DO_LEAVE_IF_EVENTS:
             done = !(is_get(flight->facts.head) &&
                      begins_in_lower_case(response->kind, span_of(EVENT_STREAM_OBJECT)));
+            break;
+        case DO_LEAVE_IF_STREAM:
+            done = response->rest.is_over || !may_be_stream(response, lines_of(head), first,
+                                                            PyTuple_GET_ITEM(step, STEP_SECOND));
             break;
         case DO_ASK_IF_COMPRESSIBLE:
             if (may_be_compressed(flight)) {

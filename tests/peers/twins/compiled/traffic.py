@@ -308,7 +308,7 @@ LOOKED_AT_BY = {
     "condition": "X-Tier",
     "logged": "combined|bot",
     "encoding": "compress",
-    "content": "soap|max_body|h2",
+    "content": "soap|max_body|h2|buffer_",
     "reply": "",
     "timing": "h2|max_connections|least",
 }

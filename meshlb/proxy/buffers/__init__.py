@@ -1,0 +1,1 @@
+"""Holds bodies between slow clients and backends that must not wait for them."""

@@ -1,0 +1,130 @@
+"""The memory and the disk that all buffered bodies of a node share.
+
+Owns how much of each is in use, and where files are made. Must not know what is in them.
+"""
+
+import errno
+import math
+import os
+import tempfile
+from array import array
+from pathlib import Path
+from typing import IO, Final, NamedTuple
+
+import structlog
+import trio
+
+from meshlb.config.schema.node import BufferSettings
+from meshlb.counters import BufferCounters
+from meshlb.errors import ConfigError
+
+DISK_THREADS_MAX: Final = 4
+"""How many buffers of a process use the disk at once; the others wait, and pause their senders."""
+
+LOG_EVERY_S: Final = 60.0
+"""How often a process logs that responses cannot be buffered; the metrics count each one."""
+
+BODY_LIMIT: Final = "body_limit"
+NODE_LIMIT: Final = "node_limit"
+DISK_ERROR: Final = "disk_error"
+
+log = structlog.get_logger()
+
+
+class Overflow(NamedTuple):
+    """Why there is no room for more of a body."""
+
+    why: str
+    """One of the three words above, for the metrics."""
+    reason: str
+    """A sentence for the log."""
+
+
+class BufferUsage(NamedTuple):
+    """The bytes that each process of a node has buffered. A process writes only its own."""
+
+    memory: memoryview
+    disk: memoryview
+    own: int
+    """The index of this process in both."""
+
+    @classmethod
+    def alone(cls) -> "BufferUsage":
+        """Return the numbers for a node without workers."""
+        return cls(memoryview(array("Q", [0])), memoryview(array("Q", [0])), 0)
+
+
+class BufferSpace:
+    """One process's view of the node's room for buffers.
+
+    Attributes:
+        settings: the limits in force; a reload replaces them.
+        threads: limits the threads that wait for the disk.
+    """
+
+    def __init__(
+        self, settings: BufferSettings, counters: BufferCounters, usage: BufferUsage | None = None
+    ) -> None:
+        """Begin empty. `usage` is shared with the other workers; None: there are none."""
+        self.settings = settings
+        self.counters = counters
+        self.threads = trio.CapacityLimiter(DISK_THREADS_MAX)
+        self._usage = usage or BufferUsage.alone()
+        self._logged_at = -math.inf
+
+    @property
+    def free_memory_bytes(self) -> int:
+        """How much memory is left; negative while the excess is on its way to the disk."""
+        return self.settings.memory_bytes - sum(self._usage.memory)
+
+    @property
+    def free_disk_bytes(self) -> int:
+        """How much may still be written to files."""
+        return self.settings.disk_bytes - sum(self._usage.disk)
+
+    def use_memory(self, size_bytes: int) -> None:
+        """Count more bytes in memory, or fewer if `size_bytes` is negative."""
+        self.counters.memory_bytes += size_bytes
+        self._usage.memory[self._usage.own] = self.counters.memory_bytes
+
+    def use_disk(self, size_bytes: int) -> None:
+        """Count more bytes in files, or fewer if `size_bytes` is negative."""
+        self.counters.disk_bytes += size_bytes
+        self._usage.disk[self._usage.own] = self.counters.disk_bytes
+
+    def log_streaming(self, reason: str, *, now: float) -> None:
+        """Log that a response keeps its backend waiting, unless that was logged a moment ago."""
+        if now >= self._logged_at + LOG_EVERY_S:
+            self._logged_at = now
+            log.warning("response cannot be buffered", reason=reason.replace("`", ""))
+
+
+def open_unnamed_file(directory: Path | None) -> IO[bytes]:
+    """Return a new file that no other process can open, and that disappears when it is closed.
+
+    Without a `directory`, /var/tmp comes before /tmp, which is often in memory.
+
+    Raises:
+        OSError: the file cannot be made.
+    """
+    if directory is None:
+        usual = (os.environ.get("TMPDIR", ""), "/var/tmp")
+        directory = next((Path(each) for each in usual if os.access(each, os.W_OK)), None)
+    return tempfile.TemporaryFile(buffering=0, dir=directory)
+
+
+def try_directory(settings: BufferSettings) -> None:
+    """Find out whether files can be made in the `directory` of `settings`, if they name one.
+
+    Raises:
+        ConfigError: they cannot, for another reason than a full disk.
+    """
+    if settings.directory is None:
+        return
+    try:
+        open_unnamed_file(settings.directory).close()
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            found = f"{settings.directory}: {error.strerror}"
+            reason = f"node.buffers.directory: expected a directory to write in, found {found}"
+            raise ConfigError([reason]) from error

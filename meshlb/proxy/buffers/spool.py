@@ -1,0 +1,254 @@
+"""Stores the bytes of one body: in memory while they are few, and otherwise in an unnamed file.
+
+    0               _read_to            _filed_bytes          size_bytes
+    ├────────────────── the file ───────────┼─────── _tail ───────┤
+                        └─ _ahead ─┘
+
+New bytes join `_tail`. Well before that reaches a limit, a task begins to move it to the file, so
+the sender pauses only if the disk is slower than it. The reader gets what the kernel has cached at
+once, and the same task fetches anything else into `_ahead`: the reactor never waits for the disk.
+Bytes that cannot be written stay in `_tail`: whatever was appended can be read. Must not know HTTP.
+"""
+
+import contextlib
+import os
+from collections.abc import Callable
+from typing import IO, Final, Protocol, TypeVar, TypeVarTuple
+
+import trio
+
+from meshlb.net.reactor import end_failed
+from meshlb.net.stream import READ_BYTES
+from meshlb.proxy.buffers.space import (
+    BODY_LIMIT,
+    DISK_ERROR,
+    NODE_LIMIT,
+    Overflow,
+    open_unnamed_file,
+)
+from meshlb.proxy.listeners.context import ListenerContext
+
+_NO_WAIT: Final[int] = getattr(os, "RWF_NOWAIT", 0)
+"""Makes a read fail instead of wait; 0 on a Python that was built for old systems."""
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+
+
+class SpoolOwner(Protocol):
+    """The code that fills and reads a spool."""
+
+    def on_spool_ready(self) -> None:
+        """Continue: the disk has finished, so there may be room, bytes to read, or an overflow."""
+
+    def on_spool_lost(self, reason: str) -> None:
+        """End the exchange, because the file cannot be read."""
+
+    def abort(self) -> None:
+        """End the exchange, because one of these methods has raised."""
+
+
+class Spool:
+    """The stored bytes of one body. Its owner has to `close` it.
+
+    Attributes:
+        size_bytes: how much has been appended.
+        overflow: why no more should be appended; None: there is no such reason.
+    """
+
+    def __init__(self, context: ListenerContext, owner: SpoolOwner, *, file_bytes_max: int) -> None:
+        self.size_bytes = 0
+        self.overflow: Overflow | None = None
+        self._context, self._space, self._owner = context, context.buffers, owner
+        self._file_bytes_max = file_bytes_max
+        self._file: IO[bytes] | None = None
+        self._filed_bytes = self._read_to = self._memory_bytes = self._disk_bytes = 0
+        self._tail = bytearray()
+        self._ahead = memoryview(b"")
+        self._must_write = self._must_read = self._is_closed = False
+        self._has_work: trio.Event | None = None
+
+    @property
+    def has_room(self) -> bool:
+        """Whether the sender may continue."""
+        space = self._space
+        is_full = (
+            self._memory_bytes > space.settings.body_memory_bytes or space.free_memory_bytes < 0
+        )
+        return self.overflow is None and not (is_full and self._must_write)
+
+    @property
+    def is_read(self) -> bool:
+        """Whether `read` has returned everything that was appended."""
+        return self._read_to == self.size_bytes
+
+    def append(self, piece: bytes, *, is_last: bool = False) -> None:
+        """Store `piece`, even without room. The last piece is not worth a file of its own."""
+        self._tail += piece
+        self.size_bytes += len(piece)
+        self._count_memory()
+        if not (self._must_write or (is_last and self._has_work is None)) and self._should_write():
+            self._must_write = True
+            self._wake()
+
+    def read(self) -> bytes:
+        """Return the next piece; nothing at the end, or until the owner is told that it is here."""
+        if self._ahead:
+            piece = bytes(self._ahead[:READ_BYTES])
+            self._ahead = self._ahead[READ_BYTES:] or memoryview(b"")
+            self._count_memory()
+        elif (start := self._read_to - self._filed_bytes) >= 0:
+            piece = bytes(self._tail[start : start + READ_BYTES])
+        elif not (piece := self._read_cached() if _NO_WAIT else b""):
+            self._must_read = True
+            self._wake()
+            return b""
+        self._read_to += len(piece)
+        return piece
+
+    def rewind(self) -> None:
+        """Let `read` begin with the first byte again."""
+        self._read_to, self._ahead = 0, memoryview(b"")
+        self._count_memory()
+
+    def close(self) -> None:
+        """Free the memory now, and the file soon. The owner is not called any more."""
+        self._is_closed = True
+        self._tail, self._ahead = bytearray(), memoryview(b"")
+        self._count_memory()
+        if self._has_work is not None:
+            self._has_work.set()
+
+    def _read_cached(self) -> bytes:
+        """Return the next piece of the file if the kernel has it in memory; otherwise nothing."""
+        assert self._file is not None
+        piece = bytearray(min(READ_BYTES, self._filed_bytes - self._read_to))
+        try:
+            size_bytes = os.preadv(self._file.fileno(), [piece], self._read_to, _NO_WAIT)
+        except OSError:  # It would wait, or the file system cannot tell.
+            return b""
+        return bytes(memoryview(piece)[:size_bytes])
+
+    def _should_write(self) -> bool:
+        """Return whether the tail has a quarter of a body's memory, or the node has used half."""
+        if not self._tail or self.overflow is not None:
+            return False
+        settings = self._space.settings
+        return (
+            len(self._tail) > settings.body_memory_bytes // 4
+            or self._space.free_memory_bytes < settings.memory_bytes // 2
+        )
+
+    def _count_memory(self) -> None:
+        held_bytes = len(self._tail) + len(self._ahead)
+        self._space.use_memory(held_bytes - self._memory_bytes)
+        self._memory_bytes = held_bytes
+
+    # The task that owns the file
+
+    def _wake(self) -> None:
+        if self._has_work is None:
+            self._has_work = trio.Event()
+            self._context.nursery.start_soon(self._keep_file)
+        self._has_work.set()
+
+    async def _keep_file(self) -> None:
+        try:
+            while not self._is_closed:
+                if self._must_read:
+                    await self._read_ahead()
+                elif self._must_write:
+                    await self._write_tail()
+                else:
+                    self._has_work = trio.Event()
+                    await self._has_work.wait()
+                    continue
+                self._tell(self._owner.on_spool_ready)
+        except OSError as error:
+            reason = f"a buffered body cannot be read back: {error.strerror or error}"
+            self._tell(lambda: self._owner.on_spool_lost(reason))
+        finally:
+            self._space.use_disk(-self._disk_bytes)
+            if self._file is not None:
+                await self._close_file(self._file)
+
+    def _tell(self, callback: Callable[[], None]) -> None:
+        if not self._is_closed:
+            self._context.reactor.catch_up()
+            try:
+                callback()
+            except Exception:
+                end_failed(self._owner)
+
+    async def _read_ahead(self) -> None:
+        assert self._file is not None
+        space, start = self._space, self._read_to
+        async with space.threads:
+            wanted_bytes = min(space.settings.body_memory_bytes // 4, space.free_memory_bytes)
+            size_bytes = min(max(wanted_bytes, READ_BYTES), self._filed_bytes - start)
+            content = await _in_thread(os.pread, self._file.fileno(), size_bytes, start)
+        if len(content) < size_bytes:
+            raise OSError("its file has become shorter")
+        self._must_read = False
+        if self._read_to == start and not self._is_closed:
+            self._ahead = memoryview(content)
+            self._count_memory()
+
+    async def _write_tail(self) -> None:
+        space = self._space
+        async with space.threads:
+            content = bytes(self._tail)  # The tail may grow while the thread writes.
+            self.overflow = self._limit_against(len(content))
+            if content and self.overflow is None:
+                self._disk_bytes += len(content)
+                space.use_disk(len(content))
+                try:
+                    await _in_thread(self._write, content)
+                except OSError as error:
+                    self.overflow = Overflow(
+                        DISK_ERROR,
+                        f"a body cannot be buffered in a file: {error.strerror or error}; make "
+                        "room, or choose another `node.buffers.directory`",
+                    )
+                else:
+                    space.counters.written_bytes += len(content)
+                    self._filed_bytes += len(content)
+                    del self._tail[: len(content)]
+                    self._count_memory()
+        self._must_write = self._should_write()
+
+    def _limit_against(self, size_bytes: int) -> Overflow | None:
+        if self._filed_bytes + size_bytes > self._file_bytes_max:
+            return Overflow(BODY_LIMIT, "a buffered body has reached `node.buffers.body_disk`")
+        if size_bytes > self._space.free_disk_bytes:
+            return Overflow(NODE_LIMIT, "the buffered bodies have reached `node.buffers.disk`")
+        return None
+
+    def _write(self, content: bytes) -> None:
+        """Append `content` to the file, which is made if necessary. Runs in a thread."""
+        if self._file is None:
+            self._file = open_unnamed_file(self._space.settings.directory)
+        rest = memoryview(content)
+        while rest:
+            rest = rest[self._file.write(rest) :]
+
+    async def _close_file(self, file: IO[bytes]) -> None:
+        """Close `file` in a thread, because freeing a gigabyte takes a while."""
+        with contextlib.suppress(OSError):  # Nobody needs its content any more.
+            try:
+                async with self._space.threads:
+                    await _in_thread(file.close)
+            finally:
+                file.close()
+
+
+async def _in_thread(job: Callable[[*Ts], T], *arguments: *Ts) -> T:
+    """Return the result of `job`, without taking one of trio's shared threads.
+
+    Raises:
+        OSError: from `job`, or because the system has no thread to spare.
+    """
+    try:
+        return await trio.to_thread.run_sync(job, *arguments, limiter=trio.CapacityLimiter(1))
+    except RuntimeError as error:
+        raise OSError(str(error)) from error

@@ -1,0 +1,27 @@
+"""Recognizes the messages that are never buffered, because they may go on for ever."""
+
+from typing import Final
+
+from meshlb.core.protocols.http.request import RequestHead
+from meshlb.core.protocols.http.response import ResponseHead
+
+_CALL_TYPES: Final = (b"application/grpc", b"application/connect+")
+"""How the media types of calls begin in which both sides may talk at once."""
+
+STREAM_TYPES: Final = (b"text/event-stream", b"multipart/x-mixed-replace")
+"""How the media types of endless responses begin."""
+
+BUFFERING_FIELD: Final = b"x-accel-buffering"
+"""The field by which applications tell nginx not to buffer a response."""
+
+
+def is_conversation(request: RequestHead) -> bool:
+    """Return whether the client may wait for the response before it ends `request`."""
+    kind = request.field(b"content-type") or b""
+    return bool(request.upgrade) or kind.lower().startswith(_CALL_TYPES)
+
+
+def is_stream(response: ResponseHead) -> bool:
+    """Return whether the backend has to notice that the client reads `response` slowly."""
+    kind, wish = response.field(b"content-type") or b"", response.field(BUFFERING_FIELD) or b""
+    return kind.lower().startswith(STREAM_TYPES) or wish.lower() == b"no"

@@ -1,0 +1,28 @@
+"""Bodies, and changes of the settings, for the tests of buffers."""
+
+import random
+from pathlib import Path
+
+from meshlb.config.loader import load
+from tests.runtime.proxy.rig import Rig, eventually
+
+BOTH = "buffer_requests = true\nbuffer_responses = true"
+MIB = 1 << 20
+LARGE = random.Random(1).randbytes(10 * MIB)
+"""More than the kernel takes on its way to a peer that does not read."""
+MEDIUM = LARGE[:MIB]
+
+
+async def change(rig: Rig, directory: Path, old: str, new: str) -> None:
+    path = directory / "rig.toml"
+    path.write_text(path.read_text().replace(old, new, 1))
+    await rig.plane.apply(load(path))
+
+
+async def limit(rig: Rig, directory: Path, options: str) -> None:
+    await change(rig, directory, "[node]", f"[node]\nbuffers = {{ {options} }}")
+
+
+async def freed(rig: Rig) -> None:
+    counters = rig.plane.counters.buffers
+    await eventually(lambda: counters.memory_bytes == counters.disk_bytes == 0)

@@ -1,0 +1,56 @@
+"""A spool returns what was appended, however its reader, its writer and the disk take turns."""
+
+import os
+import random
+
+import pytest
+import trio
+
+from meshlb.proxy.buffers.spool import Spool
+from tests.runtime.proxy.buffers.bodies import MEDIUM, freed, limit
+from tests.runtime.proxy.rig import Rig, eventually
+
+
+class Owner:
+    lost = ""
+
+    def on_spool_ready(self) -> None:
+        pass
+
+    def on_spool_lost(self, reason: str) -> None:
+        self.lost = reason
+
+    def abort(self) -> None:
+        raise AssertionError("nothing has raised")
+
+
+@pytest.mark.parametrize("is_cached", [True, False])
+async def test_pieces_come_back_in_order_also_after_a_rewind(
+    rig: Rig, tmp_path, monkeypatch, is_cached
+):
+    if not is_cached:
+        monkeypatch.setattr(os, "preadv", lambda *_: 0)
+    await limit(rig, tmp_path, 'body_memory = "64KiB"')
+    spool = Spool(rig.plane.frontends[0].context, Owner(), file_bytes_max=len(MEDIUM) // 2)
+    chance, read = random.Random(1), b""
+    while len(read) < len(MEDIUM):
+        spool.append(MEDIUM[spool.size_bytes :][: chance.randrange(30_000)])
+        if chance.random() < 0.05:
+            spool.rewind()
+            read = b""
+        read += spool.read() if chance.random() < 0.7 else b""
+        await trio.sleep(chance.choice((0, 0.001)))
+    assert (read == MEDIUM, spool.is_read) == (True, True)
+    spool.close()
+    await freed(rig)
+
+
+async def test_a_file_that_has_lost_bytes_is_reported(rig: Rig):
+    owner = Owner()
+    spool = Spool(rig.plane.frontends[0].context, owner, file_bytes_max=len(MEDIUM))
+    spool.append(MEDIUM)
+    await eventually(lambda: rig.plane.counters.buffers.written_bytes > 0)
+    spool._file.truncate(0)
+    assert spool.read() == b""
+    await eventually(lambda: "cannot be read back" in owner.lost)
+    spool.close()
