@@ -6,15 +6,6 @@ only where the file leaves the default in force.
 
 from typing import Final
 
-BODY_IS_STREAMED: Final = (
-    "meshlb forwards a body while it arrives, and a chunked one without Content-Length, which "
-    "Django and other WSGI applications read as empty. Slow clients occupy workers of the "
-    "application"
-)
-RESPONSE_IS_STREAMED: Final = (
-    "meshlb passes a response on as fast as its client reads, so slow clients occupy workers of "
-    "the application"
-)
 NOT_REPEATED: Final = (
     "meshlb tries another backend only if the first cannot have begun with the request, and not "
     "after an error or a time-out"
@@ -32,9 +23,7 @@ HALF_CLOSE: Final = (
 )
 
 OF_NGINX: Final = {
-    "proxy_request_buffering on": BODY_IS_STREAMED,
-    "proxy_buffering on": RESPONSE_IS_STREAMED,
-    "client_max_body_size 1m": "bodies of any size are accepted: set `max_body` of the routes",
+    "client_max_body_size 1m": "larger bodies are accepted: set `max_body` of the routes",
     "proxy_next_upstream error timeout": NOT_REPEATED,
     "underscores_in_headers off": UNDERSCORES,
     "proxy_hide_header Server": "clients see the `Server` and `X-Accel-*` fields of applications: "
@@ -48,7 +37,6 @@ OF_NGINX: Final = {
 """The advice for each default of a location with `proxy_pass`."""
 
 OF_INGRESS_NGINX: Final = {
-    "proxy-request-buffering on": BODY_IS_STREAMED,
     "proxy-body-size 1m": OF_NGINX["client_max_body_size 1m"],
     "proxy-next-upstream error timeout": NOT_REPEATED,
     "enable-underscores-in-headers false": UNDERSCORES,

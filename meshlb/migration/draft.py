@@ -241,6 +241,9 @@ class Draft:
         for pool in self.pools.values():
             self._finish_sticky(pool)
         self.pools = {name: pool for name, pool in self.pools.items() if pool.is_served}
+        if not self.is_part:
+            self._share_buffers("buffer_requests")
+            self._share_buffers("buffer_responses")
         bound: dict[int, list[ListenerDraft]] = {}
         for listener in self.listeners:
             at_port = bound.setdefault(listener.bind.port, [])
@@ -270,6 +273,23 @@ class Draft:
         self._finish_protocols()
         self._probe_datagrams()
         self._mark_open_routes()
+
+    def _share_buffers(self, option: str) -> None:
+        """Move an option from routes to their pools; the routes that differ then say so."""
+        routes = [
+            (row, pools, bool(row.options.get(option)))
+            for listener in self.listeners
+            if listener.protocol == "http"
+            for row in listener.routes
+            if (pools := {row.options.get("pool"), *row.options.get("split", ())} - {None})
+        ]
+        buffering = {name for _, pools, is_on in routes if is_on for name in pools}
+        for name in buffering & self.pools.keys():
+            self.pools[name].options[option] = True
+        for row, pools, is_on in routes:
+            row.options = {key: value for key, value in row.options.items() if key != option}
+            if not is_on and pools & buffering:
+                row.options[option] = False
 
     def _mark_open_routes(self) -> None:
         """Mark the routes and the listeners that let clients in, for the notes."""

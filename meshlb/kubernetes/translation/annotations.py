@@ -86,6 +86,7 @@ _ROWS: Final = {
     auth-tls-secret auth-tls-verify-client auth-tls-match-cn auth-tls-error-page
     auth-tls-pass-certificate-to-upstream
     limit-rps limit-rpm limit-burst-multiplier limit-allowlist limit-whitelist proxy-body-size
+    proxy-request-buffering proxy-buffering
     upstream-vhost x-forwarded-prefix configuration-snippet server-snippet enable-opentelemetry
     enable-cors cors-allow-origin cors-allow-methods cors-allow-headers cors-expose-headers
     cors-allow-credentials cors-max-age ssl-passthrough
@@ -106,8 +107,6 @@ _ROWS: Final = {
     "default-backend": _noted("clients get 503 if the Service has no pod"),
     "custom-http-errors custom-headers proxy-cookie-domain proxy-cookie-path": _noted(_UNCHANGED),
     "proxy-redirect-from proxy-redirect-to": _noted(_UNCHANGED),
-    "proxy-buffering": _noted("meshlb passes a response on as fast as its client reads"),
-    "proxy-request-buffering": _noted("meshlb forwards a body while it arrives"),
     "proxy-http-version": _noted("pods get HTTP/1.1", "1.1"),
     "proxy-next-upstream": _noted(_NOT_REPEATED, "off", "error"),
     "proxy-ssl-ciphers proxy-ssl-protocols ssl-ciphers": _noted(

@@ -18,6 +18,7 @@ APPLIED: Final = frozenset(
     (
         *("whitelist-source-range", "denylist-source-range", "ssl-redirect", "force-ssl-redirect"),
         *("proxy-body-size", "proxy-connect-timeout", "proxy-read-timeout", "load-balance"),
+        *("proxy-request-buffering", "proxy-buffering"),
         *("global-auth-url", "global-auth-signin", "global-auth-signin-redirect-param"),
         *("global-auth-method", "global-auth-response-headers"),
         *("block-cidrs", "http-redirect-code"),

@@ -27,6 +27,12 @@ NETWORKS_MAX: Final = 20_000
 BURST_MULTIPLIER: Final = 5
 """The default of ingress-nginx."""
 
+BUFFERS: Final = {
+    "proxy-request-buffering": "buffer_requests",
+    "proxy-buffering": "buffer_responses",
+}
+"""The option of a route for each annotation about buffers."""
+
 _EVERYBODY: Final = {"0.0.0.0/0", "::/0"}
 _NOBODY: Final = Networks(())
 _SIZE: Final = re.compile(r"(\d{1,12})([kmg]?)", re.ASCII)
@@ -100,7 +106,7 @@ def policy_of(asked: Annotations) -> Policy:
         unlimited=_networks(asked, "limit-allowlist", "limit-whitelist"),
         satisfies_any=asked.text("satisfy") == "any",
         cors=cors_of(asked),
-        options={**_limit(asked), **_max_body(asked), **_trace(asked)},
+        options={**_limit(asked), **_max_body(asked), **_buffers(asked), **_trace(asked)},
     )
     if not policy.satisfies_any and {*policy.allowed} == _EVERYBODY:
         policy.allowed = _NOBODY
@@ -188,6 +194,17 @@ def _limit(asked: Annotations) -> Options:
     burst = requests * (asked.number("limit-burst-multiplier") or BURST_MULTIPLIER) + 1
     limit: Options = {"requests": min(requests, REQUESTS_MAX), "burst": min(burst, REQUESTS_MAX)}
     return {"limit": {**limit, "per": "1m"} if per_minute else limit}
+
+
+def _buffers(asked: Annotations) -> Options:
+    """Return the options for the annotations that are set; without them, nothing is buffered."""
+    options: Options = {}
+    for name, option in BUFFERS.items():
+        if (text := asked.text(name).lower()) in ("on", "off"):
+            options[option] = text == "on"
+        elif text not in ("", "false"):
+            asked.note(name, "expected on or off; ignored")
+    return options
 
 
 def _trace(asked: Annotations) -> Options:

@@ -21,6 +21,7 @@ from meshlb.kubernetes.translation.objects import (
     Surroundings,
     may_refuse,
 )
+from meshlb.kubernetes.translation.policy import BUFFERS
 from meshlb.migration import toml_text
 from meshlb.migration.draft import Draft
 from meshlb.migration.nginx.syntax import Directive, Files
@@ -41,7 +42,7 @@ _PATH_OPTIONS: Final = ("path", "path_regex", "exact")
 _PODS: Final = "pods-of-the-ingress"
 _TO_PODS: Final = f"proxy_pass http://{_PODS};"
 _SERVER: Final = (
-    f"upstream {_PODS} {{ server 192.0.2.1; }} proxy_redirect off; proxy_buffering off;"
+    f"upstream {_PODS} {{ server 192.0.2.1; }} proxy_redirect off;"
     " server { proxy_set_header Host $host; "
 )
 _FRAMES: Final = {
@@ -249,7 +250,7 @@ def _merged(name: str, added: Options, own: Options) -> Options:
             for action in added[option].keys() & own[option].keys():
                 old, new = own[option][action], added[option][action]
                 merged[option][action] = old | new if isinstance(old, dict) else old + new
-        elif added[option] != own[option]:
+        elif added[option] != own[option] and option not in BUFFERS.values():
             raise RejectedError(name, f"needs `{option}` of a route, as another annotation does")
     if "auth" in merged and "users_file" in merged:
         raise RejectedError(name, "a route can ask for only one login")

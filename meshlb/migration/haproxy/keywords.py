@@ -124,7 +124,7 @@ _ARGUMENTS: Final = {
 """The advice for lines whose keyword is read, but not with these arguments."""
 
 OPTIONS: Final = table(
-    "allbackups forwardfor httpchk ssl-hello-chk",
+    "allbackups forwardfor http-buffer-request httpchk ssl-hello-chk",
     {
         "accept-invalid-http-request accept-invalid-http-response": _ENCODING,
         "accept-unsafe-violations-in-http-request": _ENCODING,
@@ -133,7 +133,6 @@ OPTIONS: Final = table(
         "h1-case-adjust-bogus-client h1-case-adjust-bogus-server": _NAMES,
         "http-restrict-req-hdr-names": _NAMES,
         "forwarded": "applications get X-Forwarded-For and X-Forwarded-Proto instead",
-        "http-buffer-request": defaults.BODY_IS_STREAMED,
         "persist": "a session moves when its backend is down",
         "httplog httpslog": defaults.LOG_FORMAT,
         "originalto": "meshlb does not tell applications to which address a client connected",
@@ -169,7 +168,7 @@ ACTIONS: Final = table(
         ),
         "set-timeout": "set `response_timeout` of the pool or `timeouts` of the listener instead",
         "use-service": "the metrics are at `/metrics` of the admin API",
-        "wait-for-body": defaults.BODY_IS_STREAMED,
+        "wait-for-body": "set `buffer_requests` of the pool or the route instead",
     },
 )
 """Actions of `http-request`, `tcp-request` and similar rules that refuse no request."""

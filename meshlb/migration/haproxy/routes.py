@@ -408,6 +408,8 @@ class ListenerRoutes:
             header_fields.edit(options, *edit)
         if last_line(lines, "compression", "algo"):
             options["compress"] = True
+        if _buffers_requests(self.own) or _buffers_requests(served):
+            options["buffer_requests"] = True
         if pages := error_pages_of(lines):
             options["error_pages"] = pages
         return options
@@ -525,3 +527,10 @@ def _comment_of(line: Line, acls: Acls) -> str:
     """Return the comment above a line, or above the first ACL that it names."""
     named = (acl for word in line.words for acl in acls.get(word.lstrip("!"), ()))
     return next((each.comment for each in (line, *named) if each.comment), "")
+
+
+def _buffers_requests(section: ProxySection) -> bool:
+    """Return whether `option http-buffer-request` is in force; `no option` undoes a default."""
+    option = ("option", "http-buffer-request")
+    said = [line.words for line in section.lines if line.words in (option, ("no", *option))]
+    return said[-1:] == [option]

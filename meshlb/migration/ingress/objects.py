@@ -155,7 +155,7 @@ class _Reader:
     def read(self, ingresses: Sequence[YamlNode]) -> None:
         for ingress in ingresses:
             self._read_object(ingress)
-        config, place = ControllerConfig(), ingresses[0].place
+        config, place = ControllerConfig({"proxy-request-buffering": "on"}), ingresses[0].place
         drafts = {
             host: translate_host(host, self.hosts[host], self, config, {})
             for host in sorted(self.hosts, key=lambda host: (not host, "*" in host))

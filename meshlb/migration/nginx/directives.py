@@ -46,8 +46,6 @@ _NOTED: Final = {
     "grpc_intercept_errors proxy_intercept_errors": "meshlb passes the errors of backends on",
     "limit_req_status": "clients over a limit get 429",
     "merge_slashes": "routes treat several slashes in a row as one",
-    "proxy_buffering": defaults.RESPONSE_IS_STREAMED,
-    "proxy_request_buffering": defaults.BODY_IS_STREAMED,
     "resolver": RESOLVER,
     "ssl_reject_handshake": "clients that ask for this host get the default certificate",
     "types": "meshlb has its own list of media types for files",
@@ -102,6 +100,7 @@ _READ_WORDS: Final = """
     add_header add_header_inherit alias allow api client_max_body_size content_by_lua
     autoindex client_body_timeout client_header_timeout content_by_lua_block default_type index
     large_client_header_buffers proxy_ignore_client_abort send_timeout
+    proxy_buffering proxy_request_buffering
     content_by_lua_file fastcgi_pass grpc_connect_timeout grpc_hide_header grpc_pass
     grpc_read_timeout grpc_send_timeout grpc_set_header grpc_ssl_certificate
     grpc_ssl_certificate_key grpc_ssl_crl grpc_ssl_name grpc_ssl_trusted_certificate

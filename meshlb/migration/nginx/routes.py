@@ -94,6 +94,14 @@ _NO_ANSWER: Final = (
     "a route can redirect to one address, or to another site with the same path, or have an "
     "`answer` with a fixed text; left out"
 )
+_ANY_SIZE_BYTES: Final = 1 << 40
+"""The largest `max_body`. Without one, a buffered body may have only `node.buffers.body_disk`."""
+
+_BUFFERING: Final = {
+    "proxy_request_buffering": "buffer_requests",
+    "proxy_buffering": "buffer_responses",
+}
+
 _STAYS: Final = (
     "meshlb cannot convert this pattern, so the path stays as it is: see `rewrite` of a route"
 )
@@ -466,6 +474,7 @@ class ServerRoutes:
         options |= trace_of(scope, self.listener)
         if module == "proxy_":
             self._note_defaults(scope, pool)
+            self._buffer(scope, options)
         self._edit_headers(scope, options, match[2], module)
         if any(scope.blocks[0].all("error_page")) and (pages := nginx_files.pages_for(scope)):
             options["error_pages"] = pages
@@ -555,6 +564,17 @@ class ServerRoutes:
                 is_set = scope.last(name) is not None
             if not is_set and (name != "proxy_next_upstream" or pool.backends[1:]):
                 self.http.defaults[default] = instead
+
+    def _buffer(self, scope: Scope, options: Options) -> None:
+        """Buffer what nginx buffers. A part of a file has no defaults, and says only its own."""
+        for name, option in _BUFFERING.items():
+            order = scope.last(name)
+            if order is not None or not self.http.is_part:
+                options[option] = order is None or order.value != "off"
+        if scope.value("proxy_max_temp_file_size") == "0":
+            options["buffer_responses"] = False
+        if options.get("buffer_requests") and scope.value("client_max_body_size") == "0":
+            options["max_body"] = _ANY_SIZE_BYTES
 
     def _limit(self, scope: Scope, options: Options) -> None:
         """Limit how many requests of each client are passed on, and how large they may be."""

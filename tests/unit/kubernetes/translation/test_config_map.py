@@ -32,3 +32,27 @@ def test_the_manual_lists_the_keys_of_the_config_map_that_are_applied() -> None:
 def test_the_config_map_gives_defaults_and_guards(keys: Any, says: Any, answer: str) -> None:
     made = translated(ingress("app", "/", says), config=ControllerConfig.of(keys))
     assert answers(made, "/") == [answer]
+
+
+@pytest.mark.parametrize(
+    ("keys", "says", "expected"),
+    [
+        ({}, {}, (None, None)),
+        ({}, {"proxy-request-buffering": "on", "proxy-buffering": "on"}, (True, True)),
+        ({"proxy-request-buffering": "on"}, {}, (True, None)),
+        ({"proxy-buffering": "on"}, {"proxy-buffering": "off"}, (None, False)),
+        (
+            {"proxy-buffering": "on"},
+            {"configuration-snippet": "proxy_buffering off;"},
+            (None, False),
+        ),
+        ({}, {"configuration-snippet": "add_header A b;"}, (None, None)),
+    ],
+)
+def test_only_an_annotation_or_the_config_map_turns_buffers_on(
+    keys: dict[str, str], says: dict[str, str], expected: tuple[bool | None, bool | None]
+) -> None:
+    config = ControllerConfig.of(keys)
+    made = translated(ingress("app", "/", says), config=config, allows_snippets=True)
+    (route,) = (each for each in made.plain if each.pool)
+    assert (route.buffer_requests, route.buffer_responses) == expected

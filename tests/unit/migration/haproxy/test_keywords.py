@@ -36,12 +36,12 @@ stick on src if HTTP_1.0; compression direction request
 acl a path /a; backlog; cookie SRV insert; default_backend app; hash-type consistent; log global;
 retries 3; stick store-response res.cook(a); stick-table type ip size 1m expire 30m
 [option carried]
-forwardfor header X-C; httpchk GET /up; ssl-hello-chk
+forwardfor header X-C; http-buffer-request; httpchk GET /up; ssl-hello-chk
 [option open]
 checkcache
 [option noted]
 external-check; h1-case-adjust-bogus-client; h1-case-adjust-bogus-server;
-http-buffer-request; http-restrict-req-hdr-names; httplog; httpslog; ldap-check;
+http-restrict-req-hdr-names; httplog; httpslog; ldap-check;
 mysql-check; originalto; persist; forwarded; pgsql-check; redis-check; smtpchk; spop-check; tcplog
 [option silent]
 abortonclose; allbackups; dontlognull; httpclose; tcp-check; tcpka

@@ -18,8 +18,8 @@ NOTED = """
     proxy_cookie_flags proxy_cookie_path proxy_limit_rate proxy_method proxy_redirect
     proxy_set_body proxy_store rewrite slice split_clients
     ssi sub_filter tunnel_pass userid xslt_stylesheet access_log types resolver dav_methods
-    disable_symlinks proxy_buffering proxy_intercept_errors proxy_next_upstream
-    proxy_request_buffering ssl_ciphers ssl_stapling send_timeout
+    disable_symlinks proxy_intercept_errors proxy_next_upstream
+    ssl_ciphers ssl_stapling send_timeout
 """
 SILENT = """
     add_trailer_inherit addition_types alias allow auth_basic_user_file
@@ -28,6 +28,7 @@ SILENT = """
     gzip_buffers http2 http2_body_preread_size http3_hq image_filter_buffer index js_content
     keepalive_disable large_client_header_buffers limit_conn_dry_run limit_except
     limit_req_dry_run lingering_close map map_hash_bucket_size open_file_cache
+    proxy_buffering proxy_request_buffering
     proxy_allow_upstream quic_active_connection_id_limit real_ip_header referer_hash_bucket_size
     root satisfy secure_link_md5 server_name server_tokens set
     ssi_last_modified ssl_buffer_size sub_filter_last_modified subrequest_output_buffer_size

@@ -54,7 +54,7 @@ def test_a_location_may_lead_to_a_socket(uri: str, rewrite: str | None) -> None:
     passed = f"proxy_pass http://unix:/run/app.sock{uri};"
     text = f"server {{ listen 80; location /a/ {{ {passed} }} }}"
     found = tomllib.loads(imported(text).text)
-    assert found["pool"] == {"app": {"backend": [{"name": "app", "address": "unix:/run/app.sock"}]}}
+    assert found["pool"]["app"]["backend"] == [{"name": "app", "address": "unix:/run/app.sock"}]
     (listener,) = found["listener"]
     assert listener["routes"][-1].get("rewrite") == rewrite
     assert listener["headers"] == {"set_request": {"Host": "localhost"}}
