@@ -141,8 +141,8 @@ class DataPlane:
         self._users: Mapping[Path, Users] = users_of(settings.listeners, {}, settings.sites)
         if role.is_first:
             try_out(settings.listeners)
-        self._factory.tracers.prepare(settings.listeners)
             try_directory(settings.node.buffers)
+        self._factory.tracers.prepare(settings.listeners)
         self._prepare_run(known_backends)
 
     def _prepare_run(self, known_backends: Mapping[str, Any] | None) -> None:
@@ -263,7 +263,7 @@ class DataPlane:
             forward = self._factory.forward(settings, before=forward)
             if self._role.is_first:
                 try_out(settings.listeners)
-            try_directory(settings.node.buffers)
+                try_directory(settings.node.buffers)
         users = await trio.to_thread.run_sync(self._users_of, settings, only)
         pools = await self._factory.pools(settings, before=self.pools, among=among)
         sockets = find_sockets(

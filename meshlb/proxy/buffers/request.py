@@ -11,7 +11,7 @@ from meshlb.config.values.kinds import show_size
 from meshlb.core.protocols.http.fields import without_fields
 from meshlb.core.protocols.http.framing import CHUNKED, LENGTH, NO_BODY, Body, ChunkedReader
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.errors import DownstreamError, UpstreamError
+from meshlb.errors import DownstreamError
 from meshlb.proxy.buffers.space import BODY_LIMIT
 from meshlb.proxy.buffers.spool import Spool
 from meshlb.proxy.exchange.client_connection import ClientConnection
@@ -30,7 +30,7 @@ class RequestOwner(Protocol):
     def body_is_buffered(self, request: RequestHead) -> None:
         """Find a backend for `request`, the head that states the length of the complete body."""
 
-    def buffer_failed(self, error: DownstreamError | UpstreamError) -> None:
+    def buffer_failed(self, error: DownstreamError) -> None:
         """End the exchange, whose body cannot be buffered."""
 
     def resume_upload(self) -> None:
@@ -123,7 +123,7 @@ class BufferedRequest:
         reason = f"expected a body of at most {most}, found a larger one: see `{self._limit}`"
         self._refuse(BODY_LIMIT, DownstreamError(413, reason))
 
-    def _refuse(self, why: str, error: DownstreamError | UpstreamError) -> None:
+    def _refuse(self, why: str, error: DownstreamError) -> None:
         self._context.buffers.counters.refused[why] += 1
         self._owner.buffer_failed(error)
 
@@ -163,13 +163,13 @@ class BufferedRequest:
         if not self._is_receiving:
             self.send_on()
         elif (overflow := self._spool.overflow) is not None:
-            self._refuse(overflow.why, UpstreamError(503, overflow.reason))
+            self._refuse(overflow.why, DownstreamError(503, overflow.reason))
         elif self._spool.has_room:
             self._read_on()
 
     def on_spool_lost(self, reason: str) -> None:
         """End the exchange, because a part of the body is gone."""
-        self._owner.buffer_failed(UpstreamError(503, reason))
+        self._owner.buffer_failed(DownstreamError(503, reason))
 
     def abort(self) -> None:
         """Abort the client's connection."""

@@ -8,7 +8,7 @@ response streams. Must not know how the body is framed, nor how the exchange end
 from collections.abc import Callable
 from typing import Final
 
-from meshlb.errors import UpstreamError
+from meshlb.errors import Cause, UpstreamError
 from meshlb.net.reactor import READ, end_failed
 from meshlb.proxy.buffers.space import BODY_LIMIT, Overflow
 from meshlb.proxy.buffers.spool import Spool
@@ -137,7 +137,7 @@ class BufferedResponse:
 
     def on_spool_lost(self, reason: str) -> None:
         """Break the response off, because a part of it is gone."""
-        self._state.log_failure(UpstreamError(503, reason))
+        self._state.log_failure(UpstreamError(503, reason, cause=Cause.ABORTED))
         self.abort()
 
     def abort(self) -> None:

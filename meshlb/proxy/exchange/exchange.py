@@ -270,8 +270,9 @@ class Exchange(ResponseReceiver):
         else:
             self._await_file(request)
 
-    def buffer_failed(self, error: DownstreamError | UpstreamError) -> None:
+    def buffer_failed(self, error: DownstreamError) -> None:
         """End a request whose body has no room, or cannot be read back."""
+        self.state.note_end(Cause.OVERLOADED if error.status == 503 else Cause.DENIED)
         self.state.log_failure(error)
         self._refuse_or_abort(error.status)
 
@@ -988,6 +989,7 @@ class Exchange(ResponseReceiver):
         if self.state.phase is AWAITING_BODY:
             self.reject(DownstreamError(408, "the request body made no progress"))
         elif self.state.phase is AWAITING_DOWNLOAD:
+            self.state.note_end(Cause.CLIENT_TIMEOUT)
             connection.abort()
         elif upstream is None:
             connection.close()
@@ -1181,6 +1183,7 @@ class Exchange(ResponseReceiver):
         """
         upstream = self.upstream
         if self._download is not None:
+            self.state.note_end(Cause.ABORTED)
             self._drop_download()
         if upstream is not None:
             self._detach_upstream()
