@@ -139,11 +139,15 @@ class DataPlane:
         )
         self._forward: Mapping[str, ForwardRoutes] = self._factory.forward(settings, before={})
         self._users: Mapping[Path, Users] = users_of(settings.listeners, {}, settings.sites)
-        if role.is_first:
-            try_out(settings.listeners)
-            try_directory(settings.node.buffers)
+        self._try_files(settings)
         self._factory.tracers.prepare(settings.listeners)
         self._prepare_run(known_backends)
+
+    def _try_files(self, settings: Settings) -> None:
+        """Raise `ConfigError` if access logs or buffers cannot be written; one process tries."""
+        if self._role.is_first:
+            try_out(settings.listeners)
+            try_directory(settings.node.buffers)
 
     def _prepare_run(self, known_backends: Mapping[str, Any] | None) -> None:
         """Make the parts that `run` starts, and set what it fills in or changes."""
@@ -261,9 +265,7 @@ class DataPlane:
             if any(each.tracing for each in settings.listeners):
                 await trio.to_thread.run_sync(self._factory.tracers.prepare, settings.listeners)
             forward = self._factory.forward(settings, before=forward)
-            if self._role.is_first:
-                try_out(settings.listeners)
-                try_directory(settings.node.buffers)
+            self._try_files(settings)
         users = await trio.to_thread.run_sync(self._users_of, settings, only)
         pools = await self._factory.pools(settings, before=self.pools, among=among)
         sockets = find_sockets(
