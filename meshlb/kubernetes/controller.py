@@ -34,6 +34,7 @@ from meshlb.kubernetes.reports import IngressReports
 from meshlb.kubernetes.secret_files import SecretFiles
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.model import Address
+from meshlb.net.long_steps import pause_after_step
 
 RETRY_S: Final = 2.0
 """The pause after routes could not be applied."""
@@ -205,6 +206,7 @@ class IngressController:
             nursery.start_soon(self._keep_reporting, is_writer)
             in_force = None
             while True:
+                began_at = trio.current_time()
                 try:
                     await self.translate(math.inf if in_force is None else ROUND_ROUTES_MAX)
                     if self.routes is not in_force:
@@ -215,7 +217,9 @@ class IngressController:
                     continue
                 in_force, self._fault = self.routes, ""
                 self.applied.set()
-                if not self._translator.is_behind:
+                if self._translator.is_behind:
+                    await pause_after_step(began_at)
+                else:
                     await self._tidy_up()
                     await self._changed.wait()
 

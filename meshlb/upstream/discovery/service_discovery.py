@@ -40,6 +40,7 @@ from meshlb.errors import NameServerError
 from meshlb.model import WEIGHT_MAX, Address, BackendName, PoolName
 from meshlb.net import own_time
 from meshlb.net.dns.host_names import ONLY_LOOPBACK, ResolvedAddress, is_loopback
+from meshlb.net.long_steps import pause_after_step
 from meshlb.records import dataclass
 from meshlb.upstream.backend import NOT_PROBED, Backend, DnsPresence
 from meshlb.upstream.discovery.pod_source import PodSource
@@ -277,8 +278,9 @@ class Discoverer:
                 await self._has_due.wait()
                 self._has_due = trio.Event()
                 while self._due:
+                    began_at = trio.current_time()
                     self._update_next()
-                    await trio.lowlevel.checkpoint()
+                    await pause_after_step(began_at)
 
     def of(self, pool: PoolName) -> PoolDiscovery | PodDiscovery | None:
         """Return the state of discovery for a pool; None if it has no `discover`."""
