@@ -185,8 +185,12 @@ class Reloader:
         """Apply a change; return a line for each override that applies in place of it."""
         backends = self._serving.backends(change.among)
         weights = {backend: backend.configured_weight for _, backend in backends}
+        splits, overrides = self._serving.plane.settings.splits, self._overrides
         self._serving.commit(change)
-        return tuple(self._overrides.apply_after_reload(weights, change.among))
+        return (
+            *overrides.apply_after_reload(weights, change.among),
+            *overrides.splits_after_reload(splits),
+        )
 
     async def settle(self) -> None:
         """Move listeners to their configured addresses, after an upgrade that has changed these.
