@@ -207,7 +207,7 @@ def before_of(port: int, host: str, path: str, *, has_tls: bool) -> str:
 
 def now_of(settings: Settings, listener: ListenerSettings, host: str, path: str) -> str:
     """Where it ends now."""
-    pools: Any = {name: SimpleNamespace(name=name) for name in settings.pools}
+    pools: Any = {name: SimpleNamespace(name=name, cookie_name="") for name in settings.pools}
     routes = ListenerPools(
         listener, pools, make_own=lambda route, _: SimpleNamespace(name="", route=route)
     ).routes

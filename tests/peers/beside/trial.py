@@ -172,7 +172,7 @@ class Trial:
         settings = parse(found.text, directory=self.folder)
         place = f"127.0.0.1:{port}"
         listener = next(each for each in settings.listeners if str(each.bind) == place)
-        pools: Any = {name: SimpleNamespace(name=name) for name in settings.pools}
+        pools: Any = {name: SimpleNamespace(name=name, cookie_name="") for name in settings.pools}
         routes = ListenerPools(listener, pools).routes
         self.compared += 1
         with contextlib.ExitStack() as stack:
