@@ -1,6 +1,7 @@
 """Conditions of `if`, also by `map` and `geo`, and who is taken by the routes that they become."""
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -69,7 +70,7 @@ def test_an_if_with_return_403_refuses_the_matching_requests(condition: str, ref
     found = imported(MADE + site)
     assert not found.notes, [*found.notes.lines()]
     (listener,) = parse(found.text, directory=Path()).listeners
-    pools: Any = {"a-80": None}
+    pools: Any = {"a-80": SimpleNamespace(cookie_name=None)}
     routes = ListenerPools(listener, pools).routes
     asked = {
         "a": ("/", "User-Agent: SomeBot/2", b"192.0.2.1"),

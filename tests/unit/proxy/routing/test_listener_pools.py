@@ -2,6 +2,7 @@
 
 from hashlib import sha256
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -26,7 +27,7 @@ bind = "127.0.0.1:80"
 backend = [{{ name = "a", address = "127.0.0.1:1" }}]
 """
     listener = parse(text, directory=Path("/")).listeners[0]
-    pools: Any = {"app": object()}
+    pools: Any = {"app": SimpleNamespace(cookie_name=None)}
     return ListenerPools(listener, pools, None, known or {}).routes
 
 
