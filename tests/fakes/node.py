@@ -346,6 +346,7 @@ class FakeNode:
                 counters=lambda: WorkerCounters(proxy),
                 backends=lambda: [((POOL, "s1"), SimpleNamespace(state="down"))],
                 connections=lambda: {(POOL, "s1"): 2},
+                idle_upstreams=lambda: 0,
                 precedences=lambda: {POOL: (1, False)},
                 backends_serving=lambda: {POOL: 0},
                 plane=SimpleNamespace(route_splits={}),

@@ -20,7 +20,7 @@ metadata:
     nginx.ingress.kubernetes.io/session-cookie-expires: "172800" # redundant
     nginx.ingress.kubernetes.io/session-cookie-max-age: "172800" # redundant
     nginx.ingress.kubernetes.io/session-cookie-samesite: "Lax"
-    nginx.ingress.kubernetes.io/session-cookie-path: "/"
+    nginx.ingress.kubernetes.io/session-cookie-path: "/"  # redundant
     nginx.ingress.kubernetes.io/session-cookie-secure: "true"
 spec:
   ingressClassName: nginx
