@@ -16,6 +16,7 @@ from meshlb.kubernetes.hosts import HostRoutes, HostTranslator, parts_of
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.secret_files import SecretFiles
 from meshlb.kubernetes.translation.annotations import PREFIXES
+from tests.fakes.certificates import Authority
 from tests.unit.kubernetes.translation.cluster import Named, backend
 from tests.unit.migration.importing import http_answer
 
@@ -73,6 +74,8 @@ SOURCES = read_sources()
 def translated(objects: dict[Name, PublicIngress], folder: Path) -> dict[str, HostRoutes]:
     named, parts = Named(), dict[str, list[Any]]()
     named.secrets[Name("shop", "users")] = USERS
+    ca = Authority(folder).ca.read_bytes()
+    named.secrets[Name("shop", "ca")] = {"ca.crt": base64.b64encode(ca).decode()}
     for name, each in objects.items():
         for host, part in parts_of(name, each.kept, named):
             parts.setdefault(host, []).append(part)
