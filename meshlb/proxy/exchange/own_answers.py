@@ -40,7 +40,7 @@ def answer(
         page=page,
         added=state.known_variables.response_lines,
     )
-    said = say(close=False) if context.access_log or state.trace else b""
+    said = say(close=False) if context.measures_answers else b""
     state.finish_at_once(status, failed=failed, said=said)
     connection.write_answer(status, say, goes_on=goes_on and state.phase is IDLE)
 

@@ -246,6 +246,11 @@ class ListenerContext:
         )
         self.parser, self.http2_parser = make_parser(), make_parser(minor=2)
 
+    @property
+    def measures_answers(self) -> bool:
+        """Whether the size of the node's own responses is needed, for the access log or a span."""
+        return self.access_log is not None or self.tracer is not None
+
     def tracer_of(self, route: Route) -> Tracer | None:
         """Return the tracer for the requests of `route`; None: they are not traced."""
         tracing, own = self.settings.tracing, route.settings and route.settings.trace
@@ -363,8 +368,7 @@ class ListenerContext:
             times, tally.times[0], route = tally.times[0], 0, tally.route
             if not times:
                 continue
-            # Python measures its own responses only for the access log.
-            self.requests.add_answers(route.pool, status, body_bytes * bool(self.access_log), times)
+            self.requests.add_answers(route.pool, status, body_bytes * self.measures_answers, times)
             if tally.refusal is not None:
                 self.listener_counters.beyond_limits[f"{tally.refusal.why} {route.name}"] += times
                 if times > tally.logged:
