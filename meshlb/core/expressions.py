@@ -34,7 +34,7 @@ Span = tuple[int, int]
 """Where a group begins and ends; both are -1 if it has no part in the match."""
 
 _TOKEN: Final = re.compile(
-    r"\\Q.*?(?:\\E|\Z)|\\.|\[\^?\]?(?:\[:\^?[a-z]+:\]|\\.|[^\]\\])*+\]?|.", re.DOTALL
+    r"\\Q.*?(?:\\E|\Z)|\\.|\[\^?\]?(?:\[:\^?[a-z]+:\]|\\.|[^\]\\])*\]?|.", re.DOTALL
 )
 _BEGINNING: Final = re.compile(r"(?:\(\?i\))?\^((?:(?:[\w/~-]|\\[./-])(?![*?{]))*)", re.ASCII)
 _REPETITION: Final = re.compile(r"\{(?:\d{1,4},)?(\d{1,4}),?\}", re.ASCII)
