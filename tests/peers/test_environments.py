@@ -25,7 +25,7 @@ from tests.peers.harness.upgrades import is_there
 KEPT = REPOSITORY / ".pytest_cache" / "lowest"
 PROJECT = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
 DEPENDENCIES: list[str] = PROJECT["dependencies"]
-BOUND = re.compile(r"([a-z-]+)>=([0-9.]+)(?:,<[0-9.]+)?")
+BOUND = re.compile(r"([a-z0-9-]+)>=([0-9.]+)(?:,<[0-9.]+)?")
 NOT_TO_BE_HAD = (
     "Could not find a version that satisfies the requirement",
     "Failed building wheel",

@@ -102,7 +102,7 @@ def test_the_main_process_is_always_a_child_of_the_service_manager(
     node = watched_by(manager, start_mesh(echo=1, size=1, workers=2))
     for _ in range(2):
         pid = asyncio.run(upgraded(node))
-        wait_until(lambda pid=pid: manager.main[-1][0] == pid, "it is named")
+        wait_until(lambda pid=pid: pid in dict(manager.main[-1:]), "it is named")
     assert {parent for _, parent in manager.main} == {os.getpid()}
     assert node.wait() == 0, "nobody needs the first process any more"
     assert says_goodbye(node, manager.main[-1][0]) == GOING_AWAY
