@@ -16,6 +16,8 @@ run, or to Redis. `frame` says what a bench is.
   a client that stayed 1.0.
 - At 3 and 10 times its capacity, a node serves 80 and 50 % of it, and answers `/readyz` within 1 s
   (`overload`).
+- Ingress objects (`ingresses`): a start with 1,000 and 3,000 takes 3 and 6 s of CPU, and a new one
+  0.05 s; other hosts wait at most 0.1 s, whatever a namespace applies.
 - New pins: 0.45 of the rate of HAProxy's peers; a claim takes 1 ms more than a known key, at
   1,000 a second (p99); all nodes see the pin after 1 ms, under load after 5 ms (p99).
 - A node starts with half of the CPU time of release eaee650. An empty one joins with a million pins
@@ -23,9 +25,10 @@ run, or to Redis. `frame` says what a bench is.
 - Redis clients: reads and writes a second 0.3; the time of an Express request with its session 1.3.
 
 These goals are missed: all of `storm`; in `https`, new TLS connections and WebSocket messages; in
-`deployed`, compression and HTTP/2 to backends on Debian 12, and 100,000 addresses; in `options`,
-mapped URLs and cookies, and SOAP; the CPU of requests in Python; CPU and memory of WebSockets; rate
-and delay of new pins; memory after upgrades; and in some runs p50 under half of the load.
+`deployed`, compression, 100,000 addresses, on Debian 12 HTTP/2 to backends, and in some runs
+`ingress`; in `options`, mapped URLs and cookies, and SOAP; in `ingresses`, a new host among 3,000
+and the wait of other hosts; the CPU of requests in Python; CPU and memory of WebSockets; rate and
+delay of new pins; memory after upgrades; and in some runs p50 under half of the load.
 
 The figures are those of these commands, on a quiet machine, with Debian's Python
 (`make PYTHON=/usr/bin/python3 venv`); what is not listed takes no arguments:
