@@ -42,6 +42,7 @@ The figures are those of these commands, on a quiet machine, with Debian's Pytho
     make bench BENCH=workers BENCH_ARGS="--rounds 3 --seconds 3"
     make bench BENCH=crowds BENCH_ARGS="--rounds 6"
     make bench BENCH=start BENCH_ARGS="--beside release=/path/to/its/python"
+    make bench BENCH=storm BENCH_ARGS="--rounds 2"
     make bench BENCH=claims BENCH_ARGS=--haproxy
     make bench BENCH=values BENCH_ARGS="--seconds 3"
     make bench BENCH=express BENCH_ARGS="--rounds 3 --seconds 4"            # and --rate 100
