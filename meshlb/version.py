@@ -17,7 +17,7 @@ REVISION_CHARACTERS = 9
 
 
 def current_version() -> str:
-    """As `pip` compares it, such as `0.3.0.dev0+g1a2b3c4d`."""
+    """As `pip` compares it, such as `0.4.0.dev0+g1a2b3c4d`."""
     return version_at(revision())
 
 
