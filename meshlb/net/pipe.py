@@ -37,6 +37,15 @@ class Pipe:
     def __init__(self) -> None:
         self.works = True
         self._exit, self._entry = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self._is_enlarged = False
+
+    def _enlarge(self) -> None:
+        """Give the pipe its full size, once it is needed.
+
+        By default a user's pipes may have 64 MiB together, even if they are empty. Beyond that, all
+        new pipes of that user get 8 KiB; see pipe(7).
+        """
+        self._is_enlarged = True
         with contextlib.suppress(OSError):  # A smaller pipe only moves less with each call.
             fcntl.fcntl(self._entry, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
 
@@ -52,6 +61,8 @@ class Pipe:
                 `works` is False from now on.
             OSError: one of the connections is broken, and the bytes in the pipe are lost.
         """
+        if not self._is_enlarged:
+            self._enlarge()
         try:
             taken = left = os.splice(source_fd, self._entry, SPLICE_BYTES_MAX, flags=_FLAGS)
         except OSError as error:

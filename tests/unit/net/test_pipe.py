@@ -1,6 +1,7 @@
 """What goes from socket to socket through a pipe, and what is left of it."""
 
 import errno
+import fcntl
 import os
 import socket
 from collections.abc import Iterator
@@ -114,3 +115,10 @@ def test_where_the_system_refuses_to_splice_no_byte_is_lost(
     except BlockingIOError:
         assert path.source.recv(10) == b"hello"
     assert not pipe.works
+
+
+def test_a_pipe_takes_its_room_from_the_users_quota_only_when_it_is_used(pipe: Pipe, path: Path):
+    assert fcntl.fcntl(pipe._entry, fcntl.F_GETPIPE_SZ) < SPLICE_BYTES_MAX
+    with pytest.raises(BlockingIOError):
+        spliced(pipe, path)
+    assert fcntl.fcntl(pipe._entry, fcntl.F_GETPIPE_SZ) > SPLICE_BYTES_MAX
