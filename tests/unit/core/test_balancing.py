@@ -188,8 +188,9 @@ class TestSlowStart:
         chooser, among, got = policy_named(policy), candidates(cold=1, a=1, b=1), 0
         among[0].warmth = 0.5
         for _ in range(120):
-            chooser.put_back(chooser.choose(among, b""))
-            got += chooser.choose(among, b"") is among[0]
+            chooser.put_back(unused := chooser.choose(among, b""))
+            assert chooser.choose(among, b"") is unused
+            got += unused is among[0]
         assert got == pytest.approx(20, abs=1)
 
 

@@ -44,6 +44,8 @@ def test_an_expression_that_cannot_be_used_is_refused_with_advice(text, advice):
         ("^/a(x)?(.*)", b"/a%20", [b"", b"%20"]),
         ("^/a b/(.)(.*)", b"/a%20b/%C3%A9", [b"%C3", b"%A9"]),
         ("^/a%20b$", b"/a%20b", []),
+        ("^/ab(?s)?$", b"/a", []),
+        (r"^/ab\Q\E?$", b"/a", []),
         ("^/café$", b"/caf%C3%A9", []),
         ("^/café$", "/café".encode(), []),
         ("^/(.*)$", b"/\xff%FE", [b"\xff%FE"]),

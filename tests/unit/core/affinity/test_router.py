@@ -687,3 +687,22 @@ def test_only_another_backend_of_the_same_precedence_is_an_alternative():
     s2.takes_new = False
     assert not world.router.has_alternative(s1)
     assert world.router.has_alternative(s3)
+
+
+def test_a_pin_to_a_backend_outside_of_the_pool_is_touched_like_any_other():
+    table, moved_pod = Table(), Backend(BackendName("elsewhere"))
+    router: Router[Backend] = Router(
+        POOL,
+        rules=[ADDRESS],
+        backends={},
+        policy=policy_named("round-robin"),
+        table=table,
+        sealer=None,
+        key_secret=SECRET,
+        draw=Random(0).randbytes,
+        find_unknown=lambda name, made_at: moved_pod,
+    )
+    key = router.hash(ADDRESS, b"192.0.2.1")
+    table.pins[key] = pin_of("elsewhere", expires_at=NOW + 1)
+    assert router.route(None, b"192.0.2.1", NOW).backend is moved_pod
+    assert table.touched == [key]

@@ -240,6 +240,14 @@ def test_a_canary_that_was_removed_and_is_back_takes_no_session_back(
     assert node.visit(client) == "stable"
 
 
+@pytest.mark.parametrize(("older", "newer"), [("stable", "canary"), ("canary", "stable")])
+def test_of_two_cookies_from_the_same_second_the_newer_one_decides(older: str, newer: str) -> None:
+    node, client = Node(Cluster(), (COOKIE,)), Client("ann")
+    node.visit(client, forced=older)
+    node.visit(client, forced=newer)
+    assert node.visit(client) == newer
+
+
 @each_rule
 def test_a_session_that_a_rollback_has_moved_does_not_return(rules: tuple[KeyRule, ...]) -> None:
     node, client = on_canary(rules)
