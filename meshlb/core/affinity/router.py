@@ -845,17 +845,13 @@ class Router(Generic[B]):
         moves: int = 0,
     ) -> Decision[B]:
         backend = self._backends.get(pin.backend)
+        if backend is None and not pool_named_by(pin.backend):
+            backend, moves = self._find_unknown(pin.backend, pinned_at(pin, came)), 0
         if backend is not None and backend.takes_pinned:
             if pin.expires_at < now + rule.quiet_s:
                 self._table.touch(key, pin, rule.ttl_s)
                 moves = 0
             return Decision(backend, rule, key, pin, moves=moves)
-        if backend is None and not pool_named_by(pin.backend):
-            unknown = self._find_unknown(pin.backend, pinned_at(pin, came))
-            if unknown is not None and unknown.takes_pinned:
-                if pin.expires_at < now + rule.quiet_s:
-                    self._table.touch(key, pin, rule.ttl_s)
-                return Decision(unknown, rule, key, pin)
         moved_to = self._backends.get(came.backend) if came and came.epoch > pin.epoch else None
         return self._claim(rule, key, moved_from=pin.backend, epoch=pin.epoch, preferred=moved_to)
 
