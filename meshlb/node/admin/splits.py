@@ -88,13 +88,14 @@ def _unused_pools(override: SplitOverride) -> Iterable[SplitPoolView]:
 def covered_pools(plane: DataPlane) -> set[PoolName]:
     """Return the pools that no client needs, because all their routes have another open pool."""
     splits = plane.route_splits.values()
-    if not splits:
-        return set()
+    pools = (pool for split in splits for pool in split.pools)
+    closed = {pool.name for pool in pools if not pool.router.takes_sessions}
+    if not closed:
+        return closed
     needed = {pool.name for split in splits if not split.open_pools() for pool in split.pools}
-    for listener in plane.settings.listeners:
-        needed.update(listener.unsplit_pools)
-    closed = (pool for split in splits for pool in split.pools if not pool.router.takes_sessions)
-    return {pool.name for pool in closed} - needed
+    needed.update(*(listener.unsplit_pools for listener in plane.settings.listeners))
+    needed.update(*(site.unsplit_pools for site in plane.settings.sites.hosts.values()))
+    return closed - needed
 
 
 def wanted_override(

@@ -1,10 +1,14 @@
-"""Which weights a node accepts from an operator."""
+"""Which weights a node accepts from an operator, and which pools no client needs."""
+
+from pathlib import Path
 
 import pytest
 
 from meshlb.admin.view import AdminError
 from meshlb.config.values.pool_weights import read_weights
-from meshlb.node.admin.splits import wanted_override
+from meshlb.model import BackendState
+from meshlb.node.admin.splits import covered_pools, wanted_override
+from tests.runtime.proxy.routing.test_sites import serving
 
 SPLITS = {"a+b": read_weights({"b": 95, "a": 5})}
 
@@ -32,3 +36,15 @@ def test_weights_that_do_not_fit_are_refused(
     with pytest.raises(AdminError) as refused:
         wanted_override(SPLITS, name, weights, moves_sessions=moves_sessions)
     assert refused.value.code == code
+
+
+async def test_a_closed_pool_of_a_split_is_needed_once_another_host_uses_it_alone(
+    tmp_path: Path,
+) -> None:
+    async with serving(tmp_path) as hosts:
+        await hosts.put("a.test", split={"one": 9, "two": 1})
+        plane = hosts.rig.plane
+        plane.pools["two"].backends["s2"].set_admin_state(BackendState.MAINTENANCE)
+        assert covered_pools(plane) == {"two"}
+        await hosts.put("b.test", pool="two")
+        assert covered_pools(plane) == set()
