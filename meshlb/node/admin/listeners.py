@@ -18,7 +18,8 @@ CONDITIONS: Final = (
 )
 OPTIONS: Final = (
     *("users_file", "auth", "limit", "max_body_bytes", "strip_prefix", "rewrite", "compress"),
-    *("require_certificate", "headers", "error_pages"),
+    *("require_certificate", "headers", "error_pages", "cors", "trace"),
+    *("buffer_requests", "buffer_responses"),
 )
 
 
