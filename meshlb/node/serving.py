@@ -265,7 +265,7 @@ class Serving:
 
     def commit(self, change: PreparedChange) -> None:
         """Apply a prepared change, see `DataPlane.commit`; `caught_up` waits for all processes."""
-        in_use = [(name, backend) for name, backend in self.backends() if backend.connections]
+        in_use = [(name, each) for name, each in self.backends(change.among) if each.connections]
         self.plane.commit(change)
         self._replaced += [(name, was) for name, was in in_use if self.backend(*name) is not was]
         self._workers.reload(change.only)
