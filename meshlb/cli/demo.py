@@ -7,6 +7,8 @@ from typing import Any
 
 import click
 
+from meshlb.cli.options import NumberRange
+
 
 @click.command()
 @click.option("--nodes", default=3, show_default=True, type=click.IntRange(1, 9))
@@ -14,7 +16,7 @@ import click
 @click.option("--clients", default=12, show_default=True, type=click.IntRange(0, 200))
 @click.option(
     "--seconds",
-    type=click.FloatRange(1.0),
+    type=NumberRange(1.0),
     help="Stop after this many seconds and print a summary.",
 )
 @click.option(

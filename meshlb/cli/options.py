@@ -1,6 +1,7 @@
 """Options that several commands have: the node to ask, the form of its answer, and the pool."""
 
 import functools
+import math
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -30,6 +31,17 @@ def secret_argument(ctx: click.Context, param: click.Parameter, given: str | Non
     if given != "-":
         return given
     return sys.stdin.buffer.readline().decode(errors="surrogateescape").rstrip("\r\n")
+
+
+class NumberRange(click.FloatRange):
+    """A range that refuses `nan`, which passes every comparison with a limit."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the number."""
+        number = super().convert(value, param, ctx)
+        if math.isnan(number):
+            self.fail("expected a number, not nan", param, ctx)
+        return number
 
 
 pool_option = click.option(

@@ -18,7 +18,7 @@ from meshlb.cli.client import AdminClient, show_json, the_pool, the_pool_for
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
 from meshlb.cli.identifiers import is_name, the_backend
 from meshlb.cli.inspect import show
-from meshlb.cli.options import admins_options, pool_option
+from meshlb.cli.options import NumberRange, admins_options, pool_option
 from meshlb.records import dataclass
 from meshlb.text.host_port import in_ascii
 
@@ -38,13 +38,6 @@ def _shell_command(ctx: click.Context, param: click.Parameter, given: str | None
     return given or ""
 
 
-def _number(ctx: click.Context, param: click.Parameter, given: float) -> float:
-    """Refuse `nan`, which is within every range and would never be exceeded."""
-    if math.isnan(given):
-        raise click.BadParameter("expected a number of seconds, not nan")
-    return given
-
-
 @click.command()
 @admins_options
 @pool_option
@@ -61,13 +54,13 @@ def _number(ctx: click.Context, param: click.Parameter, given: float) -> float:
     "--rate",
     default=20.0,
     show_default=True,
-    type=click.FloatRange(0.1, 500.0),
+    type=NumberRange(0.1, 500.0),
     help="Requests per second, for all sessions together.",
 )
 @click.option(
     "--seconds",
     default=math.inf,
-    type=click.FloatRange(1.0),
+    type=NumberRange(1.0),
     help="Stop after this many seconds. Default: when the scenario ends, or at Ctrl-C.",
 )
 @click.option(
@@ -75,7 +68,7 @@ def _number(ctx: click.Context, param: click.Parameter, given: float) -> float:
     "hold_s",
     default=10.0,
     show_default=True,
-    type=click.FloatRange(1.0, 3_600.0),
+    type=NumberRange(1.0, 3_600.0),
     help="Seconds for which the fault lasts.",
 )
 @click.option(
@@ -83,7 +76,7 @@ def _number(ctx: click.Context, param: click.Parameter, given: float) -> float:
     "timeout_s",
     default=5.0,
     show_default=True,
-    type=click.FloatRange(0.1, 600.0),
+    type=NumberRange(0.1, 600.0),
     help="Seconds that a session waits for an answer.",
 )
 @click.option(
@@ -91,8 +84,7 @@ def _number(ctx: click.Context, param: click.Parameter, given: float) -> float:
     "max_gap_s",
     default=10.0,
     show_default=True,
-    type=click.FloatRange(0.01, 86_400.0),
-    callback=_number,
+    type=NumberRange(0.01, 86_400.0),
     help="Fail if a session waits more seconds than this for a good response.",
 )
 @click.option(
@@ -119,8 +111,7 @@ def _number(ctx: click.Context, param: click.Parameter, given: float) -> float:
     "command_timeout_s",
     default=60.0,
     show_default=True,
-    type=click.FloatRange(0.1, 86_400.0),
-    callback=_number,
+    type=NumberRange(0.1, 86_400.0),
     help="Seconds after which either command is stopped, and the drill fails.",
 )
 @click.option("--report", "html", type=DOCUMENT, help="Write a report as one HTML page to FILE.")

@@ -23,7 +23,7 @@ from meshlb.cli.console import console
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.inspect import health, show
 from meshlb.cli.inspect.show import Fields
-from meshlb.cli.options import admin_options
+from meshlb.cli.options import NumberRange, admin_options
 
 FRAMES_PER_SECOND: Final = 4
 POOLS_MAX: Final = 1_000
@@ -40,7 +40,7 @@ HEADINGS: Final = (
 
 @click.command()
 @admin_options
-@click.option("--interval", default=1.0, show_default=True, type=click.FloatRange(0.1, 60.0))
+@click.option("--interval", default=1.0, show_default=True, type=NumberRange(0.1, 60.0))
 def top(client: AdminClient, as_json: bool, interval: float) -> None:
     """Show a live view of the node, until `q` or Ctrl-C.
 

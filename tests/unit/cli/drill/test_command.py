@@ -164,6 +164,12 @@ def test_wrong_usage_is_exit_2(ask: Invoke, arguments: list[str]) -> None:
     one_line(result)
 
 
+@pytest.mark.parametrize("option", ["--rate", "--seconds", "--hold", "--timeout", "--max-gap"])
+def test_nan_is_not_a_number_in_any_range(ask: Invoke, option: str) -> None:
+    result = ask("drill", option, "nan")
+    assert (result.exit_code, "not nan" in one_line(result)) == (2, True)
+
+
 def test_the_pool_is_that_of_the_host_and_path_which_are_asked_for(ask: Invoke, door: Door) -> None:
     few = ("--sessions", "4", "--rate", "30", "--timeout=60", "--max-gap=600", "--url", door.url)
     result = ask("drill", *few, "--seconds", "1", "--path", "/a", "--host", "shop.example")
