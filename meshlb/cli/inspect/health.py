@@ -18,6 +18,7 @@ from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.inspect import show
 from meshlb.cli.inspect.show import Fields
 from meshlb.cli.options import admin_options
+from meshlb.text.terminal import legible
 
 STYLES: Final = {"error": "bold red", "warning": "yellow"}
 FINDINGS_IN_VERDICT: Final = 2
@@ -37,15 +38,15 @@ def verdict(found: Sequence[Finding]) -> Text:
     texts = [each.text for each in found[:FINDINGS_IN_VERDICT]]
     if more := sum(each.stands_for for each in found) - len(texts):
         texts.append(f"and {more:,} more")
-    return Text(" · ".join(texts), STYLES.get(found[0].severity, ""))
+    return Text(legible(" · ".join(texts)), STYLES.get(found[0].severity, ""))
 
 
 def finding_rows(found: Sequence[Finding]) -> dict[str, Text]:
     """Return the findings as rows of `meshlb status`: one for each kind, with a line for each."""
     lines: dict[str, list[Text]] = {}
     for each in found:
-        line = Text.assemble((each.text, STYLES.get(each.severity, "")))
-        line.append(f": {each.detail}" if each.detail else "")
+        line = Text.assemble((legible(each.text), STYLES.get(each.severity, "")))
+        line.append(f": {legible(each.detail)}" if each.detail else "")
         if each.since is not None:
             for_s = max(0.0, time.time() - datetime.fromisoformat(each.since).timestamp())
             line.append(f"; since {show.moment(each.since)} ({show.duration(for_s)})", "dim")

@@ -3,6 +3,7 @@
 import json
 from dataclasses import asdict
 
+from meshlb.admin.findings import Finding
 from meshlb.cli.client import AdminClient
 from meshlb.cli.inspect import health
 from tests.fakes.node import FakeNode
@@ -16,6 +17,11 @@ def test_status_says_what_is_wrong_and_since_when(ask: Invoke) -> None:
 
 def test_without_findings_all_is_well() -> None:
     assert health.finding_rows([])["health"].plain == "All is well"
+
+
+def test_a_finding_cannot_control_the_terminal() -> None:
+    found = [Finding("warning", "rejected", "Ingress \x1b[2J", "a path \x1b[2J")]
+    assert "\x1b" not in health.verdict(found).plain + health.finding_rows(found)["rejected"].plain
 
 
 def test_the_findings_of_an_older_node_are_worked_out_from_its_answers(
