@@ -49,6 +49,14 @@ FLUSHES: Final = 5
 BACKENDS_NAMED: Final = 5
 """How many down backends of a pool get a finding of their own; the rest are counted."""
 
+KINDS_LEFT_OUT: Final = frozenset(
+    {
+        *("not_served", "backends_down", "limits_reached", "majority", "members_missing"),
+        *("certificates", "not_ready"),
+    }
+)
+"""The findings of a node that are checked here, with a remedy; `not_ready` may be intended."""
+
 CONNECT_S: Final = 2.0
 
 CLOCK_OFF_S: Final = 2.0
@@ -87,6 +95,7 @@ def findings(settings: Settings, config: Path, answers: NodeAnswers) -> Iterator
     """Yield the findings of all checks."""
     yield from unserved(answers)
     yield from limits(answers)
+    yield from reported(answers.status)
     yield from compiled_part(answers.status)
     yield from hidden_openssl(settings, answers.status)
     yield from libraries(settings)
@@ -120,6 +129,14 @@ def limits(answers: NodeAnswers) -> Iterator[Finding]:
             f"limit reached: {show.limit(each)}",
             "stay below this limit; `meshlb options` shows which limits can be raised",
         )
+
+
+def reported(status: Mapping[str, Any]) -> Iterator[Finding]:
+    """Report the running node's own findings, unless another check covers their kind."""
+    for each in status.get("findings", ()):  # Older nodes have none.
+        if each["kind"] not in KINDS_LEFT_OUT:
+            trouble = ": ".join(filter(None, (each["text"], each["detail"])))
+            yield Finding(trouble, "see `meshlb status`, and the log of the node")
 
 
 def compiled_part(status: Mapping[str, Any]) -> Iterator[Finding]:
