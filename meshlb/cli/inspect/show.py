@@ -89,6 +89,12 @@ def times(count: int) -> str:
     return {0: "never", 1: "once"}.get(count, f"{count} times")
 
 
+def unacknowledged(receipt: Fields) -> str:
+    """Return the end of a line about a change: the members that have not confirmed it, if any."""
+    names = ", ".join(receipt.get("waiting_for", ()))
+    return f"; not acknowledged yet by {names}" if names else ""
+
+
 def limit(reached: Fields) -> str:
     """Describe a limit that is reached, where, and the consequence."""
     where = f" of {reached['where']}" if reached["where"] else ""

@@ -266,9 +266,7 @@ def _show_receipt(answer: Any) -> None:
     who = "this node"
     if "pool" in answer:
         who = f"{answer.get('backend', 'all backends')} of pool {answer['pool']}"
-    unacknowledged = answer.get("waiting_for", ())
-    but = f"; not acknowledged yet by {', '.join(unacknowledged)}" if unacknowledged else ""
-    show.line(f"{who}: {answer['state']}{but}")
+    show.line(f"{who}: {answer['state']}{show.unacknowledged(answer)}")
 
 
 def _warn(client: AdminClient, places: Sequence[Place], *, is_draining: bool) -> None:

@@ -59,8 +59,7 @@ def split(
         return
     if answer["splits"]:
         _show(answer["splits"])
-    waiting_for = ", ".join(answer["waiting_for"])
-    but = f"; not acknowledged yet by {waiting_for}" if waiting_for else ""
+    but = show.unacknowledged(answer)
     show.line(f"split {answer['split']}: {'reset' if reset else 'changed'}{but}")
 
 

@@ -44,8 +44,7 @@ def weight(
         show_json(answer)
         return
     source = "as configured" if is_reset else f"configured: {answer['configured_weight']}"
-    waiting_for = ", ".join(answer["waiting_for"])
-    but = f"; not acknowledged yet by {waiting_for}" if waiting_for else ""
+    but = show.unacknowledged(answer)
     show.line(f"{backend} of pool {pool}: weight {answer['weight']} ({source}){but}")
     warn_if_closed(client, pool)
 
