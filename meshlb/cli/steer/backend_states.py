@@ -247,6 +247,8 @@ def _set_state(
         raise CommandUsageError("name a BACKEND, or use --node for this node itself")
     answer = client.send("PUT", path, body={"state": state}, timeout_s=timeout_s)
     show_json(answer) if as_json else _show_receipt(answer)
+    if are_all and state == "draining" and not as_json:
+        warn_if_closed(client, answer["pool"])
 
 
 def _set_each(

@@ -12,6 +12,10 @@ def test_several_backends_are_drained_by_one_command(ask: Invoke, node: FakeNode
     assert node.states == {"s1": "draining", "x1": "draining"}
 
 
+def test_draining_a_whole_pool_warns_that_new_clients_are_refused(ask: Invoke) -> None:
+    assert "new clients are refused" in ask("drain", "--pool", "app", "--all").stdout
+
+
 @pytest.mark.parametrize(
     ("words", "exit_code", "said"),
     [
