@@ -6,8 +6,9 @@ know a node, or how findings are shown.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple, TypeAlias
+
+from meshlb.admin.view import iso_time
 
 Fields: TypeAlias = Mapping[str, Any]
 
@@ -92,7 +93,9 @@ def _of_clients(evidence: Evidence, now: float) -> Iterator[Finding]:
         yield Finding(ERROR, "not_served", *sentence.partition(": ")[::2])
     for pool, sentence in status.get("unserved_pools", {}).items():
         last_s = min((each.for_s for each in evidence.down_backends(pool)), default=None)
-        since = _iso(now - last_s) if last_s is not None and " is full" not in sentence else None
+        since = (
+            iso_time(now - last_s) if last_s is not None and " is full" not in sentence else None
+        )
         text, _, detail = sentence.partition(": ")
         yield Finding(ERROR, "not_served", text, detail, since)
     if not status["ready"]:
@@ -118,7 +121,7 @@ def _of_members(evidence: Evidence, now: float) -> Iterator[Finding]:
         detail = "start it, or remove the address from `cluster.join`"
         yield Finding(WARNING, "members_missing", f"No node answers at {unmet}", detail)
     for member in evidence.members:
-        name, since = member["name"], _iso(now - member["for_s"])
+        name, since = member["name"], iso_time(now - member["for_s"])
         if member["state"] == "dead":
             yield Finding(ERROR, "members_missing", f"Member {name} is dead", since=since)
         elif member["state"] == "suspect":
@@ -136,7 +139,7 @@ def _of_backends(evidence: Evidence, now: float) -> Iterator[Finding]:
         if len(names) > 1:
             text = f"Backends {_some(names)} of pool {pool} are down"
         reasons = "; ".join(list(dict.fromkeys(each.reason for each in down))[:NAMES_SHOWN])
-        since = _iso(now - max(each.for_s for each in down)) if down else None
+        since = iso_time(now - max(each.for_s for each in down)) if down else None
         yield Finding(ERROR, "backends_down", text, reasons, since)
     yield from _of_splits(evidence.status)
 
@@ -215,7 +218,7 @@ class Onsets:
         since, dated = {}, []
         for each in findings:
             times = filter(None, (each.since, self._since.get(each.text)))
-            since[each.text] = min(times, default=_iso(now))
+            since[each.text] = min(times, default=iso_time(now))
             dated.append(each._replace(since=since[each.text]))
         self._since.clear()
         self._since.update(since)
@@ -225,7 +228,3 @@ class Onsets:
 def _some(names: Sequence[str]) -> str:
     more = len(names) - NAMES_SHOWN
     return ", ".join(names[:NAMES_SHOWN]) + (f" and {more:,} more" if more > 0 else "")
-
-
-def _iso(wall_s: float) -> str:
-    return datetime.fromtimestamp(wall_s, UTC).isoformat(timespec="milliseconds")

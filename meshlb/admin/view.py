@@ -7,6 +7,7 @@ missing there.
 
 from collections.abc import Iterable, Mapping
 from dataclasses import field
+from datetime import UTC, datetime
 from typing import Any
 
 from meshlb.errors import MeshlbError
@@ -45,6 +46,11 @@ def unknown_backend(pool: str, name: str, known: Iterable[str]) -> AdminError:
     """Return the error for a backend that is not among the `known` ones of its pool."""
     message = f"the pool {pool!r} has no backend {name!r}; it has: {', '.join(known)}"
     return AdminError(404, "unknown_backend", message)
+
+
+def iso_time(wall_s: float) -> str:
+    """Format a time of the wall clock as the admin API does: ISO 8601, in UTC."""
+    return datetime.fromtimestamp(wall_s, UTC).isoformat(timespec="milliseconds")
 
 
 def too_old(names: Iterable[str], what: str) -> AdminError:

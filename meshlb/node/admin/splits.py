@@ -4,10 +4,10 @@ Must not know HTTP, nor how an override reaches the other nodes.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from meshlb.admin.view import AdminError, SplitOverrideView, SplitPoolView, SplitView
+from meshlb.admin.view import AdminError, SplitOverrideView, SplitPoolView, SplitView, iso_time
 from meshlb.config.schema import Settings
 from meshlb.config.schema.sites import Sites
 from meshlb.config.values.pool_weights import NUMBERS, PoolWeights, read_weights
@@ -23,12 +23,8 @@ if TYPE_CHECKING:
     from meshlb.node.wiring import Node
 
 
-def split_views(node: "Node", iso: Callable[[float], str]) -> dict[PoolWeights, SplitView]:
-    """Return all splits by their configured weights, and then the overrides whose routes are gone.
-
-    Args:
-        iso: formats a time of the wall clock.
-    """
+def split_views(node: "Node") -> dict[PoolWeights, SplitView]:
+    """Return all splits by their configured weights, then the overrides whose routes are gone."""
     plane = node.serving.plane
     splits, overrides = plane.route_splits, plane.splits.overrides
     routes = _routes_of_splits(plane.settings) if splits else {}
@@ -39,7 +35,7 @@ def split_views(node: "Node", iso: Callable[[float], str]) -> dict[PoolWeights, 
     def view(weights: PoolWeights, pools: Iterable[SplitPoolView]) -> SplitView:
         name, override = weights.name, None
         if name in overrides and (made := node.mesh.overrides.setting(SPLIT, name, "")):
-            override = SplitOverrideView(by=made.by, at=iso(made.stamp_ms / 1000))
+            override = SplitOverrideView(by=made.by, at=iso_time(made.stamp_ms / 1000))
         places = tuple(routes.get(weights, ()))
         return SplitView(name=name, routes=places, override=override, pools=tuple(pools))
 

@@ -9,7 +9,6 @@ import re
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
-from datetime import UTC, datetime
 from itertools import islice
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -56,6 +55,7 @@ from meshlb.admin.view import (
     SyncView,
     UpgradeView,
     WeightOverrideView,
+    iso_time,
     too_old,
     unknown_backend,
     unknown_member,
@@ -212,7 +212,7 @@ class LiveNode:
         """Return the certificates that come from files."""
         return [
             CertificateFileView(
-                file=str(each.path), names=each.names, ends=_iso(each.ends.timestamp())
+                file=str(each.path), names=each.names, ends=iso_time(each.ends.timestamp())
             )
             for each in self.node.reloader.dates.lifetimes
         ]
@@ -317,8 +317,8 @@ class LiveNode:
     def _configuration(self) -> ConfigView:
         failure = self.node.reloader.last_failure
         return ConfigView(
-            loaded_at=_iso(self.node.reloader.loaded_at),
-            failed_at=None if failure is None else _iso(failure.at),
+            loaded_at=iso_time(self.node.reloader.loaded_at),
+            failed_at=None if failure is None else iso_time(failure.at),
             faults=() if failure is None else failure.faults,
             digest=self.node.parts.config.digest.hex(),
             **({} if self.node.pushing is None else _pushed(self.node.pushing)),
@@ -334,14 +334,14 @@ class LiveNode:
         ahead_s = time.time() - time.monotonic()
         settled = [each for each in earlier if each.pid and each.listeners]
         return UpgradeView(
-            failed_at=None if upgrader.failed_at is None else _iso(upgrader.failed_at),
+            failed_at=None if upgrader.failed_at is None else iso_time(upgrader.failed_at),
             reason=upgrader.failure,
             taking_over=self.node.is_taking_over or len(settled) < len(earlier),
             earlier=tuple(
                 EarlierProcessView(
                     pid=each.pid,
                     version=each.version,
-                    since=_iso(each.since + ahead_s),
+                    since=iso_time(each.since + ahead_s),
                     connections=each.connections,
                 )
                 for each in settled
@@ -382,7 +382,7 @@ class LiveNode:
         """Return the latest healed partitions, oldest first, and which pins moved then."""
         return tuple(
             HealedPartitionView(
-                at=_iso(partition.began_at),
+                at=iso_time(partition.began_at),
                 members=tuple(sorted(partition.members)),
                 over=partition.is_over,
                 pins_moved=partition.moved,
@@ -483,7 +483,7 @@ class LiveNode:
         return DiscoveryView(
             source=str(known.source),
             backends=len(pool.found) - len(known.leaving),
-            answered_at=None if known.answered_at is None else _iso(known.answered_at),
+            answered_at=None if known.answered_at is None else iso_time(known.answered_at),
             reason=known.fault,
         )
 
@@ -491,13 +491,17 @@ class LiveNode:
         override = self._mesh.overrides.latest(pool, backend)
         if override is None:
             return None
-        return OverrideView(state=override.state, by=override.by, at=_iso(override.stamp_ms / 1000))
+        return OverrideView(
+            state=override.state, by=override.by, at=iso_time(override.stamp_ms / 1000)
+        )
 
     def _weight_override(self, pool: PoolName, backend: BackendName) -> WeightOverrideView | None:
         override = self._mesh.overrides.setting(WEIGHT, pool, backend)
         if override is None or (weight := WEIGHT.value_of(override)) is None:
             return None
-        return WeightOverrideView(weight=weight, by=override.by, at=_iso(override.stamp_ms / 1000))
+        return WeightOverrideView(
+            weight=weight, by=override.by, at=iso_time(override.stamp_ms / 1000)
+        )
 
     async def pins(
         self, pool: PoolName | None, backend: BackendName | None, limit: int
@@ -556,7 +560,7 @@ class LiveNode:
             backup=backup or "",
             backend_state=state,
             reserve=found.reserve().get(name, ""),
-            history=tuple(PinChange(at=_iso(note.at), what=note.what) for note in notes),
+            history=tuple(PinChange(at=iso_time(note.at), what=note.what) for note in notes),
             endpoint=endpoint,
         )
 
@@ -570,11 +574,11 @@ class LiveNode:
         """
         plane = self._serving.plane
         listeners = [each for each in plane.frontends if each.acceptor.sock is not None]
-        return routes_for(url, listeners, client=client, splits=split_views(self.node, _iso))
+        return routes_for(url, listeners, client=client, splits=split_views(self.node))
 
     def splits(self) -> tuple[SplitView, ...]:
         """Return the splits of all routes, and the overrides whose routes are gone."""
-        return tuple(split_views(self.node, _iso).values())
+        return tuple(split_views(self.node).values())
 
     def metrics(self) -> Iterator[Metric]:
         """Return all metrics with their current values."""
@@ -813,7 +817,7 @@ def _pushed(pushing: ConfigPusher) -> dict[str, Any]:
             number=agreed.number,
             digest=agreed.file.digest.hex(),
             by=agreed.file.by,
-            at=_iso(agreed.at_ms / SECOND_MS),
+            at=iso_time(agreed.at_ms / SECOND_MS),
             files=tuple(agreed.file.beside),
         ),
         "differing": pushing.differing(),
@@ -826,17 +830,12 @@ def _certificate(entry: tuple[tuple[str, ...], Issuance]) -> CertificateView:
     is_held = known.held_until_ms > time.time() * SECOND_MS
     return CertificateView(
         names=names,
-        ends=_iso(known.ends_ms / SECOND_MS) if known.chain else None,
-        next_order=_iso(max(next_order_ms(known) / SECOND_MS, time.time())),
+        ends=iso_time(known.ends_ms / SECOND_MS) if known.chain else None,
+        next_order=iso_time(max(next_order_ms(known) / SECOND_MS, time.time())),
         ordered_by=known.holder if is_held else "",
         failures=known.failures,
         reason=known.fault,
     )
-
-
-def _iso(wall_s: float) -> str:
-    """Format a time of the wall clock as ISO 8601, in UTC."""
-    return datetime.fromtimestamp(wall_s, UTC).isoformat(timespec="milliseconds")
 
 
 def _features_of(member: Member) -> tuple[str, ...]:
@@ -885,7 +884,7 @@ def _pin_fields(key: SessionKey, pin: Pin, now: float) -> dict[str, Any]:
         "epoch": pin.epoch,
         "rank": pin.rank.name.lower(),
         "made_by": pin.claimer,
-        "made_at": _iso(pin.stamp_ms / 1000),
+        "made_at": iso_time(pin.stamp_ms / 1000),
         "expires_in_s": max(0.0, pin.expires_at - now),
     }
 
@@ -901,6 +900,6 @@ def _cookie_fields(cookie: LbCookie, proposal: Proposal, now: float) -> dict[str
         "epoch": cookie.epoch,
         "rank": RANK_OF_COOKIES,
         "made_by": "",
-        "made_at": _iso(cookie.made_at),
+        "made_at": iso_time(cookie.made_at),
         "expires_in_s": max(0.0, expires_at - now),
     }

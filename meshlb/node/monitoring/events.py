@@ -6,11 +6,11 @@ log. Must not know which events are kept; see `meshlb.logs.recent_events`.
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from datetime import UTC, datetime
+from datetime import datetime
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from meshlb.admin.view import EventView
+from meshlb.admin.view import EventView, iso_time
 from meshlb.logs.recent_events import LoggedEvent
 
 REPLAY_S: Final = 2.0
@@ -185,7 +185,7 @@ def _view(logged: LoggedEvent) -> EventView:
         with contextlib.suppress(KeyError):
             text = (sentence(logged.fields) if callable(sentence) else sentence).format_map(shown)
     return EventView(
-        at=datetime.fromtimestamp(logged.at, UTC).isoformat(timespec="milliseconds"),
+        at=iso_time(logged.at),
         level=logged.level,
         subject=subject,
         text=text,
