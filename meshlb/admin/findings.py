@@ -1,8 +1,8 @@
 """What is wrong with a node and its cluster: the findings of `meshlb status`, `top`, the dashboard.
 
-Owns what counts as a finding, how severe it is, and its words. Reads the JSON form of the admin
-API's responses, so that commands find the same for an older node, which sends no findings. Must not
-know a node, or how findings are shown.
+Decides which conditions are reported, how severe they are, and how they are worded. Reads the JSON
+form of the admin API's responses, so that commands can apply the same rules to an older node, which
+sends no findings. Must not know a node, or how findings are shown.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -18,13 +18,13 @@ WARNING: Final = "warning"
 """The severity of anything else that needs an operator."""
 
 OF_A_KIND_MAX: Final = 10
-"""The most findings of one kind; one more counts the rest."""
+"""The most findings of one kind that are listed; a further one says how many are left out."""
 
 NAMES_SHOWN: Final = 3
 
 ERRORS_SHARE: Final = 0.05
 ERRORS_PER_S: Final = 1.0
-"""Responses with a 5xx status are a finding from this share of all, and this rate, on."""
+"""Responses with a 5xx status are a finding once they reach both this share and this rate."""
 
 
 class Finding(NamedTuple):
@@ -37,7 +37,7 @@ class Finding(NamedTuple):
     detail: str = ""
     since: str | None = None
     stands_for: int = 1
-    """More than 1 for the finding that counts the rest of its kind."""
+    """How many findings this one represents; more than 1 only in "And 12 more"."""
 
 
 class DownBackend(NamedTuple):

@@ -6,9 +6,10 @@ from meshlb.text.terminal import legible_lines
 
 
 def tag(name: str, /, *children: Element | str, **attributes: object) -> Element:
-    """Return an element. In the names of `attributes`, `_` stands for `-`, and may end `class_`.
+    """Return an element with these children and attributes.
 
-    XML has no way to write most control characters, so they are spelled out.
+    `aria_label` is written as `aria-label`, and `class_` as `class`. XML has no way to write most
+    control characters, so they are spelled out.
     """
     element = Element(name)
     for attribute, value in attributes.items():

@@ -1,6 +1,6 @@
 """A node's findings and recent events in the terminal, and the command `meshlb events`.
 
-Owns their lines and colours. Must not know what counts as a finding; see `meshlb.admin.findings`.
+Owns their lines and colours. Must not know the rules for findings; see `meshlb.admin.findings`.
 """
 
 import time

@@ -131,7 +131,7 @@ def ready(
 ) -> int:
     """Put each BACKEND back into service, on all nodes.
 
-    From now on, health checks decide whether it is up. With --node, undo `meshlb drain --node`.
+    It gets sessions again once its health checks pass. With --node, undo `meshlb drain --node`.
 
     With --wait, the exit code is 3 if a backend is not up at the time-out, and 4 if a node has not
     answered.

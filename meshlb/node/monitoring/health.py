@@ -1,7 +1,7 @@
 """The findings of a running node.
 
-Owns the evidence that the status lacks, and since when each finding exists. Must not know what
-counts as a finding; see `meshlb.admin.findings`.
+Owns the evidence that the status lacks, and since when each finding exists. Must not know the
+rules for findings; see `meshlb.admin.findings`.
 """
 
 import time
