@@ -65,9 +65,16 @@ async def test_a_node_without_an_answer_is_named_and_not_counted() -> None:
 
 
 async def test_an_answer_to_an_earlier_question_is_not_used() -> None:
-    mesh = Asker("b")
+    asked = []
+
+    class Late(Asker):
+        async def broadcast(self, topic, said, *, timeout_s=2.0):
+            for number in asked:
+                self.hear("b", REPORT, REPORT.pack(BackendReport(number, BackendUse())))
+            asked.append(said.number)
+
+    mesh = Late("b")
     await mesh.survey.ask(S1)
-    mesh.hear("b", REPORT, REPORT.pack(BackendReport(0, BackendUse())))
     assert (await mesh.survey.ask(S1)).missing == {"b": SILENT}
 
 
