@@ -77,6 +77,17 @@ def test_failures_come_first_and_say_since_when() -> None:
     ]
 
 
+@pytest.mark.parametrize(
+    ("sentence", "is_dated"), [("No backend of pool app is up", True), ("Pool app is full", False)]
+)
+def test_an_unserved_pool_is_dated_by_its_backends_unless_it_is_only_full(
+    sentence: str, is_dated: bool
+) -> None:
+    down = [DownBackend("refused", 5)]
+    (finding,) = found({"unserved_pools": {"app": sentence}}, down_backends=lambda pool: down)
+    assert (finding.since is not None) == is_dated
+
+
 def test_a_thousand_findings_of_a_kind_are_counted() -> None:
     findings = found({"backends_down": {f"p{number}": ["s1"] for number in range(1_000)}})
     assert len(findings) == OF_A_KIND_MAX + 1
