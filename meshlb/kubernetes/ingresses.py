@@ -22,6 +22,7 @@ from meshlb.config.schema import (
     RouteSettings,
     Settings,
 )
+from meshlb.config.schema.client_checks import ChecksByHost
 from meshlb.config.schema.sites import NO_SITES, Site, Sites, patched
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.certificates import CertificateChecks, IngressCertificates, candidates
@@ -85,6 +86,7 @@ class ServingListeners:
         self._config = config
         self._given: tuple[ListenerSettings, ...] = ()
         self._made: tuple[ListenerSettings, ...] = ()
+        self._closed: set[str] = set()
 
     def of(self, settings: Settings) -> tuple[ListenerSettings, ...]:
         """Return the listeners; the very same ones as before tell that only sites have changed."""
@@ -98,6 +100,31 @@ class ServingListeners:
     def _serving(self, listener: ListenerSettings) -> ListenerSettings:
         headers = headers_of(listener, self._config)
         return listener.model_copy(update={"headers": headers, "first_route_wins": True})
+
+    def sites_for(self, settings: Settings, sites: Sites) -> Sites:
+        """Return `sites`, but refuse TLS clients of those that would replace a `client_ca`.
+
+        A handshake has one set of CAs. Those of the site would let its clients past the guard of
+        the listener, and those of the listener would let others into the site.
+        """
+        closed: dict[str, Site] = {}
+        for tls in (each.tls for each in settings.listeners if each.ingress):
+            if tls is None or tls.client_ca is None:
+                continue
+            checks = ChecksByHost(tls, sites)
+            for host, check in checks.of_sites.items():
+                # A pattern also covers names that `tls.hosts` does not list.
+                if "*" in host or checks.find(host.encode()) is check:
+                    refusal = RouteSettings.model_construct(host=host or None, refuse=503)
+                    closed[host] = replace(sites.hosts[host], secure=(refusal,), client_check=None)
+        for host in sorted(closed.keys() - self._closed):
+            log.warning(
+                "Ingress host closed: `auth-tls-secret` would replace a listener's `client_ca`",
+                host=host or "*",
+                reason="remove the annotation, or give the host its CA in `tls.hosts`",
+            )
+        self._closed = set(closed)
+        return replace(sites, hosts=patched(sites.hosts, closed)) if closed else sites
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -114,7 +141,7 @@ class IngressRoutes:
             return settings
         pools = MappingProxyType({**settings.pools, **self.pools, **settings.pools})
         serving = settings.model_copy(update={"listeners": self.listeners.of(settings)})
-        return serving.with_sites(self.sites, pools)
+        return serving.with_sites(self.listeners.sites_for(settings, self.sites), pools)
 
 
 @dataclass(slots=True)

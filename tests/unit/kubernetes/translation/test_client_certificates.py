@@ -1,11 +1,22 @@
-"""What the modes of `auth-tls-verify-client` become."""
+"""What the annotations `auth-tls-*` become."""
 
 from pathlib import Path
 
 import pytest
 
+from meshlb.config import parse
+from meshlb.config.schema.client_checks import ChecksByHost
 from tests.fakes.certificates import Authority
-from tests.unit.kubernetes.test_ingresses import Cluster
+from tests.unit.kubernetes.test_ingresses import NODE, Cluster
+
+SECRET = {"auth-tls-secret": "shop/ca"}
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Cluster:
+    made = Cluster(tmp_path)
+    made.secret("ca", {"ca.crt": Authority(tmp_path).ca.read_bytes()})
+    return made
 
 
 @pytest.mark.parametrize(
@@ -18,14 +29,37 @@ from tests.unit.kubernetes.test_ingresses import Cluster
     ],
 )
 def test_a_mode_decides_who_is_asked_and_who_is_refused(
-    tmp_path: Path, mode: str, is_asked: bool, refusals: list[int]
+    cluster: Cluster, mode: str, is_asked: bool, refusals: list[int]
 ) -> None:
-    cluster = Cluster(tmp_path)
-    cluster.secret("ca", {"ca.crt": Authority(tmp_path).ca.read_bytes()})
     says = {"auth-tls-verify-client": mode, "auth-tls-verify-depth": "2"}
-    cluster.ingress("a", "a.test/", {"auth-tls-secret": "shop/ca", **says})
+    cluster.ingress("a", "a.test/", SECRET | says)
     cluster.settings()
     site = cluster.routes.sites.hosts["a.test"]
     assert (site.client_check is not None) == is_asked
     assert [route.refuse for route in site.secure if route.refuse] == refusals
     assert cluster.rejected or "auth-tls-verify-depth" in cluster.notes["shop/a"]
+
+
+@pytest.mark.parametrize(
+    ("host", "listed", "refusals"),
+    [
+        ("x.a.test", "b.test", [503]),
+        ("", "b.test", [503]),
+        ("*.a.test", "x.a.test", [503]),
+        ("x.a.test", "x.a.test", [400, None]),
+    ],
+)
+def test_no_object_replaces_the_client_ca_of_a_listener(
+    cluster: Cluster, host: str, listed: str, refusals: list[int | None]
+) -> None:
+    cluster.ingress("a", f"{host}/", SECRET)
+    cluster.ingress("other", "other.test/")
+    cluster.settings()
+    ca = Authority(cluster.folder, "operator").ca
+    own = f'client_ca = "{ca}", hosts = [{{ names = ["{listed}"], client_ca = "{ca}" }}]'
+    text = NODE.format(more="").replace("tls = {}", f"tls = {{ {own} }}")
+    settings = cluster.routes.add_to(parse(text, directory=cluster.folder))
+    demands = ChecksByHost(settings.listeners[1].tls, settings.sites).find(b"x.a.test")
+    assert (demands.client_ca, demands.client_verify) == (ca, "required")
+    assert [route.refuse for route in settings.sites.hosts[host].secure] == refusals
+    assert settings.sites.hosts["other.test"] is cluster.routes.sites.hosts["other.test"]
