@@ -45,7 +45,7 @@ from meshlb.model import PoolName, UnixAddress
 from meshlb.net.dns.host_names import is_loopback
 from meshlb.records import dataclass
 
-__all__ = ["HostIngress", "HostRoutes", "HostTranslator", "add_pool", "parts_of"]
+__all__ = ["HostIngress", "HostRoutes", "HostTranslator", "add_pool", "parts_of", "unmet_wishes"]
 
 ANNOTATIONS_MAX: Final = 256
 """The most annotations for controllers in an object; ingress-nginx knows half as many."""
@@ -67,6 +67,7 @@ class HostRoutes:
     Attributes:
         plain: the routes for clients without TLS, in order; they may include aliases of the host.
         secure: the routes for clients with TLS.
+        wishes: for each of `pools`, the objects that use it, with the settings that each asks for.
         passthrough: the pool to which TLS is passed through; None: it ends at the nodes.
         client_check: see `Site`.
         rejected: why objects are not served.
@@ -76,6 +77,7 @@ class HostRoutes:
     plain: Sequence[RouteSettings] = ()
     secure: Sequence[RouteSettings] = ()
     pools: dict[PoolName, PoolSettings] = field(default_factory=dict)
+    wishes: dict[PoolName, list[tuple[Name, PoolSettings]]] = field(default_factory=dict)
     passthrough: PoolName | None = None
     client_check: ClientCheckSettings | None = None
     rejected: dict[Name, str] = field(default_factory=dict)
@@ -119,6 +121,7 @@ class HostTranslator:
         for ingress, name, pool in node.pools:
             if name in used and ingress not in draft.rejected:
                 add_pool(made.pools, name, pool)
+                made.wishes.setdefault(name, []).append((ingress, pool))
         made.rejected = {name: str(finding) for name, finding in draft.rejected.items()}
         for ingress, findings in draft.findings.items():
             if findings and ingress not in made.rejected:
@@ -263,12 +266,34 @@ def add_pool(pools: dict[PoolName, PoolSettings], name: PoolName, pool: PoolSett
     It then waits as long as either would, and its cookie is valid for the paths of both.
     """
     known = pools.setdefault(name, pool)
-    if pool.response_timeout_s > known.response_timeout_s:
-        known = known.model_copy(update={"response_timeout_s": pool.response_timeout_s})
+    for timeout in ("connect_timeout_s", "response_timeout_s"):
+        if getattr(pool, timeout) > getattr(known, timeout):
+            known = known.model_copy(update={timeout: getattr(pool, timeout)})
     if any(old.path != new.path for old, new in zip(known.sticky, pool.sticky, strict=False)):
-        rules = tuple(rule.model_copy(update={"path": "/"}) for rule in known.sticky)
-        known = known.model_copy(update={"sticky": rules})
+        known = _for_all_paths(known)
     pools[name] = known
+
+
+def _for_all_paths(pool: PoolSettings) -> PoolSettings:
+    rules = tuple(rule.model_copy(update={"path": "/"}) for rule in pool.sticky)
+    return pool.model_copy(update={"sticky": rules})
+
+
+def unmet_wishes(name: PoolName, wanted: PoolSettings, shared: PoolSettings) -> str:
+    """Return a note on what an object asks of a pool and `add_pool` has dropped; empty if none."""
+    if wanted == shared:
+        return ""
+    asked = wanted.model_fields_set & {"backends", "balance", "hash_by", "sticky", "tls"}
+    wanted, shared = _for_all_paths(wanted), _for_all_paths(shared)
+    unmet = [
+        f"`{each}`" for each in sorted(asked) if getattr(wanted, each) != getattr(shared, each)
+    ]
+    if not unmet:
+        return ""
+    return (
+        f"pool {name}: an older object shares it, and decides its {' and '.join(unmet)}; use the"
+        " same annotations, or another Service or cookie name"
+    )
 
 
 class _ByName(Protocol):

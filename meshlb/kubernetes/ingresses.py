@@ -32,6 +32,7 @@ from meshlb.kubernetes.hosts import (
     HostTranslator,
     add_pool,
     parts_of,
+    unmet_wishes,
 )
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.pods import fault_of_port
@@ -250,6 +251,8 @@ class IngressTranslator:
         self._host_faults: dict[str, tuple[Mapping[Name, str], Mapping[Name, list[str]]]] = {}
         self._object_notes: dict[Name, list[str]] = {}
         """The notes about the Services and certificates that each object names."""
+        self._pool_notes: dict[PoolName, dict[Name, str]] = {}
+        """The notes for objects that share a pool, and do not get the settings they ask for."""
         self._default_file: Path | None = None
         self._default_fault = ""
         self._has_leftovers = True
@@ -489,10 +492,20 @@ class IngressTranslator:
             add_pool(merged, name, self._hosts[host].made.pools[name])
         return merged.get(name)
 
+    def _note_pool(self, name: PoolName, pool: PoolSettings) -> None:
+        hosts = (self._hosts[host] for host in sorted(self._pools_of.keys[name]))
+        wishes = (each for host in hosts for each in host.made.wishes[name])
+        if notes := {n: note for n, wanted in wishes if (note := unmet_wishes(name, wanted, pool))}:
+            self._pool_notes[name] = notes
+
     def _publish_routes(self) -> None:
         old = self.routes
         hosts = _updated(old.sites.hosts, {h: self._site_of(h) for h in self._stale_sites})
         pools = _updated(old.pools, {name: self._pool_of(name) for name in self._stale_pools})
+        for name in self._stale_pools:
+            self._pool_notes.pop(name, None)
+            if name in pools:
+                self._note_pool(name, pools[name])
         self._stale_sites, self._stale_pools = set(), set()
         is_same = hosts is old.sites.hosts and pools is old.pools
         if not is_same or self._default_file != old.sites.default_certificate:
@@ -506,6 +519,9 @@ class IngressTranslator:
             found.rejected.update(rejected)
             for name, notes in noted.items():
                 merged.setdefault(name, {}).update(dict.fromkeys(notes))
+        for _, of_pool in sorted(self._pool_notes.items()):
+            for name, note in of_pool.items():
+                merged.setdefault(name, {})[note] = None
         for name in (name for names in self._left_out.values() for name in names):
             found.rejected[name] = (
                 f"expected at most {NAMESPACE_PATHS_MAX:,} paths in the objects of one namespace,"

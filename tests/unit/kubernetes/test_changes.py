@@ -14,6 +14,7 @@ ANNOTATIONS = (
     *({"server-alias": host} for host in (*HOSTS[:3], "c.test")),
     {"auth-type": "basic", "auth-secret": "users"},
     {"proxy-read-timeout": "3600"},
+    {"load-balance": "ewma"},
     {},
 )
 

@@ -147,6 +147,39 @@ def test_no_other_object_changes_the_name_of_a_pool(cluster: Cluster) -> None:
     assert "a.test/ws shop_app_80_route" in cluster.table()
 
 
+def test_an_older_namespace_shortens_no_timeout_of_a_shared_pool(cluster: Cluster) -> None:
+    external = SERVICES.reduce({"spec": {"type": "ExternalName", "externalName": "db.example"}})
+    for namespace, seconds in (("x", "1"), ("y", "30")):
+        cluster.objects.services[Name(namespace, "app")] = external
+        says = {"proxy-connect-timeout": seconds, "proxy-read-timeout": seconds}
+        cluster.ingress(f"{namespace}/a", f"{namespace}.test/", says)
+    (pool,) = cluster.settings().pools.values()
+    assert (pool.connect_timeout_s, pool.response_timeout_s, cluster.notes) == (30, 30, {})
+
+
+@pytest.mark.parametrize(
+    ("both", "newer", "option"),
+    [
+        (COOKIE, {"session-cookie-domain": "b.test"}, "sticky"),
+        (COOKIE, {"session-cookie-max-age": "60"}, "sticky"),
+        (COOKIE, {"session-cookie-path": "/b"}, ""),
+        ({}, {"load-balance": "ewma"}, "balance"),
+        ({"backend-protocol": "HTTPS", "proxy-ssl-verify": "on"}, {"proxy-ssl-name": "b"}, "tls"),
+    ],
+)
+def test_an_object_gets_a_note_while_an_older_one_decides_about_its_pool(
+    cluster: Cluster, both: dict[str, str], newer: dict[str, str], option: str
+) -> None:
+    cluster.ingress("a", "a.test/", both)
+    cluster.ingress("b", "b.test/", both | newer)
+    cluster.settings()
+    found = {name: re.findall("`(.*)`", note) for name, note in cluster.notes.items()}
+    assert found == ({"shop/b": [option]} if option else {})
+    del cluster.objects.ingresses[named("a")]
+    cluster.settings()
+    assert cluster.notes == {}
+
+
 def test_long_names_stay_apart(cluster: Cluster) -> None:
     long = "n" * 63
     cluster.ingress(f"{long}/a", f"a.test/={'s' * 62}a b.test/={'s' * 62}b")
