@@ -152,10 +152,15 @@ def _read_client_certificates(host: Host) -> None:
             each.rejected = each.rejected or Finding(SECRET, advice)
         elif owner is None:
             owner = each
-        elif each.asked.text(SECRET) != owner.asked.text(SECRET):
-            each.asked.add(Finding(SECRET, f"that of {owner.name} applies to the host"))
     if owner is None or owner.rejected is not None:
         return
+    for each in host.objects:
+        for name in each.asked.differing(owner.asked):
+            if name.startswith("auth-tls-"):
+                advice = (
+                    f"ignored, because {owner.name} decides about the host's client certificates"
+                )
+                each.asked.add(Finding(name, advice))
     try:
         demands = ClientCertificates(owner.ingress, owner.asked, host.surroundings)
     except RejectedError as error:

@@ -63,3 +63,12 @@ def test_no_object_replaces_the_client_ca_of_a_listener(
     assert (demands.client_ca, demands.client_verify) == (ca, "required")
     assert [route.refuse for route in settings.sites.hosts[host].secure] == refusals
     assert settings.sites.hosts["other.test"] is cluster.routes.sites.hosts["other.test"]
+
+
+@pytest.mark.parametrize("secret", [SECRET, {}])
+def test_a_demand_of_a_newer_object_is_noted_as_ignored(cluster: Cluster, secret) -> None:
+    cluster.ingress("a", "a.test/", SECRET | {"force-ssl-redirect": "true"})
+    cluster.ingress("b", "a.test/admin", secret | {"auth-tls-match-cn": "CN=ann"})
+    cluster.settings()
+    assert cluster.notes.keys() == {"shop/b"}
+    assert cluster.notes["shop/b"].startswith("auth-tls-match-cn: ignored, because shop/a")
