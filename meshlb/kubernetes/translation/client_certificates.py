@@ -79,6 +79,9 @@ def _refusals(asked: Annotations) -> list[Options]:
     refusal: Options = {**_WITHOUT, "refuse": 400}
     if not (page := asked.text("auth-tls-error-page")):
         return [refusal]
+    if not page.startswith(("http://", "https://")):  # nginx serves it without a redirect.
+        asked.note("auth-tls-error-page", "expected a URL at another host; clients get 400")
+        return [refusal]
     try:
         redirect = redirect_to("auth-tls-error-page", page)
     except RejectedError as error:

@@ -72,3 +72,9 @@ def test_a_demand_of_a_newer_object_is_noted_as_ignored(cluster: Cluster, secret
     cluster.settings()
     assert cluster.notes.keys() == {"shop/b"}
     assert cluster.notes["shop/b"].startswith("auth-tls-match-cn: ignored, because shop/a")
+
+
+def test_an_error_page_at_the_same_host_is_noted(cluster: Cluster) -> None:
+    cluster.ingress("a", "a.test/", SECRET | {"auth-tls-error-page": "/error"})
+    assert cluster.table(1) == ["a.test 400", "a.test shop_app_80"]
+    assert "auth-tls-error-page: /error: expected a URL" in cluster.notes["shop/a"]
