@@ -369,14 +369,20 @@ class _TlsEntries:
 
 
 def _annotations_of(kept: Object, hosts: int) -> tuple[Mapping[str, str], str]:
-    """Return the annotations that can matter, and why they are too many; empty if they are not."""
+    """Return the annotations that can matter, and the fault if they exceed a limit."""
     annotations = kept["annotations"]
     if "nginx" in kept["class"]:  # It has always ignored the annotations for other controllers.
         annotations = {key: value for key, value in annotations.items() if "nginx" in key}
     if len(annotations) > ANNOTATIONS_MAX:
-        fault = f"expected at most {ANNOTATIONS_MAX} annotations"
-    elif hosts * sum(map(len, annotations.values())) > ANNOTATION_CHARACTERS_MAX:
-        fault = "its annotations are too long for so many hosts; divide the hosts among objects"
+        fault = (
+            f"expected at most {ANNOTATIONS_MAX} annotations, but found {len(annotations)}; remove"
+            " those that are not needed"
+        )
+    elif (characters := hosts * sum(map(len, annotations.values()))) > ANNOTATION_CHARACTERS_MAX:
+        fault = (
+            f"expected at most {ANNOTATION_CHARACTERS_MAX:,} characters of annotations, counted"
+            f" for each host, but found {characters:,}; move some hosts to another Ingress"
+        )
     else:
         return annotations, ""
     known = (prefix + name for prefix in PREFIXES for name in TABLE)

@@ -444,11 +444,11 @@ class RouteSettings(Table):
     """The new path to send to the `pool`, or to look up in `files`. With `path = "/blog/*"`,
     `"/news/{1}"` turns `/blog/a` into `/news/a`. `{1}` is the text that the first `*` in `path`
     matched, `{2}` that of the second, and so on. Each `*` but the last matches as little as
-    possible. With `path_regex`, they are its groups. They keep the client's escapes, and cannot
-    form a `..` segment.
+    possible. With `path_regex`, `{1}` is the text of the first group. The inserted text keeps the
+    client's percent-encoding, and cannot form a `..` segment.
 
-    The client's query is kept. It follows the new path's own, as in `"/index.php?page={1}"`; a
-    final `?` drops it.
+    The client's query is kept. If the new path has a query too, as in `"/index.php?page={1}"`, the
+    client's is appended to it. End the value with `?` to drop the client's query.
     """
 
     map_locations: Annotated[bool | str, flag(or_word=OWN_PLACES)] | None = unset(

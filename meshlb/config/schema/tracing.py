@@ -47,7 +47,7 @@ class TracingSettings(Table):
     """The `service.name` of the spans."""
 
     sample: Annotated[float, PERCENTAGE] | None = unset("by `OTEL_TRACES_SAMPLER`, or else all")
-    """The share of requests that get a span, of those whose caller is not followed."""
+    """The share of requests that get a span, unless their caller decides; see `follow`."""
 
     follow: Literal["trusted_proxies", "all", "none"] = "trusted_proxies"
     """The callers whose `traceparent` decides whether a request is sampled. The trace of any other
