@@ -65,7 +65,7 @@ TAKES_CAPITALS: Final = (
 )
 
 _TARGETS: Final = frozenset(("files", "pool", "split"))
-_CONDITIONS: Final = (
+CONDITIONS: Final = (
     *("from", "not_from", "method"),
     *("header", "cookie", "query", "unless", "also"),
     *("host_regex", "path_regex", "header_regex", "cookie_regex", "query_regex"),
@@ -73,7 +73,7 @@ _CONDITIONS: Final = (
 )
 """Options that distinguish routes for the same host and path."""
 
-_PLACED_BY: Final[tuple[str, ...]] = ("host", "path", "exact", *_CONDITIONS)
+_PLACED_BY: Final[tuple[str, ...]] = ("host", "path", "exact", *CONDITIONS)
 """Options that say which requests a route matches."""
 
 _TYPED: Final = ("host", "path", "strip_prefix", "redirect")
@@ -355,7 +355,7 @@ class Draft:
             is_exact = bool(options.get("exact"))
             host = str(options.get("host", "")).lower()
             is_whole = is_exact or is_pattern(path)
-            conditions = [repr(options.get(key)) for key in _CONDITIONS]
+            conditions = [repr(options.get(key)) for key in CONDITIONS]
             place = (host, path if is_whole else path.rstrip("/"), is_exact, *conditions)
             if place not in kept:
                 kept[place] = route

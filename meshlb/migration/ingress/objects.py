@@ -27,7 +27,16 @@ from meshlb.kubernetes.translation.objects import (
 )
 from meshlb.migration import defaults
 from meshlb.migration.addresses import backend_address
-from meshlb.migration.draft import NOT_FOUND, Draft, Options, Row, fits, label, parse_number
+from meshlb.migration.draft import (
+    CONDITIONS,
+    NOT_FOUND,
+    Draft,
+    Options,
+    Row,
+    fits,
+    label,
+    parse_number,
+)
 from meshlb.migration.ingress import clouds
 from meshlb.migration.ingress.yaml_nodes import YamlNode, documents
 from meshlb.migration.notes import Notes
@@ -442,9 +451,7 @@ class _Reader:
 
 
 def _takes_all(route: RouteDraft) -> bool:
-    options = route.options
-    conditions = {"path", "path_regex", "from", "not_from", "method", "header", "cookie", "query"}
-    return options.keys().isdisjoint({*conditions, "unless", "redirect"})
+    return route.options.keys().isdisjoint((*CONDITIONS, "path", "scheme", "redirect"))
 
 
 def _as_text(options: Options) -> Options:

@@ -160,3 +160,14 @@ def test_clients_show_certificates_of_the_authority_in_a_secret(tmp_path: Path) 
     text = text.replace("spec:", "spec:\n  tls: [{hosts: [app.example], secretName: app}]", 1)
     found = imported(text, tmp_path)
     assert f'client_ca = "{tmp_path}/office/ca.crt"' in found.text
+
+
+def test_other_paths_of_a_host_with_client_certificates_go_to_no_broader_host(
+    tmp_path: Path,
+) -> None:
+    text = INGRESS.format(annotations="nginx.ingress.kubernetes.io/auth-tls-secret: default/ca")
+    first, second = text.replace("spec:", "spec:\n  tls: [{secretName: app}]").split("---")
+    first = first.replace("path: /", "path: /api")
+    second = second.replace("host: app.example", "host: '*.example'")
+    found = imported(f"{first}---{second}", tmp_path)
+    assert found.text.count("refuse = 404") == 1
