@@ -278,7 +278,6 @@ class HttpBlock:
         self.variables = Variables(http)
         self.zones = zones_of(http)
         self._draft = draft
-        self.is_part = draft.is_part
         self._pools: dict[str, PoolDraft | None] = {}
         self._routes: dict[int, list[Row]] = {}
 

@@ -566,10 +566,10 @@ class ServerRoutes:
                 self.http.defaults[default] = instead
 
     def _buffer(self, scope: Scope, options: Options) -> None:
-        """Buffer what nginx buffers. A part of a file has no defaults, and says only its own."""
+        """Buffer what nginx buffers. A snippet gets only the options that it sets itself."""
         for name, option in _BUFFERING.items():
             order = scope.last(name)
-            if order is not None or not self.http.is_part:
+            if order is not None or not self.http.is_snippet:
                 options[option] = order is None or order.value != "off"
         if scope.value("proxy_max_temp_file_size") == "0":
             options["buffer_responses"] = False
