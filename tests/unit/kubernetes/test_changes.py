@@ -154,3 +154,15 @@ def test_an_object_has_a_note_while_its_service_or_port_is_missing(
         translator.translate()
         assert translator.findings.notes == notes
         assert translator.routes is routes
+
+
+def test_a_host_is_served_once_the_wildcard_of_another_namespace_is_gone(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, shares_hosts=False)
+    put(cluster, "y/all", "*.a.test/")
+    put(cluster, "z/one", "x.a.test/")
+    cluster.translator.translate()
+    assert cluster.translator.findings.rejected.keys() == {named("z/one")}
+    del cluster.objects.ingresses[named("y/all")]
+    cluster.translator.changed.ingresses.add(named("y/all"))
+    cluster.translator.translate()
+    assert cluster.translator.routes.sites.hosts.keys() == {"x.a.test"}

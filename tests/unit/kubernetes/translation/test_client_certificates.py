@@ -78,3 +78,13 @@ def test_an_error_page_at_the_same_host_is_noted(cluster: Cluster) -> None:
     cluster.ingress("a", "a.test/", SECRET | {"auth-tls-error-page": "/error"})
     assert cluster.table(1) == ["a.test 400", "a.test shop_app_80"]
     assert "auth-tls-error-page: /error: expected a URL" in cluster.notes["shop/a"]
+
+
+@pytest.mark.parametrize(("passes", "sent"), [("true", "{cert_pem}"), ("false", None)])
+def test_pods_get_the_certificate_only_on_request_and_never_from_a_client(
+    cluster: Cluster, passes: str, sent: str | None
+) -> None:
+    cluster.ingress("a", "a.test/", SECRET | {"auth-tls-pass-certificate-to-upstream": passes})
+    headers = cluster.settings().listeners[1].routes[-1].headers
+    assert dict(headers.set_request).get("ssl-client-cert") == sent
+    assert "ssl-client-cert" in headers.remove_request
