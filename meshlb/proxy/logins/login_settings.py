@@ -17,6 +17,7 @@ from meshlb.proxy.logins.login_service import ServiceLogin
 from meshlb.proxy.logins.route_login import PasswordLogin, RouteLogin
 from meshlb.proxy.logins.users import Users, users_in
 from meshlb.proxy.rewriting.headers import HeaderEdits, edits_for_backends
+from meshlb.proxy.rewriting.identity_fields import IdentityFields, for_login_service
 from meshlb.upstream.pool import Pool
 
 
@@ -46,13 +47,15 @@ def login_of(
     common: HeaderSettings,
     pools: Mapping[PoolName, Pool],
     users: Mapping[Path, Users],
+    identity_fields: IdentityFields,
 ) -> RouteLogin | None:
     """Return the login of a route, or None if every client is admitted."""
     if settings.users_file is not None:
         file = settings.users_file
         return PasswordLogin(users.get(file) or Users({}), file=file, realm=settings.realm)
     if settings.auth is not None:
-        edits = edits_for_backends(_without(common, (), knows_user=False))
+        levels = common, for_login_service(settings, identity_fields)
+        edits = edits_for_backends(*(_without(each, (), knows_user=False) for each in levels))
         return ServiceLogin(settings.auth, pools[settings.auth.pool], edits)
     return None
 

@@ -1,7 +1,8 @@
 """Keeps clients from sending the header fields in which a pool learns about their certificates.
 
 A route that sets such a field replaces the client's. But an application cannot tell by which route
-or listener a request has come, so all other routes to its pool have to remove the field.
+or listener a request has come, so all other routes to its pool have to remove the field. The same
+holds for the route's login service, which may decide by the certificate.
 """
 
 from collections.abc import Collection, Iterator, Mapping
@@ -24,7 +25,8 @@ def identity_fields_of(settings: Settings) -> IdentityFields:
     owners: Iterator[ListenerSettings | RouteSettings] = chain(settings.listeners, *routes)
     for owner in owners:
         if names := set(_names_in(owner.headers)):
-            for pool in owner.pools:
+            auth = owner.auth if isinstance(owner, RouteSettings) else None
+            for pool in (*owner.pools, *([auth.pool] if auth else ())):
                 found.setdefault(pool, set()).update(names)
     return found
 
@@ -44,3 +46,12 @@ def withholding(route: RouteSettings, fields: IdentityFields) -> RouteSettings:
         return route
     removed = {"remove_request": (*route.headers.remove_request, *names)}
     return route.model_copy(update={"headers": route.headers.model_copy(update=removed)})
+
+
+def for_login_service(route: RouteSettings, fields: IdentityFields) -> HeaderSettings:
+    """Return the changes by which the login service of `route` gets only true identity fields."""
+    assert route.auth is not None
+    return HeaderSettings.model_construct(
+        set_request=tuple(each for each in route.headers.set_request if names_certificate(each[1])),
+        remove_request=tuple(sorted(fields.get(route.auth.pool, ()))),
+    )

@@ -129,7 +129,7 @@ class ListenerPools:
         old, stale = (None, set()) if before is None else (before[0], self._stale_pools(*before))
         self.lineage: object = object() if old is None else old.lineage
         self._make_splits(settings, pools, splits or Splits(ClosedTable()), old, stale)
-        edits, limits = _Edits(settings, self._login_pools), limits or Limits()
+        edits, limits = _Edits(settings, self._login_pools, identity_fields), limits or Limits()
 
         def make(route: RouteSettings, number: int) -> Route:
             own = withholding(route, identity_fields)
@@ -316,7 +316,13 @@ class _Edits:
     give.
     """
 
-    def __init__(self, listener: ListenerSettings, login_pools: frozenset[PoolName]) -> None:
+    def __init__(
+        self,
+        listener: ListenerSettings,
+        login_pools: frozenset[PoolName],
+        identity_fields: IdentityFields,
+    ) -> None:
+        self.identity_fields = identity_fields
         self._common, self._login_pools = listener.headers, login_pools
         self._has_pages = bool(listener.error_pages)
         self._for_clients: dict[Callable[[int], Matches], HeaderEdits | None] = {}
@@ -388,7 +394,7 @@ def _route(
         max_body_bytes=settings.max_body_bytes or 0,
         compresses=listener.compress if settings.compress is None else settings.compress,
         needs_certificate=settings.require_certificate,
-        login=login_of(settings, common, pools, users),
+        login=login_of(settings, common, pools, users, edits.identity_fields),
         strip=plain_path((settings.strip_prefix or "").encode()).rstrip(b"/"),
         maps_locations=maps is not False,
         maps_only_own=maps == OWN_PLACES,
