@@ -52,7 +52,7 @@ from meshlb.proxy.rewriting.headers import (
 from meshlb.proxy.rewriting.identity_fields import IdentityFields, withholding
 from meshlb.proxy.routing.conditions import FieldConditions, RouteConditions, UnlessConditions
 from meshlb.proxy.routing.route import CHALLENGES_PATH, EXPRESSION_MARK, Route, host_of
-from meshlb.proxy.routing.routes import Paths, RoutePlace, RouteTable
+from meshlb.proxy.routing.routes import Paths, RoutePlace, RouteTable, is_for
 from meshlb.text.host_port import in_brackets
 from meshlb.upstream.pool import Pool
 
@@ -270,9 +270,15 @@ class ListenerPools:
         return sorted({name.encode() for pool in pools if (name := self.every[pool].cookie_name)})
 
     def passed_through(self, name: str) -> Pool | None:
-        """Return the pool to which TLS is passed through for clients that ask for `name`."""
-        key = self._sites.key_of(name.lower().removesuffix("."))
+        """Return the pool to which TLS is passed through for clients that ask for `name`.
+
+        The listener's own routes come before those of a site, so a site cannot take their hosts.
+        """
+        host = name.lower().removesuffix(".")
+        key = self._sites.key_of(host)
         of_site = self._sites.hosts[key].passthrough if key else None
+        if of_site and any(r.host and is_for(r.host, host.encode()) for r in self._own_routes):
+            of_site = None
         return self.by_server_name.find(name) or (self.every[of_site] if of_site else None)
 
     @property

@@ -110,6 +110,29 @@ async def test_only_the_most_specific_site_applies_and_a_new_refusal_at_once(
         assert (await hosts.ask(b"x.a.test", "s1")).status == 200, "from the listener's own pool"
 
 
+@pytest.mark.parametrize(
+    ("own", "is_passed"),
+    [
+        ({"host": "other.test"}, True),
+        ({"host": "x.a.test"}, False),
+        ({"host": "x.a.test", "path": "/admin"}, False),
+        ({"host": "*.a.test"}, False),
+        ({"host": "**.test"}, False),
+        ({"host_regex": "^x"}, False),
+    ],
+)
+@pytest.mark.parametrize("site", ["x.a.test", "*.a.test"])
+async def test_a_site_cannot_pass_through_a_host_of_the_file(tmp_path, site, own, is_passed):
+    async with serving(tmp_path) as hosts:
+        plane = hosts.rig.plane
+        routes = (RouteSettings(refuse=403, **own),)
+        listener = plane.settings.listeners[0].model_copy(update={"routes": routes})
+        sites = Sites({site: Site(passthrough="one")}, frozenset(["one"]))
+        settings = plane.settings.model_copy(update={"listeners": (listener,)})
+        await plane.apply(settings.with_sites(sites, hosts.pools))
+        assert bool(plane.frontends[0].pools.passed_through("X.a.test.")) == is_passed
+
+
 async def test_a_tunnel_ends_when_its_site_refuses_it(tmp_path: Path) -> None:
     async with serving(tmp_path) as hosts:
         await hosts.put("a.test", pool="one")
