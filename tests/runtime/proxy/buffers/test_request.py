@@ -119,6 +119,17 @@ async def test_a_connection_that_has_answered_early_gets_no_other_request(rig: R
     await freed(rig)
 
 
+async def test_a_connection_with_a_login_gets_the_whole_body_after_an_early_answer(rig: Rig):
+    rig.origins["s1"].receive_at_most(65_536)
+    client = await rig.exchange(post(LARGE, b"Authorization: NTLM TlRMTVNTUAADAAAA"))
+    backend = await rig.accept()
+    await backend.head()
+    await backend.answer(client, b"enough")
+    is_whole = await backend.exactly(len(LARGE)) == LARGE
+    assert is_whole
+    await freed(rig)
+
+
 @pytest.mark.parametrize("write", [post, post_chunked])
 async def test_a_body_beyond_the_limit_of_one_file_gets_413(rig: Rig, tmp_path, write):
     await limit(rig, tmp_path, 'body_disk = "1MiB"')
@@ -162,6 +173,21 @@ async def test_an_upload_that_outlasts_a_reload_follows_the_new_settings(rig: Ri
     await change(rig, tmp_path, old, f'"s2"\naddress = "127.0.0.1:{new.port}"')
     await client.say(b"b")
     await (await rig.accept_request("s2")).answer(client)
+
+
+@pytest.mark.parametrize(
+    ("guard", "status"), [("refuse = 403", 403), ('pool = "app", users_file = "users"', 401)]
+)
+async def test_a_guard_that_a_reload_adds_refuses_an_upload_in_progress(
+    rig: Rig, tmp_path, guard, status
+):
+    (tmp_path / "users").write_text("ann:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=\n")
+    client = await rig.exchange(post(b"ab", path=b"/up")[:-1])
+    await eventually(lambda: rig.plane.counters.buffers.memory_bytes == 1)
+    await change(rig, tmp_path, "http2 = true", f'routes = [{{ path = "/up", {guard} }}]')
+    await client.say(b"b")
+    assert (await client.message()).status == status
+    await freed(rig)
 
 
 async def test_a_body_that_stalls_gets_408(tmp_path, unhurried):
