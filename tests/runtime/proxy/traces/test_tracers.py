@@ -11,6 +11,7 @@ from meshlb.core.protocols.http.trace_context import TraceParent
 from meshlb.errors import ConfigError
 from meshlb.native import is_compiled
 from tests.runtime.proxy.fast_path.test_plans import TRUSTED, by_python, exchange, warmed_up
+from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.listeners.test_reload import Scene
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import scripted
@@ -65,6 +66,24 @@ async def test_a_span_continues_its_caller(tmp_path, collector, either_way, monk
         "shop",
         "edge",
     )
+
+
+async def test_each_stream_of_http2_gets_its_own_span(tmp_path, collector, either_way):
+    async with scripted(tmp_path, listener="tracing = {}\nhttp2 = true") as rig:
+        client, backend, expected = await Http2Client.at(rig), None, []
+        for size in range(3):
+            stream = await client.ask("GET", "/", ("traceparent", SAMPLED))
+            backend = backend or await rig.accept()
+            trace_id, span_id, _ = parent_in(await backend.message())
+            await backend.say(ok(bytes(size)))
+            await client.answer(stream)
+            expected.append((trace_id, span_id, "2", size))
+        assert not is_compiled() or by_python(rig).total() < len(expected)
+    names = "network.protocol.version", "http.response.body.size"
+    assert expected == [
+        (TRACE, each.span.span_id.hex(), *(each.attributes[name] for name in names))
+        for each in collector.spans
+    ]
 
 
 async def test_only_a_valid_traceparent_is_continued(tmp_path, collector, either_way):
