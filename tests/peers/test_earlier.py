@@ -17,6 +17,7 @@ import pytest
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import ClientConnection, connect
 
+from tests.fakes.certificates import Authority, Files
 from tests.peers.conftest import StartNode
 from tests.peers.harness.child import PATIENCE_S, wait_until
 from tests.peers.harness.commands import meshlb
@@ -47,7 +48,12 @@ def left(node: Node) -> int:
 
 
 @contextmanager
-def chat(site: Site, node: Node, *, source: str = "127.0.0.1") -> Iterator[ClientConnection]:
+def chat(
+    site: Site, node: Node, *, source: str = "127.0.0.1", certificate: Files | None = None
+) -> Iterator[ClientConnection]:
+    context = ssl.create_default_context(cafile=site.ca)
+    if certificate is not None:
+        context.load_cert_chain(certificate.cert, certificate.key)
     sock = socket.create_connection(node.door, source_address=(source, 0))
     # The client's thread blocks in a read after the tickets of TLS 1.3, and a close does not wake
     # it. Without this, a handshake that times out would hang the test instead of failing it.
@@ -55,7 +61,7 @@ def chat(site: Site, node: Node, *, source: str = "127.0.0.1") -> Iterator[Clien
     with connect(
         f"wss://localhost:{node.port}/chat",
         sock=sock,
-        ssl=ssl.create_default_context(cafile=site.ca),
+        ssl=context,
         open_timeout=PATIENCE_S,
         ping_interval=None,
     ) as client:
@@ -183,6 +189,35 @@ def test_a_changed_guard_reaches_the_clients_of_earlier_processes(
         assert meshlb(node, "reload").returncode == 0
         assert close_code(three) is None
         assert echoes(one)
+
+
+@with_and_without_workers
+def test_clients_with_certificates_outlast_an_upgrade_until_a_list_or_a_route_refuses_them(
+    start_node: StartNode, site: Site, tmp_path: Path, workers: int
+) -> None:
+    authority, revoked = Authority(tmp_path, "clients"), tmp_path / "revoked.pem"
+    certificates = [authority.sign(name) for name in ("ann", "bob", "eve")]
+    revoked.write_bytes(authority.revoking())
+    demands = f"""routes = [
+    {{ path = "/chat", certificate = {{ common_name = "nobody" }}, refuse = 403 }},
+    {{ path = "/chat", require_certificate = true, pool = "app" }},
+]
+tls = {{ client_ca = "{authority.ca}", client_crl = "{revoked}","""
+    node = start_node(
+        tables=lambda node: site.tables(node).replace("tls = {", demands), workers=workers
+    )
+    with ExitStack() as stack:
+        ann, bob, eve = (
+            stack.enter_context(chat(site, node, certificate=each)) for each in certificates
+        )
+        revoked.write_bytes(authority.revoking(certificates[2]))
+        upgrade(node)
+        assert close_code(eve) is None
+        assert echoes(bob)
+        replace_in_file(node, ('"nobody"', '"bob"'))
+        assert meshlb(node, "reload").returncode == 0
+        assert close_code(bob) is None
+        assert echoes(ann)
 
 
 @pytest.mark.parametrize("change", ["route", "maintenance"])
