@@ -183,6 +183,8 @@ class Exchange(ResponseReceiver):
             self._await_login(route.login, request)
         elif route.files is not None:
             self._await_file(request)
+        elif request.body.kind is NONE:
+            self._await_pin(request)
         else:
             self._await_body(request)
 
@@ -403,7 +405,7 @@ class Exchange(ResponseReceiver):
         if decision.proposal is None:
             self._await_connection(decision, request)
         else:
-            self.state.enter(AWAITING_PIN)
+            self.state.enter_waiting(AWAITING_PIN)
             self._connector.claim_soon(decision, self)
 
     def claimed(self) -> None:
@@ -460,7 +462,7 @@ class Exchange(ResponseReceiver):
         backend, upstream, needs_task = decision.backend, None, False
         if backend is not None and backend.endpoints:
             backend = self._endpoint(decision, backend)
-        if backend is not None and self._connector.names_hosts:
+        if self._connector.names_hosts and backend is not None:
             upstream = self._take_named(backend, request)
         elif backend is not None:  # Otherwise the cluster has yet to agree on one.
             if self.kept is not None:
@@ -1092,7 +1094,7 @@ class Exchange(ResponseReceiver):
 
     def _wait_in_task(self, phase: RequestPhase, work: Callable[[], Awaitable[None]]) -> None:
         """Let a task continue with the request, and pause reading from the client meanwhile."""
-        self.state.enter(phase)
+        self.state.enter_waiting(phase)
         self._connection.watch_reading(False)
         self._context.nursery.start_soon(self._run, work)
 

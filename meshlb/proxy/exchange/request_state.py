@@ -203,8 +203,14 @@ class RequestState:
         """Change to `phase`."""
         assert phase in NEXT[self.phase], f"{phase.name} after {self.phase.name}"
         self.phase = phase
-        if phase in _WAITS or self.waits is not None:
-            self.wait_for(_WAITS.get(phase))
+        if self.waits is not None:
+            self.wait_for(None)
+
+    def enter_waiting(self, phase: RequestPhase) -> None:
+        """Change to `phase`, and measure it if it is a wait for the pin or for a connection."""
+        self.enter(phase)
+        if phase in _WAITS:
+            self.wait_for(_WAITS[phase])
 
     def wait_for(self, wait: Wait | None) -> Waits:
         """Note what the request waits for from now on; None: nothing that is measured."""
