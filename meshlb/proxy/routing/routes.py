@@ -33,6 +33,7 @@ from meshlb.core.protocols.http import path_patterns
 from meshlb.core.protocols.http.paths import compared_path, is_ambiguous, plain_path, served_path
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.tls.client_identity import has_certificate, server_name_of
+from meshlb.core.protocols.tls.names_and_tickets import DNS_NAME_BYTES_MAX
 from meshlb.proxy.logins.route_login import Proof
 from meshlb.proxy.logins.users import PasswordCheck
 from meshlb.proxy.routing.matching_work import TooCostlyError, WorkBudget, sizes_of
@@ -60,9 +61,6 @@ LABELS_MAX: Final = 128
 
 Clients choose the host, and DNS allows no more labels (RFC 1035 2.3.4).
 """
-
-HOST_BYTES_MAX: Final = 253
-"""The longest host that a regular expression may match; DNS allows no longer one."""
 
 
 OF_CLIENTS: Final = (
@@ -368,7 +366,8 @@ def is_host_pattern(host: bytes) -> bool:
 def is_for(host: bytes, asked: bytes) -> bool:
     """Return whether the `host` of a route matches the host that a client has `asked` for."""
     if host.startswith(EXPRESSION_MARK):
-        return len(asked) <= HOST_BYTES_MAX and host_expression_of(host[1:].decode()).matches(asked)
+        expression = host_expression_of(host[1:].decode())
+        return len(asked) <= DNS_NAME_BYTES_MAX and expression.matches(asked)
     if is_host_pattern(host):
         return path_patterns.matches(path_patterns.pieces_of(host), asked)
     if host.startswith(b"**."):
