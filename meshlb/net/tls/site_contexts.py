@@ -64,13 +64,13 @@ class SiteContexts(Generic[T]):
                     self._loaded[path] = self._load(path)
                 except (ValueError, OSError) as error:
                     log.warning("cannot load the certificate of a Secret", reason=str(error))
-                    if not _may_pass(error):
+                    if not _is_temporary(error):
                         self._loaded[path] = None
             if (loaded := self._loaded.get(path)) is not None:
                 yield loaded
 
 
-def _may_pass(error: Exception) -> bool:
+def _is_temporary(error: Exception) -> bool:
     """Return whether the node has only been short of descriptors or memory."""
     causes = (error, error.__context__)
     return any(getattr(each, "errno", None) in (EMFILE, ENFILE, ENOMEM) for each in causes)
