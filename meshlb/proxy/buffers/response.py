@@ -9,7 +9,8 @@ from collections.abc import Callable
 from typing import Final
 
 from meshlb.errors import Cause, UpstreamError
-from meshlb.net.reactor import READ, end_failed
+from meshlb.net.reactor import end_failed
+from meshlb.net.stream import READ_BYTES
 from meshlb.proxy.buffers.space import BODY_LIMIT, Overflow
 from meshlb.proxy.buffers.spool import Spool
 from meshlb.proxy.exchange.client_connection import ClientConnection
@@ -20,6 +21,12 @@ from meshlb.upstream.connections.http1 import Upstream
 EXTRA_READS_MAX: Final = 15
 """How often a backend is read again after its event. With one read in each batch, it would get no
 more attention than each of the hundreds of clients that it has served, and wait for them."""
+
+EXTRA_BYTES_MAX: Final = 786_432
+"""These reads end once they have taken this much, all of which may have had to be compressed."""
+
+LARGE_READ_BYTES: Final = 262_144
+"""The most that one of them takes. Few large pieces cost Python less than many small ones."""
 
 
 class BufferedResponse:
@@ -70,13 +77,14 @@ class BufferedResponse:
 
     def _read_on(self) -> None:
         """Take what else the backend has written, as far as there is room."""
+        left_bytes = EXTRA_BYTES_MAX
         for _ in range(EXTRA_READS_MAX):
             spool, upstream = self._spool, self._upstream
             if spool is None or upstream is None or not spool.has_room:
                 break
-            size_bytes = spool.size_bytes
-            upstream.on_event(READ)
-            if spool.size_bytes == size_bytes:
+            read_bytes = upstream.read(max(READ_BYTES, min(spool.room_bytes, LARGE_READ_BYTES)))
+            left_bytes -= read_bytes
+            if not read_bytes or left_bytes <= 0:
                 break
         self._will_read = False
 

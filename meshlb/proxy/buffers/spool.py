@@ -69,13 +69,15 @@ class Spool:
         self._has_work: trio.Event | None = None
 
     @property
+    def room_bytes(self) -> int:
+        """How much fits into the memory of this body and of the node; negative beyond a limit."""
+        space = self._space
+        return min(space.settings.body_memory_bytes - self._memory_bytes, space.free_memory_bytes)
+
+    @property
     def has_room(self) -> bool:
         """Whether the sender may continue."""
-        space = self._space
-        is_full = (
-            self._memory_bytes > space.settings.body_memory_bytes or space.free_memory_bytes < 0
-        )
-        return self.overflow is None and not (is_full and self._must_write)
+        return self.overflow is None and not (self._must_write and self.room_bytes < 0)
 
     @property
     def is_read(self) -> bool:

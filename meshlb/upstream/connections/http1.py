@@ -335,7 +335,7 @@ class Upstream(ReactorStream):
                 return
             self.connect_s = 0.0
         if event & READ or (event & BROKEN and self._interest & READ):
-            self._read()
+            self.read(READ_BYTES)
         elif event & BROKEN:
             self.mute()
 
@@ -361,17 +361,22 @@ class Upstream(ReactorStream):
         elif not self.closed:
             self._leave_idle()
 
-    def _read(self) -> None:
-        is_expensive = self._chunks is not None and self._chunks.is_expensive
-        size = FEW_BYTES if is_expensive else READ_BYTES
+    def read(self, size_bytes: int) -> int:
+        """Read up to about `size_bytes` once, pass on whatever has come, and return its size.
+
+        A chunked body is read in smaller pieces, because each of its bytes may have to be parsed.
+        """
+        if self._chunks is not None:
+            size_bytes = FEW_BYTES if self._chunks.is_expensive else READ_BYTES
         try:
-            chunk = self._sock.recv(size)
+            chunk = self._sock.recv(size_bytes)
         except BlockingIOError:
-            return
+            return 0
         except OSError as error:
             self.broke_off(error)
-        else:
-            self.received(chunk, may_have_more=len(chunk) >= size)
+            return 0
+        self.received(chunk, may_have_more=len(chunk) >= size_bytes)
+        return len(chunk)
 
     def broke_off(self, error: OSError) -> None:
         """Handle a connection that cannot be read any more."""

@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from meshlb.native import is_compiled
+from meshlb.net.stream import READ_BYTES
 from meshlb.proxy.buffers.streams import STREAM_TYPES
 from tests.runtime.proxy.buffers.bodies import BOTH, LARGE, MEDIUM, MIB, freed, limit
 from tests.runtime.proxy.http2_client import Http2Client
@@ -49,6 +50,23 @@ async def test_a_backend_is_free_before_its_client_reads(rig: Rig, write):
     await backend.message()
     await backend.answer(client)
     await freed(rig)
+
+
+@pytest.mark.parametrize("option", ["body_memory", "memory"])
+async def test_a_fast_backend_exceeds_a_limit_of_memory_by_at_most_one_read(
+    rig: Rig, tmp_path, option
+):
+    await limit(rig, tmp_path, f'{option} = "64KiB"')
+    counters, held = rig.plane.counters.buffers, [0]
+    client, backend = await slow_download(rig)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(backend.say, ok(LARGE))
+        while counters.written_bytes < MIB:
+            held.append(counters.memory_bytes)
+            await trio.lowlevel.checkpoint()
+        is_whole = (await client.message()).body == LARGE
+    assert is_whole
+    assert 0 < max(held) <= 65_536 + READ_BYTES
 
 
 async def test_a_response_that_the_c_code_has_begun_is_buffered_too(rig: Rig):
