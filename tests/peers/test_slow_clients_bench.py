@@ -1,4 +1,4 @@
-"""Two workers of gunicorn serve a crowd of slow clients through buffers, and every body is whole."""
+"""Two workers of gunicorn serve a crowd of slow clients through buffers, with whole bodies."""
 
 import asyncio
 from pathlib import Path
