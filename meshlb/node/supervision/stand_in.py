@@ -84,7 +84,7 @@ class StandIn:
 
         signal.signal(signal.SIGCHLD, reap)
         reap(signal.SIGCHLD, None)
-        while word := self._line.recv(4):
+        while word := self._next_word():
             self._node = int.from_bytes(word, "big")
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         given_up_at = time.monotonic() + ORPHANED_S_MAX
@@ -114,7 +114,7 @@ class StandIn:
         is_held = False
         while True:
             parent = _parent(self._node)
-            while word := self._next_word():
+            while word := self._next_word(socket.MSG_DONTWAIT):
                 if word == LEAVE:
                     return 0
                 if word == SETTLED:
@@ -137,10 +137,16 @@ class StandIn:
             _name(before)
         return 0 if self._is_to_stop else 1  # Makes systemd restart a node that has died.
 
-    def _next_word(self) -> bytes:
-        """Return the next message of the node; empty if there is none."""
+    def _next_word(self, flags: int = 0) -> bytes:
+        """Return the next message of the node; empty if there is none.
+
+        If the node has ended without reading a signal, the kernel reports a reset once, and only
+        then the messages that are left.
+        """
         try:
-            return self._line.recv(16, socket.MSG_DONTWAIT)
+            return self._line.recv(16, flags)
+        except ConnectionResetError:
+            return self._next_word(flags)
         except OSError:
             return b""
 
