@@ -10,6 +10,7 @@ run, or to Redis. `frame` says what a bench is.
 - As deployed: CPU of a request in each row of `deployed` 1.0, in `ingress` and `everything` 0.8;
   with 100,000 sessions, and with two workers, 1.0. A request with one option takes 1.8 of one
   without it, unless it has to compress, read a file or ask a service (`options`).
+- With buffers, another request waits 1.0 of its time behind nginx (`slow_clients`).
 - WebSockets: added round trip 0.25; CPU at 4,000 messages a second 0.4, saturated 0.9; bulk for a
   second of CPU 2; memory of an idle one with a pin, in the kernel relay, 1,000 bytes.
 - When a node dies (`storm`): CPU of a reconnect, time until 99 % are back, and the worst delay of
@@ -41,6 +42,7 @@ The figures are those of these commands, on a quiet machine, with Debian's Pytho
     make bench BENCH=kinds BENCH_ARGS="--rounds 2"
     make bench BENCH=workers BENCH_ARGS="--rounds 3 --seconds 3"
     make bench BENCH=crowds BENCH_ARGS="--rounds 6"
+    make bench BENCH=slow_clients BENCH_ARGS="--rounds 5"
     make bench BENCH=start BENCH_ARGS="--beside release=/path/to/its/python"
     make bench BENCH=storm BENCH_ARGS="--rounds 2"
     make bench BENCH=claims BENCH_ARGS=--haproxy
