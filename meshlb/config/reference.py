@@ -28,9 +28,9 @@ at once, each with its line and the allowed values. It opens no port, so you can
 node is running. A key that is not listed here is an error.
 [Editors](operating.md#editors-and-shells) can complete and explain the options.
 
-Durations need a unit: `ms`, `s`, `m`, `h` or `d`. So do sizes: `B`, `KiB` or `MiB`. Relative paths
-start at the directory of the file. A host name may be in any alphabet: `bücher.example` stands for
-`xn--bcher-kva.example`, which browsers send.
+Durations need a unit: `ms`, `s`, `m`, `h` or `d`. So do sizes: `B`, `KiB`, `MiB` or `GiB`.
+Relative paths start at the directory of the file. A host name may be in any alphabet:
+`bücher.example` stands for `xn--bcher-kva.example`, which browsers send.
 
 The smallest useful file:
 
@@ -52,15 +52,23 @@ address = "127.0.0.1:9001"
 
 def render() -> str:
     """Return the whole document."""
-    return HEAD + "".join(_table(Settings, ""))
+    return HEAD + "".join(_table(Settings, "", {}))
 
 
-def _table(table: type[Table], header: str) -> Iterator[str]:
-    """Yield the options of a table, then its sub-tables; `header` is its TOML header."""
+def _table(table: type[Table], header: str, titles: dict[type[Table], str]) -> Iterator[str]:
+    """Yield the options of a table, then its sub-tables; `header` is its TOML header.
+
+    `titles` collects the tables that have been described. A repeated one only gets a link.
+    """
     inner: list[tuple[str, FieldInfo]] = []
     if header:
-        brackets = f"[[{header}]]" if header.startswith("*") else f"[{header}]"
-        yield f"\n## `{brackets.replace('*', '')}`\n\n{prose(table.__doc__)}\n"
+        title = (f"[[{header}]]" if header.startswith("*") else f"[{header}]").replace("*", "")
+        yield f"\n## `{title}`\n\n"
+        if (first := titles.setdefault(table, title)) != title:
+            anchor = re.sub(r"\W", "", first).lower()
+            yield f"This table has the same options as [`{first}`](#{anchor}).\n"
+            return
+        yield f"{prose(table.__doc__)}\n"
     docstrings = docstrings_of(table)
     for name, field in table.model_fields.items():
         key = paths.toml_key(name, field)
@@ -69,15 +77,13 @@ def _table(table: type[Table], header: str) -> Iterator[str]:
         else:
             inner.append((key, field))
     for key, field in inner:
-        yield from _sub_table(key, field, header)
+        yield from _table(paths.option(field), _sub_header(key, field, header), titles)
 
 
-def _sub_table(key: str, field: FieldInfo, header: str) -> Iterator[str]:
-    many = paths.is_many(field)
+def _sub_header(key: str, field: FieldInfo, header: str) -> str:
     plain = header.removeprefix("*")
     path = f"{plain}.{key}" if plain else key
-    marks = {"list": f"*{path}", "map": f"{path}.NAME", "": path}
-    yield from _table(paths.option(field), marks[many])
+    return {"list": f"*{path}", "map": f"{path}.NAME", "": path}[paths.is_many(field)]
 
 
 def docstrings_of(table: type[Table]) -> dict[str, str]:
@@ -113,7 +119,9 @@ def default_of(field: FieldInfo, kind: ValueKind) -> str:
         return "none; required"
     if value is None:
         return "none"
-    return "an empty list" if value == () else f"`{kind.show(value)}`"
+    if value == ():
+        return "an empty list" if paths.is_many(field) == "list" else "none"
+    return f"`{kind.show(value)}`"
 
 
 def prose(text: str | None) -> str:

@@ -47,6 +47,9 @@ UNITS: Final = {
     "kib": "KiB",
     "mb": "MiB",
     "mib": "MiB",
+    "g": "GiB",
+    "gb": "GiB",
+    "gib": "GiB",
 }
 """Units as other programs write them."""
 
@@ -143,8 +146,6 @@ def _spellings(raw: Any) -> Iterator[Any]:
             yield number + UNITS.get(unit, unit)
             if unit == "m":  # It may also mean a minute.
                 yield number + "MiB"
-            if unit in ("g", "gb", "gib") and number.isdecimal():
-                yield f"{int(number) << 10}MiB"
         else:
             yield number + "s"
             yield from _sizes(number)

@@ -26,7 +26,7 @@ class BufferSettings(Table):
     The workers of a node share it. See [slow clients](slow-clients.md).
     """
 
-    memory_bytes: Annotated[int, size("0B", "1048576MiB")] = Field(default=64 << 20, alias="memory")
+    memory_bytes: Annotated[int, size("0B", "1024GiB")] = Field(default=64 << 20, alias="memory")
     """The memory for all bodies. Once half of it is in use, even small ones go to files."""
 
     body_memory_bytes: Annotated[int, size("0B", "64MiB")] = Field(
@@ -35,11 +35,11 @@ class BufferSettings(Table):
     """The memory for one body. A body above a quarter of it goes to a file; the rest lets its
     sender continue while the disk is busy."""
 
-    disk_bytes: Annotated[int, size("1MiB", "1048576MiB")] = Field(default=16 << 30, alias="disk")
+    disk_bytes: Annotated[int, size("1MiB", "1024GiB")] = Field(default=16 << 30, alias="disk")
     """The size of all files. Beyond it, or if the disk is full, a request gets 503, and a response
     continues at the pace of its client."""
 
-    body_disk_bytes: Annotated[int, size("1MiB", "1048576MiB")] = Field(
+    body_disk_bytes: Annotated[int, size("1MiB", "1024GiB")] = Field(
         default=1 << 30, alias="body_disk"
     )
     """The size of one file. A larger request gets 413, unless its route has a `max_body`, which

@@ -30,7 +30,7 @@ class RedisSettings(PubsubSettings):
     """Let clients store values, which the cluster replicates. With `false` they can only publish
     and subscribe. All members need the same setting."""
 
-    max_total_bytes: Annotated[int, size("1MiB", "32768MiB")] = Field(
+    max_total_bytes: Annotated[int, size("1MiB", "32GiB")] = Field(
         default=256 << 20, alias="max_total"
     )
     """The limit on the total size of all values and their keys. Every node stores all values on its

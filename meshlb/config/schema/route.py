@@ -500,7 +500,7 @@ class RouteSettings(Table):
     limit: LimitSettings | None = None
     """A rate limit on each client's requests to `pool` or `files`. By default there is none."""
 
-    max_body_bytes: Annotated[int, size("1B", "1048576MiB")] | None = Field(
+    max_body_bytes: Annotated[int, size("1B", "1024GiB")] | None = Field(
         default=None, alias="max_body", json_schema_extra={"shown": "no limit"}
     )
     """The size limit for a request body, such as `"10MiB"`. A larger body gets 413. The size of a

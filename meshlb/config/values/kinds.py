@@ -2,8 +2,8 @@
 
 A kind is part of an annotation, for instance `Annotated[float, duration("1s", "7d")]`. Owns the
 description of the allowed values, so that faults and the reference use the same words, and the
-notations of durations (`ms`, `s`, `m`, `h`, `d`) and sizes (`B`, `KiB`, `MiB`). Must not know the
-options (see `schema`), nor open the file that a path leads to.
+notations of durations (`ms`, `s`, `m`, `h`, `d`) and sizes (`B`, `KiB`, `MiB`, `GiB`). Must not
+know the options (see `schema`), nor open the file that a path leads to.
 """
 
 import base64
@@ -32,10 +32,10 @@ from meshlb.records import dataclass
 from meshlb.text.host_port import in_ascii
 
 _SECONDS: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
-_BYTES: Final = {"B": 1, "KiB": 1 << 10, "MiB": 1 << 20}
+_BYTES: Final = {"B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
 
 _DURATION: Final = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,6})?)\s*(ms|s|m|h|d)", re.ASCII)
-_SIZE: Final = re.compile(r"([0-9]{1,12})\s*(B|KiB|MiB)", re.ASCII)
+_SIZE: Final = re.compile(r"([0-9]{1,12})\s*(B|KiB|MiB|GiB)", re.ASCII)
 
 
 def parse_duration(text: str) -> float:
@@ -58,7 +58,7 @@ def parse_size(text: str) -> int:
     """
     match = _SIZE.fullmatch(text.strip())
     if match is None:
-        raise ValueError(f"{text!r} is not a size; expected a whole number and B, KiB or MiB")
+        raise ValueError(f"{text!r} is not a size; expected a whole number and B, KiB, MiB or GiB")
     return int(match[1]) * _BYTES[match[2]]
 
 
@@ -68,12 +68,12 @@ def show_duration(seconds: float) -> str:
         count = seconds / _SECONDS[unit]
         if count >= 1 and count == int(count):
             return f"{int(count)}{unit}"
-    return f"{round(seconds * 1_000)}ms"
+    return f"{round(seconds * 1_000)}ms" if seconds else "0s"
 
 
 def show_size(size_bytes: int) -> str:
     """Return `size_bytes` in the shortest notation with one unit; the inverse of `parse_size`."""
-    for unit in ("MiB", "KiB"):
+    for unit in ("GiB", "MiB", "KiB"):
         if size_bytes and size_bytes % _BYTES[unit] == 0:
             return f"{size_bytes // _BYTES[unit]}{unit}"
     return f"{size_bytes}B"
@@ -279,7 +279,7 @@ def size(least: str, most: str) -> ValueKind:
             raise ValueError("out of range")
         return size_bytes
 
-    allowed = f"a size from {least} to {most} (units: B, KiB, MiB)"
+    allowed = f"a size from {least} to {most} (units: B, KiB, MiB, GiB)"
     between, shape = (parse_size(least), parse_size(most)), _matching(_SIZE)
     return public_kind(
         allowed, read, lambda size_bytes: f'"{show_size(size_bytes)}"', between, json=shape

@@ -21,3 +21,9 @@ def test_every_option_has_a_chapter_with_a_meaning() -> None:
 
 def test_code_in_a_docstring_stays_code() -> None:
     assert '\n\n```toml\n[[listener.routes]]\npath = "/admin"\n' in reference.render()
+
+
+def test_a_table_that_stands_in_two_places_is_described_once() -> None:
+    document = reference.render()
+    assert document.count("### `set_request`") == 1
+    assert "options as [`[listener.routes.headers]`](#listenerroutesheaders)" in document

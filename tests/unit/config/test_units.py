@@ -20,13 +20,14 @@ def test_a_malformed_duration_is_refused(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "size_bytes"), [("0B", 0), ("512B", 512), ("32KiB", 32_768), ("1MiB", 1_048_576)]
+    ("text", "size_bytes"),
+    [("0B", 0), ("512B", 512), ("32KiB", 32_768), ("1MiB", 1_048_576), ("16GiB", 16 << 30)],
 )
 def test_a_size_is_a_whole_number_with_a_unit(text: str, size_bytes: int) -> None:
     assert parse_size(text) == size_bytes
 
 
-@pytest.mark.parametrize("text", ["", "32", "32kb", "32KB", "1.5KiB", "-1B", "1GiB"])
+@pytest.mark.parametrize("text", ["", "32", "32kb", "32KB", "1.5KiB", "-1B", "1TiB"])
 def test_a_malformed_size_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="not a size"):
         parse_size(text)

@@ -33,7 +33,7 @@ def faults_of(text: str) -> list[str]:
         ("[[listener]]\ntrusted_proxies = ['10.0.0.0/8', 7]", "put it in quotes"),
         ("[pool.app]\nhealth = { fall = '3' }", "write fall = 3"),
         ("[[listener]]\nroutes = [{ max_body = '10M' }]", 'write max_body = "10MiB"'),
-        ("[[listener]]\nroutes = [{ max_body = '2 GB' }]", 'write max_body = "2048MiB"'),
+        ("[[listener]]\nroutes = [{ max_body = '2 GB' }]", 'write max_body = "2GiB"'),
         ("[[listener]]\nroutes = [{ method = ['post'] }]", 'write "POST"'),
         ("[[listener]]\nroutes = [{ from = ['10.0.0.1/8'] }]", 'write "10.0.0.0/8"'),
         (

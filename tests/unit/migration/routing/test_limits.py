@@ -53,7 +53,7 @@ def test_sizes_are_those_of_nginx(text: str, size_bytes: int) -> None:
         ),
         ("", "limit_req zone=keys burst=5;", {"limit": BY_KEY | {"burst": 6}}),
         ("client_max_body_size 8m;", "", {"max_body": "8MiB"}),
-        ("client_max_body_size 8m;", "client_max_body_size 0;", {"max_body": "1048576MiB"}),
+        ("client_max_body_size 8m;", "client_max_body_size 0;", {"max_body": "1024GiB"}),
     ],
 )
 def test_a_location_of_nginx_keeps_its_limits(
