@@ -92,7 +92,8 @@ NO_EFFECT: Final = {
             limit_req_(log_level|status 429|zone); zone_sync\w*; xslt_(?!stylesheet)\w+;
             \w+_(allow_upstream|bind_dynamic); add_trailer_inherit;
             (grpc|proxy)_(ignore_headers|next_upstream_\w+); proxy_no_cache; resolver_timeout;
-            (grpc_|proxy_)?ssl_(password_file|trusted_certificate|verify_depth); ssl_stapling_\w+;
+            (grpc_|proxy_)?ssl_(password_file|trusted_certificate); ssl_stapling_\w+;
+            (grpc|proxy)_ssl_verify_depth;
             geoip2; keyval\w*; log_format; match; mqtt(_preread)?; num_map; secure_link\w*;
             valid_referers; (override|source)_charset; recursive_error_pages; auth_delay;
             create_full_put_path; dav_access; min_delete_depth""",

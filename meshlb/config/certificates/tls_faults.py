@@ -135,7 +135,7 @@ def _listener(place: Place, listener: Mapping[str, Any], directory: Path) -> Ite
 def _client_check(place: Place, table: Mapping[str, Any], directory: Path) -> Iterator[str]:
     yield from _read(_authorities, (*place, "client_ca"), table, directory)
     yield from _read(read_revocation_lists, (*place, "client_crl"), table, directory)
-    for option in ("client_crl", "client_verify"):
+    for option in ("client_crl", "client_verify", "client_verify_depth"):
         if option in table and "client_ca" not in table:
             yield f"{paths.show(place, option)}: requires `client_ca`; set that, or remove this"
 

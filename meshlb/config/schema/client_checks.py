@@ -9,13 +9,18 @@ from meshlb.config.schema.sites import Sites
 from meshlb.config.schema.tls import ClientCheckSettings, TlsSettings
 from meshlb.core.protocols.tls.names_and_tickets import ServerNames
 
-CheckTerms = tuple[Path | None, Path | None, str]
+CheckTerms = tuple[Path | None, Path | None, str, int]
 """The options of a `ClientCheckSettings`; hosts with equal ones may share connections."""
 
 
 def terms_of(settings: ClientCheckSettings) -> CheckTerms:
     """Return the options that `settings` have about clients."""
-    return settings.client_ca, settings.client_crl, settings.client_verify
+    return (
+        settings.client_ca,
+        settings.client_crl,
+        settings.client_verify,
+        settings.client_verify_depth,
+    )
 
 
 class ChecksByHost:

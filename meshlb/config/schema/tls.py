@@ -8,10 +8,13 @@ from typing import Annotated, Final, Literal
 from pydantic import Field
 
 from meshlb.config.schema.table import LABEL, Table, unset
-from meshlb.config.values.kinds import COMMON_FILE, FLAG, NAME_OR_IP, host_text, text
+from meshlb.config.values.kinds import COMMON_FILE, FLAG, NAME_OR_IP, host_text, text, whole
 from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.core.protocols.tls.names_and_tickets import DNS_NAME, DNS_NAME_BYTES_MAX, DNS_PATTERN
 from meshlb.model import PoolName
+
+VERIFY_DEPTH_MAX: Final = 100
+"""The most intermediate CAs that OpenSSL accepts by default."""
 
 _SERVER_NAME: Final = host_text(
     rf"(?=.{{1,{DNS_NAME_BYTES_MAX}}}\Z)(?:{DNS_NAME})", 'a DNS name, such as "app.example.com"'
@@ -130,6 +133,10 @@ class ClientCheckSettings(Table):
     """With `"optional"`, clients without a certificate may connect too, and routes decide with
     `require_certificate` or `certificate`. An invalid certificate ends the handshake either way."""
 
+    client_verify_depth: Annotated[int, whole(0, VERIFY_DEPTH_MAX)] = VERIFY_DEPTH_MAX
+    """The most intermediate CAs between a client's certificate and the root in `client_ca`, like
+    `ssl_verify_depth` of nginx. With 0, the root itself must have signed the certificate."""
+
     client_crl: Annotated[Path, COMMON_FILE] | None = None
     """A file with revocation lists, in PEM or DER. As in nginx and HAProxy, each CA in a client's
     chain needs a list that has not expired, or else the client is refused. A reload reads the file
@@ -137,7 +144,7 @@ class ClientCheckSettings(Table):
 
 
 class TlsHostSettings(ClientCheckSettings):
-    """Other demands on the clients of some hosts, in place of those in `[listener.tls]`.
+    """The options for client certificates at some hosts, in place of those in `[listener.tls]`.
 
     The server name (SNI) of a connection chooses the table. A request for a host with another
     table gets 421, after which browsers open a new connection. Only for `protocol = "http"`.

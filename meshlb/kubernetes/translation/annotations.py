@@ -84,7 +84,7 @@ _ROWS: Final = {
     auth-type auth-secret auth-realm auth-url auth-signin auth-signin-redirect-param
     auth-response-headers enable-global-auth auth-method auth-secret-type service-upstream
     auth-tls-secret auth-tls-verify-client auth-tls-match-cn auth-tls-error-page
-    auth-tls-pass-certificate-to-upstream
+    auth-tls-pass-certificate-to-upstream auth-tls-verify-depth
     limit-rps limit-rpm limit-burst-multiplier limit-allowlist limit-whitelist proxy-body-size
     proxy-request-buffering proxy-buffering
     upstream-vhost x-forwarded-prefix configuration-snippet server-snippet enable-opentelemetry
@@ -123,9 +123,6 @@ _ROWS: Final = {
     "auth-request-redirect": _noted("the login service gets the address that was requested"),
     "fastcgi-index fastcgi-params-configmap": _noted("meshlb does not speak FastCGI"),
     "stream-snippet": _noted('add a listener with `protocol = "tcp"`'),
-    "auth-tls-verify-depth": _noted(
-        "meshlb accepts chains of any length to the CAs of the Secret", needs="auth-tls-secret"
-    ),
     "auth-proxy-set-headers auth-snippet": _rejected(_ANOTHER_REQUEST, needs="auth-url"),
     "proxy-ssl-secret": _rejected(
         "meshlb neither shows pods a certificate nor verifies them by a Secret: define the pool "

@@ -7,6 +7,7 @@ redirect. Must not know which object of a host has the say.
 from typing import Final
 
 from meshlb.config.schema import RouteSettings
+from meshlb.config.schema.tls import VERIFY_DEPTH_MAX
 from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.objects import (
     HostIngress,
@@ -20,6 +21,7 @@ from meshlb.kubernetes.translation.policy import redirect_to
 SECRET: Final = "auth-tls-secret"
 
 _MODE: Final = "auth-tls-verify-client"
+_DEPTH: Final = "auth-tls-verify-depth"
 _CERTIFICATE: Final = "ssl-client-cert"
 _FIELDS: Final = {
     "ssl-client-verify": "{cert_verify}",
@@ -51,7 +53,8 @@ class ClientCertificates:
             files = surroundings.authority_files(ingress, asked.text(SECRET))
         except ValueError as error:
             raise RejectedError(SECRET, str(error)) from None
-        self.check: Options = {} if mode == "off" else {**files, "client_verify": "optional"}
+        check = {**files, "client_verify": "optional", **_depth(asked)}
+        self.check: Options = {} if mode == "off" else check
         self.for_tls = [] if mode in ("off", "optional") else _refusals(asked)
         self.for_all: list[Options] = []
         if wanted := asked.text("auth-tls-match-cn"):
@@ -72,6 +75,13 @@ class ClientCertificates:
         headers["set_request"] = {**headers.get("set_request", {}), **self._fields}
         headers["remove_request"] = [*headers.get("remove_request", ()), _CERTIFICATE]
         return {**route, "headers": headers}
+
+
+def _depth(asked: Annotations) -> Options:
+    """Return the limit on intermediate CAs, if there is one; ingress-nginx reads 0 as 1."""
+    if not asked.text(_DEPTH):
+        return {}
+    return {"client_verify_depth": min(asked.number(_DEPTH) or 1, VERIFY_DEPTH_MAX)}
 
 
 def _refusals(asked: Annotations) -> list[Options]:

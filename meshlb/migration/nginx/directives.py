@@ -111,9 +111,9 @@ _READ_WORDS: Final = """
     proxy_ssl_certificate_key proxy_ssl_crl proxy_ssl_name proxy_ssl_trusted_certificate
     proxy_ssl_verify real_ip_header return rewrite root satisfy scgi_pass server server_name set
     set_real_ip_from ssl ssl_certificate ssl_certificate_key ssl_client_certificate ssl_protocols
-    ssl_crl ssl_verify_client stub_status try_files upstream upstream_conf uwsgi_pass
-    access_log opentelemetry opentelemetry_propagate otel_exporter otel_service_name otel_trace
-    otel_trace_context
+    ssl_crl ssl_verify_client ssl_verify_depth stub_status try_files upstream upstream_conf
+    uwsgi_pass access_log opentelemetry opentelemetry_propagate otel_exporter otel_service_name
+    otel_trace otel_trace_context
 """
 
 _HTTP: Final = table(f"{_READ_WORDS} {_REFUSING_WORDS}", _NOTED)
@@ -123,7 +123,7 @@ _STREAM: Final = table(
     allow include listen map proxy_connect_timeout proxy_next_upstream proxy_pass proxy_protocol
     proxy_ssl proxy_ssl_certificate proxy_ssl_certificate_key proxy_ssl_crl proxy_ssl_name
     proxy_ssl_verify proxy_timeout server set set_real_ip_from ssl_certificate ssl_certificate_key
-    ssl_client_certificate ssl_crl ssl_protocols ssl_verify_client upstream
+    ssl_client_certificate ssl_crl ssl_protocols ssl_verify_client ssl_verify_depth upstream
     """,
     {
         **_TLS,

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
 
+from meshlb.config.schema.tls import VERIFY_DEPTH_MAX
 from meshlb.migration.addresses import address_fault, backend_address, note_hidden_socket
 from meshlb.migration.draft import (
     HASHED_TTL_S,
@@ -252,6 +253,8 @@ def demands_on_clients(scope: Scope, directory: Path) -> Options:
     demands: Options = {"client_ca": str(directory / authority)}
     if mode == "optional":
         demands["client_verify"] = mode
+    if (depth := parse_number(scope.value("ssl_verify_depth"))) is not None:
+        demands["client_verify_depth"] = min(depth, VERIFY_DEPTH_MAX)
     if revoked := scope.value("ssl_crl"):
         demands["client_crl"] = str(directory / revoked)
     return demands

@@ -90,6 +90,8 @@ class _ChainLibrary:
         self._begin_check = function("X509_STORE_CTX_init", c_int, *[pointer] * 4)
         self._set_purpose = function("X509_STORE_CTX_set_default", c_int, pointer, c_char_p)
         self._set_flags = function("X509_STORE_CTX_set_flags", None, pointer, c_ulong)
+        self._depth_of = function("SSL_CTX_get_verify_depth", c_int, pointer)
+        self._set_depth = function("X509_STORE_CTX_set_depth", None, pointer, c_int)
         self._verify = function("X509_verify_cert", c_int, pointer)
         self._clear_errors = function("ERR_clear_error", None)
         self._on_new_ticket = _NewTicketCallback(self._add_to_ticket)
@@ -142,4 +144,8 @@ class _ChainLibrary:
                 return False
             self._set_purpose(check, b"ssl_client")
             self._set_flags(check, int(context.verify_flags) | _NO_CHECK_TIME)
+            if (
+                depth := self._depth_of(OpenSsl.context_of(context))
+            ) >= 0:  # Otherwise it has none.
+                self._set_depth(check, depth)
             return bool(self._verify(check) == 1)

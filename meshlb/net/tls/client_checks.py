@@ -10,7 +10,7 @@ import ssl
 from ctypes import c_char_p, c_int, c_long, c_uint, c_ulong, c_void_p
 from typing import Final
 
-from meshlb.config.schema.tls import ClientCheckSettings
+from meshlb.config.schema.tls import VERIFY_DEPTH_MAX, ClientCheckSettings
 from meshlb.net.tls.channel import openssl_of_python
 from meshlb.net.tls.client_chains import is_trusted
 from meshlb.net.tls.openssl import OpenSsl
@@ -32,8 +32,10 @@ def _digest_of(settings: ClientCheckSettings) -> bytes:
     Tickets are bound to it, because nothing is verified when a session is resumed.
     """
     files = (path for path in (settings.client_ca, settings.client_crl) if path is not None)
-    optional = b"optional" * (settings.client_verify == "optional")
-    return hashlib.sha256(b"".join(path.read_bytes() for path in files) + optional).digest()
+    options = b"optional" * (settings.client_verify == "optional")
+    if settings.client_verify_depth < VERIFY_DEPTH_MAX:  # Tickets of earlier releases stay good.
+        options += b"depth %d" % settings.client_verify_depth
+    return hashlib.sha256(b"".join(path.read_bytes() for path in files) + options).digest()
 
 
 class ClientCheck:
@@ -51,6 +53,10 @@ class ClientCheck:
         self.digest = _digest_of(settings)
         self._is_optional = settings.client_verify == "optional"
         self._has_lists = settings.client_crl is not None
+        self._depth = settings.client_verify_depth
+        self._limits_depth = self._depth < VERIFY_DEPTH_MAX
+        if self._limits_depth and openssl_of_python() is None:
+            raise ValueError("`client_verify_depth` needs CPython with OpenSSL 3; remove it")
         self._trusted = None
         self.authorities: frozenset[bytes] = frozenset()
         if settings.client_ca is not None:
@@ -65,6 +71,8 @@ class ClientCheck:
             return
         self._trusted.load(context)
         context.verify_mode = ssl.CERT_OPTIONAL if self._is_optional else ssl.CERT_REQUIRED
+        if self._limits_depth:
+            _library().set_context_depth(OpenSsl.context_of(context), self._depth)
         # Clients with several certificates choose one by these names (RFC 8446 4.2.4).
         openssl, names = openssl_of_python(), self._trusted.names
         if openssl is not None and sum(len(n) + 2 for n in names) <= AUTHORITY_NAMES_BYTES_MAX:
@@ -74,7 +82,8 @@ class ClientCheck:
         """Return whether a connected client would be admitted today; see `TlsProof`."""
         if not authorities:
             return self._is_optional or not self.authorities
-        if not self.authorities or (authorities <= self.authorities and not self._has_lists):
+        needs_chain = self._has_lists or self._limits_depth
+        if not self.authorities or (authorities <= self.authorities and not needs_chain):
             return True
         return is_trusted(chain, self._context)
 
@@ -95,13 +104,16 @@ def _library() -> "_CheckLibrary":
 
 
 class _CheckLibrary:
-    """The functions of OpenSSL that change the demands of one connection."""
+    """The functions of OpenSSL that set the demands which Python cannot set."""
 
     def __init__(self, openssl: OpenSsl) -> None:
         function, pointer = openssl.function, c_void_p
         self.set_session_scope = function(
             "SSL_set_session_id_context", c_int, pointer, c_char_p, c_uint
         )
+        self.set_context_depth = function("SSL_CTX_set_verify_depth", None, pointer, c_int)
+        self._depth_of = function("SSL_CTX_get_verify_depth", c_int, pointer)
+        self._set_depth = function("SSL_set_verify_depth", None, pointer, c_int)
         self._control = function("SSL_ctrl", c_long, pointer, c_int, c_long, pointer)
         self._store_of = function("SSL_CTX_get_cert_store", pointer, pointer)
         self._set_mode = function("SSL_set_verify", None, pointer, c_int, pointer)
@@ -116,6 +128,7 @@ class _CheckLibrary:
         """Make `connection` verify its client as `context` would."""
         source, parameters = OpenSsl.context_of(context), self._parameters_of(connection)
         self._set_mode(connection, _VERIFY_MODES[context.verify_mode], None)
+        self._set_depth(connection, self._depth_of(source))
         self._control(connection, _SET_VERIFY_STORE, 1, self._store_of(source))
         self._clear_flags(parameters, _ALL_FLAGS)
         self._set_flags(parameters, int(context.verify_flags))

@@ -260,6 +260,33 @@ async def test_a_reload_revokes_connections_tunnels_and_tickets(tmp_path, pki, v
         assert [await is_refused(each[0]) for each in held] == [True, False]
 
 
+@pytest.mark.parametrize("is_by_host", [False, True])
+@pytest.mark.parametrize("version", VERSIONS)
+async def test_a_lower_depth_ends_connections_tickets_and_handshakes_of_longer_chains(
+    tmp_path, pki, version, is_by_host
+):
+    issuer = Authority(tmp_path, "issuer", issuer=pki.one)
+    cat = issuer.sign("cat")
+    cat.cert.write_bytes(cat.cert.read_bytes() + issuer.ca.read_bytes())
+    listener = pki.tls(", client_verify_depth = 1")
+    if is_by_host:
+        listener = listener.replace("client_ca", f'hosts = [{{ names = ["{NAME}"], client_ca')
+        listener = listener.replace(" }\n", " }] }\n")
+    async with scripted(tmp_path, listener=listener) as rig:
+        far, near = pki.showing(cat, version), pki.showing(pki.ann, version)
+        of_far, of_near = await connect(rig, far), await connect(rig, near)
+        await heard(rig, of_far)
+        await heard(rig, of_near)
+        resuming = await connect(rig, far, resuming=of_far)
+        path = tmp_path / "rig.toml"
+        path.write_text(path.read_text().replace("depth = 1", "depth = 0"))
+        await rig.plane.apply(load(path))
+        await of_far.gone()
+        await heard(rig, of_near)
+        clients = (resuming, await connect(rig, far), await connect(rig, near))
+        assert [await is_refused(client) for client in clients] == [True, True, False]
+
+
 @pytest.mark.parametrize("protocol", ["http", "tcp"])
 async def test_each_certificate_of_one_address_has_its_own_backend(tmp_path, pki, protocol):
     sticky = 'sticky = [{ by = "certificate" }]'

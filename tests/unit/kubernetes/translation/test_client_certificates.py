@@ -31,13 +31,20 @@ def cluster(tmp_path: Path) -> Cluster:
 def test_a_mode_decides_who_is_asked_and_who_is_refused(
     cluster: Cluster, mode: str, is_asked: bool, refusals: list[int]
 ) -> None:
-    says = {"auth-tls-verify-client": mode, "auth-tls-verify-depth": "2"}
-    cluster.ingress("a", "a.test/", SECRET | says)
+    cluster.ingress("a", "a.test/", SECRET | {"auth-tls-verify-client": mode})
     cluster.settings()
     site = cluster.routes.sites.hosts["a.test"]
     assert (site.client_check is not None) == is_asked
     assert [route.refuse for route in site.secure if route.refuse] == refusals
-    assert cluster.rejected or "auth-tls-verify-depth" in cluster.notes["shop/a"]
+
+
+@pytest.mark.parametrize(
+    ("text", "depth"), [("", 100), ("2", 2), ("0", 1), ("deep", 1), ("-1", 1), ("1000", 100)]
+)
+def test_the_depth_limits_the_chains_of_clients(cluster: Cluster, text: str, depth: int) -> None:
+    cluster.ingress("a", "a.test/", SECRET | {"auth-tls-verify-depth": text})
+    cluster.settings()
+    assert cluster.routes.sites.hosts["a.test"].client_check.client_verify_depth == depth
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,7 @@ http {
   server {
     listen 443 ssl; server_name agents.test;
     ssl_client_certificate authority.pem; ssl_verify_client optional; ssl_crl revoked.pem;
+    ssl_verify_depth 2;
     location / {
       if ($ssl_client_s_dn != "CN=a.b") { return 403; }
       proxy_set_header X-Subject $ssl_client_s_dn;
@@ -61,7 +62,9 @@ def converted(folder: Path, name: str, text: str) -> tuple[dict[str, Any], dict[
 def test_one_server_of_nginx_asks_for_certificates(tmp_path: Path) -> None:
     listener, demands = converted(tmp_path, "nginx.conf", NGINX)
     assert "client_ca" not in listener["tls"]
-    assert listener["tls"]["hosts"] == [{"names": ["agents.test"], **demands}]
+    assert listener["tls"]["hosts"] == [
+        {"names": ["agents.test"], **demands, "client_verify_depth": 2}
+    ]
     refusal, served = (each for each in listener["routes"] if each.get("host") == "agents.test")
     assert refusal["unless"] == [{"certificate_regex": {"subject": r"^CN=a\.b$"}}]
     assert served["headers"]["set_request"]["X-Subject"] == "{cert_subject}"
