@@ -144,8 +144,7 @@ class _ChainLibrary:
                 return False
             self._set_purpose(check, b"ssl_client")
             self._set_flags(check, int(context.verify_flags) | _NO_CHECK_TIME)
-            if (
-                depth := self._depth_of(OpenSsl.context_of(context))
-            ) >= 0:  # Otherwise it has none.
+            depth = self._depth_of(OpenSsl.context_of(context))
+            if depth >= 0:  # A context without a limit reports -1.
                 self._set_depth(check, depth)
             return bool(self._verify(check) == 1)
