@@ -628,6 +628,8 @@ class RouteView:
     """Whether the compiled part carries the requests of the route."""
     obstacle: str = ""
     """The option that prevents this; empty if the node has no such part, or responds itself."""
+    needs_certificate: bool = False
+    """Whether `status` is only for clients without a certificate."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -288,6 +288,8 @@ def routes(listed: Sequence[Fields]) -> None:
             end = f"the pool of its session; new sessions: {split_wording.summary(split)}"
         elif route["location"]:
             end = f"{route['status']}, to {route['location']}"
+        elif route.get("needs_certificate"):  # Older nodes do not report it.
+            end = f"{route['status']}, unless the client has a certificate"
         elif route["route"] or route["status"] != NOT_FOUND:
             end = f"{route['status']}, refused"
         else:

@@ -85,4 +85,5 @@ def _route_at(
         passed=tuple(PassedView(route=each.name, why=why) for each, why in passed if why),
         compiled=is_compiled() and plan.request[-1].do is Do.SEND,
         obstacle=plan.obstacle,
+        needs_certificate=route.needs_certificate,
     )

@@ -10,7 +10,7 @@ from typing import Final
 from meshlb.core.expressions import Expression
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.proxy.routing.conditions import RouteConditions
-from meshlb.proxy.routing.route import FIELDS_TOO_COSTLY, PATH_TOO_COSTLY, Route
+from meshlb.proxy.routing.route import Route
 
 WORK_MAX: Final = 2_000_000
 """The most instructions times bytes in the search for one route; each takes up to 8 ns.
@@ -21,10 +21,10 @@ gets 414 or 431.
 
 
 class TooCostlyError(Exception):
-    """A request is beyond `WORK_MAX`; `route` refuses it."""
+    """A request is beyond `WORK_MAX`; it is refused with `status`."""
 
-    def __init__(self, route: Route) -> None:
-        self.route = route
+    def __init__(self, status: int) -> None:
+        self.status = status
 
 
 class WorkBudget:
@@ -38,7 +38,7 @@ class WorkBudget:
     def charge_path(self, expression: Expression, path: bytes) -> None:
         """Charge for an expression that is about to read `path`."""
         if expression.may_match(path):
-            self._charge(expression.size * len(path), PATH_TOO_COSTLY)
+            self._charge(expression.size * len(path), 414)
 
     def charge_conditions(
         self, conditions: RouteConditions, request: RequestHead, path: bytes
@@ -48,12 +48,12 @@ class WorkBudget:
             self.charge_path(expression, path)
         for name, expression in conditions.field_expressions:
             text = request.field(name) if name else request.target.partition(b"?")[2]
-            self._charge(expression.size * len(text or b""), FIELDS_TOO_COSTLY)
+            self._charge(expression.size * len(text or b""), 431)
 
-    def _charge(self, work: int, refusal: Route) -> None:
+    def _charge(self, work: int, status: int) -> None:
         self._left -= work
         if self._left < 0:
-            raise TooCostlyError(refusal)
+            raise TooCostlyError(status)
 
 
 def sizes_of(route: Route) -> tuple[int, int]:

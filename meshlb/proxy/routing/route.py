@@ -195,6 +195,19 @@ class Route:
         object.__setattr__(self, "pools", pools)
         object.__setattr__(self, "versions", versions)
 
+    def without_certificate(self) -> "Route":
+        """Return the route for clients that lack a required certificate; its 403 is this one's."""
+        return Route(
+            name=self.name,
+            id=self.id,
+            status=403,
+            refuses=True,
+            needs_certificate=True,
+            answer_edits=self.answer_edits,
+            cors=self.cors,
+            error_pages=self.error_pages,
+        )
+
     @property
     def place(self) -> tuple[object, ...]:
         """The requests that the route matches, without its conditions."""
@@ -548,13 +561,6 @@ class Route:
 
 NOWHERE: Final = Route()
 """The route of a request that no other route takes: it answers with 404."""
-
-CLOSED: Final = Route(status=403, refuses=True)
-"""The route of a request that no login can admit: it answers with 403."""
-
-PATH_TOO_COSTLY: Final = Route(status=414, refuses=True)
-FIELDS_TOO_COSTLY: Final = Route(status=431, refuses=True)
-"""The routes of requests that regular expressions might take too long to match."""
 
 
 def _as_parameter(part: bytes) -> bytes:

@@ -38,11 +38,8 @@ from meshlb.proxy.logins.route_login import Proof
 from meshlb.proxy.logins.users import PasswordCheck
 from meshlb.proxy.routing.matching_work import TooCostlyError, WorkBudget, sizes_of
 from meshlb.proxy.routing.route import (
-    CLOSED,
     EXPRESSION_MARK,
-    FIELDS_TOO_COSTLY,
     NOWHERE,
-    PATH_TOO_COSTLY,
     WHOLE_SITE,
     Route,
     host_of,
@@ -62,6 +59,8 @@ LABELS_MAX: Final = 128
 Clients choose the host, and DNS allows no more labels (RFC 1035 2.3.4).
 """
 
+_REFUSAL_ID: Final = b"refuses"
+"""The id of the refusals that belong to no route."""
 
 OF_CLIENTS: Final = (
     "from",
@@ -196,7 +195,7 @@ class RouteTable:
 
     def refusing(self, status: int) -> Route:
         """Return a route that answers with `status`, and with the listener's fields and pages."""
-        return replace(self.nowhere, id=b"refuses", status=status, refuses=True)
+        return replace(self.nowhere, id=_REFUSAL_ID, status=status, refuses=True)
 
     def answering(self, request: RequestHead, *, client: bytes = b"", secure: bool) -> Route:
         """Return the route whose conditions `request` meets, and that does not redirect back."""
@@ -255,7 +254,7 @@ class RouteTable:
         They include routes of other places only if the order of the file applies.
         """
         path, host = compared_path(request.target.partition(b"?")[0]), host_of(request.host)
-        if taken is PATH_TOO_COSTLY or taken is FIELDS_TOO_COSTLY:
+        if taken.id == _REFUSAL_ID:
             return
         listed = [*self._in_order, *(self._further(host) if self._further else ())]
         found = listed or (r for p in self._places(request.host) for r in p.matching(path))
@@ -296,7 +295,7 @@ class RouteTable:
                     budget.charge_conditions(route.conditions, request, path)
                 if takes is None or takes(route, path):
                     is_refused = route.needs_certificate and not is_certified
-                    return self.refusing(403) if is_refused else route
+                    return route.without_certificate() if is_refused else route
             return self.nowhere
 
         path = request.target.partition(b"?")[0]
@@ -304,9 +303,10 @@ class RouteTable:
             route = first(b"" if path == WHOLE_SITE else compared_path(path))
             if self.closes and not route.refuses and is_ambiguous(path) is not None:
                 others = (first(read(path)) for read in (plain_path, served_path))
-                return _most_closed([route, *others], is_decided=takes is not None)
+                closed = _most_closed([route, *others], is_decided=takes is not None)
+                return closed or self.refusing(403)
         except TooCostlyError as error:
-            return error.route
+            return self.refusing(error.status)
         return route
 
     def _candidates(self, authority: bytes, path: bytes) -> Sequence[Route]:
@@ -571,10 +571,10 @@ def _at_place_of(first: Route) -> Iterator[Route]:
         route = route.behind
 
 
-def _most_closed(readings: Sequence[Route], *, is_decided: bool) -> Route:
+def _most_closed(readings: Sequence[Route], *, is_decided: bool) -> Route | None:
     """Return the route for a request whose path backends may read in several ways.
 
-    If the readings require different logins, no single login is enough.
+    None: the readings require different logins, so no single login is enough.
 
     Args:
         readings: the route for each reading; the first reading is this proxy's own.
@@ -585,5 +585,5 @@ def _most_closed(readings: Sequence[Route], *, is_decided: bool) -> Route:
     refusing = [route for route in readings if route.refuses]
     guarded = [route for route in readings if route.login is not None]
     if len({route.login.key for route in guarded if route.login is not None}) > 1:
-        refusing.append(CLOSED)
+        return next(iter([*needs_more, *refusing]), None)
     return next(iter([*needs_more, *refusing, *guarded, *readings]))

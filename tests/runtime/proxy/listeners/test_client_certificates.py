@@ -4,6 +4,7 @@ import base64
 import hashlib
 import ssl
 from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -12,6 +13,7 @@ import trio
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
+from meshlb.cli.inspect import show
 from meshlb.config.loader import load
 from meshlb.config.schema import RouteSettings, Settings
 from meshlb.config.schema.sites import Site as SiteSettings
@@ -20,6 +22,7 @@ from meshlb.config.schema.tls import ClientCheckSettings
 from meshlb.errors import ConfigError
 from meshlb.model import PoolName
 from meshlb.native import is_compiled
+from meshlb.node.admin.route_lookup import routes_for
 from tests.fakes.certificates import DAY, Authority, Files
 from tests.runtime.proxy.listeners.test_guards import goes_on
 from tests.runtime.proxy.messages import ok
@@ -195,6 +198,29 @@ async def test_routes_require_and_match_certificates(tmp_path, pki):
         assert await is_refused(
             await connect(rig, pki.showing(pki.one.sign("old", ends=-0.5 * DAY)))
         )
+
+
+async def test_the_refusal_of_a_client_without_certificate_is_that_of_its_route(
+    tmp_path, pki, capsys
+):
+    (tmp_path / "card.txt").write_text("insert your card")
+    routes = """routes = [
+        { path = "/agents", require_certificate = true, pool = "app", \
+error_pages = { 403 = "card.txt" }, headers.set_response = { X-Route = "agents" }, \
+cors = { origins = ["https://ui.test"] } },
+        { path = "/", method = ["PUT"], refuse = 410 },
+    ]"""
+    async with scripted(tmp_path, listener=pki.optional + routes) as rig:
+        for _ in range(3):
+            client = await connect(rig, pki.showing(None))
+            await client.say(request("/agents", NAME, "Origin: https://ui.test"))
+            answer = await client.message()
+            assert (answer.status, answer.body) == (403, b"insert your card")
+            assert answer["X-Route"] == b"agents"
+            assert answer["Access-Control-Allow-Origin"] == b"https://ui.test"
+        show.routes([asdict(each) for each in routes_for("https://a/agents", rig.plane.frontends)])
+        said = " ".join(capsys.readouterr().out.split())
+        assert said.endswith("web, route /agents → 403, unless the client has a certificate")
 
 
 def by_host(pki: Pki) -> str:

@@ -329,6 +329,7 @@ async def test_a_url_has_a_route_at_each_listener_that_it_may_reach(
     client: httpx.AsyncClient,
 ) -> None:
     nowhere_else = {"location": "", "split": None, "passed": [], "compiled": False, "obstacle": ""}
+    nowhere_else["needs_certificate"] = False
     answer = await client.get("/v1/routes", params={"url": "https://two.example/"})
     assert answer.json()["routes"] == [
         {"listener": "web", "route": "", "pool": "app", "status": None, **nowhere_else},

@@ -151,3 +151,10 @@ def test_an_exception_without_expressions_gives_a_limit_the_id_that_older_nodes_
         "UnlessSettings(host=None, path='/a', exact=False, "
         "method=(), header=(), cookie=(), query=())"
     )
+
+
+def test_the_refusal_of_a_costly_request_has_the_header_fields_of_the_listener():
+    fields = "headers.set_response = { X-Site = 'shop' }"
+    route = route_for(ask("/" + TOO_LONG), "path_regex = 'a.{999}b', pool = 'app'", order=fields)
+    assert route.status == 414
+    assert route.answer_edits is not None
