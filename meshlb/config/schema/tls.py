@@ -135,7 +135,7 @@ class ClientCheckSettings(Table):
 
     client_verify_depth: Annotated[int, whole(0, VERIFY_DEPTH_MAX)] = VERIFY_DEPTH_MAX
     """The most intermediate CAs between a client's certificate and the root in `client_ca`, like
-    `ssl_verify_depth` of nginx. With 0, the root itself must have signed the certificate."""
+    `ssl_verify_depth` of nginx. A depth of 0 admits only certificates that the root has signed."""
 
     client_crl: Annotated[Path, COMMON_FILE] | None = None
     """A file with revocation lists, in PEM or DER. As in nginx and HAProxy, each CA in a client's
