@@ -25,11 +25,13 @@ run, or to Redis. `frame` says what a bench is.
   in 1 s. A pin takes 120 bytes, and the event loop never lags by more than 20 ms.
 - Redis clients: reads and writes a second 0.3; the time of an Express request with its session 1.3.
 
-These goals are missed: all of `storm`; in `https`, new TLS connections and WebSocket messages; in
-`deployed`, compression, 100,000 addresses, on Debian 12 HTTP/2 to backends, and in some runs
-`ingress`; in `options`, mapped URLs and cookies, and SOAP; in `ingresses`, a new host among 3,000
-and the wait of other hosts; the CPU of requests in Python; CPU and memory of WebSockets; rate and
-delay of new pins; memory after upgrades; and in some runs p50 under half of the load.
+These goals are missed: all of `storm`; in `https`, new connections, WebSocket messages, and HTTP/1.1
+without cookies; in `deployed`, 100,000 addresses, on Debian 12 HTTP/2 to backends, and in some runs
+compression and `ingress`; in `options`, mapped URLs and cookies, `hash_by` and SOAP; in
+`ingresses`, a new host among 3,000 and the wait of other hosts; the CPU of requests in Python; CPU,
+bulk and memory of WebSockets; rate and delay of new pins; writes of Redis clients; memory after
+upgrades; and in some runs the latency under half of the load, the waits in `slow_clients`, and the
+rate with two workers.
 
 The figures are those of these commands, on a quiet machine, with Debian's Python
 (`make PYTHON=/usr/bin/python3 venv`); what is not listed takes no arguments:
@@ -40,12 +42,12 @@ The figures are those of these commands, on a quiet machine, with Debian's Pytho
     make bench BENCH=latency BENCH_ARGS="--rounds 4 --seconds 3"
     make bench BENCH=bodies BENCH_ARGS="--rounds 2 --seconds 2"
     make bench BENCH=kinds BENCH_ARGS="--rounds 2"
-    make bench BENCH=workers BENCH_ARGS="--rounds 3 --seconds 3"
+    make bench BENCH=workers BENCH_ARGS="--rounds 7 --seconds 3"
     make bench BENCH=crowds BENCH_ARGS="--rounds 6"
     make bench BENCH=slow_clients BENCH_ARGS="--rounds 5"
     make bench BENCH=start BENCH_ARGS="--beside release=/path/to/its/python"
     make bench BENCH=storm BENCH_ARGS="--rounds 2"
     make bench BENCH=claims BENCH_ARGS=--haproxy
     make bench BENCH=values BENCH_ARGS="--seconds 3"
-    make bench BENCH=express BENCH_ARGS="--rounds 3 --seconds 4"            # and --rate 100
+    make bench BENCH=express BENCH_ARGS="--rounds 5 --seconds 4"            # and --rate 100
 """

@@ -5,8 +5,8 @@
 A session is JSON, as web frameworks write it: a token, a user, and things with names and prices.
 
 `disk` and `heap` are what a node takes more than before, as multiples of what was stored. `whole`
-is from the start of a node without any data until it says that it has all values; `ready` until it
-lets clients in.
+is from the start of a node without any data until it says that it has all values; `ready` until
+`/readyz` answers 200.
 """
 
 import json
