@@ -50,21 +50,21 @@ address = "127.0.0.1:9001"
 """
 
 
-def render() -> str:
-    """Return the whole document."""
-    return HEAD + "".join(_table(Settings, "", {}))
+def render(*, repeats_tables: bool = False) -> str:
+    """Return the whole document. A table that occurs again gets a link, unless it is repeated."""
+    return HEAD + "".join(_table(Settings, "", None if repeats_tables else {}))
 
 
-def _table(table: type[Table], header: str, titles: dict[type[Table], str]) -> Iterator[str]:
+def _table(table: type[Table], header: str, titles: dict[type[Table], str] | None) -> Iterator[str]:
     """Yield the options of a table, then its sub-tables; `header` is its TOML header.
 
-    `titles` collects the tables that have been described. A repeated one only gets a link.
+    `titles` collects the tables that have been described, to link to them; None: no links.
     """
     inner: list[tuple[str, FieldInfo]] = []
     if header:
         title = (f"[[{header}]]" if header.startswith("*") else f"[{header}]").replace("*", "")
         yield f"\n## `{title}`\n\n"
-        if (first := titles.setdefault(table, title)) != title:
+        if titles is not None and (first := titles.setdefault(table, title)) != title:
             anchor = re.sub(r"\W", "", first).lower()
             yield f"This table has the same options as [`{first}`](#{anchor}).\n"
             return
