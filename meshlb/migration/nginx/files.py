@@ -50,7 +50,7 @@ def files_for(scope: Scope) -> Options | None:
     folder = scope.value("root").rstrip("/")
     options: Options | None = {"files": folder} if _is_folder(folder) else None
     if alias is not None:
-        options = _aliased(alias.value, location)
+        options = _aliased(alias.value, location) if location.words else None
     if options is None:
         return None
     if scope.value("autoindex") == "on":
@@ -154,11 +154,13 @@ def _file_at(target: str, scope: Scope) -> Path | None:
     there = locations_of(server).find(target) or server
     if any(there.blocks[0].all(*_OTHER_HANDLERS)):
         return None
-    alias = there.blocks[0].last("alias")
-    if alias is None:
+    block = there.blocks[0]
+    if (alias := block.last("alias")) is None:
         name = there.value("root") + target
+    elif block.words:
+        name = alias.value + target.removeprefix(block.words[-1])
     else:
-        name = alias.value + target.removeprefix(there.blocks[0].words[-1])
+        return None  # nginx allows an alias only in a location.
     return Path(name) if name.startswith("/") and "$" not in name else None
 
 

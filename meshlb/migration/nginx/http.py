@@ -369,6 +369,8 @@ class _Http:
                 continue  # It samples traces.
             elif each.name == "limit_req_dry_run" or (each.name == "expires" and lifetime_of(each)):
                 continue  # Routes read these.
+            elif each.name == "alias" and scope.blocks[0].name != "location":
+                self.notes.add(each.place, each.name, "move it into a location, as nginx demands")
             elif instead := instead_of(each):
                 self.notes.add(each.place, each.name, instead)
 

@@ -167,6 +167,15 @@ def test_an_untranslatable_file_location_gets_404_instead_of_the_outer_files(roo
     assert (found["/static/"], notes) == ({"refuse": 404}, 1)
 
 
+@pytest.mark.parametrize("more", ["", "error_page 502 /50x.html;"])
+def test_an_alias_outside_of_a_location_serves_no_files(root, more) -> None:
+    passed = "location /app { proxy_pass http://127.0.0.1:9001; }"
+    text = f"server {{ listen 80; alias {root}/; {more} {passed} }}"
+    converted = convert_text(text, "file", SourceKind.NGINX, directory=Path(), secrets=Path())
+    assert "files" not in converted.text
+    assert any("move it into a location" in line for line in converted.notes.lines())
+
+
 def test_the_file_system_root_is_never_served() -> None:
     for root in ("", "root /;", "root html;", "root $dir;"):
         text = f"server {{ listen 80; {root} location / {{ }} location /a {{ alias /; }}\n}}"
