@@ -22,12 +22,12 @@ _HANDLERS: Final = ("proxy_pass", "grpc_pass", "fastcgi_pass", "uwsgi_pass", "sc
 class LocationRule:
     """The requests that a location answers.
 
-    With `is_folder`, the path lacks a final slash, and nginx redirects clients to the path with it.
+    A `folder` is a path that lacks its final slash; nginx redirects clients to the path with it.
     """
 
     where: Condition
     scope: Scope
-    is_folder: bool = False
+    folder: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,7 @@ class Locations:
             name = text.rstrip("/")
             is_named = name in self.exact or name in self.prefixes
             if name not in ("", text) and _passes(each.scope) and not is_named:
-                yield LocationRule(all_of([around, _at(name)]), each.scope, is_folder=True)
+                yield LocationRule(all_of([around, _at(name)]), each.scope, folder=name)
         patterns = [*self.patterns, *further]
         first = [text for text, each in self.prefixes.items() if each.is_last or each.inner]
         ordered = sorted(self.prefixes.values(), key=lambda each: -len(each.text))

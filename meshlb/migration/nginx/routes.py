@@ -168,9 +168,8 @@ class ServerRoutes:
             return self.answers
         rules = [*self.locations.rules(), LocationRule(ALWAYS, self.scope)]
         for rule in rules[:-1]:
-            if rule.is_folder:
-                (path,) = (each.value for case in rule.where for each in case)
-                to = {"redirect": f"{path}/{{query}}", "redirect_status": 301}
+            if rule.where and rule.folder:
+                to = {"redirect": f"{rule.folder}/{{query}}", "redirect_status": 301}
                 self._add(rule.where, to, rule.scope)
             elif rule.where and not self._answer(rule.scope, rule.where):
                 self._read_place(rule)

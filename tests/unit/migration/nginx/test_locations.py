@@ -4,11 +4,12 @@ from pathlib import Path
 
 import pytest
 
+from meshlb.migration.convert import convert_text
 from meshlb.migration.nginx.locations import Locations, locations_of
 from meshlb.migration.nginx.syntax import Directive, Files, Scope
 from meshlb.migration.notes import Notes
 from meshlb.migration.routing.criteria import options_of
-from meshlb.migration.source import SourceLine
+from meshlb.migration.source import SourceKind, SourceLine
 
 
 def locations(*kinds: str) -> Locations:
@@ -66,3 +67,14 @@ def test_a_pattern_that_no_route_can_name_is_left_to_the_reader() -> None:
 
 def test_many_locations_are_read_in_time_that_grows_with_their_number() -> None:
     assert len(list(locations(*(f"/a{number}/" for number in range(2_000))).rules())) == 4_000
+
+
+@pytest.mark.parametrize(("outer", "redirects"), [("/a", True), ("/a/", False), ("/b", False)])
+def test_a_nested_folder_gets_a_redirect_only_if_its_name_reaches_it(
+    outer: str, redirects: bool
+) -> None:
+    inner = "location /a/ { proxy_pass http://127.0.0.1:9001; }"
+    passed = "proxy_pass http://127.0.0.1:9002;"
+    text = f"server {{ listen 80; location / {{ {passed} }} location {outer} {{ {inner} }} }}"
+    converted = convert_text(text, "file", SourceKind.NGINX, directory=Path(), secrets=Path())
+    assert ('redirect = "/a/{query}"' in converted.text) is redirects
