@@ -51,7 +51,11 @@ address = "127.0.0.1:9001"
 
 
 def render(*, repeats_tables: bool = False) -> str:
-    """Return the whole document. A table that occurs again gets a link, unless it is repeated."""
+    """Return the whole document.
+
+    A table that occurs in several places is described at the first, and linked at the others. With
+    `repeats_tables`, it is described at each.
+    """
     return HEAD + "".join(_table(Settings, "", None if repeats_tables else {}))
 
 

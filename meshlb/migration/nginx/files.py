@@ -152,9 +152,9 @@ def _file_at(target: str, scope: Scope) -> Path | None:
         scope,
     )
     there = locations_of(server).find(target) or server
-    if any(there.blocks[0].all(*_OTHER_HANDLERS)):
-        return None
     block = there.blocks[0]
+    if any(block.all(*_OTHER_HANDLERS)):
+        return None
     if (alias := block.last("alias")) is None:
         name = there.value("root") + target
     elif block.words:

@@ -168,10 +168,12 @@ class ServerRoutes:
             return self.answers
         rules = [*self.locations.rules(), LocationRule(ALWAYS, self.scope)]
         for rule in rules[:-1]:
-            if rule.where and rule.folder:
+            if not rule.where:
+                continue  # No request reaches it.
+            if rule.folder:
                 to = {"redirect": f"{rule.folder}/{{query}}", "redirect_status": 301}
                 self._add(rule.where, to, rule.scope)
-            elif rule.where and not self._answer(rule.scope, rule.where):
+            elif not self._answer(rule.scope, rule.where):
                 self._read_place(rule)
         for scope in self.locations.unsupported:
             self._note_unsupported(scope)

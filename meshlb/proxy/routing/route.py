@@ -196,7 +196,7 @@ class Route:
         object.__setattr__(self, "versions", versions)
 
     def without_certificate(self) -> "Route":
-        """Return the route for clients that lack a required certificate; its 403 is this one's."""
+        """Return the 403 for clients without a certificate, with this route's pages and fields."""
         return Route(
             name=self.name,
             id=self.id,

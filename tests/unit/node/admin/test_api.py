@@ -328,8 +328,14 @@ async def test_an_upgrade_names_the_new_process_or_says_why_there_is_none(
 async def test_a_url_has_a_route_at_each_listener_that_it_may_reach(
     client: httpx.AsyncClient,
 ) -> None:
-    nowhere_else = {"location": "", "split": None, "passed": [], "compiled": False, "obstacle": ""}
-    nowhere_else["needs_certificate"] = False
+    nowhere_else = {
+        "location": "",
+        "split": None,
+        "passed": [],
+        "compiled": False,
+        "obstacle": "",
+        "needs_certificate": False,
+    }
     answer = await client.get("/v1/routes", params={"url": "https://two.example/"})
     assert answer.json()["routes"] == [
         {"listener": "web", "route": "", "pool": "app", "status": None, **nowhere_else},
