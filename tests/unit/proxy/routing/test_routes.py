@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from meshlb.core.protocols.http.error_pages import ErrorPages
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.proxy.logins.route_login import PasswordLogin
 from meshlb.proxy.logins.users import Users
@@ -336,3 +337,14 @@ def test_a_path_that_is_closed_to_all_but_some_is_closed_in_other_spellings_too(
             stranger = routes.answering(ask(target), client=b"192.0.2.1", secure=True)
             assert stranger.name == "closed"
     assert routes.answering(ask("/admin"), client=OFFICE.encode(), secure=True).name == "office"
+
+
+def test_a_path_that_needs_two_logins_gets_403_with_the_pages_of_the_listener() -> None:
+    routes = [
+        Route(path=b"/staff", login=asking("staff")),
+        Route(path=b"/staff/board", login=asking("board")),
+    ]
+    nowhere = Route(error_pages=(ErrorPages(),))
+    request = RequestParser().parse(b"GET /staff/board;a HTTP/1.1\r\nHost: a\r\n\r\n")
+    route = RouteTable(routes, nowhere).answering(request, secure=False)
+    assert (route.status, route.error_pages) == (403, nowhere.error_pages)
