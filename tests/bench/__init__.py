@@ -40,7 +40,7 @@ The figures are those of these commands, on a quiet machine, with Debian's Pytho
     make bench BENCH=deployed                 # and with --sessions 100000, and with --workers 2
     make bench BENCH=https BENCH_ARGS="--rounds 3 --seconds 0.7"
     make bench BENCH=latency BENCH_ARGS="--rounds 4 --seconds 3"
-    make bench BENCH=bodies BENCH_ARGS="--rounds 2 --seconds 2"
+    make bench BENCH=bodies BENCH_ARGS="--rounds 5 --seconds 1"
     make bench BENCH=kinds BENCH_ARGS="--rounds 2"
     make bench BENCH=workers BENCH_ARGS="--rounds 7 --seconds 3"
     make bench BENCH=crowds BENCH_ARGS="--rounds 6"
