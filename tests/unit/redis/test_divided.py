@@ -316,7 +316,8 @@ async def test_a_scan_finds_every_element_that_is_present_throughout(
 async def test_each_element_of_a_divided_key_may_be_drawn() -> None:
     client = RedisClient()
     await client.ask("SADD", "s", *range(300))
-    drawn = [text for _ in range(40) for text in await client.texts("SRANDMEMBER", "s", -90)]
+    # Chance misses one of 300 elements in 10,800 even draws less than once in 10**13 runs.
+    drawn = [text for _ in range(120) for text in await client.texts("SRANDMEMBER", "s", -90)]
     assert {*drawn} == {str(number) for number in range(300)}
     left = {str(number) for number in range(300)}
     while left:
