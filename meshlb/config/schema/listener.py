@@ -11,6 +11,7 @@ from meshlb.config.schema.declarations import (
     HTTP,
     REQUIRED,
     TCP,
+    UDP,
     WITH_POOLS,
     DeclaredTable,
     Elsewhere,
@@ -69,8 +70,8 @@ class ConnectionLimitSettings(Table):
     """A rate limit on each client's new connections: `limit = { connections = 20, per = "10s" }`.
 
     Connections over the limit are closed at once. A client is one IPv4 address or one IPv6 /64. The
-    limit applies to the whole cluster, like the [limit on requests](#listenerrouteslimit). UDP
-    listeners cannot have one.
+    limit applies to the whole cluster, like the [limit on requests](#listenerrouteslimit). With
+    UDP it counts new flows, not the datagrams within a flow; those of a refused flow are dropped.
     """
 
     connections: Annotated[int, whole(1, REQUESTS_MAX)]
@@ -194,17 +195,17 @@ class ListenerSettings(DeclaredTable):
     backends."""
 
     from_: NetworkList = option_for(
-        TCP, default=(), alias="from", advice="for HTTP, set it in a route"
+        TCP + UDP, default=(), alias="from", advice="for HTTP, set it in a route"
     )
     """Accept only clients from these networks and addresses, such as `["10.0.0.0/8", "::1"]`. Other
-    connections are closed at once. For HTTP, use `from` in
+    connections are closed at once, and other datagrams dropped. For HTTP, use `from` in
     [routes](#listenerroutes)."""
 
-    not_from: NetworkList = option_for(TCP, default=(), advice="for HTTP, set it in a route")
-    """Close connections from these networks and addresses at once."""
+    not_from: NetworkList = option_for(TCP + UDP, default=(), advice="for HTTP, set it in a route")
+    """Refuse clients from these networks and addresses."""
 
-    limit: ConnectionLimitSettings | None = option_for(HTTP + TCP + FORWARD)
-    """A rate limit on each client's new connections. By default there is none."""
+    limit: ConnectionLimitSettings | None = option_for(ALL_PROTOCOLS)
+    """A rate limit on each client's new connections or UDP flows. By default there is none."""
 
     proxy_protocol: Annotated[bool, FLAG] = option_for(
         HTTP + TCP + FORWARD, default=False, elsewhere=Elsewhere.REFUSED_IF_ON

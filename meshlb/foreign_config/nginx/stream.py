@@ -67,8 +67,6 @@ class _Stream:
     def _clients(self, scope: Scope) -> Options:
         """Return the options by which a listener admits the same clients; empty if it cannot."""
         rules = rules_of(scope)
-        if any("udp" in each.words for each in scope.blocks[0].all("listen")):
-            return {}
         options = clients_of(rules)
         if options is None:
             return {}

@@ -11,11 +11,11 @@ from collections.abc import Callable
 
 from meshlb.core.rate_limits import Limit
 from meshlb.counters import ListenerCounters
+from meshlb.net.connection_rate import key_of_address
 from meshlb.net.reactor import Reactor
 from meshlb.outcomes import Reason
 from meshlb.proxy.admission.client_guards import Guards
 from meshlb.proxy.admission.client_register import ListenerClients
-from meshlb.proxy.limits.connection_rate import key_of_address
 
 
 class NewClientGate:

@@ -16,8 +16,8 @@ from meshlb.core.affinity.split import Split
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.rate_limits import Limit, LimitPlan, Limits
 from meshlb.model import KeySource
+from meshlb.net.connection_rate import key_of_address, limit_id_of
 from meshlb.proxy.filters.filter import Filter, FilteredRequest, Objection
-from meshlb.proxy.limits.connection_rate import key_of_address, limit_id_of
 from meshlb.proxy.plans.facts import Fact, Piece, fact_of_rule
 from meshlb.proxy.plans.steps import Do, Step
 from meshlb.proxy.route_parts.own_answer import OwnAnswer

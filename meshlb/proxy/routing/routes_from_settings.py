@@ -28,6 +28,7 @@ from meshlb.core.affinity.table import ClosedTable
 from meshlb.core.protocols.tls.names_and_tickets import ServerNames
 from meshlb.core.rate_limits import LimitPlan, Limits
 from meshlb.model import PoolName
+from meshlb.net.connection_rate import connection_limit_of
 from meshlb.proxy.actions.acme_challenge import CHALLENGES_PATH, AcmeChallenge
 from meshlb.proxy.actions.choice import action_of
 from meshlb.proxy.actions.status_page import with_status_pages
@@ -36,7 +37,6 @@ from meshlb.proxy.filters.cors import Cors
 from meshlb.proxy.filters.order import filters_of, in_order
 from meshlb.proxy.filters.prefix import Prefix
 from meshlb.proxy.filters.tracing import Tracing
-from meshlb.proxy.limits.connection_rate import connection_limit_of
 from meshlb.proxy.logins.password_check import Users
 from meshlb.proxy.rewriting.certificate_fields import IdentityFields
 from meshlb.proxy.route_parts.place import RoutePlace, host_of, name_of, place_in

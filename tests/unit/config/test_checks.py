@@ -139,7 +139,7 @@ CONTRACT: "10.0.0.1:7946" -> "[::]:7946"
 UDP: bind -> access_log = "access.log"; bind
     listener[0].access_log: only for `protocol = "http"` or "forward"; remove it
 MINIMAL: bind -> from = ["10.0.0.0/8"]; bind
-    listener[0].from: only for `protocol = "tcp"`; for HTTP, set it in a route
+    listener[0].from: only for `protocol = "tcp"` or "udp"; for HTTP, set it in a route
 FORWARD: ["*.control.example:443"] -> []
     listener[0].allow: required: the allowed destinations, such as ["*.control.example:443"]
 FORWARD: allow -> pool = "app"; allow

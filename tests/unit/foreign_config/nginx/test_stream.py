@@ -28,14 +28,14 @@ def read(rules: str, *, listen: str = "5432", around: str = "") -> tuple[dict[st
 def test_allow_and_deny_become_address_lists_of_the_listener(
     rules: str, options: dict[str, list[str]]
 ) -> None:
-    for listener, notes in (read(rules), read("", around=rules)):
+    for listener, notes in (read(rules), read("", around=rules), read(rules, listen="53 udp")):
         assert {key: listener[key] for key in listener.keys() & {"from", "not_from"}} == options
         assert notes == []
 
 
 @pytest.mark.parametrize(
     ("rules", "listen"),
-    [("allow 10.0.0.0/8; deny all;", "53 udp"), ("allow unix:; deny all;", "5432")],
+    [("allow unix:; deny all;", "53 udp"), ("allow unix:; deny all;", "5432")],
 )
 def test_rules_that_a_listener_cannot_express_are_flagged_open(rules: str, listen: str) -> None:
     options, notes = read(rules, listen=listen)

@@ -6,6 +6,7 @@ import pytest
 
 from meshlb.config import parse
 from meshlb.core.rate_limits import KEY_BYTES_MAX, Limits
+from meshlb.net.connection_rate import key_of_address
 from meshlb.proxy.filters.rate_limit import (
     RETRY_AFTER_S_MAX,
     contested,
@@ -13,7 +14,6 @@ from meshlb.proxy.filters.rate_limit import (
     repeated_s,
     too_many,
 )
-from meshlb.proxy.limits.connection_rate import key_of_address
 
 ROUTES = """
 [[listener]]

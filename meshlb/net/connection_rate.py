@@ -1,6 +1,6 @@
 """Tells clients apart by their address, and limits the rate at which each opens connections.
 
-`core.rate_limits` counts, and `filters.rate_limit` limits requests. Must not know connections.
+`core.rate_limits` counts; `proxy.filters.rate_limit` limits requests. Must not know protocols.
 """
 
 import socket
