@@ -19,6 +19,7 @@ from meshlb.proxy.decision_cache.repeated_answers import Tally
 from meshlb.proxy.logs import reasons
 from meshlb.proxy.logs.access_line import FORMS
 from meshlb.proxy.logs.access_log import AccessLogs
+from meshlb.proxy.logs.connection_log import ConnectionLog
 from meshlb.proxy.logs.failure_log import FailureLog
 from meshlb.proxy.logs.request_counts import RequestCounts, place_of
 from meshlb.proxy.plans.steps import Count
@@ -44,6 +45,7 @@ class RequestRecorder:
 
     Attributes:
         access_log, access_line: the log, if there is one, and the function that formats its lines.
+        connections: the same log, for connections, flows and tunnels that end.
         logs_from_status, logs_beyond_s: see `LogFilterSettings`.
         tracer: None if the listener does not trace.
         served, switched, resumed: how many requests Python has begun since `sum_up`, how many of
@@ -62,6 +64,7 @@ class RequestRecorder:
         "_tracers",
         "access_line",
         "access_log",
+        "connections",
         "logs_beyond_s",
         "logs_from_status",
         "requests",
@@ -86,6 +89,7 @@ class RequestRecorder:
         self._counters, self._listener_counters = counters, listener_counters
         self._access_logs, self._tracers = access_logs, tracers
         self.requests = RequestCounts(listener_counters)
+        self.connections = ConnectionLog()
         self.served = self.switched = self.resumed = 0
         self._tallies: dict[tuple[int, int, int], Tally] = {}
 
@@ -95,6 +99,7 @@ class RequestRecorder:
         self.access_log = self._access_logs.at(settings.access_log)
         self.access_line = FORMS[settings.access_log_format]
         only = settings.access_log_only
+        self.connections.apply(settings.name, self.access_log, settings.access_log_format, only)
         self.logs_from_status = 0 if only is None else only.status_from
         self.logs_beyond_s = (only and only.slower_than_s) or math.inf
         self.tracer = self._tracers.of(settings.tracing)

@@ -157,8 +157,8 @@ def as_combined(line: AccessLine) -> bytes:
         request = b"%b %b %b" % (line.method, line.target, protocol.encode())
     return b'%b - %b [%b] "%b" %d %d "%b" "%b"\n' % (
         line.client.encode(),
-        _combined_user(line.user.encode()) or b"-",
-        _combined_second(int(line.at)),
+        combined_word(line.user.encode()) or b"-",
+        combined_second(int(line.at)),
         escaped(request),
         line.status,
         line.sent_bytes,
@@ -167,12 +167,14 @@ def as_combined(line: AccessLine) -> bytes:
     )
 
 
-def _combined_user(user: bytes) -> bytes:
-    return escaped(user).replace(b" ", rb"\x20")
+def combined_word(text: bytes) -> bytes:
+    """Return `text` escaped for a column without quotes."""
+    return escaped(text).replace(b" ", rb"\x20")
 
 
 @lru_cache(SECONDS_KEPT)
-def _combined_second(at_s: int) -> bytes:
+def combined_second(at_s: int) -> bytes:
+    """Return a time, in seconds since 1970, as the combined format has it."""
     at = datetime.fromtimestamp(at_s, UTC)
     return f"{at.day:02}/{MONTHS[at.month - 1]}/{at:%Y:%H:%M:%S} +0000".encode()
 
@@ -236,8 +238,8 @@ def combined_template(listener: str, route: str, pool: str | None, *, has_user: 
         return Piece(Fact.FIELD, name, Escape.COMBINED, default=b"-")
 
     return template(
-        *(Piece(Fact.ADDRESS), b" - ", Piece(Fact.USER, escape=_combined_user, default=b"-")),
-        *(b" [", Piece(Fact.SECOND, _combined_second), b'] "', Piece(Fact.METHOD), b" "),
+        *(Piece(Fact.ADDRESS), b" - ", Piece(Fact.USER, escape=combined_word, default=b"-")),
+        *(b" [", Piece(Fact.SECOND, combined_second), b'] "', Piece(Fact.METHOD), b" "),
         *(Piece(Fact.TARGET, escape=Escape.COMBINED), b" "),
         *(Piece(Fact.PROTOCOL, (b"HTTP/1.1", b"HTTP/2.0")), b'" '),
         *(Piece(Fact.STATUS), b" ", Piece(Fact.SENT_BYTES)),

@@ -1,0 +1,181 @@
+"""Writes the access-log line at the end of a connection, flow or tunnel.
+
+Owns both formats of that line, and which connections get one. Must not know how a protocol finds
+its facts.
+
+A tunnel that began with a request has had a line already, and tools must not count it twice. So its
+JSON has the keys of requests only inside `request`, and in the combined format it is a comment.
+"""
+
+import json
+import math
+import time
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from meshlb.config.schema.tracing import LogFilterSettings
+from meshlb.errors import Cause
+from meshlb.logs.connection_line import ConnectionLine, EndedBy
+from meshlb.outcomes import Blame, Reason
+from meshlb.proxy.logs.access_line import (
+    CLIENT_CLOSED_REQUEST,
+    combined_second,
+    combined_word,
+    escaped,
+)
+from meshlb.proxy.logs.access_log import AccessLog
+from meshlb.proxy.logs.reasons import cause_of
+
+REFUSED_SENDERS_MAX: Final = 100
+"""How many senders of refused datagrams get a line in one second, each at most one.
+
+Their addresses can be forged, so a flood would otherwise fill the disk. The metrics count them all.
+"""
+
+_CAUSES: Final = {
+    Reason.ADDRESS_DENIED: Cause.DENIED,
+    Reason.RATE_LIMIT: Cause.DENIED,
+    Reason.CLIENT_LEFT: Cause.CLIENT_CLOSED,
+    Reason.GAVE_UP: Cause.CLIENT_CLOSED,
+    Reason.CONNECTION_LIMIT: Cause.OVERLOADED,
+    Reason.UNANSWERED: Cause.BACKEND_TIMEOUT,
+    Reason.PORT_UNREACHABLE: Cause.CONNECT_FAILED,
+}
+"""The words for the failures that are not errors of requests."""
+
+_STATUSES: Final = {
+    Cause.BAD_REQUEST: 400,
+    Cause.DENIED: 403,
+    Cause.CLIENT_TIMEOUT: 408,
+    Cause.CLIENT_CLOSED: CLIENT_CLOSED_REQUEST,
+    Cause.CONNECT_FAILED: 502,
+    Cause.CONNECT_TIMEOUT: 504,
+    Cause.BACKEND_TIMEOUT: 504,
+}
+"""The status that a request would have got; for all other failures it is 503."""
+
+_IN_COLUMNS: Final = frozenset({"at", "client", "protocol", "status", "bytes", "user"})
+"""The keys that have a column of their own in the combined format."""
+
+
+class ConnectionLog:
+    """The access log of one listener's connections.
+
+    Attributes:
+        is_on: whether there is a log; if not, callers can save the work of making a line.
+    """
+
+    __slots__ = ("_format", "_listener", "_log", "_only", "_refused", "_refused_since", "is_on")
+
+    def __init__(self) -> None:
+        """Write nothing until `apply`."""
+        self._refused: set[str] = set()
+        self._refused_since = -math.inf
+        self.apply("", None)
+
+    def apply(
+        self,
+        listener: str,
+        log: AccessLog | None,
+        form: str = "json",
+        only: LogFilterSettings | None = None,
+    ) -> None:
+        """Use these values of `access_log`, `access_log_format` and `access_log_only`."""
+        self._listener, self._log, self._only = listener, log, only
+        self._format = as_json if form == "json" else as_combined
+        self.is_on = log is not None
+
+    def write(self, line: ConnectionLine) -> None:
+        """Log a connection that ends now, unless `access_log_only` leaves it out."""
+        only = self._only
+        if self._log is not None and (
+            only is None
+            or only.status_from == 200
+            or _error_of(line) is not None
+            or line.wait_s > (only.slower_than_s or math.inf)
+        ):
+            self._log.note(self._format(line, self._listener, time.time()))
+
+    def refused(self, protocol: str, client: str, reason: Reason, now: float) -> None:
+        """Log a client that is turned away at once; see `REFUSED_SENDERS_MAX` for UDP."""
+        if not self.is_on:
+            return
+        if protocol == "UDP":
+            if now >= self._refused_since + 1:
+                self._refused, self._refused_since = set(), now
+            if client in self._refused or len(self._refused) >= REFUSED_SENDERS_MAX:
+                return
+            self._refused.add(client)
+        self.write(ConnectionLine(protocol, client, EndedBy.NODE, failure=reason))
+
+
+def as_json(line: ConnectionLine, listener: str, at: float) -> bytes:
+    """Return `line` as a JSON object; `at` is its end, in seconds since 1970."""
+    return json.dumps(_fields(line, listener, at)).encode() + b"\n"
+
+
+def as_combined(line: ConnectionLine, listener: str, at: float) -> bytes:
+    """Return `line` in the combined log format, followed by its other keys as `key=value`."""
+    fields = _fields(line, listener, at)
+    fields |= fields.pop("request", {})
+    pairs = b" ".join(
+        b"%b=%b" % (key.encode(), _word(value))
+        for key, value in fields.items()
+        if value not in (None, "") and (line.request is not None or key not in _IN_COLUMNS)
+    )
+    if line.request is not None:
+        return b"# %b\n" % pairs
+    return b'%b - %b [%b] "%b" %d %d "-" "-" %b\n' % (
+        _word(line.client) or b"-",
+        _word(line.user) or b"-",
+        combined_second(int(at)),
+        escaped(f"{line.protocol} {listener}".encode()),
+        fields["status"],
+        line.sent_bytes,
+        pairs,
+    )
+
+
+def _word(value: object) -> bytes:
+    text = ",".join(value) if isinstance(value, tuple) else str(value)
+    return combined_word(text.encode(errors="replace"))
+
+
+def _fields(line: ConnectionLine, listener: str, at: float) -> dict[str, Any]:
+    request, error = line.request, _error_of(line)
+    fields: dict[str, Any] = {
+        "at": datetime.fromtimestamp(at, UTC).isoformat(timespec="milliseconds"),
+        "listener": listener,
+        "client": line.client,
+        "event": "connection_end" if request is None else "tunnel_end",
+        "protocol": line.protocol,
+        "duration_ms": round(1_000 * line.duration_s),
+        "bytes": line.sent_bytes,
+        "received_bytes": line.received_bytes,
+        "ended_by": line.ended_by,
+    }
+    key = None if line.key is None else line.key.hex()
+    place = {"host": line.host, "pool": line.pool, "backend": line.backend, "key": key}
+    if request is None:
+        fields |= {"status": _status_of(line), "wait_ms": round(1_000 * line.wait_s), **place}
+    else:
+        fields["request_id"] = request.request_id
+        fields["request"] = {"method": request.method, "target": request.target, **place}
+    fields.update(line.counts)
+    reason = None if error is None or line.failure is None else line.failure.label
+    optional = {"user": line.user, "tried": line.tried, "error": error, "reason": reason}
+    return fields | {name: value for name, value in optional.items() if value}
+
+
+def _error_of(line: ConnectionLine) -> Cause | None:
+    failure = line.failure
+    if failure is None or failure.blame is Blame.NOBODY:
+        return line.error
+    return line.error or _CAUSES.get(failure) or cause_of(failure, has_backend=False)
+
+
+def _status_of(line: ConnectionLine) -> int:
+    error = _error_of(line)
+    if error is None or line.failure is None:
+        return 200
+    return 429 if line.failure is Reason.RATE_LIMIT else _STATUSES.get(error, 503)
