@@ -35,6 +35,9 @@ BINDS: Final = (
 )
 """The options with the addresses at which a node listens."""
 
+SPLITS: Final = ("split", "sni.*.split", "routes.*.split")
+"""The places of splits within a listener."""
+
 Document = Mapping[str, Any]
 
 
@@ -106,7 +109,9 @@ def _no_such_pool(name: str, pools: list[str]) -> str:
 def _splits(document: Document) -> Iterator[str]:
     """Check that the pools of each split exist, and recognize the same clients."""
     pools = _keys(document.get("pool"))
-    for place, split in paths.find(document, "listener.*.routes.*.split"):
+    for place, split in (
+        each for at in SPLITS for each in paths.find(document, f"listener.*.{at}")
+    ):
         rules = {name: _recognized_by(pools[name]) for name in _keys(split) if name in pools}
         first = next(iter(rules), "")
         for name in _keys(split):
@@ -118,6 +123,16 @@ def _splits(document: Document) -> Iterator[str]:
                     f" {first} ({rules[first]}), but found {rules[name]}; otherwise sessions would"
                     " not stay with their pool"
                 )
+
+
+def _pool_or_split(document: Document) -> Iterator[str]:
+    for pattern in ("listener.*", "listener.*.sni.*"):
+        for place, table in paths.find(document, pattern):
+            given = _keys(table).keys() & {"pool", "split"}
+            if len(given) > 1:
+                yield f"{paths.show(place)}: has both `pool` and `split`; expected one of them"
+            elif not given and "sni" in place:
+                yield f"{paths.show(place, 'pool')}: required, unless there is a `split`"
 
 
 def _recognized_by(pool: object) -> str:
@@ -136,8 +151,12 @@ def _routes(document: Document) -> Iterator[str]:
         routes = _list(listener.get("routes"))
         if listener.get("ingress") is True:
             yield from _ingress_listener(place, listener, document)
-        elif not routes and "pool" not in listener and listener.get("protocol") != "forward":
-            yield f"{paths.show(place, 'pool')}: required, unless the listener has `routes`"
+        elif (
+            not (routes or listener.keys() & {"pool", "split"})
+            and listener.get("protocol") != "forward"
+        ):
+            other = "split" if listener.get("protocol") in ("tcp", "udp") else "routes"
+            yield f"{paths.show(place, 'pool')}: required, unless the listener has `{other}`"
         seen: dict[tuple[object, ...], Place] = {}
         whole: dict[tuple[str, str], Place] = {}
         for index, route in enumerate(map(_keys, routes)):
@@ -541,7 +560,7 @@ def _pools_reached_by_tcp(document: Document) -> frozenset[str]:
 
 def _pools_of(listener: Any) -> frozenset[str]:
     """Return the names of the pools that serve the clients of `listener`."""
-    splits = (_keys(split) for _, split in paths.find(listener, "routes.*.split"))
+    splits = (_keys(split) for at in SPLITS for _, split in paths.find(listener, at))
     return frozenset(
         str(name)
         for pattern in ("pool", "sni.*.pool", "routes.*.pool", "routes.*.auth.pool")
@@ -551,10 +570,13 @@ def _pools_of(listener: Any) -> frozenset[str]:
 
 def _udp_listeners(document: Document) -> Iterator[str]:
     reached_by_tcp = _pools_reached_by_tcp(document)
-    for place, listener in paths.find(document, "listener.*"):
-        if _keys(listener).get("protocol") != "udp":
-            continue
-        name = _keys(listener).get("pool")
+    used = (
+        (place, name)
+        for place, listener in paths.find(document, "listener.*")
+        if _keys(listener).get("protocol") == "udp"
+        for name in sorted(_pools_of(listener))
+    )
+    for place, name in used:
         pool = _keys(_keys(document.get("pool")).get(str(name)))
         health = _keys(pool.get("health"))
         for where, address in paths.find(pool, "backend.*.address"):
@@ -608,7 +630,9 @@ def _http2_pools(document: Document) -> Iterator[str]:
             )
         for where, listener in paths.find(document, "listener.*"):
             kind = _keys(listener).get("protocol", "http")
-            if kind == "http" and place[-1] in dict(paths.find(listener, "sni.*.pool")).values():
+            if kind == "http" and place[-1] in _pools_of(
+                {"sni": _list(_keys(listener).get("sni"))}
+            ):
                 yield f'{shown}.protocol = "h2": remove it, as {paths.show(where)} passes TLS to it'
             elif kind != "http" and place[-1] in _pools_of(listener):
                 yield (
@@ -639,6 +663,7 @@ CHECKS: Final[tuple[Callable[[Document], Iterator[str]], ...]] = (
     _listeners_know_their_pool,
     _routes,
     _splits,
+    _pool_or_split,
     _status_pages,
     _options_fit_the_protocol,
     _forward_proxies,

@@ -105,9 +105,8 @@ class Settings(Table):
 
     @property
     def splits(self) -> dict[str, PoolWeights]:
-        """The splits of all routes by their names, with the weights of the last route of each."""
-        routes = (route for listener in self.listeners for route in listener.routes)
-        own = (route.split for route in routes if route.split is not None)
+        """All splits by their names, each with the weights of the last place that has it."""
+        own = (split for listener in self.listeners for split in listener.splits)
         return {split.name: split for split in (*own, *self.sites.splits)}
 
     @property

@@ -34,6 +34,7 @@ from meshlb.config.values.kinds import (
     whole,
 )
 from meshlb.config.values.log_destinations import LOG_DESTINATION, LogDestination
+from meshlb.config.values.pool_weights import POOL_WEIGHTS, PoolWeights
 from meshlb.core.destinations import AllowedDestination
 from meshlb.core.protocols.http.error_pages import ErrorPages
 from meshlb.model import Address, PoolName
@@ -115,7 +116,14 @@ class ListenerSettings(DeclaredTable):
         WITH_POOLS, not_forward="clients name their destination themselves"
     )
     """The pool that serves this listener's clients. With `routes`, it gets the requests that no
-    route matches. Required unless there are routes. A forward proxy has no pool."""
+    route matches. Required unless there are routes or a `split`. A forward proxy has no pool."""
+
+    split: Annotated[PoolWeights, POOL_WEIGHTS] | None = option_for(
+        TCP + UDP, advice="for HTTP, set it in a route"
+    )
+    """Several pools in place of `pool`, each with its share of the new sessions, like the `split`
+    of a [route](#listenerroutes). Without `sticky` rules, each connection or flow is a new
+    session."""
 
     routes: tuple[RouteSettings, ...] = option_for(
         HTTP,
@@ -316,11 +324,18 @@ class ListenerSettings(DeclaredTable):
         """The names of all pools that this listener uses."""
         names = (
             self.pool,
-            *(sni.pool for sni in self.sni),
+            *(self.split.pools if self.split else ()),
+            *(pool for sni in self.sni for pool in sni.pools),
             *(pool for route in self.routes for pool in route.pools),
             *(route.auth.pool for route in self.routes if route.auth is not None),
         )
         return tuple(dict.fromkeys(name for name in names if name is not None))
+
+    @property
+    def splits(self) -> tuple[PoolWeights, ...]:
+        """The splits of the listener itself, of its `sni` rules and of its routes."""
+        found = (self.split, *(sni.split for sni in self.sni), *(r.split for r in self.routes))
+        return tuple(split for split in found if split is not None)
 
     @property
     def unsplit_pools(self) -> set[PoolName]:

@@ -289,8 +289,9 @@ class BackendSettings(Table):
         default=0, json_schema_extra={"shown": "`false`"}
     )
     """With `true`, the backend gets new sessions only while no regular backend is up in any zone.
-    These sessions stay with it when the others recover. Numbers define tiers, and `true` is the
-    same as `1`: backups with `2` are used only when all with `1` are down too."""
+    These sessions stay with it when the others recover, unless the pool has `close_backups`.
+    Numbers define tiers, and `true` is the same as `1`: backups with `2` are used only when all
+    with `1` are down too."""
 
     sticky: Annotated[bool, FLAG] = True
     """With `false`, no session is pinned to this backend. Use that for a `backup` that only serves
@@ -373,6 +374,16 @@ class PoolSettings(DeclaredTable):
     """How long a request may wait while its backend is at `max_connections`. After that the client
     gets 503, but keeps its pin. A client without a pin goes to the first backend that has
     capacity."""
+
+    close_when_down: Annotated[bool, FLAG] = option_for(WITH_POOLS, default=False)
+    """Reset all connections to a backend as soon as it is down, so that their clients connect to
+    another one. Bytes that the node has not sent yet are discarded, and requests in progress fail.
+    Set it where the health check selects [a database's primary](databases.md). By default, open
+    connections stay. A drain or maintenance alone closes nothing."""
+
+    close_backups: Annotated[bool, FLAG] = option_for(WITH_POOLS, default=False)
+    """Reset all connections to a `backup` as soon as a regular backend, or a backup of an earlier
+    tier, takes new sessions again. The sessions of the backup move too."""
 
     buffer_requests: Annotated[bool, FLAG] = option_for(HTTP, default=False)
     """Receive the whole body of an HTTP request before a backend is chosen, and send it with a

@@ -10,6 +10,7 @@ from pydantic import Field
 from meshlb.config.schema.declarations import HTTP, option_for
 from meshlb.config.schema.table import LABEL, Table, unset
 from meshlb.config.values.kinds import COMMON_FILE, FLAG, NAME_OR_IP, host_text, text, whole
+from meshlb.config.values.pool_weights import POOL_WEIGHTS, PoolWeights
 from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.core.protocols.tls.names_and_tickets import DNS_NAME, DNS_NAME_BYTES_MAX, DNS_PATTERN
 from meshlb.model import PoolName
@@ -244,5 +245,15 @@ class SniSettings(Table):
     names: tuple[Annotated[str, _SERVER_NAMES], ...]
     """The server names to match. `*.` matches one label; an exact name takes precedence."""
 
-    pool: Annotated[PoolName, LABEL]
-    """The pool for clients that ask for one of the `names`."""
+    pool: Annotated[PoolName, LABEL] | None = None
+    """The pool for clients that ask for one of the `names`. Required unless there is a `split`."""
+
+    split: Annotated[PoolWeights, POOL_WEIGHTS] | None = None
+    """Several pools in place of `pool`, like the `split` of a [route](#listenerroutes)."""
+
+    @property
+    def pools(self) -> tuple[PoolName, ...]:
+        """The names of the pools that may serve these clients."""
+        if self.split is not None:
+            return self.split.pools
+        return () if self.pool is None else (self.pool,)

@@ -101,10 +101,7 @@ class SessionFinder:
             now: table time in seconds.
         """
         if request is None:
-            for rule in self._rules:
-                if (value := extract(rule, None, client)) is not None:
-                    return self._of_value(rule, value, now)
-            return None
+            return self.by_rules(None, client, now)
         session = self.by_rules(request, client, now)
         if not self.id_rules or (issued := self._by_issued_id(request, now)) is None:
             return session
@@ -118,8 +115,15 @@ class SessionFinder:
         session.other = issued
         return session
 
-    def by_rules(self, request: RequestHead, client: bytes, now: float) -> FoundSession | None:
+    def by_rules(
+        self, request: RequestHead | None, client: bytes, now: float
+    ) -> FoundSession | None:
         """Take the first step of `find`: return what the first rule finds, without issued ids."""
+        if request is None:
+            for rule in self._rules:
+                if (value := extract(rule, None, client)) is not None:
+                    return self._of_value(rule, value, now)
+            return None
         for place, rule, cookie_rule in self._asked:
             if rule.by is _COOKIE:
                 if (session := self._of_cookies(rule, request.lb_cookies, now)) is None:

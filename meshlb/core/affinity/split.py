@@ -181,7 +181,7 @@ class Split(Generic[V]):
                 return Proposal(key, first.name, name, KeySource.COOKIE, UNKNOWN_ID_TTL_S, None)
         return None
 
-    def follow(self, request: RequestHead, client: bytes, now: float) -> V | None:
+    def follow(self, request: RequestHead | None, client: bytes, now: float) -> V | None:
         """Return the pool of a session that stays where it is; None: `choose` has to decide."""
         sessions = self._sessions(request, client, now)
         issuer = self._issuer(request, now, ()) if _yield_to_ids(sessions) else None
@@ -192,7 +192,7 @@ class Split(Generic[V]):
 
     def choose(
         self,
-        request: RequestHead,
+        request: RequestHead | None,
         client: bytes,
         now: float,
         *,
@@ -204,6 +204,7 @@ class Split(Generic[V]):
         Nothing changes before the last look-up.
 
         Args:
+            request: None for a client without HTTP.
             near: a pool that knows the client, and is used if the choice is free.
             failed: the pools whose backends this request could not reach.
         """
@@ -237,7 +238,7 @@ class Split(Generic[V]):
         return self._named_by(name, failed) or proposed
 
     def _sessions(
-        self, request: RequestHead, client: bytes, now: float
+        self, request: RequestHead | None, client: bytes, now: float
     ) -> list[tuple[PoolSession, V]]:
         """Return what each pool knows of the client, beginning with the session to follow."""
         found = [
@@ -247,10 +248,10 @@ class Split(Generic[V]):
         ]
         return sorted(found, key=_precedence) if len(found) > 1 else found
 
-    def _issuer(self, request: RequestHead, now: float, failed: Collection[V]) -> V | None:
+    def _issuer(self, request: RequestHead | None, now: float, failed: Collection[V]) -> V | None:
         """Return the pool that has issued a session id in `request`, if it can still be used."""
         first = self.pools[0].chooser
-        for rule, value in first.sessions.ids_in(request):
+        for rule, value in () if request is None else first.sessions.ids_in(request):
             for pool in self.pools:
                 if pool.chooser.sessions.issued(rule, value, now) is not None:
                     return None if pool in failed or self.loses_sessions(pool) else pool
@@ -294,11 +295,11 @@ class Split(Generic[V]):
 
 
 def _located(
-    found: FoundSession, chooser: BackendChooser[Any], request: RequestHead, now: float
+    found: FoundSession, chooser: BackendChooser[Any], request: RequestHead | None, now: float
 ) -> PoolSession:
     """Return where the session is, by its pin or else by its cookie."""
     pin, cookie = chooser.sessions.renewable_pin(found, now), found.cookie
-    if cookie is None:
+    if cookie is None or request is None:
         began_at = now if pin is None else pinned_at(pin, None)
     else:  # Cookies have whole seconds, and clients send the older one first (RFC 6265, 5.4).
         began_at = cookie.made_at + found.position / len(request.lb_cookies)

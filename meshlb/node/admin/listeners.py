@@ -66,7 +66,9 @@ def _routes(listener: ListenerSettings) -> Iterator[tuple[str, str, str, RouteSe
     for route in listener.routes:
         yield route.host or "", route.path or "", _target(route), route
     for sni in listener.sni:
-        yield ", ".join(sni.names), "", f"pool {sni.pool}", None
+        yield ", ".join(sni.names), "", f"pool {' or '.join(sni.pools)}", None
+    if listener.split is not None:
+        yield "", "", f"pool {' or '.join(listener.split.pools)}", None
     if listener.pool is not None:
         yield "", "", f"pool {listener.pool}", None
 

@@ -51,6 +51,11 @@ def _routes_of_splits(settings: Settings) -> dict[PoolWeights, dict[str, None]]:
     routes: dict[PoolWeights, dict[str, None]] = {}
     with_splits = Sites(settings.sites.special)
     for listener in settings.listeners:
+        if listener.split is not None:
+            routes.setdefault(listener.split, {})[listener.name] = None
+        for sni in listener.sni:
+            if sni.split is not None:
+                routes.setdefault(sni.split, {})[f"{listener.name}: {', '.join(sni.names)}"] = None
         for route in all_routes(listener, with_splits):
             if route.split is not None:
                 place = (route.host or "") + (route.path or "")

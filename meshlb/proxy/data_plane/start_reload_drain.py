@@ -562,7 +562,7 @@ class DataPlane:
     @property
     def route_splits(self) -> dict[PoolWeights, Split[Pool]]:
         """The splits of all current listeners, by their weights in the settings."""
-        current = (each for each in self.listeners.current if isinstance(each, StreamListener))
+        current = self.listeners.current
         return {weights: split for each in current for weights, split in each.pools.splits.items()}
 
     def override_splits(self, overrides: Mapping[str, SplitOverride]) -> None:

@@ -4,6 +4,7 @@ Owns when the cluster has to be asked, and the wait for its answer. Must not kno
 backend chooser decides.
 """
 
+from collections.abc import Collection
 from functools import partial
 from typing import Protocol
 
@@ -13,6 +14,7 @@ from meshlb.core.pins.pin import Proposal
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.errors import NoQuorumError, UpstreamError
 from meshlb.outcomes import Reason
+from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange.connection_search import (
     ConnectingExchange,
     find_connection,
@@ -71,19 +73,14 @@ class BackendSearch:
             if inquiry is not None:
                 await split.pools[0].connector.inquire(inquiry)
             choice = await table.decide(partial(self._choose_version, split))
-        (pool, proposal), refusal = choice, ""
-        if proposal is not None:
-            try:
-                pool = split.agreed(await table.claim(proposal), pool, self._state.failed_pools)
-            except NoQuorumError as error:
-                refusal = str(error)
-        context.reactor.catch_up()
-        if self._exchange.closed:
+        try:
+            pool = await confirm_pool(context, split, choice, self._state.failed_pools)
+        except UpstreamError as error:
+            if not self._exchange.closed:
+                self._state.log_failure(error)
+                self._exchange.refuse(503)
             return
-        if refusal:
-            self._state.log_failure(UpstreamError(503, refusal, outcome=Reason.NO_QUORUM))
-            self._exchange.refuse(503)
-        else:
+        if not self._exchange.closed:
             self._use_version(pool)
 
     def _use_version(self, pool: Pool) -> None:
@@ -92,14 +89,9 @@ class BackendSearch:
         self.choose_backend(pool, has_inquired=False)
 
     def leaves_pool(self, split: Split[Pool], error: UpstreamError) -> bool:
-        """Note that the request's pool has failed, and return True, if another one can take over.
-
-        A pool that is only full has not failed, nor has it if this node is to blame.
-        """
+        """Note that the request's pool has failed, and return True, if another can take over."""
         state, pool = self._state, self._state.route.pool
-        if pool is None or pool in state.failed_pools:
-            return False
-        if error.status == 503 and any(each.takes_pinned for each in pool.backends.values()):
+        if pool is None or pool in state.failed_pools or not has_failed(pool, error):
             return False
         state.failed_pools += (pool,)
         return bool(split.open_pools(state.failed_pools))
@@ -162,3 +154,30 @@ class BackendSearch:
     def abort(self) -> None:
         """End the exchange after an internal error."""
         self._exchange.abort()
+
+
+async def confirm_pool(
+    context: ListenerContext,
+    split: Split[Pool],
+    choice: tuple[Pool, Proposal | None],
+    failed: Collection[Pool],
+) -> Pool:
+    """Return the pool on which the cluster agrees, after `split` has made its `choice`.
+
+    Raises:
+        UpstreamError: this node may not begin a session.
+    """
+    pool, proposal = choice
+    try:
+        if proposal is None:
+            return pool
+        return split.agreed(await context.table.claim(proposal), pool, failed)
+    except NoQuorumError as error:
+        raise UpstreamError(503, str(error), outcome=Reason.NO_QUORUM) from error
+    finally:
+        context.reactor.catch_up()
+
+
+def has_failed(pool: Pool, error: UpstreamError) -> bool:
+    """Return whether `error` is a failure of `pool`, and not of a full queue or of this node."""
+    return error.status != 503 or not any(each.takes_pinned for each in pool.backends.values())

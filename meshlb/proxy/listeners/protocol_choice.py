@@ -13,6 +13,7 @@ from typing import Final
 import structlog
 
 from meshlb.config.schema import ListenerSettings
+from meshlb.core.affinity.split import Split
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import DownstreamError
 from meshlb.net.stream import ReactorStream, SocketChannel
@@ -157,7 +158,7 @@ class ProtocolChoice:
     ) -> None:
         name = hello.name or ""
         if self._may_go_on(sock, client, began_at, name):
-            pool = self._pools.passed_through(name) or self._pools.main
+            pool = self._pools.passed_through(name) or self._pools.target
             self._start_tunnel(sock, client, ends, pool, hello)
 
     def _serve(self, sock: SocketChannel, client: str, ends: AddressPair | None) -> None:
@@ -167,7 +168,7 @@ class ProtocolChoice:
         elif self._context.settings.speaks_http:
             self._start_stream(sock, partial(self._http, sock, client, ends))
         else:
-            self._start_tunnel(sock, client, ends, self._pools.main, NO_HELLO)
+            self._start_tunnel(sock, client, ends, self._pools.target, NO_HELLO)
 
     def _http(self, sock: SocketChannel, client: str, ends: AddressPair | None) -> Http1Connection:
         if self._context.settings.protocol == "forward":
@@ -179,7 +180,7 @@ class ProtocolChoice:
         sock: SocketChannel,
         client: str,
         ends: AddressPair | None,
-        pool: Pool,
+        pool: Pool | Split[Pool],
         hello: ServerNameResult,
     ) -> None:
         """Start a tunnel to `pool` for a client that has already sent `hello`. See `_admit`."""

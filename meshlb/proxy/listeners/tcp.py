@@ -3,8 +3,12 @@
 The client's bytes are not read before the backend is connected, so nothing has to be buffered.
 """
 
+from functools import partial
+
 import trio
 
+from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.split import Split
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import UpstreamError
 from meshlb.net.reactor import end_failed
@@ -13,7 +17,9 @@ from meshlb.net.tls.to_clients import client_at
 from meshlb.outcomes import WAITED_S, Reason
 from meshlb.proxy.admission.client_guards import Guards, admission_of
 from meshlb.proxy.context.listener_context import ListenerContext
+from meshlb.proxy.exchange.backend_search import has_failed
 from meshlb.proxy.listeners.handshakes import ServerNameResult
+from meshlb.proxy.listeners.pool_choice import agreed_pool
 from meshlb.proxy.logs.request_counts import place_of
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import Upstream
@@ -36,6 +42,7 @@ class TcpClient(ReactorStream):
         "_failure",
         "_pool",
         "_scope",
+        "_target",
         "_upstream",
     )
 
@@ -45,7 +52,7 @@ class TcpClient(ReactorStream):
         sock: SocketChannel,
         client: str,
         ends: AddressPair | None,
-        pool: Pool,
+        target: Pool | Split[Pool],
         hello: ServerNameResult,
     ) -> None:
         """Own `sock`, and start choosing a backend immediately.
@@ -58,7 +65,8 @@ class TcpClient(ReactorStream):
         self._ends = ends
         self._failure: Reason | None = None
         self._failed: list[Backend] = []
-        self._pool = pool
+        self._target = target
+        self._pool = target if isinstance(target, Pool) else None
         self._early = hello.early
         self._client = client_at(sock, client)
         shown = admission_of(context, self._client, sock, secure=not self.is_plain)
@@ -79,15 +87,8 @@ class TcpClient(ReactorStream):
 
     async def _connect(self) -> None:
         context = self._context
-        chooser, connector = self._pool.chooser, self._pool.connector
-        decision = chooser.route(None, self._client, context.table_now)
         try:
-            upstream = await connector.obtain(
-                decision,
-                fresh=True,
-                ends=connector.ends_of(self.fd, self._ends),
-                on_failed=self._failed.append,
-            )
+            decision, upstream = await self._reach_target()
         except UpstreamError as error:
             context.listener_counters.unserved += 1
             self._failure = error.outcome
@@ -110,6 +111,30 @@ class TcpClient(ReactorStream):
             asked_at=asked_at,
             pool=self._pool,
             has_sent=bool(self._early),
+        )
+
+    async def _reach_target(self) -> tuple[Decision[Backend], Upstream]:
+        """Connect to a backend; in a split, try the other pools if one fails."""
+        target, failed = self._target, list[Pool]()
+        while True:
+            pool = self._pool = await agreed_pool(self._context, target, self._client, failed)
+            self._failed.clear()
+            try:
+                return await self._reach(pool)
+            except UpstreamError as error:
+                if isinstance(target, Pool) or pool in failed or not has_failed(pool, error):
+                    raise
+                failed.append(pool)
+                if not target.open_pools(failed):
+                    raise
+
+    async def _reach(self, pool: Pool) -> tuple[Decision[Backend], Upstream]:
+        table, connector = self._context.table, pool.connector
+        route = partial(pool.chooser.route, None, self._client, self._context.table_now)
+        decision = await table.decide(route) if table.is_paused else route()
+        ends = connector.ends_of(self.fd, self._ends)
+        return decision, await connector.obtain(
+            decision, fresh=True, ends=ends, on_failed=self._failed.append
         )
 
     def review(self, guards: Guards) -> None:

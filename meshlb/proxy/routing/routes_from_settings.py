@@ -21,6 +21,7 @@ from meshlb.config.schema import (
 from meshlb.config.schema.client_checks import ChecksByHost
 from meshlb.config.schema.route import UnlessSettings
 from meshlb.config.schema.sites import NO_SITES, Site, Sites
+from meshlb.config.schema.tls import SniSettings
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.core.acme_schedule import ChallengeResponse
 from meshlb.core.affinity.split import Split, Splits
@@ -52,7 +53,7 @@ class ListenerPools:
     """The pools and routes that answer the clients of one listener.
 
     Attributes:
-        by_server_name: the pools to which TLS is passed through, by the name in the ClientHello.
+        by_server_name: the rules by which TLS is passed through, by the name in the ClientHello.
         routes: the pools for HTTP requests, by host and path.
         every: all of these pools, by their names.
         cookie_names: the load-balancer cookies of the pools that the listener itself names.
@@ -124,10 +125,8 @@ class ListenerPools:
         self.routes.tls_hosts = self._checks or None
 
     def _find_pools(self, settings: ListenerSettings, pools: Mapping[PoolName, Pool]) -> None:
-        self._main = None if settings.pool is None else pools[settings.pool]
-        self.by_server_name = ServerNames(
-            {name: pools[sni.pool] for sni in settings.sni for name in sni.names}
-        )
+        self._settings = settings
+        self.by_server_name = ServerNames({name: sni for sni in settings.sni for name in sni.names})
         sites = self._sites
         self.every = {name: pools[name] for name in (*settings.pools, *sites.pools)}
         self.has_sites = bool(sites.hosts)
@@ -156,12 +155,11 @@ class ListenerPools:
         stale: set[PoolName],
     ) -> None:
         known = {} if old is None else old.splits
-        own = (route.split for route in settings.routes if route.split)
         self.splits: dict[PoolWeights, Split[Pool]] = {
             weights: known[weights]
             if weights in known and stale.isdisjoint(weights.pools)
             else Split(weights.name, dict(weights), pools, shared)
-            for weights in dict.fromkeys((*own, *self._sites.splits))
+            for weights in dict.fromkeys((*settings.splits, *self._sites.splits))
         }
 
     def _make_own_routes(self, source: RouteSource, admin: AdminSettings) -> None:
@@ -254,7 +252,7 @@ class ListenerPools:
     def _cookie_names_of(self, pools: Iterable[PoolName]) -> list[bytes]:
         return sorted({name.encode() for pool in pools if (name := self.every[pool].cookie_name)})
 
-    def passed_through(self, name: str) -> Pool | None:
+    def passed_through(self, name: str) -> Pool | Split[Pool] | None:
         """Return the pool to which TLS is passed through for clients that ask for `name`.
 
         The listener's own routes come before those of a site, so a site cannot take their hosts.
@@ -266,13 +264,25 @@ class ListenerPools:
             r.place.host and is_for(r.place.host, host.encode()) for r in self._own_routes
         ):
             of_site = None
-        return self.by_server_name.find(name) or (self.every[of_site] if of_site else None)
+        if (sni := self.by_server_name.find(name)) is not None:
+            return self._target_of(sni)
+        return self.every[of_site] if of_site else None
+
+    @property
+    def target(self) -> Pool | Split[Pool]:
+        """The `pool` or the `split` of a TCP or UDP listener."""
+        return self._target_of(self._settings)
+
+    def _target_of(self, settings: ListenerSettings | SniSettings) -> Pool | Split[Pool]:
+        if settings.split is not None:
+            return self.splits[settings.split]
+        assert settings.pool is not None
+        return self.every[settings.pool]
 
     @property
     def main(self) -> Pool:
         """The listener's own `pool`, which may be missing only if the listener has routes."""
-        assert self._main is not None
-        return self._main
+        return self.every[self._settings.pools[0]]
 
 
 def all_routes(listener: ListenerSettings, sites: Sites) -> tuple[RouteSettings, ...]:

@@ -60,7 +60,7 @@ _CLIENT_CERTIFICATES: Final[Mapping[str, Entry]] = dict.fromkeys(
 )
 
 _LISTENER: Final[Mapping[str, Entry]] = {
-    **dict.fromkeys(("name", "bind", "http2", "sni", "proxy_protocol"), Without.EFFECT),
+    **dict.fromkeys(("name", "bind", "http2", "sni", "split", "proxy_protocol"), Without.EFFECT),
     "tls": {
         **dict.fromkeys(("cert", "key", "certificates", "acme"), Without.EFFECT),
         **dict.fromkeys(("min_version", "resumption"), Without.EFFECT),
@@ -128,7 +128,9 @@ _POOL: Final[Mapping[str, Entry]] = {
     "tls": {
         **dict.fromkeys(("ca", "verify", "server_name", "cert", "key", "min_version"), (Do.SEND,)),
     },
-    **dict.fromkeys(("proxy_protocol", "slow_start_s"), (Do.SEND,)),
+    **dict.fromkeys(
+        ("proxy_protocol", "slow_start_s", "close_when_down", "close_backups"), (Do.SEND,)
+    ),
     **_BUFFERS,
     "sticky": {
         **dict.fromkeys(("source", "name", "ttl_s", "max_age_s", "path"), (Do.SEND,)),

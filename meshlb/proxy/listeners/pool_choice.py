@@ -1,0 +1,47 @@
+"""Finds the pool of a TCP connection or a UDP flow, whose listener may split its clients.
+
+Must not know how a split decides, nor what the client sends.
+"""
+
+from collections.abc import Collection
+
+from meshlb.core.affinity.split import Split
+from meshlb.proxy.context.listener_context import ListenerContext
+from meshlb.proxy.exchange.backend_search import confirm_pool
+from meshlb.upstream.pool import Pool
+
+
+def pool_at_once(
+    context: ListenerContext,
+    target: Pool | Split[Pool],
+    client: bytes,
+    failed: Collection[Pool] = (),
+) -> Pool | None:
+    """Return the pool for `client`; None if that takes the cluster, see `agreed_pool`."""
+    if isinstance(target, Pool):
+        return target
+    if context.table.is_paused:
+        return None
+    now = context.table_now
+    if target.pools[0].chooser.sessions.find(None, client, now) is None:
+        return target.draw(1, failed)[0]
+    pool = target.follow(None, client, now)
+    return None if pool in failed else pool
+
+
+async def agreed_pool(
+    context: ListenerContext,
+    target: Pool | Split[Pool],
+    client: bytes,
+    failed: Collection[Pool] = (),
+) -> Pool:
+    """Return the pool for `client`, which could not reach the pools that have `failed`.
+
+    Raises:
+        UpstreamError: this node may not begin a session.
+    """
+    if isinstance(target, Pool):
+        return target
+    table = context.table
+    choice = await table.decide(lambda: target.choose(None, client, table.now(), failed=failed))
+    return await confirm_pool(context, target, choice, failed)
