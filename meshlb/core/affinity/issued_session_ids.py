@@ -18,10 +18,10 @@ from codecs import BOM_UTF8
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
+from meshlb.core.protocols.http.envelope import Envelope
 from meshlb.core.protocols.http.framing import NONE
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
-from meshlb.core.protocols.http.soap import Envelope
 from meshlb.model import KeySource
 
 ANSWER_BYTES_MAX: Final = 4 << 10

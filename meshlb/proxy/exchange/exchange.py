@@ -29,9 +29,9 @@ import trio
 
 from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.issued_session_ids import has_id_place, rule_out_id
+from meshlb.core.protocols.http.envelope import Envelope
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
-from meshlb.core.protocols.http.soap import Envelope
 from meshlb.core.protocols.http.websocket import agreed_protocols
 from meshlb.errors import Cause, DownstreamError, UpstreamError
 from meshlb.net.reactor import end_failed

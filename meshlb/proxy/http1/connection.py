@@ -25,11 +25,12 @@ import enum
 from typing import Final
 
 from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.protocols.http.envelope import Envelope
 from meshlb.core.protocols.http.fields import find_head_end
 from meshlb.core.protocols.http.framing import CHUNKED, CLOSE, NONE, BodyError, ChunkedReader
 from meshlb.core.protocols.http.request import RequestHead, without_expectation
 from meshlb.core.protocols.http.response import CHUNKED_LINE, CONTINUE, ResponseHead
-from meshlb.core.protocols.http.soap import GO_ON, Envelope, open_envelope, with_soap_header
+from meshlb.core.protocols.http.soap import GO_ON, open_envelope, with_soap_header
 from meshlb.core.protocols.http2.translation import PREFACE_HEAD
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import DownstreamError

@@ -20,13 +20,13 @@ import trio
 from meshlb.bounded import empty_if_over
 from meshlb.config.schema import AuthSettings
 from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.protocols.http.envelope import Envelope
 from meshlb.core.protocols.http.fields import field_value, filter_fields, hyphenated, without_fields
 from meshlb.core.protocols.http.forwarded import with_client_address
 from meshlb.core.protocols.http.paths import readings
 from meshlb.core.protocols.http.placeholders import ReturnAddress, login_url
 from meshlb.core.protocols.http.request import RequestHead, is_host
 from meshlb.core.protocols.http.response import ResponseHead
-from meshlb.core.protocols.http.soap import Envelope
 from meshlb.errors import UpstreamError
 from meshlb.net import own_time
 from meshlb.proxy.logins.route_login import LoginDecision, LoginRequest, Proof, RouteLogin

@@ -27,6 +27,7 @@ from typing import ClassVar, Final, NamedTuple
 
 from meshlb.bounded import MEMO_KEY_BYTES_MAX
 from meshlb.core.affinity.issued_session_ids import EVENT_STREAM
+from meshlb.core.protocols.http.envelope import Envelope
 from meshlb.core.protocols.http.fields import find_response_end
 from meshlb.core.protocols.http.framing import (
     CHUNKED,
@@ -42,7 +43,6 @@ from meshlb.core.protocols.http.response import (
     ResponseHead,
     ResponseParser,
 )
-from meshlb.core.protocols.http.soap import Envelope
 from meshlb.errors import UpstreamError
 from meshlb.net.reactor import BROKEN, READ, WRITE, Reactor
 from meshlb.net.sockets.local_ports import skip_time_wait

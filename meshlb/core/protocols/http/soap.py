@@ -1,6 +1,6 @@
 """Session keys in a SOAP Header, which are read before a request is decided on.
 
-Owns which bodies are searched, how many of their bytes, and how much of an envelope (SOAP 1.1 and
+Owns which bodies are searched, and how much of an envelope (SOAP 1.1 and
 1.2) is read: nothing after its Header. The body itself stays as it is: its next reader forwards the
 same bytes. Must not know rules or pools.
 
@@ -10,10 +10,11 @@ declaration, and with it every entity that the document defines, ends the search
 
 import re
 from collections.abc import Iterable, Mapping
-from typing import Final, Protocol
+from typing import Final
 from xml.parsers import expat
 
-from meshlb.core.protocols.http.framing import BodyError, BodyKind, ChunkedReader
+from meshlb.core.protocols.http.envelope import Envelope
+from meshlb.core.protocols.http.framing import BodyKind
 from meshlb.core.protocols.http.request import RequestHead, without_expectation
 from meshlb.core.protocols.http.response import ResponseHead
 
@@ -139,72 +140,11 @@ class SoapHeaderReader:
             raise _Answered
 
 
-ENVELOPE_BYTES_MAX: Final = 64 << 10
-"""The maximum number of bytes at the start of a body, including its framing, within which the
-Header has to end. Otherwise the request has no session key."""
-
 MEDIA_TYPES: Final = frozenset((b"text/xml", b"application/soap+xml", b"application/xml"))
 """The media types of an envelope. They do not include multipart/related, where the envelope is only
 one of several parts."""
 
 _find_charset = re.compile(rb'(?i);[ \t]*charset="?([^\s";]+)').search
-
-
-class BodyReader(Protocol):
-    """Looks for session keys in the content of a body, as `SoapHeaderReader` does."""
-
-    @property
-    def found(self) -> dict[str, bytes]:
-        """The keys, by name."""
-
-    def feed(self, piece: bytes, *, ended: bool = False) -> bool:
-        """Read the next piece, and return whether `found` is complete.
-
-        `ended` means that nothing follows.
-        """
-
-
-class Envelope:
-    """The start of a request's or response's body, which may contain a session key.
-
-    Removes the framing for its `BodyReader`.
-
-    Attributes:
-        found: the texts of the requested elements by name.
-    """
-
-    def __init__(self, head: RequestHead | ResponseHead, header: BodyReader) -> None:
-        """Start the body that follows `head`; see `open_envelope`."""
-        self.found = header.found
-        self._header = header
-        self._left_bytes = ENVELOPE_BYTES_MAX
-        self._chunks: ChunkedReader | None = None
-        if head.body.kind is BodyKind.CHUNKED:
-            is_response = isinstance(head, ResponseHead)
-            self._chunks = ChunkedReader(decode=True, is_response=is_response)
-        elif head.body.kind is BodyKind.LENGTH:
-            self._left_bytes = min(head.body.length, ENVELOPE_BYTES_MAX)
-
-    def feed(self, piece: bytes) -> bool:
-        """Read the next bytes of the connection; those after the body are ignored.
-
-        Returns:
-            Whether `found` is complete.
-        """
-        piece = piece[: self._left_bytes]
-        self._left_bytes -= len(piece)
-        ended = not self._left_bytes
-        if self._chunks is not None:
-            try:
-                ended = self._chunks.feed(piece)[1] or ended
-            except BodyError:
-                ended = True  # the code that forwards the body reports the error
-            piece = self._chunks.payload()
-        return self._header.feed(piece, ended=ended)
-
-    def end(self) -> None:
-        """Finish the body: nothing follows, whatever the framing says."""
-        self._header.feed(b"", ended=True)
 
 
 def open_envelope(head: RequestHead | ResponseHead, names: Iterable[str]) -> Envelope | None:

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from meshlb.core.protocols.http.soap import ENVELOPE_BYTES_MAX
+from meshlb.core.protocols.http.envelope import ENVELOPE_BYTES_MAX
 from tests.fakes.soap import CLIENT_ID, GROUP_ID, element, envelope, reply_to
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually, scripted

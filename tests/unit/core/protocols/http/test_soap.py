@@ -7,13 +7,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshlb.core.protocols.http.envelope import ENVELOPE_BYTES_MAX, Envelope
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.core.protocols.http.response import ResponseParser
 from meshlb.core.protocols.http.soap import (
     DEPTH_MAX,
-    ENVELOPE_BYTES_MAX,
     ROUNDS_MAX,
-    Envelope,
     SoapHeaderReader,
     open_envelope,
     with_soap_header,
