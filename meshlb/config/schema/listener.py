@@ -248,9 +248,10 @@ class ListenerSettings(DeclaredTable):
     connection. Usually that means that the user has closed the page. Set `false` for clients that
     half-close after the request and then wait for the response, such as `nc -N`."""
 
-    access_log: Annotated[LogDestination, LOG_DESTINATION] | None = option_for(HTTP + FORWARD)
+    access_log: Annotated[LogDestination, LOG_DESTINATION] | None = option_for(ALL_PROTOCOLS)
     """Where to write one line per response, once the response is complete or aborted. Status 499
-    means that the client left before the response. A WebSocket is logged as its 101 response.
+    means that the client left before the response. A TCP connection, a UDP flow and a tunnel get
+    [a line when they end](monitoring/requests.md#connections-and-tunnels).
 
     Lines are written once a second. A file is reopened each time, so you can rotate it without a
     signal. URLs may contain secrets, so only the file's owner and group get access to it.
@@ -260,9 +261,7 @@ class ListenerSettings(DeclaredTable):
     or to `server=unix:PATH`. For a file with such a name, write `"./stdout"`.
     """
 
-    access_log_format: Literal["json", "combined"] = option_for(
-        HTTP + FORWARD, default="json", elsewhere=Elsewhere.IGNORED
-    )
+    access_log_format: Literal["json", "combined"] = option_for(ALL_PROTOCOLS, default="json")
     """The format of the `access_log`. `"combined"` is the format of Apache and nginx, which
     GoAccess and AWStats read; its times are in UTC.
 
@@ -280,8 +279,8 @@ class ListenerSettings(DeclaredTable):
     `connect_ms`, `error`, `tried`, `moved_from` and `trace_id`.
     """
 
-    access_log_only: LogFilterSettings | None = option_for(HTTP + FORWARD)
-    """Which requests are logged. By default all are."""
+    access_log_only: LogFilterSettings | None = option_for(ALL_PROTOCOLS)
+    """Which requests and connections are logged. By default all are."""
 
     tracing: TracingSettings | None = option_for(HTTP)
     """The export of spans. By default there is none."""

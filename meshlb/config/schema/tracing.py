@@ -26,7 +26,8 @@ class LogFilterSettings(Table):
     slower_than_s: Annotated[float, duration("1ms", "1d")] | None = Field(
         default=None, alias="slower_than"
     )
-    """Also log requests whose response has ended more than this long after they arrived."""
+    """Also log requests whose response has ended more than this long after they arrived, and
+    connections that have waited this long for a backend."""
 
 
 class TracingSettings(Table):

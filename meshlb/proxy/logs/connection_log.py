@@ -14,8 +14,8 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from meshlb.config.schema.tracing import LogFilterSettings
+from meshlb.core.connection_line import ConnectionLine, EndedBy
 from meshlb.errors import Cause
-from meshlb.logs.connection_line import ConnectionLine, EndedBy
 from meshlb.outcomes import Blame, Reason
 from meshlb.proxy.logs.access_line import (
     CLIENT_CLOSED_REQUEST,
