@@ -252,6 +252,7 @@ def _secret_files(settings: Settings, file: Path) -> Iterator[Path]:
                 yield listener.tls.acme.account_key_file
         if listener.parent_credentials_file is not None:
             yield listener.parent_credentials_file
+        yield from (each.credentials_file for each in listener.parents if each.credentials_file)
         if listener.users_file is not None:
             yield listener.users_file
     for pool in settings.pools.values():

@@ -546,6 +546,28 @@ def _forward_proxies(document: Document) -> Iterator[str]:
             yield f'{shown}: required: the allowed destinations, such as ["*.control.example:443"]'
         if "parent_credentials_file" in listener and "parent" not in listener:
             yield f"{paths.show(place, 'parent_credentials_file')}: requires `parent`"
+        if "parent" in listener and "parents" in listener:
+            yield f"{paths.show(place, 'parent')}: not together with `parents`; move it there"
+        for at, parent in paths.find(listener, "parents.*"):
+            if fault := _fault_of_parent(_keys(parent), _keys(document.get("pool"))):
+                yield f"{paths.show((*place, *at))}: {fault}"
+
+
+def _fault_of_parent(parent: Document, pools: Document) -> str:
+    if ("url" in parent) == ("pool" in parent):
+        return "expected either `url` or `pool`"
+    if not isinstance(name := parent.get("pool"), str):
+        return ""
+    if name not in pools:
+        return f'there is no pool "{name}"'
+    pool = _keys(pools[name])
+    if pool.get("protocol") == "h2":
+        return f"parents are asked in HTTP/1.1; remove pool.{name}.protocol"
+    if _keys(pool.get("tls")).get("use_request_host"):
+        return f"a parent has its own name; remove pool.{name}.tls.use_request_host"
+    if any(by != "source-ip" for _, by in paths.find(pool, "sticky.*.by")):
+        return f'only `by = "source-ip"` keeps a client at a parent; change pool.{name}.sticky'
+    return ""
 
 
 def _pools_reached_by_tcp(document: Document) -> frozenset[str]:
@@ -563,7 +585,13 @@ def _pools_of(listener: Any) -> frozenset[str]:
     splits = (_keys(split) for at in SPLITS for _, split in paths.find(listener, at))
     return frozenset(
         str(name)
-        for pattern in ("pool", "sni.*.pool", "routes.*.pool", "routes.*.auth.pool")
+        for pattern in (
+            "pool",
+            "sni.*.pool",
+            "routes.*.pool",
+            "routes.*.auth.pool",
+            "parents.*.pool",
+        )
         for _, name in paths.find(listener, pattern)
     ).union(*splits)
 

@@ -299,6 +299,7 @@ READERS: Final[Mapping[str, Callable[[Path], object]]] = {
     "listener.*.users_file": read_users,
     "listener.*.routes.*.users_file": read_users,
     "listener.*.parent_credentials_file": read_credentials,
+    "listener.*.parents.*.credentials_file": read_credentials,
     "listener.*.routes.*.files": read_folder,
 }
 """The functions that check the named files; the node reads the files again when it needs them."""

@@ -18,7 +18,10 @@ from meshlb.config.schema.table import Table
 from meshlb.files.memory_files import memory_file, path_of
 
 NAMED: Final = frozenset(
-    ("ca", "cert", "client_ca", "client_crl", "key", "parent_credentials_file", "users_file")
+    (
+        *("ca", "cert", "client_ca", "client_crl", "key"),
+        *("credentials_file", "parent_credentials_file", "users_file"),
+    )
 )
 """The options that name a small file which a data plane reads."""
 

@@ -421,7 +421,7 @@ NOT_MEASURED = {
     "These are for other listeners than those of HTTP": (
         *("listener.protocol", "listener.sni", "listener.from", "listener.not_from"),
         *("listener.allow", "listener.users_file", "listener.parent"),
-        "listener.parent_credentials_file",
+        *("listener.parent_credentials_file", "listener.parents", "listener.direct"),
     ),
     "These affect only the handshake": (
         *("listener.tls.certificates", "listener.tls.acme", "listener.tls.min_version"),

@@ -86,6 +86,24 @@ class ConnectionLimitSettings(Table):
     site."""
 
 
+class ParentSettings(Table):
+    """A parent proxy, through which a forward proxy reaches destinations."""
+
+    url: Annotated[Address, PROXY_URL] | None = None
+    """The address of the parent."""
+
+    pool: Annotated[PoolName, LABEL] | None = None
+    """A pool whose backends are parents, in place of `url`. They have health checks, weights,
+    backups and sticky rules like any other backends, and can be drained."""
+
+    credentials_file: Annotated[Path, COMMON_FILE] | None = None
+    """A file with the `NAME:PASSWORD` for logging in to this parent. A reload reads it again."""
+
+    to: tuple[Annotated[AllowedDestination, DESTINATION], ...] = ()
+    """Use this parent only for these destinations, which are written as in `allow`. If the list is
+    empty, it is used for all."""
+
+
 class ListenerSettings(DeclaredTable):
     """A socket that accepts clients. A node may have several."""
 
@@ -192,6 +210,15 @@ class ListenerSettings(DeclaredTable):
         FORWARD, in_python=True
     )
     """A file with the `NAME:PASSWORD` for logging in to the `parent`. A reload reads it again."""
+
+    parents: tuple[ParentSettings, ...] = option_for(FORWARD, default=(), in_python=True)
+    """Several parent proxies, in place of `parent`. A request uses the first one that works."""
+
+    direct: tuple[Annotated[AllowedDestination, DESTINATION], ...] = option_for(
+        FORWARD, default=(), in_python=True
+    )
+    """The destinations that a forward proxy reaches without a parent, written as in `allow`. They
+    still have to be allowed. A network matches only requests that name an address."""
 
     tls: TlsSettings | None = option_for(HTTP + TCP + FORWARD)
     """The certificates to present to clients. Without them the listener does not use TLS."""
@@ -326,6 +353,7 @@ class ListenerSettings(DeclaredTable):
             *(self.split.pools if self.split else ()),
             *(pool for sni in self.sni for pool in sni.pools),
             *(pool for route in self.routes for pool in route.pools),
+            *(parent.pool for parent in self.parents),
             *(route.auth.pool for route in self.routes if route.auth is not None),
         )
         return tuple(dict.fromkeys(name for name in names if name is not None))
@@ -340,6 +368,7 @@ class ListenerSettings(DeclaredTable):
     def unsplit_pools(self) -> set[PoolName]:
         """The pools that this listener uses on their own, and not only as one of a split."""
         names = {self.pool, *(sni.pool for sni in self.sni), *(each.pool for each in self.routes)}
+        names.update(parent.pool for parent in self.parents)
         names.update(route.auth.pool for route in self.routes if route.auth is not None)
         return {name for name in names if name is not None}
 
