@@ -11,8 +11,8 @@ address. Otherwise the owner of a public name could lead clients into the networ
     10.0.0.0/8:443           a network of addresses
     *:443                    every host with a public address
 
-The port may be `*`. An IPv6 address is written in brackets. This module must not know how names are
-looked up.
+The port may be `*`, or a range such as `8000-8999`. An IPv6 address is written in brackets. This
+module must not know how names are looked up, nor who asks: `core.forward_access` does.
 """
 
 import re
@@ -20,6 +20,7 @@ from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from typing import Final, Self
 
+from meshlb.core.networks import Networks
 from meshlb.core.protocols.http.forwarded import Ip, as_ip, unmapped
 from meshlb.model import Address
 from meshlb.records import dataclass
@@ -27,10 +28,10 @@ from meshlb.text.digits import whole_number
 
 ANY: Final = "*"
 
-ANY_PORT: Final = 0
-
 PORT_MAX: Final = 65_535
 """The highest port of TCP and UDP."""
+
+ALL_PORTS: Final = range(1, PORT_MAX + 1)
 
 _is_name = re.compile(
     r"(?=.{1,253}\Z)(?:[a-z0-9_][a-z0-9_-]{0,62}\.)*(?![0-9]+\Z|0x)[a-z0-9_][a-z0-9_-]{0,62}",
@@ -51,6 +52,11 @@ _NEAR: Final = (
 )
 """Addresses that look public, but lead to the surroundings of the proxy."""
 
+_PRIVATE: Final = Networks(
+    ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7")
+)
+"""The addresses that organisations give their own machines (RFC 1918, 6598, 4193)."""
+
 _NAT64: Final = IPv6Network("64:ff9b::/96")
 """The IPv4 addresses as hosts without IPv4 see them (RFC 6052 2.1)."""
 
@@ -67,8 +73,7 @@ class AllowedDestination:
     It is empty if the entry has a `network`.
     """
     network: IPv4Network | IPv6Network | None
-    port: int
-    """The port; `ANY_PORT` allows all of them."""
+    ports: range
 
     @classmethod
     def parse(cls, text: str) -> Self:
@@ -81,25 +86,10 @@ class AllowedDestination:
         if not colon or not host:
             raise ValueError(f"{text!r} has no port")
         name, network = _read_host(host)
-        return cls(text, name, network, ANY_PORT if port == ANY else _read_port(port))
+        return cls(text, name, network, read_ports(port))
 
     def __str__(self) -> str:
         return self.text
-
-    def takes_port(self, port: int) -> bool:
-        return self.port in (port, ANY_PORT)
-
-    def takes_address(self, ip: Ip) -> bool:
-        network = self.network
-        return network is not None and ip.version == network.version and ip in network
-
-    def takes_name(self, name: str) -> bool:
-        """Return whether the entry allows the host `name`, which is in lower case."""
-        if self.name.startswith("*."):
-            return name.partition(".")[2] == self.name[2:]
-        if self.name.startswith("."):
-            return f".{name}".endswith(self.name)
-        return self.name in (name, ANY)
 
 
 def _read_host(host: str) -> tuple[str, IPv4Network | IPv6Network | None]:
@@ -113,28 +103,54 @@ def _read_host(host: str) -> tuple[str, IPv4Network | IPv6Network | None]:
     return name, None
 
 
-def _read_port(text: str) -> int:
-    port = whole_number(text, at_least=1, at_most=PORT_MAX)
-    if port is None:
+def read_ports(text: str) -> range:
+    """Return the ports of `443`, `8000-8999` or `*`; raise `ValueError` for any other text."""
+    if text == ANY:
+        return ALL_PORTS
+    ends = [whole_number(each, at_least=1, at_most=PORT_MAX) for each in text.split("-", 1)]
+    first, last = ends[0], ends[-1]
+    if first is None or last is None or first > last:
         raise ValueError(f"{text!r} is not a port")
-    return port
+    return range(first, last + 1)
 
 
 class AllowList:
-    """All entries of a listener; a destination needs only one that allows it."""
+    """A list of destinations, with an index: lists of blocked names have thousands of entries."""
 
-    def __init__(self, entries: Iterable[AllowedDestination]) -> None:
-        self._entries = tuple(entries)
+    def __init__(self, entries: Iterable[AllowedDestination], *, private: bool = False) -> None:
+        """With `private`, the addresses of private networks are treated like public ones."""
+        self._private = private
+        self._names: dict[str, list[range]] = {}
+        networks: dict[range, list[object]] = {}
+        for entry in entries:
+            if entry.network is None:
+                self._names.setdefault(entry.name, []).append(entry.ports)
+            else:
+                networks.setdefault(entry.ports, []).append(entry.network)
+        self._networks = {ports: Networks.of(each) for ports, each in networks.items()}
+
+    def has_name(self, name: str, port: int) -> bool:
+        """Return whether an entry matches the host `name`, which is in lower case."""
+        labels = name.split(".")
+        domains = ["." + ".".join(labels[start:]) for start in range(len(labels))]
+        spellings = (ANY, name, "*." + name.partition(".")[2], *domains)
+        return any(port in ports for each in spellings for ports in self._names.get(each, ()))
+
+    def has_address(self, ip: Ip, port: int) -> bool:
+        """Return whether an entry with an address or a network matches."""
+        ip = unmapped(ip)
+        return any(port in ports and each.has(ip) for ports, each in self._networks.items())
+
+    def has_networks(self, port: int) -> bool:
+        """Return whether `has_address` is true for any address."""
+        return any(port in ports for ports in self._networks)
 
     def takes_host(self, destination: Address) -> bool:
         """Return whether a request may name `destination`, a result of `destination_of`."""
         ip = as_ip(destination.host)
         if ip is not None:
             return self.takes_address(ip, destination.port, is_named=False)
-        return any(
-            entry.takes_port(destination.port) and entry.takes_name(destination.host)
-            for entry in self._entries
-        )
+        return self.has_name(destination.host, destination.port)
 
     def takes_address(self, ip: Ip, port: int, *, is_named: bool = True) -> bool:
         """Return whether a connection to `ip` may be made.
@@ -144,11 +160,10 @@ class AllowList:
             is_named: whether an allowed host name has led to `ip`; otherwise the client itself
                 named it.
         """
-        ip = unmapped(ip)
-        entries = [entry for entry in self._entries if entry.takes_port(port)]
-        if any(entry.takes_address(ip) for entry in entries):
+        if self.has_address(ip, port):
             return True
-        return is_public(ip) and (is_named or any(entry.name == ANY for entry in entries))
+        is_open = is_public(ip) or (self._private and _PRIVATE.has(unmapped(ip)))
+        return is_open and (is_named or self.has_name(ANY, port))
 
 
 def destination_of(authority: bytes, *, default_port: int | None = None) -> Address | None:
