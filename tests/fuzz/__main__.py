@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 TARGETS = (
-    *("codec", "fast_http2", "fast_path", "http", "imports", "members", "names"),
+    *("codec", "fast_http2", "fast_path", "http", "imports", "members", "names", "soap"),
     *("pins", "redis", "scripts", "sealing", "turns", "merges", "certificates"),
 )
 INPUT_BYTES_MAX = 2_048

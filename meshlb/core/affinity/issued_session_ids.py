@@ -18,8 +18,7 @@ from codecs import BOM_UTF8
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
-from meshlb.core.protocols.http.envelope import Envelope
-from meshlb.core.protocols.http.framing import NONE
+from meshlb.core.protocols.http.envelope import Envelope, is_searchable
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.model import KeySource
@@ -221,8 +220,4 @@ def begins_event_stream(request: RequestHead, response: ResponseHead) -> Envelop
 
 
 def _has_readable_body(response: ResponseHead) -> bool:
-    return (
-        response.status == 200
-        and response.body.kind is not NONE
-        and (response.field(b"content-encoding") or b"identity").lower() == b"identity"
-    )
+    return response.status == 200 and is_searchable(response)

@@ -14,11 +14,13 @@ from typing import Final
 
 from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.split import Split
+from meshlb.core.protocols.http.envelope import Envelope
 from meshlb.core.protocols.http.forwarded import ClientFacts, as_ip
 from meshlb.core.protocols.http.framing import may_be_request_trailer
 from meshlb.core.protocols.http.placeholders import NO_VARIABLES, RequestVariables
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead, date_line
+from meshlb.core.protocols.http.soap import open_envelope
 from meshlb.core.protocols.http.trace_context import TraceParent
 from meshlb.core.protocols.tls.names_and_tickets import DNS_NAME, DNS_NAME_BYTES_MAX
 from meshlb.errors import Cause, DownstreamError, LongResponseHeadError, UpstreamError
@@ -283,6 +285,13 @@ class RequestState:
             return route
         client = self.client_of(request)
         return routes.answering(request, client=client.address, secure=client.secure)
+
+    def needed_envelope(self, request: RequestHead) -> Envelope | None:
+        """Return the body of the next request, if its SOAP Header may have the session key."""
+        for pool in self.find_route(request).pools:
+            if pool.chooser.sessions.needs_body(request, self._client, self._context.table_now):
+                return open_envelope(request, pool.chooser.soap_names)
+        return None
 
     def backend_host(self, request: RequestHead) -> str:
         """Return the host that the backend gets for `request`; empty unless it is a DNS name."""

@@ -30,7 +30,7 @@ from meshlb.core.protocols.http.fields import find_head_end
 from meshlb.core.protocols.http.framing import CHUNKED, CLOSE, NONE, BodyError, ChunkedReader
 from meshlb.core.protocols.http.request import RequestHead, without_expectation
 from meshlb.core.protocols.http.response import CHUNKED_LINE, CONTINUE, ResponseHead
-from meshlb.core.protocols.http.soap import GO_ON, open_envelope, with_soap_header
+from meshlb.core.protocols.http.soap import GO_ON, with_soap_header
 from meshlb.core.protocols.http2.translation import PREFACE_HEAD
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import DownstreamError
@@ -406,11 +406,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         Args:
             begun: all received bytes, from the start of this request's head.
         """
-        pool = next(iter(self.exchange.state.find_route(request).pools), None)
-        now = self._context.table_now
-        if pool is None or not pool.chooser.sessions.needs_body(request, self.client, now):
-            return False
-        envelope = open_envelope(request, pool.chooser.soap_names)
+        envelope = self.exchange.state.needed_envelope(request)
         if envelope is None:
             return False
         body = self._buffer

@@ -11,10 +11,12 @@ taken them, and a backend's bytes wait for the client's window, while the backen
 from typing import Final, Protocol
 
 from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.protocols.http.envelope import Envelope
 from meshlb.core.protocols.http.fields import filter_fields
 from meshlb.core.protocols.http.framing import CHUNKED, NONE
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
+from meshlb.core.protocols.http.soap import with_soap_header
 from meshlb.core.protocols.http2.frames import ErrorCode
 from meshlb.core.protocols.http2.hpack import Field, encode
 from meshlb.core.protocols.http2.session import Http2Session, RequestStream
@@ -95,6 +97,7 @@ class Http2Stream(RequestStream, ClientConnection):
     __slots__ = (
         "_block",
         "_connection",
+        "_enveloped",
         "_flowing",
         "_held",
         "_held_bytes",
@@ -138,6 +141,8 @@ class Http2Stream(RequestStream, ClientConnection):
 
     def _expect_body(self) -> None:
         """Forget the body of an earlier request."""
+        self._enveloped: tuple[RequestHead, Envelope, float] | None = None
+        """A request with its deadline, until the SOAP Header in its body is complete."""
         self._leftover: UnreadBodyLimits | None = None
         self._flowing = False
         self._held: list[bytes] = []
@@ -181,7 +186,35 @@ class Http2Stream(RequestStream, ClientConnection):
             self._is_chunked = request.body.kind is CHUNKED
             if not self._is_chunked and not request.upgrade:
                 self.stated_bytes = request.body.length
+            if context.heads.reads_soap and self._waits_for_envelope(request):
+                return
         connection.asking.append((self, request))
+
+    def _waits_for_envelope(self, request: RequestHead) -> bool:
+        """Read the SOAP Header first if it may have the session key; return whether it may."""
+        envelope = self.exchange.state.needed_envelope(request)
+        if envelope is None:
+            return False
+        connection = self._connection
+        deadline = self.progress_at + connection.context.settings.timeouts.head_s
+        self._enveloped = request, envelope, deadline
+        connection.check_by(deadline)
+        if request.expect_continue:
+            connection.session.send_fields(self, encode([(b":status", b"100")]), ended=False)
+        return True
+
+    def _read_envelope(self, piece: bytes, *, ended: bool = False) -> None:
+        """Read a piece of the held body, and begin once the SOAP Header is complete."""
+        assert self._enveloped is not None
+        request, envelope, _ = self._enveloped
+        if ended:
+            envelope.end()
+        if ended or envelope.feed(piece):
+            self._enveloped = None
+            self._connection.asking.append((self, with_soap_header(request, envelope.found)))
+        else:  # The rest of the Header may not fit into the window.
+            size_bytes, self._held_bytes = self._held_bytes, 0
+            self.acknowledge(size_bytes)
 
     def resume(self, begun: BegunExchange) -> None:
         """Take over a request from the fast path; the session has opened this stream for it."""
@@ -207,10 +240,13 @@ class Http2Stream(RequestStream, ClientConnection):
         else:
             if self._is_chunked:
                 content = b"%x\r\n%b\r\n" % (len(content), content) if content else b""
-            self._held.append(content)
+            if content:
+                self._held.append(content)
             self._held_bytes += size_bytes
             if self._flowing:
                 self.read_body()
+            elif self._enveloped is not None:
+                self._read_envelope(content)
 
     def on_headers(self, fields: list[Field]) -> None:
         """Handle the trailers after the body."""
@@ -225,6 +261,8 @@ class Http2Stream(RequestStream, ClientConnection):
         """Handle the end of the request."""
         if self._pipe is not None:
             self._pipe.end()
+        elif self._enveloped is not None:
+            self._read_envelope(b"", ended=True)
         elif self._leftover is None:
             if self._flowing:
                 self.read_body()
@@ -287,6 +325,7 @@ class Http2Stream(RequestStream, ClientConnection):
     def give_up_body(self) -> None:
         """Discard the rest of the request's body."""
         self._leftover = UnreadBodyLimits(self._connection.context.reactor.now, is_missing=True)
+        self._enveloped = None
         self._held.clear()
         size_bytes, self._held_bytes = self._held_bytes, 0
         self.acknowledge(size_bytes)
@@ -411,7 +450,7 @@ class Http2Stream(RequestStream, ClientConnection):
             return self._leftover.due_at(self.progress_at)
         if self._is_complete:  # The exchange is over, but the client has not taken all of it.
             return self.progress_at + self._connection.context.settings.timeouts.idle_s
-        return due_at(self.exchange)
+        return due_at(self.exchange) if self._enveloped is None else self._enveloped[2]
 
     def time_out(self) -> None:
         """End the request, because the time from `due_at` has come."""
@@ -419,6 +458,8 @@ class Http2Stream(RequestStream, ClientConnection):
             self._reset(ErrorCode.NO_ERROR)
         elif self._is_complete:
             self.abort()
+        elif self._enveloped is not None:
+            self.exchange.reject_head(DownstreamError(408, "the SOAP Header took too long"))
         else:
             time_out(self.exchange)
 

@@ -7,12 +7,15 @@ Run as `python -m tests.peers.backends.soap --name NAME --port PORT`.
 """
 
 import argparse
+import email
+import gzip
 import uuid
+import zlib
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import ClassVar
 from xml.etree import ElementTree
 
-from tests.fakes.soap import GROUP_ID, envelope, reply_to
+from tests.fakes.soap import GROUP_ID, SOAP_12, envelope, reply_to
 
 WSDL = """<?xml version="1.0"?>
 <definitions name="Counter" targetNamespace="urn:counter" xmlns:t="urn:counter"
@@ -61,24 +64,42 @@ class SoapHandler(BaseHTTPRequestHandler):
         self._answer(200, WSDL)
 
     def do_POST(self) -> None:
-        asked = ElementTree.fromstring(self.rfile.read(int(self.headers["Content-Length"])))
+        asked = ElementTree.fromstring(self._read_envelope())
+        version = asked.tag[1:].partition("}")[0]
         group = next(asked.iter(GROUP_ID), None)
         if group is None:
             key = f"urn:uuid:{uuid.uuid4()}"
             self.calls[key] = 1
             answer = ANSWER.format(self.backend_name, 1)
-            self._answer(200, envelope(reply_to(key), body=answer))
+            self._answer(200, envelope(reply_to(key), body=answer, version=version))
         elif group.text in self.calls:
             self.calls[group.text] += 1
             answer = ANSWER.format(self.backend_name, self.calls[group.text])
-            self._answer(200, envelope(body=answer))
+            self._answer(200, envelope(body=answer, version=version))
         else:
             self._answer(500, envelope(body=FAULT))
+
+    def _read_envelope(self) -> bytes:
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        if "Transfer-Encoding" in self.headers:
+            while size := int(self.rfile.readline(), 16):
+                body += self.rfile.read(size + 2)[:-2]
+            self.rfile.readline()
+        if "Content-Encoding" in self.headers:
+            body = zlib.decompress(body, 32 + zlib.MAX_WBITS)
+        if self.headers.get_content_maintype() == "multipart":
+            head = f"Content-Type: {self.headers['Content-Type']}\r\n\r\n".encode()
+            body = email.message_from_bytes(head + body).get_payload(0).get_payload(decode=True)
+        return body
 
     def _answer(self, status: int, text: str) -> None:
         body = text.encode()
         self.send_response(status)
-        self.send_header("Content-Type", "text/xml; charset=utf-8")
+        media_type = "application/soap+xml" if SOAP_12 in text else "text/xml"
+        self.send_header("Content-Type", f"{media_type}; charset=utf-8")
+        if "gzip" in self.headers.get("Accept-Encoding", ""):
+            body = gzip.compress(body)
+            self.send_header("Content-Encoding", "gzip")
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)

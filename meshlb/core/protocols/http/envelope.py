@@ -4,6 +4,7 @@ Owns how many bytes are searched, and how they are unpacked. The body itself sta
 not know what a key looks like.
 """
 
+import zlib
 from typing import Final, Protocol
 
 from meshlb.core.protocols.http.framing import BodyError, BodyKind, ChunkedReader
@@ -11,7 +12,11 @@ from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
 
 ENVELOPE_BYTES_MAX: Final = 64 << 10
-"""How many bytes at the start of a body are searched, including its framing."""
+"""How many bytes at the start of a body are searched: as they arrive, and again once they are
+decompressed."""
+
+_COMPRESSED: Final = (b"gzip", b"x-gzip", b"deflate")
+_GZIP_OR_ZLIB: Final = 32 + zlib.MAX_WBITS
 
 
 class BodyReader(Protocol):
@@ -28,19 +33,47 @@ class BodyReader(Protocol):
         """
 
 
+def is_searchable(head: RequestHead | ResponseHead) -> bool:
+    """Return whether a body follows `head`, in an encoding that `Envelope` can unpack."""
+    return head.body.kind is not BodyKind.NONE and _encoding(head) in (b"identity", *_COMPRESSED)
+
+
+def _encoding(head: RequestHead | ResponseHead) -> bytes:
+    return (head.field(b"content-encoding") or b"identity").lower()
+
+
+class _Decompressor:
+    """Unpacks gzip, and `deflate` with zlib's header (RFC 9110) or without it (.NET)."""
+
+    def __init__(self) -> None:
+        self._stream: zlib._Decompress | None = None
+        self._left_bytes = ENVELOPE_BYTES_MAX
+
+    def unpack(self, piece: bytes) -> tuple[bytes, bool]:
+        """Return the content of `piece`, and whether no more is to be had."""
+        if not (piece and self._left_bytes):
+            return b"", not self._left_bytes
+        if self._stream is None:
+            has_header = piece[0] == 0x1F or piece[0] & 0x0F == zlib.DEFLATED
+            self._stream = zlib.decompressobj(_GZIP_OR_ZLIB if has_header else -zlib.MAX_WBITS)
+        try:
+            content = self._stream.decompress(piece, self._left_bytes)
+        except zlib.error:
+            return b"", True
+        self._left_bytes -= len(content)
+        return content, self._stream.eof or not self._left_bytes
+
+
 class Envelope:
     """The start of a request's or response's body, which may contain a session key.
 
-    Removes the framing for its `BodyReader`.
-
-    Attributes:
-        found: the texts of the requested elements by name.
+    Removes the framing and the compression for its `BodyReader`.
     """
 
-    def __init__(self, head: RequestHead | ResponseHead, header: BodyReader) -> None:
+    def __init__(self, head: RequestHead | ResponseHead, reader: BodyReader) -> None:
         """Start the body that follows `head`."""
-        self.found = header.found
-        self._header = header
+        self._reader = reader
+        self._decompressor = _Decompressor() if _encoding(head) in _COMPRESSED else None
         self._left_bytes = ENVELOPE_BYTES_MAX
         self._chunks: ChunkedReader | None = None
         if head.body.kind is BodyKind.CHUNKED:
@@ -48,6 +81,11 @@ class Envelope:
             self._chunks = ChunkedReader(decode=True, is_response=is_response)
         elif head.body.kind is BodyKind.LENGTH:
             self._left_bytes = min(head.body.length, ENVELOPE_BYTES_MAX)
+
+    @property
+    def found(self) -> dict[str, bytes]:
+        """The keys, by name."""
+        return self._reader.found
 
     def feed(self, piece: bytes) -> bool:
         """Read the next bytes of the connection; those after the body are ignored.
@@ -64,8 +102,11 @@ class Envelope:
             except BodyError:
                 ended = True  # the code that forwards the body reports the error
             piece = self._chunks.payload()
-        return self._header.feed(piece, ended=ended)
+        if self._decompressor is not None:
+            piece, is_exhausted = self._decompressor.unpack(piece)
+            ended = ended or is_exhausted
+        return self._reader.feed(piece, ended=ended)
 
     def end(self) -> None:
         """Finish the body: nothing follows, whatever the framing says."""
-        self._header.feed(b"", ended=True)
+        self._reader.feed(b"", ended=True)

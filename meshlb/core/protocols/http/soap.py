@@ -8,15 +8,14 @@ The XML is untrusted, so the features that make XML dangerous are disabled in ex
 declaration, and with it every entity that the document defines, ends the search.
 """
 
-import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 from xml.parsers import expat
 
-from meshlb.core.protocols.http.envelope import Envelope
-from meshlb.core.protocols.http.framing import BodyKind
+from meshlb.core.protocols.http.envelope import Envelope, is_searchable
 from meshlb.core.protocols.http.request import RequestHead, without_expectation
 from meshlb.core.protocols.http.response import ResponseHead
+from meshlb.core.protocols.http.soap_attachments import DimeReader, RootPartReader, parameters_of
 
 DEPTH_MAX: Final = 64
 """The largest depth of nested elements; headers have a handful."""
@@ -26,9 +25,18 @@ ROUNDS_MAX: Final = 1_024
 Expat reads an unfinished tag from its start each time, which a client that sends single bytes could
 make expensive."""
 
-CHARSETS: Final = frozenset(("utf-8", "utf-16", "utf-16be", "utf-16le", "us-ascii", "iso-8859-1"))
-"""The charsets that expat itself can read. For any other, Python would search for a codec with the
-name that the sender has chosen, and remember forever that there is none."""
+CHARSETS: Final = frozenset(
+    (
+        *("utf-8", "utf-16", "utf-16be", "utf-16le", "us-ascii"),
+        *("iso-8859-1", "iso-8859-2", "iso-8859-15"),
+        *("windows-1250", "windows-1251", "windows-1252"),
+    )
+)
+"""The charsets that are read. Without a list, Python would search for a codec with any name that
+the sender has chosen, and remember forever that there is none."""
+
+_ALIASES: Final = {"utf8": "utf-8", "unicodefffe": "utf-16be"}
+"""Names that Java and .NET have for charsets, and expat does not."""
 
 _HEADERS: Final = {
     f"{namespace}}}Envelope": f"{namespace}}}Header"
@@ -70,7 +78,9 @@ class SoapHeaderReader:
         """Whether the last piece ended with a `>`, or perhaps, in UTF-16, in the middle of one."""
         self._rounds_left = ROUNDS_MAX
         self._parser: expat.XMLParserType | None = None
-        if charset is None or charset.lower() in CHARSETS:
+        if charset is not None:
+            charset = _ALIASES.get(charset.lower(), charset.lower())
+        if charset is None or charset in CHARSETS:
             self._parser = self._make_parser(charset)
 
     def feed(self, piece: bytes, *, ended: bool = False) -> bool:
@@ -141,26 +151,30 @@ class SoapHeaderReader:
 
 
 MEDIA_TYPES: Final = frozenset((b"text/xml", b"application/soap+xml", b"application/xml"))
-"""The media types of an envelope. They do not include multipart/related, where the envelope is only
-one of several parts."""
-
-_find_charset = re.compile(rb'(?i);[ \t]*charset="?([^\s";]+)').search
+"""The media types of an envelope without attachments."""
 
 
 def open_envelope(head: RequestHead | ResponseHead, names: Iterable[str]) -> Envelope | None:
     """Return the body that follows `head`, to be searched for the elements with `names`.
 
-    Return None if there is no body, its Content-Type is not XML, or it is compressed.
+    Return None if it cannot be a SOAP message, or cannot be unpacked.
     """
-    if head.body.kind is BodyKind.NONE:
+
+    def open_xml(content_type: bytes) -> SoapHeaderReader:
+        charset = parameters_of(content_type).get(b"charset", b"")
+        return SoapHeaderReader(names, charset.decode("latin-1") or None)
+
+    if not is_searchable(head):
         return None
     content_type = head.field(b"content-type") or b""
-    if content_type.partition(b";")[0].strip().lower() not in MEDIA_TYPES:
-        return None
-    if (head.field(b"content-encoding") or b"identity").lower() != b"identity":
-        return None
-    match = _find_charset(content_type)
-    return Envelope(head, SoapHeaderReader(names, match[1].decode("latin-1") if match else None))
+    media_type = content_type.partition(b";")[0].strip().lower()
+    if media_type in MEDIA_TYPES:
+        return Envelope(head, open_xml(content_type))
+    if media_type == b"multipart/related":
+        return Envelope(head, RootPartReader(content_type, open_xml))
+    if media_type == b"application/dime":
+        return Envelope(head, DimeReader(open_xml(content_type)))
+    return None
 
 
 GO_ON: Final = b"HTTP/1.1 100 Continue\r\n\r\n"

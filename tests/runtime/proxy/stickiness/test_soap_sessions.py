@@ -5,6 +5,7 @@ import trio
 
 from meshlb.core.protocols.http.envelope import ENVELOPE_BYTES_MAX
 from tests.fakes.soap import CLIENT_ID, GROUP_ID, element, envelope, reply_to
+from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.wire import Wire
@@ -125,8 +126,8 @@ async def test_a_rule_behind_it_decides_where_the_header_says_nothing(tmp_path):
 @pytest.mark.parametrize(
     "fields",
     [
-        (XML, b"Content-Encoding: gzip"),
-        (b'Content-Type: multipart/related; type="text/xml"',),
+        (XML, b"Content-Encoding: br"),
+        (b'Content-Type: multipart/form-data; boundary="b"',),
         (b"Content-Type: application/json",),
     ],
 )
@@ -283,3 +284,38 @@ async def test_a_client_may_leave_while_the_header_of_its_response_is_read(tmp_p
         client.reset()
         await backend.gone()
         await rig.settled()
+
+
+HTTP2_POST = ("POST", "/", ("content-type", "text/xml"))
+
+
+@pytest.mark.parametrize("length", [[], [("content-length", str(len(ASKED)))]])
+async def test_a_client_of_http2_is_asked_for_its_body_and_reaches_its_backend(tmp_path, length):
+    async with scripted(tmp_path, "s1", "s2", sticky=BY_CLIENT, listener="http2 = true") as rig:
+        backend = await pinned(rig)
+        client = await Http2Client.at(rig)
+        for _ in range(2):
+            stream = await client.ask(*HTTP2_POST, *length, ("expect", "100-continue"), ends=False)
+            await client.until(lambda stream=stream: client.answers[stream].interim == [100])
+            await client.send(stream, ASKED[:50], ends=False)
+            await client.send(stream, ASKED[50:], ends=True)
+            request = await backend.message()
+            assert request.body == ASKED
+            assert "expect" not in request
+            await backend.say(ok(b"thanks"))
+            assert (await client.answer(stream)).body == b"thanks"
+
+
+@pytest.mark.parametrize("size", [0, ENVELOPE_BYTES_MAX + 9])
+async def test_an_unfinished_header_of_http2_is_forwarded_whole(tmp_path, size):
+    async with scripted(tmp_path, sticky=BY_CLIENT, listener="http2 = true") as rig:
+        client, body = await Http2Client.at(rig), ASKED[:50] + b" " * size
+        await client.send(await client.ask(*HTTP2_POST, ends=False), body, ends=True)
+        assert (await (await rig.accept()).message()).body == body
+
+
+async def test_a_header_of_http2_that_comes_too_slowly_gets_408(tmp_path, unhurried):
+    listener = 'http2 = true\ntimeouts = { head = "150ms", idle = "30s" }'
+    async with scripted(tmp_path, sticky=BY_CLIENT, listener=listener) as rig:
+        client = await Http2Client.at(rig)
+        assert (await client.answer(await client.ask(*HTTP2_POST, ends=False))).status == 408

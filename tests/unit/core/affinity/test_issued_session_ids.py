@@ -1,5 +1,7 @@
 """Names of sessions that servers hand out in their first answer, and what comes back."""
 
+import gzip
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -57,13 +59,19 @@ def test_a_session_id_is_percent_encoded_as_in_a_query() -> None:
     assert found(b'0{"sid":"a b/\xc3\xa9"}') == b"a%20b%2F%C3%A9"
 
 
+def test_an_id_is_found_in_a_compressed_response() -> None:
+    body = gzip.compress(PACKET)
+    fields = (b"Content-Length: %d" % len(body), b"Content-Encoding: gzip")
+    assert found(body, *fields) == b"lv_VI97HAXpY6yYWAAAC"
+
+
 def test_other_responses_yield_no_session_id() -> None:
     assert found(b'{"error":"no"}') == b""
     assert found(b"x" * ANSWER_BYTES_MAX + PACKET) == b""
     length = b"Content-Length: 9"
     for target in (b"/", b"/socket.io/", POLLING + b"&sid=7", b"/EIO=4", b"/?xEIO=4"):
         assert found(PACKET, length, target=target) is None
-    assert found(PACKET, length, b"Content-Encoding: gzip") is None
+    assert found(PACKET, length, b"Content-Encoding: br") is None
     assert found(b"", b"Content-Length: 0") is None
 
 

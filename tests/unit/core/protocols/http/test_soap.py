@@ -64,6 +64,11 @@ def test_equivalent_xml_spellings_give_the_same_key(written: str) -> None:
         (None, "utf-16le", "utf-16-le"),
         ("windows-1252", "utf-8", "utf-8"),
         (None, "utf-8", "utf-16"),
+        (None, "unicodeFFFE", "utf-16-be"),
+        ("utf-16", "utf-16", "utf-16-le"),
+        (None, "UTF8", "utf-8"),
+        ("Windows-1252", None, "cp1252"),
+        (None, "ISO-8859-15", "iso-8859-15"),
     ],
 )
 def test_the_value_is_the_same_in_every_encoding(
@@ -193,8 +198,8 @@ def test_a_response_is_looked_into_also_where_its_chunk_sizes_are_padded() -> No
         (b"Content-Type: text/xml",),
         (b"Content-Length: 9",),
         (b"Content-Length: 9", b"Content-Type: text/xml-not"),
-        (b"Content-Length: 9", b'Content-Type: multipart/related; type="text/xml"'),
-        (b"Content-Length: 9", b"Content-Type: text/xml", b"Content-Encoding: gzip"),
+        (b"Content-Length: 9", b'Content-Type: multipart/form-data; boundary="b"'),
+        (b"Content-Length: 9", b"Content-Type: text/xml", b"Content-Encoding: br"),
     ],
 )
 def test_a_message_without_a_plain_xml_body_is_not_inspected(fields: tuple[bytes, ...]) -> None:

@@ -1,0 +1,124 @@
+"""Finds the envelope in a SOAP message with attachments.
+
+MTOM and SOAP with Attachments are `multipart/related` (RFC 2387); older stacks send DIME
+(draft-nielsen-dime-02). The readers take a message in pieces and do not wait for its attachments,
+which the parsers of Python's `email` would. `Envelope` limits how much they get. Must not know XML.
+"""
+
+import binascii
+import re
+import struct
+from collections.abc import Callable
+from typing import Final
+
+from meshlb.core.protocols.http.envelope import BodyReader
+
+_PARAMETER: Final = re.compile(rb';\s*+([\w-]++)\s*+=\s*+(?:"((?:[^"\\]|\\.)*+)"?|([^\s;]*+))')
+_FIELD: Final = re.compile(rb"\n([\w-]++):(.*+(?:\n[ \t].*+)*+)")
+_HEAD_END: Final = re.compile(rb"\n\r?\n")
+
+BOUNDARY_BYTES_MAX: Final = 256
+"""The longest boundary that is searched for. RFC 2046 allows 70 bytes."""
+
+_TRANSFER_DECODERS: Final[dict[bytes, Callable[[bytes], bytes]]] = {
+    b"base64": binascii.a2b_base64,
+    b"quoted-printable": binascii.a2b_qp,
+}
+
+
+def parameters_of(content_type: bytes) -> dict[bytes, bytes]:
+    """Return the parameters of a Content-Type by their lower-case names."""
+    return {name.lower(): quoted or bare for name, quoted, bare in _PARAMETER.findall(content_type)}
+
+
+def _content_id(written: bytes) -> bytes:
+    """Return a Content-ID without its brackets, which some stacks leave out."""
+    return written.removeprefix(b"cid:").strip(b"<>")
+
+
+class RootPartReader:
+    """Reads the root part of `multipart/related`: the one that `start` names, or else the first."""
+
+    def __init__(self, content_type: bytes, open_root: Callable[[bytes], BodyReader]) -> None:
+        """Start a message; `open_root` returns the reader for a root part's Content-Type."""
+        parameters = parameters_of(content_type)
+        self._delimiter = b"\n--" + parameters.get(b"boundary", b"")[:BOUNDARY_BYTES_MAX]
+        self._root_id = _content_id(parameters.get(b"start", b""))
+        self._open_root = open_root
+        self._root: BodyReader | None = None
+        self._decode: Callable[[bytes], bytes] | None = None
+        self._unread = bytearray(b"\n")
+        self._is_in_head = False
+
+    @property
+    def found(self) -> dict[str, bytes]:
+        """The keys in the root part, by name."""
+        return {} if self._root is None else self._root.found
+
+    def feed(self, piece: bytes, *, ended: bool = False) -> bool:
+        """Read the next piece, and return whether `found` is complete."""
+        unread = self._unread
+        searched = max(0, len(unread) - len(self._delimiter))
+        unread += piece
+        while self._root is None:
+            if not (self._read_head if self._is_in_head else self._skip_part)(searched):
+                return ended
+            self._is_in_head, searched = not self._is_in_head, 0
+        if self._decode is None:  # XML has an end of its own, so the delimiter is not needed.
+            self._unread = bytearray()
+            return self._root.feed(bytes(unread), ended=ended)
+        if not ended and unread.find(self._delimiter, searched) < 0:
+            return False
+        encoded, is_whole, _ = bytes(unread).partition(self._delimiter)
+        try:
+            content = self._decode(encoded if is_whole else encoded.rpartition(b"\n")[0])
+        except binascii.Error:
+            return True
+        return self._root.feed(content, ended=True)
+
+    def _skip_part(self, searched: int) -> bool:
+        """Drop everything up to the next part; return whether one begins."""
+        at = self._unread.find(self._delimiter, searched)
+        if at >= 0:
+            del self._unread[: at + len(self._delimiter)]
+        return at >= 0
+
+    def _read_head(self, searched: int) -> bool:
+        """Read the fields of a part; return whether they are complete."""
+        end = _HEAD_END.search(self._unread, searched)
+        if end is None:
+            return False
+        head = bytes(self._unread[: end.end()])
+        del self._unread[: len(head)]
+        fields = {name.lower(): value.strip() for name, value in _FIELD.findall(head)}
+        if self._root_id in (b"", _content_id(fields.get(b"content-id", b""))):
+            self._root = self._open_root(fields.get(b"content-type", b""))
+            encoding = fields.get(b"content-transfer-encoding", b"")
+            self._decode = _TRANSFER_DECODERS.get(encoding.lower())
+        return True
+
+
+_DIME_HEAD: Final = struct.Struct("!2xHHH4x")
+"""The head of a record, with the lengths of the options, the id and the type that follow it."""
+
+
+class DimeReader:
+    """Reads the first record of a DIME message, which has the envelope."""
+
+    def __init__(self, record: BodyReader) -> None:
+        self.found = record.found
+        self._record = record
+        self._head: bytearray | None = bytearray()
+
+    def feed(self, piece: bytes, *, ended: bool = False) -> bool:
+        """Read the next piece, and return whether `found` is complete."""
+        if (head := self._head) is not None:
+            head += piece
+            if len(head) < _DIME_HEAD.size:
+                return ended
+            padded = (length + -length % 4 for length in _DIME_HEAD.unpack_from(head))
+            start = _DIME_HEAD.size + sum(padded)
+            if len(head) < start:
+                return ended
+            piece, self._head = bytes(head[start:]), None
+        return self._record.feed(piece, ended=ended)
