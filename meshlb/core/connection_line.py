@@ -37,7 +37,7 @@ class ConnectionLine(NamedTuple):
     """`TCP`, `UDP` or `Redis`; after a request, `WebSocket`, `CONNECT` or `Upgrade`."""
     client: str
     """The client's IP address."""
-    ended_by: EndedBy
+    ended_by: EndedBy = EndedBy.NODE
     duration_s: float = 0.0
     sent_bytes: int = 0
     """The bytes for the client."""
@@ -61,3 +61,5 @@ class ConnectionLine(NamedTuple):
     counts: tuple[tuple[str, int], ...] = ()
     """Further keys of one protocol, such as a number of datagrams."""
     request: OpeningRequest | None = None
+    is_partial: bool = False
+    """Whether the connection is older than its log, so its first bytes and time are missing."""

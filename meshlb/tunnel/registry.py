@@ -20,6 +20,7 @@ from meshlb.net.reactor import Reactor
 from meshlb.net.stream import ReactorStream
 from meshlb.tunnel.opening import ENDED, judge
 from meshlb.tunnel.relays import KernelRelays
+from meshlb.tunnel.tally import TunnelTally
 from meshlb.tunnel.tunnel import Tunnel, TunnelEnd, TunnelHost, TunnelState, TunnelTerms
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.outcome import BackendVerdict
@@ -116,6 +117,7 @@ class Tunnels:
         place: str = "",
         seen: int = 0,
         admission: Hashable = None,
+        tally: TunnelTally | None = None,
     ) -> Tunnel:
         """Start a tunnel of two streams, which must not be used afterwards.
 
@@ -140,6 +142,7 @@ class Tunnels:
         tunnel = self._join(terms, key, *self.relays.pair(downstream, upstream), kept)
         if place:
             self._open[tunnel] = seen
+        tunnel.tally = tally
         tunnel.start()
         return tunnel
 
@@ -150,11 +153,13 @@ class Tunnels:
         downstream: TunnelState,
         upstream: TunnelState,
         admission: Hashable = None,
+        tally: TunnelTally | None = None,
     ) -> Tunnel:
         """Continue a tunnel that another process has sent, after its relay has been adopted."""
         terms.backend.enter()
         ends, kept = self.relays.resumed(downstream, upstream), self._admissions(admission)
         tunnel = self._join(terms, key, *ends, kept)
+        tunnel.tally = tally
         tunnel.resume()
         return tunnel
 

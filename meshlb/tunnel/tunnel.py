@@ -27,6 +27,8 @@ import socket
 from collections.abc import Hashable
 from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
 
+from meshlb.core.connection_line import EndedBy
+from meshlb.errors import Cause
 from meshlb.model import SessionKey
 from meshlb.net.reactor import BROKEN, READ, WRITE, Handler, Reactor, end_failed
 from meshlb.net.sockets.tcp import acked_bytes, is_receive_queue_empty
@@ -43,6 +45,7 @@ from meshlb.tunnel.opening import (
 
 if TYPE_CHECKING:
     from meshlb.counters import ProxyCounters
+    from meshlb.tunnel.tally import TunnelTally
     from meshlb.upstream.backend import Backend
 
 
@@ -427,6 +430,7 @@ class Tunnel:
     Attributes:
         admission: what the client has presented to the guards; only the tunnel's `host` uses it.
         key: the key of the pin that the tunnel keeps alive; None: there is no pin.
+        tally: the figures for the access log; None: the tunnel is not logged.
     """
 
     __slots__ = (
@@ -441,6 +445,7 @@ class Tunnel:
         "admission",
         "closed",
         "key",
+        "tally",
         "terms",
     )
 
@@ -472,6 +477,7 @@ class Tunnel:
         self._slot = -1
         self._silent_since = 0.0
         self.admission: Hashable = None
+        self.tally: TunnelTally | None = None
         self.terms = terms
         self.key = key
         self.closed = False
@@ -604,6 +610,7 @@ class Tunnel:
         terms = self.terms
         idle_at = self._progress_at + terms.idle_s
         if now >= idle_at:
+            self.note_ended_by(EndedBy.TIMEOUT)
             if self.downstream.owed_bytes or self.upstream.owed_bytes:
                 self.abort()  # The kernel would keep them for a reader that is gone.
             else:
@@ -619,8 +626,17 @@ class Tunnel:
         """Note for the outcome that the connection of `end` was closed or reset from afar."""
         if end is self._downstream:
             self._owner.note(self, CLIENT_ENDED)
+            if self.tally is not None:
+                self.tally.note_end(EndedBy.CLIENT, Cause.CLIENT_CLOSED if is_reset else None)
         else:
             self._owner.note(self, BACKEND_ENDED | BACKEND_RESET * is_reset)
+            if self.tally is not None:
+                self.tally.note_end(EndedBy.BACKEND, Cause.BACKEND_FAILED if is_reset else None)
+
+    def note_ended_by(self, ended_by: EndedBy) -> None:
+        """Note for the access log that this node begins to end the tunnel in an orderly way."""
+        if self.tally is not None:
+            self.tally.note_end(ended_by)
 
     @property
     def age_s(self) -> float:
@@ -662,6 +678,8 @@ class Tunnel:
             return False
         self.closed = True
         self._account()
+        if self.tally is not None:
+            self.tally.finish()
         return True
 
     def _end(self) -> None:
@@ -701,4 +719,7 @@ class Tunnel:
         counters.relayed_down_bytes += up.moved_bytes
         if seen := (down.moved_bytes and CLIENT_SENT) | (up.moved_bytes and BACKEND_SENT):
             self._owner.note(self, seen)
+            if self.tally is not None:
+                self.tally.received_bytes += down.moved_bytes
+                self.tally.sent_bytes += up.moved_bytes
         down.moved_bytes = up.moved_bytes = 0

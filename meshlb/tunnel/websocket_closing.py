@@ -17,6 +17,7 @@ from typing import Final
 
 import trio
 
+from meshlb.core.connection_line import EndedBy
 from meshlb.core.protocols.http.websocket import MASK_BYTES, CloseCode, close_frame
 from meshlb.tunnel.registry import Tunnels
 from meshlb.tunnel.tunnel import Tunnel, TunnelEnd
@@ -94,6 +95,7 @@ class WebSocketClosing:
         if not _is_between_frames(tunnel.upstream, now, quiet_s):
             return False
         self._told += 1
+        tunnel.note_ended_by(EndedBy.NODE)
         self._answers_due[tunnel] = now + ANSWER_S_MAX
         tunnel.downstream.send(close_frame(self._code))
         return True

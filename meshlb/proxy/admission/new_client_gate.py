@@ -34,10 +34,11 @@ class NewClientGate:
         clients: ListenerClients,
         counters: ListenerCounters,
         part_of: Callable[[int], int],
+        log_refusal: Callable[[str, Reason], None],
     ) -> None:
         """Call `apply` next. `part_of` returns this process's share of a number of clients."""
         self._reactor, self._clients, self._counters = reactor, clients, counters
-        self._part_of = part_of
+        self._part_of, self._log_refusal = part_of, log_refusal
         self.judged_at = -math.inf
         self.connections_earlier = 0
 
@@ -64,14 +65,15 @@ class NewClientGate:
             return True
         address, rate = client.encode(), self._rate
         if not self.guards.has_place_for(address):
-            self.count_refused(Reason.ADDRESS_DENIED)
+            self.count_refused(client, Reason.ADDRESS_DENIED)
             return False
         if rate is not None and not rate.admit(key_of_address(address), self._reactor.now):
-            self.count_refused(Reason.RATE_LIMIT)
+            self.count_refused(client, Reason.RATE_LIMIT)
             return False
         return True
 
-    def count_refused(self, reason: Reason) -> None:
-        """Count a client that is turned away."""
+    def count_refused(self, client: str, reason: Reason) -> None:
+        """Count and log a client that is turned away."""
+        self._log_refusal(client, reason)
         self._counters.unserved += 1
         self._counters.count(reason)

@@ -5,13 +5,14 @@ know the listener. A reload changes the context in place, so that a client's nex
 new settings. Must not know what a client is, other than a `ReactorStream`.
 """
 
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
 import trio
 
 from meshlb.config.schema import ListenerSettings
 from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.connection_line import ConnectionLine
 from meshlb.core.protocols.http.forwarded import Forwarding
 from meshlb.counters import ListenerCounters, ProxyCounters
 from meshlb.model import Address, SessionKey
@@ -31,12 +32,14 @@ from meshlb.proxy.context.request_recorder import RequestRecorder
 from meshlb.proxy.decision_cache.decisions import KnownSession
 from meshlb.proxy.decision_cache.invalidation import DecisionCache
 from meshlb.proxy.logs.access_log import AccessLogs
+from meshlb.proxy.logs.connection_log import opening_request, protocol_after
 from meshlb.proxy.logs.failure_log import FailureLog
 from meshlb.proxy.logs.request_counts import place_of
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.proxy.traces.tracers import Tracers
 from meshlb.tunnel.opening import CLIENT_SENT
 from meshlb.tunnel.registry import RENEWALS_PER_TTL, Tunnels
+from meshlb.tunnel.tally import TunnelTally
 from meshlb.tunnel.tunnel import TunnelState, TunnelTerms
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool, PoolNeeds
@@ -120,7 +123,6 @@ class ListenerContext:
         self.listener_counters = own = counters.listeners.setdefault(name, ListenerCounters())
         self.failure_log = FailureLog(name)
         self.clients = ListenerClients(name, reactor, own, tunnels)
-        self.gate = NewClientGate(reactor, self.clients, own, part_of)
         self.newcomers = OverloadQueue(reactor, own)
         self.expiries = RecheckAtExpiry(reactor)
         self.heads = HeadParsers()
@@ -132,6 +134,7 @@ class ListenerContext:
             access_logs=access_logs,
             tracers=tracers,
         )
+        self.gate = NewClientGate(reactor, self.clients, own, part_of, self.recorder.log_refusal)
         self.cache = DecisionCache(
             table, table_ahead_s=lambda: self.table_ahead_s, on_dropped=self.recorder.close_counts
         )
@@ -155,7 +158,10 @@ class ListenerContext:
         self.recheck_s = min(RECHECK_S_MAX, settings.timeouts.head_s, settings.timeouts.idle_s)
         self.has_hurried_pools = any(recheck_s_of(each) < self.recheck_s for each in needs)
         self.heads.apply(settings, pools, needs, address)
+        had_log = self.recorder.connections.is_on
         self.recorder.apply(settings, pools.every)
+        if self.recorder.connections.is_on and not had_log:
+            self._log_open_tunnels()
         self.cache.apply(settings, pools)
 
     def _leave_fast_path(self) -> None:
@@ -202,6 +208,7 @@ class ListenerContext:
         has_sent: bool = False,
         is_websocket: bool = False,
         carrier: Callable[[], None] | None = None,
+        line: ConnectionLine | None = None,
     ) -> None:
         """Hand `client` and `upstream` over to a new tunnel.
 
@@ -211,6 +218,7 @@ class ListenerContext:
             pool, route: where its outcome is counted.
             has_sent: the backend has already got bytes of the client.
             carrier: see `Tunnels.carriers`.
+            line: the tunnel's line in the access log so far; None: there is no log.
         """
         is_forward = self.settings.protocol == "forward"
         if is_forward and isinstance(backend.address, ResolvedAddress):
@@ -226,6 +234,7 @@ class ListenerContext:
             seen=CLIENT_SENT * has_sent,
             place="" if is_forward and not is_websocket else place_of(pool, backend, route),
             admission=admission,
+            tally=None if line is None else TunnelTally(line, self.recorder.connections.write),
         )
         if carrier is not None and not tunnel.closed:
             self.clients.tunnels.carriers[tunnel] = carrier
@@ -241,6 +250,7 @@ class ListenerContext:
         downstream: TunnelState,
         upstream: TunnelState,
         admission: Admission | None,
+        packed_tally: Mapping[str, Any] | None,
     ) -> None:
         """Continue a tunnel of another process; `terms` have `clients` as their host.
 
@@ -248,5 +258,32 @@ class ListenerContext:
         release up to 0.2.0.dev0, which did not record it.
         """
         self.clients.tunnel_began()
-        tunnel = self.clients.tunnels.adopt(terms, key, downstream, upstream, admission)
+        log, tally = self.recorder.connections, None
+        if packed_tally is not None:
+            tally = TunnelTally.unpack(packed_tally, log.write)
+        elif log.is_on and admission is not None:
+            tally = self._late_tally(terms, key, admission)
+        tunnel = self.clients.tunnels.adopt(terms, key, downstream, upstream, admission, tally)
         self.gate.guards.review_tunnel(tunnel)
+
+    def _log_open_tunnels(self) -> None:
+        """Let the tunnels that began without an access log have a line at their end, too."""
+        for tunnel in self.clients.tunnels if self.clients.tunnels_open else ():
+            if tunnel.terms.host is self.clients and isinstance(tunnel.admission, Admission):
+                tunnel.tally = tunnel.tally or self._late_tally(
+                    tunnel.terms, tunnel.key, tunnel.admission
+                )
+
+    def _late_tally(
+        self, terms: TunnelTerms, key: SessionKey | None, admission: Admission
+    ) -> TunnelTally:
+        """Return a tally that begins now, with what is still known of the tunnel's start."""
+        client, backend = admission.client.decode(), terms.backend.name
+        line = ConnectionLine("TCP", client, backend=backend, key=key, is_partial=True)
+        if admission.head:
+            method, target, _ = admission.head.split(b" ", 2)
+            protocol = protocol_after(method, is_websocket=terms.is_websocket)
+            line = line._replace(protocol=protocol, request=opening_request(b"", method, target))
+        else:
+            line = line._replace(host=admission.target)
+        return TunnelTally(line, self.recorder.connections.write)

@@ -9,7 +9,9 @@ from collections import Counter
 from collections.abc import Mapping
 
 from meshlb.config.schema import ListenerSettings
+from meshlb.core.connection_line import ConnectionLine, EndedBy
 from meshlb.counters import ListenerCounters, ProxyCounters
+from meshlb.errors import Cause
 from meshlb.model import PoolName
 from meshlb.native import is_compiled
 from meshlb.net.reactor import Reactor
@@ -59,6 +61,7 @@ class RequestRecorder:
         "_failure_log",
         "_listener_counters",
         "_pools",
+        "_protocol",
         "_reactor",
         "_tallies",
         "_tracers",
@@ -95,7 +98,7 @@ class RequestRecorder:
 
     def apply(self, settings: ListenerSettings, pools: Mapping[PoolName, Pool]) -> None:
         """Record by other settings from now on, and keep the counts of `pools` only."""
-        self._pools = pools
+        self._pools, self._protocol = pools, settings.protocol
         self.access_log = self._access_logs.at(settings.access_log)
         self.access_line = FORMS[settings.access_log_format]
         only = settings.access_log_only
@@ -108,6 +111,19 @@ class RequestRecorder:
     def measures_answers(self) -> bool:
         """Whether the size of the node's own responses is needed, for the access log or a span."""
         return self.access_log is not None or self.tracer is not None
+
+    def log_refusal(self, client: str, reason: Reason) -> None:
+        """Log a new connection or flow that is turned away."""
+        protocol = "UDP" if self._protocol == "udp" else "TCP"
+        self.connections.refused(protocol, client, reason, self._reactor.now)
+
+    def log_handshake(self, client: str, reason: Reason, ended_by: EndedBy) -> None:
+        """Log a failed TLS handshake, if every connection of this listener gets a line."""
+        if self._protocol == "tcp" and self.connections.is_on:
+            causes = {EndedBy.CLIENT: Cause.CLIENT_CLOSED, EndedBy.TIMEOUT: Cause.CLIENT_TIMEOUT}
+            error = causes.get(ended_by, Cause.BAD_REQUEST)
+            line = ConnectionLine("TCP", client, ended_by, failure=reason, error=error)
+            self.connections.write(line)
 
     def note_refusal(self, refusal: OwnAnswer, route: Route, client: bytes) -> None:
         """Count and log a request that `route` has refused."""

@@ -581,6 +581,7 @@ class Exchange(ResponseReceiver):
         added = state.cookie_lines() + state.known_variables.response_lines
         response = state.route.filters.switching_head(request, response, upstream.backend.address)
         early = self.connection.switch_protocols(response, added, protocol, rest)
+        state.sent_bytes = len(rest)
         self._become_tunnel(upstream, decision, early, is_websocket=request.websocket)
 
     def _become_tunnel(
@@ -592,6 +593,7 @@ class Exchange(ResponseReceiver):
             return
         if early:
             upstream.send(early)
+        self.state.received_bytes = len(early)
         self.connection.become_tunnel(upstream, decision, is_websocket=is_websocket)
         self.close()
 

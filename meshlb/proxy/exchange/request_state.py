@@ -14,6 +14,7 @@ from typing import Final
 
 from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.split import Split
+from meshlb.core.connection_line import ConnectionLine
 from meshlb.core.protocols.http.envelope import Envelope
 from meshlb.core.protocols.http.forwarded import ClientFacts, as_ip
 from meshlb.core.protocols.http.framing import may_be_request_trailer
@@ -37,6 +38,7 @@ from meshlb.proxy.filters.tracing import caller_of
 from meshlb.proxy.logins.route_login import Proof
 from meshlb.proxy.logs import reasons
 from meshlb.proxy.logs.access_line import CLIENT_CLOSED_REQUEST, PROTOCOLS, AccessLine, PinResult
+from meshlb.proxy.logs.connection_log import line_after
 from meshlb.proxy.logs.request_counts import place_of
 from meshlb.proxy.plans.steps import Count
 from meshlb.proxy.rewriting.headers import new_request_id
@@ -136,7 +138,8 @@ class RequestState:
         retries: the data for sending the request again; None until there is some.
         buffered: the body of the request, if it is buffered, until the request is finished.
         asked_at, answered_at: when the request, and the head of its response, arrived.
-        received_bytes, sent_bytes: the sizes of the request's body and the response's.
+        received_bytes, sent_bytes: the sizes of the request's body and the response's; when a
+            tunnel begins, its bytes that came with the two heads.
     """
 
     __slots__ = (
@@ -570,6 +573,13 @@ class RequestState:
             peer=self._client,
             client_lines=b"" if request is None else self.client_of(request).lines,
         )
+
+    def tunnel_line(self, backend: Backend, *, is_websocket: bool) -> ConnectionLine | None:
+        """Return the line of the tunnel that this request begins; None: there is no access log."""
+        if self._context.recorder.access_log is None:
+            return None
+        line = self.access_line(backend)
+        return line_after(line, is_websocket=is_websocket, received_bytes=self.received_bytes)
 
     def _pin_result(self) -> PinResult | None:
         decision = self.decision

@@ -44,7 +44,7 @@ from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange.begun_in_c import BegunExchange
 from meshlb.proxy.exchange.client_connection import ClientConnection, RenderAnswer
 from meshlb.proxy.exchange.exchange import Exchange
-from meshlb.proxy.exchange.request_state import AWAITING_UPLOAD, DECIDING
+from meshlb.proxy.exchange.request_state import AWAITING_UPLOAD, DECIDING, RequestState
 from meshlb.proxy.exchange.timeouts import client_left, due_at, keep_up, time_out
 from meshlb.proxy.exchange.unread_body_limits import PARTING_S, UnreadBodyLimits
 from meshlb.proxy.http2.connection import Http2Connection
@@ -242,8 +242,13 @@ class Http1Connection(ReactorStream, ClientConnection):
         user: bytes,
         asked_at: float,
         unsent: bytes,
+        request_id: bytes,
+        early_bytes: int,
     ) -> None:
-        """Do as `become_tunnel`, once the fast path has forwarded the 101 but for `unsent`."""
+        """Do as `become_tunnel`, once the fast path has forwarded the 101 but for `unsent`.
+
+        `early_bytes` of the tunnel have come with the 101.
+        """
         if unsent and not self.send(unsent) and self.closed:
             release(upstream, UNUSED, reusable=False)
             return
@@ -258,6 +263,13 @@ class Http1Connection(ReactorStream, ClientConnection):
             route.pool.name,
             () if login is None else login.proof_of(user.decode()),
         )
+        line = None
+        if context.recorder.access_log is not None:
+            state = RequestState(context, self.client, secure=self.secure)
+            request = context.heads.parser.parse(head)
+            state.take_over(request, route, request_id=request_id, user=user)
+            state.decision, state.asked_at, state.sent_bytes = decision, asked_at, early_bytes
+            line = state.tunnel_line(upstream.backend, is_websocket=True)
         context.tunnel(
             self,
             upstream,
@@ -268,6 +280,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             pool=route.pool,
             route=route.name,
             is_websocket=True,
+            line=line,
         )
         if self._has_exchange or self.announced:
             self._end_exchange()
@@ -679,6 +692,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             pool=self.exchange.state.route.pool,
             route=self.exchange.state.route.name,
             is_websocket=is_websocket,
+            line=self.exchange.state.tunnel_line(upstream.backend, is_websocket=is_websocket),
         )
         del self.exchange
 

@@ -495,6 +495,7 @@ class Http2Stream(RequestStream, ClientConnection):
             route=state.route.name,
             is_websocket=is_websocket,
             carrier=self._connection.send_away,
+            line=state.tunnel_line(upstream.backend, is_websocket=is_websocket),
         )
 
     # Changes of the guards

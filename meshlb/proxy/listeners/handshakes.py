@@ -16,6 +16,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final, Generic, TypeVar
 
+from meshlb.core.connection_line import EndedBy
 from meshlb.core.protocols.proxy_protocol import (
     AddressPair,
     ProxyHeader,
@@ -77,6 +78,8 @@ The client does not speak TLS, disconnects, is too slow, or is stalled while ano
 place; or both sides have no common parameters, or one rejects the other's certificate.
 """
 
+_ENDED_BY: Final = {BROKEN_OFF: EndedBy.CLIENT, TIMED_OUT: EndedBy.TIMEOUT}
+
 PEEKED_BYTES: Final = 4 << 10
 """How many bytes are peeked at. A PROXY header without a certificate is shorter."""
 
@@ -109,6 +112,11 @@ class Handshake(ReactorStream, Generic[Result]):
     @abstractmethod
     def fail(self, reason: str) -> None:
         """End the handshake; `reason` is one of `FAILURES`."""
+
+    def _record_failure(self, client: str, outcome: Reason, failure: str) -> None:
+        """Count `outcome`, and log it; `failure` is one of `FAILURES`."""
+        self._context.listener_counters.count(outcome)
+        self._context.recorder.log_handshake(client, outcome, _ENDED_BY.get(failure, EndedBy.NODE))
 
     def on_event(self, event: int) -> None:
         """Continue when the client has sent something or the socket is writable."""
@@ -397,7 +405,7 @@ class TlsHandshake(Handshake[TlsResult]):
         """Count the failure, and close the connection; see `Handshake`."""
         self._context.listener_counters.handshakes_failed[reason] += 1
         if reason != REFUSED:  # `_refuse` knows more.
-            self._context.listener_counters.count(_outcome_of(reason))
+            self._record_failure(self._client, _outcome_of(reason), reason)
         if self._has_waited and reason == BROKEN_OFF:
             self._context.newcomers.note_loss()
         self.close()
@@ -529,7 +537,7 @@ class TlsHandshake(Handshake[TlsResult]):
         self._context.failure_log.about_handshake(
             reason, now=self._reactor.now, client=self._client, certificate=certificate
         )
-        self._context.listener_counters.count(outcome)
+        self._record_failure(self._client, outcome, REFUSED)
         self.fail(REFUSED)
 
     def _agreed(self, channel: TlsChannel) -> None:
@@ -564,17 +572,19 @@ class SniHandshake(Handshake[ServerNameResult]):
     A client that does not open with a ClientHello is disconnected.
     """
 
-    __slots__ = ("_hello",)
+    __slots__ = ("_client", "_hello")
 
     def __init__(
         self,
         context: ListenerContext,
         sock: socket.socket,
         done: Callable[[ServerNameResult], None],
+        *,
+        client: str,
     ) -> None:
         """Own `sock`, which joins the reactor immediately."""
         super().__init__(context, sock, done)
-        self._hello = ClientHelloReader()
+        self._client, self._hello = client, ClientHelloReader()
         self.open()
 
     def _read(self) -> None:
@@ -603,7 +613,7 @@ class SniHandshake(Handshake[ServerNameResult]):
     def fail(self, reason: str) -> None:
         """Count the failure, and reset the connection; see `Handshake`."""
         self._context.listener_counters.handshakes_failed[reason] += 1
-        self._context.listener_counters.count(_outcome_of(reason))
+        self._record_failure(self._client, _outcome_of(reason), reason)
         self.abort()
 
 

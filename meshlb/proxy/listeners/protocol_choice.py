@@ -79,7 +79,7 @@ class ProtocolChoice:
             if self._context.settings.proxy_protocol:
                 self._admit(sock, peer if ends is None else ends.source.host, ends)
             else:  # Since a reload, PROXY headers are not trusted any more.
-                self._turn_away(sock)
+                self._turn_away(sock, peer)
 
         self._start_stream(sock, lambda: ProxyHandshake(self._context, sock, done))
 
@@ -101,9 +101,9 @@ class ProtocolChoice:
         else:
             self._serve(sock, client, ends)
 
-    def _turn_away(self, sock: SocketChannel) -> None:
+    def _turn_away(self, sock: SocketChannel, client: str) -> None:
         """Close a connection that is no longer admitted after its handshake."""
-        self._context.gate.count_refused(Reason.DENIED)
+        self._context.gate.count_refused(client, Reason.DENIED)
         self._close(sock)
 
     def _close(self, sock: SocketChannel) -> None:
@@ -120,7 +120,7 @@ class ProtocolChoice:
             return True
         shown = admission_of(self._context, client.encode(), sock, secure=self._tls is not None)
         if not self._context.gate.guards.admit_connection(shown._replace(target=name)):
-            self._turn_away(sock)
+            self._turn_away(sock, client)
             return False
         return True
 
@@ -146,7 +146,7 @@ class ProtocolChoice:
 
     def _read_server_name(self, sock: socket.socket, client: str, ends: AddressPair | None) -> None:
         done = partial(self._pass_through, sock, client, ends, began_at=self._reactor.now)
-        self._start_stream(sock, lambda: SniHandshake(self._context, sock, done))
+        self._start_stream(sock, lambda: SniHandshake(self._context, sock, done, client=client))
 
     def _pass_through(
         self,

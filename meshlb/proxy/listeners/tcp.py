@@ -4,13 +4,15 @@ The client's bytes are not read before the backend is connected, so nothing has 
 """
 
 from functools import partial
+from itertools import groupby
 
 import trio
 
 from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.split import Split
+from meshlb.core.connection_line import ConnectionLine, EndedBy
 from meshlb.core.protocols.proxy_protocol import AddressPair
-from meshlb.errors import UpstreamError
+from meshlb.errors import Cause, UpstreamError
 from meshlb.net.reactor import end_failed
 from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.to_clients import client_at
@@ -37,6 +39,7 @@ class TcpClient(ReactorStream):
         "_client",
         "_context",
         "_early",
+        "_ended_by",
         "_ends",
         "_failed",
         "_failure",
@@ -63,6 +66,7 @@ class TcpClient(ReactorStream):
         """
         super().__init__(context.reactor, sock)
         self._ends = ends
+        self._ended_by = EndedBy.CLIENT
         self._failure: Reason | None = None
         self._failed: list[Backend] = []
         self._target = target
@@ -111,6 +115,26 @@ class TcpClient(ReactorStream):
             asked_at=asked_at,
             pool=self._pool,
             has_sent=bool(self._early),
+            line=self._line(upstream.backend, decision.key),
+        )
+
+    def _line(self, backend: Backend | None, key: bytes | None) -> ConnectionLine | None:
+        """Return the connection's line in the access log so far; None: there is no log."""
+        if not self._context.recorder.connections.is_on:
+            return None
+        wait_s = trio.current_time() - self._asked_at
+        tried = [each.name for each in (*self._failed, backend) if each is not None]
+        return ConnectionLine(
+            "TCP",
+            self._client.decode(),
+            duration_s=wait_s,
+            received_bytes=len(self._early),
+            pool=None if self._pool is None else self._pool.name,
+            backend=None if backend is None else backend.name,
+            key=key,
+            host=self._admission.target,
+            wait_s=wait_s,
+            tried=tuple(name for name, _ in groupby(tried)) if self._failed else (),
         )
 
     async def _reach_target(self) -> tuple[Decision[Backend], Upstream]:
@@ -140,7 +164,13 @@ class TcpClient(ReactorStream):
     def review(self, guards: Guards) -> None:
         """Disconnect the client if `guards` would refuse it today."""
         if not guards.admit_connection(self._admission):
+            self._failure = Reason.DENIED
             self.close()
+
+    def cut(self) -> None:
+        """Disconnect the client, because a drain is over."""
+        self._ended_by = EndedBy.NODE
+        super().cut()
 
     def close(self) -> None:
         """Close the connection, and stop choosing a backend."""
@@ -154,4 +184,9 @@ class TcpClient(ReactorStream):
                 reason = self._failure or (Reason.GAVE_UP if has_waited else Reason.CLIENT_LEFT)
                 place = place_of(self._pool, self._failed[-1] if self._failed else None)
                 self._context.listener_counters.count(reason, place)
+                if (line := self._line(None, None)) is not None:
+                    ended_by = self._ended_by if self._failure is None else EndedBy.NODE
+                    error = Cause.ABORTED if self._ended_by is EndedBy.NODE else None
+                    line = line._replace(ended_by=ended_by, failure=reason, error=error)
+                    self._context.recorder.connections.write(line)
             self._scope.cancel()

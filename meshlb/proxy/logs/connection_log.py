@@ -14,11 +14,12 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from meshlb.config.schema.tracing import LogFilterSettings
-from meshlb.core.connection_line import ConnectionLine, EndedBy
+from meshlb.core.connection_line import ConnectionLine, EndedBy, OpeningRequest
 from meshlb.errors import Cause
 from meshlb.outcomes import Blame, Reason
 from meshlb.proxy.logs.access_line import (
     CLIENT_CLOSED_REQUEST,
+    AccessLine,
     combined_second,
     combined_word,
     escaped,
@@ -31,6 +32,9 @@ REFUSED_SENDERS_MAX: Final = 100
 
 Their addresses can be forged, so a flood would otherwise fill the disk. The metrics count them all.
 """
+
+TARGET_BYTES_MAX: Final = 1_024
+"""How much of its request's target a tunnel keeps in memory; the request's line has all of it."""
 
 _CAUSES: Final = {
     Reason.ADDRESS_DENIED: Cause.DENIED,
@@ -109,6 +113,34 @@ class ConnectionLog:
         self.write(ConnectionLine(protocol, client, EndedBy.NODE, failure=reason))
 
 
+def protocol_after(method: bytes, *, is_websocket: bool) -> str:
+    """Return the `protocol` of a tunnel that a request has begun."""
+    return "WebSocket" if is_websocket else "CONNECT" if method == b"CONNECT" else "Upgrade"
+
+
+def opening_request(request_id: bytes, method: bytes, target: bytes) -> OpeningRequest:
+    """Return what a tunnel keeps of its request."""
+    texts = request_id, method, target[:TARGET_BYTES_MAX]
+    return OpeningRequest(*(each.decode("latin-1") for each in texts))
+
+
+def line_after(request: AccessLine, *, is_websocket: bool, received_bytes: int) -> ConnectionLine:
+    """Return the line of a tunnel that `request` begins now."""
+    return ConnectionLine(
+        protocol_after(request.method, is_websocket=is_websocket),
+        request.client,
+        duration_s=request.duration_s,
+        sent_bytes=request.sent_bytes,
+        received_bytes=received_bytes,
+        pool=request.pool,
+        backend=request.backend,
+        key=None if request.key is None else bytes.fromhex(request.key),
+        host=request.host.decode("latin-1"),
+        user=request.user,
+        request=opening_request(request.request_id, request.method, request.target),
+    )
+
+
 def as_json(line: ConnectionLine, listener: str, at: float) -> bytes:
     """Return `line` as a JSON object; `at` is its end, in seconds since 1970."""
     return json.dumps(_fields(line, listener, at)).encode() + b"\n"
@@ -163,7 +195,13 @@ def _fields(line: ConnectionLine, listener: str, at: float) -> dict[str, Any]:
         fields["request"] = {"method": request.method, "target": request.target, **place}
     fields.update(line.counts)
     reason = None if error is None or line.failure is None else line.failure.label
-    optional = {"user": line.user, "tried": line.tried, "error": error, "reason": reason}
+    optional: dict[str, Any] = {
+        "user": line.user,
+        "tried": line.tried,
+        "error": error,
+        "reason": reason,
+    }
+    optional["partial"] = line.is_partial
     return fields | {name: value for name, value in optional.items() if value}
 
 

@@ -14,10 +14,9 @@
 
 /* Writes to `out` what the client gets of the `size` bytes in `in`; NULL: for Python. */
 static char *
-write_switch(FastPath *self, Flight *flight, size_t size)
+write_switch(FastPath *self, Flight *flight, size_t size, Switch *accepted)
 {
-    Switch accepted;
-    Head head = {.begin = self->out, .end = read_switch(self->in, size, self->out, &accepted)};
+    Head head = {.begin = self->out, .end = read_switch(self->in, size, self->out, accepted)};
     Span cookie_lines = span_at(flight->session, COOKIE_LINES);
     if (head.end == NULL || cookie_lines.size > (size_t)READ_BYTES)
         return NULL;
@@ -26,19 +25,20 @@ write_switch(FastPath *self, Flight *flight, size_t size)
     PyObject *steps = GET(plan, switch, GET(route, plan, flight->facts.route));
     if (take_response_steps(self, flight, &head, steps) <= 0 || head.is_for_python)
         return NULL;
-    return end_switch(append(head.end, cookie_lines.at, cookie_lines.size), &accepted);
+    return end_switch(append(head.end, cookie_lines.at, cookie_lines.size), accepted);
 }
 
 /* Ends `flight`, and gives its connections to a tunnel; -1 with an exception. */
 static int
-begin_tunnel(FastPath *self, Flight *flight, Span unsent)
+begin_tunnel(FastPath *self, Flight *flight, Span unsent, size_t early_bytes)
 {
     PyObject *connection = Py_NewRef(flight->connection);
-    PyObject *arguments =
-        Py_BuildValue("(OOOy#y#dy#)", flight->upstream, PyTuple_GET_ITEM(flight->session, DECISION),
-                      flight->facts.route, flight->head, (Py_ssize_t)flight->head_bytes,
-                      user_of(&flight->facts).at, (Py_ssize_t)user_of(&flight->facts).size,
-                      flight->asked_at, unsent.at, (Py_ssize_t)unsent.size);
+    PyObject *arguments = Py_BuildValue(
+        "(OOOy#y#dy#y#n)", flight->upstream, PyTuple_GET_ITEM(flight->session, DECISION),
+        flight->facts.route, flight->head, (Py_ssize_t)flight->head_bytes,
+        user_of(&flight->facts).at, (Py_ssize_t)user_of(&flight->facts).size, flight->asked_at,
+        unsent.at, (Py_ssize_t)unsent.size, flight->facts.request_id,
+        (Py_ssize_t)flight->facts.request_id_bytes, (Py_ssize_t)early_bytes);
     SET(connection, phase, connection, HEAD_OBJECT);
     SET(stream, progress_at, flight->upstream, self->now);
     end_flight(self, flight);
@@ -54,12 +54,17 @@ switch_to_websocket(FastPath *self, Flight *flight, size_t size)
     PyObject *counts = counts_to_end(flight);
     if (!size || counts == NULL)
         return 0;
-    char *end = write_switch(self, flight, size);
+    Span id; /* The line at the tunnel's end must have the same one, even if Python logs the 101. */
+    if (GET(plan, log, GET(route, plan, flight->facts.route)) != Py_None &&
+        !read_request_id(&self->scratch, &flight->facts, &id))
+        return 0;
+    Switch accepted;
+    char *end = write_switch(self, flight, size, &accepted);
     if (end == NULL)
         return count(&flight->facts, COUNT_RESPONSE);
     flight->answered_at = self->now_s;
     if (count_exchange(self, flight, counts) < 0 || log_exchange(self, flight) < 0)
         return -1;
     Span unsent = send_some(flight->connection, (Span){self->out, end - self->out});
-    return begin_tunnel(self, flight, unsent) < 0 ? -1 : 1;
+    return begin_tunnel(self, flight, unsent, accepted.early.size) < 0 ? -1 : 1;
 }

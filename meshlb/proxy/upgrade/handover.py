@@ -176,6 +176,7 @@ class HandoverLoad:
                 "idle_s": terms.idle_s,
                 "is_websocket": terms.is_websocket,
                 "admission": None if admission is None else admission.pack(),
+                "tally": None if tunnel.tally is None else tunnel.tally.pack(),
                 "tunnel": [
                     [end.backlog, end.ended, end.shut, end.silent_s, end.slot] for end in ends
                 ],
@@ -276,7 +277,8 @@ def _adopt_tunnel(plane: DataPlane, facts: Facts, downstream: socket, upstream: 
     shown = facts.get("admission")  # Releases up to 0.2.0.dev0 do not record it.
     # The guards of another listener say nothing about the clients of one that was removed.
     admission = Admission.unpack(shown) if shown and listener.name == facts["listener"] else None
-    listener.context.adopt_tunnel(terms, key, down, up, admission)
+    tally = None if admission is None else facts.get("tally")  # Releases up to 0.3.2 have none.
+    listener.context.adopt_tunnel(terms, key, down, up, admission, tally)
 
 
 def _backend(plane: DataPlane, facts: Facts) -> Backend:
