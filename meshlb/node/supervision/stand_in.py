@@ -39,6 +39,9 @@ second after it."""
 
 PR_SET_CHILD_SUBREAPER = 36
 
+STATE, PARENT, EXIT_CODE = 3, 4, 52
+"""Fields of /proc/PID/stat."""
+
 SETTLED, HOLD, RESUME, LEAVE, STOPPING = b"settled", b"hold", b"resume", b"leave", b"stopping"
 """What a node tells the main process of its unit: the previous process can no longer continue; the
 next upgrade has begun; it has failed; it has succeeded; the node stops on purpose."""
@@ -88,12 +91,15 @@ class StandIn:
             self._node = int.from_bytes(word, "big")
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         given_up_at = time.monotonic() + ORPHANED_S_MAX
+        uncollected = 0
         while self._node not in ended:
             try:
                 ended[self._node] = os.waitpid(self._node, 0)[1]
             except ChildProcessError:
+                # Its parent is an earlier process, which may hang, or collect it when it ends.
+                uncollected = uncollected or _uncollected_status(self._node)
                 if time.monotonic() > given_up_at or not os.path.exists(f"/proc/{self._node}"):
-                    return 0
+                    ended[self._node] = uncollected
                 time.sleep(LOOK_S)
         status = os.waitstatus_to_exitcode(ended[self._node])
         return status if status >= 0 else 128 - status
@@ -151,15 +157,26 @@ class StandIn:
             return b""
 
 
-def _parent(pid: int) -> int:
-    """Return the parent of a process, or 0 if the process has ended."""
+def _stat(pid: int) -> dict[int, str]:
+    """Return the fields of a process by their numbers in proc_pid_stat(5); none if it is gone."""
     try:
         with open(f"/proc/{pid}/stat") as file:
-            # The name before it, in parentheses, may hold anything.
-            state, parent = file.read().rpartition(")")[2].split()[:2]
+            # The name before them, in parentheses, may hold anything.
+            return dict(enumerate(file.read().rpartition(")")[2].split(), STATE))
     except OSError:
-        return 0
-    return 0 if state == "Z" else int(parent)
+        return {}
+
+
+def _parent(pid: int) -> int:
+    """Return the parent of a process, or 0 if the process has ended."""
+    stat = _stat(pid)
+    return 0 if stat.get(STATE, "Z") == "Z" else int(stat[PARENT])
+
+
+def _uncollected_status(pid: int) -> int:
+    """Return the wait status of a zombie; 0 for any other process, or if the kernel hides it."""
+    stat = _stat(pid)
+    return int(stat.get(EXIT_CODE, 0)) if stat.get(STATE) == "Z" else 0
 
 
 def _name(pid: int) -> None:

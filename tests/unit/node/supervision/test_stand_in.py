@@ -1,5 +1,6 @@
 """The process that a supervisor watches ends as the node does."""
 
+import signal
 import subprocess
 import sys
 
@@ -28,3 +29,14 @@ def test_it_has_the_status_of_a_node_that_ends_without_having_read_a_signal() ->
     argv = [sys.executable, "-I", "-c", UPGRADED_AND_STOPPED, stand_in.__file__]
     done = subprocess.run(argv, capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (7, "")
+
+
+def test_it_has_the_status_of_a_killed_node_whose_parent_does_not_collect_it() -> None:
+    wait = (
+        "import runpy, socket, sys; line = socket.socketpair()[0];"
+        "sys.exit(runpy.run_path(sys.argv[1])['StandIn'](line, int(sys.argv[2])).wait())"
+    )
+    with subprocess.Popen(["sleep", "600"]) as node:
+        node.kill()
+        done = subprocess.run([sys.executable, "-I", "-c", wait, stand_in.__file__, str(node.pid)])
+    assert done.returncode == 128 + signal.SIGKILL
