@@ -196,6 +196,8 @@ class ProxyCounters:
     """Requests sent again, because the idle connection that they used had been closed already."""
     websockets_rebalanced: int = 0
     """WebSockets that were closed so that their clients spread over the nodes."""
+    tunnels_rebalanced: Counter[str] = field(default_factory=Counter)
+    """The same for other tunnels, by `ConnectionKind`."""
     access_lines_lost: int = 0
     """Lines of access logs that could not be written."""
     spans_lost: int = 0
@@ -222,6 +224,8 @@ class WorkerCounters:
     """Tunnels open now."""
     websockets: int = 0
     """The open tunnels that are WebSockets."""
+    tunnels_of: Counter[str] = field(default_factory=Counter)
+    """The other open tunnels, by `ConnectionKind`."""
     tunnels_at: Counter[str] = field(default_factory=Counter)
     """The open tunnels by `pool/backend`, as a worker reports them."""
     idle_upstreams: int = 0
@@ -236,6 +240,7 @@ class WorkerCounters:
         """Add the counters of a worker that has ended; its connections are gone."""
         ended.tunnels = ended.websockets = ended.idle_upstreams = 0
         ended.tunnels_at.clear()
+        ended.tunnels_of.clear()
         ended.proxy.buffers.memory_bytes = ended.proxy.buffers.disk_bytes = 0
         for listener in ended.proxy.listeners.values():
             listener.connections = listener.full_by_limit = listener.full_by_descriptors = 0
@@ -448,6 +453,10 @@ class RedisCounters:
     """All clients that were accepted."""
     refused: int = 0
     """Clients refused because of their limit, `CLIENTS_MAX`, or for lack of a descriptor."""
+    denied: Counter[Reason] = field(default_factory=Counter)
+    """Clients that `from`, `not_from` or `limit` have refused."""
+    rebalanced: int = 0
+    """Clients that were disconnected so that they spread over the nodes."""
     logins_refused: int = 0
     """Wrong passwords, and commands of clients that have given none."""
     commands: int = 0

@@ -69,19 +69,22 @@ class SyncView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RebalanceNodeView:
-    """The WebSockets of one node in a rebalance."""
+    """The connections of one node in a rebalance."""
 
     name: str
     before: int
+    connections: int
     websockets: int
+    """The former name of `connections`."""
     surplus: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RebalanceView:
-    """A rebalance of WebSockets; the defaults say that there was none."""
+    """A rebalance; the defaults say that there was none."""
 
     state: str = "none"
+    kind: str = "websockets"
     reason: str = ""
     leader: str | None = None
     automatic: bool = False
@@ -89,6 +92,7 @@ class RebalanceView:
     closed: int = 0
     expected: int = 0
     nodes: tuple[RebalanceNodeView, ...] = ()
+    others: dict[str, dict[str, int]] = field(default_factory=dict)
     left_out: dict[str, str] = field(default_factory=dict)
 
 

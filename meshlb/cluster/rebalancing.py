@@ -1,13 +1,13 @@
-"""Runs a rebalance of WebSockets across the cluster, or takes part in that of another node.
+"""Runs a rebalance of connections across the cluster, or takes part in that of another node.
 
 The node that was asked leads. At each step it surveys all nodes, and then posts the progress with
-an order for each. A node closes WebSockets only on such an order, so nothing goes on without the
+an order for each. A node closes connections only on such an order, so nothing goes on without the
 leader. Every node has the progress, so any node can show or stop the rebalance.
 
 Owns the messages, which nodes take part, and which one leads automatic rebalances. Must not know
 how many to close (`core.rebalancing`), nor the proxy.
 
-Spec: protocol/spec/broadcast.md, B25 to B28.
+Spec: protocol/spec/broadcast.md, B25 to B28, B90 and B91.
 """
 
 import math
@@ -20,8 +20,10 @@ import trio
 from meshlb.cluster.mesh import Mesh
 from meshlb.config.schema.cluster import RebalanceSettings
 from meshlb.core.rebalancing import (
+    NOUNS,
     RATE_MAX,
     STEP_S,
+    ConnectionKind,
     Ending,
     Rebalance,
     RebalanceSchedule,
@@ -45,6 +47,7 @@ SILENCE_S_MAX: Final = 2 * LOOK_S_MAX + ANSWER_S_MAX
 STATES: Final = ("running", "even", "stopped", "failed")
 
 OLDER: Final = "its release cannot rebalance; upgrade it"
+NOT_SERVED: Final = "it serves no such clients"
 NOT_READY: Final = "it is not ready"
 """Why a node is left out. These are short, so that the progress of 128 nodes fits a payload."""
 
@@ -68,11 +71,11 @@ class Survey(NamedTuple):
 
 
 class NodeLoad(NamedTuple):
-    """What a rebalance needs to know of a node."""
+    """What a rebalance needs to know of a node; in a `LoadReport`, the numbers are WebSockets."""
 
-    websockets: int
+    connections: int
     closed: int
-    """How many WebSockets it has closed for all rebalances so far."""
+    """How many connections it has closed for all rebalances so far."""
     why_not_ready: str
 
 
@@ -83,14 +86,25 @@ class LoadReport(NamedTuple):
     load: NodeLoad
 
 
+KindCounts = dict[str, tuple[int, int]]
+"""For each kind of connection that a node serves, how many are open and were closed so far."""
+
+
+class KindsReport(NamedTuple):
+    """The rest of the answer to the survey with this number: all kinds but WebSockets."""
+
+    number: int
+    kinds: KindCounts
+
+
 class NodeProgress(NamedTuple):
     """One node in a rebalance."""
 
     name: NodeName
     before: int
-    websockets: int
+    connections: int
     order: int
-    """How many WebSockets it is to close now."""
+    """How many connections it is to close now."""
 
 
 class RebalanceProgress(NamedTuple):
@@ -103,24 +117,36 @@ class RebalanceProgress(NamedTuple):
     rate: int
     closed: int
     expected: int
-    """About how many WebSockets will have been closed in the end, as estimated at the start."""
+    """About how many connections will have been closed in the end, as estimated at the start."""
     nodes: tuple[NodeProgress, ...]
     left_out: dict[NodeName, str]
     """The nodes that do not take part, with the reasons."""
 
 
+class KindProgress(NamedTuple):
+    """The progress for other kinds than WebSockets, which older releases must not act on."""
+
+    kind: str
+    progress: RebalanceProgress
+
+
 SURVEY: Final = Topic("rebalance-survey", Survey)
 REPORT: Final = Topic("rebalance-report", LoadReport)
 PROGRESS: Final = Topic("rebalance-progress", RebalanceProgress)
+KINDS_REPORT: Final = Topic("rebalance-kinds-report", KindsReport)
+KIND_PROGRESS: Final = Topic("rebalance-kind-progress", KindProgress)
 STOP: Final = Topic("rebalance-stop", bool)
 
 
 class ClusterLoad(NamedTuple):
-    """The result of a survey: each live node that serves clients is in one of three groups."""
+    """The result of a survey: each live node that serves clients is in one of four groups."""
 
+    kind: ConnectionKind
     ready: dict[NodeName, NodeLoad]
     not_ready: dict[NodeName, str]
     older: tuple[NodeName, ...]
+    without: tuple[NodeName, ...]
+    """The nodes that serve no clients of this kind."""
     silent: tuple[NodeName, ...]
     """The nodes in `not_ready` that have not answered."""
     boots: dict[NodeName, BootId]
@@ -128,8 +154,8 @@ class ClusterLoad(NamedTuple):
 
     @property
     def counts(self) -> dict[NodeName, int]:
-        """The open WebSockets of each ready node."""
-        return {name: load.websockets for name, load in self.ready.items()}
+        """The open connections of each ready node."""
+        return {name: load.connections for name, load in self.ready.items()}
 
     def check(self, *, is_forced: bool) -> None:
         """Raise `RebalanceError` unless clients may be sent to look for another node."""
@@ -142,8 +168,8 @@ class ClusterLoad(NamedTuple):
             )
         if len(self.ready) < 2:
             older = f"; {', '.join(self.older)} must be upgraded first" if self.older else ""
-            message = f"expected at least two nodes that can rebalance, found {len(self.ready)}"
-            raise RebalanceError("alone", message + older)
+            expected = f"at least two nodes that can rebalance {NOUNS[self.kind]}"
+            raise RebalanceError("alone", f"expected {expected}, found {len(self.ready)}{older}")
 
 
 class Rebalancer:
@@ -151,6 +177,7 @@ class Rebalancer:
 
     Attributes:
         leader: the node that leads the latest rebalance; None if this node knows of none.
+        kind: the connections which that rebalance spreads.
     """
 
     def __init__(
@@ -159,17 +186,20 @@ class Rebalancer:
         *,
         settings: Callable[[], RebalanceSettings],
         here: Callable[[], NodeLoad],
-        close: Callable[[int], None],
+        kinds_here: Callable[[], KindCounts],
+        close: Callable[[ConnectionKind, int], None],
     ) -> None:
         """Answer the other members in `mesh`; `run` leads rebalances.
 
         Args:
             settings: returns the options in force.
-            here: returns the load of this node.
-            close: closes the given number of this node's WebSockets.
+            here: returns the load of this node, in WebSockets.
+            kinds_here: returns its other connections.
+            close: closes the given number of this node's connections.
         """
         self._mesh, self._settings, self._here, self._close = mesh, settings, here, close
         self.leader: NodeName | None = None
+        self.kind, self._kinds_here = ConnectionKind.WEBSOCKETS, kinds_here
         self._progress: RebalanceProgress | None = None
         self._heard_at = -math.inf
         self._changed = trio.Event()
@@ -177,11 +207,15 @@ class Rebalancer:
         self._leading: trio.CancelScope | None = None
         self._surveying, self._surveys = trio.Lock(), 0
         self._reports: dict[NodeName, NodeLoad] = {}
+        self._kinds: dict[NodeName, KindCounts] = {}
+        self._surveyed: dict[NodeName, KindCounts] = {}
         self._schedule = RebalanceSchedule()
         self._automatic_leader: tuple[NodeName | None, float] = None, -math.inf
         mesh.broadcasts.handle(SURVEY, self._answer)
         mesh.broadcasts.handle(REPORT, self._receive_report)
         mesh.broadcasts.handle(PROGRESS, self._receive_progress)
+        mesh.broadcasts.handle(KINDS_REPORT, self._receive_kinds)
+        mesh.broadcasts.handle(KIND_PROGRESS, self._receive_kind_progress)
         mesh.broadcasts.handle(STOP, lambda sender, _: self._stop_own(f"by a command at {sender}"))
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -204,6 +238,19 @@ class Rebalancer:
         return known
 
     @property
+    def is_leader(self) -> bool:
+        """Whether this node leads, or has led, the latest rebalance."""
+        return self.leader == self._mesh.name
+
+    def others_than(self, kind: ConnectionKind) -> dict[str, dict[NodeName, int]]:
+        """Return the connections of the other kinds by node, from this node's latest survey."""
+        others: dict[str, dict[NodeName, int]] = {}
+        for name, kinds in sorted(self._surveyed.items()):
+            for other in filter(kinds.__contains__, NOUNS):
+                others.setdefault(str(other), {})[name], _ = kinds[other]
+        return {other: at for other, at in others.items() if other != kind and any(at.values())}
+
+    @property
     def _is_running(self) -> bool:
         return (progress := self.progress) is not None and progress.state == "running"
 
@@ -214,19 +261,24 @@ class Rebalancer:
     # Commands
 
     async def begin(
-        self, *, rate: int | None, is_forced: bool = False, is_dry_run: bool = False
+        self,
+        *,
+        rate: int | None,
+        kind: ConnectionKind = ConnectionKind.WEBSOCKETS,
+        is_forced: bool = False,
+        is_dry_run: bool = False,
     ) -> RebalanceProgress:
         """Begin a rebalance, and return its first state.
 
         Args:
-            rate: the most WebSockets to close in a second; None: as configured.
+            rate: the most connections to close in a second; None: as configured.
             is_forced: leave out nodes that are not ready, instead of refusing.
             is_dry_run: only return the plan.
 
         Raises:
             RebalanceError: it cannot begin, and nothing was closed.
         """
-        load = await self._survey()
+        load = await self._survey(kind)
         if self._is_running:
             message = f"{self.leader} is already leading a rebalance; see --status and --stop"
             raise RebalanceError("busy", message)
@@ -261,40 +313,75 @@ class Rebalancer:
 
     # Surveys
 
-    async def _survey(self) -> ClusterLoad:
+    async def _survey(self, kind: ConnectionKind) -> ClusterLoad:
         async with self._surveying:
             live = [member for member in self._mesh.proxies() if member.is_live]
             able = {m.name: m.boot_id for m in live if Feature.REBALANCE in m.versions.features}
+            newer = {m.name for m in live if Feature.REBALANCE_KINDS in m.versions.features}
+            newer &= able.keys()
             self._surveys += 1
+            self._kinds = {self._mesh.name: self._kinds_here()}
             self._reports = {self._mesh.name: self._here()}
             self._mesh.best_effort.post(SURVEY, Survey(self._surveys, self._settings().auto))
-            await self._until(lambda: able.keys() <= self._reports.keys())
-        loads = {name: self._reports[name] for name in able if name in self._reports}
-        ready = {name: load for name, load in loads.items() if not load.why_not_ready}
-        silent = tuple(able.keys() - loads.keys())
-        not_ready = {name: loads[name].why_not_ready for name in loads.keys() - ready.keys()}
+
+            def unheard() -> set[NodeName]:
+                return able.keys() - self._reports.keys() | newer - self._kinds.keys()
+
+            await self._until(lambda: not unheard())
+        silent = tuple(unheard())
+        loads = {name: self._reports[name] for name in able if name not in silent}
+        self._surveyed = kinds = {
+            name: self._kinds.get(name, {}) | {ConnectionKind.WEBSOCKETS.value: load[:2]}
+            for name, load in loads.items()
+        }
+        without = tuple(name for name in loads if name in newer and kind not in kinds[name])
+        reasons = {name: load.why_not_ready for name, load in loads.items() if name not in without}
+        not_ready = {name: reason for name, reason in reasons.items() if reason}
+        ready = {
+            name: NodeLoad(*kinds[name][kind], "")
+            for name, reason in reasons.items()
+            if not reason and kind in kinds[name]
+        }
         not_ready |= dict.fromkeys(silent, "it does not answer")
         not_ready |= {m.name: "it is joining" for m in live if not (m.name in able or m.synced)}
-        older = tuple(m.name for m in live if m.name not in able and m.synced)
-        return ClusterLoad(ready, not_ready, older, silent, {name: able[name] for name in ready})
+        older = tuple(sorted({m.name for m in live}.difference(ready, not_ready, without)))
+        boots = {name: able[name] for name in ready}
+        return ClusterLoad(kind, ready, not_ready, older, without, silent, boots)
 
     def _answer(self, sender: NodeName, survey: Survey) -> None:
         if survey.is_automatic and sender < self._mesh.name:
             self._automatic_leader = sender, trio.current_time()
         self._mesh.best_effort.post(REPORT, LoadReport(survey.number, self._here()), to=sender)
+        kinds = KindsReport(survey.number, self._kinds_here())
+        self._mesh.best_effort.post(KINDS_REPORT, kinds, to=sender)
 
     def _receive_report(self, sender: NodeName, report: LoadReport) -> None:
-        if min(report.load.websockets, report.load.closed) < 0:
-            raise ValueError("a number of WebSockets is negative")
+        if min(report.load.connections, report.load.closed) < 0:
+            raise ValueError("a number of connections is negative")
         if report.number == self._surveys:
             self._reports[sender] = report.load
             self._wake()
 
+    def _receive_kinds(self, sender: NodeName, report: KindsReport) -> None:
+        if any(min(numbers) < 0 for numbers in report.kinds.values()):
+            raise ValueError("a number of connections is negative")
+        if report.number == self._surveys:
+            self._kinds[sender] = report.kinds
+            self._wake()
+
     # Following
 
-    def _receive_progress(self, sender: NodeName, progress: RebalanceProgress) -> None:
+    def _receive_kind_progress(self, sender: NodeName, posted: KindProgress) -> None:
+        self._receive_progress(sender, posted.progress, ConnectionKind(posted.kind))
+
+    def _receive_progress(
+        self,
+        sender: NodeName,
+        progress: RebalanceProgress,
+        kind: ConnectionKind = ConnectionKind.WEBSOCKETS,
+    ) -> None:
         if progress.state not in STATES or not all(
-            0 <= node.order <= RATE_MAX and node.websockets >= 0 for node in progress.nodes
+            0 <= node.order <= RATE_MAX and node.connections >= 0 for node in progress.nodes
         ):
             raise ValueError("the state or a number of a rebalance is out of range")
         if self._is_running and self.leader is not None and sender != self.leader:
@@ -304,29 +391,31 @@ class Rebalancer:
             if self._leading is not None:
                 self._leading.cancel()
                 self._leading = None
+        self.kind = kind
         self._follow(sender, progress)
 
     def _follow(self, leader: NodeName, progress: RebalanceProgress) -> None:
         self.leader, self._progress, self._heard_at = leader, progress, trio.current_time()
-        if progress.state != "running":
+        if progress.state != "running" and self.kind is ConnectionKind.WEBSOCKETS:
             self._schedule.note_ending(has_failed=progress.state == "failed", now=self._heard_at)
         for node in progress.nodes:
             if node.name == self._mesh.name and node.order:
-                self._close(node.order)
+                self._close(self.kind, node.order)
         self._wake()
 
     # Leading
 
     def _lead(self, plan: RebalanceProgress, load: ClusterLoad) -> RebalanceProgress:
         assert self._nursery is not None, "`run` comes first"
+        self.kind = load.kind
         if not surplus_of(load.counts):
             return self._post(plan._replace(state="even"))
         log.info(
             "rebalance started",
             automatic=plan.is_automatic,
             rate=plan.rate,
-            websockets=load.counts,
             left_out=plan.left_out,
+            **{self.kind.value: load.counts},
         )
         self._leading = trio.CancelScope()
         self._nursery.start_soon(self._take_steps, self._leading, plan, load)
@@ -336,10 +425,12 @@ class Rebalancer:
         self, scope: trio.CancelScope, plan: RebalanceProgress, first: ClusterLoad
     ) -> None:
         outsiders, now = len(first.older), trio.current_time()
-        rebalance = Rebalance(first.counts, rate=plan.rate, outsiders=outsiders, now=now)
+        rebalance = Rebalance(
+            first.counts, rate=plan.rate, outsiders=outsiders, now=now, kind=first.kind
+        )
         with scope:
             while rebalance.ending is None:
-                load = await self._survey()
+                load = await self._survey(first.kind)
                 if scope.cancel_called:
                     return
                 if ending := self._interruption(plan, first, load):
@@ -376,20 +467,19 @@ class Rebalancer:
     def _end(self, ending: Ending) -> None:
         assert self._progress is not None
         self._leading, last = None, self._progress
-        counts = {node.name: node.websockets for node in last.nodes}
+        counts = {self.kind.value: {node.name: node.connections for node in last.nodes}}
         if ending.outcome == "failed":
-            log.warning(
-                "rebalance failed", reason=ending.reason, closed=last.closed, websockets=counts
-            )
+            log.warning("rebalance failed", reason=ending.reason, closed=last.closed, **counts)
         else:
-            log.info(
-                "rebalance ended", outcome=ending.outcome, closed=last.closed, websockets=counts
-            )
+            log.info("rebalance ended", outcome=ending.outcome, closed=last.closed, **counts)
         nodes = tuple(node._replace(order=0) for node in last.nodes)
         self._post(last._replace(state=ending.outcome, reason=ending.reason, nodes=nodes))
 
     def _post(self, progress: RebalanceProgress) -> RebalanceProgress:
-        self._mesh.best_effort.post(PROGRESS, progress)
+        if self.kind is ConnectionKind.WEBSOCKETS:
+            self._mesh.best_effort.post(PROGRESS, progress)
+        else:
+            self._mesh.best_effort.post(KIND_PROGRESS, KindProgress(self.kind.value, progress))
         self._follow(self._mesh.name, progress)
         return progress
 
@@ -401,7 +491,7 @@ class Rebalancer:
         return not self._is_heard(*self._automatic_leader)
 
     async def _look(self, settings: RebalanceSettings) -> None:
-        load, now = await self._survey(), trio.current_time()
+        load, now = await self._survey(ConnectionKind.WEBSOCKETS), trio.current_time()
         self._schedule.note_nodes(load.boots, silent=load.silent, now=now)
         is_due = self._schedule.is_due(now, delay_s=settings.delay_s)
         if is_due and len(load.ready) > 1 and not (load.not_ready or self._is_running):
@@ -417,7 +507,9 @@ def _plan(load: ClusterLoad, *, rate: int) -> RebalanceProgress:
         closed=0,
         expected=expected_closes(load.counts),
         nodes=_nodes(load.counts, load.counts, {}),
-        left_out=dict.fromkeys(load.not_ready, NOT_READY) | dict.fromkeys(load.older, OLDER),
+        left_out=dict.fromkeys(load.not_ready, NOT_READY)
+        | dict.fromkeys(load.older, OLDER)
+        | dict.fromkeys(load.without, NOT_SERVED),
     )
 
 

@@ -1,4 +1,4 @@
-"""Decides how many WebSockets each node closes, until all nodes have about equally many.
+"""Decides how many connections each node closes, until all nodes have about equally many.
 
 A node cannot tell a client where to go. The client comes back to a random node, and only one in N
 reaches a particular one. So a rebalance works in rounds:
@@ -8,9 +8,10 @@ reaches a particular one. So a rebalance works in rounds:
     judge    the nodes are even, or the clients do not come back, or do not spread; else repeat
 
 Owns the rounds, every reason to give up, and when an automatic rebalance is due. Must not know how
-the numbers are collected, nor which WebSockets are closed.
+the numbers are collected, nor which connections are closed.
 """
 
+import enum
 import math
 from collections.abc import Collection, Mapping
 from typing import Final, Literal, NamedTuple
@@ -18,10 +19,10 @@ from typing import Final, Literal, NamedTuple
 from meshlb.model import BootId, NodeName
 
 TOLERANCE: Final = 0.1
-"""Nodes are even if each is within this part of the mean, or within one WebSocket of it."""
+"""Nodes are even if each is within this part of the mean, or within one connection of it."""
 
 RATE_MAX: Final = 2_000
-"""The most WebSockets that may be closed in a second; more would be the storm of a node's death."""
+"""The most connections to close in a second; more would be the storm of a node's death."""
 
 STEP_S: Final = 0.5
 """How often the nodes report their numbers and get orders."""
@@ -29,11 +30,11 @@ STEP_S: Final = 0.5
 ROUND_MIN: Final = 20
 FIRST_ROUND_FRACTION: Final = 0.01
 ROUND_FRACTION_MAX: Final = 0.05
-"""A round closes twice as many as the one before, between these parts of all WebSockets, but it may
-always close `ROUND_MIN`. One round is what is lost if clients do not come back."""
+"""A round closes twice as many as the one before, between these parts of all connections, but it
+may always close `ROUND_MIN`. One round is what is lost if clients do not come back."""
 
 CLOSING_S_MAX: Final = 4.0
-"""How long a round waits for the end of the WebSockets that it has ordered to be closed."""
+"""How long a round waits for the end of the connections that it has ordered to be closed."""
 
 RETURN_S_MAX: Final = 15.0
 """How long a round waits for its clients. Common libraries first reconnect within five seconds."""
@@ -63,6 +64,35 @@ RETRY_FACTOR: Final = 4
 Counts = Mapping[NodeName, int]
 
 
+class ConnectionKind(enum.StrEnum):
+    """The connections that one rebalance spreads. Only WebSockets can be asked to reconnect."""
+
+    WEBSOCKETS = enum.auto()
+    TCP = enum.auto()
+    """Also TLS that is passed through, and upgrades to other protocols than WebSocket."""
+    FORWARD = enum.auto()
+    REDIS = enum.auto()
+
+
+NOUNS: Final[Mapping[str, str]] = {
+    ConnectionKind.WEBSOCKETS: "WebSockets",
+    ConnectionKind.TCP: "TCP tunnels",
+    ConnectionKind.FORWARD: "CONNECT tunnels",
+    ConnectionKind.REDIS: "Redis connections",
+    "http": "HTTP connections",
+    "udp": "UDP flows",
+}
+"""All that nodes count, as messages call it. No rebalance closes the last two."""
+
+_BACKEND_LOST: Final = "their backends are down or in maintenance"
+_WHY_THEY_STAY: Final = {
+    ConnectionKind.WEBSOCKETS: f"{_BACKEND_LOST}, or never pause between messages",
+    ConnectionKind.TCP: f"{_BACKEND_LOST}, or they never pause",
+    ConnectionKind.FORWARD: "they never pause",
+    ConnectionKind.REDIS: "they have subscriptions, are in transactions or hold locks",
+}
+
+
 class Ending(NamedTuple):
     """How a rebalance has ended."""
 
@@ -71,20 +101,20 @@ class Ending(NamedTuple):
 
 
 def surplus_of(counts: Counts) -> dict[NodeName, int]:
-    """Return how many WebSockets each node has too many; empty if the nodes are even."""
+    """Return how many connections each node has too many; empty if the nodes are even."""
     mean = sum(counts.values()) / len(counts)
     if all(abs(count - mean) <= _tolerance(mean) for count in counts.values()):
         return {}
     above = {name: count - math.ceil(mean) for name, count in counts.items()}
     if surplus := {name: extra for name, extra in above.items() if extra > 0}:
         return surplus
-    # What one node lacks is spread over many others, as less than one WebSocket at each.
+    # What one node lacks is spread over many others, as less than one connection at each.
     fullest = sorted(counts, key=counts.__getitem__, reverse=True)
     return dict.fromkeys(fullest[: math.floor(_distance(counts))], 1)
 
 
 def expected_closes(counts: Counts) -> int:
-    """Return about how many WebSockets have to be closed if clients choose nodes at random."""
+    """Return about how many connections have to be closed if clients choose nodes at random."""
     mean = sum(counts.values()) / len(counts)
     lacking = mean - _tolerance(mean) - min(counts.values())
     return max(sum(surplus_of(counts).values()), round(len(counts) * lacking))
@@ -95,7 +125,7 @@ def _tolerance(mean: float) -> float:
 
 
 def _distance(counts: Counts) -> float:
-    """Return how many WebSockets would have to move for all nodes to have equally many."""
+    """Return how many connections would have to move for all nodes to have equally many."""
     mean = sum(counts.values()) / len(counts)
     return sum(max(0.0, mean - count) for count in counts.values())
 
@@ -119,16 +149,25 @@ class Rebalance:
         ending: how it has ended; None while it runs.
     """
 
-    def __init__(self, counts: Counts, *, rate: int, outsiders: int, now: float) -> None:
+    def __init__(
+        self,
+        counts: Counts,
+        *,
+        rate: int,
+        outsiders: int,
+        now: float,
+        kind: ConnectionKind = ConnectionKind.WEBSOCKETS,
+    ) -> None:
         """Plan the first round.
 
         Args:
-            counts: the open WebSockets of each node.
-            rate: the most WebSockets that all nodes together close in a second.
+            counts: the open connections of each node.
+            rate: the most connections that all nodes together close in a second.
             outsiders: the number of further nodes to which clients may go without being counted.
         """
         total, tries = sum(counts.values()), TRIES_PER_NODE * (len(counts) + outsiders)
         self.ending: Ending | None = None
+        self._kind, self._noun = kind, NOUNS[kind]
         self._rate, self._allowance, self._stepped_at = rate, 0.0, now - STEP_S
         self._doors = len(counts) + outsiders
         self._budget = CLOSES_PER_WEBSOCKET_MAX * total + tries
@@ -145,10 +184,10 @@ class Rebalance:
         self._begin_round(counts, closed=0)
 
     def step(self, counts: Counts, *, closed: int, now: float) -> dict[NodeName, int]:
-        """Return how many WebSockets each node is to close now; call this every `STEP_S`.
+        """Return how many connections each node is to close now; call this every `STEP_S`.
 
         Args:
-            counts: the open WebSockets of each node.
+            counts: the open connections of each node.
             closed: how many the nodes have closed since the start.
         """
         if not (self.ending or self._to_order) and self._is_round_over(counts, closed, now):
@@ -197,11 +236,12 @@ class Rebalance:
         self._return_mark = closed, sum(counts.values())
         if returned >= RETURNED_MIN * expected:
             return None
+        is_asked = self._kind is ConnectionKind.WEBSOCKETS
+        when = "after a Close with code 1012" if is_asked else "when their connection is closed"
         return Ending(
             "failed",
-            f"clients do not come back: {asked:,} WebSockets were closed, and only {returned:,}"
-            f" were opened within {RETURN_S_MAX:g} s. Check that clients reconnect after a Close"
-            " with code 1012",
+            f"clients do not come back: {asked:,} {self._noun} were closed, and only {returned:,}"
+            f" were opened within {RETURN_S_MAX:g} s. Check that clients reconnect {when}",
         )
 
     def _judge_spread(self, counts: Counts, closed: int) -> Ending | None:
@@ -209,11 +249,8 @@ class Rebalance:
             return None
         emptiest, fullest = min(counts, key=counts.__getitem__), max(counts, key=counts.__getitem__)
         if closed == self._closed_before:
-            return Ending(
-                "failed",
-                f"{fullest} found no WebSocket to close: their backends are down or in maintenance,"
-                " or never pause between messages",
-            )
+            one, why = self._noun.removesuffix("s"), _WHY_THEY_STAY[self._kind]
+            return Ending("failed", f"{fullest} found no {one} to close: {why}")
         closed_then, distance_then = self._spread_mark
         asked, distance = closed - closed_then, _distance(counts)
         is_gaining = True
@@ -224,7 +261,7 @@ class Rebalance:
             return None
         return Ending(
             "failed",
-            f"clients do not spread: after {closed:,} WebSockets were closed, {fullest} has"
+            f"clients do not spread: after {closed:,} {self._noun} were closed, {fullest} has"
             f" {counts[fullest]:,} and {emptiest} has {counts[emptiest]:,}. Check that DNS, or the"
             f" balancer in front, lists {emptiest}, and that clients choose a node again when they"
             " reconnect",

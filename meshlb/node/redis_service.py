@@ -3,6 +3,7 @@
 Owns when Redis clients are served: only while the mesh carries the messages that they publish.
 """
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import asdict
 from socket import socket
@@ -19,6 +20,7 @@ from meshlb.counters import PubsubCounters
 from meshlb.errors import ListenError
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_of
+from meshlb.outcomes import Reason
 
 if TYPE_CHECKING:
     from meshlb.redis.clients.server import RedisServer
@@ -144,6 +146,26 @@ class RedisService:
             from meshlb.redis.clients.draining import ClientExit
 
             await self._server.send_away(ClientExit.BACK, timeout_s=timeout_s, hosts=hosts)
+
+    def close_surplus(self, count: int) -> None:
+        """Disconnect this many clients for a rebalance."""
+        if self._server is not None:
+            self._server.close_surplus(count)
+
+    @property
+    def staying(self) -> int:
+        """The number of clients that a rebalance counts: those that are not being disconnected."""
+        return 0 if self._server is None else self._server.staying
+
+    @property
+    def rebalanced(self) -> int:
+        """The number of clients that were disconnected for rebalances."""
+        return 0 if self._server is None else self._server.counters.rebalanced
+
+    @property
+    def denied(self) -> Counter[Reason]:
+        """The clients that `from`, `not_from` or `limit` have refused."""
+        return Counter() if self._server is None else self._server.counters.denied
 
     @property
     def clients(self) -> int:

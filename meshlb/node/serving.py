@@ -19,6 +19,7 @@ from meshlb.config.schema import Settings
 from meshlb.core.acme_schedule import IssuedCertificates
 from meshlb.core.affinity.split import SplitOverride
 from meshlb.core.affinity.table import StickTable
+from meshlb.core.rebalancing import ConnectionKind
 from meshlb.counters import WorkerCounters, total
 from meshlb.model import BackendId, BackendName, BackendState, KeySource, PoolName
 from meshlb.net.fd_passing import ParcelService
@@ -66,8 +67,8 @@ def workers_wanted(settings: Settings) -> int:
     return min(usable_cores(), WORKERS_MAX) if wanted == "auto" else wanted
 
 
-def _close_surplus_in(worker: WorkerSlot, websockets: int) -> None:
-    worker.send(CloseSurplus(websockets))
+def _close_surplus_in(worker: WorkerSlot, count: int, kind: ConnectionKind) -> None:
+    worker.send(CloseSurplus(count, kind.value))
 
 
 PLACES: Final = 1 << 16
@@ -235,6 +236,7 @@ class Serving:
             self.plane.counters,
             tunnels=len(self.plane.tunnels),
             websockets=self.plane.tunnels.websockets,
+            tunnels_of=self.plane.surplus.counts(),
         )
         others = [self._workers.counters()] if self._workers.size else []
         others += [self.earlier.counters()] if self.earlier.has_had_any else []
@@ -310,20 +312,27 @@ class Serving:
         """Use these certificates where the cluster obtains them automatically."""
         self._order(Certificates(issued))
 
-    def close_surplus(self, websockets: int) -> None:
-        """Close this many WebSockets for a rebalance, in each process by how many it has."""
-        holders: list[tuple[Callable[[int], object], int]] = [
-            (self.plane.surplus.close, self.plane.tunnels.websockets)
+    def close_surplus(self, count: int, kind: ConnectionKind) -> None:
+        """Close this many tunnels for a rebalance, in each process by how many it has."""
+
+        def held(websockets: int, others: Counter[str]) -> int:
+            return websockets if kind is ConnectionKind.WEBSOCKETS else others[kind]
+
+        own = self.plane.surplus
+        holders: list[tuple[Callable[[int, ConnectionKind], object], int]] = [
+            (own.close, held(self.plane.tunnels.websockets, own.counts()))
         ]
         for slot in self._workers.slots:
-            holders.append((partial(_close_surplus_in, slot), slot.counters.websockets))
+            its = held(slot.counters.websockets, slot.counters.tunnels_of)
+            holders.append((partial(_close_surplus_in, slot), its))
         for process in self.earlier.all:
-            holders.append((partial(self.earlier.close_surplus, process), process.websockets))
+            its = held(process.websockets, process.tunnels_of)
+            holders.append((partial(self.earlier.close_surplus, process), its))
         closers, counts = zip(*holders, strict=True)
         if sum(counts) > 0 and not self.is_paused:
-            drawn = random.sample(closers, min(websockets, sum(counts)), counts=counts)
+            drawn = random.sample(closers, min(count, sum(counts)), counts=counts)
             for close, share in Counter(drawn).items():
-                close(share)
+                close(share, kind)
 
     def close_tunnels(self, name: BackendId, upto: int) -> None:
         """Close tunnels to a backend in all processes, if it is drained; see `BackendClosing`."""

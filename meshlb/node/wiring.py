@@ -55,6 +55,7 @@ from meshlb.node.monitoring.verdict import ClusterVerdict
 from meshlb.node.overrides import AppliedOverrides
 from meshlb.node.rate_limits import ClusterLimits
 from meshlb.node.readiness import why_closed, why_not_ready
+from meshlb.node.rebalancing import close_surplus, count_kinds
 from meshlb.node.redis_service import RedisService
 from meshlb.node.serving import Serving, workers_wanted
 from meshlb.node.supervision import sd_notify
@@ -375,7 +376,11 @@ class Node:
             return RebalanceSettings() if cluster is None else cluster.rebalance
 
         return Rebalancer(
-            self.mesh, settings=settings, here=self._load, close=self.serving.close_surplus
+            self.mesh,
+            settings=settings,
+            here=self._load,
+            kinds_here=partial(count_kinds, self.serving, self.redis),
+            close=partial(close_surplus, self.serving, self.redis),
         )
 
     def _load(self) -> NodeLoad:

@@ -48,6 +48,7 @@ class Tunnels:
         counters: the counters of the process.
         relays: the kernel relays, which carry the bytes of tunnels where possible.
         websockets: the number of open tunnels that are WebSockets.
+        streams_at: the number of the other open tunnels, by listener.
         carriers: for each tunnel in an HTTP/2 stream, a call that ends its client's connection.
     """
 
@@ -61,6 +62,7 @@ class Tunnels:
         self.counters = counters
         self.relays = KernelRelays(reactor)
         self.websockets = 0
+        self.streams_at: Counter[TunnelHost] = Counter()
         self.carriers: dict[Tunnel, Callable[[], None]] = {}
         self._arriving = 0
         self._reactor = reactor
@@ -177,8 +179,14 @@ class Tunnels:
             self._emptied = trio.Event()
         self._open[tunnel] = None
         self._by_backend[terms.backend] += 1
-        self.websockets += terms.is_websocket
+        self._count(terms, 1)
         return tunnel
+
+    def _count(self, terms: TunnelTerms, change: int) -> None:
+        if terms.is_websocket:
+            self.websockets += change
+        elif count := self.streams_at.pop(terms.host, 0) + change:
+            self.streams_at[terms.host] = count
 
     def note(self, tunnel: Tunnel, seen: int) -> None:
         """Add evidence for the outcome of `tunnel`; `seen` has bits of `opening`."""
@@ -213,7 +221,7 @@ class Tunnels:
             del self._by_backend[backend]
         self.judge(tunnel)
         del self._open[tunnel]
-        self.websockets -= tunnel.terms.is_websocket
+        self._count(tunnel.terms, -1)
         self.carriers.pop(tunnel, None)
         if not self._open:
             self._emptied.set()

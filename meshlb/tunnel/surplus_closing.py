@@ -1,62 +1,104 @@
-"""Closes some WebSockets of a process, so that their clients reconnect and spread over the nodes.
+"""Closes some tunnels of a process, so that their clients reconnect and spread over the nodes.
 
-Owns which WebSockets are closed, and the pace within one order. Must not know how many the node has
+Owns which tunnels are closed, and the pace within one order. Must not know how many the node has
 too many (`core.rebalancing`), nor how a WebSocket is closed (`websocket_closing`).
 
-The oldest go first, so a client that has just come back is the last to be asked again. A WebSocket
+The oldest go first, so a client that has just come back is the last to be asked again. A tunnel
 stays if its backend no longer serves its sessions, because the client would lose its session.
+Only a WebSocket can be asked to reconnect; any other tunnel is closed while it is silent.
 """
 
 import math
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from operator import attrgetter
 from typing import Final
 
 import trio
 
+from meshlb.config.schema import ListenerSettings
 from meshlb.core.protocols.http.websocket import CloseCode
+from meshlb.core.rebalancing import ConnectionKind
 from meshlb.net.deadlines import end_failed
 from meshlb.net.reactor import Reactor
 from meshlb.tunnel.registry import Tunnels
-from meshlb.tunnel.tunnel import Tunnel
-from meshlb.tunnel.websocket_closing import SWEEP_S, WebSocketClosing
+from meshlb.tunnel.tunnel import Tunnel, TunnelEnd
+from meshlb.tunnel.websocket_closing import QUIET_S, SWEEP_S, WebSocketClosing
 from meshlb.upstream.backend import Backend
 
 SWEEPS: Final = 10
 """The Close frames of an order are spread over this many sweeps, which is until the next order."""
 
 LOOKS_MAX: Final = 256
-"""The most WebSockets that one sweep looks at, as each look takes system calls."""
+"""The most tunnels that one sweep looks at, as each look takes system calls."""
+
+
+def tunnel_kinds(listeners: Iterable[ListenerSettings]) -> dict[str, ConnectionKind]:
+    """Return the kind of the tunnels that are not WebSockets, by the name of their listener."""
+    return {
+        each.name: ConnectionKind.FORWARD if each.protocol == "forward" else ConnectionKind.TCP
+        for each in listeners
+        if each.protocol != "udp"
+    }
 
 
 class SurplusClosing:
     """Carries out the orders of a rebalance in one process."""
 
-    def __init__(self, reactor: Reactor, tunnels: Tunnels) -> None:
-        """Close nothing until `close`; the caller runs `run`."""
-        self._reactor, self._tunnels = reactor, tunnels
+    def __init__(
+        self,
+        reactor: Reactor,
+        tunnels: Tunnels,
+        listeners: Callable[[], Iterable[ListenerSettings]],
+    ) -> None:
+        """Close nothing until `close`; the caller runs `run`.
+
+        `listeners` returns those in force. The clients of a removed one could not come back.
+        """
+        self._reactor, self._tunnels, self._listeners = reactor, tunnels, listeners
+        self._kind = ConnectionKind.WEBSOCKETS
         self._closing = WebSocketClosing(CloseCode.SERVICE_RESTART)
         self._candidates: Iterator[Tunnel] = iter(())
         self._due = self._sweeps_left = 0
         self._has_order = trio.Event()
 
+    def counts(self) -> Counter[str]:
+        """Return the open tunnels that are not WebSockets, by `ConnectionKind`."""
+        found = Counter[str]()
+        if self._tunnels.streams_at:
+            kinds = tunnel_kinds(self._listeners())
+            for host, count in self._tunnels.streams_at.items():
+                if host.name in kinds:
+                    found[kinds[host.name].value] += count
+        return found
+
     def close(
-        self, websockets: int, *, is_serving: Callable[[Backend], bool] = attrgetter("takes_pinned")
+        self,
+        count: int,
+        kind: ConnectionKind = ConnectionKind.WEBSOCKETS,
+        *,
+        is_serving: Callable[[Backend], bool] = attrgetter("takes_pinned"),
     ) -> None:
-        """Close this many WebSockets soon, or fewer if too few pause between their frames.
+        """Close this many tunnels of a kind soon, or fewer if too few pause.
 
         Args:
             is_serving: returns whether a client that comes back would get this backend again.
         """
+        kinds = tunnel_kinds(self._listeners())
+
+        def may_close(tunnel: Tunnel) -> bool:
+            terms = tunnel.terms
+            of_listener = kinds.get(terms.host.name)
+            if kind is not (ConnectionKind.WEBSOCKETS if terms.is_websocket else of_listener):
+                return False
+            # The destinations of a forward proxy are in no pool, and have no state.
+            return of_listener is ConnectionKind.FORWARD or is_serving(terms.backend)
+
         # The previous order may have a sweep left. More than that must not pile up into a burst.
-        self._due = websockets + min(self._due, websockets)
-        self._sweeps_left = SWEEPS
-        self._candidates = (
-            tunnel
-            for tunnel in self._tunnels
-            if tunnel.terms.is_websocket and is_serving(tunnel.terms.backend)
-        )
+        self._due = count + (min(self._due, count) if kind is self._kind else 0)
+        self._kind, self._sweeps_left = kind, SWEEPS
+        self._candidates = filter(may_close, self._tunnels)
         self._has_order.set()
 
     async def run(self) -> None:
@@ -74,7 +116,7 @@ class SurplusClosing:
     def _sweep(self) -> None:
         self._sweeps_left -= 1
         left = math.floor(self._due * self._sweeps_left / (self._sweeps_left + 1))
-        looks, busy = islice(filter(self._closing.may_ask, self._candidates), LOOKS_MAX), []
+        looks, busy = islice(filter(self._may_ask, self._candidates), LOOKS_MAX), []
         while self._due > left and (tunnel := next(looks, None)) is not None:
             try:
                 if self._ask(tunnel):
@@ -85,10 +127,35 @@ class SurplusClosing:
                 end_failed(tunnel)
         self._candidates = chain(self._candidates, busy)
 
+    def _may_ask(self, tunnel: Tunnel) -> bool:
+        return self._closing.may_ask(tunnel) if tunnel.terms.is_websocket else not tunnel.closed
+
     def _ask(self, tunnel: Tunnel) -> bool:
-        if not self._closing.ask(tunnel):
+        send_away = self._tunnels.carriers.get(tunnel)
+        end = self._closing.ask if tunnel.terms.is_websocket else self._close_if_silent
+        if not end(tunnel):
             return False
         # Otherwise a client with HTTP/2 would come back on its present connection, to this node.
-        if (send_away := self._tunnels.carriers.get(tunnel)) is not None:
+        if send_away is not None:
             send_away()
         return True
+
+    def _close_if_silent(self, tunnel: Tunnel) -> bool:
+        if not (_is_silent(tunnel.downstream) and _is_silent(tunnel.upstream)):
+            return False
+        tunnel.close()
+        self._tunnels.counters.tunnels_rebalanced[self._kind.value] += 1
+        return True
+
+
+def _is_silent(end: TunnelEnd) -> bool:
+    """Return whether `end` has sent nothing for `QUIET_S`, and no byte is on its way.
+
+    An end that has sent its FIN waits for an answer, and the tunnel ends after that anyway.
+    """
+    end.count_redirected()
+    return (
+        trio.current_time() >= end.progress_at + QUIET_S
+        and not (end.ended or end.owed_bytes)
+        and end.is_receive_queue_empty
+    )

@@ -38,6 +38,8 @@ class Feature(enum.IntFlag):
     """This member votes, but keeps no pins and serves no clients. A common dialect never has it."""
     REBALANCE = 64
     """This member reports its WebSockets, and closes some of them on request."""
+    REBALANCE_KINDS = 2048
+    """This member does the same with its other tunnels and its Redis clients."""
     DRAIN = 512
     """This member reports what it has of a backend, and closes its tunnels on request."""
     SETTINGS = 128
@@ -55,6 +57,7 @@ ALL_FEATURES: Final = (
     | Feature.DIVIDED
     | Feature.FILES
     | Feature.REBALANCE
+    | Feature.REBALANCE_KINDS
     | Feature.DRAIN
     | Feature.SETTINGS
     | Feature.CERTIFICATES

@@ -8,6 +8,7 @@ from typing import assert_never
 
 import trio
 
+from meshlb.core.rebalancing import ConnectionKind
 from meshlb.errors import HandOverError
 from meshlb.net.fd_passing import ParcelService
 from meshlb.proxy.data_plane import address_draining
@@ -71,8 +72,8 @@ def apply(plane: DataPlane, notice: Notice) -> None:
             address_draining.close_after_response(plane)
         case KeepConnections():
             address_draining.keep_connections(plane)
-        case CloseSurplus(websockets):
-            plane.surplus.close(websockets)
+        case CloseSurplus(tunnels, kind):
+            plane.surplus.close(tunnels, ConnectionKind(kind))
         case CloseTunnels((pool, name), upto):
             if pool in plane.pools and (backend := plane.pools[pool].backends.get(name)):
                 plane.backend_closing.close(backend, upto)

@@ -129,9 +129,11 @@ class KeepConnections(NamedTuple):
 
 
 class CloseSurplus(NamedTuple):
-    """A command to close some WebSockets, so that their clients spread over the nodes."""
+    """A command to close some tunnels, so that their clients spread over the nodes."""
 
-    websockets: int
+    tunnels: int
+    kind: str
+    """The value of a `ConnectionKind`."""
 
 
 class CloseTunnels(NamedTuple):

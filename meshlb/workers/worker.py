@@ -373,6 +373,7 @@ class Worker:
             self._counters.proxy.log_lines_dropped = log_output.dropped()
             self._counters.tunnels = len(self._plane.tunnels)
             self._counters.websockets = self._plane.tunnels.websockets
+            self._counters.tunnels_of = self._plane.surplus.counts()
             self._counters.tunnels_at = self._plane.tunnels.counts(self._plane.pools.values())
             self._counters.idle_upstreams = sum(
                 backend.idle_count

@@ -75,7 +75,13 @@ NOW = 1_767_330_000.0  # 2026-01-02 05:00:00 UTC
 SYNC = {"lb-2": SyncView(age_s=3.0, differing_keys=0)}
 
 IDLE_REDIS = SimpleNamespace(
-    clients=0, subscriptions=0, refused=0, logins_refused=0, counters=PubsubCounters()
+    clients=0,
+    subscriptions=0,
+    refused=0,
+    logins_refused=0,
+    rebalanced=0,
+    denied=Counter(),
+    counters=PubsubCounters(),
 )
 
 

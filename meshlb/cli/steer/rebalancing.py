@@ -1,4 +1,4 @@
-"""The command `meshlb rebalance`, which spreads WebSockets over the nodes again.
+"""The command `meshlb rebalance`, which spreads lasting connections over the nodes again.
 
 Owns its options and its output. Must not know how a rebalance goes: a node leads it.
 """
@@ -14,7 +14,7 @@ from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.inspect import show
 from meshlb.cli.options import admin_options
-from meshlb.core.rebalancing import RATE_MAX, STEP_S, TOLERANCE
+from meshlb.core.rebalancing import NOUNS, RATE_MAX, STEP_S, TOLERANCE, ConnectionKind, surplus_of
 
 PATH: Final = "/v1/rebalance"
 
@@ -23,17 +23,25 @@ ANSWER_S_MAX: Final = 30.0
 
 PRINT_EVERY_S: Final = 2.0
 
+KINDS: Final = tuple(kind.value for kind in ConnectionKind)
+
 EVEN: Final = f"within {100 * TOLERANCE:.0f} % of even"
 
 
 @click.command()
 @admin_options
+@click.option(
+    "--kind",
+    type=click.Choice(KINDS),
+    help="The connections to spread; by default websockets. The others are closed without notice:"
+    " TCP and TLS passthrough, CONNECT tunnels of forward proxies, or clients of the Redis port.",
+)
 @click.option("--dry-run", is_flag=True, help="Show the surplus of each node, and close nothing.")
 @click.option(
     "--rate",
     metavar="N",
     type=click.IntRange(1, RATE_MAX),
-    help="The most WebSockets that all nodes together close in a second; by default"
+    help="The most connections that all nodes together close in a second; by default"
     " cluster.rebalance.rate.",
 )
 @click.option(
@@ -46,25 +54,29 @@ EVEN: Final = f"within {100 * TOLERANCE:.0f} % of even"
 def rebalance(
     client: AdminClient,
     as_json: bool,
+    kind: str | None,
     dry_run: bool,
     rate: int | None,
     force: bool,
     status: bool,
     stop: bool,
 ) -> None:
-    """Spread WebSockets evenly over the nodes.
+    """Spread WebSockets or other connections evenly over the nodes.
 
-    The fuller nodes close their surplus with code 1012, which asks clients to reconnect. Each
-    client keeps its backend. This repeats until all nodes are within 10 % of even, or until it is
-    clear that clients do not come back or do not spread. Ctrl-C stops it.
+    The fuller nodes close their surplus: WebSockets with code 1012, which asks clients to
+    reconnect. Each session keeps its backend. This repeats until all nodes are within 10 % of even,
+    or until it is clear that clients do not come back or do not spread. Ctrl-C stops it.
     """
-    if status + stop + bool(dry_run or rate or force) > 1:
+    if status + stop + bool(kind or dry_run or rate or force) > 1:
         raise CommandUsageError("--status and --stop cannot be combined with other options")
     if status or stop:
         state = _send(client, "DELETE" if stop else "GET")
     else:
+        body: dict[str, object] = {"rate": rate, "force": force, "dry_run": dry_run}
+        if kind not in (None, ConnectionKind.WEBSOCKETS):  # Releases up to 0.3.2 refuse the key.
+            body["kind"] = kind
         try:
-            state = _send(client, "POST", {"rate": rate, "force": force, "dry_run": dry_run})
+            state = _send(client, "POST", body)
             state = _follow(client, state, is_quiet=as_json)
         except KeyboardInterrupt:
             if not dry_run:
@@ -76,10 +88,13 @@ def rebalance(
         raise NodeRefusedError(_summary(state))
 
 
-def _send(client: AdminClient, method: str, body: object = None) -> Any:
+def _send(client: AdminClient, method: str, body: dict[str, object] | None = None) -> Any:
     try:
         return client.send(method, PATH, body=body, timeout_s=ANSWER_S_MAX)
     except NodeRefusedError as refusal:
+        if refusal.code == "bad_request" and body and "kind" in body:
+            message = "this node's release can rebalance only WebSockets; ask a newer node"
+            raise NodeRefusedError(message) from None
         if refusal.code != "not_found":
             raise
         raise NodeRefusedError("this node's release cannot rebalance; ask a newer node") from None
@@ -106,15 +121,24 @@ def _show(state: Any, *, as_json: bool, has_summary: bool = True) -> None:
         show_json(state)
         return
     if state["nodes"]:
-        table = console.TextTable("node", "#before", "#WebSockets", "#surplus")
+        table = console.TextTable("node", "#before", f"#{_noun(state)}", "#surplus")
         for node in state["nodes"]:
             numbers = (f"{node[name]:,}" for name in ("before", "websockets", "surplus"))
             table.add_row(node["name"], *numbers)
         console.show(table)
     for name, reason in state["left_out"].items():
         show.line(f"{name} does not take part: {reason}")
+    for kind, counts in state.get("others", {}).items():
+        if surplus_of(counts):
+            numbers_at = ", ".join(f"{name} {count:,}" for name, count in counts.items())
+            advice = f"`--kind {kind}` spreads them" if kind in KINDS else "no rebalance moves them"
+            show.line(f"{NOUNS.get(kind, kind)} are uneven and stay ({numbers_at}); {advice}")
     if has_summary:
         show.line(_summary(state))
+
+
+def _noun(state: Any) -> str:
+    return NOUNS.get(state.get("kind", ConnectionKind.WEBSOCKETS), "connections")
 
 
 def _closed(state: Any) -> str:
@@ -123,23 +147,23 @@ def _closed(state: Any) -> str:
 
 
 def _summary(state: Any) -> str:
-    closed, expected = state["closed"], state["expected"]
+    closed, expected, noun = state["closed"], state["expected"], _noun(state)
     match state["state"]:
         case "none":
             return "this node knows of no rebalance"
         case "planned" if expected:
             least = show.duration(math.ceil(expected / state["rate"]))
             return (
-                f"would close about {expected:,} WebSockets in {least} or more, as clients come"
+                f"would close about {expected:,} {noun} in {least} or more, as clients come"
                 " back to any node; nothing was closed"
             )
         case "planned" | "even" if not closed:
-            return f"the nodes are {EVEN}; nothing was closed"
+            return f"counting only {noun}, the nodes are {EVEN}; nothing was closed"
         case "even":
-            return f"the nodes are {EVEN}, after {closed:,} WebSockets were closed"
+            return f"the nodes are {EVEN}, after {closed:,} {noun} were closed"
         case "running":
             kind = "an automatic" if state["automatic"] else "a"
             return f"{state['leader']} leads {kind} rebalance, and has {_closed(state)}"
         case "stopped":
-            return f"stopped {state['reason']}, after {closed:,} WebSockets were closed"
+            return f"stopped {state['reason']}, after {closed:,} {noun} were closed"
     return f"not rebalanced: {state['reason']}"

@@ -34,7 +34,7 @@ from meshlb.admin.guard import error_response
 from meshlb.admin.view import AdminError, unknown_backend, unknown_pool
 from meshlb.config.values.kinds import SECRET
 from meshlb.core.common_file import FILE_BYTES_MAX
-from meshlb.core.rebalancing import RATE_MAX
+from meshlb.core.rebalancing import RATE_MAX, ConnectionKind
 from meshlb.model import (
     CLUSTER_SECRET_BYTES,
     KEY_ID_BYTES,
@@ -467,13 +467,17 @@ async def _rebalance(node: LiveNode, request: Request) -> Response:
         body.pop("force", False),
         body.pop("dry_run", False),
     )
+    try:
+        kind = ConnectionKind(body.pop("kind", ConnectionKind.WEBSOCKETS))
+    except ValueError:
+        raise _bad_request(f"`kind` must be one of {', '.join(ConnectionKind)}") from None
     if body:  # A misspelt `dry_run` must not close anything.
-        raise _bad_request("the body may only have `rate`, `force` and `dry_run`")
+        raise _bad_request("the body may only have `kind`, `rate`, `force` and `dry_run`")
     if rate is not None and not (type(rate) is int and 1 <= rate <= RATE_MAX):
         raise _bad_request(f"`rate` must be a number from 1 to {RATE_MAX}")
     if not (isinstance(force, bool) and isinstance(dry_run, bool)):
         raise _bad_request("`force` and `dry_run` must be `true` or `false`")
-    begun = await node.rebalance.begin(rate=rate, is_forced=force, is_dry_run=dry_run)
+    begun = await node.rebalance.begin(kind=kind, rate=rate, is_forced=force, is_dry_run=dry_run)
     return await _json(begun, status=202 if begun.state == "running" else 200)
 
 

@@ -1,14 +1,15 @@
-"""The commands of the admin API that spread WebSockets over the nodes.
+"""The commands of the admin API that spread connections over the nodes.
 
 Owns their responses and errors. Must not know HTTP, nor how a rebalance goes.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from meshlb.admin.view import AdminError, RebalanceNodeView, RebalanceView
 from meshlb.cluster.rebalancing import RebalanceError, RebalanceProgress, Rebalancer
-from meshlb.core.rebalancing import surplus_of
+from meshlb.core.rebalancing import ConnectionKind, surplus_of
+from meshlb.model import NodeName
 
 
 class RebalanceCommands:
@@ -19,16 +20,22 @@ class RebalanceCommands:
 
     def latest(self) -> RebalanceView:
         """Return the running rebalance, or else the last one."""
-        progress = self._rebalancer.progress
-        return RebalanceView() if progress is None else _view(progress, self._rebalancer.leader)
+        rebalancer = self._rebalancer
+        if (progress := rebalancer.progress) is None:
+            return RebalanceView()
+        others = rebalancer.others_than(rebalancer.kind) if rebalancer.is_leader else {}
+        return _view(progress, rebalancer.leader, rebalancer.kind, others)
 
-    async def begin(self, *, rate: int | None, is_forced: bool, is_dry_run: bool) -> RebalanceView:
+    async def begin(
+        self, *, kind: ConnectionKind, rate: int | None, is_forced: bool, is_dry_run: bool
+    ) -> RebalanceView:
         """Begin a rebalance that this node leads; see `Rebalancer.begin`."""
         with _refusals():
             first = await self._rebalancer.begin(
-                rate=rate, is_forced=is_forced, is_dry_run=is_dry_run
+                kind=kind, rate=rate, is_forced=is_forced, is_dry_run=is_dry_run
             )
-        return _view(first, None if is_dry_run else self._rebalancer.leader)
+        leader = None if is_dry_run else self._rebalancer.leader
+        return _view(first, leader, kind, self._rebalancer.others_than(kind))
 
     async def stop(self) -> RebalanceView:
         """End the running rebalance, and return its last state."""
@@ -45,11 +52,17 @@ def _refusals() -> Iterator[None]:
         raise AdminError(409, error.code, str(error)) from error
 
 
-def _view(progress: RebalanceProgress, leader: str | None) -> RebalanceView:
-    counts = {node.name: node.websockets for node in progress.nodes}
+def _view(
+    progress: RebalanceProgress,
+    leader: str | None,
+    kind: ConnectionKind,
+    others: Mapping[str, Mapping[NodeName, int]],
+) -> RebalanceView:
+    counts = {node.name: node.connections for node in progress.nodes}
     surplus = surplus_of(counts) if counts else {}
     return RebalanceView(
         state=progress.state,
+        kind=kind.value,
         reason=progress.reason,
         leader=leader,
         automatic=progress.is_automatic,
@@ -60,10 +73,12 @@ def _view(progress: RebalanceProgress, leader: str | None) -> RebalanceView:
             RebalanceNodeView(
                 name=node.name,
                 before=node.before,
-                websockets=node.websockets,
+                connections=node.connections,
+                websockets=node.connections,
                 surplus=surplus.get(node.name, 0),
             )
             for node in progress.nodes
         ),
+        others={other: {str(name): n for name, n in at.items()} for other, at in others.items()},
         left_out={str(name): reason for name, reason in progress.left_out.items()},
     )

@@ -92,6 +92,8 @@ counter meshlb_relayed_bytes{direction}: Bytes relayed in tunnels (WebSockets, T
 gauge meshlb_connections{kind}: Open connections, by kind.
 gauge meshlb_websockets: Open WebSockets, which a rebalance spreads over the nodes.
 counter meshlb_websockets_rebalanced: WebSockets that this node closed for a rebalance.
+counter meshlb_connections_rebalanced{kind}: Other connections that this node closed for a
+  rebalance: `tcp`, `forward` or `redis`.
 gauge meshlb_rebalance_state{state}: 1 for the state of the latest rebalance that this node knows
   of: `running`, `even`, `stopped` or `failed`; 0 for the other states.
 gauge meshlb_loop_lag_seconds: How late the event loop's most recent timer fired, in the main
@@ -291,6 +293,10 @@ def numbers(
         **_of_addresses(node, doubled),
         **_of_pins(node, counted.proxy),
         **_of_members(node.mesh, sync),
+        "meshlb_connections_rebalanced": {
+            **{kind: counted.proxy.tunnels_rebalanced[kind] for kind in ("tcp", "forward")},
+            "redis": node.redis.rebalanced,
+        },
     }
 
 

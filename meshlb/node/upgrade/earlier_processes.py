@@ -24,6 +24,7 @@ import structlog
 import trio
 
 from meshlb.core.pins.pin import LIFETIME_S_MAX
+from meshlb.core.rebalancing import ConnectionKind
 from meshlb.counters import ListenerCounters, QueueCounters, WorkerCounters, total
 from meshlb.errors import HandOverError
 from meshlb.model import BackendName, PoolName, SessionKey
@@ -73,6 +74,7 @@ class EarlierProcessRecord:
         since: when it was replaced, in seconds of the monotonic clock.
         listeners: the numbers of its clients and of its tunnels, by listener.
         websockets: the number of its WebSockets; 0 if its release does not report it.
+        tunnels_of: the same for its other tunnels, by `ConnectionKind`.
         backends: the number of its exchanges and tunnels at each backend.
         tunnels: the number of its tunnels, by `pool/backend`; empty if its release does not say.
         waiting: the number of its requests in the queue of each backend, by `pool/backend`.
@@ -87,6 +89,7 @@ class EarlierProcessRecord:
         self.pid, self.version, self.since = 0, "", time.monotonic()
         self.listeners: dict[str, tuple[int, int]] = {}
         self.websockets = 0
+        self.tunnels_of = Counter[str]()
         self.backends: dict[BackendPlace, int] = {}
         self.tunnels: dict[str, int] = {}
         self.waiting: dict[str, int] = {}
@@ -111,6 +114,7 @@ class EarlierProcessRecord:
             str(name): (int(c), int(t)) for name, (c, t) in facts["listeners"].items()
         }
         self.websockets = int(facts.get("websockets", 0))
+        self.tunnels_of = Counter({str(kind): int(n) for kind, n in facts.get("kinds", {}).items()})
         self.backends = {_place(at): int(count) for at, count in facts["backends"]}
         self.tunnels = {str(at): int(count) for at, count in facts.get("tunnels", {}).items()}
         self.waiting = {str(at): int(count) for at, count in facts.get("waiting", {}).items()}
@@ -305,6 +309,7 @@ class EarlierProcesses:
         counters = self.counted()
         for process in self.all:
             counters.websockets += process.websockets
+            counters.tunnels_of += process.tunnels_of
             for name, (clients, tunnels) in process.listeners.items():
                 counters.proxy.listeners.setdefault(name, ListenerCounters()).connections += clients
                 counters.tunnels += tunnels
@@ -325,12 +330,14 @@ class EarlierProcesses:
         for process in self.all:
             process.line.put("review")
 
-    def close_surplus(self, process: EarlierProcessRecord, websockets: int) -> None:
-        """Make `process` close WebSockets; it does not know itself which backends still serve."""
+    def close_surplus(
+        self, process: EarlierProcessRecord, count: int, kind: ConnectionKind
+    ) -> None:
+        """Make `process` close tunnels; it does not know itself which backends still serve."""
         found = ((place, place.find(self._plane)) for place in process.backends)
         serving = [place for place, backend in found if backend and backend.takes_pinned]
         if process.line.is_flushed:
-            process.line.put("surplus", websockets=websockets, backends=serving)
+            process.line.put("surplus", websockets=count, kind=kind.value, backends=serving)
 
     def close_tunnels(self, backend: BackendPlace, upto: int) -> None:
         """Make all of them close tunnels to a drained backend; see `BackendClosing.close`."""

@@ -82,7 +82,7 @@ class DataPlane:
         table: the stick table, for all parts.
         clients: all connections, flows and tunnels.
         relay_choice: whether tunnels are relayed in the kernel; known once `run` has begun.
-        surplus: closes WebSockets for a rebalance.
+        surplus: closes tunnels for a rebalance.
         backend_closing: closes the tunnels to a drained backend.
         limits: count clients' requests for routes with a rate limit.
         splits: the overrides and turns of the routes that split their sessions.
@@ -179,7 +179,7 @@ class DataPlane:
             resolves=self._role.resolves,
             inherited=known_backends,
         )
-        self.surplus = SurplusClosing(self._reactor, self.tunnels)
+        self.surplus = SurplusClosing(self._reactor, self.tunnels, lambda: self.settings.listeners)
         self.backend_closing = BackendClosing(self._reactor, self.tunnels, self._end_streams)
         self._idle_reaper = IdleReaper(self._reactor, self._backends)
         accepts = bool(self._role.accepts_max)

@@ -272,6 +272,11 @@ class Connection:
     # Disconnecting the client: see `draining` -----------------------------------------------
 
     @property
+    def number(self) -> int:
+        """The client's number at this node; older clients have lower ones."""
+        return self._client.number
+
+    @property
     def host(self) -> str:
         """The IP address of this machine that the client has connected to."""
         return local_host(self._descriptor)
@@ -330,6 +335,16 @@ class Connection:
         if way is ClientExit.ELSEWHERE:
             self._locks.poll()
         return self._departure
+
+    @property
+    def may_reconnect(self) -> bool:
+        """Whether the client would lose nothing with its connection, and was not asked to go."""
+        is_going = self._departure is not None or self._client.is_leaving
+        return not (is_going or self._is_amid or self.has_subscriptions)
+
+    def let_stay(self) -> None:
+        """Take back `ask_to_go` with `ClientExit.BACK`."""
+        self._departure, self._client.has_to_go = None, False
 
     def go_at_pause(self) -> None:
         """Disconnect the client if it is unlikely to send a request now, or pass it on."""

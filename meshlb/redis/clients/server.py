@@ -7,8 +7,10 @@ This module must not know commands.
 
 import contextlib
 import hashlib
+import math
 import socket
 from collections.abc import Collection, Iterable
+from operator import attrgetter
 from typing import Any, Final
 
 import structlog
@@ -70,6 +72,9 @@ GO_AT_A_TIME: Final = 64
 
 LOG_IN_AGAIN_S: Final = 5.0
 """How long clients that have given a former password may finish what is under way."""
+
+SURPLUS_S: Final = 2.0
+"""How long a rebalance waits for the moment to disconnect a client; then the client stays."""
 
 PASSWORD: Final = "password"
 """Key under which the state of a handed-over client has a digest of the password that it has given.
@@ -255,6 +260,29 @@ class RedisServer:
                         await trio.lowlevel.checkpoint()
                 await trio.sleep(POLL_CLIENTS_S)
 
+    @property
+    def staying(self) -> int:
+        """The number of clients that have not been told that their connection ends."""
+        return sum(not each.has_said_all for each in self._connections)
+
+    def close_surplus(self, count: int) -> None:
+        """Disconnect this many clients for a rebalance, oldest first, between their commands."""
+        if self._clients is not None and not self._accepting.cancel_called:
+            free = (each for each in self._connections if each.may_reconnect)
+            chosen = sorted(free, key=attrgetter("number"))[:count]
+            for each in chosen:
+                each.ask_to_go(ClientExit.BACK)
+            self._clients.start_soon(self._close_surplus, chosen)
+
+    async def _close_surplus(self, chosen: Collection[Connection]) -> None:
+        with trio.move_on_after(SURPLUS_S):  # Near its own limit, `send_away` ends transactions.
+            await self.send_away(ClientExit.BACK, timeout_s=math.inf, only=chosen)
+        for each in chosen:
+            if each in self._connections and not each.has_said_all:
+                each.let_stay()
+            else:
+                self.counters.rebalanced += 1
+
     def use_password(self, password: str | None) -> None:
         """Require this password from now on.
 
@@ -286,7 +314,7 @@ class RedisServer:
 
     def stop(self) -> None:
         """Disconnect all clients, whatever they are doing."""
-        if left := sum(not each.has_said_all for each in self._connections):
+        if left := self.staying:
             log.warning(
                 "stopping: disconnected Redis clients in the middle of commands", clients=left
             )

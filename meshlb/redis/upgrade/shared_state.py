@@ -17,6 +17,7 @@ def state_of(counters: RedisCounters) -> dict[str, Any]:
         "started_at": counters.started_at,
         "connections": counters.connections,
         "commands": counters.commands,
+        "rebalanced": counters.rebalanced,
     }
 
 
@@ -25,3 +26,4 @@ def restore(counters: RedisCounters, state: dict[str, Any]) -> None:
     SCRIPTS.restore(state["scripts"])
     counters.started_at = state["started_at"]
     counters.connections, counters.commands = state["connections"], state["commands"]
+    counters.rebalanced = state.get("rebalanced", 0)  # Releases up to 0.3.2 lack it.

@@ -13,6 +13,7 @@ From the earlier process:
                waiting                pool/backend: queued requests; missing up to 0.2.0.dev0
                websockets             how many of the tunnels; missing up to 0.2.0
                tunnels                pool/backend: tunnels; missing up to 0.2.0
+               kinds                  kind: tunnels other than WebSockets; missing up to 0.3.2
     counted    counts                 by how much `WorkerCounters` have grown, at first from 0
     questions  questions              claims and look-ups of pins, see `pin_questions`
     sessions   keys                   [key, ttl_s] … of pins that are in use
@@ -28,6 +29,7 @@ From the current process:
     long       number, hosts, for_s   has a request at these addresses taken so long?
     leave      number, hosts, within_s    end the connections at these addresses
     surplus    websockets, backends   close so many WebSockets to these backends, for a rebalance
+               kind                   or tunnels of this kind, if `holding` has named it
     close      backend, upto          close tunnels to a drained backend, see `backend_closing`
     stop       within_s               end all connections in good order, and exit
     next                              has the line to use once this one closes, after an upgrade

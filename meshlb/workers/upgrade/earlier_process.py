@@ -22,6 +22,7 @@ import structlog
 import trio
 
 from meshlb import __version__
+from meshlb.core.rebalancing import ConnectionKind
 from meshlb.counters import WorkerCounters, growth
 from meshlb.net.fd_passing import Parcel
 from meshlb.proxy.admission.client_guards import Admission
@@ -224,6 +225,7 @@ class EarlierProcess:
         holding: dict[str, Any] = {"listeners": listeners, "backends": backends, "logins": logins}
         holding["waiting"] = self._lingering.waiting()
         holding["websockets"] = self._plane.tunnels.websockets
+        holding["kinds"] = self._plane.surplus.counts()
         holding["tunnels"] = self._plane.tunnels.counts(self._plane.pools.values())
         if holding != self._holding:
             self._holding = holding
@@ -284,7 +286,10 @@ class EarlierProcess:
             case "surplus":
                 places = (BackendPlace(*place) for place in facts["backends"])
                 serving = {place.find(self._plane) for place in places}
-                self._plane.surplus.close(facts["websockets"], is_serving=serving.__contains__)
+                kind = ConnectionKind(facts.get("kind", ConnectionKind.WEBSOCKETS))
+                self._plane.surplus.close(
+                    facts["websockets"], kind, is_serving=serving.__contains__
+                )
             case "close":
                 if (backend := BackendPlace(*facts["backend"]).find(self._plane)) is not None:
                     self._plane.backend_closing.close(backend, facts["upto"])

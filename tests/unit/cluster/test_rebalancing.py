@@ -10,7 +10,9 @@ import trio
 
 from meshlb.cluster.rebalancing import (
     ANSWER_S_MAX,
+    KIND_PROGRESS,
     LOOK_S_MAX,
+    NOT_SERVED,
     OLDER,
     PROGRESS,
     REPORT,
@@ -19,7 +21,7 @@ from meshlb.cluster.rebalancing import (
     Rebalancer,
 )
 from meshlb.config.schema.cluster import RebalanceSettings
-from meshlb.core.rebalancing import RATE_MAX
+from meshlb.core.rebalancing import RATE_MAX, ConnectionKind
 from meshlb.wire.versions import OURS, Feature
 from tests.fakes.mesh import FakeMesh
 
@@ -33,17 +35,27 @@ class Member(FakeMesh):
         super().__init__(name, *sorted({"a", "b", "c"} - {name}))
         self.cluster, self.websockets, self.closed = cluster, websockets, 0
         self.why_not_ready, self.is_cut_off, self.doors = "", False, cycle("abc")
+        self.kinds = {"tcp": (90 * (name == "b"), 0)}
         self.settings = RebalanceSettings()
         self.rebalancer = Rebalancer(
             self,
             settings=lambda: self.settings,
             here=lambda: NodeLoad(self.websockets, self.closed, self.why_not_ready),
+            kinds_here=lambda: dict(self.kinds),
             close=self.close,
         )
 
     proxies = FakeMesh.members
 
-    def close(self, count: int) -> None:
+    def add(self, kind: str, opened: int, closed: int = 0) -> None:
+        self.kinds[kind] = self.kinds[kind][0] + opened, self.kinds[kind][1] + closed
+
+    def close(self, kind: ConnectionKind, count: int) -> None:
+        if kind is not ConnectionKind.WEBSOCKETS:
+            self.add(kind, -count, count)
+            for _ in range(count):
+                self.cluster[next(self.doors)].add(kind, 1)
+            return
         self.websockets, self.closed = self.websockets - count, self.closed + count
         for _ in range(count):
             self.cluster[next(self.doors)].websockets += 1
@@ -132,6 +144,42 @@ async def test_an_older_node_is_left_out_and_named(autojump_clock, cluster: Clus
     assert (cluster["a"].rebalancer.progress.state, cluster["c"].closed) == ("even", 0)
 
 
+async def test_tunnels_are_named_but_closed_only_on_request(autojump_clock, cluster) -> None:
+    switch_auto(cluster, auto=True)
+    await trio.sleep(HOUR_S / 6)
+    leader, websockets = cluster["a"].rebalancer, closed(cluster)
+    assert leader.others_than(ConnectionKind.WEBSOCKETS) == {"tcp": {"a": 0, "b": 90, "c": 0}}
+    await leader.begin(rate=None, kind=ConnectionKind.TCP)
+    await trio.sleep(120)
+    assert (states(cluster), closed(cluster)) == ({"even"}, websockets)
+    assert all(27 <= member.kinds["tcp"][0] <= 33 for member in cluster.values())
+
+
+async def test_a_rebalance_of_tunnels_does_not_replace_the_automatic_one(autojump_clock, cluster):
+    switch_auto(cluster, auto=True)
+    await trio.sleep(15)
+    await cluster["a"].rebalancer.begin(rate=None, kind=ConnectionKind.TCP)
+    await trio.sleep(HOUR_S / 6)
+    assert cluster["a"].websockets > 250
+
+
+@pytest.mark.parametrize("reason", [OLDER, NOT_SERVED])
+async def test_a_node_without_a_kind_is_left_out_of_its_rebalance(autojump_clock, cluster, reason):
+    cluster["c"].kinds, cluster["b"].doors = {}, cycle("ab")
+    if reason == OLDER:
+        view, features = cluster["a"].view, OURS.features & ~Feature.REBALANCE_KINDS
+        view[2] = replace(view[2], versions=replace(OURS, features=features))
+    begun = await cluster["a"].rebalancer.begin(rate=None, kind=ConnectionKind.TCP)
+    await trio.sleep(120)
+    assert (begun.left_out, states(cluster)) == ({"c": reason}, {"even"})
+
+
+async def test_a_report_with_a_negative_count_is_no_answer(autojump_clock, cluster) -> None:
+    cluster["c"].kinds = {"tcp": (-1, 0)}
+    with pytest.raises(RebalanceError, match="it does not answer"):
+        await cluster["a"].rebalancer.begin(rate=None, kind=ConnectionKind.TCP)
+
+
 async def test_of_two_leaders_only_one_goes_on(
     autojump_clock, cluster: Cluster, nursery: trio.Nursery
 ) -> None:
@@ -197,6 +245,7 @@ async def test_switching_auto_off_stops_an_automatic_rebalance(
         (PROGRESS, ["running", "", False, 1, 0, 0, [["b", 1, 1, -1]], {}]),
         (PROGRESS, ["other", "", False, 1, 0, 0, [["b", 1, 1, 1]], {}]),
         (PROGRESS, ["running"]),
+        (KIND_PROGRESS, ["quic", ["running", "", False, 1, 0, 0, [["b", 1, 1, 1]], {}]]),
         (REPORT, [0, [-1, 0, ""]]),
     ],
 )

@@ -1,0 +1,34 @@
+"""Counts this node's connections by kind for a rebalance, and passes its orders on.
+
+Owns which part of the node has each kind. Must not know how many are closed, nor which.
+"""
+
+from meshlb.cluster.rebalancing import KindCounts
+from meshlb.core.rebalancing import ConnectionKind
+from meshlb.node.redis_service import RedisService
+from meshlb.node.serving import Serving
+from meshlb.tunnel.surplus_closing import tunnel_kinds
+
+
+def count_kinds(serving: Serving, redis: RedisService) -> KindCounts:
+    """Return the connections other than WebSockets, of each kind that the node serves."""
+    counters, listeners = serving.counters(), serving.plane.settings.listeners
+    counts = {
+        kind.value: (counters.tunnels_of[kind], counters.proxy.tunnels_rebalanced[kind])
+        for kind in tunnel_kinds(listeners).values()
+    }
+    for protocol in ("http", "udp"):
+        if names := {each.name for each in listeners if each.protocol == protocol}:
+            theirs = (each for name, each in counters.proxy.listeners.items() if name in names)
+            counts[protocol] = sum(each.connections for each in theirs), 0
+    if redis.ports:
+        counts[ConnectionKind.REDIS.value] = redis.staying, redis.rebalanced
+    return counts
+
+
+def close_surplus(serving: Serving, redis: RedisService, kind: ConnectionKind, count: int) -> None:
+    """Close this many connections of a kind."""
+    if kind is ConnectionKind.REDIS:
+        redis.close_surplus(count)
+    else:
+        serving.close_surplus(count, kind)
