@@ -145,6 +145,7 @@ def test_a_client_comes_back_to_its_address_of_a_destination_through_any_node(
     assert second.is_running
 
     lines = [json.loads(line) for line in (tmp_path / "1.jsonl").read_text().splitlines()]
+    lines = [line for line in lines if line.get("event") != "tunnel_end"]
     assert {line["status"] for line in lines} == {200}
     assert {line["method"] for line in lines} == {"CONNECT", "GET"}
 

@@ -136,8 +136,6 @@ CONTRACT: secrets = -> secrets_file = "x"; secrets =
     cluster: has both `secrets` and `secrets_file`; expected one of them
 CONTRACT: "10.0.0.1:7946" -> "[::]:7946"
     cluster.advertise = "[::]:7946": expected an address that members can reach
-UDP: bind -> access_log = "access.log"; bind
-    listener[0].access_log: only for `protocol = "http"` or "forward"; remove it
 MINIMAL: bind -> from = ["10.0.0.0/8"]; bind
     listener[0].from: only for `protocol = "tcp"` or "udp"; for HTTP, set it in a route
 FORWARD: ["*.control.example:443"] -> []

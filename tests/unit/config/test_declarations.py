@@ -90,4 +90,4 @@ def test_the_reference_shows_the_declarations_of_options_and_of_tables():
     parts = {each.split()[1]: each for each in reference.render().split("\n#")}
     assert "- Kind: action.\n- Protocols: `http`.\n" in parts["`redirect`"]
     assert "- Kind: filter.\n" in parts["`[listener.routes.cors]`"]
-    assert "- Protocols: `http`, `forward`.\n" in parts["`access_log`"]
+    assert "- Protocols: `http`, `forward`.\n" in parts["`max_head`"]

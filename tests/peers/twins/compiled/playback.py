@@ -152,10 +152,10 @@ class Playback:
             await backend.close()
 
     def logged(self) -> list[str]:
-        """Return the complete lines of the access log."""
+        """Return the complete lines of requests; when and how a tunnel ends depends on timing."""
         path = self._twin.node.folder / ACCESS_LOG.replace(PREFIX, self.prefix)
         lines = path.read_text("latin-1").split("\n")[:-1] if path.exists() else []
-        return [self.transcript.comparable(line) for line in lines]
+        return [self.transcript.comparable(line) for line in lines if "ended_by" not in line]
 
     async def _take(self, step: Step) -> None:
         """Take a step; then let the backend answer a request that it has held meanwhile."""

@@ -94,9 +94,10 @@ async def tunnel(rig: Rig, request: bytes) -> tuple[Wire, Wire]:
 
 
 async def lines(rig: Rig, folder, count: int) -> list[dict[str, Any]]:
+    """The lines of requests, without those at the ends of tunnels."""
     path = folder / "access.log"
-    await eventually(lambda: path.read_text().count("\n") >= count)
-    return [json.loads(line) for line in path.read_text().splitlines()]
+    await eventually(lambda: path.read_text().count('"total_ms"') >= count)
+    return [json.loads(line) for line in path.read_text().splitlines() if '"total_ms"' in line]
 
 
 async def test_connect_leads_to_an_allowed_address(tmp_path, names):
