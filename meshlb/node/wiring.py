@@ -48,10 +48,10 @@ from meshlb.node.backend_usage import BackendUsage
 from meshlb.node.config.acquired_dates import AcquiredDates
 from meshlb.node.config.reloading import Reloader, ReloadFailure
 from meshlb.node.config.warnings import advise, watch_dates
+from meshlb.node.findings.verdict import ClusterVerdict
 from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import ListeningSockets
 from meshlb.node.monitoring.history_files import keep_events, restore_events
-from meshlb.node.monitoring.verdict import ClusterVerdict
 from meshlb.node.overrides import AppliedOverrides
 from meshlb.node.rate_limits import ClusterLimits
 from meshlb.node.readiness import why_closed, why_not_ready

@@ -11,7 +11,7 @@ from meshlb.admin.findings.kinds import KINDS
 from meshlb.admin.view import AdminError, iso_time
 from meshlb.cluster.backends.overrides import Overrides, Setting
 from meshlb.cluster.transport.broadcasts import Receipt, merged
-from meshlb.node.monitoring.mutes import (
+from meshlb.node.findings.mutes import (
     MUTE,
     MUTE_S_MAX,
     MUTES_MAX,
@@ -19,7 +19,7 @@ from meshlb.node.monitoring.mutes import (
     free_slot,
     mutes_in_force,
 )
-from meshlb.node.monitoring.verdict import ClusterVerdict
+from meshlb.node.findings.verdict import ClusterVerdict
 
 
 class MuteCommands:

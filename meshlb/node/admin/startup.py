@@ -16,7 +16,7 @@ import trio
 
 from meshlb.files import kept_program
 from meshlb.net.sockets.tcp import describe
-from meshlb.node.monitoring.quiet_witness import wait_until_needed
+from meshlb.node.findings.quiet_witness import wait_until_needed
 from meshlb.node.upkeep import freeze_gc
 from meshlb.node.wiring import Node
 from meshlb.records import constructors

@@ -101,19 +101,19 @@ from meshlb.node.admin.rollouts import RolloutCommands
 from meshlb.node.admin.route_lookup import routes_for
 from meshlb.node.admin.splits import covered_pools, split_views, unknown_split, wanted_override
 from meshlb.node.config.pushing import ConfigPusher
+from meshlb.node.findings.finding_events import FindingEvents
+from meshlb.node.findings.health import Health
+from meshlb.node.findings.outage_watch import OutageWatch
+from meshlb.node.findings.outlook import Outlook
+from meshlb.node.findings.verdict import EVALUATE_EVERY_S
+from meshlb.node.findings.webhook import Webhook
 from meshlb.node.monitoring.events import event_views
-from meshlb.node.monitoring.finding_events import FindingEvents
-from meshlb.node.monitoring.health import Health
 from meshlb.node.monitoring.metrics import FAMILIES, members_by_state, numbers
-from meshlb.node.monitoring.outage_watch import OutageWatch
-from meshlb.node.monitoring.outlook import Outlook
 from meshlb.node.monitoring.pool_states import PoolStates, portions
 from meshlb.node.monitoring.reached_limits import ReachedLimits
 from meshlb.node.monitoring.response_statistics import ClusterResponseStatistics, ResponseStatistics
 from meshlb.node.monitoring.traffic import Traffic, quantile
 from meshlb.node.monitoring.unserved import full_listeners, protocols_by_pool, why_node, why_pool
-from meshlb.node.monitoring.verdict import EVALUATE_EVERY_S
-from meshlb.node.monitoring.webhook import Webhook
 from meshlb.node.readiness import why_not_ready
 from meshlb.node.split_overrides import SPLIT
 from meshlb.node.upgrade.upgrading import UpgradeError

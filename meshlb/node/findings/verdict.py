@@ -14,8 +14,8 @@ from meshlb.admin.findings.finding import WARNING, Finding
 from meshlb.admin.findings.verdict import OF_A_KIND_MAX, limited, merged
 from meshlb.admin.view import iso_time
 from meshlb.cluster.mesh import Mesh
-from meshlb.node.monitoring.finding_reports import FindingReports, age_s
-from meshlb.node.monitoring.mutes import mutes_in_force, with_mutes
+from meshlb.node.findings.finding_reports import FindingReports, age_s
+from meshlb.node.findings.mutes import mutes_in_force, with_mutes
 
 EVALUATE_EVERY_S: Final = 5.0
 """How often a node looks for findings while nobody asks."""

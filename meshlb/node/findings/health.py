@@ -16,8 +16,8 @@ from meshlb.admin.findings.rules import findings_of
 from meshlb.admin.view import MemberView, StatusView
 from meshlb.config.certificates.dates import utc_now
 from meshlb.model import BackendState, PoolName
-from meshlb.node.monitoring.fallbacks import fallback_findings
-from meshlb.node.monitoring.outage_watch import OutageWatch, recent_changes
+from meshlb.node.findings.fallbacks import fallback_findings
+from meshlb.node.findings.outage_watch import OutageWatch, recent_changes
 from meshlb.proxy.traces.variables import ignored_variables
 from meshlb.upstream.health.panic import panic_reason
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 from meshlb.config.certificates.dates import Lifetime, utc_now
 from meshlb.config.certificates.trust import TrustWarning
-from meshlb.node.monitoring.health import Health
+from meshlb.node.findings.health import Health
 from tests.fakes.node import FakeNode
 
 

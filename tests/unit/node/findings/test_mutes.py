@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from meshlb.admin.findings.finding import ERROR, WARNING, Finding
-from meshlb.node.monitoring.mutes import (
+from meshlb.node.findings.mutes import (
     MUTE,
     MUTE_S_MAX,
     MUTES_MAX,

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.node.monitoring.outage_watch import CHANGES
+from meshlb.node.findings.outage_watch import CHANGES
 
 
 @pytest.mark.parametrize("beginning", CHANGES)

@@ -16,9 +16,9 @@ from meshlb.admin.view import AdminError
 from meshlb.config.schema.webhook import WebhookSettings
 from meshlb.core.webhook_outbox import Notice, Outbox, SenderState
 from meshlb.model import NodeName
+from meshlb.node.findings.verdict import PASSING_KINDS, PASSING_S
+from meshlb.node.findings.webhook_messages import message_of, start_of
 from meshlb.node.monitoring.history_files import HistoryFile
-from meshlb.node.monitoring.verdict import PASSING_KINDS, PASSING_S
-from meshlb.node.monitoring.webhook_messages import message_of, start_of
 from meshlb.wire.topics import Topic
 
 if TYPE_CHECKING:

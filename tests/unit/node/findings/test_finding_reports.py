@@ -9,14 +9,14 @@ from trio.testing import MockClock
 
 from meshlb.admin.findings.finding import ERROR, Finding
 from meshlb.admin.view import iso_time
-from meshlb.node.monitoring.finding_reports import (
+from meshlb.node.findings.finding_reports import (
     DETAILS_EVERY_S,
     FINDINGS,
     PAGES_MAX,
     STALE_S,
     FindingReports,
 )
-from meshlb.node.monitoring.verdict import KEPT_OF_A_KIND_MAX, SHARED_OF_A_KIND_MAX, ClusterVerdict
+from meshlb.node.findings.verdict import KEPT_OF_A_KIND_MAX, SHARED_OF_A_KIND_MAX, ClusterVerdict
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 
 FULL = Finding(ERROR, "disk", "The disk is full")
