@@ -185,13 +185,20 @@ def _admin_as_backend(settings: Settings) -> Iterator[str]:
 
 def _open_proxies(settings: Settings) -> Iterator[str]:
     for index, listener in enumerate(settings.listeners):
-        leads_anywhere = any(entry.name == ANY for entry in listener.allow)
-        is_loopback = ip_address(listener.bind.host).is_loopback
-        if leads_anywhere and listener.users_file is None and not is_loopback:
-            yield (
-                f"listener[{index}].allow: makes this an open proxy: anybody who can connect can "
-                "reach any host on the Internet; list the hosts, or set `users_file`"
-            )
+        if listener.from_ or ip_address(listener.bind.host).is_loopback:
+            continue
+        for_anybody = {} if listener.users_file else {"allow": listener.allow}
+        for number, rule in enumerate(listener.access):
+            is_narrow = rule.from_ or rule.users or rule.host_regex or rule.url_regex or rule.also
+            if not is_narrow and (rule.anonymous or listener.users_file is None):
+                for_anybody[f"access[{number}].allow"] = rule.allow
+        for option, entries in for_anybody.items():
+            if any(entry.name == ANY for entry in entries):
+                yield (
+                    f"listener[{index}].{option}: makes this an open proxy: anybody who can "
+                    "connect can reach any host on the Internet; list the hosts, or set "
+                    "`users_file`"
+                )
 
 
 def _auth_without_path(settings: Settings) -> Iterator[str]:

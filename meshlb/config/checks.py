@@ -541,7 +541,8 @@ def _forward_proxies(document: Document) -> Iterator[str]:
         listener = _keys(listener)
         if listener.get("protocol") != "forward":
             continue
-        if not listener.get("allow"):
+        yield from _forward_access(place, listener)
+        if not (listener.get("allow") or listener.get("access")):
             shown = paths.show(place, "allow")
             yield f'{shown}: required: the allowed destinations, such as ["*.control.example:443"]'
         if "parent_credentials_file" in listener and "parent" not in listener:
@@ -568,6 +569,28 @@ def _fault_of_parent(parent: Document, pools: Document) -> str:
     if any(by != "source-ip" for _, by in paths.find(pool, "sticky.*.by")):
         return f'only `by = "source-ip"` keeps a client at a parent; change pool.{name}.sticky'
     return ""
+
+
+def _forward_access(place: Place, listener: Mapping[str, Any]) -> Iterator[str]:
+    has_users = "users_file" in listener
+    if _keys(listener.get("request_limit")).get("by") == "user" and not has_users:
+        yield f'{paths.show(place, "request_limit")}: `by = "user"` requires `users_file`'
+    for at, rule in paths.find(listener, "access.*"):
+        keys = _keys(rule).keys()
+        if len(keys & {"allow", "deny"}) != 1:
+            yield f"{paths.show((*place, *at))}: expected either `allow` or `deny`"
+        elif "deny" in keys:
+            for key in sorted(keys & {"private", "anonymous"}):
+                yield f"{paths.show((*place, *at), key)}: requires `allow`"
+    for pattern in ("access.*", "access.*.unless.*", "access.*.also.*"):
+        for at, table in paths.find(listener, pattern):
+            for key, value in _keys(table).items():
+                shown = paths.show((*place, *at), key)
+                # Removing the last user from a rule must not open it to everybody.
+                if value == [] and key not in ("not_from", "unless", "also"):
+                    yield f"{shown}: expected at least one entry; add one, or remove the rule"
+                elif key == "users" and not has_users:
+                    yield f"{shown}: requires `users_file` in the listener"
 
 
 def _pools_reached_by_tcp(document: Document) -> frozenset[str]:

@@ -152,7 +152,7 @@ class Clearance:
 
     @property
     def needs_addresses(self) -> bool:
-        """Whether the name has to be looked up even if a parent proxy makes the connection."""
+        """Whether `takes_name` may refuse the name, which then has to be looked up first."""
         return self.rules[0].is_conditional
 
     def takes_address(self, ip: Ip, port: int) -> bool:

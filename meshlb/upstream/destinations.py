@@ -21,7 +21,7 @@ import trio
 from meshlb.config.schema import BackendSettings, ListenerSettings, PoolSettings
 from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.session_key import KeyRule
-from meshlb.core.destinations import AllowList
+from meshlb.core.forward_access import Clearance
 from meshlb.errors import DownstreamError, UpstreamError
 from meshlb.model import Address, BackendName, KeySource, PoolName
 from meshlb.net import own_time
@@ -76,7 +76,7 @@ class Hop:
     def __init__(
         self,
         address: Address,
-        allowed: AllowList | None,
+        allowed: Clearance | None,
         settings: ListenerSettings,
         make: MakePool,
     ) -> None:
@@ -166,37 +166,34 @@ class Hops:
         """Apply `settings`; `make` creates the pool of a host."""
         self._settings = settings
         self._make = make
-        self._allowed = AllowList(settings.allow)
-        self._known: OrderedDict[Address, Hop] = OrderedDict()
+        self._known: OrderedDict[tuple[Address, Clearance], Hop] = OrderedDict()
         self._parents: dict[bool, Hop] = {}
 
-    def find(self, destination: Address, *, is_tunnel: bool) -> Hop | None:
-        """Return the next hop on the way to `destination`; None if `allow` does not permit it.
+    def find(self, destination: Address, allowed: Clearance, *, is_tunnel: bool) -> Hop:
+        """Return the next hop on the way to `destination`.
 
         Args:
             destination: the result of `destination_of`.
+            allowed: the addresses that the client may reach. Clients with other rights get another
+                hop, so that they never reuse its connections.
             is_tunnel: whether the request is a CONNECT.
         """
-        hop = self._known.get(destination)
+        hop = self._known.get((destination, allowed))
         if hop is not None:
-            self._known.move_to_end(destination)
+            self._known.move_to_end((destination, allowed))
             return hop
-        if not self._allowed.takes_host(destination):
-            return None
         if self._settings.parent is not None:
             return self._parent(self._settings.parent, is_tunnel=is_tunnel)
         self._make_room()
-        hop = Hop(destination, self._allowed, self._settings, self._make)
+        hop = Hop(destination, allowed, self._settings, self._make)
         hop.used_at = trio.current_time()
-        self._known[destination] = hop
+        self._known[destination, allowed] = hop
         return hop
 
-    def allow(self, destination: Address, ip: str) -> bool:
+    def allow(self, destination: Address, allowed: Clearance, ip: str) -> bool:
         """Return whether clients may keep a tunnel to `destination`, which is connected to `ip`."""
-        if not self._allowed.takes_host(destination):
-            return False
         is_checked = bool(ip) and self._settings.parent is None
-        return not is_checked or self._allowed.takes_address(ip_address(ip), destination.port)
+        return not is_checked or allowed.takes_address(ip_address(ip), destination.port)
 
     def _parent(self, address: Address, *, is_tunnel: bool) -> Hop:
         """Return the parent proxy, with a pool of its own for CONNECT, whose responses differ."""

@@ -104,4 +104,4 @@ class RequestLimitSettings(Table):
     by: Literal["client", "user"] = "client"
     """What identifies a client. `"client"` is its address, or its IPv6 /64; this is checked before
     the password, so it slows down guessing. `"user"` is its name, or its address if it needs no
-    login; requests that get 407 are then not counted."""
+    login; refused requests are then not counted."""

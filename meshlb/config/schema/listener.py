@@ -17,6 +17,7 @@ from meshlb.config.schema.declarations import (
     Elsewhere,
     option_for,
 )
+from meshlb.config.schema.forward_access import AccessSettings, RequestLimitSettings
 from meshlb.config.schema.route import REQUESTS_MAX, HeaderSettings, RouteSettings
 from meshlb.config.schema.table import LABEL, Table, unset
 from meshlb.config.schema.tls import SniSettings, TlsSettings
@@ -192,10 +193,19 @@ class ListenerSettings(DeclaredTable):
     allow: tuple[Annotated[AllowedDestination, DESTINATION], ...] = option_for(
         FORWARD, default=(), in_python=True
     )
-    """The destinations that clients of a forward proxy may reach; they get 403 for any other.
-    Required for `protocol = "forward"`. `*.` matches exactly one label, and a leading dot any
-    number of labels. If an allowed name resolves to an address that is not public (private,
-    loopback, link-local and so on), that address must be allowed too."""
+    """The destinations that all clients of a forward proxy may reach, unless a rule of `access`
+    denies them. A forward proxy needs `allow` or `access`. `*.` matches exactly one label, and a
+    leading dot any number of labels. The port may be a range, such as `8000-8999`. If an allowed
+    name resolves to an address that is not public (private, loopback, link-local and so on), that
+    address must be allowed too."""
+
+    access: tuple[AccessSettings, ...] = option_for(FORWARD, default=(), in_python=True)
+    """Rules that give users and networks their own destinations."""
+
+    request_limit: RequestLimitSettings | None = option_for(
+        FORWARD, in_python=True, advice="for HTTP, set `limit` in a route"
+    )
+    """A rate limit on each client's requests to a forward proxy. By default there is none."""
 
     users_file: Annotated[Path, COMMON_FILE] | None = option_for(FORWARD, in_python=True)
     """The users of a forward proxy: a file as written by `htpasswd -B`, with one line `NAME:HASH`
@@ -230,13 +240,15 @@ class ListenerSettings(DeclaredTable):
     backends."""
 
     from_: NetworkList = option_for(
-        TCP + UDP, default=(), alias="from", advice="for HTTP, set it in a route"
+        TCP + UDP + FORWARD, default=(), alias="from", advice="for HTTP, set it in a route"
     )
     """Accept only clients from these networks and addresses, such as `["10.0.0.0/8", "::1"]`. Other
     connections are closed at once, and other datagrams dropped. For HTTP, use `from` in
     [routes](#listenerroutes)."""
 
-    not_from: NetworkList = option_for(TCP + UDP, default=(), advice="for HTTP, set it in a route")
+    not_from: NetworkList = option_for(
+        TCP + UDP + FORWARD, default=(), advice="for HTTP, set it in a route"
+    )
     """Refuse clients from these networks and addresses."""
 
     limit: ConnectionLimitSettings | None = option_for(ALL_PROTOCOLS)

@@ -157,12 +157,16 @@ def admission_of(
 
 
 def _head_of(request: RequestHead, *, is_forwarded: bool) -> bytes:
-    """Return the head of `request`; for a forward proxy, only its destination and its login."""
+    """Return the head of `request`; for a forward proxy, only its method, URL and login."""
     if not is_forwarded:
         return request.as_sent()
     destination = str(destination_of(request.host, default_port=80) or "").encode()
     credentials = request.field(b"proxy-authorization") or b""
-    return b"CONNECT %b HTTP/1.1\r\nProxy-Authorization: %b\r\n\r\n" % (destination, credentials)
+    target = destination
+    if request.method != b"CONNECT":
+        target = b"http://%b%b" % (destination, request.target.removeprefix(b"*"))
+    fields = b"Host: %b\r\nProxy-Authorization: %b\r\n" % (destination, credentials)
+    return b"%b %b HTTP/1.1\r\n%b\r\n" % (request.method, target, fields)
 
 
 class Guards:

@@ -1,12 +1,13 @@
 """Serves a forward proxy: clients name their destination, in CONNECT or in an absolute target.
 
 Owns what differs from a listener with pools: which clients may use it
-(`proxy.logins.password_check`), which destination a request names, whether `allow` permits it, and
+(`proxy.logins.password_check`), which destination a request names, the order of the checks, and
 what the destination gets to see. `upstream.destinations` decides which address to connect to;
 everything else is an ordinary `Exchange`.
 
     user known?      otherwise 407, or a task checks the password first
-    in `allow`?      otherwise 403
+    within limit?    otherwise 429; a limit by address comes before the password
+    allowed?         otherwise 403, see `forward_rights`
     name looked up   in a task, for a new connection only: 403 if no allowed address results
     connected        CONNECT: 200, and a tunnel; otherwise the request is forwarded
 
@@ -22,11 +23,13 @@ from typing import Final
 from meshlb.config.loader import read_credentials
 from meshlb.config.schema import ListenerSettings
 from meshlb.core.destinations import destination_of
+from meshlb.core.forward_access import Clearance
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import VIA_SERVER, ResponseHead, date_line
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import Cause, ConfigError, DownstreamError, UpstreamError
 from meshlb.model import Address
+from meshlb.net.connection_rate import key_of_address, limit_id_of
 from meshlb.net.dns.host_names import ResolvedAddress
 from meshlb.net.stream import SocketChannel
 from meshlb.outcomes import Blame, Reason
@@ -34,8 +37,11 @@ from meshlb.proxy.actions.pool import ToPool
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange.connection_search import ConnectionSearch, find_connection
 from meshlb.proxy.exchange.exchange import Exchange
+from meshlb.proxy.exchange.own_answers import answer
 from meshlb.proxy.exchange.request_state import AWAITING_LOGIN, AWAITING_RESPONSE, RequestState
+from meshlb.proxy.filters.rate_limit import too_many
 from meshlb.proxy.http1.connection import Http1Connection
+from meshlb.proxy.listeners.forward_rights import ForwardRights, check_addresses
 from meshlb.proxy.logins.password_check import ANONYMOUS, PasswordCheck, Users, users_in
 from meshlb.proxy.logins.route_login import Proof
 from meshlb.proxy.logs.access_line import AccessLine
@@ -55,6 +61,8 @@ VIA: Final = b"Via: 1.%d " + VIA_SERVER + b"\r\n"
 """The `Via` field, with the minor version of the received message (RFC 9110 7.6.3)."""
 
 
+NO_LOGIN: Final = "the user name or password for this proxy is missing or wrong"
+
 LOOPS_MAX: Final = 8
 """The most meshlb proxies in a row; a request that has passed more is taken for a loop."""
 
@@ -64,29 +72,31 @@ class ForwardRoutes(RouteTable):
 
     Attributes:
         hops: finds the next hop to each destination.
+        rights: the destinations of each client.
         users: the users who may use the proxy; None: every client may.
         authorization: the line for the parent proxy, with its CRLF; empty if that needs none.
         has_parent: another proxy connects to all destinations.
     """
 
-    __slots__ = ("authorization", "has_parent", "hops", "users")
+    __slots__ = ("authorization", "has_parent", "hops", "rights", "users")
 
     def __init__(
-        self, hops: Hops, *, users: Users | None, has_parent: bool, credentials: bytes
+        self,
+        hops: Hops,
+        rights: ForwardRights,
+        *,
+        users: Users | None,
+        has_parent: bool,
+        credentials: bytes,
     ) -> None:
         """Take the `credentials` for the parent proxy: its user name, a colon and the password."""
         super().__init__(())
         self.hops = hops
+        self.rights = rights
         self.users = users
         self.has_parent = has_parent
         token = base64.b64encode(credentials)
         self.authorization = b"Proxy-Authorization: Basic %b\r\n" % token if credentials else b""
-
-    def find(self, request: RequestHead) -> Route:
-        """Return the route to the destination of `request`, or `NOWHERE` if it is not allowed."""
-        destination = _destination(request)
-        hop = None if destination is None else self.hop(request, destination)
-        return NOWHERE if hop is None else Route(action=ToPool(hop.pool))
 
     def admits(
         self, request: RequestHead, *, client: bytes, secure: bool, target: str, login: Proof
@@ -96,13 +106,30 @@ class ForwardRoutes(RouteTable):
         `target` is the IP address that a tunnel goes to.
         """
         destination = _destination(request)
-        if destination is None or not self.hops.allow(destination, target):
+        if destination is None:
             return False
-        return self.users is None or self.users.accept(login, request.field(b"proxy-authorization"))
+        user = self._user_of(request, login)
+        if isinstance(user, PasswordCheck):
+            return user
+        try:
+            allowed = self.rights.clear(request, destination, client, user)
+        except DownstreamError:
+            return False
+        return self.hops.allow(destination, allowed, target)
 
-    def hop(self, request: RequestHead, destination: Address) -> Hop | None:
-        """Return the next hop for `request`, or None if `destination` is not allowed."""
-        return self.hops.find(destination, is_tunnel=request.method == CONNECT)
+    def _user_of(self, request: RequestHead, login: Proof) -> str | PasswordCheck:
+        """Return as which of today's users a client that was admitted earlier has logged in."""
+        if self.users is None:
+            return ANONYMOUS
+        credentials = request.field(b"proxy-authorization")
+        accepted = self.users.accept(login, credentials)
+        if accepted is not True:
+            return accepted or ANONYMOUS
+        return self.users.recall(credentials) or str(login[0])
+
+    def hop(self, request: RequestHead, destination: Address, allowed: Clearance) -> Hop:
+        """Return the next hop for `request`."""
+        return self.hops.find(destination, allowed, is_tunnel=request.method == CONNECT)
 
 
 def _destination(request: RequestHead) -> Address | None:
@@ -128,6 +155,7 @@ def forward_routes(
         raise ConfigError([f"listener {settings.name}: {error}"]) from error
     return ForwardRoutes(
         Hops(settings, make_pool),
+        ForwardRights(settings),
         users=users,
         has_parent=settings.parent is not None,
         credentials=credentials,
@@ -138,11 +166,12 @@ class ForwardedRequest(RequestState):
     """A client's request to a forward proxy.
 
     Attributes:
+        clearance: where the request may be sent; None: it has not been allowed.
         login_proof: see `RequestState`.
         user: the name of the authenticated user.
     """
 
-    __slots__ = ("login_proof", "user")
+    __slots__ = ("clearance", "login_proof", "user")
 
     login_proof: Proof
 
@@ -151,6 +180,21 @@ class ForwardedRequest(RequestState):
         super().reset(request, asked_at)
         self.user = ANONYMOUS
         self.login_proof = ()
+        self.clearance: Clearance | None = None
+
+    def find_route(self, request: RequestHead) -> Route:
+        """Return the route by today's settings, or `NOWHERE` if they may refuse `request`."""
+        routes, destination = self._context.routes, _destination(request)
+        is_current = request is self.request
+        if not (isinstance(routes, ForwardRoutes) and is_current) or destination is None:
+            return NOWHERE
+        try:
+            allowed = routes.rights.clear(request, destination, self._client, self.user)
+        except DownstreamError:
+            return NOWHERE
+        if allowed.needs_addresses and allowed != self.clearance:
+            return NOWHERE
+        return Route(action=ToPool(routes.hop(request, destination, allowed).pool))
 
     def _count(self, reason: Reason, backend: Backend | None) -> None:
         """Count the outcome; the service is not to blame for a destination that a client chose."""
@@ -210,6 +254,27 @@ class ForwardExchange(Exchange):
         self.state.reset(request, self.context.reactor.now)
         self.method = request.method
         self.takes_chunks = request.minor == 1
+        if self._is_within_limit("client"):
+            self._log_in(request)
+
+    def _is_within_limit(self, by: str) -> bool:
+        """Count the request if `request_limit` identifies clients `by` this; refuse the excess."""
+        terms, limit = self.context.settings.request_limit, self._routes.request_limit
+        if terms is None or limit is None or terms.by != by:
+            return True
+        user, now = self.state.user, self.context.reactor.now
+        key = limit_id_of(user) if user else key_of_address(self.connection.client)
+        if limit.admit(key, now):
+            return True
+        reason = "a client exceeded the `request_limit` of the forward proxy"
+        refusal = replace(too_many("", limit.wait_s(key, now)), reason=reason)
+        if self.method == CONNECT:  # The bytes that follow it are not a request.
+            refusal = replace(refusal, goes_on=False)
+        self.context.recorder.note_refusal(refusal, self.state.route, self.connection.client)
+        answer(self.context, self.connection, self.state, refusal)
+        return False
+
+    def _log_in(self, request: RequestHead) -> None:
         users = self._routes.users
         if users is None:
             self._lead(request)
@@ -235,10 +300,8 @@ class ForwardExchange(Exchange):
     def _identify(self, request: RequestHead, user: str, users: Users) -> None:
         self.state.user = user
         self.state.login_proof = users.proof_of(user)
-        if user == ANONYMOUS:
-            self._deny(
-                DownstreamError(407, "the user name or password for this proxy is missing or wrong")
-            )
+        if user == ANONYMOUS and self._routes.rights.needs_login:
+            self._deny(DownstreamError(407, NO_LOGIN))
         else:
             self._lead(request)
 
@@ -256,11 +319,41 @@ class ForwardExchange(Exchange):
                 DownstreamError(508, "proxy loop: the request has come back to this forward proxy")
             )
             return
-        hop = self._hop = self._routes.hop(request, destination)
-        if hop is None:
-            self._deny(DownstreamError(403, f"`{destination}` is not in `allow`"))
+        try:
+            allowed = self._clear(request, destination)
+        except DownstreamError as error:
+            self._deny(error)
             return
+        if allowed.needs_addresses:
+            self.wait_in_task(AWAITING_LOGIN, partial(self._check_addresses, request, destination))
+        else:
+            self._go(request, destination, allowed)
+
+    def _clear(self, request: RequestHead, destination: Address) -> Clearance:
+        rights = self._routes.rights
+        return rights.clear(request, destination, self.connection.client, self.state.user)
+
+    async def _check_addresses(self, request: RequestHead, destination: Address) -> None:
+        """Apply the rules about addresses, and again if a reload has changed them meanwhile."""
+        checked = None
+        try:
+            while (allowed := self._clear(request, destination)) != checked:
+                await check_addresses(allowed, destination)
+                checked = allowed
+        except (DownstreamError, UpstreamError) as error:
+            self._fail(error)
+            return
+        self.context.reactor.catch_up()
+        if not self.closed:
+            self._go(request, destination, allowed)
+
+    def _go(self, request: RequestHead, destination: Address, allowed: Clearance) -> None:
+        """Find a connection for a request that is allowed."""
+        if not self._is_within_limit("user"):
+            return
+        hop = self._hop = self._routes.hop(request, destination, allowed)
         state = self.state
+        state.clearance = allowed
         state.route = Route(action=ToPool(hop.pool))
         state.connector = hop.pool.connector
         client = b"user " + state.user.encode() if state.user else self.connection.client
@@ -271,7 +364,9 @@ class ForwardExchange(Exchange):
             find_connection(self, decision, request)
 
     def _deny(self, error: DownstreamError | UpstreamError) -> None:
-        """Refuse the request, and log the reason."""
+        """Refuse the request, and log the reason. A client that has not logged in is asked to."""
+        if error.status == 403 and self._routes.users is not None and not self.state.user:
+            error = DownstreamError(407, NO_LOGIN)
         self.state.log_failure(error)
         self.refuse(error.status)
 

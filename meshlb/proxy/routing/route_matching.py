@@ -34,6 +34,7 @@ from meshlb.core.protocols.http.paths import compared_path, is_ambiguous, plain_
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.tls.client_identity import server_name_of
 from meshlb.core.protocols.tls.names_and_tickets import DNS_NAME_BYTES_MAX
+from meshlb.core.rate_limits import Limit
 from meshlb.proxy.actions.acme_challenge import token_of
 from meshlb.proxy.actions.fixed_answer import FixedAnswer
 from meshlb.proxy.actions.redirect import Redirect
@@ -105,6 +106,7 @@ class RouteTable:
         "hosts",
         "nowhere",
         "only",
+        "request_limit",
         "secure",
         "tls_hosts",
     )
@@ -129,6 +131,8 @@ class RouteTable:
         """
         self.nowhere, self._further = nowhere, further
         self.tls_hosts: ChecksByHost | None = None
+        self.request_limit: Limit | None = None
+        """Counts the requests to a forward proxy."""
         self.secure: Callable[[], Iterable[RouteTable]] = tuple
         self._in_order = list(routes) if first_wins else []
         self._numbers: dict[bytes, list[int]] = {}

@@ -27,9 +27,9 @@ from meshlb.core.acme_schedule import ChallengeResponse
 from meshlb.core.affinity.split import Split, Splits
 from meshlb.core.affinity.table import ClosedTable
 from meshlb.core.protocols.tls.names_and_tickets import ServerNames
-from meshlb.core.rate_limits import LimitPlan, Limits
+from meshlb.core.rate_limits import Limit, LimitPlan, Limits
 from meshlb.model import PoolName
-from meshlb.net.connection_rate import connection_limit_of
+from meshlb.net.connection_rate import connection_limit_of, limit_id_of
 from meshlb.proxy.actions.acme_challenge import CHALLENGES_PATH, AcmeChallenge
 from meshlb.proxy.actions.choice import action_of
 from meshlb.proxy.actions.status_page import with_status_pages
@@ -122,6 +122,7 @@ class ListenerPools:
             self._make_own_routes(source, admin or AdminSettings())
         self._make_sites(source, before, stale, has_new_checks=has_new_checks)
         self.routes = own or self._table(settings, challenges)
+        self.routes.request_limit = _request_limit_of(settings, source.limits)
         self.routes.tls_hosts = self._checks or None
 
     def _find_pools(self, settings: ListenerSettings, pools: Mapping[PoolName, Pool]) -> None:
@@ -300,6 +301,16 @@ def _routes_at(listener: ListenerSettings, site: Site) -> Sequence[RouteSettings
         secure = (route.model_copy(update={"scheme": "https"}) for route in site.secure)
         return (*secure, *site.plain)
     return site.plain
+
+
+def _request_limit_of(settings: ListenerSettings, limits: Limits | LimitPlan) -> Limit | None:
+    if (limit := settings.request_limit) is None:
+        return None
+    return limits.of(
+        limit_id_of("requests", settings.name, limit.by),
+        requests_per_s=limit.requests / limit.per_s,
+        burst=limit.burst or limit.requests,
+    )
 
 
 def _login_pools(listener: ListenerSettings, sites: Sites) -> frozenset[PoolName]:

@@ -1,0 +1,101 @@
+"""Applies `access` and `allow` of a forward proxy to requests.
+
+Owns how settings and request heads become the terms of `core.forward_access`. Must not know
+connections or passwords.
+"""
+
+from collections.abc import Sequence
+from ipaddress import ip_address
+
+import trio
+
+from meshlb.config.schema import ListenerSettings
+from meshlb.config.schema.forward_access import AccessConditions, AccessSettings
+from meshlb.core.destinations import ANY, AllowedDestination, AllowList
+from meshlb.core.expressions import expression_of
+from meshlb.core.forward_access import (
+    AccessCondition,
+    AccessRequest,
+    AccessRule,
+    Clearance,
+    clearance_of,
+)
+from meshlb.core.networks import Networks
+from meshlb.core.protocols.http.forwarded import parse_address
+from meshlb.core.protocols.http.request import RequestHead
+from meshlb.errors import DownstreamError, UpstreamError
+from meshlb.model import Address
+from meshlb.net import own_time
+from meshlb.net.dns.host_names import look_up
+from meshlb.upstream.destinations import LOOK_UP_S
+
+
+class ForwardRights:
+    """The destinations of each client of one listener.
+
+    Attributes:
+        needs_login: no rule allows anything to a client that has not logged in.
+    """
+
+    def __init__(self, settings: ListenerSettings) -> None:
+        has_users = settings.users_file is not None
+        login = [AccessCondition(users=frozenset([ANY]))] if has_users else []
+        self._rules = [_rule_of(each, login) for each in settings.access]
+        self._rules.append(AccessRule(AllowList(settings.allow), login))
+        self._reads_client = bool(settings.access)
+        self.needs_login = has_users and not any(each.anonymous for each in settings.access)
+
+    def clear(
+        self, request: RequestHead, destination: Address, client: bytes, user: str
+    ) -> Clearance:
+        """Return where `request` may be sent; raise `DownstreamError` if it is refused."""
+        address = parse_address(client) if self._reads_client else None
+        path = b"" if request.method == b"CONNECT" else request.target
+        method = request.method.upper().decode("latin-1")  # Some servers ignore its case.
+        return clearance_of(self._rules, AccessRequest(address, user, method, destination, path))
+
+
+def _rule_of(settings: AccessSettings, login: Sequence[AccessCondition]) -> AccessRule:
+    return AccessRule(
+        AllowList(settings.allow, private=settings.private) if settings.allow else None,
+        required=[
+            *(login if settings.allow and not settings.anonymous else ()),
+            _condition_of(settings, settings.deny),
+            *(_condition_of(each, each.to) for each in settings.also),
+        ],
+        unless=[_condition_of(each, each.to) for each in settings.unless],
+    )
+
+
+def _condition_of(settings: AccessConditions, to: Sequence[AllowedDestination]) -> AccessCondition:
+    return AccessCondition(
+        among=Networks.of(settings.from_),
+        not_among=Networks.of(settings.not_from),
+        users=frozenset(settings.users),
+        methods=frozenset(settings.method),
+        hosts=[*map(expression_of, settings.host_regex)],
+        paths=[*map(expression_of, settings.path_regex)],
+        urls=[*map(expression_of, settings.url_regex)],
+        to=AllowList(to) if to else None,
+    )
+
+
+async def check_addresses(clearance: Clearance, destination: Address) -> None:
+    """Look up a destination, and apply the rules about addresses to its name as a whole.
+
+    A name that does not resolve is in no network: perhaps only a parent proxy can resolve it.
+
+    Raises:
+        DownstreamError: the rules refuse it.
+        UpstreamError: the name servers do not answer.
+    """
+    try:
+        with own_time.fail_after(LOOK_UP_S):
+            addresses = [ip_address(ip) for _, (ip, _) in await look_up(destination)]
+    except trio.TooSlowError:
+        reason = f"`{destination.host}` cannot be looked up: the name servers do not answer"
+        raise UpstreamError(504, reason) from None
+    except OSError:
+        addresses = []
+    if not clearance.takes_name(addresses, destination.port):
+        raise DownstreamError(403, f"`access` does not allow the addresses of `{destination}`")

@@ -1,0 +1,154 @@
+"""Which client of a forward proxy may go where, and how often."""
+
+import base64
+
+import bcrypt
+import pytest
+
+from meshlb.config.loader import load, parse
+from meshlb.errors import ConfigError
+from tests.runtime.proxy.listeners.test_forward_proxy import (
+    Names,
+    connect,
+    forwarding,
+    port_of,
+    refused,
+    tunnel,
+)
+from tests.runtime.proxy.messages import head
+from tests.runtime.proxy.rig import Rig
+from tests.runtime.proxy.wire import Origin
+
+ANN, BOB = (
+    b"Proxy-Authorization: Basic " + base64.b64encode(each) for each in (b"ann:x", b"bob:x")
+)
+USERS = 'users_file = "users"\n'
+HERE = '["*.test:*", "127.0.0.1:*"]'
+
+
+@pytest.fixture
+def names(tmp_path) -> Names:
+    write_users(tmp_path)
+    found = Names()
+    found.answers = {name: [["127.0.0.1"]] for name in ("a.test", "b.test")}
+    return found
+
+
+def write_users(folder) -> None:
+    hashed = bcrypt.hashpw(b"x", bcrypt.gensalt(4)).decode()
+    (folder / "users").write_text(f"ann:{hashed}\nbob:{hashed}\n")
+
+
+def get(rig: Rig, *fields: bytes, path: bytes = b"/") -> bytes:
+    return head(b"GET http://a.test:%d%b HTTP/1.1" % (port_of(rig), path), b"Host: a", *fields)
+
+
+async def change(rig: Rig, folder, old: str, new: str) -> None:
+    path = folder / "rig.toml"
+    path.write_text(path.read_text().replace(old, new))
+    await rig.plane.apply(load(path))
+
+
+async def test_users_and_networks_reach_only_their_own_destinations(tmp_path, names):
+    rules = """access = [
+        { users = ["ann"], allow = ["a.test:*", "127.0.0.1:*"] },
+        { from = ["10.0.0.0/8"], allow = ["a.test:*", "127.0.0.1:*"] },
+        { from = ["127.0.0.0/8"], allow = ["b.test:*", "127.0.0.1:*"], anonymous = true },
+    ]"""
+    async with forwarding(tmp_path, names, "[]", options=USERS + rules) as rig:
+        assert await refused(rig, connect(rig, "a.test", BOB)) == 403
+        assert await refused(rig, connect(rig, "a.test")) == 407
+        assert not names.asked
+        await tunnel(rig, connect(rig, "a.test", ANN))
+        await tunnel(rig, connect(rig, "b.test"))
+
+
+async def test_an_idle_connection_of_another_user_gives_no_right_to_its_address(tmp_path, names):
+    rules = f'access = [{{ users = ["ann"], allow = {HERE} }}]'
+    async with forwarding(tmp_path, names, '["a.test:*"]', options=USERS + rules) as rig:
+        client = await rig.exchange(get(rig, ANN))
+        await (await rig.accept_request("there")).answer(client, b"private")
+        await client.say(get(rig, BOB))
+        assert (await client.message()).status == 403
+
+
+async def test_a_denied_network_refuses_its_names_also_behind_a_parent(tmp_path, names):
+    parent = Origin()
+    rules = f'parent = "http://127.0.0.1:{parent.port}"\naccess = [{{ deny = ["127.0.0.9:*"] }}]'
+    names.answers["a.test"] = [["127.0.0.1", "127.0.0.9"]]
+    async with forwarding(tmp_path, names, HERE, options=rules) as rig:
+        rig.origins["parent"] = parent
+        assert await refused(rig, connect(rig, "a.test")) == 403
+        await rig.exchange(connect(rig, "unknown.test"))
+        await rig.accept_request("parent")
+
+
+async def test_expressions_see_the_decoded_path_and_refuse_a_long_one(tmp_path, names):
+    rules = "access = [{ path_regex = ['exe$'], deny = ['*:*'] }, { deny = ['127.0.0.9:*'] }]"
+    async with forwarding(tmp_path, names, HERE, options=rules) as rig:
+        assert await refused(rig, get(rig, path=b"/a.%65xe")) == 403
+        assert await refused(rig, get(rig, path=b"/" * 8_193)) == 414
+        client = await rig.exchange(get(rig, path=b"/" * 8_192))
+        await (await rig.accept_request("there")).answer(client, b"fine")
+
+
+@pytest.mark.parametrize("denied", ["a.test:*", "127.0.0.0/8:*"])
+async def test_a_reload_ends_only_the_tunnels_that_have_lost_their_right(tmp_path, names, denied):
+    async with forwarding(tmp_path, names, HERE, options=USERS + "#more") as rig:
+        ann, there = await tunnel(rig, connect(rig, "a.test", ANN))
+        bob, _ = await tunnel(rig, connect(rig, "a.test", BOB))
+        write_users(tmp_path)  # The same passwords have other hashes.
+        rule = f'access = [{{ users = ["bob"], deny = ["{denied}"] }}]\n#more'
+        await change(rig, tmp_path, "#more", rule)
+        await bob.ended()
+        await ann.say(b"still")
+        await there.hear(b"still")
+        await change(rig, tmp_path, "#more", 'not_from = ["127.0.0.0/8"]')
+        await ann.ended()
+        await (await rig.client()).ended()
+
+
+async def test_a_reload_judges_an_upgraded_request_by_its_own_method(tmp_path, names):
+    rules = 'access = [{ method = ["PUT"], deny = ["*:*"] }]'
+    upgrade = b"Connection: Upgrade", b"Upgrade: websocket"
+    key = b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==", b"Sec-WebSocket-Version: 13"
+    accept = b"Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
+    async with forwarding(tmp_path, names, HERE, options=rules) as rig:
+        connected, _ = await tunnel(rig, connect(rig, "a.test"))
+        client = await rig.exchange(get(rig, *upgrade, *key))
+        there = await rig.accept_request("there")
+        await there.say(head(b"HTTP/1.1 101 Switching Protocols", *upgrade, accept))
+        assert (await client.message()).status == 101
+        await change(rig, tmp_path, "PUT", "CONNECT")
+        await connected.ended()
+        await there.say(b"\x81\x01a")
+        await client.hear(b"\x81\x01a")
+
+
+@pytest.mark.parametrize("by", ["client", "user"])
+async def test_requests_beyond_the_limit_get_429_also_after_a_reload(tmp_path, names, by):
+    limit = f'request_limit = {{ requests = 1, per = "1d", by = "{by}" }}'
+    async with forwarding(tmp_path, names, HERE, options=USERS + limit) as rig:
+        await tunnel(rig, connect(rig, "a.test", ANN))
+        assert await refused(rig, connect(rig, "a.test", ANN)) == 429
+        await change(rig, tmp_path, "*.test", "a.test")
+        assert await refused(rig, get(rig, ANN)) == 429
+        assert await refused(rig, get(rig)) == (429 if by == "client" else 407)
+        if by == "user":
+            await tunnel(rig, connect(rig, "a.test", BOB))
+
+
+@pytest.mark.parametrize(
+    ("rule", "fault"),
+    [
+        ("from = ['::1']", r"access\[0\]: expected either `allow` or `deny`"),
+        ("from = [], allow = ['a:1']", "from: expected at least one entry"),
+        ("unless = [{ users = ['a'] }], allow = ['a:1']", "users: requires `users_file`"),
+        ("deny = ['a:1'], private = true", "private: requires `allow`"),
+        ("deny = ['a:2-1']", "expected a host and a port"),
+    ],
+)
+def test_a_rule_that_may_be_misread_is_an_error(tmp_path, rule, fault):
+    listener = "[[listener]]\nname = 'a'\nbind = '127.0.0.1:1'\nprotocol = 'forward'\n"
+    with pytest.raises(ConfigError, match=fault):
+        parse(f"{listener}access = [{{ {rule} }}]", directory=tmp_path)
