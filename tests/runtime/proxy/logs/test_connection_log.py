@@ -158,7 +158,7 @@ async def test_a_websocket_in_http2_is_logged_at_its_end(tmp_path):
 
 async def test_connect_counts_the_bytes_that_came_with_both_heads(tmp_path):
     parent = Origin()
-    listener = f'{LOGGED}\nallow = ["127.0.0.1:1"]\nparent = "127.0.0.1:{parent.port}"'
+    listener = f'{LOGGED}\nallow = ["127.0.0.1:1"]\nparent = "http://127.0.0.1:{parent.port}"'
     async with scripted(tmp_path, protocol="forward", listener=listener) as rig:
         rig.origins["parent"] = parent
         client = await rig.exchange(head(b"CONNECT 127.0.0.1:1 HTTP/1.1") + b"early")
