@@ -662,6 +662,10 @@ class RouteView:
     """A line for each filter of the route, in their order."""
     action: str = ""
     """The line for the action of the route."""
+    protocol: str = "http"
+    """`http`, or how the node passes bytes on without reading requests: `tcp` or `udp`."""
+    is_refused: bool = False
+    """Whether such a listener's `from` or `not_from` refuses the client."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

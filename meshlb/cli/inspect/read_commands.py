@@ -273,6 +273,7 @@ def explain(
     cookie's value, a header's value, an address), or the hash that `meshlb pins`, the dashboard
     or the access log shows. `-` reads it from standard input, where no other user sees it. With
     --url, shows the listener, the route with its filters and pool, and whether it runs compiled.
+    For other listeners than HTTP, write tcp://HOST:PORT, udp://HOST:PORT or tls://NAME:PORT.
     """
     if key is None and url is None:
         raise CommandUsageError("name the KEY of a session, or a URL with --url, or both")

@@ -293,7 +293,9 @@ def routes(listed: Sequence[Fields]) -> None:
     for route in listed:
         by = f"route {route['route']}" if route["route"] else "any host and path"
         split = route.get("split")  # Nodes up to 0.2.0 have no splits.
-        if route["pool"] is not None:
+        if route.get("is_refused"):
+            end = "refused, because of `from` or `not_from`"
+        elif route["pool"] is not None:
             end = f"pool {route['pool']}"
         elif split:
             end = f"the pool of its session; new sessions: {split_wording.summary(split)}"
@@ -307,6 +309,12 @@ def routes(listed: Sequence[Fields]) -> None:
             end = f"{route['status']}, refused"
         else:
             by, end = "no route", str(route["status"])
+        if route.get("protocol", "http") != "http":  # Nodes up to 0.3.2 explain only HTTP.
+            by = f"server name {route['route']}" if route["route"] else route["protocol"].upper()
+            line(f"listener {route['listener']}, {by} → {end}")
+            for each in () if route["is_refused"] else (*route["filters"], route["action"]):
+                line(f"  {each}")
+            continue
         line(f"listener {route['listener']}, {by} → {end}")
         if route.get("action"):
             for each in (*route["filters"], route["action"], _carrier(route)):
@@ -319,7 +327,7 @@ def routes(listed: Sequence[Fields]) -> None:
                 f" {each['why']}"
             )
     if not listed:
-        line("the node has no listener for HTTP")
+        line("the node has no listener for this URL")
 
 
 def _carrier(route: Fields) -> str:

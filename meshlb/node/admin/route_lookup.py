@@ -13,10 +13,12 @@ from meshlb.errors import DownstreamError
 from meshlb.native import is_compiled
 from meshlb.proxy.fast_path.plan import plan_of
 from meshlb.proxy.listeners.listener import StreamListener
+from meshlb.proxy.listeners.listener_set import Listener
 from meshlb.proxy.plans.steps import Do, Plan
 from meshlb.text.host_port import in_ascii, in_brackets
+from meshlb.upstream.pool import Pool
 
-DEFAULT_PORTS = {"http": 80, "https": 443}
+DEFAULT_PORTS = {"http": 80, "https": 443, "tls": 443, "tcp": 0, "udp": 0}
 
 UNRESERVED = "%/?:@!$&'()*+,;=-._~[]"
 """Characters that may appear in a path or a query; browsers escape all others."""
@@ -24,7 +26,7 @@ UNRESERVED = "%/?:@!$&'()*+,;=-._~[]"
 
 def routes_for(
     url: str,
-    listeners: Iterable[StreamListener],
+    listeners: Iterable[Listener],
     *,
     client: str = "",
     splits: Mapping[PoolWeights, SplitView] = MappingProxyType({}),
@@ -34,27 +36,89 @@ def routes_for(
     If the route depends on the client, it is the one for the address `client`, or without that for
     an address in none of the networks that routes name.
 
-    Clients may reach the listeners at the port of the URL. If there are none, another proxy or a
-    container must be in front: then it is those with TLS for https, and those without for http;
-    failing that, all.
-
     Raises:
         ValueError: `url` is not a URL, or no client could request it.
     """
     parts = urlsplit(url)
-    if parts.scheme not in DEFAULT_PORTS or not parts.hostname:
-        raise ValueError("expected http://HOST/PATH or https://HOST/PATH")
-    port = parts.port or DEFAULT_PORTS[parts.scheme]
-    found = [listener for listener in listeners if listener.settings.protocol == "http"]
-    found = [each for each in found if each.acceptor.address.port == port] or found
-    has_tls = parts.scheme == "https"
-    found = [listener for listener in found if listener.context.has_tls is has_tls] or found
+    port = parts.port or DEFAULT_PORTS.get(parts.scheme)
+    if parts.scheme not in DEFAULT_PORTS or not parts.hostname or not port:
+        raise ValueError(
+            "expected http://HOST/PATH, https://HOST/PATH, tcp://HOST:PORT, udp://HOST:PORT or"
+            " tls://NAME:PORT"
+        )
+    has_tls = parts.scheme in ("https", "tls")
+    name = in_ascii(parts.hostname) if has_tls else ""
     host = in_brackets(in_ascii(parts.hostname))
     target = quote(parts.path or "/", safe=UNRESERVED)
     if parts.query:
         target += "?" + quote(parts.query, safe=UNRESERVED)
     head = f"GET {target} HTTP/1.1\r\nHost: {host}:{port}\r\n\r\n".encode()
-    return tuple(_route_at(each, head, client.encode(), splits, secure=has_tls) for each in found)
+    return tuple(
+        _route_at(each, head, client.encode(), splits, secure=has_tls)
+        if isinstance(each, StreamListener) and _reads_requests(each, name)
+        else _tunnel_at(each, name, client.encode(), splits)
+        for each in _reached(listeners, parts.scheme, parts.hostname, port)
+    )
+
+
+def _reached(listeners: Iterable[Listener], scheme: str, host: str, port: int) -> list[Listener]:
+    """Return the listeners at the port of a URL.
+
+    If there are none, another proxy or a container must be in front. Then return those that fit the
+    scheme best.
+    """
+    protocols = ("udp",) if scheme == "udp" else ("http", "tcp")
+    found = [each for each in listeners if each.settings.protocol in protocols]
+    has_tls = scheme in ("https", "tls")
+    if there := [each for each in found if each.acceptor.address.port == port]:
+        found = [each for each in there if each.acceptor.address.host == host] or there
+    elif has_tls and (named := [e for e in found if _passes_through(e, in_ascii(host))]):
+        return named
+    else:
+        speaks_http = scheme in ("http", "https")
+        found = [each for each in found if each.settings.speaks_http is speaks_http]
+    return [each for each in found if each.context.has_tls is has_tls] or found
+
+
+def _passes_through(listener: Listener, name: str) -> bool:
+    return bool(name and listener.pools.passes_through and listener.pools.passed_through(name))
+
+
+def _reads_requests(listener: Listener, name: str) -> bool:
+    return listener.settings.speaks_http and not _passes_through(listener, name)
+
+
+def _tunnel_at(
+    listener: Listener, name: str, client: bytes, splits: Mapping[PoolWeights, SplitView]
+) -> RouteView:
+    """Return where the bytes of a client go that asks for the server `name`, or for none."""
+    settings, passed = listener.settings, listener.pools.passed_through(name) if name else None
+    target = passed or listener.pools.target
+    if settings.protocol == "udp":
+        action = "passes datagrams on unchanged"
+    elif passed or (settings.sni and settings.tls is None):
+        action = "passes TLS through, so no route applies"
+    else:
+        action = "ends TLS and passes the bytes on" if settings.tls else "passes bytes on unchanged"
+    checks = {
+        "checks the client's address; try one with --from": not client
+        and (settings.from_ or settings.not_from),
+        "limits the rate of each client's new connections": settings.limit,
+    }
+    return RouteView(
+        listener=listener.name,
+        route=name if passed else "",
+        pool=target.name if isinstance(target, Pool) else None,
+        split=None
+        if isinstance(target, Pool)
+        else splits.get(PoolWeights(target.configured.items())),
+        status=None,
+        location="",
+        filters=tuple(text for text, applies in checks.items() if applies),
+        action=f"at {listener.acceptor.address}, {action}",
+        protocol="udp" if settings.protocol == "udp" else "tcp",
+        is_refused=bool(client) and not listener.context.gate.guards.has_place_for(client),
+    )
 
 
 def _route_at(

@@ -625,7 +625,7 @@ class LiveNode:
             ValueError: no client could request this URL.
         """
         plane = self._serving.plane
-        listeners = [each for each in plane.stream_listeners if each.acceptor.sock is not None]
+        listeners = [each for each in plane.listeners if each.acceptor.sock is not None]
         return routes_for(url, listeners, client=client, splits=split_views(self.node))
 
     def splits(self) -> tuple[SplitView, ...]:
