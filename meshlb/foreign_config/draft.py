@@ -240,7 +240,7 @@ class Draft:
             if not listener.routes[1:]:
                 listener.options.pop("first_route_wins", None)
             self._finish_certificates(listener, directory)
-            if not (listener.routes or listener.options.keys() & {"pool", "sni"}):
+            if not (listener.routes or listener.options.keys() & {"pool", "split", "sni"}):
                 if self.is_part:
                     continue
                 self.notes.add(
@@ -286,7 +286,7 @@ class Draft:
                 rows = [*listener.routes, *([listener.main] if listener.main else [])]
                 for row in rows:
                     row.is_open = bool(row.options.keys() & TARGETS)
-                is_led = bool(listener.options.keys() & {"pool", "sni"})
+                is_led = bool(listener.options.keys() & {"pool", "split", "sni"})
                 listener.is_open = is_led or any(row.is_open for row in rows)
         self.notes.is_open = any(listener.is_open for listener in self.listeners)
 
@@ -313,6 +313,8 @@ class Draft:
         options = listener.options
         if "pool" in options and options["pool"] not in self.pools:
             self.notes.add(listener.place, f"pool {options.pop('pool')}", _IS_EMPTY)
+        if not self.pools.keys() >= set(options.get("split", ())):
+            self.notes.add(listener.place, f"pool {' or '.join(options.pop('split'))}", _IS_EMPTY)
         if "sni" in options:
             options["sni"] = [row for row in options["sni"] if row["pool"] in self.pools]
             if not options["sni"]:

@@ -231,7 +231,7 @@ SERVER, SERVER_WITH_VALUE = _with_values(
     """
     addr= alpn= backup ca-file= check check-ssl cookie= crl-file= crt= disabled enabled fall=
     force-tlsv13 inter= maxconn= non-stick npn= port= proto= rise= send-proxy send-proxy-v2
-    slowstart= sni= ssl ssl-min-ver= verify= verifyhost= weight=
+    on-marked-down= on-marked-up= slowstart= sni= ssl ssl-min-ver= verify= verifyhost= weight=
     """,
     {
         "agent-check": "run `meshlb drain` when the agent would report `drain`",
@@ -247,10 +247,6 @@ SERVER, SERVER_WITH_VALUE = _with_values(
         "interface= source=": OWN_ADDRESS,
         "namespace=": "meshlb connects from the network namespace in which the node runs",
         "observe= on-error=": _FAILURES,
-        "on-marked-down=": (
-            "connections to a backend that went down stay open until the backend closes them"
-        ),
-        "on-marked-up=": "sessions stay on their backends when another one comes up",
         "proxy-v2-options= set-proxy-v2-tlv-fmt=": _PROXY_HEADER,
         "redir=": "meshlb does not redirect clients to servers",
         "tcp-md5sig=": "connections to backends have no TCP signature",

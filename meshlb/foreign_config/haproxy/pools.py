@@ -55,6 +55,11 @@ _RULES: Final = {
     "url_param": "query",
 }
 
+_CLOSING: Final = {
+    "on-marked-down": ("shutdown-sessions", "close_when_down"),
+    "on-marked-up": ("shutdown-backup-sessions", "close_backups"),
+}
+
 _COOKIES: Final = {
     "postonly": "meshlb sets the cookie in its first response to a client",
     "preserve": (
@@ -119,6 +124,7 @@ class _Reader:
                 servers.append(
                     (Line(line.place, words), _with_defaults(common, parameters(line.words[4:])))
                 )
+        self._read_closing(servers)
         verified = [line for line, given in servers if self._verifies(given)]
         if 0 < len(verified) < sum("ssl" in given for _, given in servers):
             instead = (
@@ -206,6 +212,19 @@ class _Reader:
             are_equal = last_line(self.lines, "option", "allbackups") is not None
             options["backup"] = True if are_equal or not earlier else earlier + 1
         return options
+
+    def _read_closing(self, servers: Sequence[tuple[Line, dict[str, str]]]) -> None:
+        """Read when connections are closed, which meshlb decides for a whole pool."""
+        for word, (action, option) in _CLOSING.items():
+            if any(given.get(word) == action for _, given in servers):
+                self.pool.options[option] = True
+            for line, given in servers:
+                needs_none = option == "close_backups" and "backup" in given
+                if given.get(word, action) != action:
+                    self.notes.add(line.place, word, f"expected `{action}`; left out")
+                elif option in self.pool.options and not (word in given or needs_none):
+                    instead = f"`{option}` applies to all backends of the pool, also to this one"
+                    self.notes.add(line.place, f"a server without {word}", instead)
 
     def _discover(self, name: str, given: dict[str, str]) -> None:
         """Discover the backends of the pool through the SRV records of a name."""

@@ -1,9 +1,12 @@
 """Reads the `stream` blocks of nginx into a draft: TCP, UDP, and TLS that is passed through."""
 
+import math
 import re
+from collections import Counter
 from pathlib import Path
 from typing import Final
 
+from meshlb.config.values.pool_weights import POOLS_MAX
 from meshlb.foreign_config.addresses import listener_addresses
 from meshlb.foreign_config.draft import Draft, ListenerDraft, Options, PoolDraft, fits
 from meshlb.foreign_config.nginx.access import clients_of, rules_of
@@ -18,7 +21,7 @@ from meshlb.foreign_config.nginx.pools import (
 )
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
 from meshlb.foreign_config.source import SourceLine
-from meshlb.model import Address
+from meshlb.model import WEIGHT_MAX, Address
 
 _REFUSED: Final = (
     "this listener cannot refuse the same clients: restrict the port with a packet filter"
@@ -28,6 +31,8 @@ _OFF: Final = ("off", "0", "none")
 _SHARED: Final = (
     "another `server` already listens on this address, and gets all of its clients; left out"
 )
+_WHOLE: Final = 10_000
+"""All clients, in the hundredths of a percent of `split_clients`."""
 _NO_ADDRESS: Final = "expected a host and a port, or an upstream; left out"
 
 
@@ -44,6 +49,7 @@ class _Stream:
         self.checks = HealthChecks(stream, draft.notes)
         self.upstreams = {each.value: each for each in stream.all("upstream")}
         self.maps = {"".join(each.words[1:2]): each for each in stream.all("map")}
+        self.splits = {"".join(each.words[1:2]): each for each in stream.all("split_clients")}
         self.pools: dict[str, PoolDraft | None] = {}
         self.served: set[tuple[Address, str]] = set()
         self.converted: list[Directive] = []
@@ -51,6 +57,8 @@ class _Stream:
     def read(self) -> None:
         servers = [*self.stream.all("server")]
         clients = [self._clients(Scope((server, self.stream))) for server in servers]
+        targets = {Scope((server,)).value("proxy_pass") for server in servers}
+        self.converted += [each for name, each in self.splits.items() if name in targets]
         self._note(self.stream)
         for server, options in zip(servers, clients, strict=True):
             passed = server.last("proxy_pass")
@@ -124,6 +132,9 @@ class _Stream:
     def _choose_pools(self, scope: Scope, listener: ListenerDraft, passed: Directive) -> None:
         """Set the pools of a listener, by server name if a `map` chooses them."""
         target = passed.words[0]
+        if target in self.splits:
+            self._split(scope, listener, self.splits[target])
+            return
         names = self.maps.get(target)
         if names is None:
             pool = self._pool(scope, passed.place, target)
@@ -151,6 +162,34 @@ class _Stream:
             listener.options["sni"] = [
                 {"names": hosts, "pool": name} for name, hosts in found.items()
             ]
+
+    def _split(self, scope: Scope, listener: ListenerDraft, split: Directive) -> None:
+        """Divide the clients of a listener as `split_clients` does."""
+        notes, shares, pools = self.draft.notes, Counter[str](), list[PoolDraft]()
+        for each in split.block or ():
+            if not re.fullmatch(r"\*|[0-9]{1,3}(\.[0-9]{1,2})?%", each.name):
+                notes.about(each, "expected a percentage or `*`; left out")
+            elif (pool := self._pool(scope, each.place, each.value)) is not None:
+                percent = 100 if each.name == "*" else float(each.name[:-1])
+                shares[pool.name] += min(round(percent * 100), _WHOLE - shares.total())
+                pools.append(pool)
+        if not shares.total() or len(shares) > POOLS_MAX:
+            notes.about(split, f"expected shares for 1 to {POOLS_MAX} upstreams; left out")
+            return
+        if shares.total() < _WHOLE:
+            notes.about(split, "the clients that had no share are served too")
+        if len(shares) == 1:
+            listener.options["pool"] = pools[0].name
+            return
+        unit = max(math.gcd(100, *shares.values()), math.ceil(max(shares.values()) / WEIGHT_MAX))
+        listener.options["split"] = {name: math.ceil(n / unit) for name, n in shares.items()}
+        variables = set(re.findall(r"\$\{?(?:binary_)?(\w+)", split.words[0]))
+        if variables == {"remote_addr"} or any("sticky" in each.options for each in pools):
+            for pool in pools:
+                pool.options.setdefault("sticky", [{"by": "source-ip"}])
+            notes.about(split, "a client keeps its pool for as long as its address has a pin")
+        elif "remote_port" not in variables:
+            notes.about(split, "each connection is assigned by weight, whatever this key is")
 
     def _pool(self, scope: Scope, place: SourceLine, target: str) -> PoolDraft | None:
         if target not in self.pools:

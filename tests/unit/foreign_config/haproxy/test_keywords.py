@@ -70,11 +70,12 @@ quic-cc-algo; quic-force-retry; quic-socket; ssl; transparent; ciphers; no-tls-t
 [bind silent]
 alpn; backlog; ca-file; id; mode; no-sslv3; ssl-min-ver; v6only; verify
 [server carried]
-backup; inter; maxconn; rise; send-proxy; send-proxy-v2; slowstart; weight; check-ssl
+backup; inter; maxconn; rise; send-proxy; send-proxy-v2; slowstart; weight; check-ssl;
+on-marked-down; on-marked-up
 [server noted]
 addr; agent-check; check-via-socks4; disabled; force-sslv3; force-tlsv10;
-force-tlsv11; healthcheck; namespace; observe; on-error; on-marked-down;
-on-marked-up; redir; proxy-v2-options; source; ssl; socks4; tcp-md5sig; track;
+force-tlsv11; healthcheck; namespace; observe; on-error;
+redir; proxy-v2-options; source; ssl; socks4; tcp-md5sig; track;
 ciphers; minconn; maxqueue; resolvers; send-proxy-v2-ssl
 [server silent]
 agent-port; alpn; ca-file; check; cookie; crl-file; crt; enabled; fall; id;
@@ -104,7 +105,13 @@ OF_BACKENDS = re.compile(
     r"checkcache|external|[\w-]+chk|\w+-check)|persist|retr|server|source|srvtcpka|stick|use-fcgi-app|"
     r"use-server"
 )
-VALUES = {"inter": "5s", "port": "80", "weight": "5"}
+VALUES = {
+    "inter": "5s",
+    "port": "80",
+    "weight": "5",
+    "on-marked-down": "shutdown-sessions",
+    "on-marked-up": "shutdown-backup-sessions",
+}
 
 
 def converted(**lines: str) -> Conversion:

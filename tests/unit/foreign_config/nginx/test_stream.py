@@ -41,3 +41,20 @@ def test_rules_that_a_listener_cannot_express_are_flagged_open(rules: str, liste
     options, notes = read(rules, listen=listen)
     assert not options.keys() & {"from", "not_from"}
     assert "OPEN NOW" in notes[0]
+
+
+@pytest.mark.parametrize(
+    ("shares", "split"),
+    [
+        ("5% b; * a;", {"a": 95, "b": 5}),
+        ("0.5% b; x% b; * a;", {"a": 199, "b": 1}),
+        ("* a;", {}),
+    ],
+)
+def test_split_clients_becomes_a_split(shares: str, split: dict[str, int]) -> None:
+    found = imported(
+        "stream { upstream a { server 10.0.0.1:1; } upstream b { server 10.0.0.2:1; }"
+        f" split_clients $remote_addr $to {{ {shares} }} server {{ listen 9; proxy_pass $to; }} }}"
+    )
+    assert listener_of(found).get("split", {}) == split
+    assert ('by = "source-ip"' in found.text) == bool(split)
