@@ -359,6 +359,10 @@ class ReactorStream:
     def abort(self) -> None:
         """Close with a reset, so that the other end sees a broken transfer, not an end."""
         if not self.closed:
-            with contextlib.suppress(OSError):
-                self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
+            self.reset_on_close()
             self.close()
+
+    def reset_on_close(self) -> None:
+        """Make `close` send a reset, and discard what the kernel has not sent yet."""
+        with contextlib.suppress(OSError):
+            self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)

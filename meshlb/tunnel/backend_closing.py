@@ -18,11 +18,12 @@ from meshlb.core.protocols.http.websocket import CloseCode
 from meshlb.model import POSITIONS, SessionKey, position_of
 from meshlb.net.deadlines import end_failed
 from meshlb.net.reactor import Reactor
+from meshlb.net.sockets.tcp import ends_of
 from meshlb.tunnel.registry import Tunnels
 from meshlb.tunnel.surplus_closing import LOOKS_MAX
 from meshlb.tunnel.tunnel import Tunnel
 from meshlb.tunnel.websocket_closing import QUIET_LATE_S, QUIET_S, SWEEP_S, WebSocketClosing
-from meshlb.upstream.backend import Backend
+from meshlb.upstream.backend import ALL_ADDRESSES, Backend
 
 ORDER_S: Final = 1.0
 """How long after the last order its tunnels are still tried, so that nothing goes on for long once
@@ -89,3 +90,13 @@ def position(key: SessionKey | None, connection: object) -> int:
     if key is None:
         return zlib.crc32(id(connection).to_bytes(8)) % POSITIONS
     return position_of(key)
+
+
+def leads_to(tunnel: Tunnel, ips: tuple[str, ...]) -> bool:
+    """Return whether `tunnel` is open to one of these addresses of its backend."""
+    if tunnel.closed or not ips:
+        return False
+    try:
+        return ips == ALL_ADDRESSES or ends_of(tunnel.upstream.fd)[0].host in ips
+    except OSError:
+        return True

@@ -28,7 +28,7 @@ from typing import Final, NamedTuple, Protocol
 from meshlb.config.schema import BackendHealthSettings, BackendSettings
 from meshlb.core.protocols.proxy_protocol import ProxyVersion
 from meshlb.core.rate_limits import LimitSharing
-from meshlb.model import Address, BackendName, BackendState
+from meshlb.model import Address, BackendName, BackendState, PoolName
 from meshlb.net.dns.host_names import Place, ResolvedAddress, UnixPlace
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.connecting import known_place
@@ -38,6 +38,9 @@ from meshlb.upstream.outcome import UNUSED, BackendVerdict, VisitOutcome
 from meshlb.upstream.queueing import Capacity, Queue
 
 NOT_PROBED: Final = "not probed yet"
+
+ALL_ADDRESSES: Final = ("*",)
+"""The value of `Backend.cut_off_at` that stands for the whole backend."""
 
 CODES: Final = 1 << 14
 """How many different codes there are for each address family.
@@ -102,6 +105,8 @@ class Backend:
         warmth: the part of its full share of new sessions that it gets; see `slow_start`.
         takes_new: whether a new pin, or a request without one, may be sent here.
         takes_pinned: whether a request that is pinned here may be sent here.
+        cut_off_at: the IP addresses at which no connection may stay open; see `failover`.
+        pool: the name of its pool; empty until that is in use.
         precedence: the `backup` number, and whether the backend is in another zone than this node;
             the backends with the lowest precedence take new sessions.
         is_sticky: whether sessions are pinned here.
@@ -124,6 +129,7 @@ class Backend:
         capacity: the queue before the backend; None if connections are not limited.
         on_share: called when its share of new sessions has changed, or `takes_new` or `spreads`.
         on_update: called with this backend after each probe and each change of its state.
+        on_state: like `on_update`, for its pool.
         failures: how many visits in a row have failed, not counting those without a verdict.
         patience: `on_failure` is called after this many failures in a row, and after each further
             multiple of it; 0: never.
@@ -143,6 +149,7 @@ class Backend:
         "capacity",
         "configured_weight",
         "connections",
+        "cut_off_at",
         "elsewhere",
         "endpoints",
         "failures",
@@ -154,10 +161,12 @@ class Backend:
         "occupancy",
         "on_failure",
         "on_share",
+        "on_state",
         "on_update",
         "outage",
         "patience",
         "place",
+        "pool",
         "precedence",
         "presence",
         "reason",
@@ -215,6 +224,9 @@ class Backend:
         self.takes_new = False
         self.on_share: Callable[[], None] = lambda: None
         self.on_update: Callable[[Backend], None] = lambda backend: None
+        self.on_state = self.on_update
+        self.cut_off_at: tuple[str, ...] = ()
+        self.pool = PoolName("")
         self.failures = self.patience = 0
         self.outage = Outage()
         self.on_failure: Callable[[Backend], None] = lambda backend: None
@@ -304,12 +316,31 @@ class Backend:
             endpoint.retire()
         self._derive()
 
+    def set_cut_off(self, ips: tuple[str, ...]) -> None:
+        """Change `cut_off_at`; the caller closes the connections."""
+        self.cut_off_at = ips
+        for endpoint in self.endpoints:
+            endpoint.set_cut_off(ALL_ADDRESSES if endpoint.ip in ips else ())
+        self._derive()
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether no connection may stay open here."""
+        return ALL_ADDRESSES in (self.cut_off_at, self.whole.cut_off_at)
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether it takes new sessions, or would if `close_backups` did not cut it off."""
+        return self.state is BackendState.UP and self.weight > 0 and not self._retired
+
     def _derive(self) -> None:
         state, before = self.state, (self.takes_new, self.weight)
         override = self.weight_override
         self.weight = self.configured_weight if override is None else override
-        self.takes_new = state is BackendState.UP and self.weight > 0 and not self._retired
+        self.takes_new = self.is_ready
         self.takes_pinned = state in (BackendState.UP, BackendState.DRAINING) and not self._retired
+        if self.is_cut_off:
+            self.takes_new = self.takes_pinned = False
         if state is not self._dated_state:
             self._dated_state, self.state_since = state, time.monotonic()
         if not self.takes_pinned:
@@ -320,6 +351,7 @@ class Backend:
         if self.capacity is not None:
             self.capacity.wake_next()
         self._on_change()
+        self.on_state(self)
 
     def set_capacity(
         self,

@@ -71,6 +71,7 @@ class Pool:
         side: returns how many processes share the backends.
         zone: the zone of this node.
         versions: the pools of the splits that it is in.
+        on_state: called with a backend after each probe and each change of its state.
     """
 
     zone: str | None = None
@@ -111,6 +112,7 @@ class Pool:
         self._make, self._on_failure = make_backend, on_failure
         self.side: Callable[[], LimitSharing] = LimitSharing
         self.unknown = UnknownBackends(partial(identify, self), context.table_now)
+        self.on_state: Callable[[Backend], None] | None = None
         self._is_led, self._roaming = False, Queue()
         self._reactor = context.reactor
         self.found: Listed = before.found if before and settings.discover else ()
@@ -178,7 +180,7 @@ class Pool:
             if self.backends[settings.name].precedence[0] > first[0]
             else f"in reserve, as it is in zone {settings.zone}"
             for settings in self._listed
-            if self.backends[settings.name].takes_new
+            if self.backends[settings.name].is_ready
             and self.backends[settings.name].precedence > first
         }
 
@@ -206,6 +208,7 @@ class Pool:
             backend = self.backends[settings.name]
             backend.announces = settings.proxy_protocol or self.settings.proxy_protocol
             backend.on_share = self.chooser.backends_changed
+            backend.pool, backend.on_state = self.name, self._note_state
             backend.on_failure = self._on_failure
             backend.patience = self.settings.health.failures or 0
             backend.set_capacity(
@@ -218,6 +221,10 @@ class Pool:
         self.chooser.may_wait = self.settings.max_connections is not None
         self.chooser.backends_changed()
         self.chooser.is_notified = True
+
+    def _note_state(self, backend: Backend) -> None:
+        if self.on_state is not None:
+            self.on_state(backend)
 
     def _chooser(
         self, context: PoolContext, *, meets_tls: bool, takes_connections: bool
@@ -262,6 +269,8 @@ class Pool:
         """Take the place of `before`, whose backends retire unless this pool has them too."""
         if before is self:
             return
+        if before is not None:
+            before.on_state = None
         if before is not None and self.settings.discover is not None and not self._is_led:
             # The name may resolve to other backends since this pool was made.
             self.found = before.found

@@ -406,6 +406,7 @@ POOL_ROWS = {
     "backend-name-several": Row(address="several.test:${plain_#}"),
     "backend-closes": Row(load=asking("/closing/{page}")),
     "pool-timeouts": Row(pool='connect_timeout = "1s"\nresponse_timeout = "30s"'),
+    "failover": Row(pool="close_when_down = true\nclose_backups = true"),
     "slow-start": Row(pool='slow_start = "30s"'),
     "max-connections": Row(pool="max_connections = 1000"),
     "max-connections-queue": Row(pool='max_connections = 16\nqueue_timeout = "30s"'),
@@ -419,6 +420,7 @@ ROWS = LISTENER_ROWS | CONDITION_ROWS | HEADER_ROWS | ROUTE_ROWS | POOL_ROWS
 
 NOT_MEASURED = {
     "These are for other listeners than those of HTTP": (
+        "listener.split",
         *("listener.protocol", "listener.sni", "listener.from", "listener.not_from"),
         *("listener.allow", "listener.users_file", "listener.parent"),
         *("listener.parent_credentials_file", "listener.parents", "listener.direct"),

@@ -383,7 +383,8 @@ class PoolSettings(DeclaredTable):
 
     close_backups: Annotated[bool, FLAG] = option_for(WITH_POOLS, default=False)
     """Reset all connections to a `backup` as soon as a regular backend, or a backup of an earlier
-    tier, takes new sessions again. The sessions of the backup move too."""
+    tier, takes new sessions again. The sessions of the backup move too, and it gets no client
+    until the health checks take the others down again."""
 
     buffer_requests: Annotated[bool, FLAG] = option_for(HTTP, default=False)
     """Receive the whole body of an HTTP request before a backend is chosen, and send it with a

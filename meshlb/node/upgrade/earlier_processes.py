@@ -27,14 +27,15 @@ from meshlb.core.pins.pin import LIFETIME_S_MAX
 from meshlb.core.rebalancing import ConnectionKind
 from meshlb.counters import ListenerCounters, QueueCounters, WorkerCounters, total
 from meshlb.errors import HandOverError
-from meshlb.model import BackendName, PoolName, SessionKey
+from meshlb.model import POSITIONS, BackendName, PoolName, SessionKey
 from meshlb.net.fd_passing import Parcel, ParcelService
 from meshlb.proxy.admission.client_guards import Admission
 from meshlb.proxy.context.pins_during_upgrade import PinQuestion
+from meshlb.proxy.data_plane.cutting_off import CutOffServer
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.logs.request_counts import find_counted, forget_outcomes
 from meshlb.proxy.upgrade.staying_connections import BackendPlace, Fingerprints, LoginTerms, judge
-from meshlb.upstream.backend import Backend
+from meshlb.upstream.backend import ALL_ADDRESSES, Backend
 from meshlb.workers.upgrade.earlier_line import EarlierLine
 from meshlb.workers.upgrade.pin_questions import answer_questions, unpack_questions
 
@@ -185,6 +186,7 @@ class EarlierProcesses:
         self.all.append(process)
         self.has_had_any = True
         self._plane.on_expiry = self._review
+        self._plane.on_cut_off = self._cut_off
         self._has_some.set()
         process.line.put("review", answers_questions=True)
         self._nursery.start_soon(self._serve, process)
@@ -258,6 +260,9 @@ class EarlierProcesses:
             if ended and process.line.is_flushed:
                 process.line.put("dismiss", logins=ended)
         self._count()  # Backends may have been discovered.
+        for backend in self._entered:
+            if backend.is_cut_off:  # A process may have missed the order, or was still connecting.
+                self._cut_off(CutOffServer.of(backend), is_repeated=True)
 
     def _kill(self, process: EarlierProcessRecord) -> None:
         """Get rid of a process that was told to end and has not."""
@@ -344,6 +349,15 @@ class EarlierProcesses:
         for process in self.all:
             if process.line.is_flushed:
                 process.line.put("close", backend=backend, upto=upto)
+
+    def _cut_off(self, server: CutOffServer, *, is_repeated: bool = False) -> None:
+        """Make all of them reset their connections to `server`."""
+        place = server.pool, server.name, server.address
+        for process in self.all:
+            if process.line.is_flushed or not is_repeated:
+                process.line.put("cut_off", backend=place, ips=server.ips)
+                if server.ips == ALL_ADDRESSES:  # Releases up to 0.3.2 know only this order.
+                    process.line.put("close", backend=place, upto=POSITIONS)
 
     async def ask(self, what: str, *, timeout_s: float, **facts: Any) -> bool:
         """Send a question to all, wait for the answers, and return whether any of them is busy."""

@@ -37,6 +37,7 @@ from meshlb.proxy.logs.failure_log import FailureLog
 from meshlb.proxy.logs.request_counts import place_of
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.proxy.traces.tracers import Tracers
+from meshlb.tunnel.backend_closing import leads_to
 from meshlb.tunnel.opening import CLIENT_SENT
 from meshlb.tunnel.registry import RENEWALS_PER_TTL, Tunnels
 from meshlb.tunnel.tally import TunnelTally
@@ -264,6 +265,9 @@ class ListenerContext:
         elif log.is_on and admission is not None:
             tally = self._late_tally(terms, key, admission)
         tunnel = self.clients.tunnels.adopt(terms, key, downstream, upstream, admission, tally)
+        if leads_to(tunnel, terms.backend.cut_off_at):
+            tunnel.abort()
+            return
         self.gate.guards.review_tunnel(tunnel)
 
     def _log_open_tunnels(self) -> None:

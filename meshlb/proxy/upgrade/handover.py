@@ -196,12 +196,11 @@ def next_load(plane: DataPlane, size: int = MOVES_PER_PARCEL_MAX) -> HandoverLoa
             if isinstance(client, Http1Connection) and client.may_move:
                 is_announced = listener.settings.proxy_protocol
                 load.add_client(client, listener.name, is_announced=is_announced)
-    pools = {b: pool.name for pool in plane.pools.values() for b in pool.backends.values()}
     for tunnel in plane.tunnels:
         if len(load.facts) == size:
             break
         if tunnel.may_move:
-            load.add_tunnel(tunnel, pools.get(tunnel.terms.backend, PoolName("")))
+            load.add_tunnel(tunnel, tunnel.terms.backend.pool)
     return load
 
 
@@ -294,6 +293,7 @@ def _backend(plane: DataPlane, facts: Facts) -> Backend:
             {"name": BackendName(facts["backend"]), "address": str(address)}
         )
     )
+    retired.pool = facts["pool"]
     retired.retire()
     return retired
 

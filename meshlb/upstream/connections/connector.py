@@ -59,11 +59,17 @@ from meshlb.records import dataclass
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.connections.http2_connector import Http2Connector
-from meshlb.upstream.connections.reuse import ClientKey, take_announced, take_idle, take_named
+from meshlb.upstream.connections.reuse import (
+    ClientKey,
+    release,
+    take_announced,
+    take_idle,
+    take_named,
+)
 from meshlb.upstream.discovery.endpoint_affinity import EndpointChooser
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
 from meshlb.upstream.health.outage import RESTART_S_MAX
-from meshlb.upstream.outcome import BackendVerdict, VisitOutcome
+from meshlb.upstream.outcome import UNUSED, BackendVerdict, VisitOutcome
 from meshlb.upstream.queueing import QueuedRequest
 from meshlb.upstream.waits import Wait, Waits
 
@@ -635,6 +641,8 @@ class Connector:
             wish.waits.change_to(Wait.QUEUE, trio.current_time())
             if not await capacity.wait(roams=wish.roams):
                 raise _ElsewhereError
+        if backend.is_cut_off:
+            raise _ElsewhereError
         wish.waits.change_to(Wait.CONNECTION, trio.current_time())
         announces = backend.whole.announces
         if not (wish.fresh or wish.upgrades or announces):
@@ -668,6 +676,9 @@ class Connector:
         finally:
             if upstream is None:
                 backend.leave()
+        if backend.is_cut_off:  # That has happened while the connection was being opened.
+            release(upstream, UNUSED, reusable=False)
+            raise _ElsewhereError
         return upstream
 
     async def _open_socket(

@@ -61,6 +61,9 @@ Their total is not limited: some servers send 102 every few seconds for as long 
 """
 
 
+CUT_OFF = "the node has closed the connection, because of `close_when_down` or `close_backups`"
+
+
 class BegunResponse(NamedTuple):
     """A response whose head, and perhaps a part of its body, was passed on by other code."""
 
@@ -380,6 +383,13 @@ class Upstream(ReactorStream):
             self.client.abort()
         elif not self.closed:
             self._leave_idle()
+
+    def cut_off(self) -> None:
+        """Reset the connection, and fail the exchange: the backend must get no further byte."""
+        if self.client is not None:
+            self.reset_on_close()
+            failure = UpstreamError(502, CUT_OFF, outcome=Reason.BACKEND_CLOSED)
+            self.client.upstream_failed(self, failure)
 
     def reset_if_silent(self) -> bool:
         """Reset the connection unless the backend has begun to respond; return whether it was.

@@ -54,7 +54,7 @@ from meshlb.net.stream import READ_BYTES, ReactorStream
 from meshlb.net.tls.failures import reason_with_backend
 from meshlb.outcomes import Reason
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.connections.http1 import BegunResponse, ResponseReceiver, Upstream
+from meshlb.upstream.connections.http1 import CUT_OFF, BegunResponse, ResponseReceiver, Upstream
 from meshlb.upstream.outcome import VisitOutcome
 
 STREAMS_MAX: Final = 100
@@ -245,6 +245,10 @@ class Http2Upstream(Upstream):
         self._interest = READ
         self.progress_at = self._reactor.now
         return True
+
+    def cut_off(self) -> None:
+        """Reset the whole connection, which may still hold bytes of this exchange."""
+        self.shared.cut_off()
 
     def on_connection_lost(self, reason: str) -> None:
         """Fail the exchange, whose connection has ended."""
@@ -856,6 +860,11 @@ class SharedConnection(ReactorStream):
         for upstream in list(self.places):
             upstream.on_connection_lost(reason)
         self._serve()
+
+    def cut_off(self) -> None:
+        """Reset the connection, and fail its exchanges."""
+        self.reset_on_close()
+        self._fail(CUT_OFF)
 
     def abort(self) -> None:
         """End at once, after a handler has raised."""

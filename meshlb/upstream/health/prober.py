@@ -477,7 +477,7 @@ def _can_do_without(backend: Backend, pool: Pool) -> bool:
     Backends that only serve an error page are not counted.
     """
     there = [each for each in probe_targets(pool.backends.values()) if each.whole.is_sticky]
-    return 2 * sum(other.takes_new for other in there if other is not backend) >= len(there)
+    return 2 * sum(other.is_ready for other in there if other is not backend) >= len(there)
 
 
 def _set_health(backend: Backend, pool: Pool, *, healthy: bool, reason: str) -> None:

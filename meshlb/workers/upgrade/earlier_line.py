@@ -31,6 +31,7 @@ From the current process:
     surplus    websockets, backends   close so many WebSockets to these backends, for a rebalance
                kind                   or tunnels of this kind, if `holding` has named it
     close      backend, upto          close tunnels to a drained backend, see `backend_closing`
+    cut_off    backend, ips           reset all connections to it; ignored up to 0.3.2
     stop       within_s               end all connections in good order, and exit
     next                              has the line to use once this one closes, after an upgrade
 

@@ -27,6 +27,7 @@ from meshlb.counters import WorkerCounters, growth
 from meshlb.net.fd_passing import Parcel
 from meshlb.proxy.admission.client_guards import Admission
 from meshlb.proxy.data_plane import address_draining
+from meshlb.proxy.data_plane.cutting_off import CutOffServer
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.upgrade import handover
 from meshlb.proxy.upgrade.staying_connections import BackendPlace, LoginTerms, StayingConnections
@@ -293,6 +294,8 @@ class EarlierProcess:
             case "close":
                 if (backend := BackendPlace(*facts["backend"]).find(self._plane)) is not None:
                     self._plane.backend_closing.close(backend, facts["upto"])
+            case "cut_off":
+                self._cut_off(BackendPlace(*facts["backend"]), tuple(facts["ips"]))
             case "stop":
                 self.stop(facts["within_s"])
             case "next":
@@ -301,6 +304,15 @@ class EarlierProcess:
                 (self._next,) = parcel.sockets
             case _:
                 parcel.close()
+
+    def _cut_off(self, place: BackendPlace, ips: tuple[str, ...]) -> None:
+        backend = place.find(self._plane)
+        if backend is not None and self._is_replaced.is_set():
+            # Queued clients must not take the places that become free.
+            self._plane.pools[place.pool].on_state = None
+            backend.set_cut_off(ips)
+        name = None if backend is None else backend.name
+        self._plane.reset_connections(CutOffServer(place.pool, name, place.address, ips))
 
     def _note_verdicts(self, verdicts: Sequence[Sequence[bool]]) -> None:
         for (listener, admission), verdict in zip(self._asked.popleft(), verdicts, strict=True):

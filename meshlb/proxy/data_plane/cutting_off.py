@@ -1,0 +1,69 @@
+"""Resets all that one process has open at a backend: tunnels, requests and UDP flows.
+
+That happens in one step and with resets, because the kernel would still deliver its queues after
+an orderly close. Must not know why: `upstream.failover` decides.
+"""
+
+from collections.abc import Iterable
+
+from meshlb.model import BackendName, PoolName
+from meshlb.net.deadlines import end_failed
+from meshlb.proxy.admission.client_register import Client
+from meshlb.records import dataclass
+from meshlb.tunnel.backend_closing import leads_to
+from meshlb.tunnel.registry import Tunnels
+from meshlb.upstream.backend import ALL_ADDRESSES, Backend, Endpoint
+
+
+@dataclass(frozen=True, slots=True)
+class CutOffServer:
+    """The server behind a backend; `in` also finds it in backends that a reload has replaced.
+
+    Attributes:
+        name: None if this process knows the server only by another name.
+        ips: see `Backend.cut_off_at`.
+    """
+
+    pool: PoolName
+    name: BackendName | None
+    address: str
+    ips: tuple[str, ...]
+
+    @classmethod
+    def of(cls, backend: Backend) -> "CutOffServer":
+        """Return the part of `backend` that is cut off."""
+        return cls(backend.pool, backend.name, str(backend.address), backend.cut_off_at)
+
+    def __contains__(self, backend: object) -> bool:
+        """Return whether `backend`, which may be an endpoint, leads to this server."""
+        if not isinstance(backend, Backend):
+            return False
+        whole = backend.whole
+        if whole.pool != self.pool or not (whole.is_retired or self.name in (None, whole.name)):
+            return False
+        if (
+            isinstance(backend, Endpoint)
+            and self.ips != ALL_ADDRESSES
+            and backend.ip not in self.ips
+        ):
+            return False
+        return str(whole.address) == self.address
+
+
+def reset_connections(server: CutOffServer, tunnels: Tunnels, clients: Iterable[Client]) -> None:
+    """End what these `tunnels` and `clients` have open at `server`."""
+    for tunnel in tunnels:
+        try:
+            if tunnel.terms.backend in server and leads_to(tunnel, server.ips):
+                tunnel.abort()
+        except Exception:
+            end_failed(tunnel)
+    for client in clients:
+        try:
+            for exchange in getattr(client, "exchanges", ()):  # Only clients of HTTP have any.
+                if exchange.upstream is not None and exchange.upstream.backend in server:
+                    exchange.upstream.cut_off()
+            if hasattr(client, "cut_off"):  # A UDP flow has its own socket to the backend.
+                client.cut_off(server)
+        except Exception:
+            end_failed(client)

@@ -1,0 +1,82 @@
+"""Decides which backends lose their connections, by `close_when_down` and `close_backups`.
+
+Such a backend is *cut off*. Only the process that probes decides, and workers get the result with
+the backend's state. Must not know how connections are found or closed.
+"""
+
+import math
+from collections.abc import Callable
+
+from meshlb.upstream.backend import ALL_ADDRESSES, NOT_PROBED, Backend
+from meshlb.upstream.pool import Pool
+
+
+def watch_failover(
+    pool: Pool,
+    cut_off: Callable[[Backend, tuple[str, ...]], None],
+    call_soon: Callable[[Callable[[], None]], None],
+) -> None:
+    """Call `cut_off` whenever `Backend.cut_off_at` has to change in `pool`, which is in use."""
+    if pool.settings.close_when_down or pool.settings.close_backups:
+        pool.on_state = _Failover(pool, cut_off, call_soon).review
+        for backend in pool.backends.values():
+            pool.on_state(backend)
+    else:
+        for backend in pool.backends.values():
+            if backend.cut_off_at:
+                cut_off(backend, ())
+
+
+class _Failover:
+    """Follows the backends of one pool."""
+
+    def __init__(
+        self,
+        pool: Pool,
+        cut_off: Callable[[Backend, tuple[str, ...]], None],
+        call_soon: Callable[[Callable[[], None]], None],
+    ) -> None:
+        self._pool, self._cut_off, self._call_soon = pool, cut_off, call_soon
+        self._leader: Backend | None = None
+        """A backend of the first tier that can serve; later tiers are cut off."""
+        self._tier = math.inf
+        self._is_due = False
+        if pool.settings.close_backups and any(
+            each.is_cut_off and each.healthy for each in pool.backends.values()
+        ):
+            self._rank()  # Backups stay cut off through a reload.
+
+    def review(self, backend: Backend) -> None:
+        """Handle a probe of `backend`, or a change of its state."""
+        tier = backend.precedence[0] if backend.is_ready else math.inf
+        if backend is self._leader and tier > self._tier:
+            self._rank()
+        elif self._pool.settings.close_backups and tier < self._tier and not self._is_due:
+            # A new backend gets its overrides, such as maintenance, right after it has appeared.
+            self._is_due = True
+            self._call_soon(self._rank)
+        self._judge(backend)
+
+    def _rank(self) -> None:
+        self._is_due = False
+        if not self._pool.chooser.is_notified:
+            return  # A reload has replaced the pool.
+        backends = self._pool.backends.values()
+        ready = (each for each in backends if each.is_ready and each.reason != NOT_PROBED)
+        self._leader = min(ready, key=lambda each: each.precedence, default=None)
+        self._tier = math.inf if self._leader is None else self._leader.precedence[0]
+        for backend in backends:
+            self._judge(backend)
+
+    def _judge(self, backend: Backend) -> None:
+        addresses: tuple[str, ...]
+        if backend.precedence[0] > self._tier or self._is_down(backend):
+            addresses = ALL_ADDRESSES
+        else:
+            addresses = tuple(each.ip for each in backend.endpoints if self._is_down(each))
+        if addresses != backend.cut_off_at:
+            self._cut_off(backend, addresses)
+
+    def _is_down(self, backend: Backend) -> bool:
+        is_down = not backend.healthy and backend.reason != NOT_PROBED
+        return is_down and self._pool.settings.close_when_down
