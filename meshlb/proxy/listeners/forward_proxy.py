@@ -434,6 +434,7 @@ class ForwardExchange(Exchange):
         assert isinstance(connection, ForwardConnection)
         assert decision is not None
         self.state.finish_at_once(200, switched=upstream.backend)
+        self.state.sent_bytes = len(said)
         self._detach_upstream()
         self._become_tunnel(upstream, decision, connection.establish(said), is_websocket=False)
 
