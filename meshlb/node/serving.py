@@ -102,6 +102,7 @@ class Serving:
         self._next_table: tuple[StickTable, Callable[[], float]] | None = None
         self.earlier = EarlierProcesses(plane)
         self.earlier.on_connections = lambda counts: self._order(EarlierConnections(counts))
+        plane.backend_watch.await_processes_by(self._await_processes)
         self._tell_nodes: Callable[[Sequence[Payload]], None] = lambda payloads: None
         self._shares: ShareLimits | None = None
         self._replaced: list[tuple[BackendId, Backend]] = []
@@ -265,6 +266,11 @@ class Serving:
     async def caught_up(self, among: Among = None) -> None:
         """Wait until all processes use the backend states of this one, for a limited time."""
         await self._workers.caught_up(among)
+
+    async def _await_processes(self) -> None:
+        await self.caught_up(())
+        # Earlier processes of all releases answer this, and only after the preceding orders.
+        await self.earlier.ask("long", timeout_s=0, hosts=[], for_s=0)
 
     @property
     def why_behind(self) -> str:

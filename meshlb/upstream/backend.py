@@ -106,6 +106,7 @@ class Backend:
         takes_new: whether a new pin, or a request without one, may be sent here.
         takes_pinned: whether a request that is pinned here may be sent here.
         cut_off_at: the IP addresses at which no connection may stay open; see `failover`.
+        is_falling: it is cut off, and will be marked down once all processes have followed.
         pool: the name of its pool; empty until that is in use.
         precedence: the `backup` number, and whether the backend is in another zone than this node;
             the backends with the lowest precedence take new sessions.
@@ -155,6 +156,7 @@ class Backend:
         "failures",
         "health",
         "idle",
+        "is_falling",
         "is_named",
         "is_sticky",
         "name",
@@ -226,6 +228,7 @@ class Backend:
         self.on_update: Callable[[Backend], None] = lambda backend: None
         self.on_state = self.on_update
         self.cut_off_at: tuple[str, ...] = ()
+        self.is_falling = False
         self.pool = PoolName("")
         self.failures = self.patience = 0
         self.outage = Outage()
@@ -316,6 +319,11 @@ class Backend:
             endpoint.retire()
         self._derive()
 
+    def set_falling(self, is_falling: bool) -> None:
+        """Change `is_falling`."""
+        self.is_falling = is_falling
+        self._derive()
+
     def set_cut_off(self, ips: tuple[str, ...]) -> None:
         """Change `cut_off_at`; the caller closes the connections."""
         self.cut_off_at = ips
@@ -331,7 +339,11 @@ class Backend:
     @property
     def is_ready(self) -> bool:
         """Whether it takes new sessions, or would if `close_backups` did not cut it off."""
-        return self.state is BackendState.UP and self.weight > 0 and not self._retired
+        return (
+            self.state is BackendState.UP
+            and self.weight > 0
+            and not (self._retired or self.is_falling)
+        )
 
     def _derive(self) -> None:
         state, before = self.state, (self.takes_new, self.weight)

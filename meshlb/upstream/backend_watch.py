@@ -5,7 +5,7 @@ reload and in an upgrade. Must not know listeners or clients.
 """
 
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any, Final
 
 import trio
@@ -74,6 +74,10 @@ class BackendWatch:
     async def probe_now(self, backend: Backend, pool: Pool) -> str:
         """Return the result of an extra probe; see `Prober.probe_now`."""
         return await self._prober.probe_now(backend, pool)
+
+    def await_processes_by(self, wait: Callable[[], Awaitable[None]]) -> None:
+        """Set `Prober.await_processes`."""
+        self._prober.await_processes = wait
 
     # Backends that are new
 

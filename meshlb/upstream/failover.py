@@ -78,5 +78,5 @@ class _Failover:
             self._cut_off(backend, addresses)
 
     def _is_down(self, backend: Backend) -> bool:
-        is_down = not backend.healthy and backend.reason != NOT_PROBED
+        is_down = backend.is_falling or not (backend.healthy or backend.reason == NOT_PROBED)
         return is_down and self._pool.settings.close_when_down

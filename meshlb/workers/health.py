@@ -106,6 +106,7 @@ class HealthFeed:
                     endpoints,
                     backend.weight_override,
                     backend.warmth,
+                    backend.cut_off_at,
                 )
 
     def _take_sent(self, among: Among) -> set[BackendSeen]:

@@ -64,6 +64,7 @@ class BackendSeen(NamedTuple):
     endpoints: tuple[EndpointState, ...]
     weight_override: int | None = None
     warmth: float = 1.0
+    cut_off_at: tuple[str, ...] = ()
 
 
 class States(NamedTuple):

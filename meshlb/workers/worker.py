@@ -296,7 +296,7 @@ class Worker:
                 )
 
     def _apply_states(self, backends: Iterable[messages.BackendSeen]) -> None:
-        for (pool, name), healthy, admin_state, states, weight, warmth in backends:
+        for (pool, name), healthy, admin_state, states, weight, warmth, cut_off_at in backends:
             known = self._plane.pools.get(pool)
             backend = known.backends.get(name) if known is not None else None
             if backend is not None:
@@ -305,6 +305,7 @@ class Worker:
                 backend.set_admin_state(admin_state)
                 backend.override_weight(weight)
                 backend.set_warmth(warmth)
+                backend.set_cut_off(cut_off_at)
 
     async def _reload(self, change: messages.Reload) -> None:
         sockets = map(_socket_of, self._channel.take_fds(len(change.listeners)))

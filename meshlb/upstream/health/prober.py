@@ -175,6 +175,8 @@ class Prober:
     def __init__(self, pools: Iterable[Pool]) -> None:
         self._watches: dict[Backend, _Watch] = {}
         self._by_pool: dict[PoolName, set[Backend]] = {}
+        self.await_processes: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        """Returns once the node's other processes have carried out all orders so far."""
         self._panics: dict[PoolName, tuple[float, set[Backend]]] = {}
         self._unprobed: set[Backend] = set()
         self._inherited: dict[ProbeTarget, ProbeState] = {}
@@ -383,7 +385,10 @@ class Prober:
                 if self._watches.get(backend) is not watch:
                     return
                 if not (watch.is_resting or watch.is_too_early(good=not reason)):
-                    self._record(backend, watch, reason)
+                    if self._cuts_off(backend, watch, reason):
+                        await self._record_after_cut_off(backend, watch, reason)
+                    else:
+                        self._record(backend, watch, reason)
                 interval_s = self._interval_s(watch.pool, is_well=backend.healthy and not reason)
                 watch.due_at = trio.current_time() + interval_s
 
@@ -420,6 +425,26 @@ class Prober:
                 )
             finally:
                 let_next_begin()
+
+    def _cuts_off(self, target: Backend, watch: _Watch, reason: str) -> bool:
+        """Return whether this result takes a whole backend down, and closes its connections."""
+        settings = watch.pool.settings
+        return (
+            bool(reason and settings.close_when_down)
+            and watch.health.against + 1 >= settings.health.fall
+            and [each for each in probe_targets([target.whole]) if each.healthy] == [target]
+            and target not in self._kept_by_panic(target, watch.pool, reason)
+        )
+
+    async def _record_after_cut_off(self, target: Backend, watch: _Watch, reason: str) -> None:
+        """Mark a backend down only when no process of the node sends to it any more."""
+        target.whole.set_falling(True)
+        try:
+            await self.await_processes()
+            if self._watches.get(target) is watch:
+                self._record(target, watch, reason)
+        finally:
+            target.whole.set_falling(False)
 
     def _record(self, backend: Backend, watch: _Watch, reason: str) -> None:
         healthy = watch.health.record(good=not reason)
