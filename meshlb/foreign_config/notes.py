@@ -114,7 +114,6 @@ KNOWN_BY: Final = (
 DASHBOARD: Final = "the dashboard and the metrics are at http://127.0.0.1:7900/"
 NO_RATE: Final = "meshlb cannot limit this rate"
 NOT_CACHED: Final = "meshlb does not cache responses"
-NOT_LOGGED: Final = "meshlb counts connections, and does not log each of them"
 ONE_BACKEND: Final = "meshlb sends each request to one backend"
 OWN_ADDRESS: Final = "meshlb connects to backends from the machine's own address"
 OWN_TLS: Final = "meshlb chooses ciphers and curves itself, for TLS 1.2 and 1.3"

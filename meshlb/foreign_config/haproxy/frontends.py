@@ -68,8 +68,7 @@ def add_listeners(
         if known.connections:
             listener.options["max_connections"] = known.connections
         _read_settings(own, listener, is_http=is_http)
-        if is_http:
-            listener.options |= log_options(own.lines, known.lines, draft.notes)
+        listener.options |= log_options(own.lines, known.lines, draft.notes)
         reader.read(line, listener)
         client = _client_of(section, own, served, listener)
         routes = ListenerRoutes(draft, listener, client, own, served, known, is_open)

@@ -15,7 +15,6 @@ from meshlb.foreign_config.notes import (
     NO_PAGE,
     NO_RATE,
     NOT_CACHED,
-    NOT_LOGGED,
     OWN_ADDRESS,
     OWN_TLS,
     RESOLVER,
@@ -28,7 +27,7 @@ _MEMBERS: Final = "use `/readyz` of the admin API instead"
 _PROBES: Final = (
     "probes only open a connection, so a backend that fails the old check still gets clients"
 )
-_OWN_LOG: Final = "only requests go to the `access_log` of a listener; all else goes to stderr"
+_OWN_LOG: Final = "only requests and connections go to an `access_log`; all else goes to stderr"
 _ENCODING: Final = "meshlb always answers malformed requests with 400"
 _NAMES: Final = "meshlb passes the names of header fields on unchanged"
 _MARKS: Final = "meshlb does not mark packets"
@@ -134,9 +133,8 @@ OPTIONS: Final = table(
         "http-restrict-req-hdr-names": _NAMES,
         "forwarded": "applications get X-Forwarded-For and X-Forwarded-Proto instead",
         "persist": "a session moves when its backend is down",
-        "httplog httpslog": defaults.LOG_FORMAT,
+        "httplog httpslog tcplog": defaults.LOG_FORMAT,
         "originalto": "meshlb does not tell applications to which address a client connected",
-        "tcplog": NOT_LOGGED,
     },
 )
 """Arguments of `option`."""

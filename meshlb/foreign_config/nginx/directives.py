@@ -16,7 +16,6 @@ from meshlb.foreign_config.notes import (
     NO_PAGE,
     NO_RATE,
     NOT_CACHED,
-    NOT_LOGGED,
     ONE_BACKEND,
     OWN_ADDRESS,
     OWN_TLS,
@@ -123,11 +122,10 @@ _STREAM: Final = table(
     proxy_ssl proxy_ssl_certificate proxy_ssl_certificate_key proxy_ssl_crl proxy_ssl_name
     proxy_ssl_verify proxy_timeout server set set_real_ip_from ssl_certificate ssl_certificate_key
     ssl_client_certificate ssl_crl ssl_protocols ssl_verify_client ssl_verify_depth upstream
-    health_check
+    health_check access_log
     """,
     {
         **_TLS,
-        "access_log": NOT_LOGGED,
         "resolver": RESOLVER,
         "geo js_preread": "a TCP listener can only test the server name of TLS",
         "js_filter mqtt_set_connect": "meshlb passes all bytes on unchanged",

@@ -12,6 +12,7 @@ from meshlb.foreign_config.draft import Draft, ListenerDraft, Options, PoolDraft
 from meshlb.foreign_config.nginx.access import clients_of, rules_of
 from meshlb.foreign_config.nginx.checks import HealthChecks
 from meshlb.foreign_config.nginx.directives import STREAM_REFUSING, instead_of
+from meshlb.foreign_config.nginx.logs import read_log
 from meshlb.foreign_config.nginx.pools import (
     add_address,
     add_upstream,
@@ -127,6 +128,7 @@ class _Stream:
             if seconds is not None:
                 key_ = "idle" if protocol == "udp" else "tunnel_idle"
                 listener.options["timeouts"] = {key_: seconds}
+            read_log([scope], listener, self.draft.notes)
             self._choose_pools(scope, listener, passed)
 
     def _choose_pools(self, scope: Scope, listener: ListenerDraft, passed: Directive) -> None:

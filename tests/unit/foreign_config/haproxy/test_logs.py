@@ -34,3 +34,8 @@ def test_the_first_target_that_takes_requests_is_carried_over(
 ) -> None:
     text = "global\n log 192.0.2.1:514 local0\n log 192.0.2.1 local1 notice" + HAPROXY % lines
     assert carried_over(text)[0] == expected
+
+
+def test_a_tcp_section_keeps_its_log() -> None:
+    text = "listen db\n mode tcp\n bind :5432\n log stdout local0\n server a 10.0.0.1:5432\n"
+    assert carried_over(text)[0] == {"access_log": "stdout"}

@@ -28,6 +28,13 @@ def carried_over(text: str) -> tuple[dict[str, Any], str]:
     return options, "\n".join(found.notes.lines())
 
 
+@pytest.mark.parametrize("listen", ["53", "53 udp"])
+def test_a_server_of_stream_inherits_the_log_unless_it_turns_it_off(listen: str) -> None:
+    text = "stream { access_log %s short; server { listen %s; proxy_pass 10.0.0.1:53; %s } }"
+    assert carried_over(text % (SYSLOG, listen, ""))[0] == {"access_log": SYSLOG}
+    assert carried_over(text % (SYSLOG, listen, "access_log off;"))[0] == {}
+
+
 @pytest.mark.parametrize(
     ("lines", "expected", "noted"),
     [
