@@ -1,9 +1,9 @@
 """Reads configurations of other proxies into drafts of listeners, routes and pools.
 
-Each kind of file has a reader (`haproxy`, `nginx`, `keepalived`), which knows what the options of
-that proxy mean and fills a `draft`; `routing` helps with their rules. `draft` leaves out what
-cannot be served, and `toml_text` writes the rest as TOML. An option without a counterpart in meshlb
-becomes a note that names its line (`notes`).
+Each kind of file has a reader (`haproxy`, `nginx`, `keepalived`, `squid`), which knows what the
+options of that proxy mean and fills a `draft`; `routing` helps with their rules. `draft` leaves out
+what cannot be served, and `toml_text` writes the rest as TOML. An option without a counterpart in
+meshlb becomes a note that names its line (`notes`).
 
 Must not know who asks: `migration` for whole files, or `kubernetes` for annotations and snippets.
 Nothing in this package opens a port.

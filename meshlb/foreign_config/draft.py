@@ -160,7 +160,7 @@ class ListenerDraft:
 
     @property
     def protocol(self) -> str:
-        """`http`, `tcp` or `udp`."""
+        """`http`, `tcp`, `udp` or `forward`."""
         return str(self.options.get("protocol", "http"))
 
     def wait_for_client(self, seconds: float, *, only_tunnels: bool = False) -> None:
@@ -240,7 +240,9 @@ class Draft:
             if not listener.routes[1:]:
                 listener.options.pop("first_route_wins", None)
             self._finish_certificates(listener, directory)
-            if not (listener.routes or listener.options.keys() & {"pool", "split", "sni"}):
+            if not (
+                listener.routes or listener.options.keys() & {"access", "pool", "split", "sni"}
+            ):
                 if self.is_part:
                     continue
                 self.notes.add(
@@ -286,7 +288,7 @@ class Draft:
                 rows = [*listener.routes, *([listener.main] if listener.main else [])]
                 for row in rows:
                     row.is_open = bool(row.options.keys() & TARGETS)
-                is_led = bool(listener.options.keys() & {"pool", "split", "sni"})
+                is_led = bool(listener.options.keys() & {"access", "pool", "split", "sni"})
                 listener.is_open = is_led or any(row.is_open for row in rows)
         self.notes.is_open = any(listener.is_open for listener in self.listeners)
 

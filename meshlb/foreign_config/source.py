@@ -40,6 +40,7 @@ class SourceKind(enum.StrEnum):
     NGINX = "nginx"
     INGRESS = "ingress"
     KEEPALIVED = "keepalived"
+    SQUID = "squid"
 
 
 def printable(text: str, most: int = TEXT_SHOWN_MAX) -> str:
@@ -128,6 +129,9 @@ _SECTION: Final = re.compile(
     r"^[ \t]*(?:global|defaults|frontend|backend|listen)(?:[ \t]+[^\s;{}]+)*[ \t]*(?:#.*)?$",
     re.MULTILINE,
 )
+_OF_SQUID: Final = re.compile(
+    r"^[ \t]*(?:https?_port|http_access|cache_peer)[ \t]+[^\s;]+(?:\s|$)", re.MULTILINE
+)
 _DIRECTIVE: Final = re.compile(r"^[^#\n]*;[ \t}]*(?:#.*)?$", re.MULTILINE)
 
 
@@ -139,4 +143,6 @@ def kind_of(text: str) -> SourceKind | None:
         return SourceKind.KEEPALIVED
     if _SECTION.search(text):
         return SourceKind.HAPROXY
+    if _OF_SQUID.search(text):
+        return SourceKind.SQUID
     return SourceKind.NGINX if _DIRECTIVE.search(text) else None

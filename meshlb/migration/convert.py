@@ -26,6 +26,7 @@ from meshlb.foreign_config.source import (
     kind_of,
     read_text,
 )
+from meshlb.foreign_config.squid import ports as squid
 from meshlb.migration.ingress import objects as ingress
 from meshlb.records import dataclass
 
@@ -120,8 +121,8 @@ def convert_text(
     kind = kind or kind_of(text)
     if kind is None:
         raise UnreadableError(
-            f"{name}: expected a haproxy.cfg, an nginx configuration, Ingress objects or a "
-            "keepalived.conf; if it is one of these, name its kind with --from"
+            f"{name}: expected a haproxy.cfg, an nginx configuration, Ingress objects, a "
+            "squid.conf or a keepalived.conf; if it is one of these, name its kind with --from"
         )
     floating = [each for each in more if kind_of(each[1]) is SourceKind.KEEPALIVED]
     more = [each for each in more if each not in floating]
@@ -184,6 +185,8 @@ def _read(
             haproxy.read([(each, SourceLine(file, 1)) for file, each in files], draft)
         case SourceKind.KEEPALIVED:
             keepalived.read(text, start, draft)
+        case SourceKind.SQUID:
+            squid.read(text, start, draft)
         case SourceKind.NGINX:
             nginx.read(text, start, draft)
 
@@ -192,7 +195,7 @@ def _faults(error: ConfigError, draft: Draft, name: str, directory: Path) -> Ite
     """Yield each fault in the new file, with the line of the old one that caused it."""
     listeners = [listener for listener in draft.listeners if not listener.waits_for]
     for fault in error.faults:
-        if any(f".users_file: {directory / each}" in fault for each in draft.files):
+        if any(f"_file: {directory / each}" in fault for each in draft.files):
             continue  # This file will be written together with the new configuration.
         match = _PLACE.match(fault)
         place = SourceLine(name, 1)

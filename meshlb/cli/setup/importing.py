@@ -13,7 +13,7 @@ import click
 from meshlb.cli.exit_codes import CommandUsageError, echo, print_error
 from meshlb.files.foreign_paths import target_to_write
 
-KINDS: Final = ("haproxy", "nginx", "ingress", "keepalived")
+KINDS: Final = ("haproxy", "nginx", "ingress", "keepalived", "squid")
 
 
 SHOWN_MAX: Final = 5
@@ -57,9 +57,9 @@ def import_(
 ) -> None:
     """Convert the configuration of another proxy for meshlb.
 
-    FILE is a haproxy.cfg, an nginx configuration, a keepalived.conf, or Ingress objects in YAML or
-    JSON; `-` is stdin. MORE are further files and folders for HAProxy, in the order of its -f
-    options, and a keepalived.conf that goes with any of these.
+    FILE is a haproxy.cfg, an nginx configuration, a squid.conf, a keepalived.conf, or Ingress
+    objects in YAML or JSON; `-` is stdin. MORE are further files and folders for HAProxy, in the
+    order of its -f options, and a keepalived.conf that goes with any of these.
     What could not be carried over is listed on stderr, with its line and what to do instead.
     """
     from meshlb.foreign_config.source import SourceKind, UnreadableError

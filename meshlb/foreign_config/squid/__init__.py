@@ -1,0 +1,1 @@
+"""Reads a `squid.conf`: its ports, access rules, users and parents."""

@@ -1,0 +1,85 @@
+"""Reads a whole `squid.conf`: each `http_port` and `https_port` becomes a forward proxy."""
+
+from typing import Final
+
+from meshlb.foreign_config.addresses import listener_addresses
+from meshlb.foreign_config.draft import Draft, ListenerDraft
+from meshlb.foreign_config.notes import NO_COUNTERPART
+from meshlb.foreign_config.source import SourceLine
+from meshlb.foreign_config.squid.access import AccessRows
+from meshlb.foreign_config.squid.acls import Acls
+from meshlb.foreign_config.squid.directives import note_others
+from meshlb.foreign_config.squid.parents import read_parents
+from meshlb.foreign_config.squid.syntax import SquidFile, SquidLine
+from meshlb.foreign_config.squid.users import SquidUsers
+
+_OTHER_MODES: Final = frozenset(
+    {"intercept", "transparent", "tproxy", "accel", "vhost", "vport", "defaultsite"}
+)
+
+_DEFAULTS: Final = {
+    "any address as a destination": (
+        "loopback and link-local addresses are refused unless `allow` lists them, because the "
+        "node's admin API is there. Remove `private = true` to refuse private networks too"
+    ),
+    "forwarded_for on": "destinations do not learn the client's address",
+    "read_timeout 15 minutes": "destinations have a minute to respond: see `timeouts.idle`",
+    "ftp:// and https:// without CONNECT": "such requests get 400",
+    "access_log": "set `access_log` of the listener to log each request",
+}
+
+
+def read(text: str, start: SourceLine, draft: Draft) -> None:
+    """Add the listeners of a `squid.conf` to `draft`."""
+    source = SquidFile(text, start, draft.notes)
+    users = SquidUsers(source, draft)
+    note_others(source)
+    draft.defaults.update(_DEFAULTS)
+    ports = source.named("http_port", "https_port")
+    if not ports:
+        draft.notes.add(start, "http_port", "is missing: import the file that includes this one")
+    for line in ports:
+        _read_port(line, source, users, draft)
+
+
+def _read_port(line: SquidLine, source: SquidFile, users: SquidUsers, draft: Draft) -> None:
+    written = "".join(line.words[:1])
+    given = dict(word.removeprefix("tls-").partition("=")[::2] for word in line.words[1:])
+    binds = listener_addresses(written if ":" in written else f":{written}")
+    if len(binds) != 1:
+        draft.notes.about(line, "expected a port, or an address and a port; left out")
+        return
+    if given.keys() & _OTHER_MODES:
+        draft.notes.about(line, "only ports that clients use as their proxy are converted")
+        return
+    if ":" not in written:
+        draft.defaults["a port without an address"] = "for IPv6, copy the listener with `[::]`"
+    (bind,) = binds
+    acls = Acls(source, users, bind, given.pop("name", written))
+    access = AccessRows(source, acls, users)
+    options = read_parents(source, acls, access, draft)
+    access.read()
+    if not any("allow" in row.options for row in access.rows):
+        draft.notes.about(line, "no rule is left that allows anything; left out")
+        return
+    options |= {"protocol": "forward", "access": access.rows}
+    if users.file:
+        options["users_file"] = users.file
+    if given.pop("require-proxy-header", None) is not None:
+        options["proxy_protocol"] = True
+    title = f"{line.name} {written}"
+    listener = draft.add_listener(line.place, f"proxy-{bind.port}", bind, title, **options)
+    if line.name == "https_port":
+        _take_tls(listener, given, source)
+    for key in given:
+        draft.notes.add(line.place, f"{key} of {line.name}", NO_COUNTERPART)
+
+
+def _take_tls(listener: ListenerDraft, given: dict[str, str], source: SquidFile) -> None:
+    """Move the options for certificates from `given` to the listener."""
+    cert = given.pop("cert", "cert.pem")
+    key = given.pop("key", cert)
+    listener.add_certificate(listener.place, str(source.find(cert)), str(source.find(key)))
+    for old, new in (("clientca", "client_ca"), ("crlfile", "client_crl")):
+        if old in given:
+            listener.options.setdefault("tls", {})[new] = str(source.find(given.pop(old)))

@@ -1,0 +1,115 @@
+"""Splits a `squid.conf` into directives, and finds the files that it names.
+
+Must not know what any directive means, apart from `include` and `if`.
+"""
+
+import glob
+import os
+import re
+from collections.abc import Iterator
+from itertools import takewhile
+from pathlib import Path
+from typing import Final
+
+from meshlb.foreign_config.notes import Notes
+from meshlb.foreign_config.source import SourceLine, UnreadableError, copies_of, read_text
+from meshlb.records import dataclass
+
+INCLUDES_MAX: Final = 200
+"""The most files that are included; more are taken for a loop."""
+
+
+@dataclass(frozen=True, slots=True)
+class SquidLine:
+    """A directive; `is_conditional` if it stands between `if` and `endif`."""
+
+    place: SourceLine
+    name: str
+    words: tuple[str, ...]
+    is_conditional: bool = False
+
+    @property
+    def text(self) -> str:
+        """The directive as it is written."""
+        return " ".join((self.name, *self.words))
+
+
+class SquidFile:
+    """The directives of a file and of those that it includes."""
+
+    def __init__(self, text: str, start: SourceLine, notes: Notes) -> None:
+        self.notes = notes
+        self._folder = Path(start.file).absolute().parent
+        self._included = self._depth = 0
+        self.lines = list(self._read(text, start.file))
+
+    def named(self, *names: str) -> list[SquidLine]:
+        """Return the directives with one of these names, in order."""
+        return [line for line in self.lines if line.name in names]
+
+    def find(self, name: str) -> Path:
+        """Return the path of a file. If `squid.conf` is a copy, a copy next to it is preferred."""
+        path = self._folder / name
+        is_copy = Path("/etc") not in self._folder.parents and not path.is_relative_to(self._folder)
+        copies = copies_of(name, self._folder) if is_copy else ()
+        return next(filter(os.path.exists, copies), path)
+
+    def values_in(self, name: str) -> list[str]:
+        """Return the values in a file, one for each line; raise `UnreadableError` without it."""
+        lines = read_text(self.find(name)).split("\n")
+        return [" ".join(words) for line in lines if (words := _words(line))]
+
+    def _read(self, text: str, file: str) -> Iterator[SquidLine]:
+        for number, (name, *words) in _joined(text):
+            line = SquidLine(SourceLine(file, number), name, tuple(words), self._depth > 0)
+            if name == "if":
+                self._depth += 1
+                self.notes.about(line, "is not evaluated: access rules within it can only deny")
+            elif name == "endif":
+                self._depth = max(0, self._depth - 1)
+            elif name == "include":
+                for pattern in words:
+                    yield from self._include(line, Path(pattern.strip('"')))
+            elif name != "else":
+                yield line
+
+    def _include(self, line: SquidLine, pattern: Path) -> Iterator[SquidLine]:
+        try:
+            if re.search(r"[*?[]", str(pattern)):
+                names = sorted(glob.glob(str(self.find(str(pattern.parent)) / pattern.name)))
+            else:
+                names = [str(self.find(str(pattern)))]
+            texts = [read_text(Path(name)) for name in names]
+        except (UnreadableError, ValueError) as error:
+            raise UnreadableError(
+                f"{line.place}: {error}; it may have access rules, so put it there or next to this "
+                "file, and import again"
+            ) from None
+        if not names:
+            self.notes.about(line, "matches no file here: if it did for Squid, import it there")
+        self._included += len(names)
+        if self._included > INCLUDES_MAX:
+            raise UnreadableError(
+                f"{line.place}: expected at most {INCLUDES_MAX} included files; is there a loop?"
+            )
+        for name, text in zip(names, texts, strict=True):
+            yield from self._read(text, name)
+
+
+def _words(line: str) -> list[str]:
+    return list(takewhile(lambda word: not word.startswith("#"), line.split()))
+
+
+def _joined(text: str) -> Iterator[tuple[int, list[str]]]:
+    """Yield the first line's number and the words of each directive; a backslash continues one."""
+    begun, first = "", 0
+    for number, line in enumerate(map(str.strip, text.split("\n")), start=1):
+        if not line or line.startswith("#"):
+            continue
+        first = first if begun else number
+        begun += line.removesuffix("\\")
+        if not line.endswith("\\"):
+            yield first, _words(begun)
+            begun = ""
+    if begun:
+        yield first, _words(begun)
