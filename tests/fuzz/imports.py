@@ -10,6 +10,7 @@ from pathlib import Path, PurePath
 from meshlb.config.loader import parse
 from meshlb.foreign_config.source import SourceKind, UnreadableError
 from meshlb.migration.convert import Conversion, convert_text
+from tests.unit.foreign_config.squid.test_ports import OFFICE
 from tests.unit.foreign_config.test_keepalived import HELD, SERVED
 
 PUBLISHED = Path(__file__).parents[1] / "unit" / "migration" / "published"
@@ -44,7 +45,7 @@ def check(given: bytes, read: Callable[[str, SourceKind], Conversion | str] = im
     """Raises what must not happen. `read` replaces what reads the file."""
     kind = KINDS[given[0] % len(KINDS)] if given else SourceKind.HAPROXY
     text = given[1:].decode("utf-8", errors="replace")
-    if "include" in text:
+    if "include" in text or (kind is SourceKind.SQUID and re.search("[\"']", text)):
         return  # It could name files of this machine.
     converted = read(text, kind)
     if isinstance(converted, str):
@@ -61,4 +62,5 @@ def seeds() -> Iterator[bytes]:
     for number, kind in enumerate(KINDS):
         for path in sorted(PUBLISHED.glob(f"{kind.value}/*")):
             yield bytes([number]) + path.read_bytes()
+    yield bytes([KINDS.index(SourceKind.SQUID)]) + OFFICE.read_bytes()
     yield bytes([KINDS.index(SourceKind.KEEPALIVED)]) + (HELD + SERVED).replace("%s", "").encode()
