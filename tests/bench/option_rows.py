@@ -422,6 +422,7 @@ NOT_MEASURED = {
     "These are for other listeners than those of HTTP": (
         "listener.split",
         *("listener.protocol", "listener.sni", "listener.from", "listener.not_from"),
+        *("listener.access", "listener.request_limit"),
         *("listener.allow", "listener.users_file", "listener.parent"),
         *("listener.parent_credentials_file", "listener.parents", "listener.direct"),
     ),
