@@ -11,6 +11,7 @@ from functools import lru_cache
 
 import trio
 
+from meshlb.core.affinity.address_pins import renew_address
 from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.pins.pin import endpoint_key
@@ -211,6 +212,7 @@ class Tunnels:
             pin = self._table.look_up(key, self._table_now())
             if pin is not None:
                 self._table.touch(key, pin, ttl_s)
+                renew_address(self._table, key, pin, self._table_now())
 
     def release(self, tunnel: Tunnel) -> None:
         """Remove `tunnel`, which has ended."""

@@ -18,14 +18,13 @@ Satisfies `meshlb.core.balancing.Candidate`.
 """
 
 import enum
-import hashlib
 import math
 import time
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from ipaddress import ip_address
 from typing import Final, NamedTuple, Protocol
 
 from meshlb.config.schema import BackendHealthSettings, BackendSettings
+from meshlb.core.affinity.address_pins import code_of
 from meshlb.core.protocols.proxy_protocol import ProxyVersion
 from meshlb.core.rate_limits import LimitSharing
 from meshlb.model import Address, BackendName, BackendState, PoolName
@@ -41,13 +40,6 @@ NOT_PROBED: Final = "not probed yet"
 
 ALL_ADDRESSES: Final = ("*",)
 """The value of `Backend.cut_off_at` that stands for the whole backend."""
-
-CODES: Final = 1 << 14
-"""How many different codes there are for each address family.
-
-If two addresses of a name have the same code, the second one is not used; this cannot happen within
-a network of up to this many IPv4 addresses.
-"""
 
 FAILURE_STATUS_MIN: Final = 500
 """The lowest status that means that the backend cannot serve, apart from those in `ABLE`."""
@@ -512,21 +504,6 @@ class Endpoint(Backend):
         """Record whether the endpoint can serve, and derive the health of its backend."""
         super().set_healthy(healthy)
         self.whole.derive_health()
-
-
-def code_of(ip: str) -> BackendName:
-    """Return the short name of an address in pins.
-
-    IPv4 addresses differ in their last bits; IPv6 addresses of several subnets may not, so those
-    are hashed.
-    """
-    address = ip_address(ip.partition("%")[0])
-    if address.version == 4:
-        number = int(address) % CODES
-    else:
-        digest = hashlib.blake2b(address.packed, digest_size=2).digest()
-        number = CODES + int.from_bytes(digest) % CODES
-    return BackendName(f"@{number:04x}")
 
 
 def is_endpoint(name: BackendName) -> bool:

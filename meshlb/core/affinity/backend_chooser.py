@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from copy import copy
 from typing import Final, Generic, TypeVar
 
+from meshlb.core.affinity.address_pins import renew_address
 from meshlb.core.affinity.cookie import CookieSealer, LbCookie, around_value, set_cookie_lines
 from meshlb.core.affinity.rule_order import (
     given_by_applications,
@@ -497,6 +498,7 @@ class BackendChooser(Generic[B]):
             pin = self._table.look_up(key, now)
             if pin is not None and pin.expires_at < now + rule.quiet_s:
                 self._table.touch(key, pin, rule.ttl_s)
+                renew_address(self._table, key, pin, now)
 
     def redirect(self, decision: Decision[B], failed: Collection[BackendName]) -> None:
         """Choose a backend that is not in `failed`, because the one of `decision` cannot be used.

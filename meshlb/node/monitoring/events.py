@@ -92,6 +92,8 @@ WORDINGS: Final = {
     "network partition healed; lists some session keys whose pins moved": Wording(
         "member", "The partition from {members} has healed; pins moved: {pins_moved}"
     ),
+    "parent proxy is down": Wording("backend", "Parent proxy {parent} is down: {reason}"),
+    "parent proxy is up": Wording("backend", "Parent proxy {parent} is up"),
     "backend is down": Wording("backend", "Backend {backend} of pool {pool} is down: {reason}"),
     "backend is up": Wording("backend", "Backend {backend} of pool {pool} is up"),
     "discovery changed the backends of a pool": Wording(

@@ -7,7 +7,6 @@ not know which parts are in use, which `start_reload_drain` decides.
 
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -47,7 +46,6 @@ from meshlb.records import dataclass
 from meshlb.tunnel.registry import Tunnels
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.connector import PoolContext
-from meshlb.upstream.destinations import FORWARD
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
 from meshlb.upstream.health.prober import HealthSource
 from meshlb.upstream.pool import DASHBOARD, FILES, Among, MakeBackend, Pool
@@ -240,9 +238,8 @@ class DataPlaneFactory(PoolContext):
         Raises:
             ConfigError: a file of users or credentials cannot be used.
         """
-        make_pool = partial(self._unprobed_pool, FORWARD)
         return {
-            listener.name: forward_routes(listener, make_pool, before.get(listener.name))
+            listener.name: forward_routes(listener, self, before.get(listener.name))
             for listener in settings.listeners
             if listener.protocol == "forward"
         }

@@ -14,27 +14,29 @@ everything else is an ordinary `Exchange`.
 Redirects are passed to the client, which sends a new request.
 """
 
-import base64
 import time
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from meshlb.config.loader import read_credentials
 from meshlb.config.schema import ListenerSettings
+from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.destinations import destination_of
 from meshlb.core.forward_access import Clearance
+from meshlb.core.protocols.http.connect_repair import with_crlf
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import VIA_SERVER, ResponseHead, date_line
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import Cause, ConfigError, DownstreamError, UpstreamError
-from meshlb.model import Address
+from meshlb.model import Address, PoolName
 from meshlb.net.connection_rate import key_of_address, limit_id_of
 from meshlb.net.dns.host_names import ResolvedAddress
 from meshlb.net.stream import SocketChannel
 from meshlb.outcomes import Blame, Reason
 from meshlb.proxy.actions.pool import ToPool
 from meshlb.proxy.context.listener_context import ListenerContext
+from meshlb.proxy.exchange import timeouts
 from meshlb.proxy.exchange.connection_search import ConnectionSearch, find_connection
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.proxy.exchange.own_answers import answer
@@ -47,9 +49,13 @@ from meshlb.proxy.logins.route_login import Proof
 from meshlb.proxy.logs.access_line import AccessLine
 from meshlb.proxy.routing.route import NOWHERE, Route
 from meshlb.proxy.routing.route_matching import RouteTable
-from meshlb.upstream.backend import Backend
+from meshlb.upstream.backend import Backend, Endpoint
+from meshlb.upstream.connections.connector import PoolContext
 from meshlb.upstream.connections.http1 import Upstream
-from meshlb.upstream.destinations import Hop, Hops, MakePool
+from meshlb.upstream.destinations import Hop, Hops, HostHop
+from meshlb.upstream.outcome import FAILED, UNUSED
+from meshlb.upstream.parent_proxies import Parent
+from meshlb.upstream.pool import Pool
 
 CONNECT: Final = b"CONNECT"
 
@@ -74,29 +80,19 @@ class ForwardRoutes(RouteTable):
         hops: finds the next hop to each destination.
         rights: the destinations of each client.
         users: the users who may use the proxy; None: every client may.
-        authorization: the line for the parent proxy, with its CRLF; empty if that needs none.
-        has_parent: another proxy connects to all destinations.
     """
 
-    __slots__ = ("authorization", "has_parent", "hops", "rights", "users")
+    __slots__ = ("hops", "rights", "users")
 
-    def __init__(
-        self,
-        hops: Hops,
-        rights: ForwardRights,
-        *,
-        users: Users | None,
-        has_parent: bool,
-        credentials: bytes,
-    ) -> None:
-        """Take the `credentials` for the parent proxy: its user name, a colon and the password."""
+    def __init__(self, hops: Hops, rights: ForwardRights, users: Users | None) -> None:
         super().__init__(())
         self.hops = hops
         self.rights = rights
         self.users = users
-        self.has_parent = has_parent
-        token = base64.b64encode(credentials)
-        self.authorization = b"Proxy-Authorization: Basic %b\r\n" % token if credentials else b""
+
+    def use_pools(self, pools: Mapping[PoolName, Pool]) -> None:
+        """Take the pools of the parents."""
+        self.hops.pools = pools
 
     def admits(
         self, request: RequestHead, *, client: bytes, secure: bool, target: str, login: Proof
@@ -127,10 +123,6 @@ class ForwardRoutes(RouteTable):
             return accepted or ANONYMOUS
         return self.users.recall(credentials) or str(login[0])
 
-    def hop(self, request: RequestHead, destination: Address, allowed: Clearance) -> Hop:
-        """Return the next hop for `request`."""
-        return self.hops.find(destination, allowed, is_tunnel=request.method == CONNECT)
-
 
 def _destination(request: RequestHead) -> Address | None:
     is_connect = request.method == CONNECT
@@ -138,28 +130,21 @@ def _destination(request: RequestHead) -> Address | None:
 
 
 def forward_routes(
-    settings: ListenerSettings, make_pool: MakePool, before: ForwardRoutes | None
+    settings: ListenerSettings, context: PoolContext, before: ForwardRoutes | None
 ) -> ForwardRoutes:
     """Return the routes of a listener. Users whom `before` knows stay known if none has changed.
 
     Raises:
         ConfigError: a file of users or credentials cannot be used.
     """
-    users, credentials = None, b""
+    users = None
     try:
         if settings.users_file is not None:
             users = users_in(settings.users_file, None if before is None else before.users)
-        if settings.parent_credentials_file is not None:
-            credentials = read_credentials(settings.parent_credentials_file)
+        hops = Hops(settings, context)
     except ValueError as error:
         raise ConfigError([f"listener {settings.name}: {error}"]) from error
-    return ForwardRoutes(
-        Hops(settings, make_pool),
-        ForwardRights(settings),
-        users=users,
-        has_parent=settings.parent is not None,
-        credentials=credentials,
-    )
+    return ForwardRoutes(hops, ForwardRights(settings), users)
 
 
 class ForwardedRequest(RequestState):
@@ -168,10 +153,11 @@ class ForwardedRequest(RequestState):
     Attributes:
         clearance: where the request may be sent; None: it has not been allowed.
         login_proof: see `RequestState`.
+        parent: the parent proxy that has the request; None: it goes to its destination.
         user: the name of the authenticated user.
     """
 
-    __slots__ = ("clearance", "login_proof", "user")
+    __slots__ = ("clearance", "login_proof", "parent", "user")
 
     login_proof: Proof
 
@@ -180,26 +166,16 @@ class ForwardedRequest(RequestState):
         super().reset(request, asked_at)
         self.user = ANONYMOUS
         self.login_proof = ()
+        self.parent: Parent | None = None
         self.clearance: Clearance | None = None
 
     def find_route(self, request: RequestHead) -> Route:
-        """Return the route by today's settings, or `NOWHERE` if they may refuse `request`."""
-        routes, destination = self._context.routes, _destination(request)
-        is_current = request is self.request
-        if not (isinstance(routes, ForwardRoutes) and is_current) or destination is None:
-            return NOWHERE
-        try:
-            allowed = routes.rights.clear(request, destination, self._client, self.user)
-        except DownstreamError:
-            return NOWHERE
-        if allowed.needs_addresses and allowed != self.clearance:
-            return NOWHERE
-        return Route(action=ToPool(routes.hop(request, destination, allowed).pool))
+        """Return the route to the hop that has been chosen for `request`, if any."""
+        return self.route if request is self.request else NOWHERE
 
     def _count(self, reason: Reason, backend: Backend | None) -> None:
         """Count the outcome; the service is not to blame for a destination that a client chose."""
-        routes = self._context.routes
-        has_parent = isinstance(routes, ForwardRoutes) and routes.has_parent
+        has_parent = self.parent is not None
         is_ours = reason in (Reason.OVERLOADED, Reason.LOGIN_UNAVAILABLE)
         if reason is Reason.DENIED:
             reason = Reason.NOT_ALLOWED
@@ -224,16 +200,18 @@ class ForwardedRequest(RequestState):
             address = backend.address
             ip = address.ip if isinstance(address, ResolvedAddress) else address.host
             reached = str(Address(ip, address.port))
-        # The key belongs to no pool, so `meshlb explain` could not use it.
+        line = replace(line, target=target, backend=reached, user=self.user)
+        if self.parent is not None and self.parent.settings.pool is not None:
+            return line
         return replace(
-            line, key=None, pin=None, moved_from="", target=target, backend=reached, user=self.user
-        )
+            line, key=None, pin=None, moved_from=""
+        )  # `explain` takes client and target.
 
 
 class ForwardExchange(Exchange):
     """The current request of one client of a forward proxy."""
 
-    __slots__ = ("_hop",)
+    __slots__ = ("_hops", "_pinned", "_routed_by", "_silent")
 
     state: ForwardedRequest
 
@@ -241,7 +219,13 @@ class ForwardExchange(Exchange):
         """Serve the requests of `connection`, one after the other."""
         super().__init__(context, connection)
         self.state = ForwardedRequest(context, connection.client, secure=connection.secure)
-        self._hop: Hop | None = None
+        self._hops: list[Hop] = []
+        """The hop that has the request, and those to try after it."""
+        self._routed_by: RouteTable | None = None
+        self._pinned: Endpoint | None = None
+        """The client's address of that hop, before any attempt to connect."""
+        self._silent: tuple[Parent, ...] = ()
+        """The parents that did not answer. That is their fault only if another one does."""
 
     @property
     def _routes(self) -> ForwardRoutes:
@@ -349,19 +333,30 @@ class ForwardExchange(Exchange):
 
     def _go(self, request: RequestHead, destination: Address, allowed: Clearance) -> None:
         """Find a connection for a request that is allowed."""
-        if not self._is_within_limit("user"):
+        if self.state.clearance is None and not self._is_within_limit("user"):
             return
-        hop = self._hop = self._routes.hop(request, destination, allowed)
-        state = self.state
-        state.clearance = allowed
-        state.route = Route(action=ToPool(hop.pool))
-        state.connector = hop.pool.connector
-        client = b"user " + state.user.encode() if state.user else self.connection.client
-        state.decision = decision = hop.decide(client, destination)
-        if request.method == CONNECT:
+        self.state.clearance, self._routed_by, self._silent = allowed, self._routes, ()
+        is_tunnel = request.method == CONNECT
+        self._hops = self._routes.hops.find(destination, allowed, is_tunnel=is_tunnel)
+        for hop in self._hops[1:]:
+            if hop.parent is not None:
+                hop.parent.probe_if_due(self.context.nursery)
+        decision = self._decide(destination)
+        if is_tunnel:
             ConnectionSearch(self).connect_in_task(fresh=True)
         else:
             find_connection(self, decision, request)
+
+    def _decide(self, destination: Address) -> Decision[Backend]:
+        """Direct the request to the first of its hops."""
+        state, hop = self.state, self._hops[0]
+        state.route = Route(action=ToPool(hop.pool))
+        state.connector, state.parent, self._pinned = hop.pool.connector, hop.parent, None
+        if hop.parent is not None:
+            hop.parent.note_attempt()
+        decision = hop.decide(self.connection.client, state.user, destination)
+        state.note_decision(decision)
+        return decision
 
     def _deny(self, error: DownstreamError | UpstreamError) -> None:
         """Refuse the request, and log the reason. A client that has not logged in is asked to."""
@@ -378,39 +373,91 @@ class ForwardExchange(Exchange):
 
     async def may_connect(self) -> bool:
         """Resolve the destination's name, and return whether the request goes on."""
-        assert self._hop is not None
+        hop, decision, request = self._hops[0], self.state.decision, self.state.request
+        if not isinstance(hop, HostHop) or decision is None or request is None:
+            return not self.closed
         try:
-            await self._hop.look_up()
-        except (DownstreamError, UpstreamError) as error:
+            self._pinned = await hop.look_up(decision)
+        except DownstreamError as error:
             self._fail(error)
             return False
+        except UpstreamError as error:
+            self.context.reactor.catch_up()
+            if not self.closed:
+                self.fail_unserved(error, request)
+            return False
         return not self.closed
+
+    # A hop fails
+
+    def fail_unserved(self, error: UpstreamError, request: RequestHead) -> None:
+        """Try today's settings or the next parent, as the hop cannot be reached; or else refuse."""
+        hop, decision, routes = self._hops[0], self.state.decision, self.context.routes
+        if isinstance(hop, HostHop) and self._pinned is not None and decision is not None:
+            hop.addresses.move_back(decision, self._pinned)
+        if routes is not self._routed_by and isinstance(routes, ForwardRoutes):
+            self._lead(request)
+            return
+        if hop.parent is not None and error.status != 503:  # With 503, this node is to blame.
+            hop.parent.note_unreachable(str(error))
+        if len(self._hops) > 1:
+            self._try_next_parent()
+        else:
+            self._deny(error)
+
+    def upstream_failed(
+        self, upstream: Upstream, error: UpstreamError, *, unanswered: bool = False
+    ) -> None:
+        """Ask the next parent if this one has not responded, and the request may be repeated."""
+        parent, request = self.state.parent, self.state.request
+        was_stale = (unanswered and upstream.reused) or error.is_untouched
+        if parent and request and not (was_stale or upstream.answering or self.closed):
+            if error.status == 504:
+                self._silent += (parent,)
+            else:
+                parent.note_failure(str(error))
+            if len(self._hops) > 1 and (request.method == CONNECT or request.is_repeatable):
+                self.state.count_retry(upstream.backend)
+                self.drop_upstream(FAILED)
+                self._try_next_parent()
+                return
+        super().upstream_failed(upstream, error, unanswered=unanswered)
+
+    def _try_next_parent(self) -> None:
+        destination = self.state.request and _destination(self.state.request)
+        assert destination is not None
+        del self._hops[0]
+        self._decide(destination)
+        ConnectionSearch(self).connect_in_task(fresh=True)
 
     # Awaiting the response: the request goes out
 
     def await_response(self, upstream: Upstream, request: RequestHead) -> None:
         """Forward the request to a connected upstream, or begin the tunnel there."""
-        if request.method == CONNECT and not self._routes.has_parent:
+        if request.method == CONNECT and self.state.parent is None:
             self.state.enter(AWAITING_RESPONSE)
             self.upstream = upstream
             self._begin_tunnel(upstream, b"")
             return
         super().await_response(upstream, request)
         self.learns = True
+        if len(self._hops) > 1 and self.upstream is not None:
+            timeouts.plan_check(self, self.context.reactor.now)
 
     def _write_head(self, request: RequestHead) -> None:
-        """Render the head for each request, because the routes may have changed."""
-        self._sent_head = self._head_of(request, self._routes)
+        """Render the head for each request, because its next hop may be another one."""
+        self._sent_head = self._head_of(request, self.state.parent)
 
-    def _head_of(self, request: RequestHead, routes: ForwardRoutes) -> bytes:
+    def _head_of(self, request: RequestHead, parent: Parent | None) -> bytes:
         """Return the head for the next hop, which reveals neither the client nor its password."""
+        authorization = b"" if parent is None else parent.authorization
         if request.method == CONNECT:
             line = b"CONNECT %b HTTP/1.1\r\nHost: %b\r\n" % (request.host, request.host)
             earlier_hops = request.field(b"via")
             before = b"" if earlier_hops is None else b"Via: %b\r\n" % earlier_hops
-            return b"".join((line, before, VIA % 1, routes.authorization, b"\r\n"))
+            return b"".join((line, before, VIA % 1, authorization, b"\r\n"))
         line = request.line
-        if routes.has_parent:
+        if parent is not None:
             path = b"" if request.target == b"*" else request.target
             line = b"%b http://%b%b HTTP/1.1\r\n" % (request.method, request.host, path)
         stated = b"".join(
@@ -422,7 +469,7 @@ class ForwardExchange(Exchange):
                 request.forward,
                 stated,
                 VIA % request.minor,
-                routes.authorization,
+                authorization,
                 request.upgrade_forward,
                 b"\r\n",
             )
@@ -441,12 +488,23 @@ class ForwardExchange(Exchange):
     # Awaiting the response: it comes in
 
     def learn(self, response: ResponseHead, upstream: Upstream) -> bool:
-        """Return False, as no response begins a session.
+        """Return whether `response` is discarded, because another parent may be able to connect.
 
         Raise an error for a 407, which is meant for this proxy and not for its client.
         """
         if response.status == 407:
             raise UpstreamError(502, "the parent proxy rejected the user name or password")
+        if self.state.parent is None:
+            return False
+        self.state.parent.note_response()
+        if response.status < 500:
+            for parent in self._silent:
+                parent.note_failure("it does not answer")
+        elif self.method == CONNECT and len(self._hops) > 1:
+            self.state.count_discarded(upstream.backend, response.status)
+            self.drop_upstream(UNUSED)
+            self._try_next_parent()
+            return True
         return False
 
     def begin_response(self, response: ResponseHead, body: bytes) -> bool:
@@ -474,6 +532,9 @@ class ForwardConnection(Http1Connection):
         """See `Http1Connection`."""
         super().__init__(context, sock, client, ends)
         self.exchange, self._has_exchange = ForwardExchange(context, self), True
+
+    def _collect_head(self, chunk: bytes) -> None:
+        super()._collect_head(with_crlf(self._buffer, chunk))
 
     def _speaks_http2(self, begun: bytes) -> bool:
         """Return False: only HTTP/1.1 clients can authenticate to a forward proxy."""

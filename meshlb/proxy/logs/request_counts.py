@@ -11,13 +11,13 @@ from dataclasses import field
 from operator import sub
 from typing import Final
 
+from meshlb.core.affinity.address_pins import FORWARD
 from meshlb.counters import ListenerCounters, RequestCounters
 from meshlb.model import BackendName, PoolName
 from meshlb.outcomes import Reason
 from meshlb.proxy.logs import reasons
 from meshlb.records import dataclass
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.destinations import FORWARD
 from meshlb.upstream.outcome import VisitOutcome
 from meshlb.upstream.pool import FILES, Pool
 

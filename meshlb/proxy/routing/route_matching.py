@@ -20,7 +20,7 @@ differ in which other paths they treat as equal, such as `/admin;v=1` and `/admi
 """
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from enum import IntEnum
 from operator import itemgetter
@@ -35,6 +35,7 @@ from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.tls.client_identity import server_name_of
 from meshlb.core.protocols.tls.names_and_tickets import DNS_NAME_BYTES_MAX
 from meshlb.core.rate_limits import Limit
+from meshlb.model import PoolName
 from meshlb.proxy.actions.acme_challenge import token_of
 from meshlb.proxy.actions.fixed_answer import FixedAnswer
 from meshlb.proxy.actions.redirect import Redirect
@@ -47,6 +48,7 @@ from meshlb.proxy.logins.route_login import Proof
 from meshlb.proxy.route_parts.place import EXPRESSION_MARK, WHOLE_SITE, host_of
 from meshlb.proxy.routing.regex_budget import RegexBudget, TooCostlyError, sizes_of
 from meshlb.proxy.routing.route import NOWHERE, Route
+from meshlb.upstream.pool import Pool
 
 PLACES_MAX: Final = 4_096
 PLACE_BYTES_MAX: Final = 256
@@ -231,6 +233,9 @@ class RouteTable:
             )
             return next((route for route in following if not route.needs_certificate), found)
         return found
+
+    def use_pools(self, pools: Mapping[PoolName, Pool]) -> None:
+        """Take the listener's pools; only a table that makes routes on demand needs them."""
 
     def admits(
         self, request: RequestHead, *, client: bytes, secure: bool, target: str, login: Proof

@@ -123,6 +123,7 @@ class ListenerPools:
         self._make_sites(source, before, stale, has_new_checks=has_new_checks)
         self.routes = own or self._table(settings, challenges)
         self.routes.request_limit = _request_limit_of(settings, source.limits)
+        self.routes.use_pools(self.every)
         self.routes.tls_hosts = self._checks or None
 
     def _find_pools(self, settings: ListenerSettings, pools: Mapping[PoolName, Pool]) -> None:

@@ -24,6 +24,7 @@ from copy import copy
 from typing import Final
 
 from meshlb.bounded import MEMO_KEY_BYTES_MAX, Memo
+from meshlb.core.protocols.http.connect_repair import mended_connect
 from meshlb.core.protocols.http.fields import (
     FIELDS_MAX,
     HEAD_BYTES_MAX,
@@ -757,7 +758,7 @@ class ForwardRequestParser(RequestParser):
     """
 
     def _parse(self, head: bytes) -> RequestHead:
-        match = _any_line(head)
+        match = _any_line(mended_connect(head))
         if match is not None:
             if match[1] == b"CONNECT":
                 return self._parse_connect(head, match)
@@ -780,7 +781,7 @@ class ForwardRequestParser(RequestParser):
         if is_host(target) is None:
             raise DownstreamError(400, "the target of CONNECT is malformed")
         # Treat it as HTTP/1.0, because many clients leave Host out of a CONNECT.
-        request = self._build(match[1], target, False, b"", head[match.end() - 1 :])
+        request = self._build(match[1], target, False, b"", match.string[match.end() - 1 :])
         if request.body.kind is not NONE:
             raise DownstreamError(400, "CONNECT with a body")
         request.host = target

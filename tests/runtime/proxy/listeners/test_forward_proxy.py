@@ -241,7 +241,7 @@ async def test_a_client_keeps_its_address_of_a_destination_as_long_as_it_answers
             await come_back()
         told = await lines(rig, tmp_path, 6)
         (place,) = {line["backend"] for line in told}
-        assert [pin.pool for pin in rig.table.pins.values()] == [destinations.FORWARD]
+        assert [pin.pool for pin in rig.table.pins.values()].count("@forward") == 1
 
         # It is gone, and the client goes to another one: for good.
         names.answers["a.test"] = [places]

@@ -8,11 +8,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from meshlb.config.schema import BackendSettings, ListenerSettings, PoolSettings
+from meshlb.config.schema import BackendSettings, PoolSettings
 from meshlb.config.schema.pool import RemotePoolSettings
-from meshlb.model import Address
 from meshlb.upstream.backend import Backend, Endpoint
-from meshlb.upstream.destinations import ADDRESSES_MAX, Hop
 from meshlb.upstream.discovery import host_names as resolving
 from meshlb.upstream.discovery.host_names import BackendResolver
 
@@ -210,16 +208,3 @@ async def test_addresses_that_are_given_by_turns_are_bounded_too(
     Names(*(f"10.0.{n // 250}.{n % 250}" for n in range(resolving.ENDPOINTS_MAX)))
     await some_looks()
     assert len(scene.places) == resolving.ENDPOINTS_MAX
-
-
-async def test_a_destination_with_ever_new_addresses_keeps_a_limited_number(autojump_clock) -> None:
-    def make(settings: PoolSettings) -> Any:
-        return SimpleNamespace(backends={each.name: Backend(each) for each in settings.backends})
-
-    hop = Hop(Address("app.example", 80), None, ListenerSettings.model_construct(), make)
-    for network in range(2):
-        names = Names(*(f"10.0.{network}.{n}" for n in range(ADDRESSES_MAX)))
-        await hop.look_up()
-        await trio.sleep(10)
-    (backend,) = hop.pool.backends.values()
-    assert {endpoint.ip for endpoint in backend.endpoints} == set(names.places)

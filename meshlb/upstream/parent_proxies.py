@@ -1,0 +1,109 @@
+"""The parents of a forward proxy: their logins, their destinations, and whether they work.
+
+A parent is judged by the requests that use it, and probed only while it is unreachable. The
+backends of a pool of parents have the pool's health checks instead. Must not know requests.
+"""
+
+import base64
+import math
+from contextlib import suppress
+from typing import Final
+
+import structlog
+import trio
+
+from meshlb.config.loader import read_credentials
+from meshlb.config.schema import ListenerSettings
+from meshlb.config.schema.listener import ParentSettings
+from meshlb.core.destinations import AllowList
+from meshlb.core.protocols.http.forwarded import as_ip
+from meshlb.errors import UpstreamError
+from meshlb.model import Address
+from meshlb.net.tls.to_backends import connect
+
+PARENT_REST_S: Final = 30.0
+"""How long a parent that has failed comes after all others. Then one request tries it again."""
+
+PROBE_S: Final = 2.0
+"""The time-out of a probe, and the shortest time between two. Only requests trigger them."""
+
+log = structlog.get_logger()
+
+
+def parents_of(settings: ListenerSettings) -> tuple[ParentSettings, ...]:
+    """Return the parents of a listener, in whichever form its settings have them."""
+    if settings.parent is None:
+        return settings.parents
+    file = settings.parent_credentials_file
+    return (ParentSettings.model_construct(url=settings.parent, credentials_file=file),)
+
+
+def is_listed(destination: Address, entries: AllowList) -> bool:
+    """Return whether an entry matches `destination` as it is written, without a look-up."""
+    ip, port = as_ip(destination.host), destination.port
+    return entries.has_name(destination.host, port) or bool(ip and entries.has_address(ip, port))
+
+
+class Parent:
+    """An entry of `parents`, and whether it works.
+
+    Attributes:
+        authorization: the line with which to log in, with its CRLF; empty if there is no login.
+    """
+
+    def __init__(self, settings: ParentSettings, listener: str) -> None:
+        """Read the credentials; raise `ValueError` if their file cannot be used."""
+        self.settings, self._listener = settings, listener
+        self.name = f"pool {settings.pool}" if settings.url is None else str(settings.url)
+        self.authorization = b""
+        if settings.credentials_file is not None:
+            token = base64.b64encode(read_credentials(settings.credentials_file))
+            self.authorization = b"Proxy-Authorization: Basic %b\r\n" % token
+        self._to = AllowList(settings.to)
+        self._has_failed, self._rests_until = False, -math.inf
+        self._probe_at = math.inf
+        """When the next probe is due; infinite unless the parent is unreachable."""
+
+    def serves(self, destination: Address) -> bool:
+        """Return whether `to` has `destination`."""
+        return not self.settings.to or is_listed(destination, self._to)
+
+    def is_resting(self) -> bool:
+        """Return whether other parents go first, because this one has failed lately."""
+        return self._probe_at < math.inf or trio.current_time() < self._rests_until
+
+    def note_attempt(self) -> None:
+        """Keep other requests away while one finds out whether the parent works again."""
+        if self._has_failed:
+            self._rests_until = trio.current_time() + PARENT_REST_S
+
+    def note_failure(self, reason: str) -> None:
+        """Let the parent rest."""
+        if not self._has_failed:
+            log.warning(
+                "parent proxy is down", listener=self._listener, parent=self.name, reason=reason
+            )
+        self._has_failed, self._rests_until = True, trio.current_time() + PARENT_REST_S
+
+    def note_unreachable(self, reason: str) -> None:
+        """Let the parent rest until a probe connects, so that no further client waits for it."""
+        if self.settings.url is not None:
+            self.note_failure(reason)
+            self._probe_at = trio.current_time()
+
+    def probe_if_due(self, nursery: trio.Nursery) -> None:
+        """Find out in the background whether the parent accepts connections again."""
+        if self.settings.url is not None and trio.current_time() >= self._probe_at:
+            self._probe_at = trio.current_time() + PROBE_S
+            nursery.start_soon(self._probe, self.settings.url)
+
+    async def _probe(self, address: Address) -> None:
+        with suppress(UpstreamError):
+            (await connect(address, None, timeout_s=PROBE_S)).close()
+            self._probe_at, self._rests_until = math.inf, -math.inf
+
+    def note_response(self) -> None:
+        """Give the parent its place in the order back."""
+        if self._has_failed:
+            log.info("parent proxy is up", listener=self._listener, parent=self.name)
+        self._has_failed, self._rests_until, self._probe_at = False, -math.inf, math.inf

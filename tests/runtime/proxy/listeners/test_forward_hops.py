@@ -1,0 +1,251 @@
+"""Which address or parent a forward proxy uses, while DNS, destinations and parents change."""
+
+import base64
+from contextlib import asynccontextmanager
+
+import pytest
+
+from meshlb.config.loader import load
+from meshlb.core.affinity.address_pins import ADDRESSES, FORWARD, code_of
+from meshlb.core.pins.pin import endpoint_key
+from meshlb.upstream.discovery.destination_affinity import (
+    ADDRESSES_MAX,
+    ANSWER_S,
+    HOLD_S,
+    RULE,
+    VARYING_HOLD_S,
+)
+from tests.runtime.proxy.listeners.test_forward_proxy import (
+    ESTABLISHED,
+    Names,
+    connect,
+    forwarding,
+    port_of,
+    refused,
+    tunnel,
+)
+from tests.runtime.proxy.messages import head
+from tests.runtime.proxy.rig import Rig
+from tests.runtime.proxy.wire import Origin
+
+ONE, TWO, LIKE_ONE = "127.0.0.2", "127.0.0.3", "127.1.0.2"
+ALLOW = '["*.test:PORT", "127.0.0.0/8:PORT"]'
+
+
+class Service:
+    """`a.test`, at which a client is pinned to `ONE`."""
+
+    def __init__(self, rig: Rig, names: Names, path) -> None:
+        self.rig, self.names, self.path = rig, names, path
+
+    async def expect(self, ip: str, *, dns: list[str]) -> None:
+        self.names.answers["a.test"] = [dns] if dns else []
+        client = await self.rig.exchange(connect(self.rig, "a.test"))
+        await client.hear(ESTABLISHED)
+        await (await self.rig.accept(ip, talks=False)).close()
+        await client.close()
+
+    async def reload(self, old: str = "", new: str = "") -> None:
+        self.path.write_text(self.path.read_text().replace(old, new))
+        await self.rig.plane.apply(load(self.path))
+
+    def skip(self, seconds: float) -> None:
+        self.rig.table._ahead_s += seconds
+
+
+@asynccontextmanager
+async def pinned(folder):
+    names = Names()
+    async with forwarding(folder, names, ALLOW) as rig:
+        rig.origins |= {ip: Origin(ip, port_of(rig)) for ip in (ONE, TWO, LIKE_ONE)}
+        service = Service(rig, names, folder / "rig.toml")
+        await service.expect(ONE, dns=[ONE])
+        yield service
+
+
+@pytest.mark.parametrize("dns", [[TWO], [LIKE_ONE], []])
+async def test_a_process_that_never_got_the_address_follows_the_pin(tmp_path, dns):
+    assert code_of(ONE) == code_of(LIKE_ONE)
+    async with pinned(tmp_path) as service:
+        await service.reload()
+        await service.expect(ONE, dns=dns)
+
+
+async def test_a_pin_does_not_lead_to_an_address_that_is_no_longer_allowed(tmp_path):
+    async with pinned(tmp_path) as service:
+        await service.reload("127.0.0.0/8", LIKE_ONE)
+        await service.expect(LIKE_ONE, dns=[LIKE_ONE])
+
+
+async def test_the_pin_to_a_destination_is_not_taken_for_one_to_a_parent(tmp_path):
+    async with pinned(tmp_path) as service:
+        rig, service.names.answers["parent.test"] = service.rig, [[TWO]]
+        await service.reload("allow =", f'parent = "http://parent.test:{port_of(rig)}"\nallow =')
+        await through(rig, TWO, await rig.exchange(connect(rig, "a.test")))
+
+
+async def test_the_pin_of_an_older_node_gets_its_pieces(tmp_path):
+    async with pinned(tmp_path) as service:
+        pins = service.rig.table.pins
+        for key in [key for key, pin in pins.items() if pin.pool == ADDRESSES]:
+            del pins[key]
+        await service.expect(ONE, dns=[TWO])
+        await service.reload()
+        await service.expect(ONE, dns=[TWO])
+
+
+async def test_a_tunnel_of_many_hours_keeps_the_whole_address(tmp_path):
+    async with pinned(tmp_path) as service:
+        (key,) = (key for key, pin in service.rig.table.pins.items() if pin.pool == FORWARD)
+        for _ in range(9):
+            service.skip(RULE.ttl_s / 2)
+            service.rig.plane.tunnels.renew_pins(endpoint_key(key), RULE.ttl_s)
+        await service.reload()
+        await service.expect(ONE, dns=[TWO])
+
+
+async def test_a_client_leaves_an_address_that_steady_answers_lack(tmp_path):
+    async with pinned(tmp_path) as service:
+        for _ in range(4):
+            await service.expect(ONE, dns=[TWO])
+        service.skip(HOLD_S)
+        await service.expect(TWO, dns=[TWO])
+
+
+async def test_varying_answers_have_to_lack_an_address_for_a_day_since_it_was_seen(tmp_path):
+    async with pinned(tmp_path) as service:
+        for _ in range(2):
+            await service.expect(ONE, dns=[ONE])
+            for turn in range(60):
+                service.skip(VARYING_HOLD_S / 60)
+                await service.expect(ONE, dns=[TWO, LIKE_ONE][: 1 + turn % 2])
+        service.skip(VARYING_HOLD_S / 60)
+        await service.expect(TWO, dns=[TWO])
+
+
+async def test_requests_on_kept_connections_notice_that_the_name_has_moved(tmp_path):
+    async with pinned(tmp_path) as service:
+        rig, service.names.answers["a.test"] = service.rig, [[TWO]]
+        for skipped_s, ip in ((ANSWER_S, ONE), (ANSWER_S, ONE), (HOLD_S, TWO)):
+            service.skip(skipped_s)
+            client = await rig.exchange(get(rig))
+            await (await rig.accept_request(ip)).answer(client, b"", b"Connection: close")
+
+
+async def test_a_pin_brings_back_an_address_that_was_one_too_many(tmp_path):
+    async with pinned(tmp_path) as service:
+        for net in range(1, 4):
+            await service.expect(ONE, dns=[f"127.0.{net}.{n}" for n in range(1, 200)])
+        (backend,) = service.rig.plane._forward["web"].hops.backends()
+        assert len(backend.endpoints) == 2 * ADDRESSES_MAX
+
+
+async def test_an_outage_of_all_addresses_moves_no_client(tmp_path):
+    async with pinned(tmp_path) as service:
+        rig, service.names.answers["a.test"] = service.rig, [[ONE, TWO]]
+        for ip in (ONE, TWO):
+            rig.origins[ip].close()
+        assert await refused(rig, connect(rig, "a.test")) == 502
+        for ip in (ONE, TWO):
+            rig.origins[ip].open()
+        await service.expect(ONE, dns=[ONE, TWO])
+
+
+async def test_a_connect_written_by_hand_gets_its_tunnel(tmp_path):
+    async with forwarding(tmp_path, Names(), ALLOW) as rig:
+        asked = b"\nCONNECT  127.0.0.1:%d/ HTTP/1.0\nHost:\r\n\n" % port_of(rig)
+        _, there = await tunnel(rig, asked + b"a\n\nb")
+        await there.hear(b"a\n\nb")
+        assert await refused(rig, get(rig).replace(b"\r", b"")) == 400
+
+
+def get(rig: Rig) -> bytes:
+    return head(b"GET http://a.test:%d/ HTTP/1.1" % port_of(rig), b"Host: a")
+
+
+async def through(rig: Rig, parent: str, client):
+    """Let `parent` accept the CONNECT of `client`, and return that request."""
+    asked = await rig.accept(parent)
+    request = await asked.message()
+    await asked.say(head(b"HTTP/1.1 200 OK"))
+    await client.hear(ESTABLISHED)
+    return request
+
+
+@asynccontextmanager
+async def with_parents(folder, *, host="127.0.0.1", of_first="", options=""):
+    names, first, second = Names(), Origin(), Origin()
+    names.answers = {name: [["127.0.0.1"]] for name in ("a.test", "near.test")}
+    (folder / "login").write_text("node:word\n")
+    options += f"""
+    parents = [
+        {{ url = "http://{host}:{first.port}", credentials_file = "login" {of_first} }},
+        {{ url = "http://127.0.0.1:{second.port}" }},
+    ]"""
+    async with forwarding(folder, names, ALLOW, options=options) as rig:
+        rig.origins |= {"first": first, "second": second}
+        yield rig
+
+
+async def test_destinations_have_their_own_parents_or_none(tmp_path):
+    options = 'direct = ["near.test:*", "other.example:*"]'
+    async with with_parents(tmp_path, of_first=', to = ["a.test:*"]', options=options) as rig:
+        request = await through(rig, "first", await rig.exchange(connect(rig, "a.test")))
+        assert request["proxy-authorization"] == b"Basic " + base64.b64encode(b"node:word")
+        await through(rig, "second", await rig.exchange(connect(rig, "b.test")))
+        client = await rig.exchange(get(rig).replace(b"a.test", b"near.test"))
+        there = await rig.accept("there")
+        request = await there.message()
+        assert (request.line, "proxy-authorization" in request) == (b"GET / HTTP/1.1", False)
+        await there.answer(client)
+        assert await refused(rig, connect(rig, "other.example")) == 403
+
+
+async def test_an_upload_reaches_the_second_parent_and_the_first_gets_its_place_back(tmp_path):
+    async with with_parents(tmp_path) as rig:
+        rig.origins["first"].close()
+        line = b"POST http://a.test:%d/ HTTP/1.1" % port_of(rig)
+        client = await rig.exchange(head(line, b"Host: a", b"Content-Length: 4") + b"body")
+        asked = await rig.accept("second")
+        request = await asked.message()
+        assert (request.body, "proxy-authorization" in request) == (b"body", False)
+        await asked.answer(client)
+        rig.origins["first"].open()
+        await through(rig, "second", await rig.exchange(connect(rig, "a.test")))
+        await (await rig.accept("first", talks=False)).ended()  # The probe.
+        await through(rig, "first", await rig.exchange(connect(rig, "a.test")))
+
+
+@pytest.mark.parametrize("fault", ["closes", "silent", "407", "503"])
+async def test_a_connect_goes_to_the_next_parent(tmp_path, fault):
+    async with with_parents(tmp_path, options='timeouts.idle = "1s"') as rig:
+        client = await rig.exchange(connect(rig, "a.test"))
+        asked = await rig.accept_request("first")
+        if fault == "closes":
+            await asked.close()
+        elif fault != "silent":
+            await asked.say(head(b"HTTP/1.1 %b No" % fault.encode(), b"Content-Length: 0"))
+        await through(rig, "second", client)
+        then = "first" if fault == "503" else "second"  # The destination may be to blame.
+        await through(rig, then, await rig.exchange(connect(rig, "a.test")))
+
+
+async def test_neither_a_refusal_nor_a_sent_post_goes_to_the_next_parent(tmp_path):
+    async with with_parents(tmp_path) as rig:
+        client = await rig.exchange(connect(rig, "a.test"))
+        await (await rig.accept_request("first")).say(
+            head(b"HTTP/1.0 403 No", b"Content-Length: 0")
+        )
+        assert (await client.message()).status == 403
+        client = await rig.exchange(get(rig).replace(b"GET", b"POST"))
+        await (await rig.accept_request("first")).close()
+        assert (await client.message()).status == 502
+        await rig.origins["second"].nobody()
+
+
+async def test_a_request_does_not_go_direct_when_all_parents_fail(tmp_path):
+    async with with_parents(tmp_path, host="unknown.test") as rig:
+        client = await rig.exchange(get(rig))
+        await (await rig.accept_request("second")).close()
+        assert (await client.message()).status == 502
+        await rig.origins["there"].nobody()
