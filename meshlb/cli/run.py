@@ -156,7 +156,8 @@ def _obstacles_to_start(document: "Document", directory: Path) -> Iterator[str]:
     for _, path in files("cluster.tls.cert"):
         yield from out_of_date(path, utc_now())
     made = {path for _, path in files("node.data_dir")}
-    for shown, path in files("listener.*.access_log"):
+    tables = "listener.*", "redis", "pubsub"
+    for shown, path in (log for table in tables for log in files(f"{table}.access_log")):
         if not os.path.isdir(path.parent):
             yield f"{shown}: there is no directory {path.parent}"
         elif os.path.isdir(path):

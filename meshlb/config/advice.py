@@ -12,7 +12,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
-from meshlb.config import ineffective_values
+from meshlb.config import ineffective_values, paths
 from meshlb.config.certificates import register
 from meshlb.config.certificates.dates import Lifetime
 from meshlb.config.certificates.trust import trust_warnings
@@ -64,10 +64,10 @@ def _impossible_certificates(settings: Settings) -> Iterator[str]:
 
 
 def _foreign_log_destinations(settings: Settings) -> Iterator[str]:
-    for index, listener in enumerate(settings.listeners):
-        if looks_foreign(listener.access_log):
+    for place, table in settings.logging_tables.items():
+        if looks_foreign(table.access_log):
             yield (
-                f'listener[{index}].access_log = "{listener.access_log}": this is the name of a'
+                f'{paths.show(place)}.access_log = "{table.access_log}": this is the name of a'
                 ' file; for another destination, write "stdout", "stderr", "syslog" or'
                 ' "syslog:server=HOST:PORT"'
             )

@@ -6,6 +6,7 @@ file, and changes nothing itself.
 """
 
 from collections.abc import Iterator, Mapping
+from itertools import product
 from pathlib import Path
 from typing import Any, Final
 
@@ -37,6 +38,8 @@ CHANGEABLE: Final[tuple[Place, ...]] = (
     ("dns", "nameservers"),
     ("dns", "addresses"),
     ("dns", "ttl"),
+    *product(("redis", "pubsub"), ("from", "not_from", "limit")),
+    *product(("redis", "pubsub"), ("access_log", "access_log_format", "access_log_only")),
     ("webhook",),
     ("listener",),
     ("pool",),

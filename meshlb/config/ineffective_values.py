@@ -65,6 +65,11 @@ def _within(place: Place, *found: Mistakes) -> Mistakes:
 
 
 def _of_settings(settings: Settings) -> Mistakes:
+    for place, table in settings.logging_tables.items():
+        given = table.model_fields_set
+        for option in ("access_log_format", "access_log_only"):
+            if option in given and "access_log" not in given:
+                yield (*place, option), "has no effect without `access_log`; set that"
     for number, listener in enumerate(settings.listeners):
         yield from _within(("listener", number), _of_listener(listener))
         for index, route in enumerate(listener.routes):
@@ -91,10 +96,6 @@ def _of_listener(listener: ListenerSettings) -> Mistakes:
         declared = declarations(ListenerSettings)[option]
         if declared.elsewhere is Elsewhere.WARNING and listener.protocol not in declared.protocols:
             yield (option,), f'has no effect with `protocol = "{listener.protocol}"`; remove it'
-    given = listener.model_fields_set
-    for option in ("access_log_format", "access_log_only"):
-        if option in given and "access_log" not in given:
-            yield (option,), "has no effect without `access_log`; set that"
     if listener.tracing and re.search(r":4317/?\Z", listener.tracing.endpoint or ""):
         advice = "port 4317 usually takes gRPC, but spans are sent by HTTP; use port 4318"
         yield ("tracing", "endpoint"), advice

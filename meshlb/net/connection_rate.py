@@ -9,6 +9,7 @@ from socket import AF_INET, AF_INET6
 from typing import Final
 
 from meshlb.config.schema import ListenerSettings
+from meshlb.config.schema.listener import ConnectionLimitSettings
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.core.rate_limits import KEY_BYTES_MAX, Limit, LimitPlan, Limits
 
@@ -33,11 +34,17 @@ def key_of_address(client: bytes) -> bytes:
 
 def connection_limit_of(settings: ListenerSettings, limits: Limits | LimitPlan) -> Limit | None:
     """Return the connection limit of a listener for each client address, or None if it has none."""
-    limit = settings.limit
+    return connection_limit_at(settings.name, settings.limit, limits)
+
+
+def connection_limit_at(
+    name: str, limit: ConnectionLimitSettings | None, limits: Limits | LimitPlan
+) -> Limit | None:
+    """Return what counts the connections at the ports of all nodes that have this name."""
     if limit is None:
         return None
     return limits.of(
-        limit_id_of("connections", settings.name),
+        limit_id_of("connections", name),
         requests_per_s=limit.connections / limit.per_s,
         burst=limit.burst or limit.connections,
     )

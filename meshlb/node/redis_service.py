@@ -20,6 +20,7 @@ from meshlb.counters import PubsubCounters
 from meshlb.errors import ListenError
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_of
+from meshlb.node.redis_gate import RedisGate
 from meshlb.outcomes import Reason
 
 if TYPE_CHECKING:
@@ -48,6 +49,8 @@ class RedisService:
         port: socket | None,
         values: SharedValues | None,
         reactor: Reactor,
+        *,
+        gate: RedisGate,
     ) -> None:
         """Subscribe to the broadcasts and peers of `mesh`; `values` is None to store none.
 
@@ -67,7 +70,9 @@ class RedisService:
         self._hub = hub = Hub(mesh.best_effort.post)
         self.counters = hub.counters
         password = _password(settings)
-        self._server = RedisServer(hub, values, reactor=reactor, password=password)
+        self._gate = gate
+        gate.apply(settings)
+        self._server = RedisServer(hub, values, reactor=reactor, password=password, gate=gate)
         mesh.broadcasts.handle(PUBLICATIONS, hub.hear_publication)
         mesh.broadcasts.handle(SUBSCRIPTIONS, hub.hear_subscriptions)
         mesh.best_effort.watch(opened=hub.opened, closed=hub.closed)
@@ -91,9 +96,11 @@ class RedisService:
                     setattr(self.counters, name, count)
         self._may_begin.set()
 
-    def use_password(self, password: str | None) -> None:
-        """Require this password from clients from now on; see `RedisServer`."""
-        if self._server is not None:
+    def use(self, settings: PubsubSettings | None, password: str | None) -> None:
+        """Apply the settings and the password of a reload, also to connected clients."""
+        if self._server is not None and settings is not None:
+            self._gate.apply(settings)
+            self._server.review_addresses()
             self._server.use_password(password)
 
     async def rest(

@@ -56,6 +56,7 @@ from meshlb.node.overrides import AppliedOverrides
 from meshlb.node.rate_limits import ClusterLimits
 from meshlb.node.readiness import why_closed, why_not_ready
 from meshlb.node.rebalancing import close_surplus, count_kinds
+from meshlb.node.redis_gate import RedisGate
 from meshlb.node.redis_service import RedisService
 from meshlb.node.serving import Serving, workers_wanted
 from meshlb.node.supervision import sd_notify
@@ -327,15 +328,16 @@ class Node:
     def _follow_settings(self, settings: Settings) -> None:
         """Apply the settings that a reload has brought to the other parts."""
         self.certificates.use(settings)
-        self.redis.use_password(self.reloader.credentials.redis_password)
+        self.redis.use(settings.redis_clients, self.reloader.credentials.redis_password)
         if self.pushing is not None:
             self.pushing.common.file_changed()
 
     def _new_redis_service(self) -> RedisService:
         shared = None if self.values is None else self.values.shared
         port = self.parts.listening.redis
+        gate = RedisGate(self.serving.plane.limits, self.serving.plane.access_logs)
         return RedisService(
-            self.settings.redis_clients, self.mesh, port, shared, self.parts.reactor
+            self.settings.redis_clients, self.mesh, port, shared, self.parts.reactor, gate=gate
         )
 
     def _new_addresses(self) -> FloatingAddresses:

@@ -79,12 +79,12 @@ class Settings(Table):
     cluster: ClusterSettings | None = None
     dns: DnsSettings | None = None
     admin: AdminSettings = Field(default_factory=AdminSettings)
-    redis: RedisSettings | None = None
-    pubsub: PubsubSettings | None = None
     kubernetes: KubernetesSettings | None = None
     webhook: WebhookSettings | None = None
     listeners: tuple[ListenerSettings, ...] = Field(default=(), alias="listener")
     pools: Pools = Field(default_factory=lambda: MappingProxyType({}), alias="pool")
+    redis: RedisSettings | None = None
+    pubsub: PubsubSettings | None = None
     _sites: Sites | None = PrivateAttr(default=None)
 
     @property
@@ -113,6 +113,15 @@ class Settings(Table):
     def redis_clients(self) -> RedisSettings | PubsubSettings | None:
         """The table `[redis]`, or else `[pubsub]`; None if the node serves no Redis clients."""
         return self.redis or self.pubsub
+
+    @property
+    def logging_tables(self) -> dict[tuple[str | int, ...], ListenerSettings | PubsubSettings]:
+        """The tables that may have an `access_log`, by their places in the file."""
+        ports = {"redis": self.redis, "pubsub": self.pubsub}
+        return {
+            **{("listener", number): each for number, each in enumerate(self.listeners)},
+            **{(name,): each for name, each in ports.items() if each is not None},
+        }
 
     @property
     def client_addresses(self) -> tuple[str, ...]:

@@ -1,12 +1,15 @@
 """The tables `[redis]` and `[pubsub]`: the node's server for Redis clients."""
 
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import Field
 
+from meshlb.config.schema.listener import ConnectionLimitSettings
 from meshlb.config.schema.table import Table
-from meshlb.config.values.kinds import COMMON_FILE, FLAG, ip_port, size
+from meshlb.config.schema.tracing import LogFilterSettings
+from meshlb.config.values.kinds import COMMON_FILE, FLAG, NetworkList, ip_port, size
+from meshlb.config.values.log_destinations import LOG_DESTINATION, LogDestination
 from meshlb.core.consensus.value import VALUE_BYTES_MAX
 from meshlb.model import Address
 
@@ -21,6 +24,26 @@ class PubsubSettings(Table):
     password_file: Annotated[Path, COMMON_FILE] | None = None
     """A file with the password that clients must send with `AUTH`. Required unless `bind` is a
     loopback address."""
+
+    from_: NetworkList = Field(default=(), alias="from")
+    """Accept only clients from these networks and addresses. Others get an error and are
+    disconnected. A reload also disconnects the clients that are no longer allowed."""
+
+    not_from: NetworkList = ()
+    """Refuse clients from these networks and addresses."""
+
+    limit: ConnectionLimitSettings | None = None
+    """A rate limit on each client's new connections. By default there is none."""
+
+    access_log: Annotated[LogDestination, LOG_DESTINATION] | None = None
+    """Where to write a line for each connection that ends or is refused, as for a listener. Keys,
+    values and passwords are never logged."""
+
+    access_log_format: Literal["json", "combined"] = "json"
+    """The format of the `access_log`."""
+
+    access_log_only: LogFilterSettings | None = None
+    """Which connections are logged. By default all are."""
 
 
 class RedisSettings(PubsubSettings):

@@ -41,6 +41,8 @@ def _of_redis_port(node: "Node") -> ListenerCounters:
     found.count(Reason.CLIENT_SLOW, times=redis.counters.cut_off)
     found.count(Reason.CONNECTION_LIMIT, times=redis.refused)
     found.count(Reason.LOGIN_REFUSED, times=redis.logins_refused)
+    for reason, clients in redis.denied.items():
+        found.count(reason, times=clients)
     if node.values is not None:
         counters = node.values.shared.counters
         refused = counters.refused

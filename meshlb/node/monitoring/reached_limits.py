@@ -141,7 +141,7 @@ class ReachedLimits:
 def _written_paths(node: "Node") -> list[Path]:
     """Return where the node keeps its data, its logs and its buffers."""
     settings = node.reloader.settings
-    logs = [each.access_log for each in settings.listeners]
+    logs = [each.access_log for each in settings.logging_tables.values()]
     buffers = settings.node.buffers.directory
     if buffers is None and node.serving.counters().proxy.buffers.written_bytes:
         buffers = default_directory()

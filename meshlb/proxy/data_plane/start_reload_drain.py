@@ -164,10 +164,15 @@ class DataPlane:
         """The tracers of all listeners."""
         return self._factory.tracers
 
+    @property
+    def access_logs(self) -> AccessLogs:
+        """The access logs of this process."""
+        return self._access_logs
+
     def _try_files(self, settings: Settings) -> None:
         """Raise `ConfigError` if access logs or buffers cannot be written; one process tries."""
         if self._role.is_first:
-            try_out(settings.listeners)
+            try_out(settings.listeners, settings.redis_clients)
             try_directory(settings.node.buffers)
 
     def _prepare_run(self, known_backends: Mapping[str, Any] | None) -> None:

@@ -22,7 +22,7 @@ from typing import Any, Final
 import structlog
 import trio
 
-from meshlb.config.schema import ListenerSettings
+from meshlb.config.schema import ListenerSettings, PubsubSettings
 from meshlb.config.values.log_destinations import STDERR, STDOUT, LogDestination, Syslog
 from meshlb.counters import ProxyCounters
 from meshlb.errors import ConfigError
@@ -187,7 +187,7 @@ async def _write_batch(access_log: AccessLog) -> None:
             access_log.write(lines, pause=lambda _: None)
 
 
-def try_out(listeners: Iterable[ListenerSettings]) -> None:
+def try_out(listeners: Iterable[ListenerSettings], redis: PubsubSettings | None = None) -> None:
     """Open the file of each `access_log` once, to find out whether it can be written.
 
     A syslog server is not tried, because it may start later.
@@ -195,8 +195,10 @@ def try_out(listeners: Iterable[ListenerSettings]) -> None:
     Raises:
         ConfigError: a file cannot be written, for a reason that will not go away without a change.
     """
-    for listener in listeners:
-        path = listener.access_log
+    logs = {f"listener {each.name}": each.access_log for each in listeners}
+    if redis is not None:
+        logs["Redis port"] = redis.access_log
+    for owner, path in logs.items():
         if not isinstance(path, Path):
             continue
         try:
@@ -204,7 +206,7 @@ def try_out(listeners: Iterable[ListenerSettings]) -> None:
         except OSError as error:
             if error.errno in FULL or (error.errno == errno.ENXIO and path.is_fifo()):
                 continue  # Lines are dropped until there is room or a reader.
-            reason = f"listener {listener.name}: access_log {path}: {describe(error)}"
+            reason = f"{owner}: access_log {path}: {describe(error)}"
             if error.errno == errno.ENXIO and path.is_socket():
                 reason += f'; for a syslog socket, write "syslog:server=unix:{path}"'
             raise ConfigError([reason]) from error

@@ -27,14 +27,17 @@ from typing import Any, Final, NoReturn
 import trio
 
 from meshlb.bounded import cache
+from meshlb.core.connection_line import ConnectionLine, EndedBy
 from meshlb.core.consensus.value import ASKER
 from meshlb.counters import RedisCounters
-from meshlb.errors import ValuesError
+from meshlb.errors import Cause, ValuesError
 from meshlb.net.reactor import Reactor, end_failed
 from meshlb.net.sockets.strangers import Strangers
 from meshlb.net.sockets.tcp import local_host, write_some
+from meshlb.outcomes import Reason
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.clients.draining import ClientDeparture, ClientExit
+from meshlb.redis.clients.gate import PROTOCOL
 from meshlb.redis.clients.liveness import ClientLiveness, StallDetector
 from meshlb.redis.clients.locks import LOCKING, Locks
 from meshlb.redis.clients.pipeline import PendingReply, Pipeline, Work
@@ -146,6 +149,7 @@ class Connection:
     """The connection of one client.
 
     Attributes:
+        address: the client's IP address; empty if the connection was reset before it was accepted.
         has_said_all: the client has all replies, and was told that the connection ends; it need not
             be told if another process takes over.
         parked: the connection for another process to take over; None if it has ended.
@@ -161,6 +165,7 @@ class Connection:
         counters: RedisCounters,
         pulse: StallDetector,
         strangers: Strangers,
+        address: str,
         number: int,
         password: str | None,
     ) -> None:
@@ -177,6 +182,10 @@ class Connection:
             until_gone=self._until_gone,
             is_there=self._asker.can_hear,
         )
+        self.address, self._began_at = address, trio.current_time()
+        self._sent_bytes = self._received_bytes = self._commands = 0
+        self._ending: tuple[EndedBy, Cause | None] | None = None
+        """The party that has ended the connection, and the error; None: this node cuts it."""
         self.has_said_all = False
         self._departure: ClientDeparture | None = None
         """Set once the client has to go."""
@@ -217,6 +226,31 @@ class Connection:
         self._reader.limits = REQUEST_LIMITS
         self._reader.add(restore(self._client, state))
 
+    def restore_tally(self, state: dict[str, Any]) -> None:
+        """Continue with the numbers that another process has counted for the access log."""
+        tally = state.get("tally", (0.0, 0, 0, 0))  # Releases up to 0.3.2 do not send it.
+        age_s, self._sent_bytes, self._received_bytes, self._commands = tally
+        self._began_at -= age_s
+
+    def log_line(self) -> ConnectionLine:
+        """Return the line for the access log, once the connection has ended."""
+        ended_by, error = self._ending or (EndedBy.NODE, None)
+        is_refused = self._received_bytes and not (self._client.is_authenticated or error)
+        return ConnectionLine(
+            PROTOCOL,
+            self.address,
+            ended_by,
+            duration_s=trio.current_time() - self._began_at,
+            sent_bytes=self._sent_bytes,
+            received_bytes=self._received_bytes,
+            failure=Reason.LOGIN_REFUSED if is_refused else None,
+            error=Cause.DENIED if is_refused else error,
+            counts=(("commands", self._commands),),
+        )
+
+    def _note_end(self, by: EndedBy, error: Cause | None = None) -> None:
+        self._ending = self._ending or (by, error)
+
     def drop_password(self) -> None:
         """Serve the client without a password from now on."""
         self._client.drop_password()
@@ -229,10 +263,12 @@ class Connection:
         self._queue(encoded)
         if self._outbox_bytes > OUTBOX_BYTES_MAX:
             self._hub.counters.cut_off += 1
+            self._note_end(EndedBy.NODE, Cause.CLIENT_TIMEOUT)
             self._scope.cancel()
 
     def cut(self) -> None:
         """End the connection immediately, whatever is under way."""
+        self._note_end(EndedBy.NODE)
         self._scope.cancel()
 
     def _queue(self, encoded: bytes) -> None:
@@ -248,17 +284,22 @@ class Connection:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._write)
                     await self._serve()
+                    self._note_end(EndedBy.NODE if self._client.has_to_go else EndedBy.CLIENT)
                     await self._client.unsubscribe_all()
                     nursery.cancel_scope.deadline = trio.current_time() + FAREWELL_S
                     self._client.is_leaving = True
                     self._queued.set()
         except* (trio.BrokenResourceError, trio.ClosedResourceError):
-            pass  # The client is gone.
+            self._note_end(EndedBy.CLIENT)
         finally:
-            self._strangers.discard(self._scope.cancel)
-            with trio.CancelScope(shield=True):  # This takes a turn for every few hundred names.
-                await self._client.unsubscribe_all()
-            await trio.aclose_forcefully(self._stream)
+            await self.close()
+
+    async def close(self) -> None:
+        """Release the socket and the subscriptions, also in a cancelled task; `run` does so too."""
+        self._strangers.discard(self._scope.cancel)
+        with trio.CancelScope(shield=True):  # This takes a turn for every few hundred names.
+            await self._client.unsubscribe_all()
+        await trio.aclose_forcefully(self._stream)
 
     async def _until_gone(self) -> None:
         """Wait until the client disconnects or has to go, during a blocking command."""
@@ -377,7 +418,9 @@ class Connection:
         self._unwatch()
         self._is_with_task = self.has_said_all = True
         sock = socket.socket(fileno=os.dup(self._descriptor))
-        self.parked = ParkedClient(sock, state_of(self._client, begun))
+        age_s = trio.current_time() - self._began_at
+        tally = age_s, self._sent_bytes, self._received_bytes, self._commands
+        self.parked = ParkedClient(sock, state_of(self._client, begun) | {"tally": tally})
         self._scope.cancel()
 
     def _note_reply(self, departure: ClientDeparture) -> None:
@@ -418,10 +461,12 @@ class Connection:
                         await self._answer_all()
                 except NoReplyError:
                     if self._may_repeat_request:
+                        self._commands -= 1  # The next process counts it.
                         self._park(_encoded(self._asked))
                     return
                 except RequestError as error:
                     self._queue(resp.error(f"ERR Protocol error: {error}"))
+                    self._note_end(EndedBy.NODE, Cause.BAD_REQUEST)
                     return
 
     def _lift_limits(self) -> None:
@@ -436,6 +481,7 @@ class Connection:
             return None
         if self._is_with_task and now < self._authenticated_by + UNAUTHENTICATED_S:
             return now
+        self._note_end(EndedBy.TIMEOUT)
         self._patience.cancel()
         return None
 
@@ -515,16 +561,19 @@ class Connection:
             chunk = b""
         if self._departure is not None:
             self._departure.asked()
-        self._has_more = len(chunk) == size_bytes
-        self._ahead_bytes += len(chunk)
+        read_bytes = len(chunk)
+        self._has_more = read_bytes == size_bytes
+        self._ahead_bytes += read_bytes
+        self._received_bytes += read_bytes
         if not chunk:
             self._next = self._leave
-        elif len(chunk) <= RECENT_READ_BYTES_MAX and self._reader.is_between:
+        elif read_bytes <= RECENT_READ_BYTES_MAX and self._reader.is_between:
             self._next = _recent_reads.get(chunk) if self._client.may_read else None
         if self._next is None:
             self._reader.add(chunk)
         else:
             self._counters.commands += 1
+            self._commands += 1
         return True
 
     def _coming(self) -> CommandPlan | Call | Work | None:
@@ -543,12 +592,14 @@ class Connection:
         if self._client.may_have_lost_scripts and calls_unknown_script(request):
             # A client that has loaded the script does not expect NOSCRIPT, least of all within a
             # transaction. It loads its scripts again on a new connection.
+            self._note_end(EndedBy.NODE)
             return self._leave
         if len(request) in LOCKING or self._departure is not None:
             self._locks.note(self._client.keyspace, request)
         call = call_of(self._client, request)
         if not isinstance(call, ErrorReply):
             self._counters.commands += 1
+            self._commands += 1
         plan = plan_of(self._client, call)
         if plan is None:
             if not isinstance(call, ErrorReply) and may_run_now(self._client, call):
@@ -768,7 +819,9 @@ class Connection:
     def _send_now(self, encoded: bytes) -> None:
         """Write what the kernel accepts immediately, if nothing else is queued; queue the rest."""
         if encoded and not self._outbox_bytes:
-            encoded = encoded[write_some(self._descriptor, encoded) :]
+            sent_bytes = write_some(self._descriptor, encoded)
+            self._sent_bytes += sent_bytes
+            encoded = encoded[sent_bytes:]
         if encoded:
             self._queue(encoded)
 
@@ -796,6 +849,7 @@ class Connection:
                 size_bytes += len(batch[-1])
             await self._stream.send_all(b"".join(batch))
             self._outbox_bytes -= size_bytes
+            self._sent_bytes += size_bytes
             if self._departure is not None:
                 self._note_reply(self._departure)
             if self._outbox_bytes <= UNREAD_BYTES_MAX < self._outbox_bytes + size_bytes:

@@ -16,14 +16,17 @@ from typing import Any, Final
 import structlog
 import trio
 
+from meshlb.core.connection_line import ConnectionLine, EndedBy
 from meshlb.core.consensus.value import SharedValues
 from meshlb.counters import RedisCounters
 from meshlb.net.descriptors import left_to_clients
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.strangers import Strangers
 from meshlb.net.sockets.tcp import keep_alive
+from meshlb.outcomes import Reason
 from meshlb.redis.clients.connection import Connection
 from meshlb.redis.clients.draining import ClientExit
+from meshlb.redis.clients.gate import PROTOCOL, REFUSALS, ClientGate
 from meshlb.redis.clients.liveness import KEEPALIVE_S, StallDetector
 from meshlb.redis.commands.scripting import SCRIPTS
 from meshlb.redis.keys.keyspace import Keyspace
@@ -103,11 +106,14 @@ class RedisServer:
         *,
         reactor: Reactor,
         password: str | None,
+        gate: ClientGate | None = None,
     ) -> None:
         """Without `values`, offer only publish and subscribe. The caller runs the `reactor`.
 
-        Without a `password`, every client that can connect may do everything.
+        Without a `password`, every client that can connect may do everything. Without a `gate`,
+        clients may come from everywhere, and are not logged.
         """
+        self._gate = gate
         self._hub, self._reactor, self._password = hub, reactor, password
         self.keyspace = None if values is None else Keyspace(Commits(values), hub)
         if self.keyspace is not None:
@@ -301,6 +307,15 @@ class RedisServer:
             )
             self._clients.start_soon(self._dismiss, frozenset(self._connections))
 
+    def review_addresses(self) -> None:
+        """Disconnect the clients whose addresses are no longer allowed, whatever is under way."""
+        for each in self._connections:
+            if not self._has_place_for(each.address):
+                each.cut()
+
+    def _has_place_for(self, address: str) -> bool:
+        return self._gate is None or self._gate.has_place_for(address)
+
     async def _dismiss(self, connections: frozenset[Connection]) -> None:
         """Disconnect clients, which may connect again."""
         await self.send_away(ClientExit.BACK, timeout_s=LOG_IN_AGAIN_S, only=connections)
@@ -325,18 +340,40 @@ class RedisServer:
         stream = trio.SocketStream(trio.socket.from_stdlib_socket(sock))
         await self._serve_stream(stream, state)
 
+    def _refusal(self, address: str, descriptor: int, *, is_new: bool) -> Reason | None:
+        """Return why a client is refused, and count that; None if it may come in."""
+        if self.counters.clients >= CLIENTS_MAX or descriptor >= left_to_clients():
+            self.counters.refused += 1
+            return Reason.CONNECTION_LIMIT
+        if self._gate is None or not is_new:
+            return None
+        if not self._gate.has_place_for(address):
+            reason = Reason.ADDRESS_DENIED
+        elif not self._gate.is_within_rate(address):
+            reason = Reason.RATE_LIMIT
+        else:
+            return None
+        self.counters.denied[reason] += 1
+        return reason
+
+    def _may_go_on(self, address: str, state: dict[str, Any]) -> bool:
+        """Return whether the address and password of another process's client are still good."""
+        given = None if self._password is None else state.get(PASSWORD)
+        return given in (None, self._password_digest) and self._has_place_for(address)
+
+    def _log(self, line: ConnectionLine) -> None:
+        if self._gate is not None:
+            self._gate.log(line)
+
     async def _serve_stream(
         self, stream: trio.SocketStream, state: dict[str, Any] | None = None
     ) -> None:
-        if self.counters.clients >= CLIENTS_MAX or stream.socket.fileno() >= left_to_clients():
-            self.counters.refused += 1
+        address = _address_of(stream)
+        if reason := self._refusal(address, stream.socket.fileno(), is_new=state is None):
+            self._log(ConnectionLine(PROTOCOL, address, EndedBy.NODE, failure=reason))
             with contextlib.suppress(trio.BrokenResourceError):
-                await stream.send_all(resp.error("ERR max number of clients reached"))
+                await stream.send_all(resp.error(REFUSALS[reason]))
             await trio.aclose_forcefully(stream)
-            return
-        given = None if state is None or self._password is None else state.get(PASSWORD)
-        if given not in (None, self._password_digest):
-            await trio.aclose_forcefully(stream)  # The client has given a former password.
             return
         self.counters.clients += 1
         if state is None or "number" not in state:
@@ -350,10 +387,16 @@ class RedisServer:
                 counters=self.counters,
                 pulse=self._pulse,
                 strangers=self._strangers,
+                address=address,
                 number=self.counters.connections,
                 password=self._password,
             )
             if state is not None:
+                connection.restore_tally(state)
+                if not self._may_go_on(address, state):
+                    self._log(connection.log_line())
+                    await connection.close()
+                    return
                 connection.restore(state)
             self._connections.add(connection)
             try:
@@ -363,7 +406,16 @@ class RedisServer:
             finally:
                 if connection.parked is None:
                     self._connections.remove(connection)
+                    self._log(connection.log_line())
         except Exception:
             log.exception("internal error on a connection; closing it", kind="pubsub")
         finally:
             self.counters.clients -= 1
+
+
+def _address_of(stream: trio.SocketStream) -> str:
+    """Return the client's IP address; empty if it has reset the connection already."""
+    try:
+        return "".join(stream.socket.getpeername()[:1])
+    except OSError:
+        return ""

@@ -8,7 +8,7 @@ from meshlb.node.redis_service import ABILITIES, RedisService
 
 
 async def test_a_disabled_redis_service_has_no_clients_and_no_status() -> None:
-    redis = RedisService(None, None, None, None, None)  # type: ignore[arg-type]  # it needs none of them
+    redis = RedisService(None, None, None, None, None, gate=None)  # type: ignore[arg-type]  # it needs none
     redis.open()
     with trio.fail_after(60):
         await redis.run()

@@ -1,0 +1,35 @@
+"""What the Redis server asks of its node: which clients may come in, and where they are logged.
+
+Must not know the rules or the log, which the node shares with its listeners.
+"""
+
+from typing import Final, Protocol
+
+from meshlb.core.connection_line import ConnectionLine
+from meshlb.outcomes import Reason
+
+PROTOCOL: Final = "Redis"
+"""The `protocol` in the access log."""
+
+REFUSALS: Final = {
+    Reason.CONNECTION_LIMIT: "ERR max number of clients reached",
+    Reason.ADDRESS_DENIED: "ERR connections from this address are not allowed",
+    Reason.RATE_LIMIT: "ERR too many new connections from this address; try again later",
+}
+"""The error that a client gets before it is disconnected."""
+
+
+class ClientGate(Protocol):
+    """The way in to the Redis port, and out. A `client` is an IP address; empty if unknown."""
+
+    def has_place_for(self, client: str) -> bool:
+        """Return whether `from` and `not_from` allow the client."""
+        ...
+
+    def is_within_rate(self, client: str) -> bool:
+        """Count a new connection, and return whether `limit` allows it."""
+        ...
+
+    def log(self, line: ConnectionLine) -> None:
+        """Log a connection that has ended, or was refused."""
+        ...
