@@ -394,7 +394,7 @@ class RedisServer:
             if state is not None:
                 connection.restore_tally(state)
                 if not self._may_go_on(address, state):
-                    self._log(connection.log_line())
+                    self._log(connection.log_line()._replace(failure=None, error=None))
                     await connection.close()
                     return
                 connection.restore(state)
