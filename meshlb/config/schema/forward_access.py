@@ -45,7 +45,7 @@ class AccessConditions(Table):
     are not resolved. CONNECT has no path, and never matches."""
 
     url_regex: tuple[Annotated[str, expression(expression_of, r"^http://deb\.")], ...] = ()
-    """Like `path_regex`, for the whole URL. That of a CONNECT is `host:port`."""
+    """Like `path_regex`, for the whole URL. For CONNECT, the URL is `host:port`."""
 
 
 class AccessUnlessSettings(AccessConditions):

@@ -137,7 +137,7 @@ CONTRACT: secrets = -> secrets_file = "x"; secrets =
 CONTRACT: "10.0.0.1:7946" -> "[::]:7946"
     cluster.advertise = "[::]:7946": expected an address that members can reach
 MINIMAL: bind -> from = ["10.0.0.0/8"]; bind
-    listener[0].from: only for `protocol = "tcp"` or "udp"; for HTTP, set it in a route
+    listener[0].from: only for `protocol = "tcp"` or "udp" or "forward"; for HTTP, set it in a route
 FORWARD: ["*.control.example:443"] -> []
     listener[0].allow: required: the allowed destinations, such as ["*.control.example:443"]
 FORWARD: allow -> pool = "app"; allow

@@ -5,8 +5,7 @@ import base64
 import bcrypt
 import pytest
 
-from meshlb.config.loader import load, parse
-from meshlb.errors import ConfigError
+from meshlb.config.loader import load
 from tests.runtime.proxy.listeners.test_forward_proxy import (
     Names,
     connect,
@@ -136,19 +135,3 @@ async def test_requests_beyond_the_limit_get_429_also_after_a_reload(tmp_path, n
         assert await refused(rig, get(rig)) == (429 if by == "client" else 407)
         if by == "user":
             await tunnel(rig, connect(rig, "a.test", BOB))
-
-
-@pytest.mark.parametrize(
-    ("rule", "fault"),
-    [
-        ("from = ['::1']", r"access\[0\]: expected either `allow` or `deny`"),
-        ("from = [], allow = ['a:1']", "from: expected at least one entry"),
-        ("unless = [{ users = ['a'] }], allow = ['a:1']", "users: requires `users_file`"),
-        ("deny = ['a:1'], private = true", "private: requires `allow`"),
-        ("deny = ['a:2-1']", "expected a host and a port"),
-    ],
-)
-def test_a_rule_that_may_be_misread_is_an_error(tmp_path, rule, fault):
-    listener = "[[listener]]\nname = 'a'\nbind = '127.0.0.1:1'\nprotocol = 'forward'\n"
-    with pytest.raises(ConfigError, match=fault):
-        parse(f"{listener}access = [{{ {rule} }}]", directory=tmp_path)

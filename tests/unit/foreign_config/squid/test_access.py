@@ -1,0 +1,15 @@
+"""The access lists of a `squid.conf`."""
+
+from tests.unit.foreign_config.squid.test_ports import ALLOW, OPEN, PORT
+from tests.unit.migration.importing import imported, listener_of
+
+
+def test_loopback_is_allowed_only_where_an_acl_lists_it():
+    found = imported(f"{PORT}acl a dst 127.0.0.1 0.0.0.0/1\nhttp_access allow a")
+    assert listener_of(found)["access"][0]["allow"] == ["*:*", "127.0.0.1/32:*"]
+
+
+def test_a_filter_of_responses_is_a_warning():
+    found = imported(f"{PORT}acl a rep_mime_type video\nhttp_reply_access deny a{ALLOW}")
+    assert listener_of(found)["access"] == [OPEN]
+    assert "OPEN NOW: http_reply_access" in found.text

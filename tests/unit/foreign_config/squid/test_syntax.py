@@ -1,0 +1,21 @@
+"""The files that a `squid.conf` names."""
+
+import pytest
+
+from meshlb.foreign_config.source import UnreadableError
+from meshlb.migration.convert import convert
+from tests.unit.foreign_config.squid.test_ports import OPEN, PORT
+from tests.unit.migration.importing import listener_of
+
+
+def test_lists_and_includes_are_found_next_to_a_copy(tmp_path):
+    (tmp_path / "squid.conf").write_text(f"{PORT}include /etc/squid/rules.conf")
+    with pytest.raises(UnreadableError, match="it may have access rules"):
+        convert(tmp_path / "squid.conf", directory=tmp_path)
+    (tmp_path / "rules.conf").write_text("include rules.conf")
+    with pytest.raises(UnreadableError, match="is there a loop"):
+        convert(tmp_path / "squid.conf", directory=tmp_path)
+    (tmp_path / "rules.conf").write_text('acl a dstdomain "/etc/squid/list"\nhttp_access allow A')
+    (tmp_path / "list").write_text("# ours\n.a.example # first\n*.b.example\n")
+    found = convert(tmp_path / "squid.conf", directory=tmp_path)
+    assert listener_of(found)["access"] == [OPEN | {"allow": [".a.example:*"]}]
