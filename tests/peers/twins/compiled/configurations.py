@@ -38,6 +38,7 @@ ROOTS = {"listener": ListenerSettings, "pool": PoolSettings}
 LEFT_OUT = {
     r"listener\.(name|bind)|pool\.backend\.(name|address)": "the test gives them",
     r"listener\.(allow|users_file|parent\w*)": "Python carries all requests of a forward proxy",
+    r"listener\.(access|request_limit|direct)": "only for a forward proxy",
     r"listener\.split": "only for TCP and UDP",
     r"listener\.sni": "Python reads the server name, and the rest is a tunnel like any other",
     r"listener\.ingress|listener\.tls\.acme": "needs another server, and only makes other options",
