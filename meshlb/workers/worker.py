@@ -305,7 +305,7 @@ class Worker:
                 backend.set_admin_state(admin_state)
                 backend.override_weight(weight)
                 backend.set_warmth(warmth)
-                backend.set_cut_off(cut_off_at)
+                self._plane.cut_off(backend, cut_off_at)
 
     async def _reload(self, change: messages.Reload) -> None:
         sockets = map(_socket_of, self._channel.take_fds(len(change.listeners)))

@@ -7,7 +7,7 @@ backends.
 
 import socket
 import sys
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
@@ -33,6 +33,7 @@ from meshlb.net.tls.to_clients import ServerTls
 from meshlb.proxy.admission.client_register import ClientRegister, ListenerClients
 from meshlb.proxy.buffers.memory_and_disk_limits import BufferLimits, try_directory
 from meshlb.proxy.context.pins_during_upgrade import PinsDuringUpgrade
+from meshlb.proxy.data_plane.cutting_off import CutOffServer, reset_connections
 from meshlb.proxy.data_plane.reload_preparation import (
     ALONE,
     DataPlaneFactory,
@@ -58,10 +59,11 @@ from meshlb.tunnel.kernel_relay import PAIRS_MAX, RelayChoice, open_relay
 from meshlb.tunnel.registry import Tunnels
 from meshlb.tunnel.surplus_closing import SurplusClosing
 from meshlb.tunnel.websocket_closing import close_websockets
-from meshlb.upstream.backend import Backend
+from meshlb.upstream.backend import Backend, probe_targets
 from meshlb.upstream.backend_watch import BackendWatch
 from meshlb.upstream.connections.reuse import IdleReaper
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
+from meshlb.upstream.failover import watch_failover
 from meshlb.upstream.pool import Pool, pools_among
 
 ASK_FRACTION_MAX = 0.3
@@ -192,6 +194,8 @@ class DataPlane:
         self._nursery: trio.Nursery | None = None
         self.on_expiry: Callable[[], None] = lambda: None
         """Called when the certificate of a client that the guards have judged may have expired."""
+        self.on_cut_off: Callable[[CutOffServer], None] = lambda server: None
+        """Called when the connections to a server have to be reset."""
         self.relay_choice = RelayChoice(False, "the node has not started yet")
         self.accepting, self.draining = trio.Event(), False
 
@@ -261,6 +265,7 @@ class DataPlane:
                 await self.backend_watch.wait_first_round(resolved=resolved)
                 await may_listen.wait()
                 self.backend_watch.end_upgrade()
+                self._watch_failover(self.pools.values())
                 for listener in self.listeners.current:
                     listener.acceptor.listen()
                 self.accepting.set()
@@ -373,6 +378,8 @@ class DataPlane:
         self.splits.keep_only(change.settings.splits)
         made.tracers.keep_only(change.settings.listeners)
         self._review(guards, change)
+        if self.accepting.is_set():
+            self._watch_failover(changed)
 
     def _guards(self) -> dict[str, tuple[object, ...]]:
         """Return the rules that decide who is admitted, by listener, to detect changes."""
@@ -402,6 +409,39 @@ class DataPlane:
             return
         for name, (connections, tunnels) in self.clients.by_listener(changed).items():
             changed[name].review(connections, tunnels)
+
+    def _watch_failover(self, pools: Iterable[Pool]) -> None:
+        for pool in pools if self._role.resolves else ():
+            watch_failover(pool, self.cut_off, self._reactor.call_after_batch)
+
+    def cut_off(self, backend: Backend, ips: tuple[str, ...]) -> None:
+        """Keep no connection to these addresses of `backend`; see `Backend.cut_off_at`."""
+        if ips == backend.cut_off_at:
+            return
+        backend.set_cut_off(ips)
+        if not ips:
+            return
+        server, in_use = CutOffServer.of(backend), backend.in_use
+        self.on_cut_off(server)
+        if any(each.is_exhausting for each in probe_targets([backend])):
+            # A request that has failed is the caller, and has to finish first.
+            self._reactor.call_after_batch(partial(self.reset_connections, server))
+        else:
+            self.reset_connections(server)
+        if in_use and self._role.resolves:
+            is_backup = backend.healthy and backend.is_cut_off
+            log.info(
+                "closing the connections to a backend",
+                pool=backend.pool,
+                backend=backend.name,
+                option="close_backups" if is_backup else "close_when_down",
+            )
+
+    def reset_connections(self, server: CutOffServer) -> None:
+        """Reset all that this process has open at `server`."""
+        self._reactor.catch_up()
+        clients = [client for each in self.listeners for client in each.clients]
+        reset_connections(server, self.tunnels, clients)
 
     def _end_streams(self, backend: Backend, upto: int) -> None:
         if backend.connections or backend.in_use:  # An earlier worker knows only the first.

@@ -1,0 +1,214 @@
+"""Pools that close the connections of a backend that is down, or of a backup."""
+
+import fcntl
+import socket
+import sys
+import termios
+from contextlib import suppress
+
+import pytest
+import trio
+
+from meshlb.config.loader import load
+from meshlb.model import BackendState
+from meshlb.upstream.backend import set_addresses
+from tests.runtime.proxy.messages import get
+from tests.runtime.proxy.rig import eventually, running, scripted
+from tests.runtime.proxy.tunnels.test_surplus_closing import chat
+from tests.runtime.proxy.upgrade.test_handover import RELAYS, tunnel
+from tests.runtime.proxy.wire import Origin
+
+DOWN = "close_when_down = true"
+BACKUPS = {"protocol": "tcp", "pool": "close_backups = true", "own": {"s2": "backup = true"}}
+BY_ADDRESS = 'sticky = [{ by = "source-ip" }]'
+
+
+async def connected(rig, name="s1"):
+    client, backend = await rig.exchange(b"x"), await rig.accept(name)
+    await backend.hear(b"x")
+    return client, backend
+
+
+async def reload(rig, folder, old="", new=""):
+    path = folder / "rig.toml"
+    path.write_text(path.read_text().replace(old, new, 1))
+    await rig.plane.apply(load(path))
+
+
+async def fill_buffers(client) -> None:
+    with suppress(trio.TooSlowError):
+        while True:
+            with trio.fail_after(0.1):
+                await client.stream.socket.send(bytes(1 << 16))
+
+
+def arrived_bytes(wire) -> int:
+    queued = fcntl.ioctl(wire.stream.socket.fileno(), termios.FIONREAD, bytes(4))
+    return int.from_bytes(queued, sys.byteorder)
+
+
+@pytest.mark.parametrize("relay", RELAYS)
+@pytest.mark.parametrize("kind", ["tcp", "websocket", "upload"])
+async def test_no_buffered_byte_reaches_a_backend_that_is_down(tmp_path, relay, kind):
+    protocol = "tcp" if kind == "tcp" else "http"
+    async with scripted(tmp_path, protocol=protocol, pool=DOWN, relay=relay) as rig:
+        if kind == "upload":
+            client = await rig.exchange(
+                b"PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 999999999\r\n\r\n"
+            )
+            await (backend := await rig.accept()).head()
+        else:
+            client, backend = await (connected if kind == "tcp" else tunnel)(rig)
+            await chat(client, backend)
+        await fill_buffers(client)
+        rig.backend().set_healthy(False)
+        assert rig.backend().connections == 0
+        arrived = arrived_bytes(backend)
+        assert len(await backend.broken()) <= arrived
+
+
+async def test_a_request_on_the_fast_path_gets_502(tmp_path):
+    async with scripted(tmp_path, pool=DOWN) as rig:
+        client, backend = await rig.asked()
+        await backend.answer(client)
+        await client.say(get())
+        await backend.message()
+        rig.backend().set_healthy(False)
+        assert (await client.message()).status == 502
+        await backend.broken()
+
+
+async def test_a_connection_by_http2_is_reset(tmp_path):
+    async with scripted(tmp_path, pool=f'{DOWN}\nprotocol = "h2"') as rig:
+        client = await rig.exchange(get())
+        backend = await rig.accept()
+        await backend.say(b"\0\0\0\4\0\0\0\0\0")  # SETTINGS
+        await backend.until(b"\1\5\0\0\0\1")  # HEADERS of the first stream
+        rig.backend().set_healthy(False)
+        assert (await client.message()).status == 502
+        await backend.broken()
+
+
+async def test_failed_requests_that_take_a_backend_down_close_its_tunnels(tmp_path):
+    health = 'interval = "10m"\nfailures = 1'
+    async with scripted(tmp_path, "s1", "s2", pool=DOWN, health=health, sticky=BY_ADDRESS) as rig:
+        websocket, _ = await tunnel(rig)
+        client, backend = await rig.asked()
+        await backend.say(b"HTTP/1.1 500 No\r\nContent-Length: 0\r\n\r\n")
+        assert (await client.message()).status == 500
+        await websocket.broken()
+
+
+async def test_connections_stay_until_a_reload_sets_the_option(tmp_path):
+    async with scripted(tmp_path, protocol="tcp", health='interval = "10m"\nrise = 9') as rig:
+        ends = await connected(rig)
+        rig.backend().set_healthy(False)
+        await chat(*ends)
+        await reload(rig, tmp_path, "[pool.app]", f"[pool.app]\n{DOWN}")
+        await ends[0].broken()
+
+
+async def test_maintenance_and_the_same_server_in_another_pool_close_nothing(tmp_path):
+    async with scripted(tmp_path, protocol="tcp", pool=DOWN) as rig:
+        ends = await connected(rig)
+        same = f'backend = [{{ name = "s1", address = "{rig.backend().address}" }}]'
+        await reload(rig, tmp_path, 'name = "s1"', 'name = "renamed"')
+        await reload(rig, tmp_path, "[pool.app]", f"[pool.other]\n{DOWN}\n{same}\n[pool.app]")
+        rig.backend(pool="other").set_healthy(False)
+        rig.backend("renamed").set_admin_state(BackendState.MAINTENANCE)
+        await chat(*ends)
+        rig.backend("renamed").set_healthy(False)
+        await ends[0].broken()
+
+
+async def test_a_queued_client_does_not_take_the_place_that_becomes_free(tmp_path):
+    pool = f'{DOWN}\nmax_connections = 1\nqueue_timeout = "1h"'
+    async with scripted(tmp_path, "s1", "s2", protocol="tcp", pool=pool, sticky=BY_ADDRESS) as rig:
+        await connected(rig)
+        await rig.exchange(b"queued")
+        await eventually(lambda: rig.backend().capacity.counters.waiting == 1)
+        rig.backend().set_healthy(False)
+        await (await rig.accept("s2")).hear(b"queued")
+
+
+async def test_a_client_whose_connection_is_being_opened_goes_elsewhere(tmp_path):
+    pool = f'{DOWN}\nconnect_timeout = "1m"'
+    async with scripted(tmp_path, "s1", "s2", protocol="tcp", pool=pool) as rig:
+        with rig.swallowing():
+            await rig.exchange(b"late")
+            await eventually(lambda: rig.backend().connections == 1)
+            rig.backend().set_healthy(False)
+        rig.origins["s1"].open()
+        await (await rig.accept("s2")).hear(b"late")
+
+
+async def test_only_the_failing_address_of_a_name_loses_its_connections(tmp_path):
+    first = Origin()
+    async with running(
+        tmp_path, {"s1": f"localhost:{first.port}"}, protocol="tcp", pool=DOWN
+    ) as rig:
+        rig.origins = {"s1": first, "s2": Origin("127.0.0.2", first.port)}
+        rig.plane.backend_watch.stop()
+        set_addresses(rig.backend(), [("127.0.0.1", 0), ("127.0.0.2", 0)])
+        for endpoint in rig.backend().endpoints:
+            endpoint.reason = ""
+            endpoint.set_healthy(True)
+        for _ in range(2):
+            await rig.exchange(b"x")
+        staying, failing = await rig.accept("s1"), await rig.accept("s2")
+        rig.backend().endpoints[1].set_healthy(False)
+        await failing.broken()
+        await staying.hear(b"x")
+        assert len(rig.plane.tunnels) == 1
+        await rig.leave()
+
+
+async def test_a_backup_loses_connections_and_sessions_when_the_primary_is_back(tmp_path):
+    async with scripted(tmp_path, "s1", "s2", sticky=BY_ADDRESS, **BACKUPS) as rig:
+        for _ in range(2):
+            rig.backend().set_healthy(False)
+            ends = await connected(rig, "s2")
+            rig.backend().set_admin_state(BackendState.DRAINING)
+            rig.backend().set_healthy(True)
+            await reload(rig, tmp_path)
+            await chat(*ends)
+            rig.backend().set_admin_state(BackendState.UP)
+            await ends[0].broken()
+            await connected(rig, "s1")
+        assert rig.plane.pools["app"].reserve() == {"s2": "in reserve, as a backup"}
+        await reload(rig, tmp_path, "close_backups = true")
+        assert rig.backend("s2").takes_pinned
+
+
+async def test_a_backup_takes_over_from_a_primary_that_refuses_connections(tmp_path, unhurried):
+    async with scripted(tmp_path, "s1", "s2", health='interval = "500ms"', **BACKUPS) as rig:
+        await connected(rig)
+        rig.origins["s1"].close()
+        client, _ = await connected(rig, "s2")
+        rig.origins["s1"].open()
+        await client.broken()
+
+
+async def test_a_udp_flow_ends(tmp_path):
+    health = 'interval = "10m"\nprotocol = "udp"\ntimeout = "10ms"'
+    with socket.socket(type=socket.SOCK_DGRAM) as server, socket.socket(type=server.type) as client:
+        server.bind(("127.0.0.1", 0))
+        backends = {"s1": server.getsockname()[1]}
+        async with running(tmp_path, backends, protocol="udp", pool=DOWN, health=health) as rig:
+            client.sendto(b"x", (rig.address.host, rig.address.port))
+            await eventually(lambda: rig.backend().connections == 1)
+            rig.backend().set_healthy(False)
+            assert rig.backend().connections == 0
+
+
+async def test_a_backend_is_reported_down_only_after_all_processes_have_left_it(tmp_path):
+    async with scripted(tmp_path, protocol="tcp", pool=DOWN, health='interval = "50ms"') as rig:
+        have_left = trio.Event()
+        rig.plane.backend_watch.await_processes_by(have_left.wait)
+        rig.origins["s1"].close()
+        await eventually(lambda: rig.backend().is_cut_off)
+        assert rig.backend().healthy
+        have_left.set()
+        await eventually(lambda: not rig.backend().healthy)
+        rig.origins["s1"].open()
+        await eventually(lambda: rig.backend().takes_new)
