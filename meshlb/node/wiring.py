@@ -454,8 +454,8 @@ class Node:
             nursery.start_soon(self._handle_signals, nursery)
             if self._is_first:
                 await parts.nursery.start(self._serve_clients)
-                for line in () if parts.inheritance is None else parts.inheritance.earlier_lines:
-                    self.serving.earlier.adopt(line)
+                if parts.inheritance is not None:
+                    parts.inheritance.equip(self.serving)
             await nursery.start(self.mesh.run)
             if self.voting is not None:
                 nursery.start_soon(self.voting.run)

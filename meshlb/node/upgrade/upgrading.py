@@ -10,6 +10,7 @@ Owns both sides of the protocol. Over a socket pair, the two processes send thes
                     names the version of these lines
     old   watched   which process the node's supervisor watches, see `supervision.signals`
     old   redis     its Redis clients, see `redis.upgrade.client_handover`
+    old   flows …   its UDP flows, see `proxy.upgrade.flow_handover`; only if `hello` asks for them
     new             opens the store, joins, and accepts clients once its table is in sync
     new   ready     the number of its processes that serve clients
     old   line …    sockets that connect each process that serves here with one there, and each of
@@ -52,6 +53,7 @@ from meshlb.node.supervision.signals import Supervision
 from meshlb.node.upgrade.container import ends_its_container
 from meshlb.node.upgrade.handoff import NodeState
 from meshlb.node.upgrade.new_program import NewProgram
+from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
 from meshlb.store.directory import StoreDirectory
 from meshlb.workers.upgrade import earlier_line
 
@@ -179,6 +181,7 @@ async def _start(argv: Sequence[str], who: Mapping[str, Any]) -> "Successor":
             successor.admin = hello.facts.get("admin")
             successor.redis_abilities = {each for each in ABILITIES if hello.facts.get(each)}
             successor.knows_earlier = earlier_line.VERSION in hello.facts.get("earlier", ())
+            successor.takes_flows = successor.knows_earlier and "flows" in hello.facts
         if hello.what == "faults":
             raise UpgradeError("the new program rejects the configuration", hello.facts)
         if hello.what != "hello" or hello.facts["conversation"] != CONVERSATION:
@@ -214,6 +217,7 @@ class Successor:
         admin: the address of the admin API in its configuration; None if it does not send one.
         redis_abilities: what it can take over of Redis clients; see `redis_service.ABILITIES`.
         knows_earlier: whether it can look after processes that keep their connections.
+        takes_flows: whether it can continue UDP flows; releases up to 0.3.2 cannot.
     """
 
     def __init__(self, program: NewProgram, service: ParcelService) -> None:
@@ -221,7 +225,7 @@ class Successor:
         self._service = service
         self.admin: str | None = None
         self.redis_abilities: set[str] = set()
-        self.knows_earlier = False
+        self.knows_earlier = self.takes_flows = False
         self._its_lines: list[socket.socket] = []
 
     @property
@@ -262,15 +266,7 @@ class Successor:
         """
         try:
             sockets = _sockets(serving, listening, directory, state)
-            sockets.facts["names"] = self.program.has_launcher
-            sockets.facts["earlier"] = self.knows_earlier
-            await self._service.send(sockets)
-            if self.knows_earlier:
-                await self._send_lines(self._its_lines)
-            for parcel in others:
-                await self._service.send(parcel)
-            with trio.fail_after(READY_S_MAX):
-                ready = await self._hear("ready")
+            ready = await self._make_ready(serving, sockets, others)
             log.info("upgrade: the new process is serving", pid=self.pid)
             deadline = trio.current_time() + timeout_s
             lines = await self._connect(serving.accepting_processes, ready.facts["hands"])
@@ -293,6 +289,29 @@ class Successor:
             log.error("upgrade: some connections could not be moved", reasons=hindered)
         if not lingers and (hindered or serving.earlier.all):
             await serving.drain(timeout_s=max(0.0, deadline - trio.current_time()))
+
+    async def _make_ready(
+        self, serving: Serving, sockets: Parcel, others: Sequence[Parcel]
+    ) -> Parcel:
+        """Send all that the new process needs before it serves, and return its `ready`."""
+        flows = release_flows(serving.plane) if self.takes_flows else []
+        sockets.facts["names"] = self.program.has_launcher
+        sockets.facts["earlier"] = self.knows_earlier
+        sockets.facts["flows"] = len(flows)
+        try:
+            with trio.fail_after(READY_S_MAX):
+                await self._service.send(sockets)
+                if self.knows_earlier:
+                    await self._send_lines(self._its_lines)
+                for parcel in (*others, *flows):
+                    await self._service.send(parcel)
+                ready = await self._hear("ready")
+        except BaseException:
+            adopt_flows(serving.plane, flows)
+            raise
+        for parcel in flows:
+            parcel.close()
+        return ready
 
     async def _send_lines(self, lines: Sequence[socket.socket]) -> None:
         """Send the other ends of `earlier_line`s, and close them here."""
@@ -373,6 +392,7 @@ class NodeHandoff:
         self._service = service
         self.earlier_lines: Sequence[socket.socket] = ()
         self.redis_clients: Sequence[ParkedClient] = ()
+        self._flows: list[Parcel] = []
         self._watched: Parcel | None = None
         self._will_be_named = False
         """Whether the previous process will tell systemd of this one."""
@@ -405,6 +425,7 @@ class NodeHandoff:
             "admin": str(settings.admin.bind),
             **dict.fromkeys(ABILITIES, True),
             "named": True,
+            "flows": True,
             "earlier": [earlier_line.VERSION],
         }
         await self._service.send(Parcel("hello", hello))
@@ -415,7 +436,16 @@ class NodeHandoff:
             self._watched = await self._service.expect("watched")
             # Subscribers have to be here before any client can publish.
             self.redis_clients = _clients_in(await self._service.expect("redis"))
+            for _ in range(sockets.facts.get("flows", 0)):
+                self._flows.append(await self._service.expect("flows"))
         return sockets
+
+    def equip(self, serving: Serving) -> None:
+        """Give `serving`, which accepts no clients yet, the earlier processes and the UDP flows."""
+        for line in self.earlier_lines:
+            serving.earlier.adopt(line)
+        flows, self._flows = self._flows, []
+        adopt_flows(serving.plane, flows)
 
     async def take(
         self,

@@ -209,16 +209,12 @@ class ClientRegister:
         """The connections that are open now, without tunnels."""
         return [client for each in self._listeners() for client in each.connections]
 
-    def by_listener(
-        self, names: Iterable[str]
-    ) -> dict[str, tuple[list[ReactorStream], list[Tunnel]]]:
-        """Return the connections and tunnels of these listeners, and of their predecessors."""
-        found: dict[str, tuple[list[ReactorStream], list[Tunnel]]] = {
-            name: ([], []) for name in names
-        }
+    def by_listener(self, names: Iterable[str]) -> dict[str, tuple[list[Client], list[Tunnel]]]:
+        """Return the clients and tunnels of these listeners, and of their predecessors."""
+        found: dict[str, tuple[list[Client], list[Tunnel]]] = {name: ([], []) for name in names}
         for each in self._listeners():
             if each.name in found:
-                found[each.name][0].extend(each.connections)
+                found[each.name][0].extend(each)
         for tunnel in self.tunnels:
             if tunnel.terms.host.name in found:
                 found[tunnel.terms.host.name][1].append(tunnel)

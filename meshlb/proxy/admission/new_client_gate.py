@@ -63,14 +63,20 @@ class NewClientGate:
         """Return whether this IP address may open another connection or flow; count a refusal."""
         if not self.checks_address:
             return True
+        if (reason := self.refusal_of(client)) is not None:
+            self.count_refused(client, reason)
+        return reason is None
+
+    def refusal_of(self, client: str) -> Reason | None:
+        """Do as `admit`, but return the reason of a refusal, which the caller counts."""
+        if not self.checks_address:
+            return None
         address, rate = client.encode(), self._rate
         if not self.guards.has_place_for(address):
-            self.count_refused(client, Reason.ADDRESS_DENIED)
-            return False
+            return Reason.ADDRESS_DENIED
         if rate is not None and not rate.admit(key_of_address(address), self._reactor.now):
-            self.count_refused(client, Reason.RATE_LIMIT)
-            return False
-        return True
+            return Reason.RATE_LIMIT
+        return None
 
     def count_refused(self, client: str, reason: Reason) -> None:
         """Count and log a client that is turned away."""

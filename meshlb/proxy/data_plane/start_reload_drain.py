@@ -403,12 +403,15 @@ class DataPlane:
     def review_clients(self, listeners: Collection[str]) -> None:
         """Let the guards of these listeners check their connected clients."""
         changed = {
-            each.name: each for each in reversed(self.stream_listeners) if each.name in listeners
+            (each.name, type(each)): each
+            for each in reversed([*self.listeners])
+            if each.name in listeners
         }
         if not changed:
             return
-        for name, (connections, tunnels) in self.clients.by_listener(changed).items():
-            changed[name].review(connections, tunnels)
+        clients = self.clients.by_listener(listeners)
+        for listener in changed.values():
+            listener.review(*clients[listener.name])
 
     def _watch_failover(self, pools: Iterable[Pool]) -> None:
         for pool in pools if self._role.resolves else ():
@@ -446,6 +449,9 @@ class DataPlane:
     def _end_streams(self, backend: Backend, upto: int) -> None:
         if backend.connections or backend.in_use:  # An earlier worker knows only the first.
             end_event_streams(self.clients.connections, backend, upto)
+            for listener in self.listeners:
+                if not isinstance(listener, StreamListener):
+                    listener.leave_drained(backend, upto)
 
     def _set_up_listener(
         self, change: PreparedChange, settings: ListenerSettings, listener: Listener | None

@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from meshlb.config.schema import ListenerSettings
-from meshlb.net.stream import ReactorStream
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.proxy.admission.client_guards import ClosedGuards, Guards
+from meshlb.proxy.admission.client_register import Client
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.proxy.http2.connection import Http2Connection
@@ -80,7 +80,7 @@ class StreamListener:
 
     # Changes of the guards
 
-    def review(self, clients: Sequence[ReactorStream], tunnels: Sequence[Tunnel]) -> None:
+    def review(self, clients: Sequence[Client], tunnels: Sequence[Tunnel]) -> None:
         """Disconnect clients of this listener or its predecessor that are no longer admitted."""
         self._reactor.catch_up()
         self.context.gate.judged_at = self._reactor.now
@@ -92,7 +92,7 @@ class StreamListener:
         self._reactor.in_turns(clients, partial(self._review_client, guards))
         self._reactor.in_turns(tunnels, self._review_tunnel)
 
-    def _review_client(self, guards: Guards | None, client: ReactorStream) -> None:
+    def _review_client(self, guards: Guards | None, client: Client) -> None:
         # The others are in a handshake, after which `ProtocolChoice` checks them.
         if isinstance(client, (Http1Connection, Http2Connection, TcpClient)):
             client.review(guards or self.guards)

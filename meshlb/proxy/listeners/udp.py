@@ -8,356 +8,38 @@ same `NewClientGate` as a connection, and is entered in the same register.
 UDP does not signal an end, so a flow ends when it has been silent for a while. Source addresses can
 be forged, so a full table must not shut out new clients: the flow whose client has been silent for
 the longest time is closed.
-
-States of a flow:
-
-    deciding  a backend is chosen by the client's address, and claimed if the cluster has to agree;
-              `_sock` is None, and a few datagrams are buffered
-              → open (a backend is known), closed (no backend is available)
-    open      datagrams are forwarded immediately
-              → deciding (the backend has failed, or accepts the flow no longer), closed
 """
 
 import math
 import socket
 from collections import OrderedDict
-
-import structlog
-import trio
+from collections.abc import Sequence
 
 from meshlb.config.schema import ListenerSettings
-from meshlb.core.affinity.backend_chooser import Decision
-from meshlb.counters import AT_LISTENER
-from meshlb.errors import UpstreamError
-from meshlb.model import BackendName
 from meshlb.net.descriptors import left_to_flows
 from meshlb.net.reactor import READ, end_failed
-from meshlb.net.sockets.tcp import address_of, is_ip, is_silent
+from meshlb.net.sockets.tcp import address_of, is_silent
 from meshlb.net.sockets.udp import (
     DATAGRAM_BYTES_MAX,
     Ancillary,
     Source,
-    connect_udp,
     dropped_by_kernel,
     enlarge_queue,
-    open_udp,
     receive,
     receive_destinations,
 )
-from meshlb.outcomes import SILENT_S, WAITED_S, Reason
+from meshlb.outcomes import Reason
 from meshlb.proxy.admission.client_guards import Guards
+from meshlb.proxy.admission.client_register import Client
 from meshlb.proxy.context.listener_context import RECHECK_S_MAX, ListenerContext
-from meshlb.proxy.logs.request_counts import forget_outcomes, place_of
+from meshlb.proxy.listeners.udp_flow import MovingFlow, UdpFlow
+from meshlb.proxy.logs.request_counts import forget_outcomes
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
+from meshlb.tunnel.tunnel import Tunnel
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.discovery.unknown_backends import UnknownBackend
-from meshlb.upstream.outcome import UNREACHED, UNUSED, BackendVerdict, VisitOutcome
-
-WAITING_MAX = 256
-"""The most datagrams of a flow that wait for a decision; later ones are dropped.
-
-A client that wakes up to send logs sends many of them in the milliseconds that its claim takes.
-"""
-
-CLAIMS_MAX = 2
-"""The most claims that a flow makes before it uses a backend without agreement, or gives up."""
-
-SERVED_EVERY_S = 0.1
-"""A flow with replies is counted as served at most this often, which keeps a busy one fast."""
-
-REPLIES_PER_EVENT_MAX = 32
-DRAIN_QUIET_S = 1.0
-"""A flow that has been silent for this long does not delay a drain."""
-
-
-class UdpFlow:
-    """One client of a `UdpListener`.
-
-    Attributes:
-        progress_at: monotonic seconds of the last datagram in either direction.
-    """
-
-    __slots__ = (
-        "_answering",
-        "_asked_at",
-        "_backend",
-        "_claims",
-        "_client",
-        "_deciding",
-        "_decision",
-        "_failed",
-        "_failed_endpoints",
-        "_listener",
-        "_place",
-        "_scope",
-        "_served_at",
-        "_sock",
-        "_waiting",
-        "closed",
-        "key",
-        "progress_at",
-        "source",
-    )
-
-    def __init__(
-        self, listener: "UdpListener", key: object, source: Source, answering: Ancillary
-    ) -> None:
-        """Start the flow of `source`, identified by `key`.
-
-        `answering` sets the source of replies.
-        """
-        self._listener = listener
-        self._answering = answering
-        self._client = source[0].encode()
-        self._decision: Decision[Backend] = Decision(None)
-        self._backend: Backend | None = None
-        self._deciding = False
-        self._place = AT_LISTENER
-        self._asked_at = 0.0  # When the oldest unanswered datagram came; 0: there is none.
-        self._served_at = -math.inf
-        self._failed: set[BackendName] = set()
-        self._failed_endpoints: list[Backend] = []
-        self._claims = 0
-        self._scope: trio.CancelScope | None = None
-        self._sock: socket.socket | None = None
-        self._waiting: list[bytes] = []
-        self.closed = False
-        self.key = key
-        self.source = source
-        self.progress_at = listener.reactor.now
-        listener.reactor.schedule(self, self.progress_at + min(listener.recheck_s, SILENT_S))
-
-    # Datagrams from the client
-
-    def forward(self, datagram: memoryview) -> None:
-        """Forward a datagram of the client."""
-        now = self.progress_at = self._listener.reactor.now
-        if not self._asked_at:
-            self._asked_at = now
-        elif now - self._asked_at >= SILENT_S:
-            self._count(Reason.UNANSWERED)
-        if self._backend is not None and not self._backend.takes_pinned:
-            self._leave_backend()
-        self._forward(datagram)
-        if self._sock is None and not self._deciding:
-            self._decide()
-
-    def _count(self, reason: Reason) -> None:
-        """Count what has become of the datagrams since the last outcome."""
-        self._asked_at = 0.0
-        self._listener.listener_counters.count(reason, self._place)
-
-    def _forward(self, datagram: memoryview | bytes) -> None:
-        """Send a datagram, or buffer it until it can be sent."""
-        if self._sock is not None:
-            self._send(self._sock, datagram)
-        else:
-            self._enqueue(bytes(datagram))
-
-    def _enqueue(self, datagram: bytes) -> None:
-        if len(self._waiting) < WAITING_MAX and self._listener.may_wait(len(datagram)):
-            self._waiting.append(datagram)
-        else:
-            self._listener.count_dropped("waiting")
-
-    def _send(self, sock: socket.socket, datagram: memoryview | bytes) -> None:
-        try:
-            sock.send(datagram)
-        except (ConnectionRefusedError, InterruptedError):
-            # The error belongs to an earlier datagram; this one has not been sent.
-            self._redispatch(bytes(datagram))
-        except OSError:
-            # The queue is full, the datagram too long, or there is no route; networks lose
-            # datagrams, too.
-            self._listener.count_dropped("unsent")
-        else:
-            self._listener.counters.relayed_up_bytes += len(datagram)
-
-    # Choosing a backend
-
-    def _decide(self) -> None:
-        listener = self._listener
-        listener.reactor.catch_up()
-        self._deciding = True
-        self._claims = 0
-        self._failed.clear()
-        self._failed_endpoints.clear()
-        self._decision = listener.chooser.route(None, self._client, listener.context.table_now)
-        if self._decision.pin is not None:
-            listener.counters.pins_hit += 1
-        self._follow_decision()
-
-    def claimed(self) -> None:
-        """Continue with the backend on which the cluster has agreed."""
-        if not self.closed:
-            self._follow_decision()
-
-    def _follow_decision(self) -> None:
-        decision, listener = self._decision, self._listener
-        backend = decision.backend
-        if decision.proposal is not None and self._claims >= CLAIMS_MAX:
-            listener.chooser.without_pin(decision, self._failed)
-            backend = decision.backend
-        if decision.proposal is not None:
-            self._claims += 1
-            listener.connector.claim_soon(decision, self)
-        elif backend is None:
-            self._give_up(Reason.NO_QUORUM if decision.refusal else Reason.NO_BACKEND)
-        elif backend.name in self._failed:
-            # The cluster insists on the backend that has just failed here.
-            listener.chooser.redirect(decision, self._failed)
-            self._follow_decision()
-        elif is_ip(backend.address.host):
-            try:
-                self._open(backend, open_udp(backend.address))
-            except UpstreamError as error:
-                self._give_up(error.outcome)
-        else:
-            listener.context.nursery.start_soon(self._connect, backend)
-
-    def _give_up(self, reason: Reason) -> None:
-        """Drop the buffered datagrams, because no backend is available."""
-        self._listener.count_dropped("no-backend", len(self._waiting))
-        if not self._failed:  # Otherwise `_redispatch` has counted it.
-            self._place = place_of(self._listener.pools.main, None)
-            self._count(reason)
-        self.close()
-
-    async def _connect(self, backend: Backend) -> None:
-        try:
-            with trio.CancelScope() as self._scope:
-                if isinstance(backend, UnknownBackend):
-                    await self._listener.connector.identify(self._decision, backend)
-                    if not self.closed:
-                        self._follow_decision()
-                    return
-                try:
-                    if backend.endpoints:
-                        endpoints = self._listener.connector.endpoints
-                        found = await endpoints.find(self._decision, self._failed_endpoints)
-                        backend = found or backend
-                    sock = await connect_udp(backend.address)
-                except UpstreamError as error:
-                    self._give_up(error.outcome)
-                    return
-                self._open(backend, sock)
-        except Exception:
-            end_failed(self)
-        finally:
-            self._scope = None
-
-    def _open(self, backend: Backend, sock: socket.socket) -> None:
-        if self.closed:
-            sock.close()
-            return
-        self._deciding = False
-        self._sock, self._backend = sock, backend
-        self._place = place_of(self._listener.pools.main, backend)
-        backend.enter()
-        self._listener.reactor.catch_up()
-        self._listener.reactor.register(sock.fileno(), self._on_replies, READ)
-        waiting, self._waiting = self._waiting, []
-        for datagram in waiting:
-            self._listener.waits_no_longer(len(datagram))
-            self._forward(datagram)
-
-    def _redispatch(self, *unsent: bytes) -> None:
-        """Choose another backend for `unsent` datagrams, because the port of this one is closed."""
-        backend, listener = self._backend, self._listener
-        assert backend is not None
-        self._count(Reason.PORT_UNREACHABLE)
-        self._leave_backend(UNREACHED)
-        self._deciding = True
-        for datagram in unsent:
-            self._enqueue(datagram)
-        listener.counters.redispatches += 1
-        if backend.whole is not backend:
-            self._failed_endpoints.append(backend)
-            if len(self._failed_endpoints) < len(backend.whole.endpoints):
-                self._follow_decision()
-                return
-        self._failed.add(backend.name)
-        listener.chooser.redirect(self._decision, self._failed)
-        self._follow_decision()
-
-    def _leave_backend(self, outcome: VisitOutcome = UNUSED) -> None:
-        sock, self._sock = self._sock, None
-        backend, self._backend = self._backend, None
-        if sock is not None and backend is not None:
-            self._listener.reactor.unregister(sock.fileno())
-            sock.close()
-            backend.leave(outcome)
-
-    # Datagrams from the backend
-
-    def _on_replies(self, event: int) -> None:
-        listener = self._listener
-        for _ in range(REPLIES_PER_EVENT_MAX):
-            if self._sock is None:
-                return
-            try:
-                size = self._sock.recv_into(listener.buffer)
-            except BlockingIOError:
-                return
-            except OSError:
-                self._redispatch()
-                return
-            now = self.progress_at = listener.reactor.now
-            self._asked_at = 0.0
-            if now - self._served_at >= SERVED_EVERY_S:
-                self._served_at = now
-                self._count(Reason.SERVED)
-            self._claims = 0
-            self._failed.clear()
-            self._failed_endpoints.clear()
-            if self._backend is not None and self._backend.failures:
-                self._backend.record(BackendVerdict.GOOD)
-            listener.reply(self.source, self._answering, size)
-
-    # Time-outs
-
-    def check_deadline(self, now: float) -> float | None:
-        """End a silent flow, and renew the pin of an active one."""
-        if self.closed:
-            return None
-        listener = self._listener
-        if self._asked_at and now - self._asked_at >= WAITED_S:
-            self._count(Reason.UNANSWERED)
-        quiet_s = DRAIN_QUIET_S if listener.clients.draining else listener.timeouts.idle_s
-        if now >= self.progress_at + quiet_s:
-            self.close()
-            return None
-        listener.chooser.renew(self._decision, listener.context.table_now)
-        rule, recheck_s = self._decision.rule, listener.recheck_s
-        if self._backend is not None:
-            recheck_s = RECHECK_S_MAX if rule is None else rule.ttl_s / RENEWALS_PER_TTL
-        return min(self.progress_at + quiet_s, now + min(recheck_s, RECHECK_S_MAX))
-
-    def drain(self) -> None:
-        """End the flow once it has been silent for `DRAIN_QUIET_S`."""
-        reactor = self._listener.reactor
-        reactor.schedule(self, reactor.now + DRAIN_QUIET_S)
-
-    def cut(self) -> None:
-        """End the flow, as the node stops."""
-        self.close()
-
-    def abort(self) -> None:
-        """End the flow. This is the reactor's last resort."""
-        self.close()
-
-    def close(self) -> None:
-        """End the flow. A later datagram of the client begins a new one."""
-        if not self.closed:
-            self.closed = True
-            self._leave_backend()
-            waiting, self._waiting = self._waiting, []
-            self._listener.waits_no_longer(sum(map(len, waiting)))
-            self._listener.forget(self)
-            if self._scope is not None:
-                self._scope.cancel()
-
+from meshlb.upstream.health.closed_port import opens_again
+from meshlb.upstream.pool import Pool
 
 DATAGRAMS_PER_EVENT_MAX = 64
 """How many datagrams are read before others have their turn."""
@@ -366,9 +48,14 @@ READS_MAX = 1_024
 """The most reads of this size that empty a socket's queue, which holds less than that."""
 
 WAITING_BYTES_MAX = 4 << 20
-"""The most bytes of all datagrams of a listener that wait for a decision."""
+"""The most bytes of all datagrams of a listener that wait for a backend."""
 
-log = structlog.get_logger()
+REFUSED_S = 1.0
+"""A refused source counts as one client for this long, however many datagrams it sends."""
+
+REFUSED_MAX = 256
+"""The most refused sources that count as clients in that time. Addresses can be forged, so further
+ones count only as dropped datagrams."""
 
 
 class UdpListener:
@@ -376,6 +63,8 @@ class UdpListener:
 
     Attributes:
         buffer: the buffer into which datagrams are read, one at a time.
+        closed_ports: the backends that may be restarting, each with the flows that wait for it.
+        arriving: the flows of the previous process, which `listen` continues.
         recheck_s: how often a flow is checked for time-outs until it has its backend and rule.
         tls: None, because datagrams have no TLS.
     """
@@ -403,6 +92,10 @@ class UdpListener:
         self._view = memoryview(self.buffer)
         self._serves = serves_datagrams
         self._flows: OrderedDict[object, UdpFlow] = OrderedDict()
+        self.closed_ports: dict[Backend, dict[UdpFlow, None]] = {}
+        self.arriving: list[MovingFlow] = []
+        self._refused: set[Source] = set()
+        self._refused_until = -math.inf
         self._waiting_bytes = 0
         self._reading = False
         self._is_wildcard = False
@@ -413,27 +106,32 @@ class UdpListener:
         self, settings: ListenerSettings, pools: ListenerPools, *, tls: object = None
     ) -> None:
         """Use other settings from now on; flows keep their backends. `tls` is ignored."""
-        self.pools, pool = pools, pools.main
+        self.pools = pools
         forget_outcomes(self.listener_counters, pools.every)
         self.context.apply(settings, pools, address=self.address, has_tls=False)
         self.timeouts = settings.timeouts
         guards = Guards(self.context, None)
         flows_max = min(settings.max_connections, left_to_flows())
         self.context.gate.apply(guards, pools.limit, max_connections=flows_max)
-        if guards.has_address_rules:
-            self.reactor.in_turns(list(self._flows.values()), self._review)
         self.recheck_s = min(
             RECHECK_S_MAX,
             settings.timeouts.idle_s,
-            *(rule.ttl_s / RENEWALS_PER_TTL for rule in pool.rules),
+            *(
+                rule.ttl_s / RENEWALS_PER_TTL
+                for pool in pools.every.values()
+                for rule in pool.rules
+            ),
         )
-        self.chooser = pool.chooser
-        self.connector = pool.connector
 
-    def _review(self, flow: UdpFlow) -> None:
-        """End `flow` if its client would be refused today."""
-        if not self.context.gate.guards.has_place_for(flow.source[0].encode()):
-            flow.close()
+    def review(self, clients: Sequence[Client], tunnels: Sequence[Tunnel]) -> None:
+        """End the flows among `clients` that are no longer admitted."""
+        flows = [client for client in clients if isinstance(client, UdpFlow)]
+        self.reactor.in_turns(flows, lambda flow: flow.review(self.context.gate.guards))
+
+    @property
+    def flows(self) -> list[UdpFlow]:
+        """The open flows; the one that has been silent for the longest time is first."""
+        return list(self._flows.values())
 
     @property
     def settings(self) -> ListenerSettings:
@@ -458,6 +156,20 @@ class UdpListener:
             if self._is_wildcard:
                 receive_destinations(self._sock)
             self.reactor.register(self._sock.fileno(), self._on_datagrams)
+            self._adopt_arriving()
+
+    def _adopt_arriving(self) -> None:
+        self.reactor.catch_up()
+        arriving, self.arriving = self.arriving, []
+        for state, sock in arriving:
+            source: Source = tuple(state["source"])
+            answering = [(level, kind, value) for level, kind, value in state["answering"]]
+            key = (source, answering[0][2]) if answering else source
+            flow = self._add_flow(key, source, answering)
+            try:
+                flow.adopt(state, sock)
+            except Exception:
+                end_failed(flow)
 
     def set_socket(self, sock: socket.socket) -> None:
         """Own `sock`, which may be the current socket."""
@@ -530,7 +242,7 @@ class UdpListener:
         elif (flow := self._open_flow(key, source, answering)) is None:
             return
         try:
-            flow.forward(self._view[:size])
+            flow.forward(self.buffer[:size])
         except Exception:
             end_failed(flow)
 
@@ -539,16 +251,46 @@ class UdpListener:
         if self.clients.draining:
             self.count_dropped("draining")
             return None
-        self.listener_counters.accepted += 1
-        gate = self.context.gate
-        if not gate.admit(source[0]):
+        if (reason := self.context.gate.refusal_of(source[0])) is not None:
+            self._refuse(source, reason)
             return None
-        if gate.is_full:
+        self.listener_counters.accepted += 1
+        return self._add_flow(key, source, answering)
+
+    def _refuse(self, source: Source, reason: Reason) -> None:
+        self.counters.datagrams_dropped["refused"] += 1
+        now = self.reactor.now
+        if now >= self._refused_until:
+            self._refused, self._refused_until = set(), now + REFUSED_S
+        if source not in self._refused and len(self._refused) < REFUSED_MAX:
+            self._refused.add(source)
+            self.listener_counters.accepted += 1
+            self.context.gate.count_refused(source[0], reason)
+
+    def _add_flow(self, key: object, source: Source, answering: Ancillary) -> UdpFlow:
+        if self.context.gate.is_full:
             self.count_dropped("flow-evicted")
             next(iter(self._flows.values())).close()
         flow = self._flows[key] = UdpFlow(self, key, source, answering)
         self.clients.enter(flow)
         return flow
+
+    def watch_port(self, pool: Pool, backend: Backend) -> None:
+        """Keep `backend` in `closed_ports` until it is back, or has had its time to restart."""
+        if backend not in self.closed_ports:
+            self.closed_ports[backend] = {}
+            self.context.nursery.start_soon(self._wait_for_port, backend)
+            pool.connector.log_restart(backend, Reason.PORT_UNREACHABLE.words)
+
+    async def _wait_for_port(self, backend: Backend) -> None:
+        is_back = await opens_again(backend)
+        self.reactor.catch_up()
+        flows = self.closed_ports.pop(backend)
+        self.reactor.in_turns(flows, lambda flow: flow.end_wait(backend, is_back=is_back))
+
+    def leave_drained(self, backend: Backend, upto: int) -> None:
+        """End the flows that an order of `BackendClosing.close` covers."""
+        self.reactor.in_turns(self.flows, lambda flow: flow.leave_drained(backend, upto))
 
     def reply(self, source: Source, answering: Ancillary, size: int) -> None:
         """Send the first `size` bytes of the buffer to a client."""

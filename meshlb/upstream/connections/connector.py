@@ -615,24 +615,28 @@ class Connector:
                 latest = error
             tried_at = own_time.current_time() - latest.took_s  # After any wait in this node.
             begun_at = min(begun_at, tried_at)
-            is_first = outage.note_refusal(tried_at) and latest.may_be_restart
-            if is_first and (fields := self._log_fields("restart", backend, latest)):
-                log.info("backend refuses connections; it may be restarting", **fields)
+            if outage.note_refusal(tried_at) and latest.may_be_restart:
+                self.log_restart(backend, str(latest))
             if not latest.may_be_restart or (wish.is_free and has_other):
                 break
             until = RESTART_S_MAX + (min(outage.since, begun_at) if has_other else begun_at)
             backend.whole.on_failure(backend)
         backend.record(BackendVerdict.UNREACHED)
-        if fields := self._log_fields("failure", backend, latest):
+        if fields := self._log_fields("failure", backend, str(latest)):
             log.info("cannot connect to a backend", **fields)
         raise latest
 
-    def _log_fields(self, kind: str, backend: Backend, error: UpstreamError) -> dict[str, object]:
+    def log_restart(self, backend: Backend, reason: str) -> None:
+        """Log that clients begin to wait for `backend`."""
+        if fields := self._log_fields("restart", backend, reason):
+            log.info("backend refuses connections; it may be restarting", **fields)
+
+    def _log_fields(self, kind: str, backend: Backend, reason: str) -> dict[str, object]:
         """Return the fields of a log line; empty if one like it was logged just before."""
-        times = self._throttle.due(trio.current_time(), (kind, backend.name, str(error)))
+        times = self._throttle.due(trio.current_time(), (kind, backend.name, reason))
         if not times:
             return {}
-        return {"pool": self._pool, "backend": backend.name, "reason": str(error), "times": times}
+        return {"pool": self._pool, "backend": backend.name, "reason": reason, "times": times}
 
     async def _reach(self, backend: Backend, wish: "_Requirements", timeout_s: float) -> Upstream:
         capacity, turn = backend.whole.capacity, wish.turn

@@ -69,4 +69,4 @@ async def test_a_flow_ends_when_its_address_is_refused_and_cannot_evict_another(
         await rig.exchange(admitted, "s1")
         await rig.send(refused, b"refused")
         await rig.exchange(admitted, "s1")
-        assert not rig.dropped
+        assert rig.dropped == {"refused": 1}

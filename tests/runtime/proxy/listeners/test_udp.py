@@ -18,11 +18,10 @@ from meshlb.net.sockets.udp import DATAGRAM_BYTES_MAX, enlarge_queue
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.listeners.udp import (
     DATAGRAMS_PER_EVENT_MAX,
-    REPLIES_PER_EVENT_MAX,
     WAITING_BYTES_MAX,
-    WAITING_MAX,
     UdpListener,
 )
+from meshlb.proxy.listeners.udp_flow import REPLIES_PER_EVENT_MAX, WAITING_MAX
 from meshlb.upstream.backend import Backend
 from tests.descriptors import descriptors_left, open_descriptors
 from tests.runtime.proxy.patience import NEVER_S, patient_reactor
@@ -112,7 +111,11 @@ class Rig:
 
 @asynccontextmanager
 async def running(
-    *names: str, bind: str = "127.0.0.1:0", listener: str = "", pool: str = ""
+    *names: str,
+    bind: str = "127.0.0.1:0",
+    listener: str = "",
+    pool: str = "",
+    is_probed: bool = True,
 ) -> AsyncIterator[Rig]:
     host = "::1" if bind.startswith("[") else "127.0.0.1"
     ports = {name: Port(host) for name in names or ("s1",)}
@@ -121,11 +124,11 @@ async def running(
         f'[[pool.app.backend]]\nname = "{name}"\naddress = "{shown}:{port.port}"'
         for name, port in ports.items()
     )
+    probes = 'interval = "50ms"\nfall = 2' if is_probed else 'interval = "5m"'
     settings = parse(
         f'[[listener]]\nname = "dns"\nbind = "{bind}"\nprotocol = "udp"\npool = "app"\n{listener}\n'
         f"[pool.app]\n{pool}\n"
-        '[pool.app.health]\ninterval = "50ms"\ntimeout = "20ms"\nprotocol = "udp"\nfall = 2\n'
-        + backends,
+        f'[pool.app.health]\ntimeout = "20ms"\nprotocol = "udp"\n{probes}\n' + backends,
         directory=Path("/nowhere"),
     )
     table, reactor = DictTable(), patient_reactor()
@@ -382,13 +385,13 @@ async def test_a_flow_that_strikes_a_bug_ends_and_the_others_go_on():
     async with running() as rig:
         well, ill = rig.client(), rig.client()
         await rig.exchange(well, "s1")
-        listener = rig.plane.listeners.current[0]
-        listener.chooser.route, route = (lambda *_: 1 / 0), listener.chooser.route
+        chooser = rig.plane.pools["app"].chooser
+        chooser.route, route = (lambda *_: 1 / 0), chooser.route
         with capture_logs() as logs:
             await rig.send(ill, b"question")
             await eventually(lambda: bool(logs))
         assert [line["event"] for line in logs] == ["internal error on a connection; closing it"]
-        listener.chooser.route = route
+        chooser.route = route
         await rig.exchange(well, "s1")
         await rig.exchange(ill, "s1")
 

@@ -1,0 +1,575 @@
+"""Serves one client of a UDP listener: chooses its backend, and forwards its datagrams.
+
+Owns the socket towards the backend, and the datagrams that wait for it. Must not know the listening
+socket, or other flows. Its states:
+
+    deciding  a pool and a backend are chosen by the client's address, and claimed if the cluster
+              has to agree; `_sock` is None, and datagrams are buffered
+              → open (a backend is known), closed (no backend is available)
+    open      datagrams are forwarded immediately
+              → held (the backend's port is closed), deciding (it has failed otherwise, or accepts
+              the flow no longer), closed
+    held      the backend may be restarting; the socket stays, and datagrams are buffered
+              → open (it is back), deciding (it is not), closed
+"""
+
+import math
+import socket
+from collections.abc import Container
+from typing import TYPE_CHECKING, Any
+
+import trio
+
+from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.split import Split
+from meshlb.core.connection_line import ConnectionLine, EndedBy
+from meshlb.counters import AT_LISTENER
+from meshlb.errors import UpstreamError
+from meshlb.model import BackendName, PoolName
+from meshlb.net.reactor import READ, end_failed
+from meshlb.net.sockets.tcp import is_ip
+from meshlb.net.sockets.udp import (
+    Ancillary,
+    Source,
+    connect_udp,
+    open_udp,
+)
+from meshlb.outcomes import SILENT_S, WAITED_S, Reason
+from meshlb.proxy.admission.client_guards import Guards
+from meshlb.proxy.context.listener_context import RECHECK_S_MAX
+from meshlb.proxy.listeners.pool_choice import agreed_pool, pool_at_once
+from meshlb.proxy.logs.request_counts import place_of
+from meshlb.tunnel.backend_closing import position
+from meshlb.tunnel.registry import RENEWALS_PER_TTL
+from meshlb.upstream.backend import Backend
+from meshlb.upstream.discovery.unknown_backends import UnknownBackend
+from meshlb.upstream.health.closed_port import may_be_restarting
+from meshlb.upstream.health.prober import ProbeTarget
+from meshlb.upstream.outcome import UNREACHED, UNUSED, BackendVerdict, VisitOutcome
+from meshlb.upstream.pool import Pool
+
+if TYPE_CHECKING:
+    from meshlb.proxy.listeners.udp import UdpListener
+
+WAITING_MAX = 256
+"""The most datagrams of a flow that wait for a backend; later ones are dropped.
+
+A client that wakes up to send logs sends many of them in the milliseconds that its claim takes.
+"""
+
+KEPT_BYTES_MAX = 4_096
+"""A flow keeps its latest datagram up to this size, to send it again if the backend refuses it.
+
+That covers DNS, RADIUS and usual log lines. Larger ones would cost too much memory, and are lost.
+"""
+
+CLAIMS_MAX = 2
+"""The most claims that a flow makes before it uses a backend without agreement, or gives up."""
+
+SERVED_EVERY_S = 0.1
+"""A flow with replies is counted as served at most this often, which keeps a busy one fast."""
+
+REPLIES_PER_EVENT_MAX = 32
+DRAIN_QUIET_S = 1.0
+"""A flow that has been silent for this long does not delay a drain."""
+
+MovingFlow = tuple[dict[str, Any], socket.socket | None]
+"""The state of a flow for the next process, and its socket if it has a backend."""
+
+
+class UdpFlow:
+    """One client of a `UdpListener`.
+
+    Attributes:
+        progress_at: monotonic seconds of the last datagram in either direction.
+    """
+
+    __slots__ = (
+        "_answering",
+        "_asked_at",
+        "_backend",
+        "_began_at",
+        "_claims",
+        "_client",
+        "_deciding",
+        "_decision",
+        "_failed",
+        "_failed_endpoints",
+        "_failed_pools",
+        "_is_held",
+        "_latest",
+        "_listener",
+        "_place",
+        "_pool",
+        "_received",
+        "_received_bytes",
+        "_scope",
+        "_sent",
+        "_sent_bytes",
+        "_served_at",
+        "_sock",
+        "_waiting",
+        "closed",
+        "key",
+        "progress_at",
+        "source",
+    )
+
+    def __init__(
+        self, listener: "UdpListener", key: object, source: Source, answering: Ancillary
+    ) -> None:
+        """Start the flow of `source`, identified by `key`.
+
+        `answering` sets the source of replies.
+        """
+        self._listener = listener
+        self._answering = answering
+        self._client = source[0].encode()
+        self._decision: Decision[Backend] = Decision(None)
+        self._backend: Backend | None = None
+        self._deciding = False
+        self._place = AT_LISTENER
+        self._asked_at = 0.0  # When the oldest unanswered datagram came; 0: there is none.
+        self._served_at = -math.inf
+        self._failed: set[BackendName] = set()
+        self._failed_endpoints: list[Backend] = []
+        self._claims = 0
+        self._scope: trio.CancelScope | None = None
+        self._sock: socket.socket | None = None
+        self._waiting: list[bytearray] = []
+        self._latest: bytearray | None = None
+        self._is_held = False
+        self._pool: Pool | None = None
+        self._failed_pools: tuple[Pool, ...] = ()
+        self._received = self._received_bytes = self._sent = self._sent_bytes = 0
+        self.closed = False
+        self.key = key
+        self.source = source
+        self._began_at = self.progress_at = listener.reactor.now
+        listener.reactor.schedule(self, self.progress_at + min(listener.recheck_s, SILENT_S))
+
+    # Datagrams from the client
+
+    def forward(self, datagram: bytearray) -> None:
+        """Forward a datagram of the client."""
+        now = self.progress_at = self._listener.reactor.now
+        self._received += 1
+        self._received_bytes += len(datagram)
+        if not self._asked_at:
+            self._asked_at = now
+        elif now - self._asked_at >= SILENT_S:
+            self._count(Reason.UNANSWERED)
+        if self._backend is not None and not self._backend.takes_pinned:
+            self._leave_backend()
+        self._forward(datagram)
+        if self._sock is None and not self._deciding:
+            self._decide()
+
+    def _count(self, reason: Reason) -> None:
+        """Count what has become of the datagrams since the last outcome."""
+        self._asked_at = 0.0
+        self._listener.listener_counters.count(reason, self._place)
+
+    def _forward(self, datagram: bytearray) -> None:
+        """Send a datagram, or buffer it until it can be sent."""
+        listener = self._listener
+        if self._sock is None or self._is_held:
+            self._enqueue(datagram)
+            return
+        if listener.closed_ports and self._backend in listener.closed_ports:
+            self._enqueue(datagram)
+            self._wait_or_move(UNUSED)
+            return
+        try:
+            size = self._sock.send(datagram)
+        except ConnectionRefusedError as error:
+            # The error belongs to an earlier datagram; this one has not been sent.
+            self._enqueue(datagram)
+            self._on_error(error)
+        except OSError:
+            # The queue is full, the datagram too long, or there is no route; networks lose
+            # datagrams, too.
+            listener.count_dropped("unsent")
+        else:
+            listener.counters.relayed_up_bytes += size
+            self._latest = datagram if size <= KEPT_BYTES_MAX else None
+
+    def _enqueue(self, datagram: bytearray, *, is_first: bool = False) -> None:
+        if self.closed:
+            self._listener.count_dropped("no-backend")
+        elif len(self._waiting) < WAITING_MAX and self._listener.may_wait(len(datagram)):
+            self._waiting.insert(0 if is_first else WAITING_MAX, datagram)
+        else:
+            self._listener.count_dropped("waiting")
+
+    def _take_waiting(self) -> list[bytearray]:
+        waiting, self._waiting = self._waiting, []
+        self._listener.waits_no_longer(sum(map(len, waiting)))
+        return waiting
+
+    def _send_waiting(self) -> None:
+        for datagram in self._take_waiting():
+            self._forward(datagram)
+
+    # Choosing a backend
+
+    def _decide(self, failed_pools: tuple[Pool, ...] = ()) -> None:
+        context, target = self._listener.context, self._listener.pools.target
+        context.reactor.catch_up()
+        self._forget_failures()
+        self._deciding, self._failed_pools = True, failed_pools
+        if (pool := pool_at_once(context, target, self._client, failed_pools)) is None:
+            context.nursery.start_soon(self._agree_on_pool)
+        else:
+            self._route(pool)
+
+    def _forget_failures(self) -> None:
+        self._claims, self._failed_pools = 0, ()
+        self._failed.clear()
+        self._failed_endpoints.clear()
+
+    async def _agree_on_pool(self) -> None:
+        context, target = self._listener.context, self._listener.pools.target
+        try:
+            with trio.CancelScope() as self._scope:
+                pool = await agreed_pool(context, target, self._client, self._failed_pools)
+                if not self.closed:
+                    self._route(pool)
+        except UpstreamError as error:
+            self._give_up(error.outcome)
+        except Exception:
+            end_failed(self)
+
+    def _route(self, pool: Pool) -> None:
+        self._pool = pool
+        self._decision = pool.chooser.route(None, self._client, self._listener.context.table_now)
+        if self._decision.pin is not None:
+            self._listener.counters.pins_hit += 1
+        self._follow_decision()
+
+    @property
+    def _current_pool(self) -> Pool:
+        """The pool that has been chosen, as the latest reload has left it."""
+        assert self._pool is not None
+        return self._listener.pools.every.get(self._pool.name, self._pool)
+
+    def claimed(self) -> None:
+        """Continue with the backend on which the cluster has agreed."""
+        if not self.closed:
+            self._follow_decision()
+
+    def _follow_decision(self) -> None:
+        decision, pool = self._decision, self._current_pool
+        if decision.proposal is not None and self._claims >= CLAIMS_MAX:
+            pool.chooser.without_pin(decision, self._failed)
+        backend = decision.backend
+        if decision.proposal is not None:
+            self._claims += 1
+            pool.connector.claim_soon(decision, self)
+        elif decision.refusal:
+            self._give_up(Reason.NO_QUORUM)
+        elif backend is None:
+            self._try_other_pool(pool)
+        elif backend.name in self._failed:
+            # The cluster insists on the backend that has just failed here.
+            pool.chooser.redirect(decision, self._failed)
+            self._follow_decision()
+        elif is_ip(backend.address.host):
+            try:
+                self._open(backend, open_udp(backend.address))
+            except UpstreamError as error:
+                self._give_up(error.outcome)
+        else:
+            self._listener.context.nursery.start_soon(self._connect, backend)
+
+    def _try_other_pool(self, pool: Pool) -> None:
+        """Leave `pool`, which has no backend left, if the listener has another one."""
+        pools, failed = self._listener.pools, (*self._failed_pools, pool)
+        has_other = pool.name not in pools.every or (
+            isinstance(pools.target, Split) and pools.target.open_pools(failed)
+        )
+        if has_other and pool not in self._failed_pools:
+            self._decide(failed)
+        else:
+            self._give_up(Reason.NO_BACKEND)
+
+    def _give_up(self, reason: Reason) -> None:
+        """Drop the buffered datagrams, because no backend is available."""
+        self._listener.count_dropped("no-backend", len(self._take_waiting()))
+        if self._failed:  # `_redispatch` has counted it.
+            self.close(EndedBy.BACKEND, Reason.PORT_UNREACHABLE)
+        else:
+            self._place = place_of(self._pool, None)
+            self._count(reason)
+            self.close(EndedBy.NODE, reason)
+
+    async def _connect(self, backend: Backend) -> None:
+        try:
+            with trio.CancelScope() as self._scope:
+                if isinstance(backend, UnknownBackend):
+                    await self._current_pool.connector.identify(self._decision, backend)
+                    if not self.closed:
+                        self._follow_decision()
+                    return
+                try:
+                    if backend.endpoints:
+                        endpoints = self._current_pool.connector.endpoints
+                        found = await endpoints.find(self._decision, self._failed_endpoints)
+                        backend = found or backend
+                    sock = await connect_udp(backend.address)
+                except UpstreamError as error:
+                    self._give_up(error.outcome)
+                    return
+                self._open(backend, sock)
+        except Exception:
+            end_failed(self)
+        finally:
+            self._scope = None
+
+    def _open(self, backend: Backend, sock: socket.socket) -> None:
+        if self.closed:
+            sock.close()
+            return
+        self._deciding = False
+        self._sock, self._backend = sock, backend
+        self._place = place_of(self._pool, backend)
+        backend.enter()
+        self._listener.reactor.catch_up()
+        self._listener.reactor.register(sock.fileno(), self._on_replies, READ)
+        self._send_waiting()
+
+    # A backend that fails
+
+    def _on_error(self, error: OSError) -> None:
+        """Handle the network's report that a datagram has not reached the backend."""
+        assert self._backend is not None
+        latest, self._latest = self._latest, None
+        if latest is not None:
+            self._enqueue(latest, is_first=True)
+        if isinstance(error, ConnectionRefusedError) and may_be_restarting(self._backend):
+            self._listener.watch_port(self._current_pool, self._backend)
+            self._wait_or_move(UNREACHED)
+        else:
+            self._redispatch(UNREACHED)
+
+    def _wait_or_move(self, outcome: VisitOutcome) -> None:
+        """Wait for the backend's port to open, unless another backend will do as well."""
+        backend = self._backend
+        assert backend is not None
+        if self._decision.rule is None and (
+            len(self._failed_endpoints) + 1 < len(backend.whole.endpoints)
+            or self._current_pool.chooser.has_alternative(backend.whole, self._failed)
+        ):
+            self._redispatch(outcome)
+        else:
+            self._is_held = True
+            self._listener.closed_ports[backend][self] = None
+
+    def end_wait(self, backend: Backend, *, is_back: bool) -> None:
+        """Continue at `backend` if it is back, else at another one."""
+        if self._is_held and backend is self._backend:
+            self._is_held = False
+            self.progress_at = self._listener.reactor.now  # Replies get their time from now.
+            if is_back:
+                self._send_waiting()
+            else:
+                self._redispatch(UNREACHED)
+
+    def _redispatch(self, outcome: VisitOutcome) -> None:
+        """Choose another backend, because this one cannot be reached."""
+        backend, listener = self._backend, self._listener
+        assert backend is not None
+        if outcome is UNREACHED:
+            self._count(Reason.PORT_UNREACHABLE)
+        self._leave_backend(outcome)
+        self._deciding = True
+        listener.counters.redispatches += 1
+        if backend.whole is not backend:
+            self._failed_endpoints.append(backend)
+            if len(self._failed_endpoints) < len(backend.whole.endpoints):
+                self._follow_decision()
+                return
+        self._failed.add(backend.name)
+        self._current_pool.chooser.redirect(self._decision, self._failed)
+        self._follow_decision()
+
+    def _leave_backend(self, outcome: VisitOutcome = UNUSED) -> None:
+        sock, self._sock = self._sock, None
+        backend, self._backend = self._backend, None
+        if sock is not None:
+            self._listener.reactor.unregister(sock.fileno())
+            sock.close()
+        if backend is not None:
+            backend.leave(outcome)
+            if self._is_held:
+                self._listener.closed_ports.get(backend, {}).pop(self, None)
+        self._is_held, self._latest = False, None
+
+    # Datagrams from the backend
+
+    def _on_replies(self, event: int) -> None:
+        listener = self._listener
+        for _ in range(REPLIES_PER_EVENT_MAX):
+            if self._sock is None:
+                return
+            try:
+                size = self._sock.recv_into(listener.buffer)
+            except BlockingIOError:
+                return
+            except OSError as error:
+                self._on_error(error)
+                return
+            now = self.progress_at = listener.reactor.now
+            self._asked_at, self._latest = 0.0, None
+            self._sent += 1
+            self._sent_bytes += size
+            if now - self._served_at >= SERVED_EVERY_S:
+                self._served_at = now
+                self._count(Reason.SERVED)
+                self._forget_failures()
+            if self._backend is not None and self._backend.failures:
+                self._backend.record(BackendVerdict.GOOD)
+            listener.reply(self.source, self._answering, size)
+
+    # Time-outs
+
+    def check_deadline(self, now: float) -> float | None:
+        """End a silent flow, and renew the pin of an active one."""
+        if self.closed:
+            return None
+        listener = self._listener
+        if self._asked_at and now - self._asked_at >= WAITED_S:
+            self._count(Reason.UNANSWERED)
+        quiet_s = DRAIN_QUIET_S if listener.clients.draining else listener.timeouts.idle_s
+        if self._is_held:
+            self.progress_at = now
+        elif now >= self.progress_at + quiet_s:
+            self.close(EndedBy.NODE if listener.clients.draining else EndedBy.TIMEOUT)
+            return None
+        elif self._backend is not None:
+            self._forget_failures()  # A backend that never replies gives no other occasion.
+            if self._is_rolled_back:
+                self.close()
+                return None
+        if self._pool is not None:
+            self._current_pool.chooser.renew(self._decision, listener.context.table_now)
+        rule, recheck_s = self._decision.rule, listener.recheck_s
+        if self._backend is not None:
+            recheck_s = RECHECK_S_MAX if rule is None else rule.ttl_s / RENEWALS_PER_TTL
+        return min(self.progress_at + quiet_s, now + min(recheck_s, RECHECK_S_MAX))
+
+    @property
+    def _is_rolled_back(self) -> bool:
+        """Whether an operator has ordered the sessions out of the flow's pool."""
+        split, pool = self._listener.pools.target, self._current_pool
+        return isinstance(split, Split) and pool in split.pools and split.loses_sessions(pool)
+
+    # Upgrades
+
+    def release(self) -> MovingFlow:
+        """End the flow in this process without a log line; return what `adopt` needs."""
+        reactor, sock, backend = self._listener.reactor, self._sock, self._backend
+        reactor.catch_up()
+        state = {
+            "source": self.source,
+            "answering": self._answering,
+            "backend": backend and ProbeTarget.of(backend, self._current_pool),
+            "age_s": reactor.now - self._began_at,
+            "silent_s": reactor.now - self.progress_at,
+            "counts": (self._received, self._received_bytes, self._sent, self._sent_bytes),
+            "waiting": self._take_waiting(),
+        }
+        if sock is not None:
+            reactor.unregister(sock.fileno())
+            self._sock = None
+        self._end()
+        return state, sock
+
+    def adopt(self, state: dict[str, Any], sock: socket.socket | None) -> None:
+        """Continue a released flow, at its backend if that is still configured."""
+        self._began_at -= state["age_s"]
+        self.progress_at -= state["silent_s"]
+        self._received, self._received_bytes, self._sent, self._sent_bytes = state["counts"]
+        self.review(self._listener.context.gate.guards)
+        for datagram in () if self.closed else state["waiting"]:
+            self._enqueue(bytearray(datagram))
+        if sock is not None:
+            self._reopen(ProbeTarget(*state["backend"]), sock)
+        if self._waiting and self._sock is None and not self._deciding:
+            self._decide()
+
+    def _reopen(self, place: ProbeTarget, sock: socket.socket) -> None:
+        pool = self._listener.pools.every.get(PoolName(place.pool))
+        if pool is not None and (whole := pool.backends.get(BackendName(place.backend))):
+            for backend in (whole, *whole.endpoints):
+                if backend.takes_pinned and ProbeTarget.of(backend, pool) == place:
+                    self._pool, self._decision = pool, Decision(whole)
+                    now = self._listener.context.table_now
+                    if session := pool.chooser.sessions.find(None, self._client, now):
+                        self._decision = Decision(whole, session.rule, session.key, session.pin)
+                    self._open(backend, sock)
+                    return
+        sock.close()
+
+    # The end
+
+    def review(self, guards: Guards) -> None:
+        """End the flow if `guards` would refuse its client today."""
+        if not guards.has_place_for(self._client):
+            self.close()
+
+    def cut_off(self, backends: Container[Backend]) -> None:
+        """End the flow if it is at one of `backends`."""
+        if self._backend in backends:
+            self.close()
+
+    def leave_drained(self, backend: Backend, upto: int) -> None:
+        """End the flow if an order of `BackendClosing.close` covers it."""
+        is_there = self._backend is not None and self._backend.whole is backend
+        if is_there and not self._is_held and position(self._decision.key, self) < upto:
+            self.close()
+
+    def drain(self) -> None:
+        """End the flow once it has been silent for `DRAIN_QUIET_S`."""
+        reactor = self._listener.reactor
+        reactor.schedule(self, reactor.now + DRAIN_QUIET_S)
+
+    def cut(self) -> None:
+        """End the flow, as the node stops."""
+        self.close()
+
+    def abort(self) -> None:
+        """End the flow. This is the reactor's last resort."""
+        self.close()
+
+    def close(self, ended_by: EndedBy = EndedBy.NODE, failure: Reason | None = None) -> None:
+        """End the flow, and log it. A later datagram of the client begins a new one."""
+        if self.closed:
+            return
+        backend, log = self._backend, self._listener.context.recorder.connections
+        self._end()
+        if log.is_on:
+            self._listener.reactor.catch_up()
+            line = ConnectionLine(
+                "UDP",
+                self.source[0],
+                ended_by,
+                duration_s=self._listener.reactor.now - self._began_at,
+                sent_bytes=self._sent_bytes,
+                received_bytes=self._received_bytes,
+                pool=None if self._pool is None else self._pool.name,
+                backend=None if backend is None else backend.name,
+                key=self._decision.key,
+                failure=failure,
+                counts=(("datagrams", self._sent), ("received_datagrams", self._received)),
+            )
+            log.write(line)
+
+    def _end(self) -> None:
+        self.closed = True
+        self._leave_backend()
+        if self._waiting:
+            self._listener.count_dropped("waiting", len(self._take_waiting()))
+        self._listener.forget(self)
+        if self._scope is not None:
+            self._scope.cancel()

@@ -1,0 +1,44 @@
+"""Moves UDP flows to the next process, each with its socket towards the backend.
+
+So a backend sees the same source port, and replies that are on their way arrive. Unlike
+connections, flows move before the next process serves: it would begin a second flow with a client's
+next datagram. Must not know how parcels travel.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from meshlb.net.fd_passing import Parcel
+from meshlb.proxy.data_plane.start_reload_drain import DataPlane
+from meshlb.proxy.listeners.udp import UdpListener
+
+FLOWS_PER_PARCEL: Final = 1_000
+"""This keeps a parcel far below its limits of bytes and descriptors."""
+
+
+def _listeners(plane: DataPlane) -> Iterator[UdpListener]:
+    return (each for each in plane.listeners.current if isinstance(each, UdpListener))
+
+
+def release_flows(plane: DataPlane) -> list[Parcel]:
+    """Take all flows out of `plane`, which is paused. The caller owns their sockets."""
+    parcels = []
+    for listener in _listeners(plane):
+        released = [flow.release() for flow in listener.flows]
+        for start in range(0, len(released), FLOWS_PER_PARCEL):
+            some = released[start : start + FLOWS_PER_PARCEL]
+            facts = {"address": str(listener.address), "flows": [state for state, _ in some]}
+            parcels.append(Parcel("flows", facts, [sock for _, sock in some if sock is not None]))
+    return parcels
+
+
+def adopt_flows(plane: DataPlane, parcels: Iterable[Parcel]) -> None:
+    """Continue these flows once `plane` serves. This also undoes `release_flows`."""
+    by_address = {str(listener.address): listener for listener in _listeners(plane)}
+    for parcel in parcels:
+        if (listener := by_address.get(parcel.facts["address"])) is None:
+            parcel.close()
+            continue
+        sockets = iter(parcel.sockets)
+        for state in parcel.facts["flows"]:
+            listener.arriving.append((state, next(sockets) if state["backend"] else None))

@@ -1,0 +1,133 @@
+"""UDP flows through restarts of their backend, splits, drains and upgrades; and their log lines."""
+
+import json
+
+import pytest
+import trio
+from structlog.testing import capture_logs
+
+from meshlb.model import POSITIONS, Address, BackendState
+from meshlb.proxy.listeners.udp import REFUSED_MAX
+from meshlb.proxy.listeners.udp_flow import KEPT_BYTES_MAX
+from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
+from tests.peers.harness.network import Network
+from tests.runtime.proxy.listeners.test_udp import BY_ADDRESS, Port, Rig, running
+from tests.runtime.proxy.rig import eventually
+
+
+@pytest.fixture(autouse=True)
+def _quiet():
+    with capture_logs():
+        yield
+
+
+async def send_while_stopped(rig: Rig, client: Port, *datagrams: bytes) -> None:
+    rig.backends["s1"].close()
+    rig.send_at_once(client, *datagrams)
+    await eventually(lambda: bool(rig.plane.listeners.current[0].closed_ports))
+
+
+def start_again(rig: Rig) -> Port:
+    rig.backends["s1"] = Port(port=rig.backends["s1"].port)
+    return rig.backends["s1"]
+
+
+@pytest.mark.parametrize(("names", "pool"), [(("s1", "s2"), BY_ADDRESS), (("s1",), "")])
+async def test_datagrams_wait_for_a_restart_and_arrive_once_from_the_same_port(names, pool):
+    async with running(*names, pool=pool, is_probed=False) as rig:
+        client = rig.client()
+        await rig.exchange(client, "s1")
+        source = rig.backends["s1"].peer
+        for lines in ([b"alone"], [b"1", b"2", b"3"]):
+            await send_while_stopped(rig, client, *lines)
+            backend = start_again(rig)
+            assert [await backend.hear() for _ in lines] == lines
+            await rig.exchange(client, "s1")
+            assert backend.peer == source
+
+
+async def test_a_new_flow_of_a_pinned_client_waits_for_a_restart():
+    async with running("s1", "s2", pool=BY_ADDRESS, is_probed=False) as rig:
+        await rig.exchange(rig.client(), "s1")
+        await send_while_stopped(rig, rig.client(), b"query")
+        assert await start_again(rig).hear() == b"query"
+
+
+async def test_a_refused_datagram_beyond_the_limit_is_not_sent_again():
+    async with running(is_probed=False) as rig:
+        await send_while_stopped(rig, rig.client(), bytes(KEPT_BYTES_MAX + 1), b"small")
+        assert await start_again(rig).hear() == b"small"
+
+
+@pytest.mark.parametrize("pool", ["", BY_ADDRESS])
+async def test_datagrams_go_elsewhere_if_the_port_stays_closed(pool):
+    async with running("s1", "s2", pool=pool, is_probed=False) as rig:
+        await send_while_stopped(rig, rig.client(), b"1", b"2")
+        assert [await rig.backends["s2"].hear() for _ in range(2)] == [b"1", b"2"]
+
+
+async def test_a_drain_that_closes_tunnels_ends_a_busy_flow():
+    async with running("s1", "s2") as rig:
+        client = rig.client()
+        await rig.exchange(client, "s1")
+        rig.backend("s1").set_admin_state(BackendState.DRAINING)
+        rig.plane.backend_closing.close(rig.backend("s1"), 0)
+        await rig.exchange(client, "s1")
+        rig.plane.backend_closing.close(rig.backend("s1"), POSITIONS)
+        await rig.exchange(client, "s2")
+
+
+async def test_a_released_flow_continues_with_its_replies_and_has_one_log_line(tmp_path):
+    log = tmp_path / "access.log"
+    async with running("s1", "s2", listener=f'access_log = "{log}"') as rig:
+        client, (listener,) = rig.client(), rig.plane.listeners.current
+        await rig.exchange(client, "s1")
+        listener.park()
+        parcels = release_flows(rig.plane)
+        await rig.backends["s1"].answer(b"late")
+        adopt_flows(rig.plane, parcels)
+        listener.unpark()
+        assert await client.hear() == b"late"
+        await rig.exchange(client, "s1")
+    (line,) = map(json.loads, log.read_text().splitlines())
+    counts = {"bytes": 28, "datagrams": 3, "received_bytes": 16, "received_datagrams": 2}
+    assert line.items() >= {**counts, "backend": "s1", "ended_by": "node"}.items()
+
+
+async def test_datagrams_that_wait_for_a_claim_move_with_their_flow():
+    async with running(pool=BY_ADDRESS) as rig:
+        rig.table.answers, (listener,) = trio.Event(), rig.plane.listeners.current
+        await rig.send(rig.client(), b"early")
+        await eventually(lambda: rig.flows == 1)
+        listener.park()
+        adopt_flows(rig.plane, release_flows(rig.plane))
+        listener.unpark()
+        rig.table.answers.set()
+        assert await rig.backends["s1"].hear() == b"early"
+        await rig.backends["s1"].nothing()
+
+
+@pytest.mark.parametrize(("sources", "each"), [(1, 60), (REFUSED_MAX + 4, 1)])
+async def test_refused_datagrams_do_not_count_as_a_client_each(unhurried, sources, each):
+    async with running(listener='from = ["192.0.2.0/24"]') as rig:
+        for _ in range(sources):
+            rig.send_at_once(rig.client(), *[b"x"] * each)
+        while rig.dropped.get("refused", 0) + rig.dropped.get("unread", 0) < sources * each:
+            await trio.lowlevel.checkpoint()
+        counters = rig.plane.counters.listeners["dns"]
+        assert counters.accepted == counters.unserved == min(sources, REFUSED_MAX)
+        assert rig.flows == 0
+
+
+async def test_a_machine_that_reports_few_refusals_is_not_taken_to_be_back():
+    with Network() as network:
+        near, far = network.host(), network.host()
+        with near.entered():
+            async with running(is_probed=False) as rig:
+                port = rig.backends["s1"].port
+                rig.backend("s1").address = Address(far.address, port)
+                await send_while_stopped(rig, rig.client(), b"line")
+                await trio.sleep(1.5)  # The kernel's first six reports are used up by then.
+                with far.entered():
+                    rig.backends["s1"] = Port(far.address, port)
+                assert await rig.backends["s1"].hear() == b"line"
