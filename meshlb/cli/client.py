@@ -290,10 +290,16 @@ def the_pool(client: AdminClient, named: str | None, *, backend: str | None = No
     )
 
 
+FORWARD = "@forward"
+"""The pool of the pins of forward proxies, which `/v1/pools` does not list."""
+
+
 def the_pool_for(client: AdminClient, url: str) -> str:
     """Return the pool to which the node routes a request for `url`."""
     routes = client.ask("/v1/routes", url=url)["routes"]
-    names = list(dict.fromkeys(route["pool"] for route in routes))
+    names = list(dict.fromkeys(route["pool"] for route in routes if not route.get("is_forward")))
+    if routes and not names:
+        return FORWARD
     if len(names) == 1 and names[0] is not None:
         return str(names[0])
     found = ", ".join(f"{_pools_of(route)} at {route['listener']}" for route in routes)

@@ -3,11 +3,14 @@
 Owns these forms. The admin API takes a backend by its pool and name, and a key with its pool.
 """
 
+import re
 from collections.abc import Sequence
 from typing import Any
 
-from meshlb.cli.client import AdminClient, the_pool
+from meshlb.cli.client import FORWARD, AdminClient, the_pool
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
+
+_is_forward_key = re.compile(r".+ \S+:[0-9]+").fullmatch
 
 
 def is_name(given: str) -> bool:
@@ -65,7 +68,9 @@ def the_pool_of_key(client: AdminClient, named: str | None, key: str) -> str:
     if named is not None:
         return named
     pools: list[str] = [each["name"] for each in client.ask("/v1/pools")["pools"]]
-    if len(pools) <= 1:
+    if not pools or (_is_forward_key(key) and not any(_pin_in(client, p, key) for p in pools)):
+        return FORWARD
+    if len(pools) == 1:
         return the_pool(client, None)
     pins = filter(None, (_pin_in(client, pool, key) for pool in pools))
     having: list[str] = list(dict.fromkeys(pin["pool"] for pin in pins))

@@ -1,13 +1,18 @@
 """Clients that people use, through forward proxies to a destination with four addresses."""
 
+import hashlib
+import http.client
 import json
 import os
 import select
+import signal
 import socket
 import subprocess
+import sys
 import threading
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import bcrypt
@@ -18,7 +23,7 @@ from websockets.sync.server import Server, ServerConnection, serve
 
 from tests.peers.harness import socketio
 from tests.peers.harness.backends import require, tool
-from tests.peers.harness.child import PATIENCE_S, wait_until
+from tests.peers.harness.child import PATIENCE_S, Child, wait_until
 from tests.peers.harness.socketio import FOLDER
 from tests.peers.test_names import Machine, Town
 
@@ -39,6 +44,8 @@ protocol = "forward"
 allow = ["*.test:8000", "*.test:8002", "127.0.0.16/28:*"]
 users_file = "users"
 """
+
+APT = "/usr/lib/apt/apt-helper"
 
 MACHINES = [f"127.0.0.{number}" for number in range(21, 25)]
 
@@ -212,3 +219,146 @@ def test_a_name_whose_answers_change_all_the_time_leads_to_no_other_address(
         for proxy in proxies:
             answers[curl(town, proxy, "--interface", source, *STATUS, url=url)] += 1
     assert answers.keys() == {"200", "403"}
+
+
+def reached(town: Town, node: str, source: str, *, by_tunnel: bool = True) -> str:
+    """The address at which a client arrives."""
+    client = http.client.HTTPConnection(node, 3128, PATIENCE_S, (source, 0))
+    town.clients.append(client)
+    if by_tunnel:
+        client.set_tunnel("control.test", 8000)
+    with town.entered():
+        client.request("GET", "/" if by_tunnel else PAGE, headers={"Connection": "close"})
+    with client.getresponse() as response:
+        said = response.read().decode()
+    client.close()
+    assert response.status == 200, said
+    return said
+
+
+def command(town: Town, *words: str) -> str:
+    admin = f"{town.nodes[-1]}:7900"
+    return " ".join(run(town, sys.executable, "-m", "meshlb", *words, "--admin", admin))
+
+
+def test_200_clients_keep_their_address_while_dns_gives_2_of_8(town: Town) -> None:
+    town.places, town.part = [f"127.0.0.{number}" for number in range(21, 29)], 2
+    for ip in town.places:
+        Machine(town, ip).server.socket.listen(64)
+    nodes = town.start(3, workers=(0, 2, 0), template=NODE)
+    seen = {f"127.0.2.{number}": set[str]() for number in range(1, 201)}
+
+    def visit(proxies: list[str], *, by_tunnel: bool = True) -> None:
+        """Let each client come through all `proxies` at the same time."""
+        with ThreadPoolExecutor(12) as threads:
+            visits = [
+                (source, threads.submit(reached, town, node, source, by_tunnel=by_tunnel))
+                for source in seen
+                for node in proxies
+            ]
+        for source, each in visits:
+            seen[source].add(each.result())
+        assert {source: ips for source, ips in seen.items() if len(ips) > 1} == {}
+
+    visit(town.nodes)
+    for node in nodes:
+        node.signal(signal.SIGHUP)
+    wait_until(lambda: all("reloaded" in node.output() for node in nodes), "all have reloaded")
+    visit(town.nodes[:2], by_tunnel=False)
+    nodes[0].kill()
+    visit(town.nodes[1:])
+    assert set.union(*seen.values()) == set(town.places)
+
+    pins = town.told(town.nodes[2], "/v1/pins?limit=1000")["pins"]
+    assert Counter(pin["backend"] for pin in pins) == Counter(ip for (ip,) in seen.values())
+    by_hash = town.told(town.nodes[2], f"/v1/explain?pool=@forward&key={pins[0]['key']}")
+    assert by_hash["backend"] == pins[0]["backend"]
+    (ip,), key = seen["127.0.2.1"], "127.0.2.1 control.test:8000"
+    assert f"backend {ip} " in command(town, "explain", key)
+    for url, statuses in {
+        PAGE: [200, 407],
+        "https://ali@control.test:8000": [200, 200],
+        "https://ali@control.example": [403, 403],
+    }.items():
+        routes = town.told(town.nodes[2], f"/v1/routes?url={url}")["routes"]
+        assert [route["status"] for route in routes] == statuses
+
+
+PARENTS = """
+parents = [{{ pool = "near" }}, {{ url = "http://127.0.0.52:3128" }}]
+[pool.near]
+backend = [{{ name = "one", address = "127.0.0.51:3128" }}]
+sticky = [{{ by = "source-ip" }}]
+health = {{ interval = "200ms", fall = 1 }}
+"""
+
+JAVA = """
+import java.net.*;
+import java.net.http.*;
+
+class Fetch {
+    public static void main(String[] words) throws Exception {
+        var proxy = new InetSocketAddress(words[0], 3129);
+        var page = URI.create(words[1]);
+        System.setProperty("jdk.http.auth.tunneling.disabledSchemes", "");
+        Authenticator.setDefault(new Authenticator() {
+            protected PasswordAuthentication getPasswordAuthentication() {
+                return new PasswordAuthentication("ali", "open sesame".toCharArray());
+            }
+        });
+        var through = new Proxy(Proxy.Type.HTTP, proxy);
+        var body = page.toURL().openConnection(through).getInputStream().readAllBytes();
+        System.out.println(new String(body));
+        var client = HttpClient.newBuilder().proxy(ProxySelector.of(proxy))
+            .authenticator(Authenticator.getDefault()).build();
+        var request = HttpRequest.newBuilder(page).build();
+        System.out.println(client.send(request, HttpResponse.BodyHandlers.ofString()).body());
+        var tunnel = new Socket(through);
+        tunnel.connect(InetSocketAddress.createUnresolved(page.getHost(), page.getPort()));
+        tunnel.getOutputStream().write("GET / HTTP/1.0\\r\\n\\r\\n".getBytes());
+        var all = new String(tunnel.getInputStream().readAllBytes());
+        System.out.println(all.substring(all.lastIndexOf("\\n")));
+    }
+}
+"""
+
+
+def by_apt(town: Town, proxy: str) -> set[str]:
+    """Who answers three downloads of apt."""
+    files = [town.folder / f"apt-{next(town.sessions)}" for _ in range(3)]
+    digest = hashlib.sha256(MACHINES[0].encode()).hexdigest()  # With one, apt pipelines.
+    wanted = [word for file in files for word in (PAGE + file.name, str(file), f"SHA256:{digest}")]
+    options = ("-o", f"Acquire::http::Proxy={proxy}", "-o", "APT::Sandbox::User=root")
+    run(town, APT, *options, "download-file", *wanted)
+    return {file.read_text() for file in files}
+
+
+def test_real_clients_log_in_and_get_through_parents_of_which_one_dies(town: Town) -> None:
+    require("tinyproxy", "java", "javac")
+    if not Path(APT).exists():
+        pytest.skip("apt is not installed")
+    town.places = [Machine(town, MACHINES[0]).ip]
+    (node,) = town.start(1, workers=(2,), template=NODE + PARENTS)
+    parents = []
+    for ip in ("127.0.0.51", "127.0.0.52"):
+        (config := town.folder / f"{ip}.conf").write_text(f"Listen {ip}\nPort 3128\n")
+        argv = [tool("tinyproxy"), "-d", "-c", str(config)]
+        parents.append(Child(ip, argv, town.folder / f"{ip}.log", place=town))
+        parents[-1].mounts = node.mounts
+        parents[-1].start()
+
+    def is_up() -> bool:
+        return bool(
+            town.told(town.nodes[0], "/v1/pools")["pools"][0]["backends"][0]["state"] == "up"
+        )
+
+    wait_until(lambda: is_up() and all("Accepting" in p.output() for p in parents), "parents serve")
+    proxy = f"http://ali:open%20sesame@{town.nodes[0]}:3129"
+    (source := town.folder / "Fetch.java").write_text(JAVA)
+    assert run(town, tool("java"), str(source), town.nodes[0], PAGE) == town.places * 3
+    for parent in parents:
+        assert "control.test" not in parents[1].output()
+        assert pages(town, proxy) | chats(town, proxy) | by_apt(town, proxy) == set(town.places)
+        assert "CONNECT control.test:8002" in parent.output()
+        parent.kill()
+    assert by_apt(town, f"http://{town.nodes[0]}:3128") == set(town.places)

@@ -7,6 +7,7 @@ import http.server
 import itertools
 import json
 import os
+import random
 import signal
 import socket
 import subprocess
@@ -114,6 +115,8 @@ class Town(Namespace):
         self.folder = folder
         self.places: list[str] = list(MACHINES)
         self.is_silent = False
+        self.part: int | None = None
+        """How many of the addresses an answer has, drawn at random; None: all."""
         self.sessions = itertools.count(1)
         self.nodes: list[str] = []
         self.machines: list[Machine] = []
@@ -138,6 +141,8 @@ class Town(Namespace):
             end = question.index(b"\0", 12) + 5
             is_four = question[end - 4 : end - 2] == b"\0\1"
             found = self.places if is_four else []
+            if found and self.part is not None:
+                found = random.Random(turn).sample(found, self.part)
             turned = [found[(turn + n) % len(found)] for n in range(len(found))]
             record = b"\xc0\x0c\0\1\0\1\0\0\0\0\0\4"
             records = b"".join(record + socket.inet_aton(ip) for ip in turned)

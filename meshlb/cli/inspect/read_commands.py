@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import click
 
-from meshlb.cli.client import AdminClient, is_split, show_json, the_pool_for
+from meshlb.cli.client import FORWARD, AdminClient, is_split, show_json, the_pool_for
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.identifiers import the_backend, the_pool_of_key
 from meshlb.cli.inspect import health, nagios, show, split_wording
@@ -273,6 +273,7 @@ def explain(
     cookie's value, a header's value, an address), or the hash that `meshlb pins`, the dashboard
     or the access log shows. `-` reads it from standard input, where no other user sees it. With
     --url, shows the listener, the route with its filters and pool, and whether it runs compiled.
+    At a forward proxy, KEY is 'CLIENT HOST:PORT', with an address or a user as CLIENT.
     For other listeners than HTTP, write tcp://HOST:PORT, udp://HOST:PORT or tls://NAME:PORT.
     """
     if key is None and url is None:
@@ -289,6 +290,8 @@ def explain(
         return
     if pool is None and url is not None and not is_split(client, url):
         pool = the_pool_for(client, url)
+        if pool == FORWARD and " " not in key:
+            key += " " + client.ask("/v1/routes", url=url)["routes"][0]["route"]
     answer = _explanation(client, pool, key)
     if as_json:
         show_json(answer)

@@ -291,6 +291,10 @@ def _why(backend: Fields) -> str:
 def routes(listed: Sequence[Fields]) -> None:
     """Print for each listener the route that a request takes there, and what the route does."""
     for route in listed:
+        if route.get("is_forward"):
+            line(f"listener {route['listener']}, destination {route['route']} → {route['status']}")
+            line(f"  {route['action']}")
+            continue
         by = f"route {route['route']}" if route["route"] else "any host and path"
         split = route.get("split")  # Nodes up to 0.2.0 have no splits.
         if route.get("is_refused"):

@@ -33,6 +33,7 @@ from meshlb.admin.exposition import exposition, make_registry
 from meshlb.admin.guard import error_response
 from meshlb.admin.view import AdminError, unknown_backend, unknown_pool
 from meshlb.config.values.kinds import SECRET
+from meshlb.core.affinity.address_pins import FORWARD
 from meshlb.core.common_file import FILE_BYTES_MAX
 from meshlb.core.rebalancing import RATE_MAX, ConnectionKind
 from meshlb.model import (
@@ -284,7 +285,7 @@ async def _pins(node: LiveNode, request: Request) -> Response:
     if backend is not None and pool is None:
         raise _bad_request("`backend` requires `pool`")
     limit = _limit(request) or LIMIT_DEFAULT
-    if pool is not None:
+    if pool is not None and (pool != FORWARD or backend is not None):
         _check(node, pool, backend)
     pins = await node.pins(
         None if pool is None else PoolName(pool),
@@ -580,7 +581,8 @@ def _pool_and_key(node: LiveNode, request: Request) -> tuple[PoolName, str]:
         raise _bad_request("`pool` and `key` are required")
     if len(key) > KEY_CHARACTERS_MAX:
         raise _bad_request(f"`key` must have at most {KEY_CHARACTERS_MAX} characters")
-    _check(node, pool, None)
+    if pool != FORWARD:
+        _check(node, pool, None)
     return PoolName(pool), key
 
 
@@ -598,6 +600,9 @@ def _bad_request(message: str) -> AdminError:
 
 
 def _no_pin(pool: str) -> AdminError:
+    if pool == FORWARD:
+        form = "'CLIENT HOST:PORT', with an address or a user as CLIENT, and a name as HOST"
+        return AdminError(404, "no_pin", f"the key has no pin; a forward proxy's keys are {form}")
     return AdminError(404, "no_pin", f"the key has no pin in the pool {pool!r} on this node")
 
 

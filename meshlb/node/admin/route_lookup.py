@@ -3,14 +3,15 @@
 The request is built and parsed like one from a client, so the result is that of the proxy itself.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from types import MappingProxyType
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote, unquote, urlsplit
 
 from meshlb.admin.view import PassedView, RouteView, SplitView
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.errors import DownstreamError
 from meshlb.native import is_compiled
+from meshlb.node.admin.forward_lookup import forward_route
 from meshlb.proxy.fast_path.plan import plan_of
 from meshlb.proxy.listeners.listener import StreamListener
 from meshlb.proxy.listeners.listener_set import Listener
@@ -26,7 +27,7 @@ UNRESERVED = "%/?:@!$&'()*+,;=-._~[]"
 
 def routes_for(
     url: str,
-    listeners: Iterable[Listener],
+    listeners: Collection[Listener],
     *,
     client: str = "",
     splits: Mapping[PoolWeights, SplitView] = MappingProxyType({}),
@@ -53,12 +54,19 @@ def routes_for(
     if parts.query:
         target += "?" + quote(parts.query, safe=UNRESERVED)
     head = f"GET {target} HTTP/1.1\r\nHost: {host}:{port}\r\n\r\n".encode()
-    return tuple(
+    found = tuple(
         _route_at(each, head, client.encode(), splits, secure=has_tls)
         if isinstance(each, StreamListener) and _reads_requests(each, name)
         else _tunnel_at(each, name, client.encode(), splits)
         for each in _reached(listeners, parts.scheme, parts.hostname, port)
     )
+    path, user = target if parts.scheme == "http" else "", unquote(parts.username or "")
+    forwarded = (
+        forward_route(each, f"{host}:{port}", path, client=client, user=user)
+        for each in listeners
+        if each.settings.protocol == "forward" and parts.scheme != "udp"
+    )
+    return (*found, *(each for each in forwarded if each.status == 200 or not found))
 
 
 def _reached(listeners: Iterable[Listener], scheme: str, host: str, port: int) -> list[Listener]:

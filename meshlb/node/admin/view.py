@@ -68,6 +68,7 @@ from meshlb.cluster.membership.member_changes import cost_of_leaving, why_minori
 from meshlb.cluster.transport.broadcasts import Receipt
 from meshlb.config.values.kinds import ServicePort
 from meshlb.core.acme_schedule import SECOND_MS, Issuance, next_order_ms
+from meshlb.core.affinity.address_pins import FORWARD, pinned_address
 from meshlb.core.affinity.cookie import LbCookie
 from meshlb.core.membership.members import Member
 from meshlb.core.pins.pin import Pin, Proposal, endpoint_key, new_lifetime
@@ -90,6 +91,7 @@ from meshlb.net.tls.openssl import why_unavailable
 from meshlb.node.addresses.address_watch import watch
 from meshlb.node.admin.confirming import Confirmations
 from meshlb.node.admin.draining import DrainCommands
+from meshlb.node.admin.forward_lookup import forward_keys
 from meshlb.node.admin.invitations import VALID_S, files_beside, key_of, seal
 from meshlb.node.admin.keys import KeyCommands
 from meshlb.node.admin.listeners import listener_view
@@ -564,7 +566,7 @@ class LiveNode:
             count
             for (in_pool, at), count in self.node.store.counts().items()
             if pool in (None, in_pool)
-            and (not is_endpoint(at) if backend is None else at == backend)
+            and (_is_listed(in_pool, at) if backend is None else at == backend)
         )
         limit = min(limit, there)
         found: list[PinView] = []
@@ -575,9 +577,9 @@ class LiveNode:
             looks = SCAN_PINS if len(page) > SCAN_PINS // 4 else SEARCHED_PINS
             now = self._mesh.clock.now()
             live = (
-                PinView(**_pin_fields(key, pin, now))
+                PinView(**self._fields_of(key, pin, now))
                 for key, pin in page
-                if pin.is_live(now) and not is_endpoint(pin.backend)
+                if pin.is_live(now) and _is_listed(pin.pool, pin.backend)
             )
             found += islice(live, limit - len(found))
             if after is None:
@@ -587,8 +589,13 @@ class LiveNode:
 
     def explain(self, pool: PoolName, key: str) -> Explanation | None:
         """Return the details of the pin of `key`, which is written as a client sends it."""
-        found = self._pool(pool)
         now = self._mesh.clock.now()
+        if (known := self._find_forward(pool, key)) is not None:
+            fields = self._fields_of(*known, now)
+            return self._explanation(known[0], **fields, backend_state="not probed")
+        if pool == FORWARD:
+            return None
+        found = self._pool(pool)
         if (known := self._find(found, key)) is not None:
             session_key, name, fields = known[0], known[1].backend, _pin_fields(*known, now)
             found = self._serving.plane.pools.get(known[1].pool, found)  # A hash names its pool.
@@ -604,16 +611,33 @@ class LiveNode:
         backend = found.backends.get(name)
         state = backend.state.value if backend is not None else "removed"
         endpoint = "" if backend is None else found.connector.endpoints.of(session_key, backend)
+        reserve = found.reserve().get(name, "")
+        return self._explanation(
+            session_key, **fields, backend_state=state, reserve=reserve, endpoint=endpoint
+        )
+
+    def _fields_of(self, key: SessionKey, pin: Pin, now: float) -> dict[str, Any]:
+        """Return `_pin_fields`; the backend of a forward proxy's client is an IP address."""
+        ip = pinned_address(key, pin, lambda each: self._mesh.table.look_up(each, now))
+        return _pin_fields(key, pin, now) | {"backend": ip or pin.backend}
+
+    def _find_forward(self, pool: PoolName, key: str) -> tuple[SessionKey, Pin] | None:
+        """Do as `_find`, for a client of a forward proxy. A hash is found whatever `pool` is."""
+        keys, now = self._keys_beginning_with(key), self._mesh.clock.now()
+        keys += [endpoint_key(each) for each in keys]
+        if pool == FORWARD:
+            keys += forward_keys(key, self._serving.plane.listeners)
+        pins = ((each, self._mesh.table.look_up(each, now)) for each in keys)
+        return next(((each, pin) for each, pin in pins if pin and pin.pool == FORWARD), None)
+
+    def _explanation(self, session_key: SessionKey, **fields: Any) -> Explanation:
         primary, backup = self._mesh.holders(session_key)
         notes = self._mesh.pins.history.of(session_key)
         return Explanation(
             **fields,
             home=primary or "",
             backup=backup or "",
-            backend_state=state,
-            reserve=found.reserve().get(name, ""),
             history=tuple(PinChange(at=iso_time(note.at), what=note.what) for note in notes),
-            endpoint=endpoint,
         )
 
     def routes(self, url: str, client: str) -> tuple[RouteView, ...]:
@@ -641,6 +665,8 @@ class LiveNode:
 
     async def unpin(self, pool: PoolName, key: str) -> bool:
         """Delete the pin of `key` in the whole cluster; False if there was none."""
+        if (known := self._find_forward(pool, key)) is not None or pool == FORWARD:
+            return known is not None and self._mesh.table.unpin(known[0])
         found = self._pool(pool)
         if (unrecorded := self._find_unrecorded(found, key)) is not None:
             proposal, cookie = unrecorded  # Only a tombstone keeps the cookie from being followed.
@@ -848,7 +874,9 @@ class LiveNode:
             return [SessionKey(begin)]
         # The pin of the session's endpoint has a key that differs only at its end.
         page, _ = self.node.store.search(None, None, SessionKey(begin), 2)
-        return [key for key, pin in page if key.startswith(begin) and not is_endpoint(pin.backend)]
+        return [
+            key for key, pin in page if key.startswith(begin) and _is_listed(pin.pool, pin.backend)
+        ]
 
     def _find_unrecorded(self, pool: Pool, key: str) -> tuple[Proposal, LbCookie] | None:
         """Return the pin to be and the content of `key`, if it is a cookie that has no pin yet."""
@@ -925,6 +953,11 @@ def _answers(lately: ResponseStatistics | None) -> dict[str, Any]:
         "median_s": quantile(0.5, lately.times),
         "p95_s": quantile(0.95, lately.times),
     }
+
+
+def _is_listed(pool: PoolName, backend: BackendName) -> bool:
+    """Return whether such a pin stands for a session, and does not only add to another pin."""
+    return pool == FORWARD or not is_endpoint(backend)
 
 
 def _pin_fields(key: SessionKey, pin: Pin, now: float) -> dict[str, Any]:
