@@ -365,3 +365,18 @@ def test_a_huge_file_is_refused_without_being_read_whole(tmp_path: Path) -> None
     path = sparse_file(tmp_path / "node.toml", 4 * FILE_BYTES_MAX)
     with allocating_below(2 * FILE_BYTES_MAX), pytest.raises(ValueError, match="larger than"):
         read_content(path)
+
+
+@pytest.mark.parametrize(
+    ("parent", "rest", "fault"),
+    [
+        ("", "", "expected either `url` or `pool`"),
+        ('url = "http://a:1"', 'parent = "http://b:1"', "not together with `parents`"),
+        ('url = "http://a:1", credentials_file = "none"', "", "No such file"),
+        ('pool = "p"', "", 'there is no pool "p"'),
+        ('pool = "p"', '[pool.p]\nprotocol = "h2"', "parents are asked in HTTP/1.1"),
+        ('pool = "p"', '[pool.p]\nsticky = [{ by = "cookie" }]', "keeps a client at a parent"),
+    ],
+)
+def test_a_parent_that_cannot_work_is_refused(parent, rest, fault, tmp_path):
+    assert fault in " ".join(faults_of(f"{PROXY}parents = [{{ {parent} }}]\n{rest}\n", tmp_path))
