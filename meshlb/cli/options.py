@@ -75,7 +75,7 @@ def admins_options(function: Callable[..., R]) -> Callable[..., R]:
     return _with_admin_options(function, are_several=True)
 
 
-def _token_in(file: Path) -> str:
+def token_in(file: Path) -> str:
     """Read the token from a file, the same way as the node does."""
     context = click.get_current_context()
     is_typed = context.get_parameter_source("token_file") is ParameterSource.COMMANDLINE
@@ -114,7 +114,7 @@ def _with_admin_options(function: Callable[..., R], *, are_several: bool) -> Cal
     @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
     @functools.wraps(function)
     def wrapper(*args: Any, admin: Any, token_file: Path | None, **kwargs: Any) -> R:
-        token = None if token_file is None else _token_in(token_file)
+        token = None if token_file is None else token_in(token_file)
         client = functools.partial(AdminClient, token=token, for_programs=kwargs["as_json"])
         if are_several:
             kwargs["clients"] = [client(url) for url in admin]

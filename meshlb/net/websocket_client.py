@@ -49,6 +49,17 @@ async def open_websocket(
     if tls is not None:
         name = split_port(host)[0] or reached
         stream = trio.SSLStream(stream, tls, server_hostname=name, https_compatible=True)
+    async with websocket_over(
+        stream, host or address, path, fields=fields, timeout_s=timeout_s
+    ) as socket:
+        yield socket
+
+
+@asynccontextmanager
+async def websocket_over(
+    stream: trio.abc.Stream, host: str, path: str, *, fields: Mapping[str, str], timeout_s: float
+) -> AsyncIterator[Any]:
+    """Open a WebSocket like `open_websocket`, on a stream that is closed with it."""
     async with stream, trio.open_nursery() as nursery:
         if isinstance(stream, trio.SSLStream):
             with trio.fail_after(timeout_s):
@@ -57,7 +68,7 @@ async def open_websocket(
             socket = await wrap_client_stream(
                 nursery,
                 _WatchedStream(stream, on_end=handshake.cancel),  # type: ignore[arg-type]  # any stream will do
-                host or address,
+                host,
                 path,
                 extra_headers=[(name.encode(), text.encode()) for name, text in fields.items()],
                 max_message_size=MESSAGE_BYTES_MAX,

@@ -118,6 +118,8 @@ class ReportedPin:
 
     Any other pin may yet give way to an agreed one.
     """
+    pool: str = ""
+    """The pool, if the session's route has several. Each pool counts its own epochs."""
 
 
 class SessionRecord:
@@ -135,6 +137,7 @@ class SessionRecord:
         best_status: the first status of the best class that it has got; 0 before any.
         worse: how many of its responses were worse than that, or server errors.
         first_worse: a description of the first of them.
+        loss: a description of stored data that the session has lost, if any.
     """
 
     def __init__(self) -> None:
@@ -149,6 +152,7 @@ class SessionRecord:
         self.best_status = 0
         self.worse = 0
         self.first_worse = ""
+        self.loss = ""
         self.failing_since: float | None = None
         self._answered_at = 0.0
         self._answered_by = ""
@@ -232,7 +236,8 @@ class SessionRecord:
         if self.pin == former and former and answered_by and self._answered_by:
             if answered_by != self._answered_by:
                 what = f"answered by {answered_by}, and before that by {self._answered_by}"
-                changes.append(BackendChange(former.backend, self._answered_at, now, what))
+                left = former.backend  # No node reports the outage of a backend without a name.
+                changes.append(BackendChange(left, self._answered_at, now, what, bool(left)))
                 self.changes.append(changes[-1])
             self._answered_by = answered_by
         else:
@@ -260,14 +265,14 @@ class SessionRecord:
     def _follow(self, pin: ReportedPin, now: float, has_new_key: bool) -> BackendChange | None:
         """Adopt `pin`, unless it is older than the known one; return a change of backend."""
         former = self.pin
-        if former is not None and pin.epoch < former.epoch:
+        if former is not None and pin.pool == former.pool and pin.epoch < former.epoch:
             return None
         self.pin = pin
         if former is None:
             self.first = pin.backend
         if former is None or pin.backend == former.backend:
             return None
-        if pin.epoch == former.epoch:
+        if (pin.pool, pin.epoch) == (former.pool, former.epoch):
             what = f"pinned to {former.backend} and to {pin.backend} at the same time"
             if has_new_key:
                 what = f"lost its session at {former.backend}, and got a new one from {pin.backend}"
@@ -313,7 +318,8 @@ def broken_promises(
     """Return what has happened to a session against each promise that was broken, in order."""
     is_forgotten = record.checked and not record.settled and not record.failing
     found = {
-        Promise.BACKEND: next(filter(None, map(outages.fault, record.changes)), "")
+        Promise.BACKEND: record.loss
+        or next(filter(None, map(outages.fault, record.changes)), "")
         or ("no node knows its pin any more" if is_forgotten else ""),
         Promise.SERVED: "not served again" if record.failing else "",
         Promise.RESPONSES: f"got {record.first_worse}"

@@ -7,35 +7,26 @@ runs, so that `--help` stays quick; the options are named like the fields of `Dr
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
-from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from meshlb.cli.client import AdminClient, show_json, the_pool, the_pool_for
-from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
-from meshlb.cli.identifiers import is_name, the_backend
+from meshlb.cli.client import AdminClient, show_json
+from meshlb.cli.drill.traffic_flags import SESSIONS_MAX, shell_command, traffic_flags
+from meshlb.cli.exit_codes import NodeRefusedError, echo
 from meshlb.cli.inspect import show
-from meshlb.cli.options import NumberRange, admins_options, pool_option
+from meshlb.cli.options import NumberRange, admins_options, pool_option, token_in
 from meshlb.records import dataclass
-from meshlb.text.host_port import in_ascii
 
 if TYPE_CHECKING:
-    from meshlb.cli.drill.report import Report
+    from meshlb.cli.drill.scenarios import DrillOutcome
 
 DOCUMENT: Final = click.Path(dir_okay=False, readable=False, path_type=Path)
 
 OPTIONS_OF_MACHINE: Final = ("sessions", "rate", "hold_s", "timeout_s", "max_gap_s", "max_errors")
 """The options that the scenario `machine` uses."""
-
-
-def _shell_command(ctx: click.Context, param: click.Parameter, given: str | None) -> str:
-    """Refuse an empty command, which a script passes when its variable is not set."""
-    if given is not None and not given.strip():
-        raise click.BadParameter("expected a shell command, but it is empty")
-    return given or ""
 
 
 @click.command()
@@ -46,10 +37,10 @@ def _shell_command(ctx: click.Context, param: click.Parameter, given: str | None
     "urls",
     metavar="URL",
     multiple=True,
-    help="The URL at which clients reach a node; repeat it for each node. Default: the listeners"
-    " that the nodes report.",
+    help="The URL at which clients reach a node: http, https, tcp, tls, udp, redis or rediss."
+    " Repeat it for each node. Default: the listeners that the nodes report.",
 )
-@click.option("--sessions", default=50, show_default=True, type=click.IntRange(1, 1_000))
+@click.option("--sessions", default=50, show_default=True, type=click.IntRange(1, SESSIONS_MAX))
 @click.option(
     "--rate",
     default=20.0,
@@ -97,13 +88,13 @@ def _shell_command(ctx: click.Context, param: click.Parameter, given: str | None
 @click.option(
     "--fault",
     metavar="COMMAND",
-    callback=_shell_command,
+    callback=shell_command,
     help="A shell command that causes the fault, such as 'ssh lb-2 systemctl kill meshlb'.",
 )
 @click.option(
     "--repair",
     metavar="COMMAND",
-    callback=_shell_command,
+    callback=shell_command,
     help="A shell command that undoes the fault. It runs after --hold, or however the drill ends.",
 )
 @click.option(
@@ -117,50 +108,14 @@ def _shell_command(ctx: click.Context, param: click.Parameter, given: str | None
 @click.option("--report", "html", type=DOCUMENT, help="Write a report as one HTML page to FILE.")
 @click.option("--junit", type=DOCUMENT, help="Write the checks as JUnit XML to FILE.")
 @click.option("--title", default="", help="The heading of the reports.")
-@click.option(
-    "--websocket",
-    metavar="PATH",
-    default="",
-    help="Open WebSockets to PATH instead of sending HTTP requests.",
-)
-@click.option(
-    "--host",
-    metavar="NAME",
-    type=in_ascii,
-    default="",
-    help="The host name to send if --url has IP addresses; certificates must match it.",
-)
-@click.option("--path", metavar="PATH", default="", help="The path to request if --url has none.")
-@click.option(
-    "--cookie",
-    metavar="NAME",
-    default="",
-    help="The cookie that identifies a session. Default: the one that the pool pins by.",
-)
-@click.option("--header", metavar="NAME", default="", help="The header that identifies a session.")
-@click.option(
-    "--backend-header",
-    metavar="NAME",
-    default="",
-    help="The response header in which backends give their name; the drill checks it too.",
-)
+@traffic_flags
 @click.argument(
     "scenario",
     default="watch",
-    type=click.Choice(["watch", "drain", "maintenance", "machine"]),
+    type=click.Choice(["watch", "drain", "maintenance", "machine", "file"]),
 )
 @click.argument("backend", default="", metavar="[BACKEND|FILE]")
-def drill(
-    clients: Sequence[AdminClient],
-    as_json: bool,
-    pool: str | None,
-    urls: Sequence[str],
-    path: str,
-    html: Path | None,
-    junit: Path | None,
-    title: str,
-    **options: Any,
-) -> None:
+def drill(clients: Sequence[AdminClient], as_json: bool, **options: Any) -> None:
     """Prove that users would not notice a fault.
 
     Opens test sessions, sends their requests through random nodes, and reports the results.
@@ -170,49 +125,89 @@ def drill(
     commands of that name do, and always undo it afterwards.
     `machine` touches neither the running nodes nor the network: it reads the configuration FILE,
     starts three nodes with the floating addresses in network namespaces, and cuts one of them off.
+    `file` reads several kinds of traffic and several faults from FILE, and gives one verdict.
 
     Exits with 0 only if no session lost its backend without cause, got a worse response than
     before, or waited too long.
     """
-    from meshlb.cli.drill.documents import Documents
-    from meshlb.cli.drill.report import concluded
+    run = _run_file if options["scenario"] == "file" else _run_one
+    raise click.exceptions.Exit(0 if run(clients, options, as_json=as_json) else 1)
 
-    _check_commands(options["scenario"], options["fault"], options["repair"])
-    documents = Documents(html, junit, admins=[client.address for client in clients])
-    blank = _blank_report(pool, title, options)
+
+def _run_file(clients: Sequence[AdminClient], options: dict[str, Any], *, as_json: bool) -> bool:
+    """Run the drills of a file, and return whether all have passed."""
+    from meshlb.cli.drill.documents import Documents
+    from meshlb.cli.drill.drill_file import read
+    from meshlb.cli.drill.installation import InstallationDrill
+    from meshlb.cli.drill.report import installation_lines
+
+    if not options["backend"]:
+        raise click.UsageError("the scenario 'file' needs the FILE that describes the drill")
+    path, ctx = Path(options["backend"]), click.get_current_context()
+    file = read(path, ctx)
+    if file.faults and (options["fault"] or options["repair"]):
+        raise click.UsageError(f"{path} has its own faults: leave out --fault and --repair")
+    common = {**options, **file.common, "scenario": "watch", "backend": ""}
+    admins, token_file = (common.pop(name, ctx.params[name]) for name in ("admin", "token_file"))
+    documents = Documents(common.pop("html"), common.pop("junit"), admins=admins)
+    title = common.pop("title") or path.name
+    run = InstallationDrill(file, common, title)
+    documents.reserve(run.report())
     try:
-        if options["scenario"] == "machine":
-            run = _prepare_machine(pool, options)
-        else:
-            run = _prepare(clients, pool, urls, path, options)
+        if file.common.keys() & {"admin", "token_file"}:
+            token = None if token_file is None else token_in(token_file)
+            clients = [AdminClient(each, token=token, for_programs=as_json) for each in admins]
+        report = run.run(clients, documents)
+    except click.ClickException as error:
+        documents.write(run.report(error.format_message()))
+        raise
+    try:
+        documents.write(report)
+    finally:
+        _print(asdict(report), installation_lines(report), as_json=as_json)
+    return report.passed
+
+
+def _run_one(clients: Sequence[AdminClient], options: dict[str, Any], *, as_json: bool) -> bool:
+    """Run the drill of the command line, and return whether it has passed."""
+    from meshlb.cli.drill.documents import Documents
+    from meshlb.cli.drill.preparation import blank_report, check_commands
+    from meshlb.cli.drill.report import concluded, lines
+
+    check_commands(options)
+    html, junit, title = map(options.pop, ("html", "junit", "title"))
+    documents = Documents(html, junit, admins=[client.address for client in clients])
+    blank = blank_report(title, options)
+    try:
+        is_simulated = options["scenario"] == "machine"
+        run = _prepare_machine(options) if is_simulated else _prepare(clients, options)
         documents.urls = run.urls
         # So a path that cannot be written stops the drill before its fault, and a drill that is
         # killed does not leave the report of an earlier one.
         documents.reserve(concluded(blank, "the drill has not finished"))
-        found, problem = run.conduct()
-        if found is None and not problem:
-            raise click.Abort
-        if found is None:
-            raise NodeRefusedError(problem)
+        outcome = run.conduct()
+        if not outcome.reports:
+            raise NodeRefusedError(outcome.problem) if outcome.problem else click.Abort
     except NodeRefusedError as error:
         documents.write(concluded(blank, error.format_message()))
         raise
+    (found,), problem = outcome.reports, outcome.problem
     warnings = [*run.remarks, *filter(None, [run.untested]), *found.warnings]
     report = concluded(replace(found, title=title, warnings=warnings), problem)
     try:
         documents.write(report)
     finally:
-        _print(report, run, as_json=as_json)
+        _print(asdict(report), lines(report, untested=run.untested), as_json=as_json)
     if problem:
         raise NodeRefusedError(problem)
-    raise click.exceptions.Exit(0 if report.passed else 1)
+    return report.passed
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PreparedDrill:
     """A drill whose options have been checked against the nodes, or against the file."""
 
-    conduct: Callable[[], "tuple[Report | None, str]"]
+    conduct: Callable[[], "DrillOutcome"]
     urls: Sequence[str] = ()
     remarks: Sequence[str] = ()
     """Notes on how a simulated cluster differs from the configuration."""
@@ -220,104 +215,38 @@ class PreparedDrill:
     """A warning if the sessions reach only some of the nodes."""
 
 
-def _check_commands(scenario: str, fault: str, repair: str) -> None:
-    if repair and not fault:
-        raise click.UsageError("--repair undoes a fault: give --fault too")
-    if fault and scenario != "watch":
-        raise click.UsageError(f"the scenario {scenario!r} causes its own fault: leave out --fault")
-
-
-def _blank_report(pool: str | None, title: str, options: dict[str, Any]) -> "Report":
-    """Return all that can be reported of a drill which does not get to open its sessions."""
-    from meshlb.cli.drill.report import not_begun, scenario_name
-    from meshlb.testbed.judgement import Limits
-
-    return not_begun(
-        scenario=scenario_name(options["scenario"], options["backend"], options["fault"]),
-        pool=pool or "",
-        title=title,
-        started_at=datetime.now(UTC).isoformat(timespec="milliseconds"),
-        limits=Limits(max_gap_s=options["max_gap_s"], max_errors=options["max_errors"]),
-    )
-
-
-def _prepare(
-    clients: Sequence[AdminClient],
-    pool: str | None,
-    urls: Sequence[str],
-    path: str,
-    options: dict[str, Any],
-) -> PreparedDrill:
+def _prepare(clients: Sequence[AdminClient], options: dict[str, Any]) -> PreparedDrill:
     """Prepare a drill of the running cluster."""
-    from meshlb.cli.drill.nodes import listener_urls, parse_urls, site, with_path
-    from meshlb.cli.drill.report import partial_trial
-    from meshlb.cli.drill.scenarios import DrillOptions, conduct
+    from meshlb.cli.drill.preparation import plan_for, untested_nodes
+    from meshlb.cli.drill.scenarios import conduct
 
-    if not is_name(options["backend"]):
-        pool, options["backend"] = the_backend(clients[0], pool, options["backend"])
-    plan = DrillOptions(urls=with_path(parse_urls(urls) or listener_urls(clients), path), **options)
-    if len(clients[0].ask("/v1/pools")["pools"]) > 1:
-        url = site(plan.urls[0], plan.host, plan.websocket)
-        pool = _pool_for(clients[0], url, named=pool, backend=plan.backend)
-    untested = partial_trial(len(plan.urls), _members(clients[0], plan.urls))
-    if untested and not urls:
+    plan = plan_for(clients, options)
+    untested = untested_nodes(clients[0], plan)
+    if untested and not options["urls"]:
         echo(f"meshlb: {untested}", err=True)
-    return PreparedDrill(
-        conduct=partial(conduct, plan, clients, the_pool(clients[0], pool)),
-        urls=[str(url) for url in plan.urls],
-        untested=untested,
-    )
+    urls = [str(url) for url in plan.urls]
+    return PreparedDrill(conduct=partial(conduct, [plan], clients), urls=urls, untested=untested)
 
 
-def _pool_for(client: AdminClient, url: str, *, named: str | None, backend: str) -> str:
-    """Return the pool to test, of a node that has several.
-
-    Raises:
-        CommandUsageError: it is not clear which, or new sessions for `url` go to several.
-    """
-    for route in client.ask("/v1/routes", url=url)["routes"]:
-        versions = route["split"]["pools"] if route.get("split") else ()
-        taking = [version["name"] for version in versions if version["share"]]
-        if len(taking) > 1 and named in (None, *taking):
-            raise CommandUsageError(
-                f"a drill tests one pool, but this route splits its sessions: {', '.join(taking)};"
-                " choose a route to one pool with --path or --host, or give one pool all weight"
-            )
-        if len(taking) == 1 and named is None:
-            return str(taking[0])
-    try:
-        return named or the_pool_for(client, url)
-    except CommandUsageError:
-        if not backend:
-            raise
-        return the_pool(client, None, backend=backend)
-
-
-def _prepare_machine(pool: str | None, options: dict[str, Any]) -> PreparedDrill:
+def _prepare_machine(options: dict[str, Any]) -> PreparedDrill:
     """Prepare the scenario `machine`, whose argument is a file."""
     from meshlb.cli.drill.machine_loss import conduct, read
-    from meshlb.cli.drill.scenarios import DrillOptions
+    from meshlb.cli.drill.options import DrillOptions
 
     if not options["backend"]:
         raise click.UsageError("the scenario 'machine' needs the configuration FILE of a node")
-    trial = read(Path(options["backend"]), pool)
+    if any(options[name] for name in ("send", "expect", "socket_io", "connect", "probe")):
+        raise click.UsageError(
+            "the scenario 'machine' sends its own HTTP requests to its own backends"
+        )
+    trial = read(Path(options["backend"]), options["pool"])
     plan = partial(DrillOptions, **{name: options[name] for name in OPTIONS_OF_MACHINE})
     return PreparedDrill(conduct=partial(conduct, trial, plan), remarks=trial.remarks)
 
 
-def _print(report: "Report", run: PreparedDrill, *, as_json: bool) -> None:
-    from meshlb.cli.drill.report import lines
-
+def _print(fields: dict[str, Any], lines: Sequence[str], *, as_json: bool) -> None:
     if as_json:
-        show_json(asdict(report))
+        show_json(fields)
         return
-    for line in lines(report, untested=run.untested):
+    for line in lines:
         show.line(line)
-
-
-def _members(client: AdminClient, urls: Sequence[Any]) -> int:
-    """Return the number of live members; 0 if a URL has a host name, which may lead to all."""
-    if not all(url.host.replace(".", "").isdigit() or ":" in url.host for url in urls):
-        return 0
-    members = client.ask("/v1/members")["members"]
-    return sum(member["state"] in ("alive", "suspect") for member in members)

@@ -12,7 +12,7 @@ from xml.etree import ElementTree
 from meshlb.cli.drill.markup import tag
 from meshlb.cli.drill.nodes import public
 from meshlb.cli.drill.page import page
-from meshlb.cli.drill.report import CHECKS, Report, lines
+from meshlb.cli.drill.report import CHECKS, InstallationReport, Report, lines
 from meshlb.cli.exit_codes import CommandUsageError
 
 
@@ -37,11 +37,11 @@ class Documents:
         self._admins = admins
         self._files = [(path, form) for path, form in ((html, page), (junit, junit_xml)) if path]
 
-    def reserve(self, placeholder: Report) -> None:
+    def reserve(self, placeholder: Report | InstallationReport) -> None:
         """Write a report for the real one to replace, except to a pipe, which would get both."""
         self._write(placeholder, only_to_files=True)
 
-    def write(self, report: Report) -> None:
+    def write(self, report: Report | InstallationReport) -> None:
         """Write all files that can be written.
 
         Raises:
@@ -49,8 +49,13 @@ class Documents:
         """
         self._write(report, only_to_files=False)
 
-    def _write(self, report: Report, *, only_to_files: bool) -> None:
-        report, failures = without_secrets(report, [*self.urls, *self._admins]), []
+    def _write(self, report: Report | InstallationReport, *, only_to_files: bool) -> None:
+        addresses, failures = [*self.urls, *self._admins], []
+        if isinstance(report, Report):
+            report = without_secrets(report, addresses)
+        else:
+            drills = [without_secrets(each, addresses) for each in report.drills]
+            report = replace(report, drills=drills)
         for path, form in self._files:
             try:
                 if not only_to_files or path.is_file() or not path.exists():
@@ -76,8 +81,15 @@ def without_secrets(report: Report, addresses: Sequence[str]) -> Report:
     return replace(report, errors=errors, checks=checks)
 
 
-def junit_xml(report: Report) -> str:
-    """Return a test suite with a test case for each check."""
+def junit_xml(report: Report | InstallationReport) -> str:
+    """Return a test suite for each drill, with a test case for each check."""
+    drills = [report] if isinstance(report, Report) else report.drills
+    suites = tag("testsuites", *map(_suite, drills), name="meshlb drill", **_totals(drills))
+    ElementTree.indent(suites)
+    return f'<?xml version="1.0" encoding="utf-8"?>\n{ElementTree.tostring(suites, "unicode")}\n'
+
+
+def _suite(report: Report) -> ElementTree.Element:
     cases = []
     for check in report.checks:
         details = f"expected: {check.limit}\nfound: {check.found}"
@@ -95,26 +107,24 @@ def junit_xml(report: Report) -> str:
         "max_gap_s": report.limits.max_gap_s,
         "max_errors": report.limits.max_errors,
     }
-    totals = {
-        "tests": len(cases),
-        "failures": sum(not check.passed for check in report.checks),
-        "errors": 0,
-        "time": report.timeline.seconds,
-    }
-    suites = tag(
-        "testsuites",
-        tag(
-            "testsuite",
-            tag("properties", *(tag("property", name=n, value=v) for n, v in facts.items())),
-            *cases,
-            tag("system-out", "\n".join(lines(report)) if report.sessions else ""),
-            name=report.heading,
-            timestamp=report.started_at[: len("2000-01-01T00:00:00")],
-            skipped=0,
-            **totals,
-        ),
-        name="meshlb drill",
-        **totals,
+    return tag(
+        "testsuite",
+        tag("properties", *(tag("property", name=n, value=v) for n, v in facts.items())),
+        *cases,
+        tag("system-out", "\n".join(lines(report)) if report.sessions else ""),
+        name=report.heading,
+        timestamp=report.started_at[: len("2000-01-01T00:00:00")],
+        skipped=0,
+        **_totals([report]),
     )
-    ElementTree.indent(suites)
-    return f'<?xml version="1.0" encoding="utf-8"?>\n{ElementTree.tostring(suites, "unicode")}\n'
+
+
+def _totals(drills: Sequence[Report]) -> dict[str, float]:
+    checks = [check for each in drills for check in each.checks]
+    return {
+        "tests": len(checks),
+        "failures": sum(not check.passed for check in checks),
+        "errors": 0,
+        # The drills of one fault run at the same time.
+        "time": sum({each.started_at: each.timeline.seconds for each in drills}.values()),
+    }

@@ -98,12 +98,12 @@ class ShellCommand:
                 os.killpg(self._process.pid, number)
             await self.wait(GRACE_S)
 
-    def close(self) -> str:
+    def close(self, size_bytes: int = OUTPUT_BYTES_MAX) -> str:
         """Release the pipe and the file; return the end of the output."""
         self.release()
         with self._output as output:
-            start = max(0, os.fstat(output.fileno()).st_size - OUTPUT_BYTES_MAX)
-            return os.pread(output.fileno(), OUTPUT_BYTES_MAX, start).decode(errors="replace")
+            start = max(0, os.fstat(output.fileno()).st_size - size_bytes)
+            return os.pread(output.fileno(), size_bytes, start).decode(errors="replace")
 
 
 class CommandedFault:

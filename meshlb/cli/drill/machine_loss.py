@@ -19,8 +19,8 @@ import httpx
 import trio
 
 from meshlb.cli.client import AdminClient
-from meshlb.cli.drill.report import Report
-from meshlb.cli.drill.scenarios import Drill, DrillOptions, visits
+from meshlb.cli.drill.options import DrillOptions
+from meshlb.cli.drill.scenarios import Drill, DrillOutcome
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.config import Settings, load
 from meshlb.config.schema import PoolSettings
@@ -94,8 +94,8 @@ def _pool(settings: Settings, name: str | None) -> tuple[str, PoolSettings]:
     return name, known[name]
 
 
-def conduct(trial: DrilledConfig, plan: "partial[DrillOptions]") -> tuple[Report | None, str]:
-    """Run the drill; returns what `meshlb.cli.drill.scenarios.conduct` does.
+def conduct(trial: DrilledConfig, plan: "partial[DrillOptions]") -> DrillOutcome:
+    """Run the drill.
 
     `plan` has the options of the command line, and lacks those that describe the machines.
 
@@ -116,26 +116,24 @@ def conduct(trial: DrilledConfig, plan: "partial[DrillOptions]") -> tuple[Report
             raise NodeRefusedError(str(error)) from None
 
 
-async def _run(
-    trial: DrilledConfig, folder: Path, plan: "partial[DrillOptions]"
-) -> tuple[Report | None, str]:
+async def _run(trial: DrilledConfig, folder: Path, plan: "partial[DrillOptions]") -> DrillOutcome:
     machines = DrillMachines(folder, trial.addresses)
     async with trio.open_nursery() as nursery:
         tables = [await _pool_with_stand_ins(nursery, trial, machines.address)]
         try:
             await machines.start(f'pool = "{trial.pool}"', "\n".join(tables))
-            found, problem = await _drill(trial, machines, plan)
+            outcome = await _drill(trial, machines, plan)
         except MachinesError as error:
-            found, problem = None, str(error)
+            outcome = DrillOutcome([], str(error))
         finally:
             machines.stop()
             nursery.cancel_scope.cancel()
-    return found, problem
+    return outcome
 
 
 async def _drill(
     trial: DrilledConfig, machines: DrillMachines, plan: "partial[DrillOptions]"
-) -> tuple[Report | None, str]:
+) -> DrillOutcome:
     holders = await machines.holders(machines.machines)
     lost = next(m for m in machines.machines if m.node.name == holders[machines.addresses[0]])
     silent_s: dict[str, float | None] = {}
@@ -153,6 +151,7 @@ async def _drill(
     by, name = trial.sticky["by"], trial.sticky.get("name", "")
     options = plan(
         scenario="machine",
+        pools=[trial.pool],
         urls=[httpx.URL(f"http://{Address(address, 80)}/") for address in machines.addresses],
         backend_header=BACKEND_HEADER,
         header=name if by == KeySource.HEADER else "",
@@ -160,17 +159,15 @@ async def _drill(
     )
     # The lost node sees all backends as down, which must not excuse a session that moves.
     clients = [AdminClient(f"unix:{m.admin}", token=None) for m in machines.machines if m != lost]
-    async with visits(options) as visit:
-        drill = Drill(options, clients, trial.pool, visit, disruption=disruption)
-        found = await drill.run()
+    drill = Drill([options], clients, disruption=disruption)
+    outcome = await drill.run()
     away = [address for address, waited_s in silent_s.items() if waited_s is None]
     if away:
-        return found, f"{', '.join(away)} did not answer again within {MOVE_S:g} s"
-    if found is not None:
-        found = replace(
-            found, addresses_silent_s={a: round(s or 0.0, 1) for a, s in silent_s.items()}
-        )
-    return found, drill.problem
+        problem = f"{', '.join(away)} did not answer again within {MOVE_S:g} s"
+        return replace(outcome, problem=problem)
+    rounded_s = {address: round(waited_s or 0.0, 1) for address, waited_s in silent_s.items()}
+    reports = [replace(report, addresses_silent_s=rounded_s) for report in outcome.reports]
+    return replace(outcome, reports=reports)
 
 
 # The backends ------------------------------------------------------------------------------

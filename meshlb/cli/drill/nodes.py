@@ -9,6 +9,7 @@ What the nodes notice is found by comparing their responses, which works with ev
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from itertools import product
 from typing import Any, Final
 
 import click
@@ -17,10 +18,12 @@ import trio
 
 from meshlb.admin.view import RANK_OF_COOKIES
 from meshlb.cli.client import AdminClient, state_path
+from meshlb.cli.drill.options import SCHEMES, at_path, port_of
 from meshlb.cli.drill.report import DrilledCluster, DrilledMember
 from meshlb.cli.drill.timeline import TimelineRecorder, states_reported
 from meshlb.cli.exit_codes import NodeRefusedError
-from meshlb.model import Address
+from meshlb.core.affinity.version_pins import pool_named_by
+from meshlb.model import Address, BackendName
 from meshlb.testbed.judgement import Outages, ReportedPin
 
 ASK_S_MAX: Final = 3.0
@@ -33,6 +36,9 @@ ASKED_AT_ONCE: Final = 4
 REVOKE_S_MAX: Final = 60.0
 """How long to try to take an override back while no node answers."""
 TRY_AGAIN_S: Final = 0.5
+
+LISTENER_SCHEMES: Final = {"tcp": ("tcp", "tls"), "udp": ("udp", "udp")}
+"""The schemes without and with TLS, for the protocols that are not HTTP."""
 
 
 class DrillNode:
@@ -67,7 +73,9 @@ class DrillNode:
 
 
 class DrillNodes:
-    """All nodes that can be asked, about one pool.
+    """All nodes that can be asked, about one pool or those of one split.
+
+    The backends of a split are called `POOL/NAME`.
 
     Attributes:
         cluster: the cluster as the first node to answer has described it.
@@ -76,16 +84,30 @@ class DrillNodes:
     def __init__(
         self,
         clients: Sequence[AdminClient],
-        pool: str,
+        pools: Sequence[str],
         outages: Outages,
         recorder: TimelineRecorder,
     ) -> None:
         """Record the nodes' reports on their backends in `outages`, and all in `recorder`."""
-        self.pool = pool
+        self.pools = pools
         self.cluster = DrilledCluster()
-        self._recorder = recorder
+        self.recorder = recorder
         self._nodes = [DrillNode(client) for client in clients]
-        self._outages = outages
+        self.outages = outages
+        self._branches = [self]
+
+    def branch(self, pools: Sequence[str]) -> "DrillNodes":
+        """Return the same nodes for other pools, with their own records; `run` polls for all."""
+        branch = DrillNodes([], pools, Outages(), self.recorder.branch())
+        branch._nodes = self._nodes
+        self._branches.append(branch)
+        return branch
+
+    @property
+    def pool(self) -> str:
+        """The only pool."""
+        (pool,) = self.pools
+        return pool
 
     @property
     def were_polled(self) -> bool:
@@ -105,17 +127,35 @@ class DrillNodes:
                 await self._poll(node)
             except NodeRefusedError as error:
                 if not error.code:
-                    self._recorder.silent(node.name, asked_at, trio.current_time())
+                    for branch in self._branches:
+                        branch.recorder.silent(node.name, asked_at, trio.current_time())
             node.was_polled = True
             await trio.sleep(POLL_S)
 
     async def _poll(self, node: DrillNode) -> None:
-        backends = await self.backends(node)
+        pools = (await node.ask("GET", "/v1/pools"))["pools"]
         status = await node.ask("GET", "/v1/status")
         members = (await node.ask("GET", "/v1/members"))["members"]
         node.name = status["node"]
+        splits = []
+        if any(len(branch.pools) > 1 for branch in self._branches):
+            splits = (await node.ask("GET", "/v1/splits"))["splits"]
+        for branch in self._branches:
+            branch.record(status, members, pools, splits)
+
+    def record(self, status: Any, members: Any, pools: Any, splits: Any) -> None:
+        """Record one node's responses to a poll."""
+        backends = self._note_backends(pools)
         states = states_reported(status, members, backends)
-        self._recorder.reported(node.name, states, trio.current_time())
+        for split in splits:
+            if {version["name"] for version in split["pools"]} != set(self.pools):
+                continue
+            for version in split["pools"]:
+                states["split", version["name"]] = str(version["weight"])
+                for name in backends:
+                    if version["moves_sessions"] and name.startswith(f"{version['name']}/"):
+                        self.outages.add(name, "its sessions were moved", trio.current_time())
+        self.recorder.reported(status["node"], states, trio.current_time())
         if not self.cluster.members:
             self.cluster = DrilledCluster(
                 name=status["cluster"],
@@ -133,40 +173,60 @@ class DrillNodes:
             NodeRefusedError: the node does not answer, or has no such pool.
         """
         pools = (await node.ask("GET", "/v1/pools"))["pools"]
-        found = next((pool for pool in pools if pool["name"] == self.pool), None)
-        if found is None:
+        if missing := set(self.pools) - {pool["name"] for pool in pools}:
             raise NodeRefusedError(
-                f"{node.address}: there is no pool {self.pool!r}", code="unknown_pool"
+                f"{node.address}: there is no pool {min(missing)!r}", code="unknown_pool"
             )
-        self._outages.note(found["backends"], trio.current_time())
-        return {str(backend["name"]): backend for backend in found["backends"]}
+        return self._note_backends(pools)
 
-    async def pins(self, key: str, *, or_cookie: bool = False) -> list[ReportedPin] | None:
+    def _note_backends(self, pools: Sequence[Any]) -> dict[str, Any]:
+        backends = [
+            {**backend, "name": self._name(pool["name"], backend["name"])}
+            for pool in pools
+            if pool["name"] in self.pools
+            for backend in pool["backends"]
+        ]
+        self.outages.note(backends, trio.current_time())
+        return {backend["name"]: backend for backend in backends}
+
+    def _name(self, pool: str, backend: str) -> str:
+        return f"{pool}/{backend}" if len(self.pools) > 1 else backend
+
+    async def pins(self, *keys: str, or_cookie: bool = False) -> list[ReportedPin] | None:
         """Return the pin of a session from each node that knows one; None if none can be asked.
 
         With `or_cookie`, a load-balancer cookie that has no pin yet counts as one.
         """
-        found: list[ReportedPin] = []
+        found: list[tuple[str, Any]] = []
 
-        async def ask(node: DrillNode) -> None:
+        async def ask(node: DrillNode, pool: str, key: str) -> None:
             with suppress(NodeRefusedError):
                 async with node.turns:
                     if not node.answers:  # Or each session would wait for its own time-out.
                         return
-                    answer = await node.ask("GET", "/v1/explain", pool=self.pool, key=key)
-                if answer["rank"] == RANK_OF_COOKIES and not or_cookie:
-                    return
-                found.append(
-                    ReportedPin(
-                        answer["backend"], answer["epoch"], agreed=answer["rank"] == "quorate"
-                    )
-                )
+                    answer = await node.ask("GET", "/v1/explain", pool=pool, key=key)
+                if or_cookie or answer["rank"] != RANK_OF_COOKIES:
+                    found.append((pool, answer))
 
         async with trio.open_nursery() as nursery:
-            for node in self._nodes:
+            for node, pool, key in product(self._nodes, self.pools, keys):
                 if node.answers:
-                    nursery.start_soon(ask, node)
-        return found if any(node.answers for node in self._nodes) else None
+                    nursery.start_soon(ask, node, pool, key)
+        if not any(node.answers for node in self._nodes):
+            return None
+        # A session that has left a pool of a split has a version pin there, which may not have
+        # reached all nodes yet.
+        left = {pin["key"] for _, pin in found if pool_named_by(BackendName(pin["backend"]))}
+        return [
+            ReportedPin(
+                self._name(pool, pin["backend"]),
+                pin["epoch"],
+                agreed=pin["rank"] == "quorate",
+                pool=pool if len(self.pools) > 1 else "",
+            )
+            for pool, pin in found
+            if pin["key"] not in left
+        ]
 
     async def first(self) -> DrillNode:
         """Return a node that answers now.
@@ -277,9 +337,11 @@ def parse_urls(texts: Sequence[str]) -> list[httpx.URL]:
         try:
             url = httpx.URL(text if "://" in text else f"http://{text}")
         except httpx.InvalidURL as error:
-            raise click.UsageError(f"--url {text}: {error}") from None
-        if url.scheme not in ("http", "https") or not url.host:
-            raise click.UsageError(f"--url {text}: expected http://HOST:PORT or https://HOST:PORT")
+            raise click.UsageError(f"--url {public(text)}: {error}") from None
+        if url.scheme not in SCHEMES or not url.host or not 0 < port_of(url) < 2**16:
+            raise click.UsageError(
+                f"--url {public(text)}: expected SCHEME://HOST:PORT, with one of {', '.join(SCHEMES)}"
+            )
         urls.append(url)
     return urls
 
@@ -299,12 +361,7 @@ def with_path(urls: Sequence[httpx.URL], path: str) -> list[httpx.URL]:
         raise click.UsageError(f"--path {path}: the path must begin with /")
     if not path:
         return list(urls)
-    return [_at(url, path) if url.raw_path == b"/" else url for url in urls]
-
-
-def _at(url: httpx.URL, path: str) -> httpx.URL:
-    """Return `path`, which may have a query, at the host of `url`."""
-    return url.copy_with(raw_path=httpx.URL(f"http://host{path}").raw_path)
+    return [at_path(url, path) if url.raw_path == b"/" else url for url in urls]
 
 
 def site(url: httpx.URL, host: str, path: str) -> str:
@@ -315,31 +372,42 @@ def site(url: httpx.URL, host: str, path: str) -> str:
     netloc = host or url.netloc.decode()
     if host and url.port and not host.rpartition("]")[2].count(":"):
         netloc += f":{url.port}"
-    return f"{url.scheme}://{netloc}{(_at(url, path) if path else url).raw_path.decode()}"
+    return f"{url.scheme}://{netloc}{(at_path(url, path) if path else url).raw_path.decode()}"
 
 
-def listener_urls(clients: Sequence[AdminClient]) -> list[httpx.URL]:
-    """Return the URL of each node's listener, as its admin API reports it.
+def listener_urls(clients: Sequence[AdminClient], name: str = "") -> list[httpx.URL]:
+    """Return the URL of each node's listener `name`, or of its only one.
 
     Raises:
         click.UsageError: a node has several listeners, or none.
         NodeRefusedError: a node does not answer.
     """
-    return [listener(client.ask("/v1/status"), client.address) for client in clients]
+    urls = []
+    for client in clients:
+        status = client.ask("/v1/status")
+        url = listener(status, client.address, name)
+        with suppress(NodeRefusedError):  # A node that does not list them is taken to serve HTTP.
+            for each in client.ask("/v1/listeners", limit="1")["listeners"]:
+                if each["name"] == (name or next(iter(status["listeners"]))):
+                    schemes = LISTENER_SCHEMES.get(each["protocol"], ("http", "https"))
+                    url = url.copy_with(scheme=schemes[each["tls"]], port=port_of(url))
+        urls.append(url)
+    return urls
 
 
-def listener(status: Mapping[str, Any], admin: str) -> httpx.URL:
-    """Return the URL of a node's only listener, from its response to `/v1/status`.
+def listener(status: Mapping[str, Any], admin: str, name: str = "") -> httpx.URL:
+    """Return the URL of a node's listener, from its response to `/v1/status`.
 
     The host of its `admin` API stands for a listener that is bound to all addresses.
     """
     listeners = status["listeners"]
-    if len(listeners) != 1:
+    if name not in listeners and (name or len(listeners) != 1):
         known = ", ".join(f"{name} at {bound}" for name, bound in listeners.items()) or "none"
         raise click.UsageError(
-            f"give each node's client address with --url; listeners of {status['node']}: {known}"
+            "name a listener with --listener, or give each node's client address with --url;"
+            f" listeners of {status['node']}: {known}"
         )
-    bound = Address.parse(next(iter(listeners.values())))
+    bound = Address.parse(listeners[name or next(iter(listeners))])
     host = bound.host
     if host in ("0.0.0.0", "::"):
         host = "127.0.0.1" if admin.startswith("unix:") else parse_urls([admin])[0].host

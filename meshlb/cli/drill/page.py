@@ -4,6 +4,7 @@ The page has no script and loads nothing, so it can be mailed, archived and prin
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime, timedelta
 from importlib.resources import files
 from typing import Final
@@ -11,7 +12,7 @@ from xml.etree.ElementTree import Element, tostring
 
 from meshlb.cli.drill.chart import chart
 from meshlb.cli.drill.markup import duration, tag
-from meshlb.cli.drill.report import CHECKS, Report, course
+from meshlb.cli.drill.report import CHECKS, KEPT, InstallationReport, Report, course, result_of
 
 ROWS_MAX: Final = 100
 """The most rows of a table; a last row counts the others, which are in the JSON."""
@@ -23,8 +24,10 @@ POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'; img-src data:"
 Cell = Element | str
 
 
-def page(report: Report) -> str:
+def page(report: Report | InstallationReport) -> str:
     """Return the page."""
+    if isinstance(report, InstallationReport):
+        return _installation_page(report)
     verdict = "Passed" if report.passed else "Failed"
     sections = _sections(report) if report.sessions else [_checks(report), _setup(report)]
     return document(
@@ -38,6 +41,43 @@ def page(report: Report) -> str:
         summary=_summary(report),
         warnings=report.warnings,
     )
+
+
+def _installation_page(report: InstallationReport) -> str:
+    """Return the page of a drill file: one verdict, a row for each drill, and their details."""
+    verdict = "Passed" if report.passed else "Failed"
+    rows: list[Sequence[Cell]] = []
+    details = []
+    for number, each in enumerate(report.drills, start=1):
+        link = tag("a", each.heading, href=f"#drill-{number}")
+        rows.append((_result(passed=each.passed), link, result_of(each)))
+        sections = _sections(each) if each.sessions else [_checks(each)]
+        heading = tag("h1", each.heading)
+        details.append(
+            tag("article", heading, *_notes(each.warnings), *sections, id=f"drill-{number}")
+        )
+    failed = [f"{each.heading}: {result_of(each)}." for each in report.drills if not each.passed]
+    overview = table_of(("Result", "Drill", "Found"), rows, kind="checks", rows_max=len(rows))
+    return document(
+        section("Drills", overview),
+        *details,
+        title=f"{verdict}: {report.title} – meshlb drill, {report.started_at[:10]}",
+        kind="meshlb failover drill",
+        heading=report.title,
+        circumstances=_circumstances(replace(report.drills[0], pool="")),
+        verdict=verdict,
+        passed=report.passed,
+        summary=[f"{report.verdict}.", *failed[:1]],
+        warnings=report.warnings,
+    )
+
+
+def _notes(warnings: Iterable[str]) -> list[Element]:
+    return [tag("p", tag("b", "Warning: "), each, class_="warning") for each in warnings]
+
+
+def _result(*, passed: bool) -> Element:
+    return tag("b", "✓ passed", class_="good") if passed else tag("b", "✗ failed", class_="bad")
 
 
 def document(
@@ -74,8 +114,7 @@ def document(
         id="verdict",
         class_="passed" if passed else "failed",
     )
-    notes = [tag("p", tag("b", "Warning: "), each, class_="warning") for each in warnings]
-    body = tag("body", tag("main", header, outcome, *notes, *sections))
+    body = tag("body", tag("main", header, outcome, *_notes(warnings), *sections))
     html = tostring(tag("html", head, body, lang="en"), encoding="unicode", method="html")
     return f"<!doctype html>\n{html}\n"
 
@@ -117,7 +156,7 @@ def _summary(report: Report) -> list[str]:
     worse = report.worse_responses
     responses = f"{worse:,} responses were" if worse > 1 else f"{worse or 'No'} response was"
     return [
-        f"All {report.sessions:,} sessions were served, and none lost its backend without cause.",
+        f"All {report.sessions:,} sessions were served, and {KEPT[report.keeps]}.",
         f"{responses} worse than before, and the longest wait was"
         f" {duration(report.longest_wait_s)}.",
     ]
@@ -142,9 +181,7 @@ def _figures(report: Report) -> Element:
 def _checks(report: Report) -> Element:
     rows: list[Sequence[Cell]] = [
         (
-            tag("b", "✓ passed", class_="good")
-            if check.passed
-            else tag("b", "✗ failed", class_="bad"),
+            _result(passed=check.passed),
             CHECKS[check.name],
             check.limit,
             check.found,
@@ -204,10 +241,13 @@ def _setup(report: Report) -> Element:
     load, limits = report.load, report.limits
     facts = {"Scenario": report.scenario}
     if report.sessions:
-        sent = "WebSockets" if load.websocket else "HTTP requests"
         facts["Duration"] = duration(report.timeline.seconds)
-        facts["Load"] = f"{report.sessions:,} sessions, together {load.rate:g} {sent} per second"
+        facts["Load"] = (
+            f"{report.sessions:,} sessions, together {load.rate:g} {load.kind} per second"
+        )
         facts["Sent to"] = ", ".join(load.urls)
+        if load.destination:
+            facts["Destination"] = load.destination
         facts["Time-out"] = f"{load.timeout_s:g} s, after which a session tries another node"
     facts["--max-gap"] = f"{limits.max_gap_s:g} s until a good response, with all attempts"
     facts["--max-errors"] = (
@@ -230,7 +270,7 @@ def _cluster(report: Report) -> Element:
     return section(
         "Cluster at the start",
         table_of(("Node", "Address", "Version", "State"), members),
-        table_of(("Backend", "Address", "State"), backends),
+        *([table_of(("Backend", "Address", "State"), backends)] if backends else []),
     )
 
 

@@ -25,6 +25,7 @@ SHOWN_MAX: Final = 10
 
 CHECKS: Final = {
     "backend": "Sessions keep their backend",
+    "values": "No confirmed value is lost",
     "served": "Every session is served in the end",
     "responses": "No response is worse than before",
     "wait": "No session waits too long",
@@ -32,6 +33,13 @@ CHECKS: Final = {
     "steps": "The drill completes its steps",
 }
 """The name of each check in the JSON, and its title."""
+
+KEPT: Final = {
+    "backend": "no session lost its backend without cause",
+    "values": "no confirmed value was lost",
+    "": "stickiness was not tested",
+}
+"""What a drill that has passed says, by `Report.keeps`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,6 +92,9 @@ class DrillLoad:
 
     urls: Sequence[str] = ()
     """The URLs without their logins and queries."""
+    kind: str = ""
+    destination: str = ""
+    """The host and port that the sessions asked a forward proxy for."""
     websocket: bool = False
     rate: float = 0.0
     timeout_s: float = 0.0
@@ -136,12 +147,38 @@ class Report:
     cluster: DrilledCluster = field(default_factory=DrilledCluster)
     commands: Sequence[CommandResult] = ()
     timeline: Timeline = field(default_factory=Timeline)
+    keeps: str = "backend"
+    """What the sessions must keep: their `backend`, their `values`, or nothing."""
+
+    @property
+    def subject(self) -> str:
+        """The scenario, and what it happened to."""
+        target = f"pool {self.pool}" if self.pool else self.load.destination or self.load.kind
+        return f"{self.scenario}, {target}" if target else self.scenario
 
     @property
     def heading(self) -> str:
         """What the drill was, in a few words."""
-        pool = f", pool {self.pool}" if self.pool else ""
-        return self.title or f"{self.scenario}{pool}"
+        return self.title or self.subject
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class InstallationReport:
+    """The results of a drill file; the fields are those of `--json`."""
+
+    title: str
+    started_at: str
+    passed: bool
+    """Whether every one of `drills` has passed."""
+    drills: Sequence[Report]
+    """A report for each fault and each kind of traffic."""
+    warnings: Sequence[str] = ()
+    version: str = __version__
+
+    @property
+    def verdict(self) -> str:
+        """The verdict as a sentence."""
+        return f"{sum(each.passed for each in self.drills)} of {len(self.drills)} drills passed"
 
 
 def scenario_name(scenario: str, backend: str, fault: str) -> str:
@@ -204,6 +241,7 @@ def build(
     checks = [
         _check(report, promise, [each[promise] for each in broken if promise in each])
         for promise in Promise
+        if report.keeps or promise is not Promise.BACKEND
     ]
     return _with_checks(report, *checks) if records else report
 
@@ -212,6 +250,9 @@ def _check(report: Report, promise: Promise, violations: Sequence[str]) -> Drill
     """Return the check of one promise, given what happened to each session against it."""
     some = f"{len(violations):,} of {report.sessions:,} sessions"
     match promise:
+        case Promise.BACKEND if report.keeps == "values":
+            found = f"{some} lost a value ({violations[0]})" if violations else "none was lost"
+            return DrillCheck(name="values", passed=not violations, limit="none lost", found=found)
         case Promise.BACKEND if violations:
             limit, found = "no move without cause", f"{some} lost their backend ({violations[0]})"
         case Promise.BACKEND:
@@ -299,7 +340,11 @@ def lines(report: Report, *, untested: str = "") -> list[str]:
     ]
     if report.affected:
         rows += [
-            ("  returned", report.returned, "to their backend"),
+            (
+                "  returned",
+                report.returned,
+                "to their backend" if report.keeps == "backend" else "",
+            ),
             ("  re-homed", report.rehomed, "with another backend now"),
             ("  not served", report.unserved, "the last request has failed"),
         ]
@@ -317,9 +362,25 @@ def lines(report: Report, *, untested: str = "") -> list[str]:
         for address, silent_s in report.addresses_silent_s.items()
     ]
     through = f"{report.nodes} node{'' if report.nodes == 1 else 's'}"
-    title = f"{report.scenario}, pool {report.pool}: {report.seconds:.0f} s through {through}"
+    title = f"{report.subject}: {report.seconds:.0f} s through {through}"
     warnings = [f"warning: {warning}" for warning in report.warnings if warning != untested]
     return [title, "", *told, "", *_course(report), *warnings, *_verdict(report, untested)]
+
+
+def result_of(report: Report) -> str:
+    """Return why a drill has failed, or what it has shown, in one line."""
+    failed = "; ".join(check.found for check in report.checks if not check.passed)
+    return failed or f"{KEPT[report.keeps]}; the longest wait was {report.longest_wait_s:.2f} s"
+
+
+def installation_lines(report: InstallationReport) -> list[str]:
+    """Return the report of a drill file as lines of text; the last one is the verdict."""
+    told = [report.title, ""]
+    for each in report.drills:
+        told.append(f"{'passed' if each.passed else 'FAILED'}  {each.heading}: {result_of(each)}")
+        told += [f"        warning: {warning}" for warning in each.warnings]
+    warnings = [f"warning: {warning}" for warning in report.warnings]
+    return [*told, "", *warnings, f"{'PASSED' if report.passed else 'FAILED'}: {report.verdict}"]
 
 
 def _course(report: Report) -> list[str]:
@@ -346,7 +407,7 @@ def _verdict(report: Report, untested: str) -> list[str]:
     if report.passed and untested:
         return [f"no violations, but {untested}"]
     if report.passed:
-        return ["no violations: no session lost its backend without cause"]
+        return [f"no violations: {KEPT[report.keeps]}"]
     failed = [
         f"FAILED  {CHECKS[check.name]}: {check.found}"
         for check in report.checks
@@ -363,11 +424,13 @@ def _verdict(report: Report, untested: str) -> list[str]:
     ]
 
 
-def progress(report: Report) -> str:
-    """Return a line of progress for a running drill."""
-    failed = sum(report.errors.values())
+def progress(*reports: Report) -> str:
+    """Return a line of progress for a running drill, with all its kinds of traffic."""
+    failed = sum(sum(report.errors.values()) for report in reports)
+    counts = [(each.sessions, each.affected, each.unserved, each.requests) for each in reports]
+    sessions, affected, unserved, requests = map(sum, zip(*counts, strict=True))
     return (
-        f"{report.scenario}, {report.seconds:.0f} s: {report.sessions} sessions,"
-        f" {report.affected} affected, {report.unserved} waiting to be served;"
-        f" {report.requests:,} requests, {failed:,} failed"
+        f"{reports[0].scenario}, {reports[0].seconds:.0f} s: {sessions} sessions,"
+        f" {affected} affected, {unserved} waiting to be served;"
+        f" {requests:,} requests, {failed:,} failed"
     )

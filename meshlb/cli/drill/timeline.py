@@ -39,6 +39,7 @@ WORDING: Final = {
     "node": "{name} is {state}",
     "backend": "backend {name} is {state}",
     "address": "{name} is at {state}",
+    "split": "pool {name} has the weight {state}",
     "process": "{name} runs in a new process",
     "worker": "{name} has replaced a worker",
     "configuration": "{name} has reloaded its configuration",
@@ -194,6 +195,12 @@ class TimelineRecorder:
         self._worst: dict[Subject, str] = {}
         self._worst_before_fault: dict[Subject, str] = {}
         self._changes: dict[Subject, list[StateChange]] = defaultdict(list)
+        self._branches: list[TimelineRecorder] = []
+
+    def branch(self) -> "TimelineRecorder":
+        """Return a recorder for other requests and backends, with the same start and fault."""
+        self._branches.append(TimelineRecorder(self._started_at))
+        return self._branches[-1]
 
     def since_start(self, now: float) -> float:
         """Return a reading of the clock as a time of the timeline."""
@@ -203,10 +210,14 @@ class TimelineRecorder:
         """Record that the drill causes its fault now."""
         self._fault_from_s = self.since_start(now)
         self._worst_before_fault = dict(self._worst)
+        for branch in self._branches:
+            branch.begin_fault(now)
 
     def end_fault(self, now: float) -> None:
         """Record that the drill begins to undo its fault now."""
         self._fault_until_s = self.since_start(now)
+        for branch in self._branches:
+            branch.end_fault(now)
 
     def served(self, sent_at: float, now: float) -> None:
         """Record a good response."""

@@ -2,7 +2,6 @@ import json
 import os
 import re
 import signal
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -178,13 +177,3 @@ def test_the_pool_is_that_of_the_host_and_path_which_are_asked_for(ask: Invoke, 
     refused = ask("drill", *few, "--host", "two.example")
     assert refused.exit_code == 2
     assert "name the pool with --pool" in refused.stderr
-
-
-def test_a_route_that_is_splitting_its_sessions_is_refused(
-    ask: Invoke, node: FakeNode, door: Door, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    route = replace(node.routes(door.url, "")[0], pool=None, split=node.splits()[0])
-    monkeypatch.setattr(node, "routes", lambda url, client: (route,))
-    result = ask("drill", "--url", door.url, "--seconds=1")
-    assert result.exit_code == 2
-    assert "a drill tests one pool, but this route splits its sessions" in one_line(result)

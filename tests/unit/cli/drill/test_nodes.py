@@ -29,14 +29,14 @@ UNREACHABLE = "127.0.0.1:1"
 async def test_pins_are_collected_from_every_reachable_node(admin: str) -> None:
     client = AdminClient(admin, token=None)
     gone = AdminClient(UNREACHABLE, token=None)
-    nodes = DrillNodes([client, gone, client], "app", Outages(), TimelineRecorder(0.0))
+    nodes = DrillNodes([client, gone, client], ["app"], Outages(), TimelineRecorder(0.0))
     assert await nodes.pins("alice") == [ReportedPin("s1", epoch=1)] * 2
     assert await nodes.pins("nobody") == []
 
 
 async def test_pins_are_unknown_if_no_node_is_reachable() -> None:
     gone = AdminClient(UNREACHABLE, token=None)
-    assert await DrillNodes([gone], "app", Outages(), TimelineRecorder(0.0)).pins("alice") is None
+    assert await DrillNodes([gone], ["app"], Outages(), TimelineRecorder(0.0)).pins("alice") is None
 
 
 async def test_sessions_do_not_queue_up_for_a_node_that_has_stopped_answering() -> None:
@@ -47,7 +47,7 @@ async def test_sessions_do_not_queue_up_for_a_node_that_has_stopped_answering() 
             asked.append(params["key"])
             raise NodeRefusedError("lb-1: no answer within 3 s")
 
-    nodes = DrillNodes([Frozen(UNREACHABLE, token=None)], "app", Outages(), TimelineRecorder(0.0))
+    nodes = DrillNodes([Frozen(UNREACHABLE, token=None)], ["app"], Outages(), TimelineRecorder(0.0))
     async with trio.open_nursery() as nursery:
         for number in range(50):
             nursery.start_soon(nodes.pins, f"session-{number}")
@@ -61,7 +61,7 @@ async def test_backend_states_from_the_nodes_are_recorded_as_outages(
     outages = Outages()
     gone = AdminClient(UNREACHABLE, token=None)
     client = AdminClient(admin, token=None)
-    nodes = DrillNodes([gone, client], "app", outages, TimelineRecorder(0.0))
+    nodes = DrillNodes([gone, client], ["app"], outages, TimelineRecorder(0.0))
     assert (await nodes.first()).address == admin
     assert outages.cause("s1", 0.0, 1e12) == "down"
     assert outages.cause("s2", 0.0, 1e12) == ""

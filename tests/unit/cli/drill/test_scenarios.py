@@ -14,10 +14,13 @@ from trio_websocket import WebSocketRequest, serve_websocket
 
 from meshlb.cli.client import AdminClient
 from meshlb.cli.drill.nodes import parse_urls
-from meshlb.cli.drill.scenarios import FAILURES, DrillOptions, conduct, draw, reason_of, visits
+from meshlb.cli.drill.options import DrillOptions
+from meshlb.cli.drill.report import Report
+from meshlb.cli.drill.scenarios import conduct, draw
+from meshlb.cli.drill.traffic.choice import visit_for
+from meshlb.cli.drill.traffic.visit import FAILURES, DrillSession, reason_of
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.model import BackendState
-from meshlb.testbed.clients import ClientSession
 from meshlb.testbed.judgement import Outages
 from tests.fakes.backends import backends
 from tests.fakes.certificates import Authority
@@ -38,10 +41,17 @@ class Mortal(AdminClient):
         return super().send(*arguments, **params)
 
 
+def drilled(plan: DrillOptions, clients: list[AdminClient]) -> tuple[Report | None, str]:
+    outcome = conduct([plan], clients)
+    return next(iter(outcome.reports), None), outcome.problem
+
+
 def plan(door: Door, **more: Any) -> DrillOptions:
     few: dict[str, Any] = {"sessions": 3, "rate": 30, "seconds": 4.0, "settle_s": 0.1}
     return DrillOptions(
-        urls=parse_urls([door.url]), **{**few, "timeout_s": 60, "max_gap_s": 600, **more}
+        urls=parse_urls([door.url]),
+        pools=["app"],
+        **{**few, "timeout_s": 60, "max_gap_s": 600, **more},
     )
 
 
@@ -55,7 +65,7 @@ def test_a_session_that_moves_while_its_backend_serves_is_a_violation(
 
     door.on_request = move
     client = AdminClient(admin, token=None)
-    found, problem = conduct(plan(door, timeout_s=5), [client], "app")
+    found, problem = drilled(plan(door, timeout_s=5), [client])
     assert found is not None
     assert problem == ""
     (violation,) = found.violations
@@ -68,7 +78,7 @@ def test_errors_within_the_limit_are_counted_but_are_no_violation(admin: str, do
 
     door.on_request = refuse
     client = AdminClient(admin, token=None)
-    found, _ = conduct(plan(door, max_errors=3), [client], "app")
+    found, _ = drilled(plan(door, max_errors=3), [client])
     assert found is not None
     assert found.errors == {f"{door.url}: status 503": 3}
     assert (found.violations, found.returned) == ([], found.affected)
@@ -85,7 +95,7 @@ def test_a_session_that_gets_only_errors_from_its_new_backend_has_moved_and_is_n
             os.kill(os.getpid(), signal.SIGINT)
 
     door.on_request = move
-    found, _ = conduct(plan(door, seconds=3600), [AdminClient(admin, token=None)], "app")
+    found, _ = drilled(plan(door, seconds=3600), [AdminClient(admin, token=None)])
     assert found is not None
     assert (found.moved, found.unserved, found.passed) == (3, 3, False)
 
@@ -99,9 +109,7 @@ def test_a_request_that_is_in_flight_when_the_drill_ends_still_counts(
             time.sleep(0.6)
 
     door.on_request = hang
-    found, _ = conduct(
-        plan(door, seconds=3600, max_gap_s=0.5), [AdminClient(admin, token=None)], "app"
-    )
+    found, _ = drilled(plan(door, seconds=3600, max_gap_s=0.5), [AdminClient(admin, token=None)])
     assert found is not None
     assert [check.name for check in found.checks if not check.passed] == ["wait"]
 
@@ -109,7 +117,7 @@ def test_a_request_that_is_in_flight_when_the_drill_ends_still_counts(
 def test_a_session_with_two_cookie_names_is_not_a_violation(admin: str, door: Door) -> None:
     door.names = ["MESHLB", "MESHLB+app+http"]
     client = AdminClient(admin, token=None)
-    found, problem = conduct(plan(door), [client], "app")
+    found, problem = drilled(plan(door), [client])
     assert problem == ""
     assert found is not None
     assert found.violations == []
@@ -124,7 +132,7 @@ def test_a_drill_whose_nodes_cannot_be_asked_any_more_has_proved_nothing(
         client.is_dead = count > 9
 
     door.on_request = die
-    found, problem = conduct(plan(door, timeout_s=1), [client], "app")
+    found, problem = drilled(plan(door, timeout_s=1), [client])
     assert found is not None
     assert found.violations == []
     assert (
@@ -138,12 +146,12 @@ def test_a_drill_that_is_interrupted_before_it_has_begun_has_no_report(
 ) -> None:
     door.on_request = lambda count: os.kill(os.getpid(), signal.SIGTERM)
     client = AdminClient(admin, token=None)
-    assert conduct(plan(door), [client], "app") == (None, "")
+    assert drilled(plan(door), [client]) == (None, "")
 
 
 def test_a_node_whose_sessions_nobody_knows_is_refused(admin: str, door: Door) -> None:
     client = AdminClient(admin, token=None)
-    found, problem = conduct(plan(door, cookie="theme", timeout_s=1), [client], "app")
+    found, problem = drilled(plan(door, cookie="theme", timeout_s=1), [client])
     assert found is None
     assert problem.startswith(f"{door.url}: the nodes at --admin have no pin for the test session")
 
@@ -162,7 +170,7 @@ def test_drain_requires_a_backend_and_watch_refuses_one(scenario: str, backend: 
 async def test_nothing_is_drawn_where_there_is_no_terminal(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    await draw(lambda: report(stayed(), outages=Outages()))
+    await draw(lambda: [report(stayed(), outages=Outages())])
     assert capsys.readouterr() == ("", "")
 
 
@@ -180,7 +188,7 @@ async def visit_once(plan: DrillOptions, url: str) -> str:
     """Why a visit has failed; nothing if it has not."""
     reason = ""
     try:
-        async with visits(plan) as visit, visit(httpx.URL(url), ClientSession()) as answer:
+        async with visit_for(plan)(httpx.URL(url), DrillSession()) as answer:
             await answer.stay(0)
     except* FAILURES as failures:
         reason = reason_of(failures)
@@ -189,15 +197,15 @@ async def visit_once(plan: DrillOptions, url: str) -> str:
 
 @MANNERS
 async def test_a_visit_brings_cookies_and_the_name_of_the_backend(websocket: str) -> None:
-    session = ClientSession()
+    session = DrillSession()
     async with backends("s1") as found:
         url = httpx.URL(f"http://{found['s1']}/")
-        async with visits(visiting(websocket=websocket)) as visit, visit(url, session) as answer:
+        async with visit_for(visiting(websocket=websocket))(url, session) as answer:
             assert answer.backend == ""
             assert list(session.jar.values) == ([] if websocket else ["visitor"])
             await answer.stay(0.1)
         with_header = visiting(websocket=websocket, backend_header="Date")
-        async with visits(with_header) as visit, visit(url, session) as answer:
+        async with visit_for(with_header)(url, session) as answer:
             assert answer.backend.endswith("GMT")
 
 
@@ -215,10 +223,9 @@ async def test_a_websocket_that_is_closed_is_lost_at_once() -> None:
     async with trio.open_nursery() as nursery:
         server = await nursery.start(serve_websocket, close, "127.0.0.1", 0, None)
         url = httpx.URL(f"http://127.0.0.1:{server.port}")
-        async with visits(visiting(websocket="/")) as visit:
-            with trio.fail_after(60), pytest.raises(ExceptionGroup) as raised:
-                async with visit(url, ClientSession()) as answer:
-                    await answer.stay(3600)
+        with trio.fail_after(60), pytest.raises(ExceptionGroup) as raised:
+            async with visit_for(visiting(websocket="/"))(url, DrillSession()) as answer:
+                await answer.stay(3600)
         assert reason_of(raised.value) == "the WebSocket was closed, code 1001"
         nursery.cancel_scope.cancel()
 

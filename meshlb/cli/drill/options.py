@@ -1,0 +1,223 @@
+"""The options of a drill for one kind of traffic, and which of them go together. Pure."""
+
+import math
+import re
+from collections.abc import Sequence
+from dataclasses import field
+from enum import StrEnum
+from typing import Final
+
+import click
+import httpx
+
+from meshlb.records import dataclass
+from meshlb.testbed.judgement import Limits
+from meshlb.text.host_port import in_brackets
+
+STATES: Final = {"drain": "draining", "maintenance": "maintenance"}
+"""The state that a scenario gives its backend. Each can be undone, unlike `leave`."""
+
+SESSION: Final = "{session}"
+"""The placeholder for a session's key in whatever it sends."""
+
+FORWARD_POOL: Final = "@forward"
+"""The name under which the admin API has the pins of forward proxies."""
+
+DEFAULT_PORTS: Final = {"http": 80, "https": 443, "redis": 6379, "rediss": 6379}
+
+DATAGRAM_BYTES_MAX: Final = 65_507
+"""The most that UDP carries over IPv4; a longer `--send` is refused."""
+
+
+class TrafficKind(StrEnum):
+    """What the sessions send, as reports and errors call it."""
+
+    HTTP = "HTTP requests"
+    WEBSOCKET = "WebSockets"
+    SOCKET_IO = "Socket.IO connections"
+    TCP = "TCP connections"
+    TUNNEL = "CONNECT tunnels"
+    UDP = "UDP datagrams"
+    VALUES = "Redis values"
+    PROBE = "probe commands"
+
+
+SCHEMES: Final = {
+    **dict.fromkeys(("http", "https"), TrafficKind.HTTP),
+    **dict.fromkeys(("tcp", "tls"), TrafficKind.TCP),
+    "udp": TrafficKind.UDP,
+    **dict.fromkeys(("redis", "rediss"), TrafficKind.VALUES),
+}
+
+_READING: Final = frozenset({"expect", "backend_pattern", "key_pattern", "no_sticky"})
+_SENDING: Final = _READING | {"send", "send_first"}
+_WEB: Final = _SENDING | {"header", "cookie", "backend_header", "fields"}
+OPTIONS_OF_KINDS: Final = {
+    TrafficKind.HTTP: _WEB | {"method"},
+    TrafficKind.WEBSOCKET: _WEB | {"websocket", "connect"},
+    TrafficKind.SOCKET_IO: _WEB | {"socket_io"},
+    TrafficKind.TCP: _SENDING | {"keep_open"},
+    TrafficKind.TUNNEL: _SENDING | {"keep_open", "connect"},
+    TrafficKind.UDP: _SENDING,
+    TrafficKind.VALUES: frozenset[str](),
+    TrafficKind.PROBE: _READING | {"probe", "connect"},
+}
+"""The options that only some kinds use. A drill that ignored one would prove less than it seems."""
+
+
+def port_of(url: httpx.URL) -> int:
+    """Return the port of a URL; 0 if it has none, and its scheme has no default."""
+    return url.port or DEFAULT_PORTS.get(url.scheme, 0)
+
+
+def has_tls(url: httpx.URL) -> bool:
+    """Return whether connections to a URL use TLS."""
+    return url.scheme in ("https", "tls", "rediss")
+
+
+def at_path(url: httpx.URL, path: str) -> httpx.URL:
+    """Return `path`, which may have a query, at the host of `url`."""
+    return url.copy_with(raw_path=httpx.URL(f"http://host{path}").raw_path)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DrillOptions:
+    """The options of the command line; `command` describes most of them.
+
+    Raises:
+        click.UsageError: the options contradict each other.
+    """
+
+    scenario: str = "watch"
+    backend: str = ""
+    hold_s: float = 10.0
+    seconds: float = math.inf
+    settle_s: float = 10.0
+    """How long sessions may take at the end, beyond a time-out, to be served again."""
+    urls: Sequence[httpx.URL]
+    sessions: int = 50
+    rate: float = 20.0
+    timeout_s: float = 5.0
+    websocket: str = ""
+    host: str = ""
+    """The Host field, and the name in the nodes' certificates; empty: that of the URL."""
+    header: str = ""
+    cookie: str = ""
+    """The cookie that carries the session key; empty: the one that the pool pins by."""
+    backend_header: str = ""
+    max_gap_s: float = Limits().max_gap_s
+    max_errors: int = Limits().max_errors
+    fault: str = ""
+    repair: str = ""
+    command_timeout_s: float = 60.0
+    recovery_s: float = 15.0
+    """How long nodes and backends may take after a repair to be as healthy as before."""
+    name: str = ""
+    """The name of this traffic in a drill file."""
+    pools: Sequence[str] = ()
+    """The sessions' pool, or all of a split; none if they have no pins to ask for."""
+    backend_pool: str = ""
+    """The pool of `backend`."""
+    send: bytes = b""
+    send_first: bytes = b""
+    expect: bytes = b""
+    backend_pattern: re.Pattern[bytes] | None = None
+    key_pattern: re.Pattern[bytes] | None = None
+    method: str = ""
+    fields: Sequence[tuple[str, str]] = ()
+    socket_io: str = ""
+    connect: httpx.URL | None = None
+    probe: str = ""
+    keep_open: bool = False
+    sources: Sequence[str] = ()
+    no_sticky: bool = False
+    password: str = field(default="", repr=False)
+
+    def __post_init__(self) -> None:
+        self._check_traffic()
+        if (self.scenario in STATES) != bool(self.backend):
+            wanted = "needs a" if self.scenario in STATES else "takes no"
+            raise click.UsageError(f"the scenario {self.scenario!r} {wanted} BACKEND")
+        if (self.backend or self.fault) and self.hold_s < self.round_s:
+            raise click.UsageError(
+                f"--hold {self.hold_s:g} is too short: {self.sessions} sessions at --rate"
+                f" {self.rate:g} need {self.round_s:g} s to send one request each"
+            )
+
+    def _check_traffic(self) -> None:
+        for flag, path in ("--websocket", self.websocket), ("--socket-io", self.socket_io):
+            if path and not path.startswith("/"):
+                raise click.UsageError(f"{flag} {path}: the path must begin with /")
+        if len({SCHEMES[url.scheme] for url in self.urls}) > 1:
+            raise click.UsageError(
+                "each --url must have the same protocol; to mix them, use a file"
+            )
+        for name in sorted(set().union(*OPTIONS_OF_KINDS.values()) - OPTIONS_OF_KINDS[self.kind]):
+            if getattr(self, name):
+                flag = "field" if name == "fields" else name.replace("_", "-")
+                raise click.UsageError(f"--{flag} does not apply to {self.kind}: leave it out")
+        if self.kind is TrafficKind.UDP and not 0 < len(self.send) <= DATAGRAM_BYTES_MAX:
+            raise click.UsageError(f"UDP needs --send, with at most {DATAGRAM_BYTES_MAX:,} bytes")
+        if self.no_sticky and (self.backend_pattern or self.backend_header):
+            raise click.UsageError(
+                "--no-sticky compares no backends: leave out --backend-pattern and --backend-header"
+            )
+        if (
+            self.password
+            and self.kind is not TrafficKind.VALUES
+            and not all(url.username for url in self.urls)
+        ):
+            raise click.UsageError("--password-file needs a user in each --url: http://USER@HOST")
+
+    @property
+    def kind(self) -> TrafficKind:
+        """What the sessions send."""
+        if self.probe:
+            return TrafficKind.PROBE
+        if self.urls and (kind := SCHEMES[self.urls[0].scheme]) is not TrafficKind.HTTP:
+            return kind
+        if self.websocket:
+            return TrafficKind.WEBSOCKET
+        if self.socket_io:
+            return TrafficKind.SOCKET_IO
+        return TrafficKind.HTTP if self.connect is None else TrafficKind.TUNNEL
+
+    @property
+    def has_cookies(self) -> bool:
+        """Whether the sessions speak HTTP with a backend."""
+        return "cookie" in OPTIONS_OF_KINDS[self.kind]
+
+    @property
+    def has_pools(self) -> bool:
+        """Whether the traffic goes to the backends of a pool."""
+        return self.connect is None and SCHEMES[self.urls[0].scheme] is not TrafficKind.VALUES
+
+    @property
+    def reads_responses(self) -> bool:
+        """Whether an option says what responses contain."""
+        return bool(self.expect or self.backend_pattern or self.key_pattern)
+
+    @property
+    def socket_io_path(self) -> str:
+        """The path of `--socket-io` as clients request it, without the query; empty without it."""
+        return self.socket_io and f"{self.socket_io.partition('?')[0].rstrip('/')}/"
+
+    @property
+    def destination(self) -> str:
+        """The `HOST:PORT` of `--connect`; empty without it."""
+        url = self.connect
+        return "" if url is None else f"{in_brackets(url.raw_host.decode())}:{port_of(url)}"
+
+    def login(self, url: httpx.URL) -> tuple[str, str]:
+        """Return the user and the password for a node."""
+        return url.username, self.password or url.password
+
+    @property
+    def round_s(self) -> float:
+        """How long it takes until each session has had its turn."""
+        return self.sessions / self.rate
+
+    @property
+    def patience_s(self) -> float:
+        """How long to wait for the nodes to agree or to recover."""
+        return self.settle_s + self.timeout_s

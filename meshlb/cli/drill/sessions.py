@@ -1,0 +1,343 @@
+"""Runs the sessions of one kind of traffic through random nodes, and records how they fare.
+
+Owns their pace, their attempts, and the search for the key by which the nodes pin them. Must not
+know the fault, nor judge: see `judgement`.
+"""
+
+import math
+import random
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from itertools import cycle, islice
+from typing import Final
+
+import httpx
+import trio
+from trio_websocket import ConnectionRejected
+
+from meshlb.cli.drill.fault import OUTPUT_BYTES_MAX
+from meshlb.cli.drill.nodes import DrillNodes, public
+from meshlb.cli.drill.options import DrillOptions, TrafficKind
+from meshlb.cli.drill.report import DrillLoad, Report, build, scenario_name
+from meshlb.cli.drill.traffic.choice import visit_for
+from meshlb.cli.drill.traffic.visit import (
+    FAILURES,
+    DrillSession,
+    PingTimeoutError,
+    ProbeError,
+    WorseResponseError,
+    reason_of,
+)
+from meshlb.cli.exit_codes import NodeRefusedError, echo
+from meshlb.errors import first_of
+from meshlb.testbed.clients import RequestPacer
+from meshlb.testbed.judgement import Limits, ReportedPin, SessionRecord, may_clear
+
+RETRY_S: Final = 0.25
+"""A session's pause after all attempts of its turn have failed."""
+
+ATTEMPTS_MAX: Final = 4
+"""The most nodes that a session tries in one turn, which bounds the load during an outage."""
+
+POLL_S: Final = 0.1
+ERRORS_MAX: Final = 100
+"""The most kinds of errors that are counted separately."""
+
+OWN_KEY: Final = "(key)"
+ADDRESS: Final = "(address)"
+USER: Final = "(user)"
+"""The places of a session's key other than a cookie; no cookie can have these names."""
+
+NO_PIN: Final = ReportedPin("")
+"""Stands for the pin of a session that has none to ask for."""
+
+
+class WorseStatusError(WorseResponseError):
+    """The session's record has not accepted a status, and has counted it."""
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    """Poll until `condition` holds."""
+    while True:
+        if condition():
+            return
+        await trio.sleep(POLL_S)
+
+
+class SessionGroup:
+    """The sessions of one kind of traffic."""
+
+    def __init__(self, plan: DrillOptions, nodes: DrillNodes) -> None:
+        self.plan, self.nodes, self.recorder = plan, nodes, nodes.recorder
+        self._visit = visit_for(plan)
+        self._has_pins = not plan.no_sticky and bool(plan.pools)
+        self._key_place = OWN_KEY if plan.header else plan.cookie
+        """The name of the cookie that has the session key, or a place such as `OWN_KEY`."""
+        self._pace = RequestPacer(plan.rate)
+        sources = islice(cycle(plan.sources or [""]), plan.sessions)
+        self._records = {DrillSession(plan.header, each): SessionRecord() for each in sources}
+        self._requests = 0
+        self._in_flight: dict[SessionRecord, float] = {}
+        """When each session has sent the request that it is waiting for."""
+        self._serving_since = math.inf
+        """When a session was first served after the last turn that had failed altogether."""
+        self._errors: Counter[str] = Counter()
+
+    def report(self, seconds: float) -> Report:
+        """Return the results so far."""
+        plan = self.plan
+        return build(
+            [record for record in self._records.values() if record.pin],
+            self.nodes.outages,
+            Limits(max_gap_s=plan.max_gap_s, max_errors=plan.max_errors),
+            scenario=scenario_name(plan.scenario, plan.backend, plan.fault),
+            pool="" if plan.destination else ", ".join(plan.pools),
+            keeps=self._keeps(),
+            nodes=len(plan.urls),
+            seconds=seconds,
+            requests=self._requests,
+            errors=dict(self._errors),
+            load=DrillLoad(
+                urls=[public(str(url)) for url in plan.urls],
+                kind=plan.kind.value,
+                destination=plan.destination,
+                websocket=bool(plan.websocket),
+                rate=plan.rate,
+                timeout_s=plan.timeout_s,
+            ),
+        )
+
+    def _keeps(self) -> str:
+        plan = self.plan
+        if plan.kind is TrafficKind.VALUES:
+            return "values"
+        return "backend" if self._has_pins or plan.backend_pattern or plan.backend_header else ""
+
+    def final_report(self, seconds: float) -> Report:
+        """Return the results, with the waits that have not ended and all that documents show."""
+        now = trio.current_time()
+        for record in self._records.values():
+            if record.failing or record in self._in_flight:
+                self.recorder.waited(*record.waited(self._in_flight.get(record, now), now))
+        return replace(
+            self.report(seconds),
+            warnings=list(self._warnings()),
+            cluster=self.nodes.cluster,
+            timeline=self.recorder.timeline(now),
+        )
+
+    def _warnings(self) -> Iterator[str]:
+        """Yield what limits the worth of the results."""
+        records = self._records.values()
+        if (status := min(record.best_status for record in records)) >= 400:
+            yield (
+                f"the best response was status {status}, which proves little about the application;"
+                " name one of its pages with --path"
+            )
+        if self._key_place == ADDRESS and len({each.address for each in self._records}) == 1:
+            yield (
+                "all sessions came from one address, so they tested one pin; name more addresses of"
+                " this machine with --source"
+            )
+        if self._key_place == USER:
+            yield "all sessions came from one user, so they tested one pin"
+        if len(self.plan.pools) > 1 and self._has_pins:
+            used = {record.first.rpartition("/")[0] for record in records}
+            used |= {record.pin.pool for record in records if record.pin}
+            if unused := [pool for pool in self.plan.pools if pool not in used]:
+                yield f"no session went to these pools of the split: {', '.join(unused)}"
+
+    def is_settled(self, ended_at: float) -> bool:
+        """Return whether waiting cannot change the verdict of a scenario that ended then."""
+        if any(sent_at < ended_at for sent_at in self._in_flight.values()):
+            return False
+        now, outages = trio.current_time(), self.nodes.outages
+        return not any(may_clear(record, outages, now) for record in self._records.values())
+
+    async def start(self, nursery: trio.Nursery) -> None:
+        """Try each node, and start all sessions.
+
+        Raises:
+            NodeRefusedError: a node does not serve, or no node knows the pin of a session.
+        """
+        session = next(iter(self._records))
+        for url in self.plan.urls:
+            if failure := await self._ask(session, url):
+                if isinstance(failure, ProbeError) and (output := failure.output.strip()):
+                    echo(f"meshlb: the probe printed:\n{output[-OUTPUT_BYTES_MAX:]}", err=True)
+                raise self._refusal(f"{url}: {reason_of(failure)}")
+            if self._has_pins:
+                await self._find_key(session, url)
+        for session in self._records:
+            nursery.start_soon(self._run_session, session)
+
+    async def wait_until_open(self) -> None:
+        """Wait until each session is pinned to a backend.
+
+        Raises:
+            NodeRefusedError: that takes too long.
+        """
+        # A session by meshlb's own cookie gets its pin with its second request.
+        with trio.move_on_after(2 * self.plan.round_s + self.plan.patience_s):
+            await until(lambda: all(record.pin for record in self._records.values()))
+            return
+        failed = "".join(f"; {kind}" for kind, _ in self._errors.most_common(1))
+        done = "agreed on a backend for" if self._has_pins else "served"
+        raise self._refusal(f"the nodes have not {done} every session in time{failed}")
+
+    def _refusal(self, reason: str) -> NodeRefusedError:
+        return NodeRefusedError(self.named(reason))
+
+    def named(self, text: str) -> str:
+        """Return `text` after the name of this traffic, if it has one."""
+        return f"{self.plan.name}: {text}" if self.plan.name else text
+
+    async def _find_key(self, session: DrillSession, url: httpx.URL) -> None:
+        """Find out by which key the nodes have pinned a session that they have just served."""
+        plan = self.plan
+        choices = [list(session.jar.values), [OWN_KEY]]
+        if plan.sources or not plan.has_cookies:
+            choices.append([ADDRESS])
+        if plan.destination:
+            choices = [[USER], [ADDRESS]]
+        elif self._key_place:
+            choices = [[self._key_place]]
+        with trio.move_on_after(plan.patience_s):
+            for places in cycle(choices):
+                known = {
+                    key: place
+                    for place in reversed(places)
+                    if (key := self._key_at(session, place))
+                    and await self.nodes.pins(key, or_cookie=True)
+                }
+                # A browser gets one session under two names where the pool is reached by TLS too.
+                if len(known) > 1:
+                    names = " or ".join(sorted(known.values()))
+                    raise self._refusal(f"name the session cookie with --cookie: {names}")
+                if known:
+                    (self._key_place,) = known.values()
+                    return
+                await trio.sleep(POLL_S)
+        advice = f"the pool pins by source-ip, and sees this machine as {session.address}"
+        if plan.destination:
+            advice = "no parent looks the destination up, or use --backend-pattern"
+        elif plan.has_cookies:
+            advice = (
+                "the pool pins by a cookie, or use --cookie, --header, --key-pattern or --source"
+            )
+        raise self._refusal(
+            f"{url}: the nodes at --admin have no pin for the test session; check that this URL"
+            f" belongs to their cluster and that {advice}. If it is not meant to be sticky, use"
+            " --no-sticky"
+        )
+
+    def _key_at(self, session: DrillSession, place: str) -> str:
+        """Return the key that a session has in this place; empty if it has none yet."""
+        if place in (ADDRESS, USER):
+            client = session.address if place == ADDRESS else self.plan.urls[0].username
+            return client and f"{client} {self.plan.destination}".rstrip()
+        if place == OWN_KEY:
+            return session.issued_key or session.name
+        return session.jar.values.get(place, "")
+
+    async def _run_session(self, session: DrillSession) -> None:
+        """Send the requests of one session through random nodes, until cancelled."""
+        record, urls = self._records[session], list(self.plan.urls)
+        while True:
+            await self._pace.turn()
+            # A user would not have waited for a turn while others were served again.
+            idle_s = max(0.0, trio.current_time() - self._serving_since) if record.failing else 0.0
+            failing_since = record.failing_since
+            # Without a response a session tries the other nodes at once, as browsers do. A single
+            # URL is tried twice, because its name may lead to several nodes.
+            random.shuffle(urls)
+            for url in (urls if len(urls) > 1 else 2 * urls)[:ATTEMPTS_MAX]:
+                failure = await self._ask(session, url, stay_s=self.plan.round_s, idle_s=idle_s)
+                if failure is None or _is_response(failure):
+                    break
+                if record.failing_since != failing_since:  # It was served, and lost its WebSocket.
+                    idle_s = 0.0
+            if failure is not None:
+                self._serving_since = math.inf
+                await trio.sleep(RETRY_S)
+
+    async def _ask(
+        self, session: DrillSession, url: httpx.URL, *, stay_s: float = 0.0, idle_s: float = 0.0
+    ) -> BaseException | None:
+        """Send one request of a session and record the outcome; return its failure, if any."""
+        self._requests += 1
+        record, failure = self._records[session], None
+        former_key, former_pin = self._key_at(session, self._key_place), record.pin
+        self._in_flight[record] = sent_at = trio.current_time()
+        try:
+            async with self._visit(url, session) as answer:
+                if not record.accepts(answer.status):
+                    raise WorseStatusError(f"status {answer.status}")
+                now = self._served(record, idle_s=idle_s)
+                if not self._has_pins:  # So that the name in the first response counts too.
+                    record.found_at([NO_PIN], now)
+                record.answered(
+                    sent_at,
+                    now,
+                    await self._pins(session),
+                    answered_by=answer.backend,
+                    idle_s=idle_s,
+                    has_new_key=self._key_at(session, self._key_place) != former_key,
+                )
+                record.loss = answer.loss
+                if former_pin and record.pin and former_pin.backend != record.pin.backend:
+                    self.recorder.count("moved", sent_at, now)
+                await answer.stay(stay_s)
+        except* FAILURES as failures:
+            failure = first_of(failures)
+        if failure is not None:
+            was_open = self._in_flight.pop(record, None) is None
+            self._failed(record, url, failure, trio.current_time() if was_open else sent_at)
+            if _is_response(failure):
+                pins, is_new = (
+                    await self._pins(session),
+                    self._key_at(session, self._key_place) != former_key,
+                )
+                record.found_at(pins or (), trio.current_time(), has_new_key=is_new)
+        return failure
+
+    async def _pins(self, session: DrillSession) -> list[ReportedPin] | None:
+        if not self._has_pins:
+            return [NO_PIN]
+        places = [self._key_place]
+        if len(self.plan.pools) > 1:  # The pools of a split may call their cookies NAME+POOL.
+            name = self._key_place.partition("+")[0]
+            places += [each for each in session.jar.values if each.partition("+")[0] == name]
+        keys = {self._key_at(session, place) for place in places} - {""}
+        return await self.nodes.pins(*keys) if keys else []
+
+    def _served(self, record: SessionRecord, *, idle_s: float) -> float:
+        """Record that a session's request has got a good response; return the time."""
+        sent_at, now = self._in_flight.pop(record), trio.current_time()
+        self._serving_since = min(self._serving_since, now)
+        self.recorder.served(sent_at, now)
+        self.recorder.waited(*record.waited(sent_at, now, idle_s=idle_s))
+        return now
+
+    def _failed(
+        self, record: SessionRecord, url: httpx.URL, failure: BaseException, since: float
+    ) -> None:
+        """Record that a session has been without service `since` then."""
+        if isinstance(failure, PingTimeoutError):
+            since = failure.sent_at
+        if isinstance(failure, ConnectionRejected):
+            record.reject(f"status {failure.status_code} instead of a WebSocket")
+        elif _is_response(failure) and not isinstance(failure, WorseStatusError):
+            record.reject(str(failure))
+        record.failed(since)
+        outcome = "worse" if _is_response(failure) else "unanswered"
+        self.recorder.count(outcome, since, trio.current_time())
+        kind = f"{url}: {reason_of(failure)}"
+        if kind in self._errors or len(self._errors) < ERRORS_MAX:
+            self._errors[kind] += 1
+
+
+def _is_response(failure: BaseException) -> bool:
+    """Return whether a failure is a response, which a browser shows instead of trying again."""
+    return isinstance(failure, WorseResponseError | ConnectionRejected)

@@ -1,0 +1,32 @@
+"""Chooses the code that sends a drill's traffic, by its options."""
+
+import ssl
+from functools import partial
+
+from meshlb.cli.drill.options import DrillOptions, TrafficKind
+from meshlb.cli.drill.traffic.probe import visit_by_command
+from meshlb.cli.drill.traffic.raw import visit_datagram, visit_stream
+from meshlb.cli.drill.traffic.socket_io import SocketIoVisits
+from meshlb.cli.drill.traffic.values import ValueVisits
+from meshlb.cli.drill.traffic.visit import Visit
+from meshlb.cli.drill.traffic.web import visit_page, visit_websocket
+
+
+def visit_for(plan: DrillOptions) -> Visit:
+    """Return the function that sends the sessions' requests."""
+    trust = ssl.create_default_context()
+    match plan.kind:
+        case TrafficKind.HTTP:
+            return partial(visit_page, plan, trust)
+        case TrafficKind.WEBSOCKET:
+            return partial(visit_websocket, plan, trust)
+        case TrafficKind.SOCKET_IO:
+            return SocketIoVisits(plan, trust).visit
+        case TrafficKind.TCP | TrafficKind.TUNNEL:
+            return partial(visit_stream, plan, trust)
+        case TrafficKind.UDP:
+            return partial(visit_datagram, plan)
+        case TrafficKind.VALUES:
+            return ValueVisits(plan, trust).visit
+        case TrafficKind.PROBE:
+            return partial(visit_by_command, plan)

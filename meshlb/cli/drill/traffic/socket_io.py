@@ -1,0 +1,113 @@
+"""Connects to Socket.IO as its clients do: by long polling, and then by an upgrade to a WebSocket.
+
+The handshake goes through the node of the session's last visit, and the rest through this visit's.
+So a server that does not know the `sid` shows that two nodes have chosen different backends.
+
+Spec: the protocols Engine.IO 4 and Socket.IO 5.
+"""
+
+import re
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Final
+
+import httpx
+import trio
+
+from meshlb.cli.drill.options import DrillOptions, at_path
+from meshlb.cli.drill.traffic.visit import (
+    SERVED,
+    DrillSession,
+    SessionResponse,
+    WorseResponseError,
+    filled,
+    receive_expected,
+)
+from meshlb.cli.drill.traffic.web import backend_of, listen, open_socket, receive_message, request
+
+PING: Final = "2"
+PONG: Final = "3"
+UPGRADE: Final = "5"
+CLOSE: Final = "1"
+CONNECT: Final = b"40"
+CONNECT_ERROR: Final = b"44"
+SEPARATOR: Final = b"\x1e"
+
+
+class SocketIoVisits:
+    """The visits of all sessions at a Socket.IO server."""
+
+    def __init__(self, plan: DrillOptions, trust: ssl.SSLContext) -> None:
+        self._plan, self._trust = plan, trust
+        self._last_urls: dict[DrillSession, httpx.URL] = {}
+
+    @asynccontextmanager
+    async def visit(self, url: httpx.URL, session: DrillSession) -> AsyncIterator[SessionResponse]:
+        """Connect, send the packet of `--send`, and wait for the expected one."""
+        plan = self._plan
+        sid, upgrades, backend = await self._handshake(url, session)
+        await self._poll(url, session, sid, filled(plan.send_first, session) or CONNECT)
+        packets: list[bytes] = []
+        with trio.fail_after(plan.timeout_s):
+            while not any(packet.startswith(CONNECT) for packet in packets):
+                packets += (await self._poll(url, session, sid)).content.split(SEPARATOR)
+                if any(packet.startswith(CONNECT_ERROR) for packet in packets):
+                    raise WorseResponseError("a refusal from the Socket.IO server")
+        if plan.send:
+            await self._poll(url, session, sid, filled(plan.send, session))
+
+        async def receive() -> bytes:
+            return packets.pop(0) if packets else (await self._poll(url, session, sid)).content
+
+        if plan.reads_responses:
+            backend = await receive_expected(plan, session, receive) or backend
+        if upgrades:
+            path = self._path("websocket", sid)
+            async with open_socket(plan, self._trust, url, session, path) as socket:
+                await _upgrade(socket, plan.timeout_s)
+                replies = {PING: PONG}
+                yield SessionResponse(
+                    SERVED,
+                    backend,
+                    lambda seconds: listen(socket, plan.timeout_s, seconds, replies),
+                )
+        else:
+            await self._poll(url, session, sid, CLOSE.encode())
+            yield SessionResponse(SERVED, backend, trio.sleep)
+        self._last_urls[session] = url
+
+    async def _handshake(self, url: httpx.URL, session: DrillSession) -> tuple[str, bool, str]:
+        """Return the `sid`, whether the server offers WebSockets, and the backend's name."""
+        response = None
+        if (last := self._last_urls.pop(session, url)) != url:
+            with suppress(httpx.HTTPError, trio.TooSlowError):
+                response = await self._poll(last, session, "")
+        response = response or await self._poll(url, session, "")
+        sid = re.match(rb'0\{.*?"sid": ?"([\w.~-]+)"', response.content)
+        if sid is None:
+            raise WorseResponseError("a response that is not a handshake of Engine.IO 4")
+        return sid[1].decode(), b'"websocket"' in response.content, backend_of(self._plan, response)
+
+    async def _poll(
+        self, url: httpx.URL, session: DrillSession, sid: str, packet: bytes = b""
+    ) -> httpx.Response:
+        url = at_path(url, self._path("polling", sid))
+        response = await request(self._plan, self._trust, url, session, packet)
+        if response.status_code != SERVED:
+            step = "an open Socket.IO session" if sid else "the Socket.IO handshake"
+            raise WorseResponseError(f"status {response.status_code} for {step}")
+        return response
+
+    def _path(self, transport: str, sid: str) -> str:
+        query = self._plan.socket_io.partition("?")[2]
+        parameters = query, "EIO=4", f"transport={transport}", sid and f"sid={sid}"
+        return f"{self._plan.socket_io_path}?{'&'.join(filter(None, parameters))}"
+
+
+async def _upgrade(socket: Any, timeout_s: float) -> None:
+    with trio.fail_after(timeout_s):
+        await socket.send_message(f"{PING}probe")
+        if await receive_message(socket) != f"{PONG}probe".encode():
+            raise WorseResponseError("a wrong reply to the upgrade of Socket.IO")
+        await socket.send_message(UPGRADE)

@@ -1,0 +1,91 @@
+"""Writes a value at the Redis port of one node, and reads it back at the next.
+
+Each session counts up under a key of its own, which expires after the drill. It touches no other.
+"""
+
+import ssl
+from collections import defaultdict
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Final
+
+import httpx
+import trio
+
+from meshlb.cli.drill.options import DrillOptions
+from meshlb.cli.drill.traffic.connections import open_stream, receive_until
+from meshlb.cli.drill.traffic.visit import SERVED, DrillSession, SessionResponse, WorseResponseError
+
+TTL_S: Final = 7_200
+"""How long a key outlasts its last write: twice the longest `--hold`."""
+
+
+class WrittenValue:
+    """The writes of one session, and so the values that it may read; 0 stands for none."""
+
+    def __init__(self) -> None:
+        self.loss = ""
+        """A description of the first read that missed a confirmed write."""
+        self._latest = self._confirmed = 0
+        self._unconfirmed: set[int] = set()
+        """Writes without a reply, which a frozen node may still carry out at any later time."""
+
+    def begin_write(self) -> int:
+        """Return the next value to write."""
+        self._latest += 1
+        self._unconfirmed.add(self._latest)
+        return self._latest
+
+    def confirm(self, value: int) -> None:
+        """Record that a node has stored `value`."""
+        self._unconfirmed.discard(value)
+        self._confirmed = value
+
+    def read(self, value: int) -> None:
+        """Record that a node has returned `value`."""
+        if value != self._confirmed and value not in self._unconfirmed and not self.loss:
+            self.loss = f"read {'an older' if value else 'no'} value after a confirmed write"
+        self.confirm(value)
+
+
+class ValueVisits:
+    """The visits of all sessions at the Redis port."""
+
+    def __init__(self, plan: DrillOptions, trust: ssl.SSLContext) -> None:
+        self._plan, self._trust = plan, trust
+        self._values: dict[DrillSession, WrittenValue] = defaultdict(WrittenValue)
+
+    @asynccontextmanager
+    async def visit(self, url: httpx.URL, session: DrillSession) -> AsyncIterator[SessionResponse]:
+        """Read the session's value, and write the next one."""
+        value, key = self._values[session], f"meshlb:{session.name}"
+        user, password = self._plan.login(url)
+        async with open_stream(self._plan, self._trust, url, session) as stream:
+            with trio.fail_after(self._plan.timeout_s):
+                if password:
+                    await _call(stream, "AUTH", *filter(None, [user]), password)
+                if database := url.path.strip("/"):
+                    await _call(stream, "SELECT", database)
+                try:
+                    value.read(int(await _call(stream, "GET", key) or 0))
+                except ValueError:
+                    raise WorseResponseError("a value that the drill has not written") from None
+                written = value.begin_write()
+                await _call(stream, "SET", key, str(written), "EX", str(TTL_S))
+                value.confirm(written)
+        yield SessionResponse(SERVED, "", trio.sleep, loss=value.loss)
+
+
+async def _call(stream: trio.abc.Stream, *words: str) -> bytes:
+    """Return the reply to a command, which is one line of text; empty for nil."""
+    parts = [b"$%d\r\n%b\r\n" % (len(word), word) for word in map(str.encode, words)]
+    await stream.send_all(b"*%d\r\n%b" % (len(parts), b"".join(parts)))
+    line = await receive_until(stream, b"\r\n")
+    if line.startswith(b"+"):
+        return line[1:]
+    if line.startswith(b"$"):
+        return b"" if line == b"$-1" else await receive_until(stream, b"\r\n")
+    if line.startswith(b"-"):  # The rest of an error may repeat the arguments.
+        code = line[1:].partition(b" ")[0].decode(errors="replace")
+        raise WorseResponseError(f"the error {code} for {words[0]}")
+    raise WorseResponseError("a response that is not in the Redis protocol")

@@ -1,0 +1,255 @@
+"""The flags of `meshlb drill` that say what its sessions send, and how their values are read.
+
+A `[[traffic]]` table of a drill file has the same options. `options` says which go together.
+"""
+
+import ipaddress
+import re
+import socket
+from collections.abc import Callable, Sequence
+from itertools import chain, islice
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import click
+
+from meshlb.text.host_port import in_ascii
+from meshlb.text.saved_files import text_of
+
+FOLDER: Final = "meshlb.drill.folder"
+"""The key in click's `meta` of the folder that relative paths begin at, in a drill file."""
+
+SESSIONS_MAX: Final = 1_000
+"""The most sessions of one kind of traffic, and so the most source addresses that are used."""
+
+FILE_BYTES_MAX: Final = 16 * 2**20
+"""The largest file that a drill reads; a longer one is refused, as each request holds a copy."""
+
+ESCAPES: Final = {b"r": b"\r", b"n": b"\n", b"t": b"\t", b"\\": b"\\"}
+TOKEN: Final = r"[A-Za-z0-9!#$%&'*+.^_`|~-]+"
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def shell_command(ctx: click.Context, param: click.Parameter, given: str | None) -> str:
+    """Refuse an empty command, which a script passes when its variable is not set."""
+    if given is not None and not given.strip():
+        raise click.BadParameter("expected a shell command, but it is empty")
+    if given and "\0" in given:
+        raise click.BadParameter("a shell command cannot contain a zero byte")
+    return given or ""
+
+
+def content_of(path: Path) -> bytes:
+    """Return the bytes of a file, or raise `click.BadParameter`."""
+    try:
+        with path.open("rb") as file:
+            content = file.read(FILE_BYTES_MAX + 1)
+    except OSError as error:
+        raise click.BadParameter(f"{path}: {error.strerror}") from None
+    if len(content) > FILE_BYTES_MAX:
+        raise click.BadParameter(f"{path} has more than {FILE_BYTES_MAX:,} bytes")
+    return content
+
+
+def _bytes(ctx: click.Context, param: click.Parameter, given: str | None) -> bytes:
+    if given is None:
+        return b""
+    if given.startswith("@"):
+        found = content_of(Path(ctx.meta.get(FOLDER, ""), given[1:]))
+    else:
+        found = re.sub(
+            rb"\\(?:x([0-9a-fA-F]{2})|([rnt\\]))",
+            lambda match: bytes([int(match[1], 16)]) if match[1] else ESCAPES[match[2]],
+            given.encode(errors="surrogateescape"),
+        )
+    if not found:
+        raise click.BadParameter("expected at least one byte, but it is empty")
+    return found
+
+
+def _pattern(
+    ctx: click.Context, param: click.Parameter, given: str | None
+) -> re.Pattern[bytes] | None:
+    try:
+        return None if given is None else re.compile(given.encode(errors="surrogateescape"))
+    except re.error as error:
+        raise click.BadParameter(f"expected a regular expression: {error}") from None
+
+
+def _token(ctx: click.Context, param: click.Parameter, given: str | None) -> str:
+    if given and not re.fullmatch(TOKEN, given):
+        raise click.BadParameter("expected one word, without spaces or a colon")
+    return given or ""
+
+
+def _path(ctx: click.Context, param: click.Parameter, given: str | None) -> str:
+    if given and not given.isprintable():
+        raise click.BadParameter("expected a path of printable characters")
+    return given or ""
+
+
+def _fields(
+    ctx: click.Context, param: click.Parameter, given: Sequence[str]
+) -> list[tuple[str, str]]:
+    fields = []
+    for text in given:
+        match = re.fullmatch(rf"({TOKEN}):(.*)", text)
+        if match is None or not text.isprintable():
+            raise click.BadParameter("expected 'NAME: VALUE' on one line")
+        if match[1].lower() in ("host", "content-length", "transfer-encoding"):
+            raise click.BadParameter(f"the drill sets {match[1]} itself, from --host or --send")
+        fields.append((match[1], match[2].strip()))
+    return fields
+
+
+def _sources(ctx: click.Context, param: click.Parameter, given: Sequence[str]) -> list[str]:
+    try:
+        networks = [ipaddress.ip_network(text) for text in given]
+    except ValueError as error:
+        raise click.BadParameter(f"expected an address or a network: {error}") from None
+    hosts = chain.from_iterable(map(str, network.hosts()) for network in networks)
+    addresses = list(islice(hosts, SESSIONS_MAX))
+    for address in addresses:
+        try:
+            with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as sock:
+                sock.bind((address, 0))
+        except OSError:
+            raise click.BadParameter(f"{address} is not an address of this machine") from None
+    return addresses
+
+
+def _password(ctx: click.Context, param: click.Parameter, given: Path | None) -> str:
+    try:
+        return "" if given is None else text_of(given, content_of(given)).strip()
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
+FLAGS: Final = (
+    click.option(
+        "--listener",
+        metavar="NAME",
+        default="",
+        help="Instead of --url: this listener of each node at --admin.",
+    ),
+    click.option(
+        "--websocket",
+        metavar="PATH",
+        callback=_path,
+        help="Open WebSockets to PATH instead of sending HTTP requests.",
+    ),
+    click.option(
+        "--host",
+        metavar="NAME",
+        type=in_ascii,
+        default="",
+        help="The host name to send if --url has IP addresses; certificates must match it.",
+    ),
+    click.option(
+        "--path", metavar="PATH", callback=_path, help="The path to request if --url has none."
+    ),
+    click.option(
+        "--cookie",
+        metavar="NAME",
+        default="",
+        help="The cookie that identifies a session. Default: the one that the pool pins by.",
+    ),
+    click.option(
+        "--header", metavar="NAME", callback=_token, help="The header that identifies a session."
+    ),
+    click.option(
+        "--backend-header",
+        metavar="NAME",
+        default="",
+        help="The response header in which backends give their name; the drill checks it too.",
+    ),
+    click.option(
+        "--send",
+        metavar="BYTES",
+        callback=_bytes,
+        help=r"The body, message or datagram to send: text with \r, \n and \xFF, or @FILE."
+        " {session} stands for the session's key.",
+    ),
+    click.option(
+        "--send-first",
+        metavar="BYTES",
+        callback=_bytes,
+        help="What a session sends instead the first time, such as a login.",
+    ),
+    click.option(
+        "--expect", metavar="BYTES", callback=_bytes, help="What a good response contains."
+    ),
+    click.option(
+        "--backend-pattern",
+        metavar="REGEX",
+        callback=_pattern,
+        help="Finds the backend's name in a response; the drill checks it too.",
+    ),
+    click.option(
+        "--key-pattern",
+        metavar="REGEX",
+        callback=_pattern,
+        help="Finds the session key that a response issues.",
+    ),
+    click.option(
+        "--method", metavar="NAME", callback=_token, help="Default: GET, or POST with --send."
+    ),
+    click.option(
+        "--field",
+        "fields",
+        metavar="'NAME: VALUE'",
+        multiple=True,
+        callback=_fields,
+        help="A header field to send; repeat it for more.",
+    ),
+    click.option(
+        "--socket-io",
+        metavar="PATH",
+        callback=_path,
+        help="Connect to Socket.IO at PATH, which is usually /socket.io.",
+    ),
+    click.option(
+        "--connect",
+        metavar="[tls://]HOST:PORT",
+        help="Open tunnels to this destination; --url names forward proxies.",
+    ),
+    click.option(
+        "--probe",
+        metavar="COMMAND",
+        callback=shell_command,
+        help="Run this client for each request; it gets $DRILL_HOST and $DRILL_PORT.",
+    ),
+    click.option(
+        "--keep-open",
+        is_flag=True,
+        help="Keep a TCP connection or tunnel open until the session's next turn.",
+    ),
+    click.option(
+        "--source",
+        "sources",
+        metavar="ADDRESS",
+        multiple=True,
+        callback=_sources,
+        help="An address or network of this machine for sessions to come from; repeat it for more.",
+    ),
+    click.option(
+        "--no-sticky",
+        is_flag=True,
+        help="The sessions have no pins: check only that they are served.",
+    ),
+    click.option(
+        "--password-file",
+        "password",
+        type=click.Path(dir_okay=False, path_type=Path),
+        callback=_password,
+        help="The file with the password of the Redis port, or of the user in --url.",
+    ),
+)
+
+
+def traffic_flags(function: F) -> F:
+    """Add all of `FLAGS` to a command."""
+    for flag in reversed(FLAGS):
+        function = flag(function)
+    return function
