@@ -159,8 +159,8 @@ class SessionRecord:
 
     @property
     def affected(self) -> bool:
-        """Whether a request has failed or the backend has changed."""
-        return bool(self.failures or self.changes)
+        """Whether a request has failed, the backend has changed, or data was lost."""
+        return bool(self.failures or self.changes or self.loss)
 
     @property
     def rehomed(self) -> bool:
