@@ -340,7 +340,8 @@ def parse_urls(texts: Sequence[str]) -> list[httpx.URL]:
             raise click.UsageError(f"--url {public(text)}: {error}") from None
         if url.scheme not in SCHEMES or not url.host or not 0 < port_of(url) < 2**16:
             raise click.UsageError(
-                f"--url {public(text)}: expected SCHEME://HOST:PORT, with one of {', '.join(SCHEMES)}"
+                f"--url {public(text)}: expected SCHEME://HOST:PORT, with"
+                f" one of {', '.join(SCHEMES)}"
             )
         urls.append(url)
     return urls
