@@ -281,11 +281,6 @@ class ListenerPools:
         assert settings.pool is not None
         return self.every[settings.pool]
 
-    @property
-    def main(self) -> Pool:
-        """The listener's own `pool`, which may be missing only if the listener has routes."""
-        return self.every[self._settings.pools[0]]
-
 
 def all_routes(listener: ListenerSettings, sites: Sites) -> tuple[RouteSettings, ...]:
     """Return the listener's own routes and those of its sites, the most specific hosts first."""

@@ -131,3 +131,14 @@ async def test_a_machine_that_reports_few_refusals_is_not_taken_to_be_back():
                 with far.entered():
                     rig.backends["s1"] = Port(far.address, port)
                 assert await rig.backends["s1"].hear() == b"line"
+
+
+async def test_a_waiting_flow_follows_its_backend_to_the_address_that_a_reload_gives_it():
+    async with running("s1", "s2", pool=BY_ADDRESS, is_probed=False) as rig:
+        moved, settings = rig.client(), rig.plane.settings
+        await send_while_stopped(rig, rig.client(), b"line")
+        first, second = settings.pools["app"].backends
+        first = first.model_copy(update={"address": Address("127.0.0.1", moved.port)})
+        pool = settings.pools["app"].model_copy(update={"backends": (first, second)})
+        await rig.plane.apply(settings.model_copy(update={"pools": {"app": pool}}))
+        assert await moved.hear() == b"line"
