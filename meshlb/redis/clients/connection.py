@@ -571,7 +571,7 @@ class Connection:
             self._next = _recent_reads.get(chunk) if self._client.may_read else None
         if self._next is None:
             self._reader.add(chunk)
-        else:
+        elif chunk:
             self._counters.commands += 1
             self._commands += 1
         return True

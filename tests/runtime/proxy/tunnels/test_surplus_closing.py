@@ -1,8 +1,9 @@
-"""WebSockets that a rebalance closes, while the others go on."""
+"""Tunnels that a rebalance closes, while the others go on."""
 
 import pytest
 import trio
 
+from meshlb.core.rebalancing import ConnectionKind
 from meshlb.model import BackendState
 from meshlb.tunnel import websocket_closing
 from tests.runtime.proxy.rig import eventually, scripted
@@ -67,3 +68,23 @@ async def test_a_websocket_stays_if_its_client_would_lose_its_backend(tmp_path, 
         with trio.move_on_after(1):
             await keep_ordering(rig)
         await chat(client, backend)
+
+
+@pytest.mark.parametrize("relay", RELAYS)
+async def test_of_tcp_tunnels_only_a_silent_one_is_closed(tmp_path, relay, unhurried):
+    async with scripted(tmp_path, relay=relay, protocol="tcp") as rig:
+        pairs = [(await rig.exchange(b"hello"), await rig.accept()) for _ in range(3)]
+        for client, backend in pairs:
+            await backend.hear(b"hello")
+            await chat(client, backend)
+        busy, (half_closed, its_backend), _ = pairs
+        await half_closed.stream.send_eof()
+        with trio.fail_after(30):
+            while rig.plane.surplus.counts() == {"tcp": 3}:
+                await chat(*busy)
+                rig.plane.surplus.close(30, ConnectionKind.TCP)
+                await trio.sleep(0.02)
+        assert rig.plane.counters.tunnels_rebalanced == {"tcp": 1}
+        await chat(*busy)
+        await its_backend.say(b"late")
+        await half_closed.hear(b"late")
