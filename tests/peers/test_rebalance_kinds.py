@@ -85,7 +85,7 @@ def test_each_kind_is_named_and_spread_only_on_request(
         plan = {"tables": site.tables, "redis_port": site.ports["redis"], "workers": 2}
         nodes = full, empty = (await asyncio.to_thread(start_mesh, size=2, **plan)).nodes
         # These are the oldest, but would lose something with their connections.
-        words = b"SUBSCRIBE news", b"MULTI", b"WATCH key"
+        words = b"SUBSCRIBE news", b"MULTI", b"WATCH key", b"PING\r\nBLPOP jobs 0"
         staying = [asyncio.create_task(site.visit("redis", [full], last)) for last in words]
         await site.wait_for(len(staying))
         kinds = (["redis"] * CLIENTS + ["tcp", "forward"] * CLIENTS)[len(staying) :]

@@ -313,9 +313,9 @@ class Connection:
     # Disconnecting the client: see `draining` -----------------------------------------------
 
     @property
-    def number(self) -> int:
-        """The client's number at this node; older clients have lower ones."""
-        return self._client.number
+    def surplus_rank(self) -> tuple[bool, int]:
+        """The order of a rebalance: oldest first, but clients that use blocking commands last."""
+        return self._client.has_waited, self._client.number
 
     @property
     def host(self) -> str:

@@ -272,10 +272,10 @@ class RedisServer:
         return sum(not each.has_said_all for each in self._connections)
 
     def close_surplus(self, count: int) -> None:
-        """Disconnect this many clients for a rebalance, oldest first, between their commands."""
+        """Disconnect this many clients for a rebalance, between their commands."""
         if self._clients is not None and not self._accepting.cancel_called:
             free = (each for each in self._connections if each.may_reconnect)
-            chosen = sorted(free, key=attrgetter("number"))[:count]
+            chosen = sorted(free, key=attrgetter("surplus_rank"))[:count]
             for each in chosen:
                 each.ask_to_go(ClientExit.BACK)
             self._clients.start_soon(self._close_surplus, chosen)
