@@ -124,7 +124,7 @@ class RebalanceProgress(NamedTuple):
 
 
 class KindProgress(NamedTuple):
-    """The progress for other kinds than WebSockets, which older releases must not act on."""
+    """The progress for other kinds than WebSockets, which releases up to 0.3.2 ignore."""
 
     kind: str
     progress: RebalanceProgress

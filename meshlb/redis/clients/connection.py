@@ -201,6 +201,10 @@ class Connection:
         self._scope, self._patience = trio.CancelScope(), trio.CancelScope()
         self._authenticated_by = 0.0
         """Time by which the client has to give the password."""
+        self._prepare_requests()
+
+    def _prepare_requests(self) -> None:
+        """Set up what the reactor and the task share to read requests and answer them in order."""
         self._reader = RequestReader(UNAUTHENTICATED_LIMITS)
         self._is_watched = False
         """Whether the reactor reads what the client sends."""
