@@ -148,6 +148,8 @@ class ListenerCounters:
     """The requests by `pool/backend`; one or both names are empty if the node itself responded."""
     outcomes: Counter[str] = field(default_factory=Counter)
     """What has become of clients, by `reason/pool/backend/route`."""
+    tunnel_bytes: Counter[str] = field(default_factory=Counter)
+    """The bytes of tunnels and UDP flows, by `direction/pool/backend`."""
 
     def count(self, reason: Reason, place: str = AT_LISTENER, times: int = 1) -> None:
         """Count an outcome at `place`, which is `pool/backend/route`."""

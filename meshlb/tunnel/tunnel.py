@@ -364,6 +364,10 @@ class TunnelHost(Hashable, Protocol):
         """Count the outcome of one of its tunnels."""
         ...
 
+    def count_bytes(self, backend: "Backend", up_bytes: int, down_bytes: int) -> None:
+        """Count further bytes of one of its tunnels."""
+        ...
+
     def tunnel_ended(self) -> None:
         """Note that one of its tunnels has ended or moved to another process."""
         ...
@@ -719,6 +723,7 @@ class Tunnel:
         counters.relayed_down_bytes += up.moved_bytes
         if seen := (down.moved_bytes and CLIENT_SENT) | (up.moved_bytes and BACKEND_SENT):
             self._owner.note(self, seen)
+            self.terms.host.count_bytes(self.terms.backend, down.moved_bytes, up.moved_bytes)
             if self.tally is not None:
                 self.tally.received_bytes += down.moved_bytes
                 self.tally.sent_bytes += up.moved_bytes

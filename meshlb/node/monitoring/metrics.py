@@ -89,6 +89,9 @@ gauge meshlb_acme_next_order_timestamp_seconds{name}: When the ACME certificate 
 gauge meshlb_acme_failures{name}: Failed ACME orders for a name since the last success, on any node.
 counter meshlb_relayed_bytes{direction}: Bytes relayed in tunnels (WebSockets, TCP) and UDP flows.
   HTTP bodies are not included.
+counter meshlb_tunnel_bytes{listener, pool, backend, direction}: Bytes of tunnels and UDP flows to a
+  backend (`upstream`) and from it (`downstream`). Those of open ones are added at least every 30 s.
+  A forward proxy's destinations, and backends that were removed, have no pool and backend.
 gauge meshlb_connections{kind}: Open connections, by kind.
 gauge meshlb_websockets: Open WebSockets, which a rebalance spreads over the nodes.
 counter meshlb_websockets_rebalanced: WebSockets that this node closed for a rebalance.
@@ -283,6 +286,12 @@ def numbers(
             ((name, row.route, row.pool, row.backend, row.reason, reason.blame.value), row.clients)
             for name, row in client_outcomes(node, counted.proxy)
             if (reason := Reason.find(row.reason)) is not None
+        ],
+        "meshlb_tunnel_bytes": [
+            ((name, pool, backend, direction), count)
+            for name, listener in counted.proxy.listeners.items()
+            for key, count in listener.tunnel_bytes.items()
+            for direction, pool, backend in [key.split("/")]
         ],
         **_of_requests(counted.proxy),
         **_of_listeners(counted.proxy),

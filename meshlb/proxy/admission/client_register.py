@@ -11,6 +11,7 @@ from typing import Protocol
 
 import trio
 
+from meshlb.core.affinity.address_pins import FORWARD
 from meshlb.counters import ListenerCounters
 from meshlb.net.deadlines import Abortable
 from meshlb.net.reactor import ENDS_MAX, Reactor
@@ -19,6 +20,7 @@ from meshlb.net.stream import ReactorStream
 from meshlb.outcomes import Reason
 from meshlb.tunnel.registry import Tunnels
 from meshlb.tunnel.tunnel import Tunnel
+from meshlb.upstream.backend import Backend
 
 
 class Client(Abortable, Protocol):
@@ -115,6 +117,14 @@ class ListenerClients:
     def tunnel_judged(self, reason: Reason, place: str) -> None:
         """Count the outcome of a tunnel."""
         self._counters.count(reason, place)
+
+    def count_bytes(self, backend: Backend, up_bytes: int, down_bytes: int) -> None:
+        """Count further bytes of a tunnel or a UDP flow."""
+        # Destinations and removed backends get no series, because their number is unlimited.
+        is_named = backend.pool != FORWARD and not backend.is_retired
+        name = f"{backend.pool}/{backend.name}" if is_named else "/"
+        self._counters.tunnel_bytes[f"upstream/{name}"] += up_bytes
+        self._counters.tunnel_bytes[f"downstream/{name}"] += down_bytes
 
     def tunnel_ended(self) -> None:
         """Note that a tunnel of this listener has ended or moved to another process."""

@@ -91,6 +91,7 @@ class UdpFlow:
         "_began_at",
         "_claims",
         "_client",
+        "_counted_bytes",
         "_deciding",
         "_decision",
         "_failed",
@@ -142,6 +143,7 @@ class UdpFlow:
         self._pool: Pool | None = None
         self._failed_pools: tuple[Pool, ...] = ()
         self._received = self._received_bytes = self._sent = self._sent_bytes = 0
+        self._counted_bytes = (0, 0)
         self.closed = False
         self.key = key
         self.source = source
@@ -169,6 +171,13 @@ class UdpFlow:
         """Count what has become of the datagrams since the last outcome."""
         self._asked_at = 0.0
         self._listener.listener_counters.count(reason, self._place)
+
+    def _count_bytes(self) -> None:
+        """Add the bytes since the last call to those of the backend."""
+        if self._backend is not None:
+            up, down = self._counted_bytes
+            self._counted_bytes = received, sent = self._received_bytes, self._sent_bytes
+            self._listener.clients.count_bytes(self._backend.whole, received - up, sent - down)
 
     def _forward(self, datagram: bytearray) -> None:
         """Send a datagram, or buffer it until it can be sent."""
@@ -394,6 +403,7 @@ class UdpFlow:
         self._follow_decision()
 
     def _leave_backend(self, outcome: VisitOutcome = UNUSED) -> None:
+        self._count_bytes()
         sock, self._sock = self._sock, None
         backend, self._backend = self._backend, None
         if sock is not None:
@@ -438,6 +448,7 @@ class UdpFlow:
         if self.closed:
             return None
         listener = self._listener
+        self._count_bytes()
         if self._asked_at and now - self._asked_at >= WAITED_S:
             self._count(Reason.UNANSWERED)
         quiet_s = DRAIN_QUIET_S if listener.clients.draining else listener.timeouts.idle_s
@@ -490,6 +501,7 @@ class UdpFlow:
         self._began_at -= state["age_s"]
         self.progress_at -= state["silent_s"]
         self._received, self._received_bytes, self._sent, self._sent_bytes = state["counts"]
+        self._counted_bytes = self._received_bytes, self._sent_bytes
         self.review(self._listener.context.gate.guards)
         for datagram in () if self.closed else state["waiting"]:
             self._enqueue(bytearray(datagram))

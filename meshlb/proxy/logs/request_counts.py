@@ -179,11 +179,12 @@ class RequestCounts:
 
 
 def forget_outcomes(counters: ListenerCounters, pools: Mapping[PoolName, Pool]) -> None:
-    """Drop the outcomes at pools and backends that are not among `pools` any more."""
-    for key in list(counters.outcomes):
-        _, pool, backend, _ = key.split("/", 3)
-        if find_counted(f"{pool}/{backend}", pools) is None:
-            del counters.outcomes[key]
+    """Drop the outcomes and bytes of pools and backends that are not among `pools` any more."""
+    for counts in (counters.outcomes, counters.tunnel_bytes):
+        for key in list(counts):
+            _, pool, backend, *_ = key.split("/")
+            if find_counted(f"{pool}/{backend}", pools) is None:
+                del counts[key]
 
 
 def place_of(pool: Pool | None, backend: Backend | None, route: str = "") -> str:

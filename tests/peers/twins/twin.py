@@ -40,7 +40,7 @@ INCOMPARABLE = re.compile(
 an idle backend connection has expired, how often a blocked Redis client has read its key, and which
 clients had to wait for the CPU."""
 
-COUNTED_LATE = "metric meshlb_relayed_bytes_total"
+COUNTED_LATE = ("metric meshlb_relayed_bytes_total", "metric meshlb_tunnel_bytes_total")
 """What is exact only once all tunnels have ended."""
 
 

@@ -70,6 +70,9 @@ class Rig:
     def judge(self, tunnel: Tunnel) -> None:
         pass
 
+    def count_bytes(self, backend: Backend, up_bytes: int, down_bytes: int) -> None:
+        pass
+
     def tunnel_ended(self) -> None:
         pass
 
