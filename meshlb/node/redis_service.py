@@ -175,6 +175,11 @@ class RedisService:
         return Counter() if self._server is None else self._server.counters.denied
 
     @property
+    def accepted(self) -> int:
+        """The number of Redis clients that have connected."""
+        return 0 if self._server is None else self._server.counters.connections
+
+    @property
     def clients(self) -> int:
         """The number of connected Redis clients."""
         return 0 if self._server is None else self._server.counters.clients

@@ -51,6 +51,7 @@ from meshlb.node.config.warnings import advise, watch_dates
 from meshlb.node.findings.verdict import ClusterVerdict
 from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import ListeningSockets
+from meshlb.node.monitoring.client_outcomes import missing_port_outcomes, pack_port_outcomes
 from meshlb.node.monitoring.history_files import keep_events, restore_events
 from meshlb.node.overrides import AppliedOverrides
 from meshlb.node.rate_limits import ClusterLimits
@@ -207,10 +208,10 @@ class Node:
         self._may_listen, self._leaving, self._ends = trio.Event(), trio.Event(), trio.Event()
         self.reloader = self._new_reloader()
         self.names = self._new_names()
+        self.earlier_outcomes = parts.state.port_outcomes or {}
         self.pushing = self._new_pushing(values)
         self.rebalancer = self._new_rebalancer()
-        self.serves = trio.Event()
-        self._has_all = trio.Event()
+        self.serves, self._has_all = trio.Event(), trio.Event()
         """Set once the previous process, if there was one, has handed everything over."""
         self._has_all.set()
         self._reloads_due = 0
@@ -538,6 +539,7 @@ class Node:
         self._inherit_times()
         self.serving.resume()
         self.redis.open(parts.state.redis)
+        self.earlier_outcomes = missing_port_outcomes(self, parts.state.port_outcomes or {})
         self.redis.adopt(parts.redis_clients)
         parts.redis_clients, parts.state = (), NodeState()
         freeze_gc()
@@ -662,6 +664,7 @@ class Node:
             backends=self.serving.plane.backend_watch.pack(),
             admitted=self.serving.known_admitted(),
             redis=self.redis.state(),
+            port_outcomes=pack_port_outcomes(self),
             reloads=(self.reloader.succeeded, self.reloader.failed),
             claims=dict(self.mesh.counters.claims),
             was_reloaded=self.reloader.succeeded > self._reloads_before_upgrade,

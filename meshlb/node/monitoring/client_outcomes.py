@@ -4,7 +4,9 @@ The Redis port and the name server already count their answers, which are only t
 appear as listeners with names that no configuration can have.
 """
 
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
 from meshlb.counters import ListenerCounters, OutcomeRow, ProxyCounters
@@ -12,6 +14,11 @@ from meshlb.outcomes import NAME_SERVER, REDIS_PORT, Reason
 
 if TYPE_CHECKING:
     from meshlb.node.wiring import Node
+
+PortOutcomes = Mapping[str, Mapping[str, int]]
+"""The `ListenerCounters.outcomes` of the Redis port and the name server, by their names."""
+
+_NO_OUTCOMES: Final[PortOutcomes] = MappingProxyType({})
 
 _WRITES: Final = "//writes"
 """The place of writes, so that many reads do not hide that all writes fail."""
@@ -28,11 +35,31 @@ _BY_DNS_OUTCOME: Final = {
 }
 
 
-def client_outcomes(node: "Node", proxy: ProxyCounters) -> Iterator[tuple[str, OutcomeRow]]:
+def client_outcomes(
+    node: "Node", proxy: ProxyCounters, added: PortOutcomes = _NO_OUTCOMES
+) -> Iterator[tuple[str, OutcomeRow]]:
     """Yield each outcome since the start, with its listener; `proxy` covers all processes."""
-    own = {REDIS_PORT: _of_redis_port(node), NAME_SERVER: _of_name_server(node)}
-    for name, counters in (proxy.listeners | own).items():
+    for name, counters in (proxy.listeners | _of_own_ports(node, added)).items():
         yield from ((name, row) for row in counters.outcome_rows() if row.clients)
+
+
+def pack_port_outcomes(node: "Node") -> PortOutcomes:
+    """Return the outcomes since the node's start, for its next membership."""
+    ports = _of_own_ports(node, node.earlier_outcomes)
+    return {name: dict(counters.outcomes) for name, counters in ports.items()}
+
+
+def missing_port_outcomes(node: "Node", packed: PortOutcomes) -> PortOutcomes:
+    """Return the part of `packed` whose counters the ports have not taken over themselves."""
+    ports = _of_own_ports(node, _NO_OUTCOMES)
+    return {name: Counter(packed.get(name, {})) - each.outcomes for name, each in ports.items()}
+
+
+def _of_own_ports(node: "Node", added: PortOutcomes) -> dict[str, ListenerCounters]:
+    ports = {REDIS_PORT: _of_redis_port(node), NAME_SERVER: _of_name_server(node)}
+    for name, counters in ports.items():
+        counters.outcomes.update(added.get(name, {}))
+    return ports
 
 
 def _of_redis_port(node: "Node") -> ListenerCounters:

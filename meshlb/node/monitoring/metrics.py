@@ -22,7 +22,7 @@ from meshlb.counters import ProxyCounters, WorkerCounters
 from meshlb.logs import log_output
 from meshlb.model import BackendState, MemberState
 from meshlb.node.monitoring.client_outcomes import client_outcomes
-from meshlb.outcomes import Reason
+from meshlb.outcomes import REDIS_PORT, Reason
 from meshlb.proxy.admission.overload_queue import SHED_REASONS
 from meshlb.proxy.listeners.handshakes import FAILURES
 from meshlb.text.terminal import legible
@@ -103,7 +103,8 @@ gauge meshlb_loop_lag_seconds: How late the event loop's most recent timer fired
   process or the slowest worker.
 gauge meshlb_loop_lag_max_seconds: The largest lag of the main process or any worker since the
   start.
-counter meshlb_accepted{listener}: Client connections accepted.
+counter meshlb_accepted{listener}: Client connections and UDP flows accepted. The Redis port is the
+  listener `[redis]`.
 counter meshlb_accepting_paused{listener}: How often the listener paused accepting, because it was
   at max_connections or out of file descriptors.
 gauge meshlb_accepting_full{listener, reason}: Processes of this node that have been unable to
@@ -284,9 +285,11 @@ def numbers(
         "meshlb_limit_reached": [((each.limit, each.where), 1) for each in limits],
         "meshlb_outcomes": [
             ((name, row.route, row.pool, row.backend, row.reason, reason.blame.value), row.clients)
-            for name, row in client_outcomes(node, counted.proxy)
+            for name, row in client_outcomes(node, counted.proxy, node.earlier_outcomes)
             if (reason := Reason.find(row.reason)) is not None
         ],
+        "meshlb_accepted": {name: each.accepted for name, each in counted.proxy.listeners.items()}
+        | ({REDIS_PORT: node.redis.accepted} if node.redis.ports else {}),
         "meshlb_tunnel_bytes": [
             ((name, pool, backend, direction), count)
             for name, listener in counted.proxy.listeners.items()
@@ -406,7 +409,6 @@ def _of_listeners(proxy: ProxyCounters) -> dict[str, Numbers]:
             for name, each in listeners.items()
             for reason in FAILURES
         ],
-        "meshlb_accepted": {name: each.accepted for name, each in listeners.items()},
         "meshlb_accepting_paused": {name: each.pauses for name, each in listeners.items()},
         "meshlb_accepting_full": [
             ((name, reason), count)

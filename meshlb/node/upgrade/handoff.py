@@ -48,6 +48,8 @@ class NodeState(NamedTuple):
     """The state of `core.outages.OutageDetector`."""
     backends_since: Sequence[Sequence[Any]] = ()
     """The pool, name and state of each backend, and since when it has been in that state."""
+    port_outcomes: Mapping[str, Mapping[str, int]] | None = None
+    """The outcomes of Redis and DNS clients; `meshlb_outcomes_total` includes these."""
 
     def members_by(self, now: float) -> dict[NodeName, float]:
         """Return the times of members converted to another clock, which now shows `now`."""
