@@ -379,7 +379,10 @@ class UdpFlow:
         if self._is_held and backend is self._backend:
             self._is_held = False
             self.progress_at = self._listener.reactor.now  # Replies get their time from now.
-            if is_back:
+            if not backend.takes_pinned:  # After a reload, its name may have another address.
+                self._leave_backend()
+                self._decide()
+            elif is_back:
                 self._send_waiting()
             else:
                 self._redispatch(UNREACHED)
