@@ -107,6 +107,8 @@ UNMIRRORED = {
     "meshlb/cluster/options.py": "only declares settings",
     "meshlb/kubernetes/controller.py": "tests/peers, with a real API server",
     "meshlb/node/kubernetes.py": "tests/peers, with a real API server",
+    "meshlb/net/connection_rate.py": "tests/unit/proxy/filters/test_rate_limit.py",
+    "meshlb/upstream/health/closed_port.py": "tests/runtime/proxy/listeners/test_udp_flow.py",
     "meshlb/net/sockets/udp.py": "tests/runtime/proxy/listeners/test_udp.py",
     "meshlb/proxy/exchange/backend_search.py": "tests/runtime/proxy/stickiness",
     "meshlb/proxy/exchange/connection_search.py": "tests/runtime/proxy/upstream/test_capacity.py",

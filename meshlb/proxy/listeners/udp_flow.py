@@ -16,17 +16,18 @@ socket, or other flows. Its states:
 import math
 import socket
 from collections.abc import Container
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import trio
 
+from meshlb.config.schema.listener import TimeoutSettings
 from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.split import Split
 from meshlb.core.connection_line import ConnectionLine, EndedBy
-from meshlb.counters import AT_LISTENER
+from meshlb.counters import AT_LISTENER, ListenerCounters, ProxyCounters
 from meshlb.errors import UpstreamError
 from meshlb.model import BackendName, PoolName
-from meshlb.net.reactor import READ, end_failed
+from meshlb.net.reactor import READ, Reactor, end_failed
 from meshlb.net.sockets.tcp import is_ip
 from meshlb.net.sockets.udp import (
     Ancillary,
@@ -36,9 +37,11 @@ from meshlb.net.sockets.udp import (
 )
 from meshlb.outcomes import SILENT_S, WAITED_S, Reason
 from meshlb.proxy.admission.client_guards import Guards
-from meshlb.proxy.context.listener_context import RECHECK_S_MAX
+from meshlb.proxy.admission.client_register import ListenerClients
+from meshlb.proxy.context.listener_context import RECHECK_S_MAX, ListenerContext
 from meshlb.proxy.listeners.pool_choice import agreed_pool, pool_at_once
 from meshlb.proxy.logs.request_counts import place_of
+from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.tunnel.backend_closing import position
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
 from meshlb.upstream.backend import Backend
@@ -47,9 +50,6 @@ from meshlb.upstream.health.closed_port import may_be_restarting
 from meshlb.upstream.health.prober import ProbeTarget
 from meshlb.upstream.outcome import UNREACHED, UNUSED, BackendVerdict, VisitOutcome
 from meshlb.upstream.pool import Pool
-
-if TYPE_CHECKING:
-    from meshlb.proxy.listeners.udp import UdpListener
 
 WAITING_MAX = 256
 """The most datagrams of a flow that wait for a backend; later ones are dropped.
@@ -60,7 +60,7 @@ A client that wakes up to send logs sends many of them in the milliseconds that 
 KEPT_BYTES_MAX = 4_096
 """A flow keeps its latest datagram up to this size, to send it again if the backend refuses it.
 
-That covers DNS, RADIUS and usual log lines. Larger ones would cost too much memory, and are lost.
+DNS, RADIUS and usual log lines fit. Larger ones would cost too much memory, and are lost.
 """
 
 CLAIMS_MAX = 2
@@ -75,6 +75,28 @@ DRAIN_QUIET_S = 1.0
 
 MovingFlow = tuple[dict[str, Any], socket.socket | None]
 """The state of a flow for the next process, and its socket if it has a backend."""
+
+
+class FlowHost(Protocol):
+    """The part of a `UdpListener` that its flows use."""
+
+    buffer: bytearray
+    clients: ListenerClients
+    closed_ports: "dict[Backend, dict[UdpFlow, None]]"
+    context: ListenerContext
+    counters: ProxyCounters
+    listener_counters: ListenerCounters
+    pools: ListenerPools
+    reactor: Reactor
+    recheck_s: float
+    timeouts: TimeoutSettings
+
+    def reply(self, source: Source, answering: Ancillary, size: int) -> None: ...
+    def watch_port(self, pool: Pool, backend: Backend) -> None: ...
+    def may_wait(self, size_bytes: int) -> bool: ...
+    def waits_no_longer(self, size_bytes: int) -> None: ...
+    def count_dropped(self, reason: str, datagrams: int = 1) -> None: ...
+    def forget(self, flow: "UdpFlow") -> None: ...
 
 
 class UdpFlow:
@@ -117,7 +139,7 @@ class UdpFlow:
     )
 
     def __init__(
-        self, listener: "UdpListener", key: object, source: Source, answering: Ancillary
+        self, listener: FlowHost, key: object, source: Source, answering: Ancillary
     ) -> None:
         """Start the flow of `source`, identified by `key`.
 

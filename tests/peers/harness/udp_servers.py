@@ -1,5 +1,6 @@
 """BIND, rsyslog and FreeRADIUS on loopback, each with its own client program."""
 
+import abc
 import os
 import shutil
 import subprocess
@@ -17,7 +18,7 @@ def _output(*argv: str, given: str = "") -> str:
     return subprocess.run(argv, input=given, capture_output=True, text=True, check=False).stdout
 
 
-class UdpServer(Child):
+class UdpServer(Child, abc.ABC):
     """A server whose answers have its name."""
 
     programs: tuple[str, str]
@@ -42,9 +43,9 @@ class UdpServer(Child):
 
         wait_until(is_bound, f"{self.programs[0]} listens")
 
+    @abc.abstractmethod
     def ask(self, port: int) -> str:
         """Send one datagram to `port`, without a retry; return the server that has got it."""
-        raise NotImplementedError
 
 
 class Bind(UdpServer):
