@@ -58,6 +58,8 @@ UNMIRRORED = {
     "meshlb/config/schema/probes.py": "tests/runtime/proxy/upstream/test_expectations.py",
     "meshlb/upstream/health/conversation.py": "tests/runtime/proxy/upstream/test_expectations.py",
     "meshlb/upstream/health/expectations.py": "tests/runtime/proxy/upstream/test_expectations.py",
+    "meshlb/proxy/data_plane/cutting_off.py": "tests/runtime/proxy/upstream/test_failover.py",
+    "meshlb/upstream/failover.py": "tests/runtime/proxy/upstream/test_failover.py",
     "meshlb/upstream/health/panic.py": "tests/runtime/proxy/upstream/test_expectations.py",
     "meshlb/outcomes.py": "tests/runtime/proxy/logs/test_outcomes.py",
     "meshlb/tunnel/opening.py": "tests/runtime/proxy/logs/test_outcomes.py",
