@@ -75,6 +75,7 @@ NOW = 1_767_330_000.0  # 2026-01-02 05:00:00 UTC
 SYNC = {"lb-2": SyncView(age_s=3.0, differing_keys=0)}
 
 IDLE_REDIS = SimpleNamespace(
+    ports=(),
     clients=0,
     subscriptions=0,
     refused=0,
@@ -367,6 +368,7 @@ class FakeNode:
     def metrics(self) -> Iterator[Metric]:
         node = SimpleNamespace(
             pushing=None,
+            earlier_outcomes={},
             verdict=SimpleNamespace(current=lambda names_this_node: self.more_findings),
             rebalancer=SimpleNamespace(progress=None),
             serving=SimpleNamespace(
