@@ -662,10 +662,8 @@ class RouteView:
     """A line for each filter of the route, in their order."""
     action: str = ""
     """The line for the action of the route."""
-    is_forward: bool = False
-    """Whether the listener is a forward proxy; `route` is then the destination."""
     protocol: str = "http"
-    """`http`, or how the node passes bytes on without reading requests: `tcp` or `udp`."""
+    """`http`, `forward`, or how the node passes bytes on unread: `tcp` or `udp`."""
     is_refused: bool = False
     """Whether such a listener's `from` or `not_from` refuses the client."""
 

@@ -297,7 +297,9 @@ FORWARD = "@forward"
 def the_pool_for(client: AdminClient, url: str) -> str:
     """Return the pool to which the node routes a request for `url`."""
     routes = client.ask("/v1/routes", url=url)["routes"]
-    names = list(dict.fromkeys(route["pool"] for route in routes if not route.get("is_forward")))
+    names = list(
+        dict.fromkeys(each["pool"] for each in routes if each.get("protocol") != "forward")
+    )
     if routes and not names:
         return FORWARD
     if len(names) == 1 and names[0] is not None:

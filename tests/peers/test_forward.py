@@ -275,6 +275,8 @@ def test_200_clients_keep_their_address_while_dns_gives_2_of_8(town: Town) -> No
     assert by_hash["backend"] == pins[0]["backend"]
     (ip,), key = seen["127.0.2.1"], "127.0.2.1 control.test:8000"
     assert f"backend {ip} " in command(town, "explain", key)
+    there = town.told(town.nodes[2], f"/v1/pins?pool=@forward&backend={ip}")["pins"]
+    assert len(there) == list(seen.values()).count({ip})
     for url, statuses in {
         PAGE: [200, 407],
         "https://ali@control.test:8000": [200, 200],

@@ -291,7 +291,7 @@ def _why(backend: Fields) -> str:
 def routes(listed: Sequence[Fields]) -> None:
     """Print for each listener the route that a request takes there, and what the route does."""
     for route in listed:
-        if route.get("is_forward"):
+        if route.get("protocol") == "forward":
             line(f"listener {route['listener']}, destination {route['route']} → {route['status']}")
             line(f"  {route['action']}")
             continue

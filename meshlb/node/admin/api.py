@@ -285,7 +285,9 @@ async def _pins(node: LiveNode, request: Request) -> Response:
     if backend is not None and pool is None:
         raise _bad_request("`backend` requires `pool`")
     limit = _limit(request) or LIMIT_DEFAULT
-    if pool is not None and (pool != FORWARD or backend is not None):
+    if pool == FORWARD and backend is not None and not is_ip(backend):
+        raise _bad_request(f"in the pool {FORWARD}, `backend` must be an IP address")
+    if pool is not None and pool != FORWARD:
         _check(node, pool, backend)
     pins = await node.pins(
         None if pool is None else PoolName(pool),

@@ -42,7 +42,7 @@ def forward_route(
         status=status,
         location="",
         action=action,
-        is_forward=True,
+        protocol="forward",
     )
 
 

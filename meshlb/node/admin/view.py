@@ -68,7 +68,7 @@ from meshlb.cluster.membership.member_changes import cost_of_leaving, why_minori
 from meshlb.cluster.transport.broadcasts import Receipt
 from meshlb.config.values.kinds import ServicePort
 from meshlb.core.acme_schedule import SECOND_MS, Issuance, next_order_ms
-from meshlb.core.affinity.address_pins import FORWARD, pinned_address
+from meshlb.core.affinity.address_pins import FORWARD, code_of, pinned_address
 from meshlb.core.affinity.cookie import LbCookie
 from meshlb.core.membership.members import Member
 from meshlb.core.pins.pin import Pin, Proposal, endpoint_key, new_lifetime
@@ -561,6 +561,9 @@ class LiveNode:
         self, pool: PoolName | None, backend: BackendName | None, limit: int
     ) -> tuple[PinView, ...]:
         """Return at most `limit` live pins, of one pool or backend if given."""
+        shown = backend
+        if pool == FORWARD and backend is not None:
+            backend = code_of(backend)  # Several addresses may have this code.
         # Stop searching once all pins have been found.
         there = sum(
             count
@@ -581,7 +584,8 @@ class LiveNode:
                 for key, pin in page
                 if pin.is_live(now) and _is_listed(pin.pool, pin.backend)
             )
-            found += islice(live, limit - len(found))
+            wanted = (each for each in live if shown in (None, each.backend))
+            found += islice(wanted, limit - len(found))
             if after is None:
                 break
             await trio.lowlevel.checkpoint()

@@ -424,7 +424,8 @@ class ForwardExchange(Exchange):
         super().upstream_failed(upstream, error, unanswered=unanswered)
 
     def _try_next_parent(self) -> None:
-        destination = self.state.request and _destination(self.state.request)
+        assert self.state.request is not None
+        destination = _destination(self.state.request)
         assert destination is not None
         del self._hops[0]
         self._decide(destination)

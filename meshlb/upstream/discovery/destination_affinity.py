@@ -40,7 +40,7 @@ RULE: Final = KeyRule(KeySource.SOURCE_IP, "", ttl_s=3_600.0)
 """Clients are identified by their IP address or their user name, whatever `by` says."""
 
 ADDRESSES_MAX: Final = 64
-"""The most addresses that are taken from one answer. As many others are remembered; a pin brings
+"""The most addresses that are taken from one answer. A host keeps twice as many; a pin brings
 back one that has been forgotten."""
 
 ANSWER_S: Final = 10.0
@@ -62,7 +62,7 @@ VARYING_ANSWERS: Final = 50
 ABSENT: Final = BackendName("@absent")
 PRESENT: Final = BackendName("@present")
 MARK_TTL_S: Final = {ABSENT: 2 * VARYING_HOLD_S, PRESENT: 30.0}
-"""The lifetimes of the marks. That of `PRESENT` limits how often the mark of an address changes."""
+"""The lifetimes of the marks. While `PRESENT` lasts, the mark of an address does not change."""
 
 PIECES_S_MAX: Final = 1.0
 """How long a client waits for the pieces of its address, which a node up to 0.3.2 never sends."""

@@ -44,7 +44,7 @@ def test_a_whole_url_is_taken_apart() -> None:
         ("GET http://u:p@a/ HTTP/1.1", ("Host: a",), 400),
         ("GET http://a/ HTTP/1.1", (), 400),
         ("CONNECT http://a:443 HTTP/1.1", (), 400),
-        ("CONNECT a:443/ HTTP/1.1", (), 400),
+        ("CONNECT a:443/path HTTP/1.1", (), 400),
         ("CONNECT a:443 HTTP/2.0", (), 505),
         ("CONNECT a:443 HTTP/1.1", ("Content-Length: 1",), 400),
         ("CONNECT a:443 HTTP/1.1", ("Transfer-Encoding: chunked",), 400),

@@ -345,7 +345,6 @@ async def test_a_url_has_a_route_at_each_listener_that_it_may_reach(
         "filters": [],
         "action": "",
         "needs_certificate": False,
-        "is_forward": False,
     }
     answer = await client.get("/v1/routes", params={"url": "https://two.example/"})
     assert answer.json()["routes"] == [
