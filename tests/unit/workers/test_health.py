@@ -32,6 +32,7 @@ class Backend:
     endpoints: tuple[()] = ()
     weight_override: int | None = None
     warmth: float = 1.0
+    cut_off_at: tuple[str, ...] = ()
 
 
 @dataclass
