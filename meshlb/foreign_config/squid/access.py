@@ -56,16 +56,15 @@ class AccessRows:
                 self._source.notes.about(lines[0], instead, exposes=True)
                 denied = RequestSet(denied.certain, denied.certain)
             self.deny(lines[0], denied)
+            for line in lines:
+                self._read_login(line)
 
     def _read_line(self, line: SquidLine) -> None:
         names = line.words[1:]
         if not names or line.words[0] not in ("allow", "deny"):
             self._source.notes.about(line, f"expected `allow` or `deny`, and ACLs: {STRICTER}")
         matched = self._acls.all_of(line, names)
-        for number, name in enumerate(names):
-            if self._acls.asks_for_login(name):
-                self._ask_for_login(line, self._acls.all_of(line, names[:number]))
-                break
+        self._read_login(line)
         if allows(line):
             self._allow(line, matched, line.text)
         else:
@@ -73,6 +72,13 @@ class AccessRows:
         if matched.possible and not matched.certain and "manager" not in names:
             result = "allows nothing" if allows(line) else "denies more than it did"
             self._source.notes.about(line, f"is not fully converted, so it {result}")
+
+    def _read_login(self, line: SquidLine) -> None:
+        names = line.words[1:]
+        for number, name in enumerate(names):
+            if self._acls.asks_for_login(name):
+                self._ask_for_login(line, self._acls.all_of(line, names[:number]))
+                return
 
     def _ask_for_login(self, line: SquidLine, asked: RequestSet) -> None:
         """Refuse clients without a login here: Squid tries no later line for them."""

@@ -112,6 +112,8 @@ class Acls:
                 words = list(self._words_of(line))
                 if line.is_conditional or line.words[1] != kind:
                     raise ValueError("it is within `if`, or has two types")
+                if kind == "proxy_auth":
+                    _check_case_flags(words, lines[0])
                 found |= self._whole(kind, words)
                 for option, value in self._conditions(line, words):
                     values.setdefault(option, []).append(_checked(option, value))
@@ -194,6 +196,8 @@ class Acls:
     def _domain(self, line: SquidLine, word: str) -> Iterator[tuple[str, str]]:
         if as_ip(word) is not None:
             yield "host_regex", f"^{re.escape(word)}$"
+        elif re.fullmatch(r"(\.[0-9]+)+", word):  # Squid compares an address like a name.
+            yield "host_regex", rf"(^|\.){re.escape(word[1:])}$"
         elif is_domain(word):
             yield "to", f"{word}:*"
         else:
@@ -219,6 +223,13 @@ def is_domain(word: str) -> bool:
         return ANY not in word and bool(AllowedDestination.parse(f"{word}:*").name)
     except ValueError:
         return False
+
+
+def _check_case_flags(words: Sequence[str], first: SquidLine) -> None:
+    """Raise `ValueError` for a partial `-i`: Squid applies it to the users of other lines too."""
+    differs = ("-i" in words) != ("-i" in first.words)
+    if differs or "-i" in words[1:] or "+i" in words[1:]:
+        raise ValueError("expected `-i` at the start of all its lines, or of none")
 
 
 def _checked(option: str, value: str) -> str:

@@ -48,7 +48,6 @@ _REFUSING: Final = table(
         "request_header_max_size": "set `max_head` of the listener",
         "client_ip_max_connections": "`limit` of the listener restricts only new connections",
         "follow_x_forwarded_for": "rules see the address of the proxy in front, not its client's",
-        "proxy_protocol_access": "anybody who can connect can claim any address: use a firewall",
     },
 )
 """The directives by which Squid may have refused requests that meshlb lets through."""

@@ -67,6 +67,8 @@ def _read_port(line: SquidLine, source: SquidFile, users: SquidUsers, draft: Dra
         options["users_file"] = users.file
     if given.pop("require-proxy-header", None) is not None:
         options["proxy_protocol"] = True
+        instead = "anybody who can connect can claim any address: use a firewall"
+        draft.notes.add(line.place, "require-proxy-header", instead, exposes=True)
     title = f"{line.name} {written}"
     listener = draft.add_listener(line.place, f"proxy-{bind.port}", bind, title, **options)
     if line.name == "https_port":

@@ -86,7 +86,9 @@ class SquidFile:
                 "file, and import again"
             ) from None
         if not names:
-            self.notes.about(line, "matches no file here: if it did for Squid, import it there")
+            instead = "matches no file here: if it did for Squid, import it there"
+            is_listed = os.access(self.find(str(pattern.parent)), os.R_OK)
+            self.notes.about(line, instead, exposes=not is_listed)
         self._included += len(names)
         if self._included > INCLUDES_MAX:
             raise UnreadableError(

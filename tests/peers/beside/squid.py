@@ -28,7 +28,7 @@ from meshlb.migration.convert import convert
 
 KEPT = re.compile(
     r"\s*(acl|http_port|http_access|http_reply_access|miss_access|cache_peer|cache_peer_access"
-    r"|always_direct|never_direct|auth_param basic casesensitive)\s"
+    r"|adapted_http_access|always_direct|never_direct|auth_param basic casesensitive)\s"
 )
 QUIET = """
 pid_filename none

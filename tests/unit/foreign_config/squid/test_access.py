@@ -13,3 +13,8 @@ def test_a_filter_of_responses_is_a_warning():
     found = imported(f"{PORT}acl a rep_mime_type video\nhttp_reply_access deny a{ALLOW}")
     assert listener_of(found)["access"] == [OPEN]
     assert "OPEN NOW: http_reply_access" in found.text
+
+
+def test_a_user_cannot_escape_a_further_list_by_not_logging_in(tmp_path):
+    text = f"{PORT}auth_param basic program /ldap\nacl u proxy_auth bob\nadapted_http_access deny u"
+    assert "anonymous" not in imported(text + ALLOW, tmp_path, has_files=True).text

@@ -24,3 +24,15 @@ def test_an_acl_that_is_not_converted_denies_everything_and_allows_nothing(acl, 
     found = imported(f"{PORT}{acl}\nhttp_access allow {sign}x\nhttp_access deny {sign}x{ALLOW}")
     assert listener_of(found)["access"] == [CLOSED, OPEN]
     assert "denies more than it did" in "".join(found.notes.lines())
+
+
+@pytest.mark.parametrize("lines", [("-i ann", "BOB"), ("BOB", "-i ann"), ("BOB -i ann",)])
+def test_users_of_whom_only_some_ignore_case_are_not_converted(tmp_path, lines):
+    acls = "".join(f"acl x proxy_auth {each}\n" for each in lines)
+    text = f"{PORT}auth_param basic program /ldap\n{acls}http_access deny x{ALLOW}"
+    assert listener_of(imported(text, tmp_path, has_files=True))["access"] == [CLOSED, OPEN]
+
+
+def test_a_domain_of_numbers_matches_the_end_of_an_address():
+    found = imported(f"{PORT}acl x dstdomain -n .0.2\nhttp_access deny x{ALLOW}")
+    assert listener_of(found)["access"] == [CLOSED | {"host_regex": [r"(^|\.)0\.2$"]}, OPEN]

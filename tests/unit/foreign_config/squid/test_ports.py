@@ -15,3 +15,8 @@ def test_only_a_port_of_a_forward_proxy_that_allows_something_becomes_a_listener
     found = imported(f"{PORT}{others}acl a myport 3128 80\nhttp_access allow a")
     assert listener_of(found)["bind"] == "0.0.0.0:3128"
     assert {place.line for place, _, _ in found.notes.each()} == {2, 3}
+
+
+def test_a_proxy_header_that_anybody_may_send_is_a_warning():
+    found = imported(f"http_port 3128 require-proxy-header{ALLOW}proxy_protocol_access deny all")
+    assert "OPEN NOW: require-proxy-header" in found.text

@@ -4,7 +4,7 @@ import pytest
 
 from meshlb.foreign_config.source import UnreadableError
 from meshlb.migration.convert import convert
-from tests.unit.foreign_config.squid.test_ports import OPEN, PORT
+from tests.unit.foreign_config.squid.test_ports import ALLOW, OPEN, PORT
 from tests.unit.migration.importing import listener_of
 
 
@@ -19,3 +19,10 @@ def test_lists_and_includes_are_found_next_to_a_copy(tmp_path):
     (tmp_path / "list").write_text("# ours\n.a.example # first\n*.b.example\n")
     found = convert(tmp_path / "squid.conf", directory=tmp_path)
     assert listener_of(found)["access"] == [OPEN | {"allow": [".a.example:*"]}]
+
+
+def test_a_missing_folder_of_includes_is_a_warning_and_an_empty_one_is_not(tmp_path):
+    (tmp_path / "squid.conf").write_text(f"{PORT}include conf.d/*.conf{ALLOW}")
+    assert "OPEN NOW: include" in convert(tmp_path / "squid.conf", directory=tmp_path).text
+    (tmp_path / "conf.d").mkdir()
+    assert "OPEN NOW" not in convert(tmp_path / "squid.conf", directory=tmp_path).text
