@@ -16,7 +16,7 @@ module must not know how names are looked up, nor who asks: `core.forward_access
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from typing import Final, Self
 
@@ -114,11 +114,20 @@ def read_ports(text: str) -> range:
     return range(first, last + 1)
 
 
+def with_nat64(entries: Iterable[AllowedDestination]) -> Iterator[AllowedDestination]:
+    """Yield `entries`, and for each IPv4 network the IPv6 addresses that NAT64 translates to it."""
+    for entry in entries:
+        yield entry
+        if isinstance(network := entry.network, IPv4Network):
+            first, length = _NAT64[int(network[0])], _NAT64.prefixlen + network.prefixlen
+            yield AllowedDestination(entry.text, "", IPv6Network((first, length)), entry.ports)
+
+
 class AllowList:
     """A list of destinations, with an index: lists of blocked names have thousands of entries."""
 
     def __init__(self, entries: Iterable[AllowedDestination], *, private: bool = False) -> None:
-        """With `private`, the addresses of private networks are treated like public ones."""
+        """Index `entries`; treat private addresses like public ones if `private` is set."""
         self._private = private
         self._names: dict[str, list[range]] = {}
         networks: dict[range, list[object]] = {}

@@ -303,33 +303,37 @@ class ForwardExchange(Exchange):
                 DownstreamError(508, "proxy loop: the request has come back to this forward proxy")
             )
             return
+        routes, client = self._routes, self.connection.client
         try:
-            allowed = self._clear(request, destination)
+            allowed = routes.rights.clear(request, destination, client, self.state.user)
         except DownstreamError as error:
             self._deny(error)
             return
         if allowed.needs_addresses:
-            self.wait_in_task(AWAITING_LOGIN, partial(self._check_addresses, request, destination))
+            check = partial(self._check_addresses, request, destination, allowed, routes)
+            self.wait_in_task(AWAITING_LOGIN, check)
         else:
             self._go(request, destination, allowed)
 
-    def _clear(self, request: RequestHead, destination: Address) -> Clearance:
-        rights = self._routes.rights
-        return rights.clear(request, destination, self.connection.client, self.state.user)
-
-    async def _check_addresses(self, request: RequestHead, destination: Address) -> None:
-        """Apply the rules about addresses, and again if a reload has changed them meanwhile."""
-        checked = None
+    async def _check_addresses(
+        self, request: RequestHead, destination: Address, allowed: Clearance, routes: ForwardRoutes
+    ) -> None:
+        """Apply the rules about addresses. After a reload meanwhile, begin again at the login."""
+        is_direct = not routes.hops.parents_for(destination)
         try:
-            while (allowed := self._clear(request, destination)) != checked:
-                await check_addresses(allowed, destination)
-                checked = allowed
+            await check_addresses(allowed, destination, is_direct=is_direct)
         except (DownstreamError, UpstreamError) as error:
             self._fail(error)
             return
         self.context.reactor.catch_up()
-        if not self.closed:
+        if self.closed:
+            return
+        if self.context.routes is routes:
             self._go(request, destination, allowed)
+        elif isinstance(self.context.routes, ForwardRoutes):
+            self._log_in(request)
+        else:
+            self.refuse(503)
 
     def _go(self, request: RequestHead, destination: Address, allowed: Clearance) -> None:
         """Find a connection for a request that is allowed."""

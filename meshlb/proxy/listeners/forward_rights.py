@@ -11,7 +11,7 @@ import trio
 
 from meshlb.config.schema import ListenerSettings
 from meshlb.config.schema.forward_access import AccessConditions, AccessSettings
-from meshlb.core.destinations import ANY, AllowedDestination, AllowList
+from meshlb.core.destinations import ANY, AllowedDestination, AllowList, with_nat64
 from meshlb.core.expressions import expression_of
 from meshlb.core.forward_access import (
     AccessCondition,
@@ -21,12 +21,13 @@ from meshlb.core.forward_access import (
     clearance_of,
 )
 from meshlb.core.networks import Networks
-from meshlb.core.protocols.http.forwarded import parse_address
+from meshlb.core.protocols.http.forwarded import Ip, parse_address
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.errors import DownstreamError, UpstreamError
 from meshlb.model import Address
 from meshlb.net import own_time
-from meshlb.net.dns.host_names import look_up
+from meshlb.net.dns.host_names import NO_SUCH_NAME, look_up
+from meshlb.net.sockets.tcp import describe
 from meshlb.upstream.destinations import LOOK_UP_S
 
 
@@ -76,26 +77,36 @@ def _condition_of(settings: AccessConditions, to: Sequence[AllowedDestination]) 
         hosts=[*map(expression_of, settings.host_regex)],
         paths=[*map(expression_of, settings.path_regex)],
         urls=[*map(expression_of, settings.url_regex)],
-        to=AllowList(to) if to else None,
+        to=AllowList(with_nat64(to)) if to else None,
     )
 
 
-async def check_addresses(clearance: Clearance, destination: Address) -> None:
+async def check_addresses(clearance: Clearance, destination: Address, *, is_direct: bool) -> None:
     """Look up a destination, and apply the rules about addresses to its name as a whole.
-
-    A name that does not resolve is in no network: perhaps only a parent proxy can resolve it.
 
     Raises:
         DownstreamError: the rules refuse it.
-        UpstreamError: the name servers do not answer.
+        UpstreamError: the look-up has failed, and a parent proxy would choose the address.
     """
     try:
-        with own_time.fail_after(LOOK_UP_S):
-            addresses = [ip_address(ip) for _, (ip, _) in await look_up(destination)]
-    except trio.TooSlowError:
-        reason = f"`{destination.host}` cannot be looked up: the name servers do not answer"
-        raise UpstreamError(504, reason) from None
-    except OSError:
-        addresses = []
+        addresses = await _addresses_of(destination)
+    except UpstreamError:
+        if is_direct:  # The hop checks each address, and may still know the client's.
+            return
+        raise
     if not clearance.takes_name(addresses, destination.port):
         raise DownstreamError(403, f"`access` does not allow the addresses of `{destination}`")
+
+
+async def _addresses_of(destination: Address) -> list[Ip]:
+    """Return no address for a name that does not exist: perhaps only a parent proxy knows it."""
+    failure = f"`{destination.host}` cannot be looked up for the networks in `access`"
+    try:
+        with own_time.fail_after(LOOK_UP_S):
+            return [ip_address(ip) for _, (ip, _) in await look_up(destination)]
+    except trio.TooSlowError as error:
+        raise UpstreamError(504, f"{failure}: the name servers do not answer") from error
+    except OSError as error:
+        if error.errno in NO_SUCH_NAME:
+            return []
+        raise UpstreamError(502, f"{failure}: {describe(error)}") from error

@@ -1,9 +1,12 @@
 """Which client of a forward proxy may go where, and how often."""
 
 import base64
+import socket
+from typing import Any
 
 import bcrypt
 import pytest
+import trio
 
 from meshlb.config.loader import load
 from tests.runtime.proxy.listeners.test_forward_proxy import (
@@ -23,6 +26,7 @@ ANN, BOB = (
 )
 USERS = 'users_file = "users"\n'
 HERE = '["*.test:*", "127.0.0.1:*"]'
+SERVFAIL = socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
 
 
 @pytest.fixture
@@ -135,3 +139,61 @@ async def test_requests_beyond_the_limit_get_429_also_after_a_reload(tmp_path, n
         assert await refused(rig, get(rig)) == (429 if by == "client" else 407)
         if by == "user":
             await tunnel(rig, connect(rig, "a.test", BOB))
+
+
+class UnsteadyNames(Names):
+    """Name servers that can fail, and that answer only once `may_answer` is set."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.answers = {"a.test": [["127.0.0.1"]]}
+        self.failure: Exception | None = None
+        self.is_asked, self.may_answer = trio.Event(), trio.Event()
+
+    async def getaddrinfo(self, host: Any, port: Any, *_: object, **__: object) -> Any:
+        self.is_asked.set()
+        await self.may_answer.wait()
+        if self.failure is not None:
+            raise self.failure
+        return await super().getaddrinfo(host, port)
+
+
+@pytest.mark.parametrize("failure", [SERVFAIL, RuntimeError("can't start new thread")])
+async def test_a_failed_look_up_opens_no_denied_network_behind_a_parent(tmp_path, failure):
+    parent, names = Origin(), UnsteadyNames()
+    names.failure = failure
+    names.may_answer.set()
+    rules = f'parent = "http://127.0.0.1:{parent.port}"\naccess = [{{ deny = ["127.0.0.1:*"] }}]'
+    async with forwarding(tmp_path, names, HERE, options=rules) as rig:
+        rig.origins["parent"] = parent
+        assert await refused(rig, connect(rig, "a.test")) == 502
+
+
+async def test_a_client_keeps_its_allowed_address_while_look_ups_fail(tmp_path):
+    names = UnsteadyNames()
+    names.may_answer.set()
+    rules = 'access = [{ deny = ["*:*"], unless = [{ to = ["127.0.0.1:*"] }] }]'
+    async with forwarding(tmp_path, names, HERE, options=rules) as rig:
+        await tunnel(rig, connect(rig, "a.test"))
+        names.failure = SERVFAIL
+        await tunnel(rig, connect(rig, "a.test"))
+
+
+async def test_a_user_who_is_removed_during_a_look_up_keeps_no_tunnel(tmp_path):
+    write_users(tmp_path)
+    names, rules = UnsteadyNames(), 'access = [{ deny = ["127.0.0.9:*"] }]'
+    async with forwarding(tmp_path, names, HERE, options=USERS + rules) as rig:
+        client = await rig.exchange(connect(rig, "a.test", BOB))
+        await names.is_asked.wait()
+        (tmp_path / "users").write_text("nobody:!\n")
+        await rig.plane.apply(load(tmp_path / "rig.toml"))
+        names.may_answer.set()
+        assert (await client.message()).status == 407
+
+
+async def test_a_denied_network_is_also_denied_through_nat64(tmp_path, names):
+    parent = Origin()
+    rules = f'parent = "http://127.0.0.1:{parent.port}"\naccess = [{{ deny = ["11.0.0.0/8:*"] }}]'
+    async with forwarding(tmp_path, names, '["*:*"]', options=rules) as rig:
+        rig.origins["parent"] = parent
+        assert await refused(rig, connect(rig, "[64:ff9b::b00:1]")) == 403
