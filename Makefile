@@ -52,7 +52,7 @@ CHECK := $(BIN)/ruff check --quiet . && $(BIN)/ruff format --quiet --check . \
 PYTEST_ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help venv install-dependencies install-meshlb quick test test-all test-extended check fmt demo bench sim beside twins outages model fuzz lock deb image dist clean
+.PHONY: help venv install-dependencies install-meshlb quick test test-all test-extended check fmt demo bench sim beside twins outages protocols model fuzz lock deb image dist clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
@@ -155,6 +155,9 @@ endif
 
 outages: $(STAMP) ## cause sixty outages, and show how soon each is reported: ONLY=tcp. HEALTHY=30: count false alarms for that many minutes
 	$(BIN)/python -m tests.peers.outages $(ONLY) $(if $(HEALTHY),--healthy $(HEALTHY))
+
+protocols: $(STAMP) ## check each feature with each protocol, in twelve variants of a node: ONLY=udp
+	$(BIN)/python -m tests.peers.protocols '$(ONLY)'
 
 model: $(STAMP) ## check the models of the protocol with Spin
 	$(BIN)/python protocol/model/check.py
