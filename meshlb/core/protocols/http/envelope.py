@@ -15,6 +15,14 @@ ENVELOPE_BYTES_MAX: Final = 64 << 10
 """How many bytes at the start of a body are searched: as they arrive, and again once they are
 decompressed."""
 
+EXPANSION_MAX: Final = 32
+"""How many bytes are decompressed for each one that has arrived, beyond `SMALL_BODY_BYTES`.
+
+The search comes before logins and rate limits, and 200 bytes can expand to 16,000 elements."""
+
+SMALL_BODY_BYTES: Final = 2 << 10
+"""How many bytes are decompressed in any case, because they cost little."""
+
 _COMPRESSED: Final = (b"gzip", b"x-gzip", b"deflate")
 _GZIP_OR_ZLIB: Final = 32 + zlib.MAX_WBITS
 
@@ -48,18 +56,22 @@ class _Decompressor:
     def __init__(self) -> None:
         self._stream: zlib._Decompress | None = None
         self._left_bytes = ENVELOPE_BYTES_MAX
+        self._allowed_bytes = SMALL_BODY_BYTES
 
     def unpack(self, piece: bytes) -> tuple[bytes, bool]:
-        """Return the content of `piece`, and whether no more is to be had."""
+        """Return the content of `piece`, and whether it is the last."""
         if not (piece and self._left_bytes):
             return b"", not self._left_bytes
         if self._stream is None:
             has_header = piece[0] == 0x1F or piece[0] & 0x0F == zlib.DEFLATED
             self._stream = zlib.decompressobj(_GZIP_OR_ZLIB if has_header else -zlib.MAX_WBITS)
+        self._allowed_bytes += EXPANSION_MAX * len(piece)
+        size_bytes = min(self._allowed_bytes, self._left_bytes)
         try:
-            content = self._stream.decompress(piece, self._left_bytes)
+            content = self._stream.decompress(self._stream.unconsumed_tail + piece, size_bytes)
         except zlib.error:
             return b"", True
+        self._allowed_bytes -= len(content)
         self._left_bytes -= len(content)
         return content, self._stream.eof or not self._left_bytes
 

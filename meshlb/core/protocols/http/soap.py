@@ -5,7 +5,8 @@ Owns which bodies are searched, and how much of an envelope (SOAP 1.1 and
 same bytes. Must not know rules or pools.
 
 The XML is untrusted, so the features that make XML dangerous are disabled in expat: a document type
-declaration, and with it every entity that the document defines, ends the search.
+declaration, and with it every entity that the document defines, ends the search. Prefixes are
+resolved here, because expat would copy a namespace, however long, into every name that uses it.
 """
 
 from collections.abc import Iterable, Mapping
@@ -39,7 +40,7 @@ _ALIASES: Final = {"utf8": "utf-8", "unicodefffe": "utf-16be"}
 """Names that Java and .NET have for charsets, and expat does not."""
 
 _HEADERS: Final = {
-    f"{namespace}}}Envelope": f"{namespace}}}Header"
+    (namespace, "Envelope"): (namespace, "Header")
     for namespace in (
         "http://schemas.xmlsoap.org/soap/envelope/",
         "http://www.w3.org/2003/05/soap-envelope",
@@ -69,8 +70,11 @@ class SoapHeaderReader:
                 mark takes precedence over both (RFC 7303 section 3).
         """
         self.found: dict[str, bytes] = {}
-        self._wanted = {name[1:] for name in names}
-        self._header = ""
+        self._wanted = {tuple(name[1:].rsplit("}", 1)): name for name in names}
+        """The requested names by their namespace and local part."""
+        self._header: tuple[str, str] | None = None
+        self._attributes: list[dict[str, str]] = []
+        """The attributes of each open element, which may declare prefixes."""
         self._depth = 0
         self._texts: dict[int, list[str]] = {}
         self._waiting = b""
@@ -108,7 +112,7 @@ class SoapHeaderReader:
         return ended
 
     def _make_parser(self, charset: str | None) -> expat.XMLParserType:
-        parser = expat.ParserCreate(charset, "}")
+        parser = expat.ParserCreate(charset)
         parser.StartDoctypeDeclHandler = self._refuse
         if charset is None:
             parser.XmlDeclHandler = self._check_charset
@@ -124,10 +128,23 @@ class SoapHeaderReader:
         if charset is not None and charset.lower() not in CHARSETS:
             raise _Answered
 
-    def _begin(self, name: str, attributes: dict[str, str]) -> None:
+    def _resolve(self, tag: str) -> tuple[str, str]:
+        """Return the namespace and the local name of the innermost open element."""
+        prefix, _, local = tag.rpartition(":")
+        declaration = f"xmlns:{prefix}" if prefix else "xmlns"
+        for attributes in reversed(self._attributes):
+            if declaration in attributes:
+                return attributes[declaration], local
+        if prefix:
+            raise _Answered  # It is not declared, so the document is malformed.
+        return "", local
+
+    def _begin(self, tag: str, attributes: dict[str, str]) -> None:
+        self._attributes.append(attributes)
+        name = self._resolve(tag)
         self._depth += 1
         if self._depth == 1:
-            self._header = _HEADERS.get(name, "")
+            self._header = _HEADERS.get(name)
         if self._depth > DEPTH_MAX or not self._header:
             raise _Answered
         if self._depth == 2 and name != self._header:
@@ -140,11 +157,11 @@ class SoapHeaderReader:
         if into is not None:
             into.append(text)
 
-    def _end(self, name: str) -> None:
+    def _end(self, tag: str) -> None:
         value = "".join(self._texts.pop(self._depth, ())).strip()
-        if value and name in self._wanted:
-            self.found["{" + name] = value.encode()
-            self._wanted.remove(name)
+        if value and (name := self._wanted.pop(self._resolve(tag), None)):
+            self.found[name] = value.encode()
+        self._attributes.pop()
         self._depth -= 1
         if self._depth == 1 or not self._wanted:
             raise _Answered
