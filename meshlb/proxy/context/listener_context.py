@@ -6,6 +6,7 @@ new settings. Must not know what a client is, other than a `ReactorStream`.
 """
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 import trio
@@ -15,6 +16,7 @@ from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.connection_line import ConnectionLine
 from meshlb.core.protocols.http.forwarded import Forwarding
 from meshlb.counters import ListenerCounters, ProxyCounters
+from meshlb.errors import DownstreamError
 from meshlb.model import Address, SessionKey
 from meshlb.native import is_compiled
 from meshlb.net.dns.host_names import ResolvedAddress
@@ -35,6 +37,7 @@ from meshlb.proxy.logs.access_log import AccessLogs
 from meshlb.proxy.logs.connection_log import opening_request, protocol_after
 from meshlb.proxy.logs.failure_log import FailureLog
 from meshlb.proxy.logs.request_counts import place_of
+from meshlb.proxy.route_parts.place import host_of
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.proxy.traces.tracers import Tracers
 from meshlb.tunnel.backend_closing import leads_to
@@ -288,6 +291,14 @@ class ListenerContext:
             method, target, _ = admission.head.split(b" ", 2)
             protocol = protocol_after(method, is_websocket=terms.is_websocket)
             line = line._replace(protocol=protocol, request=opening_request(b"", method, target))
+            if self.settings.protocol != "forward":
+                line = line._replace(pool=admission.target or None)
+            with suppress(DownstreamError):  # A reload may have lowered the limits of heads.
+                request = self.heads.parser.parse(admission.head)
+                facts = self.forwarding.facts(admission.client, request, secure=admission.secure)
+                line = line._replace(
+                    client=facts.address.decode(), host=host_of(request.host).decode("latin-1")
+                )
         else:
             line = line._replace(host=admission.target)
         return TunnelTally(line, self.recorder.connections.write)

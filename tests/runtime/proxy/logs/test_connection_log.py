@@ -25,7 +25,7 @@ from tests.runtime.proxy.logs.test_access_log import LOGGED, lines
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import Rig, scripted
 from tests.runtime.proxy.tls import Site
-from tests.runtime.proxy.tunnels.test_websocket_upgrade import relay, tunnel
+from tests.runtime.proxy.tunnels.test_websocket_upgrade import relay
 from tests.runtime.proxy.wire import Origin, Wire
 
 __all__ = ["relay"]
@@ -171,8 +171,11 @@ async def test_connect_counts_the_bytes_that_came_with_both_heads(tmp_path):
 
 
 async def test_a_log_that_a_reload_adds_gets_the_tunnels_that_are_open(tmp_path):
-    async with scripted(tmp_path, listener="# no log") as rig:
-        client, backend = await tunnel(rig)
+    async with scripted(tmp_path, listener='trusted_proxies = ["127.0.0.1"]\n# no log') as rig:
+        client, backend, _ = await asked(rig, b"X-Forwarded-For: 192.0.2.7")
+        await backend.say(switching())
+        await client.head()
         await Scene(rig, tmp_path).change(("# no log", LOGGED))
         await talk(client, backend)
-    assert_last(tmp_path, protocol="WebSocket", bytes=4, partial=True)
+    assert_last(tmp_path, protocol="WebSocket", bytes=4, partial=True, client="192.0.2.7")
+    assert lines(tmp_path)[-1]["request"]["pool"] == "app"
