@@ -428,6 +428,8 @@ def _open_addresses_are_guarded(document: Document) -> Iterator[str]:
         ("pubsub", "password_file", "is not loopback"),
     ):
         table = _keys(document.get(name))
+        if name != "admin":
+            yield from _empty_conditions((name,), table, ("from",))
         address = _value((name, "bind"), table.get("bind"))
         if not isinstance(address, Address) or option in table:
             continue

@@ -58,7 +58,7 @@ def test_clients_are_guarded_and_logged_once_through_a_reload_and_an_upgrade(
         not_from = ["127.0.1.9"]
         access_log = "redis.log"
     """
-    (node,) = start_mesh(size=1, echo=1, redis_port=port, redis=rules).nodes
+    (node,) = start_mesh(size=1, echo=1, redis_port=port, redis=rules, workers=2).nodes
     assert [connect(node, number).recv(100) for number in (9, 200)] == [DENIED] * 2
     assert node.metric("meshlb_outcomes_total", listener="[redis]", reason="address_denied") == 2
     clients = leaves, stays, reloaded, upgraded, garbles = [connect(node, n) for n in range(1, 6)]
@@ -69,6 +69,9 @@ def test_clients_are_guarded_and_logged_once_through_a_reload_and_an_upgrade(
         assert ask(guesses, b"AUTH wrong\r\n").startswith(b"-WRONGPASS")
     assert b"subscribe" in ask(reloaded, b"SUBSCRIBE news\r\n")
 
+    replace_in_file(node, (" from = [", " from = [] # "))  # This must not allow everybody.
+    assert "redis.from: is empty" in str(node.ask("/v1/reload", method="POST")[1])
+    replace_in_file(node, (" from = [] # ", " from = ["))
     replace_in_file(node, ("127.0.1.9", "127.0.1.3"), ("redis.log", "nowhere/redis.log"))
     assert "access_log" in str(node.ask("/v1/reload", method="POST")[1]["error"])
     assert b"pong" in ask(reloaded, PING)
@@ -98,7 +101,7 @@ def test_clients_are_guarded_and_logged_once_through_a_reload_and_an_upgrade(
 def test_the_rate_of_connections_is_limited_across_nodes_and_an_upgrade(
     start_mesh: StartMesh, port: int, connect: Connect
 ) -> None:
-    mesh = start_mesh(size=2, echo=1, pubsub_port=port)
+    mesh = start_mesh(size=2, echo=1, pubsub_port=port, workers=2)
     for node in mesh.nodes:
         replace_in_file(node, ("[pubsub]", '[pubsub]\nlimit = { connections = 4, per = "1d" }'))
         assert node.ask("/v1/reload", method="POST")[0] == 200
