@@ -89,7 +89,7 @@ _WHY_THEY_STAY: Final = {
     ConnectionKind.WEBSOCKETS: f"{_BACKEND_LOST}, or never pause between messages",
     ConnectionKind.TCP: f"{_BACKEND_LOST}, or they never pause",
     ConnectionKind.FORWARD: "they never pause",
-    ConnectionKind.REDIS: "they have subscriptions, are in transactions or hold locks",
+    ConnectionKind.REDIS: "they have subscriptions, or are in transactions",
 }
 
 

@@ -6,6 +6,7 @@ too many (`core.rebalancing`), nor how a WebSocket is closed (`websocket_closing
 The oldest go first, so a client that has just come back is the last to be asked again. A tunnel
 stays if its backend no longer serves its sessions, because the client would lose its session.
 Only a WebSocket can be asked to reconnect; any other tunnel is closed while it is silent.
+Those whose clients may wait for an answer go last.
 """
 
 import math
@@ -22,6 +23,7 @@ from meshlb.core.protocols.http.websocket import CloseCode
 from meshlb.core.rebalancing import ConnectionKind
 from meshlb.net.deadlines import end_failed
 from meshlb.net.reactor import Reactor
+from meshlb.net.sockets.tcp import silent_s, stalled_s
 from meshlb.tunnel.registry import Tunnels
 from meshlb.tunnel.tunnel import Tunnel, TunnelEnd
 from meshlb.tunnel.websocket_closing import QUIET_S, SWEEP_S, WebSocketClosing
@@ -99,6 +101,8 @@ class SurplusClosing:
         self._due = count + (min(self._due, count) if kind is self._kind else 0)
         self._kind, self._sweeps_left = kind, SWEEPS
         self._candidates = filter(may_close, self._tunnels)
+        if kind is not ConnectionKind.WEBSOCKETS:
+            self._candidates = _answered_first(self._candidates)
         self._has_order.set()
 
     async def run(self) -> None:
@@ -146,6 +150,27 @@ class SurplusClosing:
         tunnel.close()
         self._tunnels.counters.tunnels_rebalanced[self._kind.value] += 1
         return True
+
+
+def _answered_first(tunnels: Iterable[Tunnel]) -> Iterator[Tunnel]:
+    """Yield `tunnels`, but move up to `LOOKS_MAX` whose client has spoken last to the end."""
+    waiting: list[Tunnel] = []
+    for tunnel in tunnels:
+        if len(waiting) < LOOKS_MAX and not tunnel.closed and _has_client_spoken_last(tunnel):
+            waiting.append(tunnel)
+        else:
+            yield tunnel
+    yield from waiting
+
+
+def _has_client_spoken_last(tunnel: Tunnel) -> bool:
+    """Ask the kernel, because a tunnel at rest has only one time for both directions."""
+    sock = tunnel.upstream.sock
+    try:
+        # In this order, a tick of the clock between the calls cannot make equal times count.
+        return silent_s(sock) > stalled_s(sock)
+    except OSError:  # A Unix socket does not tell.
+        return False
 
 
 def _is_silent(end: TunnelEnd) -> bool:

@@ -88,3 +88,26 @@ async def test_of_tcp_tunnels_only_a_silent_one_is_closed(tmp_path, relay, unhur
         await chat(*busy)
         await its_backend.say(b"late")
         await half_closed.hear(b"late")
+
+
+@pytest.mark.parametrize("relay", RELAYS)
+async def test_a_client_that_waits_for_an_answer_goes_last(tmp_path, relay):
+    async with scripted(tmp_path, relay=relay, protocol="tcp") as rig:
+        pairs = [(await rig.exchange(b"hello"), await rig.accept()) for _ in range(2)]
+        for client, backend in pairs:
+            await backend.hear(b"hello")
+            await chat(client, backend)
+        (oldest, slow), (idle, fast) = pairs
+        await trio.sleep(0.05)  # The kernel's clock is coarse.
+        await oldest.say(b"query")
+        await slow.hear(b"query")
+        await fast.say(b"answer")
+        await idle.hear(b"answer")
+        await trio.sleep(2 * websocket_closing.QUIET_S)
+        rig.plane.surplus.close(1, ConnectionKind.TCP)
+        await eventually(lambda: len(rig.plane.tunnels) == 1)
+        await oldest.say(b"more")
+        await slow.hear(b"more")
+        await trio.sleep(2 * websocket_closing.QUIET_S)
+        rig.plane.surplus.close(1, ConnectionKind.TCP)  # Some backends never answer.
+        await eventually(lambda: len(rig.plane.tunnels) == 0)
