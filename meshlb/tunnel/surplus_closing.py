@@ -6,7 +6,7 @@ too many (`core.rebalancing`), nor how a WebSocket is closed (`websocket_closing
 The oldest go first, so a client that has just come back is the last to be asked again. A tunnel
 stays if its backend no longer serves its sessions, because the client would lose its session.
 Only a WebSocket can be asked to reconnect; any other tunnel is closed while it is silent.
-Those whose clients may wait for an answer go last.
+A tunnel goes last if its client may be waiting for an answer.
 """
 
 import math
@@ -167,7 +167,7 @@ def _has_client_spoken_last(tunnel: Tunnel) -> bool:
     """Ask the kernel, because a tunnel at rest has only one time for both directions."""
     sock = tunnel.upstream.sock
     try:
-        # In this order, a tick of the clock between the calls cannot make equal times count.
+        # The order matters: if the clock ticks between the calls, equal times still give False.
         return silent_s(sock) > stalled_s(sock)
     except OSError:  # A Unix socket does not tell.
         return False

@@ -33,7 +33,7 @@ class PubsubSettings(Table):
     """Refuse clients from these networks and addresses."""
 
     limit: ConnectionLimitSettings | None = None
-    """A rate limit on each client's new connections. By default there is none."""
+    """A rate limit on each client's new connections. By default there is no limit."""
 
     access_log: Annotated[LogDestination, LOG_DESTINATION] | None = None
     """Where to write a line for each connection that ends or is refused, as for a listener. Keys,
@@ -43,7 +43,7 @@ class PubsubSettings(Table):
     """The format of the `access_log`."""
 
     access_log_only: LogFilterSettings | None = None
-    """Which connections are logged. By default all are."""
+    """Which connections are logged. By default every connection is logged."""
 
 
 class RedisSettings(PubsubSettings):
