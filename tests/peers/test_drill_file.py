@@ -43,7 +43,7 @@ send = '42["say","hi"]'
 expect = '"said"'
 backend_pattern = '"backend":"(s\d)'""",
     "tcp": f'listener = "tcp"\nkeep_open = true{BYTES}',
-    "udp": f'listener = "udp"{BYTES}',
+    "udp": f'listener = "udp"\ntimeout = 15{BYTES}',
     "probe": r"""listener = "tcp"
 probe = "bash -c 'exec 3<>/dev/tcp/$DRILL_HOST/$DRILL_PORT && echo >&3 && head -1 <&3 | grep :'"
 backend_pattern = '(s\d):'""",
@@ -199,7 +199,8 @@ repair = "kill -INT $PPID"  # The node stays dead, so do not wait for it.
 name = "later"
 maintenance = "tcp/s1"
 """
-    reports = drill(tmp_path, mesh.nodes, traffic, faults)
+    pinned = {"pinned tunnel": f'listener = "forward"\nconnect = "localhost:{echo_port}"'}
+    reports = drill(tmp_path, mesh.nodes, traffic | pinned, faults)
 
     found = failures(reports)
     reasons = {"soap": "status 500", "values": "read no value", "socket.io": ""}
@@ -208,5 +209,6 @@ maintenance = "tcp/s1"
         assert found.pop(f"later, {name}") == [
             "the fault was not caused, because the drill was stopped"
         ]
-    assert found == {}
+    assert found.keys() == {"later, pinned tunnel"}, found
+    assert reports["kill, pinned tunnel"]["keeps"] == "backend"
     assert any(reports[f"kill, {name}"]["errors"] for name in traffic)

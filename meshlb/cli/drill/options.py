@@ -20,9 +20,6 @@ STATES: Final = {"drain": "draining", "maintenance": "maintenance"}
 SESSION: Final = "{session}"
 """The placeholder for a session's key in whatever it sends."""
 
-FORWARD_POOL: Final = "@forward"
-"""The name under which the admin API has the pins of forward proxies."""
-
 DEFAULT_PORTS: Final = {"http": 80, "https": 443, "redis": 6379, "rediss": 6379}
 
 DATAGRAM_BYTES_MAX: Final = 65_507

@@ -12,9 +12,9 @@ from typing import Any
 import click
 import httpx
 
-from meshlb.cli.client import AdminClient, the_pool, the_pool_for
+from meshlb.cli.client import FORWARD, AdminClient, the_pool, the_pool_for
 from meshlb.cli.drill.nodes import listener_urls, parse_urls, public, site, with_path
-from meshlb.cli.drill.options import FORWARD_POOL, DrillOptions
+from meshlb.cli.drill.options import DrillOptions
 from meshlb.cli.drill.report import Report, not_begun, partial_trial, scenario_name
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.identifiers import is_name, the_backend
@@ -65,7 +65,7 @@ def plan_for(clients: Sequence[AdminClient], given: Mapping[str, Any]) -> DrillO
         # A destination's own name is better evidence than a pin, and also comes through a parent.
         is_named = plan.backend_pattern or plan.backend_header
         has_pins = plan.connect is not None and not _is_address(plan.connect) and not is_named
-        return replace(plan, pools=[FORWARD_POOL] if has_pins else [])
+        return replace(plan, pools=[FORWARD] if has_pins else [])
     pools = _pools_for(client, plan, pool)
     if plan.backend and not plan.backend_pool:
         pool = pools[0] if len(pools) == 1 else the_pool(client, pool, backend=plan.backend)

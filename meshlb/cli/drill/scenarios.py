@@ -177,7 +177,9 @@ class Drill:
         if self._override is not None:
             await self._override.check()
         for group in self._groups:
-            await group.start(nursery)
+            await group.try_nodes()
+        for group in self._groups:
+            group.start(nursery)
         for group in self._groups:
             await group.wait_until_open()
         self._began_at = trio.current_time()

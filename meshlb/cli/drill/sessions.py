@@ -155,8 +155,8 @@ class SessionGroup:
         now, outages = trio.current_time(), self.nodes.outages
         return not any(may_clear(record, outages, now) for record in self._records.values())
 
-    async def start(self, nursery: trio.Nursery) -> None:
-        """Try each node, and start all sessions.
+    async def try_nodes(self) -> None:
+        """Send the first session to each node.
 
         Raises:
             NodeRefusedError: a node does not serve, or no node knows the pin of a session.
@@ -169,6 +169,9 @@ class SessionGroup:
                 raise self._refusal(f"{url}: {reason_of(failure)}")
             if self._has_pins:
                 await self._find_key(session, url)
+
+    def start(self, nursery: trio.Nursery) -> None:
+        """Start all sessions."""
         for session in self._records:
             nursery.start_soon(self._run_session, session)
 

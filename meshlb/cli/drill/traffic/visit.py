@@ -58,7 +58,7 @@ class DrillSession(ClientSession):
     """One simulated user.
 
     Attributes:
-        name: the key that the session has made up for itself.
+        name: the key that the session has made up.
         issued_key: the key that `--key-pattern` has found in a response, which replaces `name`.
         source: the local address to connect from; empty lets the kernel choose.
         address: the local address of the latest connection.
