@@ -115,6 +115,8 @@ class Drill:
                 except NodeRefusedError as error:
                     self.problem = self.problem or error.format_message()
             self._ended_at = ended_at = trio.current_time()
+            for group in self._groups:
+                group.end()
             reports = []
             if self._began_at is not None:
                 self._phase = trio.CancelScope()

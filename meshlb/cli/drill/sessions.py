@@ -78,6 +78,7 @@ class SessionGroup:
         sources = islice(cycle(plan.sources or [""]), plan.sessions)
         self._records = {DrillSession(plan.header, each): SessionRecord() for each in sources}
         self._requests = 0
+        self._is_ending = False
         self._in_flight: dict[SessionRecord, float] = {}
         """When each session has sent the request that it is waiting for."""
         self._serving_since = math.inf
@@ -147,6 +148,13 @@ class SessionGroup:
             used |= {record.pin.pool for record in records if record.pin}
             if unused := [pool for pool in self.plan.pools if pool not in used]:
                 yield f"no session went to these pools of the split: {', '.join(unused)}"
+
+    def end(self) -> None:
+        """Let each session stop as soon as its verdict is clear.
+
+        Otherwise, while a node stays dead, some session would always be between two attempts.
+        """
+        self._is_ending = True
 
     def is_settled(self, ended_at: float) -> bool:
         """Return whether waiting cannot change the verdict of a scenario that ended then."""
@@ -245,10 +253,12 @@ class SessionGroup:
         return session.jar.values.get(place, "")
 
     async def _run_session(self, session: DrillSession) -> None:
-        """Send the requests of one session through random nodes, until cancelled."""
+        """Send the requests of one session through random nodes, until the drill ends."""
         record, urls = self._records[session], list(self.plan.urls)
         while True:
             await self._pace.turn()
+            if self._is_ending and not may_clear(record, self.nodes.outages, trio.current_time()):
+                return
             # A user would not have waited for a turn while others were served again.
             idle_s = max(0.0, trio.current_time() - self._serving_since) if record.failing else 0.0
             failing_since = record.failing_since
