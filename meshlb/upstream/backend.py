@@ -315,6 +315,7 @@ class Backend:
         """Change `is_falling`."""
         self.is_falling = is_falling
         self._derive()
+        self.whole.on_state(self.whole)  # A pool does not follow endpoints.
 
     def set_cut_off(self, ips: tuple[str, ...]) -> None:
         """Change `cut_off_at`; the caller closes the connections."""
@@ -450,6 +451,8 @@ class Backend:
         if verdict is BackendVerdict.GOOD:
             self.failures = 0
             return
+        if self.is_cut_off:
+            return  # The node has ended the visit, so the backend is not to blame.
         self.failures += 1
         if verdict is BackendVerdict.UNREACHED or self.is_exhausting:
             self.whole.on_failure(self)

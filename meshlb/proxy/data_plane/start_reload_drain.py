@@ -426,13 +426,13 @@ class DataPlane:
             return
         server, in_use = CutOffServer.of(backend), backend.in_use
         self.on_cut_off(server)
-        if any(each.is_exhausting for each in probe_targets([backend])):
+        if any(each.is_exhausting and not each.healthy for each in probe_targets([backend])):
             # A request that has failed is the caller, and has to finish first.
             self._reactor.call_after_batch(partial(self.reset_connections, server))
         else:
             self.reset_connections(server)
         if in_use and self._role.resolves:
-            is_backup = backend.healthy and backend.is_cut_off
+            is_backup = backend.healthy and backend.is_cut_off and not backend.is_falling
             log.info(
                 "closing the connections to a backend",
                 pool=backend.pool,

@@ -680,7 +680,7 @@ class Connector:
         finally:
             if upstream is None:
                 backend.leave()
-        if upstream.backend.is_cut_off:  # That has happened while it was being opened.
+        if upstream.backend.is_cut_off:  # The backend was cut off while we were connecting.
             release(upstream, UNUSED, reusable=False)
             raise _ElsewhereError
         return upstream

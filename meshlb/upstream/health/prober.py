@@ -427,24 +427,26 @@ class Prober:
                 let_next_begin()
 
     def _cuts_off(self, target: Backend, watch: _Watch, reason: str) -> bool:
-        """Return whether this result takes a whole backend down, and closes its connections."""
+        """Return whether this result takes `target` down, and closes its connections."""
         settings = watch.pool.settings
         return (
             bool(reason and settings.close_when_down)
             and watch.health.against + 1 >= settings.health.fall
-            and [each for each in probe_targets([target.whole]) if each.healthy] == [target]
+            and target.healthy
             and target not in self._kept_by_panic(target, watch.pool, reason)
         )
 
     async def _record_after_cut_off(self, target: Backend, watch: _Watch, reason: str) -> None:
-        """Mark a backend down only when no process of the node sends to it any more."""
-        target.whole.set_falling(True)
+        """Mark `target` down only when no process of the node sends to it any more."""
+        serving = [each for each in target.whole.endpoints if each.healthy and not each.is_falling]
+        falling = target.whole if serving == [target] else target
+        falling.set_falling(True)
         try:
             await self.await_processes()
             if self._watches.get(target) is watch:
                 self._record(target, watch, reason)
         finally:
-            target.whole.set_falling(False)
+            falling.set_falling(False)
 
     def _record(self, backend: Backend, watch: _Watch, reason: str) -> None:
         healthy = watch.health.record(good=not reason)

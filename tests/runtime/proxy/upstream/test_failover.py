@@ -8,10 +8,12 @@ from contextlib import suppress
 
 import pytest
 import trio
+from structlog.testing import capture_logs
 
 from meshlb.config.loader import load
 from meshlb.model import BackendState
 from meshlb.upstream.backend import set_addresses
+from meshlb.upstream.health.prober import Prober
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import eventually, running, scripted
 from tests.runtime.proxy.tunnels.test_surplus_closing import chat
@@ -212,3 +214,52 @@ async def test_a_backend_is_reported_down_only_after_all_processes_have_left_it(
         await eventually(lambda: not rig.backend().healthy)
         rig.origins["s1"].open()
         await eventually(lambda: rig.backend().takes_new)
+
+
+async def test_an_address_is_reported_down_only_after_all_processes_have_left_it(tmp_path):
+    first = Origin()
+    backends, health = {"s1": f"localhost:{first.port}"}, 'interval = "50ms"'
+    async with running(tmp_path, backends, protocol="tcp", pool=DOWN, health=health) as rig:
+        rig.origins = {"s1": first, "s2": Origin("127.0.0.2", first.port)}
+        rig.plane.backend_watch.stop()
+        set_addresses(rig.backend(), [("127.0.0.1", 0), ("127.0.0.2", 0)])
+        failing = rig.backend().endpoints[1]
+        prober, have_left = Prober(rig.plane.pools.values()), trio.Event()
+        prober.await_processes = have_left.wait
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(prober.run)
+            await eventually(lambda: failing.healthy)
+            rig.origins["s2"].close()
+            await eventually(lambda: failing.is_cut_off)
+            assert failing.healthy
+            for _ in range(2):
+                await connected(rig, "s1")
+            have_left.set()
+            await eventually(lambda: not failing.healthy)
+            rig.origins["s2"].open()
+            await eventually(lambda: failing.takes_new)
+            nursery.cancel_scope.cancel()
+        await rig.leave()
+
+
+@pytest.mark.parametrize("failures", [0, 1])
+async def test_a_falling_backend_is_left_at_once_and_the_log_says_why(tmp_path, failures):
+    health = 'interval = "10m"\nfailures = 1'
+    async with scripted(tmp_path, protocol="tcp", pool=DOWN, health=health) as rig:
+        await connected(rig)
+        rig.backend().failures = failures  # The only backend of a pool never rests.
+        with capture_logs() as logs:
+            rig.backend().set_falling(True)
+        assert rig.backend().connections == 0
+        assert [each["option"] for each in logs] == ["close_when_down"]
+
+
+async def test_requests_that_the_node_cuts_off_are_no_failures_of_the_backup(tmp_path):
+    options = BACKUPS | {"protocol": "http", "health": 'interval = "10m"\nfailures = 1'}
+    async with scripted(tmp_path, "s1", "s2", **options) as rig:
+        rig.backend().set_healthy(False)
+        client = await rig.exchange(get())
+        await (await rig.accept("s2")).message()
+        rig.backend().set_healthy(True)
+        assert (await client.message()).status == 502
+        assert rig.backend("s2").healthy
