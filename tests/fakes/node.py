@@ -366,6 +366,7 @@ class FakeNode:
         return SimpleNamespace(points=lambda: (quiet, busy))
 
     def metrics(self) -> Iterator[Metric]:
+        issuance = Issuance(ends_ms=5_000, failures=1)
         node = SimpleNamespace(
             pushing=None,
             earlier_outcomes={},
@@ -420,9 +421,7 @@ class FakeNode:
                     degraded=None,
                 )
             ),
-            certificates=SimpleNamespace(
-                known=lambda: [(("shop.example",), Issuance(ends_ms=5_000, failures=1))]
-            ),
+            certificates=SimpleNamespace(known=lambda: [(("shop.example",), issuance)]),
         )
         sync = {"lb-2": SyncView(age_s=3.5, differing_keys=4)}
         return collect(FAMILIES, numbers(node, sync=sync, doubled=["10.0.0.101"], limits=[]))

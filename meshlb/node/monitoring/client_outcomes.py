@@ -7,13 +7,15 @@ appear as listeners with names that no configuration can have.
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from meshlb.counters import ListenerCounters, OutcomeRow, ProxyCounters
 from meshlb.outcomes import NAME_SERVER, REDIS_PORT, Reason
 
 if TYPE_CHECKING:
-    from meshlb.node.wiring import Node
+    from meshlb.node.addresses.delegated_names import DelegatedNames
+    from meshlb.node.redis_service import RedisService
+    from meshlb.node.values import NodeValues
 
 PortOutcomes = Mapping[str, Mapping[str, int]]
 """The `ListenerCounters.outcomes` of the Redis port and the name server, by their names."""
@@ -35,34 +37,44 @@ _BY_DNS_OUTCOME: Final = {
 }
 
 
+class OwnPorts(Protocol):
+    """The parts of a node that answer clients themselves."""
+
+    redis: "RedisService"
+    values: "NodeValues | None"
+    names: "DelegatedNames"
+    earlier_outcomes: PortOutcomes
+    """What earlier memberships have counted, and these parts have not taken over."""
+
+
 def client_outcomes(
-    node: "Node", proxy: ProxyCounters, added: PortOutcomes = _NO_OUTCOMES
+    node: OwnPorts, proxy: ProxyCounters, added: PortOutcomes = _NO_OUTCOMES
 ) -> Iterator[tuple[str, OutcomeRow]]:
     """Yield each outcome since the start, with its listener; `proxy` covers all processes."""
     for name, counters in (proxy.listeners | _of_own_ports(node, added)).items():
         yield from ((name, row) for row in counters.outcome_rows() if row.clients)
 
 
-def pack_port_outcomes(node: "Node") -> PortOutcomes:
+def pack_port_outcomes(node: OwnPorts) -> PortOutcomes:
     """Return the outcomes since the node's start, for its next membership."""
     ports = _of_own_ports(node, node.earlier_outcomes)
     return {name: dict(counters.outcomes) for name, counters in ports.items()}
 
 
-def missing_port_outcomes(node: "Node", packed: PortOutcomes) -> PortOutcomes:
+def missing_port_outcomes(node: OwnPorts, packed: PortOutcomes) -> PortOutcomes:
     """Return the part of `packed` whose counters the ports have not taken over themselves."""
     ports = _of_own_ports(node, _NO_OUTCOMES)
     return {name: Counter(packed.get(name, {})) - each.outcomes for name, each in ports.items()}
 
 
-def _of_own_ports(node: "Node", added: PortOutcomes) -> dict[str, ListenerCounters]:
+def _of_own_ports(node: OwnPorts, added: PortOutcomes) -> dict[str, ListenerCounters]:
     ports = {REDIS_PORT: _of_redis_port(node), NAME_SERVER: _of_name_server(node)}
     for name, counters in ports.items():
         counters.outcomes.update(added.get(name, {}))
     return ports
 
 
-def _of_redis_port(node: "Node") -> ListenerCounters:
+def _of_redis_port(node: OwnPorts) -> ListenerCounters:
     found, redis = ListenerCounters(), node.redis
     found.count(Reason.SERVED, times=redis.counters.published)
     found.count(Reason.CLIENT_SLOW, times=redis.counters.cut_off)
@@ -83,7 +95,7 @@ def _of_redis_port(node: "Node") -> ListenerCounters:
     return found
 
 
-def _of_name_server(node: "Node") -> ListenerCounters:
+def _of_name_server(node: OwnPorts) -> ListenerCounters:
     found = ListenerCounters()
     for outcome, reason in _BY_DNS_OUTCOME.items():
         found.count(reason, times=node.names.outcomes.get(outcome, 0))
