@@ -13,6 +13,7 @@ socket, or other flows. Its states:
               → open (it is back), deciding (it is not), closed
 """
 
+import errno
 import math
 import socket
 from collections.abc import Container
@@ -377,7 +378,11 @@ class UdpFlow:
         latest, self._latest = self._latest, None
         if latest is not None:
             self._enqueue(latest, is_first=True)
-        if isinstance(error, ConnectionRefusedError) and may_be_restarting(self._backend):
+        if error.errno == errno.EMSGSIZE:
+            # A router needs smaller packets, and from now on the kernel makes them.
+            self._send_waiting()
+            self._latest = None  # A router that refuses those too must not cause a loop.
+        elif isinstance(error, ConnectionRefusedError) and may_be_restarting(self._backend):
             self._listener.watch_port(self._current_pool, self._backend)
             self._wait_or_move(UNREACHED)
         else:
@@ -418,6 +423,9 @@ class UdpFlow:
         self._leave_backend(outcome)
         self._deciding = True
         listener.counters.redispatches += 1
+        if self._current_pool.name not in listener.pools.every:  # A reload has replaced the pool.
+            self._decide()
+            return
         if backend.whole is not backend:
             self._failed_endpoints.append(backend)
             if len(self._failed_endpoints) < len(backend.whole.endpoints):
@@ -556,8 +564,9 @@ class UdpFlow:
             self.close()
 
     def cut_off(self, backends: Container[Backend]) -> None:
-        """End the flow if it is at one of `backends`."""
-        if self._backend in backends:
+        """End the flow if it is at one of `backends`, unless `end_wait` is about to move it."""
+        backend = self._backend
+        if backend and backend in backends and (backend.takes_pinned or not self._is_held):
             self.close()
 
     def leave_drained(self, backend: Backend, upto: int) -> None:

@@ -1,6 +1,7 @@
 """UDP flows through restarts of their backend, splits, drains and upgrades; and their log lines."""
 
 import json
+from pathlib import Path
 
 import pytest
 import trio
@@ -10,6 +11,7 @@ from meshlb.model import POSITIONS, Address, BackendState
 from meshlb.proxy.listeners.udp import REFUSED_MAX
 from meshlb.proxy.listeners.udp_flow import KEPT_BYTES_MAX
 from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
+from meshlb.upstream.backend import ALL_ADDRESSES
 from tests.peers.harness.network import Network
 from tests.runtime.proxy.listeners.test_udp import BY_ADDRESS, Port, Rig, running
 from tests.runtime.proxy.rig import eventually
@@ -142,3 +144,53 @@ async def test_a_waiting_flow_follows_its_backend_to_the_address_that_a_reload_g
         pool = settings.pools["app"].model_copy(update={"backends": (first, second)})
         await rig.plane.apply(settings.model_copy(update={"pools": {"app": pool}}))
         assert await moved.hear() == b"line"
+
+
+async def test_a_datagram_that_is_too_long_for_a_router_reaches_the_same_backend():
+    with Network() as network:
+        near, router, far = network.host(), network.host(), network.host()
+        near.ip(f"route add {far.address} via {router.address}")
+        router.ip(f"route add {far.address} dev eth0 mtu lock 1280")
+        with router.entered():
+            try:
+                Path("/proc/sys/net/ipv4/ip_forward").write_text("1")  # noqa: ASYNC240
+            except OSError as error:
+                pytest.skip(f"a namespace cannot be a router here: {error.strerror}")
+        with near.entered():
+            async with running("s1", "s2", pool=BY_ADDRESS, is_probed=False) as rig:
+                with far.entered():
+                    backend = rig.client(far.address)
+                rig.backend("s1").address = Address(far.address, backend.port)
+                await rig.send(rig.client(), bytes(1_400))
+                await rig.backends["s2"].nothing()
+                assert await backend.hear() == bytes(1_400)
+
+
+async def test_a_flow_fails_over_to_the_pool_that_a_reload_has_given_its_listener():
+    async with running("s1", "s2", "s3", is_probed=False) as rig:
+        client, settings = rig.client(), rig.plane.settings
+        await rig.exchange(client, "s1")
+        app, (listener,) = settings.pools["app"], settings.listeners
+        pools = {"app": app, "new": app.model_copy(update={"backends": app.backends[2:]})}
+        listeners = (listener.model_copy(update={"pool": "new"}),)
+        await rig.plane.apply(settings.model_copy(update={"pools": pools, "listeners": listeners}))
+        await rig.exchange(client, "s1")
+        await send_while_stopped(rig, client, b"line")
+        await rig.backends["s2"].nothing()
+        assert await rig.backends["s3"].hear() == b"line"
+
+
+async def test_a_flow_ends_when_its_backend_is_cut_off():
+    async with running("s1", "s2", is_probed=False) as rig:
+        await rig.exchange(rig.client(), "s1")
+        await rig.exchange(rig.client(), "s2")
+        rig.plane.cut_off(rig.backend("s1"), ALL_ADDRESSES)
+        assert [rig.backend(name).connections for name in ("s1", "s2")] == [0, 1]
+
+
+async def test_datagrams_that_wait_for_a_backend_go_elsewhere_when_it_is_cut_off():
+    async with running("s1", "s2", pool=BY_ADDRESS, is_probed=False) as rig:
+        await send_while_stopped(rig, rig.client(), b"line")
+        rig.plane.cut_off(rig.backend("s1"), ALL_ADDRESSES)
+        assert not rig.dropped.get("waiting")
+        assert await rig.backends["s2"].hear() == b"line"
