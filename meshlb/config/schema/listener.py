@@ -73,7 +73,7 @@ class ConnectionLimitSettings(Table):
 
     Connections over the limit are closed at once. A client is one IPv4 address or one IPv6 /64. The
     limit applies to the whole cluster, like the [limit on requests](#listenerrouteslimit). With
-    UDP it counts new flows, not the datagrams within a flow; those of a refused flow are dropped.
+    UDP it limits new flows, not the datagrams within a flow; those of a refused flow are dropped.
     """
 
     connections: Annotated[int, whole(1, REQUESTS_MAX)]
