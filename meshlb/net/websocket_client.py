@@ -4,7 +4,6 @@ Owns the connection and its end, which takes a bounded time whatever the other s
 know what is sent over the WebSocket.
 """
 
-import ssl
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from typing import Any, Final
@@ -26,16 +25,12 @@ async def open_websocket(
     *,
     fields: Mapping[str, str],
     timeout_s: float,
-    host: str = "",
-    tls: ssl.SSLContext | None = None,
 ) -> AsyncIterator[Any]:
     """Open a WebSocket of `trio_websocket` to `path` at `address`, which is `host:port`.
 
     Args:
         fields: header fields to send in addition to those of the handshake.
         timeout_s: the limit for the connection, and again for the handshake.
-        host: the name in the Host field and in the certificate; if empty, that of `address`.
-        tls: the context for `wss`; None for `ws`.
 
     Raises:
         OSError: the connection is refused, or the address cannot be reached.
@@ -45,13 +40,8 @@ async def open_websocket(
     """
     reached, port = split_port(address)
     with trio.fail_after(timeout_s):
-        stream: trio.abc.Stream = await trio.open_tcp_stream(reached, int(port))
-    if tls is not None:
-        name = split_port(host)[0] or reached
-        stream = trio.SSLStream(stream, tls, server_hostname=name, https_compatible=True)
-    async with websocket_over(
-        stream, host or address, path, fields=fields, timeout_s=timeout_s
-    ) as socket:
+        stream = await trio.open_tcp_stream(reached, int(port))
+    async with websocket_over(stream, address, path, fields=fields, timeout_s=timeout_s) as socket:
         yield socket
 
 
@@ -61,9 +51,6 @@ async def websocket_over(
 ) -> AsyncIterator[Any]:
     """Open a WebSocket like `open_websocket`, on a stream that is closed with it."""
     async with stream, trio.open_nursery() as nursery:
-        if isinstance(stream, trio.SSLStream):
-            with trio.fail_after(timeout_s):
-                await stream.do_handshake()
         with trio.fail_after(timeout_s), trio.CancelScope() as handshake:
             socket = await wrap_client_stream(
                 nursery,

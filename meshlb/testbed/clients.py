@@ -6,7 +6,6 @@ connection, nor judge a return.
 """
 
 import random
-import ssl
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -47,10 +46,6 @@ class ClientSession:
         cookies = self.jar.field
         return {**self._own_fields, **({"Cookie": cookies} if cookies else {})}
 
-    def key(self, cookie: str) -> str:
-        """Return the session key: the client's own field, or `cookie`; empty before a response."""
-        return next(iter(self._own_fields.values()), "") or self.jar.values.get(cookie, "")
-
     @asynccontextmanager
     async def open_websocket(
         self,
@@ -59,8 +54,6 @@ class ClientSession:
         *,
         timeout_s: float,
         fields: Mapping[str, str] | None = None,
-        host: str = "",
-        tls: ssl.SSLContext | None = None,
     ) -> AsyncIterator[Any]:
         """Open a WebSocket of this client, and keep the cookies of the response.
 
@@ -71,8 +64,6 @@ class ClientSession:
             path,
             fields={**self.fields, **(fields or {})},
             timeout_s=timeout_s,
-            host=host,
-            tls=tls,
         ) as socket:
             self.jar.keep(answered(socket, "set-cookie"), time.time())
             yield socket
