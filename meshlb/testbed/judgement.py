@@ -233,16 +233,16 @@ class SessionRecord:
         """
         former, known = self.pin, list(pins or ())
         changes = self.found_at(known, now, has_new_key=has_new_key)
-        if self.pin == former and former and answered_by and self._answered_by:
-            if answered_by != self._answered_by:
+        if self.pin != former:
+            # The pin may have moved between the request and the query for the pin.
+            self._answered_by = ""
+        elif answered_by:
+            if former and self._answered_by not in ("", answered_by):
                 what = f"answered by {answered_by}, and before that by {self._answered_by}"
                 left = former.backend  # No node reports the outage of a backend without a name.
                 changes.append(BackendChange(left, self._answered_at, now, what, bool(left)))
                 self.changes.append(changes[-1])
             self._answered_by = answered_by
-        else:
-            # The pin may have moved between the request and the query for the pin.
-            self._answered_by = answered_by if self.pin == former else ""
         _, wait_s = self.waited(sent_at, now, idle_s=idle_s)
         if self.failing or changes:
             self.interruptions_s.append(wait_s)

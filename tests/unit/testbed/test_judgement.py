@@ -129,6 +129,13 @@ def test_another_backend_may_not_answer_while_the_pin_stays() -> None:
     assert change.what == "answered by app-2, and before that by app-1"
 
 
+def test_a_response_without_a_name_does_not_hide_a_change_of_backend() -> None:
+    record = pinned(ReportedPin("s1"))
+    for name in ("app-1", "", "app-2"):
+        record.answered(0.0, 0.1, [ReportedPin("s1")], answered_by=name)
+    assert len(record.changes) == 1
+
+
 def test_the_answering_backend_is_not_compared_across_a_move() -> None:
     record = SessionRecord()
     record.answered(0.0, 0.1, [ReportedPin("s1")], answered_by="app-1")

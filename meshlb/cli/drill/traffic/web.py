@@ -38,7 +38,8 @@ async def visit_page(
     response = await request(plan, trust, url, session, message_of(plan, session))
     backend = backend_of(plan, response)
     try:
-        backend = examine(plan, session, response.content) or backend
+        if not response.is_server_error:  # An error page completes no login and issues no key.
+            backend = examine(plan, session, response.content) or backend
     except WorseResponseError as error:
         raise WorseResponseError(f"{error}, with status {response.status_code}") from None
     yield SessionResponse(response.status_code, backend, trio.sleep)
@@ -61,13 +62,15 @@ async def request(
         timeout=plan.timeout_s,
         trust_env=False,
     ) as http:
-        response = await http.request(
-            plan.method or ("POST" if body else "GET"),
-            at_path(url, filled(url.raw_path, session).decode()),
-            content=body or None,
-            headers=headers,
-            extensions=extensions,
-        )
+        # The timeout of httpx applies to each read, so it never ends an endless response.
+        with trio.fail_after(plan.timeout_s + plan.max_gap_s):
+            response = await http.request(
+                plan.method or ("POST" if body else "GET"),
+                at_path(url, filled(url.raw_path, session).decode()),
+                content=body or None,
+                headers=headers,
+                extensions=extensions,
+            )
     session.jar.keep(response.headers.get_list("set-cookie"), time.time())
     return response
 
@@ -100,6 +103,9 @@ async def visit_websocket(
     """Open a WebSocket, which stays open until the session's next turn."""
     async with open_socket(plan, trust, url, session, plan.websocket) as socket:
         backend = "".join(answered(socket, plan.backend_header.lower())[:1])
+        if plan.connect is not None and plan.backend_header and not backend:
+            # Here the name replaces the pin, so there would be nothing to compare.
+            raise WorseResponseError("a response without the header of --backend-header")
         if message := message_of(plan, session):
             text = message.decode(errors="replace")
             with trio.fail_after(plan.timeout_s):

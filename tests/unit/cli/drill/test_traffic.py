@@ -36,7 +36,8 @@ async def results(scheme: str, serve: Any, *, visits: int = 1, **options: Any) -
     """The backend or the failure of each visit of one session at a server."""
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     urls = parse_urls([f"{scheme}127.0.0.1:{listener.socket.getsockname()[1]}"])
-    visit, session = visit_for(DrillOptions(urls=urls, timeout_s=60, **options)), DrillSession()
+    options.setdefault("timeout_s", 60)
+    visit, session = visit_for(DrillOptions(urls=urls, **options)), DrillSession()
     found = []
     async with trio.open_nursery() as nursery:
         await nursery.start(trio.serve_listeners, serve, [listener])
@@ -141,6 +142,35 @@ async def test_a_websocket_goes_through_a_tunnel_with_the_login_of_the_proxy() -
         "backend_pattern": re.compile(rb"s\d"),
     }
     assert await results("http://ann@", proxy, connect=DESTINATION, password="pw", **sent) == ["s1"]
+
+    # With this header the drill asks for no pins, so without a name it would compare nothing.
+    sent = {"websocket": "/", "backend_header": "X-Mistyped"}
+    assert await results("http://ann@", proxy, connect=DESTINATION, password="pw", **sent) == [
+        "a response without the header of --backend-header"
+    ]
+
+
+async def test_a_login_is_sent_again_after_a_server_error() -> None:
+    statuses, bodies = [503, 200, 200], []
+
+    async def serve(stream: trio.SocketStream) -> None:
+        await receive_until(stream, b"\r\n\r\n")
+        bodies.append(await receive_until(stream, b"."))
+        await stream.send_all(http(b"", statuses.pop(0)))
+
+    await results("http://", serve, visits=3, send_first=b"login.", send=b"count.")
+    assert bodies == [b"login", b"login", b"count"]
+
+
+async def test_a_response_that_never_ends_is_a_failure() -> None:
+    async def serve(stream: trio.SocketStream) -> None:
+        with suppress(trio.BrokenResourceError):
+            await stream.send_all(b"HTTP/1.1 200 OK\r\n\r\n")
+            for _ in range(500):
+                await stream.send_all(b"data: tick\n\n")
+                await trio.sleep(0.01)
+
+    assert await results("http://", serve, timeout_s=0.5, max_gap_s=0.1) == ["no answer in time"]
 
 
 async def test_a_datagram_without_a_response_is_a_failure() -> None:
