@@ -40,11 +40,12 @@ def best_endpoints(backend: Backend, failed: Collection[Backend] = ()) -> list[E
 
     They are of one address family. A machine may have an IPv4 and an IPv6 address, of which some
     nodes reach only one. So IPv4 is preferred, and all nodes choose among the same endpoints.
+    An endpoint that is cut off never replaces one that has `failed`.
     """
     best: list[Endpoint] = []
     best_rank = 0
     for endpoint in backend.endpoints:
-        if endpoint not in failed:
+        if endpoint not in failed and not (failed and endpoint.is_cut_off):
             rank = 0 if endpoint.takes_pinned else 2 if endpoint.reason == NOT_PROBED else 4
             rank += ":" in endpoint.ip
             if not best or rank < best_rank:

@@ -9,6 +9,7 @@ from contextlib import suppress
 import pytest
 import trio
 from structlog.testing import capture_logs
+from trio.testing import wait_all_tasks_blocked
 
 from meshlb.config.loader import load
 from meshlb.model import BackendState
@@ -151,6 +152,7 @@ async def test_only_the_failing_address_of_a_name_loses_its_connections(tmp_path
     ) as rig:
         rig.origins = {"s1": first, "s2": Origin("127.0.0.2", first.port)}
         rig.plane.backend_watch.stop()
+        await wait_all_tasks_blocked()  # A look-up may just have finished.
         set_addresses(rig.backend(), [("127.0.0.1", 0), ("127.0.0.2", 0)])
         for endpoint in rig.backend().endpoints:
             endpoint.reason = ""
@@ -222,6 +224,7 @@ async def test_an_address_is_reported_down_only_after_all_processes_have_left_it
     async with running(tmp_path, backends, protocol="tcp", pool=DOWN, health=health) as rig:
         rig.origins = {"s1": first, "s2": Origin("127.0.0.2", first.port)}
         rig.plane.backend_watch.stop()
+        await wait_all_tasks_blocked()  # A look-up may just have finished.
         set_addresses(rig.backend(), [("127.0.0.1", 0), ("127.0.0.2", 0)])
         failing = rig.backend().endpoints[1]
         prober, have_left = Prober(rig.plane.pools.values()), trio.Event()
@@ -263,3 +266,19 @@ async def test_requests_that_the_node_cuts_off_are_no_failures_of_the_backup(tmp
         rig.backend().set_healthy(True)
         assert (await client.message()).status == 502
         assert rig.backend("s2").healthy
+
+
+async def test_an_address_that_is_cut_off_is_no_last_resort(tmp_path, unhurried):
+    first, spare = Origin(), Origin()
+    backends = {"s1": f"localhost:{first.port}", "s2": spare.port}
+    async with running(tmp_path, backends, **BACKUPS | {"pool": DOWN}) as rig:
+        rig.origins = {"s1": first, "s2": spare}
+        rig.plane.backend_watch.stop()
+        await wait_all_tasks_blocked()  # A look-up may just have finished.
+        set_addresses(rig.backend(), [("127.0.0.1", 0), ("127.0.0.2", 0)])
+        demoted = rig.backend().endpoints[1]
+        demoted.reason = "status 503"
+        demoted.set_healthy(False)
+        first.close()
+        await connected(rig, "s2")
+        await rig.leave()
