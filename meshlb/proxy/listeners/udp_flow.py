@@ -46,6 +46,7 @@ from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.tunnel.backend_closing import position
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
 from meshlb.upstream.backend import Backend
+from meshlb.upstream.discovery.endpoint_affinity import best_endpoints
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
 from meshlb.upstream.health.closed_port import may_be_restarting
 from meshlb.upstream.health.prober import ProbeTarget
@@ -428,7 +429,7 @@ class UdpFlow:
             return
         if backend.whole is not backend:
             self._failed_endpoints.append(backend)
-            if len(self._failed_endpoints) < len(backend.whole.endpoints):
+            if best_endpoints(backend.whole, self._failed_endpoints):
                 self._follow_decision()
                 return
         self._failed.add(backend.name)

@@ -282,3 +282,21 @@ async def test_an_address_that_is_cut_off_is_no_last_resort(tmp_path, unhurried)
         first.close()
         await connected(rig, "s2")
         await rig.leave()
+
+
+async def test_a_udp_flow_does_not_move_to_an_address_that_is_cut_off(tmp_path):
+    health = 'interval = "10m"\nprotocol = "udp"\ntimeout = "10ms"'
+    options = BACKUPS | {"protocol": "udp", "pool": DOWN, "health": health}
+    with socket.socket(type=socket.SOCK_DGRAM) as old, socket.socket(type=old.type) as spare:
+        for server in (old, spare):
+            server.bind(("127.0.0.1", 0))
+        backends = {"s1": f"localhost:{old.getsockname()[1]}", "s2": spare.getsockname()[1]}
+        async with running(tmp_path, backends, **options) as rig:
+            rig.plane.backend_watch.stop()
+            await wait_all_tasks_blocked()  # A look-up may just have finished.
+            set_addresses(rig.backend(), [("127.0.0.1", 0), ("127.0.0.2", 0)])
+            demoted, closed = rig.backend().endpoints
+            closed.set_healthy(True)
+            demoted.set_healthy(False)
+            spare.sendto(b"x", (rig.address.host, rig.address.port))
+            await eventually(lambda: rig.backend("s2").connections == 1)
