@@ -360,6 +360,8 @@ class UdpFlow:
             self._scope = None
 
     def _open(self, backend: Backend, sock: socket.socket) -> None:
+        if backend.is_cut_off:  # The backend went down while the flow waited for a pin.
+            self.close()
         if self.closed:
             sock.close()
             return
