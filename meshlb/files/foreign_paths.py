@@ -71,6 +71,27 @@ def open_to_read(path: Path, *, named_in: Path | None = None) -> BinaryIO:
         return os.fdopen(os.dup(descriptor), "rb")
 
 
+def open_to_run(path: Path) -> BinaryIO:
+    """Open a file that may contain commands, unless another user can change or replace it.
+
+    Raises:
+        OSError: it cannot be opened, or is refused; `strerror` says why.
+    """
+    with ExitStack() as stack:
+        walk = _Walk(path, stack)
+        if not (writers := walk.writers):
+            descriptor = stack.enter_context(path.open("rb")).fileno()
+            # In a folder such as /tmp, another user may have created the file since the walk.
+            writers = [*walk.writers_of(descriptor, os.fstat(descriptor))]
+            if not writers:
+                return os.fdopen(os.dup(descriptor), "rb")
+    reason = (
+        f"refusing to run it: {writers[0].name} can change this file or a folder above it, and so"
+        " run commands as you; keep it where only you and root can write"
+    )
+    raise OSError(errno.EACCES, reason, str(path))
+
+
 def target_to_write(path: Path) -> str:
     """Return `path` without links, unless they lead root to where their owners may not write.
 
@@ -147,12 +168,13 @@ class _Walk:
             elif parts:
                 self.folder, self._above = found, self.real_path
                 self.folders.append(about)
-                self.last_writers = [*self._writers_of(found, about)]
+                self.last_writers = [*self.writers_of(found, about)]
                 self.writers += self.last_writers
             elif stat.S_ISREG(about.st_mode):
-                self.writers += self._writers_of(found, about)
+                self.writers += self.writers_of(found, about)
 
-    def _writers_of(self, descriptor: int, about: os.stat_result) -> Iterator[_Others]:
+    def writers_of(self, descriptor: int, about: os.stat_result) -> Iterator[_Others]:
+        """Yield the others who can change an open file or folder."""
         if os.fstatvfs(descriptor).f_flag & os.ST_RDONLY:
             return
         yield from self._owner_of(about)

@@ -28,6 +28,12 @@ DOCUMENT: Final = click.Path(dir_okay=False, readable=False, path_type=Path)
 OPTIONS_OF_MACHINE: Final = ("sessions", "rate", "hold_s", "timeout_s", "max_gap_s", "max_errors")
 """The options that the scenario `machine` uses."""
 
+REFUSED_BY_MACHINE: Final = (
+    *("send", "send_first", "expect", "backend_pattern", "key_pattern", "method", "fields"),
+    *("socket_io", "connect", "probe", "keep_open", "sources", "no_sticky", "listener", "password"),
+)
+"""It ignores the remaining options, which releases up to 0.3.2 have accepted."""
+
 
 @click.command()
 @admins_options
@@ -164,7 +170,7 @@ def _run_file(clients: Sequence[AdminClient], options: dict[str, Any], *, as_jso
     try:
         documents.write(report)
     finally:
-        _print(asdict(report), installation_lines(report), as_json=as_json)
+        _print(asdict(report), installation_lines(documents.redacted(report)), as_json=as_json)
     return report.passed
 
 
@@ -235,7 +241,7 @@ def _prepare_machine(options: dict[str, Any]) -> PreparedDrill:
 
     if not options["backend"]:
         raise click.UsageError("the scenario 'machine' needs the configuration FILE of a node")
-    if any(options[name] for name in ("send", "expect", "socket_io", "connect", "probe")):
+    if any(options[name] for name in REFUSED_BY_MACHINE):
         raise click.UsageError(
             "the scenario 'machine' sends its own HTTP requests to its own backends"
         )

@@ -4,6 +4,7 @@ Owns the promise that they hold no secret. A report has no cookies, tokens, argu
 output of commands; this module removes the logins and queries of the addresses in its errors.
 """
 
+import os
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -14,6 +15,7 @@ from meshlb.cli.drill.nodes import public
 from meshlb.cli.drill.page import page
 from meshlb.cli.drill.report import CHECKS, InstallationReport, Report, lines
 from meshlb.cli.exit_codes import CommandUsageError
+from meshlb.files.foreign_paths import target_to_write
 
 
 class Documents:
@@ -49,21 +51,35 @@ class Documents:
         """
         self._write(report, only_to_files=False)
 
+    def redacted(self, report: InstallationReport) -> InstallationReport:
+        """Return the report of a drill file without its secrets."""
+        addresses = [*self.urls, *self._admins]
+        return replace(report, drills=[without_secrets(each, addresses) for each in report.drills])
+
     def _write(self, report: Report | InstallationReport, *, only_to_files: bool) -> None:
-        addresses, failures = [*self.urls, *self._admins], []
+        failures = []
         if isinstance(report, Report):
-            report = without_secrets(report, addresses)
+            report = without_secrets(report, [*self.urls, *self._admins])
         else:
-            drills = [without_secrets(each, addresses) for each in report.drills]
-            report = replace(report, drills=drills)
+            report = self.redacted(report)
         for path, form in self._files:
             try:
                 if not only_to_files or path.is_file() or not path.exists():
-                    path.write_text(form(report), encoding="utf-8")
+                    with open(path, "w", encoding="utf-8", opener=_open_report) as file:
+                        file.write(form(report))
             except OSError as error:
                 failures.append(f"cannot write the report {path}: {error.strerror}")
         if failures:
             raise CommandUsageError("; ".join(failures))
+
+
+def _open_report(path: str, flags: int) -> int:
+    """Open a report. The node's user may have put a link in its place, as in the log folder."""
+    if not path.startswith(("/dev/std", "/dev/fd/", "/proc/")):
+        target = target_to_write(Path(path))
+        if not target.startswith("/proc/"):  # A link to a pipe has no target that can be opened.
+            path, flags = target, flags | os.O_NOFOLLOW
+    return os.open(path, flags, 0o666)
 
 
 def without_secrets(report: Report, addresses: Sequence[str]) -> Report:

@@ -15,6 +15,8 @@ from click.core import ParameterSource
 from meshlb.cli.drill.options import STATES
 from meshlb.cli.drill.traffic_flags import FOLDER, content_of
 from meshlb.cli.exit_codes import CommandUsageError
+from meshlb.cli.own_node import NAMED_IN
+from meshlb.files.foreign_paths import open_to_run
 from meshlb.records import dataclass
 from meshlb.text.saved_files import text_of
 
@@ -45,10 +47,10 @@ def read(path: Path, ctx: click.Context) -> DrillFile:
     """Return the content of a file; `ctx` is that of the command.
 
     Raises:
-        CommandUsageError: the file cannot be read, or has a mistake.
+        CommandUsageError: the file cannot be read, others can change it, or it has a mistake.
     """
     try:
-        document = tomllib.loads(text_of(path, content_of(path)))
+        document = tomllib.loads(text_of(path, content_of(path, open_to_run)))
     except tomllib.TOMLDecodeError as error:
         raise CommandUsageError(f"{path}: {error}") from None
     except (ValueError, click.BadParameter) as error:
@@ -63,6 +65,8 @@ def read(path: Path, ctx: click.Context) -> DrillFile:
         raise CommandUsageError(f"{path}: {error}") from None
     if not traffic:
         raise CommandUsageError(f"{path}: expected at least one [[traffic]] table")
+    if "token_file" in common:
+        ctx.meta[NAMED_IN] = path
     typed = {
         name for name in common if ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE
     }

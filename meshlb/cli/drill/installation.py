@@ -5,6 +5,7 @@ cluster has not recovered, no other fault is caused, and the remaining drills co
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -119,14 +120,24 @@ def _plans(
     return plans
 
 
+def _untested(
+    client: AdminClient, listeners: Mapping[str, str], plans: Sequence[DrillOptions]
+) -> list[str]:
+    """Return the listeners that get no traffic. TCP and UDP may share a port, as for DNS."""
+    udp = []
+    with suppress(NodeRefusedError):  # An old node does not list them.
+        listed = client.ask("/v1/listeners", limit="1")["listeners"]
+        udp = [each["name"] for each in listed if each["protocol"] == "udp"]
+    used = {(str(port_of(url)), url.scheme == "udp") for plan in plans for url in plan.urls}
+    return [name for name, at in listeners.items() if (split_port(at)[1], name in udp) not in used]
+
+
 def _gaps(client: AdminClient, plans: Sequence[DrillOptions]) -> list[str]:
     """Return a warning for each part of the installation that the verdict says nothing about."""
     status, used = client.ask("/v1/status"), {pool for plan in plans for pool in plan.pools}
-    ports = {str(port_of(url)) for plan in plans for url in plan.urls}
     pools = [each["name"] for each in client.ask("/v1/pools")["pools"]]
     missed = [f"pool {name}" for name in pools if name not in used]
-    listeners = status["listeners"].items()
-    missed += [f"listener {name}" for name, at in listeners if split_port(at)[1] not in ports]
+    missed += [f"listener {name}" for name in _untested(client, status["listeners"], plans)]
     kinds = {SCHEMES[plan.urls[0].scheme] for plan in plans}
     if status.get("values") and TrafficKind.VALUES not in kinds:
         missed.append("the Redis port")

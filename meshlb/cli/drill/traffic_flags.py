@@ -9,10 +9,11 @@ import socket
 from collections.abc import Callable, Sequence
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, BinaryIO, Final, TypeVar
 
 import click
 
+from meshlb.files.foreign_paths import open_to_read
 from meshlb.text.host_port import in_ascii
 from meshlb.text.saved_files import text_of
 
@@ -40,10 +41,10 @@ def shell_command(ctx: click.Context, param: click.Parameter, given: str | None)
     return given or ""
 
 
-def content_of(path: Path) -> bytes:
+def content_of(path: Path, opener: Callable[[Path], BinaryIO] = open_to_read) -> bytes:
     """Return the bytes of a file, or raise `click.BadParameter`."""
     try:
-        with path.open("rb") as file:
+        with opener(path) as file:
             content = file.read(FILE_BYTES_MAX + 1)
     except OSError as error:
         raise click.BadParameter(f"{path}: {error.strerror}") from None

@@ -1,5 +1,6 @@
 """Drill files, and the options of traffic: a mistake is found before anything is sent."""
 
+import os
 import re
 from pathlib import Path
 
@@ -11,6 +12,8 @@ from meshlb.cli.drill.options import DATAGRAM_BYTES_MAX
 from meshlb.cli.drill.preparation import check_commands
 from meshlb.cli.drill.sessions import NO_PIN
 from meshlb.cli.drill.traffic_flags import FILE_BYTES_MAX, SESSIONS_MAX
+from meshlb.cli.options import token_in
+from meshlb.cli.own_node import NAMED_IN
 from meshlb.testbed.judgement import Outages, ReportedPin, SessionRecord
 from tests.unit.cli.conftest import Invoke, one_line
 from tests.unit.cli.drill.conftest import Door
@@ -128,3 +131,61 @@ def test_a_move_to_another_pool_of_a_split_needs_a_cause_whatever_its_epoch() ->
     assert outages.fault(change) == "moved from old/s1 to new/s1, though old/s1 was in service"
     outages.add("old/s1", "down", 0)
     assert outages.fault(change) == ""
+
+
+@pytest.mark.parametrize("writable", [".", "drill.toml"])
+def test_the_commands_of_a_file_that_others_can_change_do_not_run(
+    ask: Invoke, door: Door, tmp_path: Path, writable: str
+) -> None:
+    path = written(tmp_path, door, f"{FAULT}command = 'touch {tmp_path}/ran'")
+    (tmp_path / writable).chmod(0o777)
+    result = ask("drill", "file", path)
+    assert not (tmp_path / "ran").exists()
+    assert "every user can change" in one_line(result)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can make a link of another user")
+@pytest.mark.parametrize("flag", ["--report=", "--send=@", "--password-file="])
+def test_a_link_of_another_user_does_not_lead_to_a_private_file(
+    ask: Invoke, door: Door, tmp_path: Path, flag: str
+) -> None:
+    private, link = tmp_path / "private", tmp_path / "link"
+    private.touch(mode=0o600)
+    private.write_text("secret")
+    link.symlink_to(private)
+    os.lchown(link, 65534, 65534)
+    result = ask("drill", "file", written(tmp_path, door, ""), "--seconds=1", f"{flag}{link}")
+    assert (private.read_text(), door.requests) == ("secret", 0)
+    assert "refusing to" in one_line(result)
+
+
+def test_a_token_file_is_read_on_a_machine_without_a_node(door: Door, tmp_path: Path) -> None:
+    path = Path(written(tmp_path, door, ""))
+    path.write_text(f"token_file = 'token'\n{path.read_text()}")
+    (tmp_path / "token").write_text("abc")
+    with drill.make_context("drill", []) as ctx:
+        ctx.meta[NAMED_IN] = tmp_path / "missing/environment"
+        assert token_in(read(path, ctx).common["token_file"]) == "abc"
+
+
+def test_the_text_that_a_timer_logs_has_no_password(
+    ask: Invoke, door: Door, tmp_path: Path
+) -> None:
+    door.status = 500
+    result = ask("drill", "file", written(tmp_path, door, ""))
+    assert "status 500" in result.stdout
+    assert "hunter2" not in result.output
+
+
+@pytest.mark.parametrize("flag", ["--no-sticky", "--method=PUT", "--send=a"])
+def test_the_scenario_machine_refuses_traffic_that_it_would_not_send(
+    ask: Invoke, flag: str
+) -> None:
+    assert "its own HTTP requests" in one_line(ask("drill", "machine", "node.toml", flag))
+
+
+def test_udp_does_not_test_the_tcp_listener_at_the_same_port(
+    ask: Invoke, door: Door, tmp_path: Path
+) -> None:
+    path = written(tmp_path, door, "url = 'udp://127.0.0.1:8080'\nprobe = 'false'")
+    assert "listener web" in ask("drill", "file", path).stdout
