@@ -200,6 +200,7 @@ name = "later"
 maintenance = "tcp/s1"
 """
     pinned = {"pinned tunnel": f'listener = "forward"\nconnect = "localhost:{echo_port}"'}
+    pinned["mistyped"] = 'listener = "web"\npath = "/split"\nbackend_header = "X-Bakend"'
     reports = drill(tmp_path, mesh.nodes, traffic | pinned, faults)
 
     found = failures(reports)
@@ -209,6 +210,8 @@ maintenance = "tcp/s1"
         assert found.pop(f"later, {name}") == [
             "the fault was not caused, because the drill was stopped"
         ]
-    assert found.keys() == {"later, pinned tunnel"}, found
+    assert found.keys() == {"later, pinned tunnel", "later, mistyped"}, found
+    warned = [title for title in reports if "only pins" in " ".join(reports[title]["warnings"])]
+    assert warned == ["swap, mistyped", "kill, mistyped"]
     assert reports["kill, pinned tunnel"]["keeps"] == "backend"
     assert any(reports[f"kill, {name}"]["errors"] for name in traffic)

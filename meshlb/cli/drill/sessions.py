@@ -78,6 +78,7 @@ class SessionGroup:
         sources = islice(cycle(plan.sources or [""]), plan.sessions)
         self._records = {DrillSession(plan.header, each): SessionRecord() for each in sources}
         self._requests = 0
+        self._has_seen_names = False
         self._is_ending = False
         self._in_flight: dict[SessionRecord, float] = {}
         """When each session has sent the request that it is waiting for."""
@@ -140,6 +141,11 @@ class SessionGroup:
             yield (
                 "all sessions came from one address, so they tested one pin; name more addresses of"
                 " this machine with --source"
+            )
+        if self.plan.backend_header and not self._has_seen_names:
+            yield (
+                f"no response had the header {self.plan.backend_header}, so only pins were"
+                " compared; check --backend-header"
             )
         if self._key_place == USER:
             yield "all sessions came from one user, so they tested one pin"
@@ -299,6 +305,7 @@ class SessionGroup:
                     has_new_key=self._key_at(session, self._key_place) != former_key,
                 )
                 record.loss = answer.loss
+                self._has_seen_names |= bool(answer.backend)
                 if former_pin and record.pin and former_pin.backend != record.pin.backend:
                     self.recorder.count("moved", sent_at, now)
                 await answer.stay(stay_s)
