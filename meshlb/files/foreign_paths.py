@@ -81,7 +81,7 @@ def open_to_run(path: Path) -> BinaryIO:
         walk = _Walk(path, stack)
         if not (writers := walk.writers):
             descriptor = stack.enter_context(path.open("rb")).fileno()
-            # In a folder such as /tmp, another user may have created the file since the walk.
+            # Another user may have created the file since the walk, as /tmp allows that.
             writers = [*walk.writers_of(descriptor, os.fstat(descriptor))]
             if not writers:
                 return os.fdopen(os.dup(descriptor), "rb")
