@@ -28,7 +28,13 @@ from meshlb.net.sockets.tcp import describe
 from meshlb.outcomes import Reason
 from meshlb.upstream.backend import Backend, Endpoint
 from meshlb.upstream.connections.connector import PoolContext
-from meshlb.upstream.discovery.destination_affinity import RULE, AddressChooser, client_key
+from meshlb.upstream.discovery.destination_affinity import (
+    RULE,
+    AddressChooser,
+    ClaimLimit,
+    ClientDecision,
+    client_key,
+)
 from meshlb.upstream.parent_proxies import Parent, is_listed, parents_of
 from meshlb.upstream.pool import Pool
 
@@ -70,7 +76,12 @@ class HostHop:
     """
 
     def __init__(
-        self, address: Address, role: Clearance | Parent, context: PoolContext, timeout_s: float
+        self,
+        address: Address,
+        role: Clearance | Parent,
+        context: PoolContext,
+        timeout_s: float,
+        claims: ClaimLimit,
     ) -> None:
         """Begin without any address of the host.
 
@@ -95,7 +106,7 @@ class HostHop:
             return isinstance(role, Parent) or role.takes_address(ip_address(ip), address.port)
 
         self._is_allowed = is_allowed
-        self.addresses = AddressChooser(self._backend, context, is_allowed)
+        self.addresses = AddressChooser(self._backend, context, is_allowed, claims)
         self.pool.connector.endpoints = self.addresses
 
     def decide(self, client: bytes, user: str, destination: Address) -> Decision[Backend]:
@@ -106,9 +117,11 @@ class HostHop:
             return Decision(backend)
         key = client_key(secret, client, user, destination)
         if self.parent is None:
-            return Decision(backend, RULE, key)
+            return ClientDecision(backend, RULE, key, client=client, user=user)
         at_parent = client_key(secret, client, user, destination, backend.address)
-        return Decision(backend, RULE, at_parent, other_keys=((RULE, key),))
+        return ClientDecision(
+            backend, RULE, at_parent, other_keys=((RULE, key),), client=client, user=user
+        )
 
     async def look_up(self, decision: Decision[Backend]) -> Endpoint | None:
         """Look the name up, and return the address that the client is pinned to, if any.
@@ -158,6 +171,7 @@ class Hops:
         self.pools: Mapping[PoolName, Pool] = {}
         """The pools that `parents` name."""
         self._idle_s = settings.timeouts.idle_s
+        self.claims = ClaimLimit(settings.name)
         self._direct = AllowList(settings.direct)
         self._parents = [Parent(each, settings.name) for each in parents_of(settings)]
         self._known: OrderedDict[tuple[Address, Clearance], HostHop] = OrderedDict()
@@ -186,7 +200,7 @@ class Hops:
         hop = self._known.get((destination, allowed))
         if hop is None:
             self._make_room()
-            hop = HostHop(destination, allowed, self._context, self._idle_s)
+            hop = HostHop(destination, allowed, self._context, self._idle_s, self.claims)
             self._known[destination, allowed] = hop
         self._known.move_to_end((destination, allowed))
         return [hop]
@@ -209,7 +223,9 @@ class Hops:
         timeout_s = min(self._idle_s, PARENT_ANSWER_S if is_tunnel and not is_last else math.inf)
         key = parent, is_tunnel, timeout_s
         if key not in self._parent_hops:
-            self._parent_hops[key] = HostHop(parent.settings.url, parent, self._context, timeout_s)
+            self._parent_hops[key] = HostHop(
+                parent.settings.url, parent, self._context, timeout_s, self.claims
+            )
         return self._parent_hops[key]
 
     def _make_room(self) -> None:

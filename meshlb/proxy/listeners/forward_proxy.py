@@ -225,7 +225,7 @@ class ForwardExchange(Exchange):
         self._pinned: Endpoint | None = None
         """The client's address of that hop, before any attempt to connect."""
         self._silent: tuple[Parent, ...] = ()
-        """The parents that did not answer. That is their fault only if another one does."""
+        """The parents that did not answer. They count as down only if another parent answers."""
 
     @property
     def _routes(self) -> ForwardRoutes:
@@ -400,9 +400,9 @@ class ForwardExchange(Exchange):
         if isinstance(hop, HostHop) and self._pinned is not None and decision is not None:
             hop.addresses.move_back(decision, self._pinned)
         if routes is not self._routed_by and isinstance(routes, ForwardRoutes):
-            self._lead(request)
+            self._log_in(request)
             return
-        if hop.parent is not None and error.status != 503:  # With 503, this node is to blame.
+        if hop.parent is not None and error.status != 503:  # A 503 is the fault of this node.
             hop.parent.note_unreachable(str(error))
         if len(self._hops) > 1:
             self._try_next_parent()

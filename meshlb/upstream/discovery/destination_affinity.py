@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Final
 
+import structlog
 import trio
 
 from meshlb.core.affinity.address_pins import (
@@ -29,9 +30,12 @@ from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.session_key import KeyRule, hash_key
 from meshlb.core.balancing import score
 from meshlb.core.pins.pin import NO_BACKEND, Pin, Proposal, endpoint_key
+from meshlb.core.rate_limits import Limit
 from meshlb.errors import NoQuorumError
 from meshlb.model import Address, BackendName, KeySource, PoolName, SessionKey
 from meshlb.net import own_time
+from meshlb.net.connection_rate import key_of_address, limit_id_of
+from meshlb.records import dataclass
 from meshlb.upstream.backend import Backend, Endpoint
 from meshlb.upstream.connections.connector import PoolContext
 from meshlb.upstream.discovery.endpoint_affinity import EndpointChooser
@@ -69,13 +73,55 @@ PIECES_S_MAX: Final = 1.0
 
 POLL_S: Final = 0.02
 
+CLAIMS_BURST: Final = 10_000
+CLAIMS_PER_S: Final = 1.0
+"""How often one client may be pinned or moved: at once, and in the long run. Clients can invent
+names and ports without end, and every node stores each pin for hours."""
+
+COUNTED_CLIENTS_MAX: Final = 16_384
+"""The most clients whose claims are counted; those far below the limit are forgotten first."""
+
+WARN_EVERY_S: Final = 600.0
+
+log = structlog.get_logger()
+
+
+@dataclass(slots=True, eq=False)
+class ClientDecision(Decision[Backend]):
+    """A decision that names its client, whose claims are limited."""
+
+    client: bytes = b""
+    user: str = ""
+
+
+class ClaimLimit:
+    """Keeps a client from filling the stick table, at one listener of one process."""
+
+    def __init__(self, listener: str) -> None:
+        self._listener, self._warn_at = listener, -math.inf
+        self._limit = Limit(b"", requests_per_s=CLAIMS_PER_S, burst=CLAIMS_BURST)
+        self._limit.share(part=1.0, processes=1, keys_max=COUNTED_CLIENTS_MAX)
+
+    def admit(self, client: bytes, user: str, now: float) -> bool:
+        """Return whether the user, or else the address `client`, may be pinned once more."""
+        if self._limit.admit(limit_id_of(user) if user else key_of_address(client), now):
+            return True
+        if now >= self._warn_at:
+            self._warn_at = now + WARN_EVERY_S
+            log.warning(
+                "client asks for too many destinations; further ones are not pinned",
+                listener=self._listener,
+                client=user or client.decode(),
+            )
+        return False
+
 
 def client_key(
     secret: bytes, client: bytes, user: str, destination: Address, parent: Address | None = None
 ) -> SessionKey:
     """Return the session key of a user, or else of the address `client`, at `destination`.
 
-    With a `parent` the key differs, so that no pin leads to the address of another host.
+    Each `parent` gives a different key, so a pin never leads to the address of another host.
     """
     value = b"%b %b" % (b"user " + user.encode() if user else client, str(destination).encode())
     return hash_key(secret, FORWARD, RULE.by, "" if parent is None else str(parent), value)
@@ -85,11 +131,16 @@ class AddressChooser(EndpointChooser):
     """Finds the endpoint of a client, for one host name and port."""
 
     def __init__(
-        self, backend: Backend, context: PoolContext, is_allowed: Callable[[str], bool]
+        self,
+        backend: Backend,
+        context: PoolContext,
+        is_allowed: Callable[[str], bool],
+        claims: ClaimLimit,
     ) -> None:
         """Manage the endpoints of `backend`; a pin is followed only if its address `is_allowed`."""
         super().__init__(FORWARD, context.table, context.table_now)
         self._backend, self._context, self._is_allowed = backend, context, is_allowed
+        self._claims = claims
         self._endpoints: dict[str, Endpoint] = {}
         self._seen: dict[str, tuple[float, int]] = {}
         """The time and the number of the latest answer with each address."""
@@ -200,8 +251,11 @@ class AddressChooser(EndpointChooser):
                 found = self._choose(decision, failed)
             if found is None:
                 return None
+            proposals = _proposals(key, found.ip, look_up)
+            if not proposals or not self._may_claim(decision):
+                break
             try:
-                agreed.update(await self._claim(_proposals(key, found.ip, look_up)))
+                agreed.update(await self._claim(proposals))
             except NoQuorumError:
                 break
             if not _proposals(key, found.ip, look_up):
@@ -214,6 +268,11 @@ class AddressChooser(EndpointChooser):
         """Pin the client to `endpoint` again, because no other address has answered either."""
         for proposal in _proposals(_key_of(decision), endpoint.ip, self._look_up):
             self._table.claim_soon(proposal, lambda _: None)
+
+    def _may_claim(self, decision: Decision[Backend]) -> bool:
+        return not isinstance(decision, ClientDecision) or self._claims.admit(
+            decision.client, decision.user, self._table_now()
+        )
 
     def _look_up(self, key: SessionKey) -> Pin | None:
         return self._table.look_up(key, self._table_now())
@@ -271,8 +330,7 @@ class AddressChooser(EndpointChooser):
 
         for proposal in proposals:
             self._table.claim_soon(proposal, partial(note, proposal.key))
-        if proposals:
-            await decided.wait()
+        await decided.wait()
         pins = {}
         for key, result in results.items():
             if isinstance(result, NoQuorumError):

@@ -3,6 +3,7 @@
 import base64
 from contextlib import asynccontextmanager
 
+import bcrypt
 import pytest
 
 from meshlb.config.loader import load
@@ -11,6 +12,7 @@ from meshlb.core.pins.pin import endpoint_key
 from meshlb.upstream.discovery.destination_affinity import (
     ADDRESSES_MAX,
     ANSWER_S,
+    CLAIMS_BURST,
     HOLD_S,
     RULE,
     VARYING_HOLD_S,
@@ -18,6 +20,7 @@ from meshlb.upstream.discovery.destination_affinity import (
 from tests.runtime.proxy.listeners.test_forward_proxy import (
     ESTABLISHED,
     Names,
+    basic,
     connect,
     forwarding,
     port_of,
@@ -25,7 +28,7 @@ from tests.runtime.proxy.listeners.test_forward_proxy import (
     tunnel,
 )
 from tests.runtime.proxy.messages import head
-from tests.runtime.proxy.rig import Rig
+from tests.runtime.proxy.rig import Rig, eventually
 from tests.runtime.proxy.wire import Origin
 
 ONE, TWO, LIKE_ONE = "127.0.0.2", "127.0.0.3", "127.1.0.2"
@@ -149,6 +152,38 @@ async def test_an_outage_of_all_addresses_moves_no_client(tmp_path):
         for ip in (ONE, TWO):
             rig.origins[ip].open()
         await service.expect(ONE, dns=[ONE, TWO])
+
+
+async def test_a_client_with_too_many_destinations_is_served_without_further_pins(tmp_path):
+    async with pinned(tmp_path) as service:
+        rig, service.names.answers["b.test"] = service.rig, [["127.0.0.1"]]
+        claims, later = rig.plane._forward["web"].hops.claims, rig.table.now() + 60
+        admitted = sum(claims.admit(b"127.0.0.1", "", later) for _ in range(CLAIMS_BURST + 1))
+        assert admitted == CLAIMS_BURST
+        assert claims.admit(b"127.0.0.1", "user", later)
+        await tunnel(rig, connect(rig, "b.test"))
+        assert len(rig.table.pins) == 3
+        service.skip(120)
+        await tunnel(rig, connect(rig, "b.test"))
+        assert len(rig.table.pins) == 6
+
+
+@pytest.mark.parametrize("is_removed", [True, False])
+async def test_a_request_that_begins_again_after_a_reload_needs_a_valid_login(tmp_path, is_removed):
+    users, hashed = tmp_path / "users", bcrypt.hashpw(b"word", bcrypt.gensalt(4)).decode()
+    users.write_text(f"ali:{hashed}\n")
+    async with pinned(tmp_path) as service:
+        rig, service.names.answers["a.test"] = service.rig, [[ONE], [TWO]]
+        await service.reload("allow =", 'users_file = "users"\nallow =')
+        rig.origins[ONE].close()
+        client = await rig.exchange(get(rig)[:-2] + basic(b"ali:word") + b"\r\n\r\n")
+        await eventually(lambda: len(rig.table.pins) == 6)
+        users.write_text(f"baba:{hashed}\n" + ("" if is_removed else users.read_text()))
+        await service.reload("127.0.0.0/8", TWO)
+        if is_removed:
+            assert (await client.message()).status == 407
+        else:
+            await (await rig.accept_request(TWO)).answer(client)
 
 
 async def test_a_connect_written_by_hand_gets_its_tunnel(tmp_path):
