@@ -1,6 +1,7 @@
 """One cell of the table: its listener and backends, and what clients and operators do with them."""
 
 import json
+import re
 import ssl
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -23,7 +24,7 @@ SILENCE_S = 1.0
 """How long a UDP client waits for an answer that is not expected; a metric says why none came."""
 
 TRIES_MAX = 10
-"""How often a command is given if its own time-out is too short for a busy machine."""
+"""How often a command is given if the machine is too busy to answer it in time."""
 
 READING_PAUSE_S = 0.5
 
@@ -163,7 +164,7 @@ class Cell:
         with _operators:
             for _ in range(TRIES_MAX):
                 done = meshlb(self.node, *words)
-                if "no answer within" not in done.stderr:
+                if not re.search("no answer within|closed connection without", done.stderr):
                     break
         assert done.returncode == 0, f"meshlb {' '.join(words)}: {done.stdout}{done.stderr}"
         return done.stdout

@@ -6,7 +6,7 @@ All checks run at the same time, and wait for each other at each `yield`:
     before the second   it gives them something to remember; then they are reloaded or upgraded
     after that          it finds out whether the feature works
 
-A check that would disturb the others yields a third time, perhaps with a step for its cluster.
+A check that would disturb the others yields again, perhaps with a step for its cluster.
 """
 
 import json
@@ -283,6 +283,7 @@ def node_drain(cell: Cell) -> Story:
     backend = talk(client)
     yield
     yield
+    yield  # No request could wait for as long as the rebalances may take.
     expect("the backend", client.ask(), backend)
     if cell.kind in (WebSocket, Redis):
         yield _leave
