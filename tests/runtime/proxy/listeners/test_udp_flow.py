@@ -153,7 +153,7 @@ async def test_a_datagram_that_is_too_long_for_a_router_reaches_the_same_backend
         router.ip(f"route add {far.address} dev eth0 mtu lock 1280")
         with router.entered():
             try:
-                Path("/proc/sys/net/ipv4/ip_forward").write_text("1")  # noqa: ASYNC240
+                Path("/proc/sys/net/ipv4/ip_forward").write_text("1")  # noqa: ASYNC240 - no disk
             except OSError as error:
                 pytest.skip(f"a namespace cannot be a router here: {error.strerror}")
         with near.entered():
