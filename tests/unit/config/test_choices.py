@@ -22,6 +22,7 @@ HANDLED: dict[str, Collection[str]] = {
     "profile": PROFILES,
     # The code compares these with some of their choices, and takes `else` for the last one.
     "LimitSettings.by": {"client", "session", "header"},
+    "RequestLimitSettings.by": {"client", "user"},
     "challenge": {"http-01", "tls-alpn-01"},
     "client_verify": {"required", "optional"},
     "flush": {"always", "second"},

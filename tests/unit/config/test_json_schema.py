@@ -28,6 +28,7 @@ def test_every_example_of_the_manual_is_accepted() -> None:
         (page.name, tomllib.loads(text))
         for page in pages
         for text in re.findall(r"```toml\n(.*?)```", page.read_text(encoding="utf-8"), re.DOTALL)
+        if "[[traffic]]" not in text  # A drill file has a schema of its own.
     ]
     files = [(name, each) for name, each in blocks if each.keys() & SCHEMA["properties"].keys()]
     assert len(files) > 20

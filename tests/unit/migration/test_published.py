@@ -98,7 +98,8 @@ def test_the_haproxy_of_our_own_page_becomes_the_file_that_stands_below_it(tmp_p
 
 
 def test_there_are_samples_of_each_kind() -> None:
-    proxies = set(SourceKind) - {SourceKind.KEEPALIVED}
+    """The files of keepalived and Squid have no routes to pools, and tests of their own."""
+    proxies = set(SourceKind) - {SourceKind.KEEPALIVED, SourceKind.SQUID}
     counts = {kind: sum(path.parent.name == kind for path in SAMPLES) for kind in proxies}
     assert min(counts.values()) >= 10
 

@@ -44,6 +44,9 @@ class Wrapped:
     def __init__(self, tunnel: SimpleNamespace) -> None:
         vars(self).update(vars(tunnel))
 
+    def note_ended_by(self, party: object) -> None:
+        pass
+
     def close(self) -> None:
         self.closed = True
 

@@ -32,7 +32,12 @@ def pool(address: str) -> SimpleNamespace:
     return SimpleNamespace(
         name="app",
         settings=SimpleNamespace(
-            discover=None, health=health, proxy_protocol=None, protocol="http/1.1"
+            close_when_down=False,
+            close_backups=False,
+            discover=None,
+            health=health,
+            proxy_protocol=None,
+            protocol="http/1.1",
         ),
         tls=None,
         probe_tls=lambda scheme: None,

@@ -347,6 +347,7 @@ async def test_a_url_has_a_route_at_each_listener_that_it_may_reach(
         "needs_certificate": False,
     }
     answer = await client.get("/v1/routes", params={"url": "https://two.example/"})
+    nowhere_else |= {"protocol": "http", "is_refused": False}
     assert answer.json()["routes"] == [
         {"listener": "web", "route": "", "pool": "app", "status": None, **nowhere_else},
         {"listener": "inner", "route": "", "pool": None, "status": 404, **nowhere_else},
