@@ -278,8 +278,15 @@ class ForwardExchange(Exchange):
             self._fail(error)
             return
         self.context.reactor.catch_up()
-        if not self.closed:
+        if self.closed:
+            return
+        routes = self.context.routes
+        if not isinstance(routes, ForwardRoutes):
+            self.refuse(503)
+        elif routes.users is users:
             self._identify(request, user, users)
+        else:  # A reload has changed the users meanwhile.
+            self._log_in(request)
 
     def _identify(self, request: RequestHead, user: str, users: Users) -> None:
         self.state.user = user

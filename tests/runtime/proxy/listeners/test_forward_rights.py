@@ -18,7 +18,7 @@ from tests.runtime.proxy.listeners.test_forward_proxy import (
     tunnel,
 )
 from tests.runtime.proxy.messages import head
-from tests.runtime.proxy.rig import Rig
+from tests.runtime.proxy.rig import Rig, eventually
 from tests.runtime.proxy.wire import Origin
 
 ANN, BOB = (
@@ -197,3 +197,17 @@ async def test_a_denied_network_is_also_denied_through_nat64(tmp_path, names):
     async with forwarding(tmp_path, names, '["*:*"]', options=rules) as rig:
         rig.origins["parent"] = parent
         assert await refused(rig, connect(rig, "[64:ff9b::b00:1]")) == 403
+
+
+@pytest.mark.parametrize("is_removed", [True, False])
+async def test_a_reload_applies_to_a_password_that_is_being_checked(tmp_path, names, is_removed):
+    path = tmp_path / "users"
+    async with forwarding(tmp_path, names, HERE, options=USERS) as rig:
+        threads = rig.plane._forward["web"].users._threads
+        threads.total_tokens = 1
+        async with threads:
+            client = await rig.exchange(connect(rig, "a.test", BOB))
+            await eventually(lambda: threads.statistics().tasks_waiting)
+            path.write_text("nobody:!\n" + ("" if is_removed else path.read_text()))
+            await rig.plane.apply(load(tmp_path / "rig.toml"))
+        assert (await client.head()).status == (407 if is_removed else 200)
