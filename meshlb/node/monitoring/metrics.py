@@ -90,7 +90,7 @@ gauge meshlb_acme_failures{name}: Failed ACME orders for a name since the last s
 counter meshlb_relayed_bytes{direction}: Bytes relayed in tunnels (WebSockets, TCP) and UDP flows.
   HTTP bodies are not included.
 counter meshlb_tunnel_bytes{listener, pool, backend, direction}: Bytes of tunnels and UDP flows to a
-  backend (`upstream`) and from it (`downstream`). Those of open ones are added at least every 30 s.
+  backend (`upstream`) and from it (`downstream`). Open tunnels are counted at least every 30 s.
   A forward proxy's destinations, and backends that were removed, have no pool and backend.
 gauge meshlb_connections{kind}: Open connections, by kind.
 gauge meshlb_websockets: Open WebSockets, which a rebalance spreads over the nodes.

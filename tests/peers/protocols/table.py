@@ -90,7 +90,7 @@ PAGE = """\
 Destinations are chosen by clients, so you cannot steer them. "On request" means that only \
 `meshlb rebalance --kind` closes these connections, because they cannot be asked to reconnect.
 
-A dash marks a feature that makes no sense for the protocol:
+A dash marks a feature that does not apply to the protocol:
 
 {reasons}
 
