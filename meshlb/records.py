@@ -64,6 +64,11 @@ class _Unwritten:
     def __init__(self, cls: type[Any], name: str) -> None:
         self._cls, self._name = cls, name
 
+    def __set_name__(self, owner: type[Any], name: str) -> None:
+        """Move to `owner`, a copy of the class that another decorator has made."""
+        self._cls = owner
+        _declared.append(owner)
+
     def __get__(self, instance: object, owner: type[Any]) -> Any:
         return _write(self._cls, self._name).__get__(instance, owner)
 

@@ -23,6 +23,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
+from meshlb.native import c_struct
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 from meshlb.wire.messages import Payload
 from meshlb.wire.topics import PayloadCodec
@@ -74,6 +75,7 @@ _TOLERANCE: Final = 1e-6
 """The tolerance for what rounding leaves of a request that has leaked."""
 
 
+@c_struct
 class Bucket:
     """The leaky bucket of one client.
 
@@ -88,6 +90,13 @@ class Bucket:
         is_news: whether the others are about to be told.
     """
 
+    at: float
+    level: float
+    credit: float
+    heat: float
+    untold: float
+    is_news: bool
+
     __slots__ = ("at", "credit", "heat", "is_news", "level", "untold")
 
     def __init__(self, at: float, credit: float) -> None:
@@ -97,6 +106,7 @@ class Bucket:
         self.is_news = False
 
 
+@c_struct
 class Limit:
     """A limit on the requests of each client.
 
@@ -104,7 +114,14 @@ class Limit:
         id: the identifier, which is the same at all processes that count together.
     """
 
-    # The slots that the native part of the proxy reads directly, and those that other classes have.
+    _buckets: dict[bytes, Bucket]
+    _rate_per_s: float
+    _brim: float
+    _credit_max: float
+    _calm: float
+    _warm: float
+    _heat_max: float
+
     __slots__ = (
         *("_brim", "_buckets", "_calm", "_credit_max", "_heat_max", "_rate_per_s", "_warm"),
         *("__dict__", "__weakref__"),
@@ -121,7 +138,7 @@ class Limit:
         self.id = id_
         self._requests_per_s = requests_per_s
         self._burst = burst
-        self._buckets: dict[bytes, Bucket] = {}
+        self._buckets = {}
         self._older: dict[bytes, Bucket] = {}
         self._rotate_at = -math.inf
         self._news: dict[bytes, Bucket] = {}

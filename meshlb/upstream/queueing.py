@@ -35,6 +35,7 @@ from meshlb.core.rate_limits import LimitSharing
 from meshlb.counters import QueueCounters
 from meshlb.errors import UpstreamError
 from meshlb.model import BackendName
+from meshlb.native import c_struct
 from meshlb.net.deadlines import LATE_S
 from meshlb.net.reactor import Abortable, Reactor, end_failed
 from meshlb.outcomes import Reason
@@ -111,6 +112,7 @@ class WaitResult(enum.Enum):
 ROOM, ELSEWHERE, TOO_LATE = WaitResult
 
 
+@c_struct
 class QueuedRequest:
     """A request that waits for a backend, or has waited; `Capacity.join` makes it.
 
@@ -122,6 +124,9 @@ class QueuedRequest:
             not do.
         until: when the request has waited for too long, on the reactor's clock.
     """
+
+    owner: Abortable | None
+    result: WaitResult | None
 
     __slots__ = ("_held", "_roaming", "backup", "capacity", "on_end", "owner", "result", "until")
 
@@ -136,7 +141,7 @@ class QueuedRequest:
         self.capacity = capacity
         self.on_end = on_end
         self.owner = owner
-        self.result: WaitResult | None = None
+        self.result = None
         self.backup = capacity.backend.precedence[0]
         self.until = until
         self._held = False
@@ -185,6 +190,7 @@ Queue = OrderedDict[QueuedRequest, None]
 """Requests in the order of their arrival. A plain dict would search for its first key."""
 
 
+@c_struct
 class Capacity:
     """The limit of one backend, and its queue.
 
@@ -197,6 +203,12 @@ class Capacity:
             same order.
         will_admit: whether `wake_next` has been called in this batch.
     """
+
+    waiting: Queue
+    roaming: Queue
+    will_admit: bool
+    part: float
+    part_until: float
 
     __slots__ = (
         "_borrowed_at",

@@ -16,7 +16,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from meshlb.native import is_installed
+from meshlb.native import is_compiled
 
 ROOT = Path(__file__).parents[2]
 NATIVE = Path("meshlb/proxy/native")
@@ -55,4 +55,4 @@ def hooks() -> ModuleType:
 
 def hook(name: str) -> Callable[..., Any]:
     """Return a function of `hooks.c`; where nothing is compiled, one that leaves all to Python."""
-    return getattr(hooks(), name) if is_installed() else lambda *_: None
+    return getattr(hooks(), name) if is_compiled() else lambda *_: None

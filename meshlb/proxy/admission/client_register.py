@@ -13,6 +13,7 @@ import trio
 
 from meshlb.core.affinity.address_pins import FORWARD
 from meshlb.counters import ListenerCounters
+from meshlb.native import c_struct
 from meshlb.net.deadlines import Abortable
 from meshlb.net.reactor import ENDS_MAX, Reactor
 from meshlb.net.sockets.tcp import local_host
@@ -33,6 +34,7 @@ class Client(Abortable, Protocol):
         """End now, whatever is in progress."""
 
 
+@c_struct
 class ListenerClients:
     """The clients of one listener; `len` and iteration leave out its tunnels.
 
@@ -45,6 +47,9 @@ class ListenerClients:
         keeps_logins: `draining` is for an upgrade, and like `parking` does not apply to a client
             that is logged in on its backend connection.
     """
+
+    draining: bool
+    parking: bool
 
     __slots__ = (
         "_counters",

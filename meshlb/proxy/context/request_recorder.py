@@ -13,14 +13,14 @@ from meshlb.core.connection_line import ConnectionLine, EndedBy
 from meshlb.counters import ListenerCounters, ProxyCounters
 from meshlb.errors import Cause
 from meshlb.model import PoolName
-from meshlb.native import is_compiled
+from meshlb.native import c_struct, is_compiled
 from meshlb.net.reactor import Reactor
 from meshlb.outcomes import Reason
 from meshlb.proxy.decision_cache.decisions import Decisions
 from meshlb.proxy.decision_cache.repeated_answers import Tally
 from meshlb.proxy.logs import reasons
 from meshlb.proxy.logs.access_line import FORMS
-from meshlb.proxy.logs.access_log import AccessLogs
+from meshlb.proxy.logs.access_log import AccessLog, AccessLogs
 from meshlb.proxy.logs.connection_log import ConnectionLog
 from meshlb.proxy.logs.failure_log import FailureLog
 from meshlb.proxy.logs.request_counts import RequestCounts, place_of
@@ -42,6 +42,7 @@ def reason_of_answer(route: Route, status: int) -> Reason:
     return reasons.of_own_status(status) if status in (401, 413, 429) else Reason.DENIED
 
 
+@c_struct
 class RequestRecorder:
     """The counts, the access log and the tracer of one listener's requests.
 
@@ -54,6 +55,11 @@ class RequestRecorder:
             them became tunnels of a kind that the C code does not know, and how many it has taken
             over from the C code.
     """
+
+    requests: RequestCounts
+    access_log: AccessLog | None
+    logs_from_status: int
+    logs_beyond_s: float
 
     __slots__ = (
         "_access_logs",

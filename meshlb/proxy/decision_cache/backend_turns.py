@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from meshlb.core.affinity.split import Split
+from meshlb.native import c_struct
 from meshlb.proxy.decision_cache.decisions import KnownSession, pools_of
 from meshlb.proxy.plans.steps import Count
 from meshlb.upstream.pool import Pool
@@ -25,6 +26,7 @@ _NEW: Final = Count.PINS_NEW
 _UNPINNED: Final = Count.UNPINNED
 
 
+@c_struct
 class BackendTurns:
     """The next backends of one pool or split, for one listener.
 
@@ -33,6 +35,10 @@ class BackendTurns:
         until: when they become too old, on the reactor's clock.
         secure: their cookies are for clients that use TLS.
     """
+
+    prepared: list[KnownSession]
+    until: float
+    secure: bool
 
     __slots__ = (
         "_choosers",
@@ -47,7 +53,7 @@ class BackendTurns:
 
     def __init__(self, target: Pool | Split[Pool], table_ahead_s: Callable[[], float]) -> None:
         """Choose among the backends of `target`; table time is ahead of the reactor's clock."""
-        self.prepared: list[KnownSession] = []
+        self.prepared = []
         self.until = -math.inf
         self.secure = False
         self._target, pools = target, pools_of(target)

@@ -16,8 +16,11 @@ from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.split import Split
 from meshlb.core.affinity.table import place_of_moves
 from meshlb.core.protocols.http.request import RequestHead, plain_name
+from meshlb.native import c_struct
 from meshlb.proxy.plans.facts import READERS, Fact, Piece, fact_of_rule, key_template
 from meshlb.proxy.plans.steps import Count
+from meshlb.proxy.routing.route import Route
+from meshlb.proxy.routing.route_matching import Paths
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.connector import Connector
@@ -147,6 +150,7 @@ class _CookieNamesByHost(Memo[bytes]):
         return names
 
 
+@c_struct
 class Decisions:
     """The remembered decisions of one listener, and all else that the C code needs to know of it.
 
@@ -161,6 +165,18 @@ class Decisions:
             sites, a mapping to them from the host as clients write it.
         has_proxies: some clients are trusted proxies.
     """
+
+    sessions: Remembered[KnownSession]
+    answers: Remembered[tuple[float, Any]]
+    moves: memoryview
+    counts: memoryview
+    only: Route | None
+    nowhere: Route
+    hosts: dict[bytes, tuple[Paths, ...]]
+    closes: bool
+    cookie_names: bytes | _CookieNamesByHost
+    has_proxies: bool
+    head_bytes_max: int
 
     __slots__ = (
         "answers",
@@ -188,8 +204,8 @@ class Decisions:
         """Start without any decision."""
         self.use_routes(pools)
         self.has_proxies, self.head_bytes_max, self.moves = has_proxies, head_bytes_max, moves
-        self.sessions: Remembered[KnownSession] = Remembered()
-        self.answers: Remembered[tuple[float, Any]] = Remembered()
+        self.sessions = Remembered()
+        self.answers = Remembered()
         self.counts = memoryview(array("Q", [0] * len(Count)))
         self.facts = _FactsByPool()
 

@@ -10,6 +10,7 @@ from typing import Final
 from meshlb.config.schema import ListenerSettings
 from meshlb.core.affinity.split import Split
 from meshlb.core.affinity.table import StickTable
+from meshlb.native import c_struct
 from meshlb.proxy.decision_cache.backend_turns import BackendTurns
 from meshlb.proxy.decision_cache.decisions import Decisions
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
@@ -20,6 +21,7 @@ OUTDATED_ROUTES_MAX: Final = 4_096
 never found again, but they keep it and its pools in memory."""
 
 
+@c_struct
 class DecisionCache:
     """The decisions in force at one listener.
 
@@ -29,6 +31,7 @@ class DecisionCache:
     """
 
     decisions: Decisions
+    takes_plans: bool
 
     __slots__ = (
         "_on_dropped",

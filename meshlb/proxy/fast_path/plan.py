@@ -58,7 +58,7 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
         conditions=conditions,
         request=request,
         response=(*_look_at_response(pool), *draft.inspect, *draft.response),
-        switch=(*_look_at_fields(pool), *draft.switch),
+        switching=(*_look_at_fields(pool), *draft.switch),
         log=log,
     )
 

@@ -14,6 +14,7 @@ from typing import Final
 from meshlb.core.affinity.address_pins import FORWARD
 from meshlb.counters import ListenerCounters, RequestCounters
 from meshlb.model import BackendName, PoolName
+from meshlb.native import c_struct
 from meshlb.outcomes import Reason
 from meshlb.proxy.logs import reasons
 from meshlb.records import dataclass
@@ -34,6 +35,7 @@ QUICK_S: Final = 0.005
 QUICK_STATUS: Final = 200
 
 
+@c_struct
 @dataclass(slots=True)
 class Latest:
     """Requests that are not in their counters yet.
@@ -57,6 +59,7 @@ class Latest:
     errors: dict[tuple[str, int], int] = field(default_factory=dict)
 
 
+@c_struct
 class RequestCounts:
     """The request counts of one listener.
 
@@ -64,11 +67,13 @@ class RequestCounts:
         latest: by backend; by name for requests without a backend, and for a forward proxy's.
     """
 
+    latest: dict[Backend | str, Latest]
+
     __slots__ = ("_listener_counters", "latest")
 
     def __init__(self, counters: ListenerCounters) -> None:
         """Count in `counters`."""
-        self.latest: dict[Backend | str, Latest] = {}
+        self.latest = {}
         self._listener_counters = counters
 
     def add(

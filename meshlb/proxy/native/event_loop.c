@@ -355,7 +355,7 @@ FastPath_after_queue(FastPath *self, PyObject *turn)
     Flight *flight = find_queued(self, turn);
     if (flight == NULL)
         return PyErr_Format(PyExc_ValueError, "expected the turn of a flight, found %R", turn);
-    int done = GET(queued, result, turn) == ROOM_OBJECT ? take_turn(self, flight) : 0;
+    int done = AS(QueuedRequest, turn)->result == ROOM_OBJECT ? take_turn(self, flight) : 0;
     if (done < 0 || (!done && resume_python(self, flight) < 0) || send_all_frames(self) < 0)
         return NULL;
     Py_RETURN_NONE;

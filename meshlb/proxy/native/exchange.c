@@ -8,10 +8,9 @@ find_client(Client *client, int fd, PyObject *connection, PyObject *context, PyO
             PyObject *secure)
 {
     *client = (Client){fd, connection, context, address, secure == Py_True};
-    return GET(cache, takes_plans, GET(context, cache, context)) == Py_True &&
-           GET(clients, draining, GET(context, clients, context)) == Py_False &&
-           GET(clients, parking, GET(context, clients, context)) == Py_False &&
-           GET(stream, backlog, connection) == Py_None && is_usable(connection);
+    return cache_of(context)->takes_plans && !clients_of(context)->draining &&
+           !clients_of(context)->parking && GET(stream, backlog, connection) == Py_None &&
+           is_usable(connection);
 }
 
 Flight *

@@ -16,6 +16,7 @@
  *     backend/                           sends requests and reads responses
  *     exchange, flights                  hold the state of exchanges
  *     sockets, tls, tls_callbacks        read and write connections
+ *     structs/                           hold the state that Python works on too
  *     python_objects, span, *syntax      give access to Python's objects, and parse bytes
  */
 
@@ -41,7 +42,7 @@ static struct PyModuleDef module = {
     .m_methods = module_methods,
 };
 
-/* The only symbol that the library exports. */
+/* The library exports only this and `PyInit__structs`. */
 PyMODINIT_FUNC PyInit__fast_path(void);
 
 PyMODINIT_FUNC

@@ -12,6 +12,8 @@ OBJECTS(DEFINE_OBJECT)
 
 #define DEFINE_CLASS(owner, name, module) PyObject *owner##_class;
 CLASSES(DEFINE_CLASS)
+#define DEFINE_STRUCT_CLASS(Name, module) PyObject *Name##_class;
+STRUCTS(DEFINE_STRUCT_CLASS)
 PyObject *socket_class, *ssl_class;
 
 static PyObject *
@@ -68,6 +70,25 @@ find_slot(PyObject *type, const char *name, Py_ssize_t *offset)
     return 0;
 }
 
+/* Fetches the classes of the structs, and checks their fields; -1 with an exception. */
+static int
+find_structs(void)
+{
+#define AS_TEXT(type, name) #name ":" #type " "
+#define LIST_STRUCT(Name, module) {&Name##_class, "meshlb." module, #Name, Name##_FIELDS(AS_TEXT)},
+    const struct {
+        PyObject **class;
+        const char *module, *name, *fields;
+    } all[] = {STRUCTS(LIST_STRUCT)};
+    for (size_t i = 0; i < Py_ARRAY_LENGTH(all); i++) {
+        PyObject *class = *all[i].class = import_attribute(all[i].module, all[i].name);
+        if (class == NULL ||
+            succeeded(PyObject_CallFunction(check_struct_OBJECT, "Os", class, all[i].fields)) < 0)
+            return -1;
+    }
+    return 0;
+}
+
 int
 find_slots(void)
 {
@@ -83,7 +104,7 @@ find_slots(void)
     if ((ssl_class = import_attribute("_ssl", "_SSLSocket")) == NULL)
         PyErr_Clear();
     socket_class = import_attribute("socket", "socket");
-    return socket_class == NULL ? -1 : 0;
+    return socket_class == NULL ? -1 : find_structs();
 }
 
 int

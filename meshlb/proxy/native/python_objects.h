@@ -7,6 +7,7 @@
 #pragma once
 
 #include "span.h"
+#include "structs/all.h"
 
 /* The numbers that Python defines: type, name, module. */
 /* clang-format off */
@@ -64,6 +65,7 @@ LIMITS(DECLARE_LIMIT)
 /* The other objects that Python defines: name, module. */
 /* clang-format off */
 #define OBJECTS(OBJECT) \
+    OBJECT(check_struct, "native") \
     OBJECT(Do, "proxy.plans.steps") \
     OBJECT(Count, "proxy.plans.steps") \
     OBJECT(Fact, "proxy.plans.facts") \
@@ -124,27 +126,14 @@ int import_constants(void);
     CLASS(departure, GracefulClose, "proxy.http2.graceful_close") \
     CLASS(session, Http2Session, "core.protocols.http2.session") \
     CLASS(decoder, Decoder, "core.protocols.http2.hpack") \
-    CLASS(turns, BackendTurns, "proxy.decision_cache.backend_turns") \
-    CLASS(decisions, Decisions, "proxy.decision_cache.decisions") \
-    CLASS(plan, Plan, "proxy.plans.steps") \
     CLASS(exchange, Exchange, "proxy.exchange.exchange") \
     CLASS(upstream, Upstream, "upstream.connections.http1") \
     CLASS(place, Http2Upstream, "upstream.connections.http2") \
     CLASS(shared, SharedConnection, "upstream.connections.http2") \
     CLASS(backend, Backend, "upstream.backend") \
-    CLASS(capacity, Capacity, "upstream.queueing") \
-    CLASS(queued, QueuedRequest, "upstream.queueing") \
-    CLASS(paths, Paths, "proxy.routing.route_matching") \
     CLASS(expression, Expression, "core.expressions") \
     CLASS(route, Route, "proxy.routing.route") \
-    CLASS(context, ListenerContext, "proxy.context.listener_context") \
-    CLASS(clients, ListenerClients, "proxy.admission.client_register") \
-    CLASS(cache, DecisionCache, "proxy.decision_cache.invalidation") \
-    CLASS(recorder, RequestRecorder, "proxy.context.request_recorder") \
-    CLASS(requests, RequestCounts, "proxy.logs.request_counts") \
-    CLASS(latest, Latest, "proxy.logs.request_counts") \
-    CLASS(limit, Limit, "core.rate_limits") \
-    CLASS(bucket, Bucket, "core.rate_limits")
+    CLASS(context, ListenerContext, "proxy.context.listener_context")
 /* clang-format on */
 
 #define DECLARE_CLASS(owner, name, module) extern PyObject *owner##_class;
@@ -183,37 +172,17 @@ extern PyObject *ssl_class;    /* The class of `TlsChannel.tls`. */
     SLOT(shared, _owner) SLOT(shared, is_deaf) SLOT(shared, has_had_reset) SLOT(backend, reserved) \
     SLOT(decoder, _table) SLOT(decoder, _table_bytes) SLOT(decoder, _room_bytes) \
     SLOT(decoder, _list_bytes_max) SLOT(decoder, _decoded) \
-    SLOT(turns, secure) SLOT(turns, prepared) SLOT(turns, until) SLOT(exchange, kept) \
+    SLOT(exchange, kept) \
     SLOT(upstream, idle_s_max) SLOT(upstream, reused) SLOT(upstream, connect_s) \
     SLOT(upstream, backend) SLOT(upstream, is_private) SLOT(backend, announces) \
     SLOT(connection, announced) SLOT(http2, announced) \
     SLOT(backend, idle) SLOT(backend, connections) SLOT(backend, shared_count) \
     SLOT(backend, name) SLOT(backend, takes_pinned) SLOT(backend, whole) \
     SLOT(backend, spreads) SLOT(backend, failures) \
-    SLOT(backend, capacity) SLOT(capacity, waiting) SLOT(capacity, roaming) \
-    SLOT(capacity, will_admit) \
-    SLOT(capacity, part) SLOT(capacity, part_until) SLOT(queued, owner) SLOT(queued, result) \
-    SLOT(paths, _exact) SLOT(paths, _prefixes) SLOT(paths, _depth) SLOT(paths, _beginnings) \
-    SLOT(paths, _patterns) SLOT(paths, work_per_path_byte) SLOT(paths, work_per_head_byte) \
+    SLOT(backend, capacity) \
     SLOT(expression, beginning) SLOT(expression, search) \
     SLOT(route, next_at_place) SLOT(route, plan) SLOT(route, name) \
-    SLOT(plan, conditions) SLOT(plan, request) SLOT(plan, response) SLOT(plan, log) \
-    SLOT(plan, switch) \
-    SLOT(decisions, sessions) SLOT(decisions, answers) SLOT(decisions, nowhere) \
-    SLOT(decisions, moves) SLOT(decisions, counts) SLOT(decisions, only) SLOT(decisions, hosts) \
-    SLOT(decisions, closes) SLOT(decisions, cookie_names) SLOT(decisions, has_proxies) \
-    SLOT(decisions, head_bytes_max) \
-    SLOT(context, clients) SLOT(context, cache) SLOT(context, recorder) \
-    SLOT(clients, draining) SLOT(clients, parking) SLOT(cache, decisions) SLOT(cache, takes_plans) \
-    SLOT(recorder, access_log) SLOT(recorder, requests) \
-    SLOT(recorder, logs_from_status) SLOT(recorder, logs_beyond_s) \
-    SLOT(requests, latest) \
-    SLOT(latest, quick) SLOT(latest, quick_s) SLOT(latest, quick_bytes) SLOT(latest, ended) \
-    SLOT(latest, served) SLOT(latest, errors) \
-    SLOT(limit, _buckets) SLOT(limit, _rate_per_s) SLOT(limit, _brim) SLOT(limit, _credit_max) \
-    SLOT(limit, _calm) SLOT(limit, _warm) SLOT(limit, _heat_max) \
-    SLOT(bucket, at) SLOT(bucket, level) SLOT(bucket, credit) SLOT(bucket, heat) \
-    SLOT(bucket, untold) SLOT(bucket, is_news)
+    SLOT(context, clients) SLOT(context, cache) SLOT(context, recorder)
 /* clang-format on */
 
 #define DECLARE(owner, name) Py_ssize_t owner##_##name;
@@ -271,6 +240,24 @@ int set_integer(PyObject *object, Py_ssize_t offset, long long value);
 #define SET_INTEGER(owner, name, object, value) set_integer(object, offsets.owner##_##name, value)
 #define ADD_INTEGER(owner, name, object, by) \
     SET_INTEGER(owner, name, object, INTEGER(owner, name, object) + (by))
+
+static inline ListenerClients *
+clients_of(PyObject *context)
+{
+    return AS(ListenerClients, GET(context, clients, context));
+}
+
+static inline DecisionCache *
+cache_of(PyObject *context)
+{
+    return AS(DecisionCache, GET(context, cache, context));
+}
+
+static inline RequestRecorder *
+recorder_of(PyObject *context)
+{
+    return AS(RequestRecorder, GET(context, recorder, context));
+}
 
 static inline Span
 span_of(PyObject *bytes)

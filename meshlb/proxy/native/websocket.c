@@ -22,7 +22,7 @@ write_switch(FastPath *self, Flight *flight, size_t size, Switch *accepted)
         return NULL;
     head.limit = head.end; /* A step that lengthens the head leaves the response to Python. */
     flight->response = (Response){.status = SWITCHING_PROTOCOLS, .may_begin_login = 1};
-    PyObject *steps = GET(plan, switch, GET(route, plan, flight->facts.route));
+    PyObject *steps = AS(Plan, GET(route, plan, flight->facts.route))->switching;
     if (take_response_steps(self, flight, &head, steps) <= 0 || head.is_for_python)
         return NULL;
     return end_switch(append(head.end, cookie_lines.at, cookie_lines.size), accepted);
@@ -55,7 +55,7 @@ switch_to_websocket(FastPath *self, Flight *flight, size_t size)
     if (!size || counts == NULL)
         return 0;
     Span id; /* The line at the tunnel's end must have the same one, even if Python logs the 101. */
-    if (GET(plan, log, GET(route, plan, flight->facts.route)) != Py_None &&
+    if (AS(Plan, GET(route, plan, flight->facts.route))->log != Py_None &&
         !read_request_id(&self->scratch, &flight->facts, &id))
         return 0;
     Switch accepted;

@@ -7,6 +7,7 @@ know options: each filter and action names its own steps.
 from enum import IntEnum, auto
 from typing import Any, NamedTuple
 
+from meshlb.native import c_struct
 from meshlb.proxy.plans.facts import Template
 from meshlb.records import dataclass
 
@@ -117,6 +118,7 @@ class Question(NamedTuple):
     """The function that decides on a `PlanRequest`."""
 
 
+@c_struct
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
     """What happens to the requests of one route.
@@ -125,7 +127,7 @@ class Plan:
         conditions: says whether the route takes a request for its place; None: it takes all.
         request: the steps for a request. The last one is `SEND`, `ANSWER` or `LEAVE`.
         response: the steps for the head of its response.
-        switch: those for a 101, which Python forwards if one of them asks.
+        switching: those for a 101, which Python forwards if one of them asks.
         log: the line for the access log; None: there is no log.
         obstacle: the option because of which Python carries all requests; empty: there is none.
     """
@@ -133,7 +135,7 @@ class Plan:
     conditions: Question | None = None
     request: tuple[Step, ...]
     response: tuple[Step, ...] = ()
-    switch: tuple[Step, ...] = ()
+    switching: tuple[Step, ...] = ()
     log: Template | None = None
     obstacle: str = ""
 

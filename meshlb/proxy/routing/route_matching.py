@@ -36,6 +36,7 @@ from meshlb.core.protocols.tls.client_identity import server_name_of
 from meshlb.core.protocols.tls.names_and_tickets import DNS_NAME_BYTES_MAX
 from meshlb.core.rate_limits import Limit
 from meshlb.model import PoolName
+from meshlb.native import c_struct
 from meshlb.proxy.actions.acme_challenge import token_of
 from meshlb.proxy.actions.fixed_answer import FixedAnswer
 from meshlb.proxy.actions.redirect import Redirect
@@ -416,6 +417,7 @@ class PathKind(IntEnum):
     PREFIX = 3
 
 
+@c_struct
 class Paths:
     """The routes of one host; the fast path searches them as `matching` does.
 
@@ -423,6 +425,14 @@ class Paths:
         work_per_path_byte, work_per_head_byte: the sums of `sizes_of`. The fast path searches the
             routes itself if these prove that a request is within its `RegexBudget`.
     """
+
+    _exact: dict[bytes, Route]
+    _prefixes: dict[bytes, Route]
+    _depth: int
+    _beginnings: list[tuple[bytes, Route]]
+    _patterns: list[tuple[list[bytes] | Expression | bytes, Route, int]]
+    work_per_path_byte: int
+    work_per_head_byte: int
 
     __slots__ = (
         "_beginnings",
@@ -436,15 +446,15 @@ class Paths:
 
     def __init__(self) -> None:
         """Start without routes."""
-        self._beginnings: list[tuple[bytes, Route]] = []
-        self._exact: dict[bytes, Route] = {}
-        self._patterns: list[tuple[list[bytes] | Expression | bytes, Route, int]] = []
+        self._beginnings = []
+        self._exact = {}
+        self._patterns = []
         """The routes whose order matters, each with its `PathKind`.
 
         Patterns are given as the text between their stars or as expressions, all others as their
         paths.
         """
-        self._prefixes: dict[bytes, Route] = {}
+        self._prefixes = {}
         self._depth = 0
         self.work_per_path_byte = self.work_per_head_byte = 0
 

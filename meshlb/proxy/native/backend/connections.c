@@ -19,9 +19,9 @@ static int
 is_awaited(PyObject *whole)
 {
     PyObject *capacity = GET(backend, capacity, whole);
-    return capacity != Py_None && GET(capacity, will_admit, capacity) == Py_False &&
-           (PyDict_GET_SIZE(GET(capacity, waiting, capacity)) ||
-            PyDict_GET_SIZE(GET(capacity, roaming, capacity)));
+    return capacity != Py_None && !AS(Capacity, capacity)->will_admit &&
+           (PyDict_GET_SIZE(AS(Capacity, capacity)->waiting) ||
+            PyDict_GET_SIZE(AS(Capacity, capacity)->roaming));
 }
 
 int
@@ -30,10 +30,10 @@ has_room(FastPath *self, PyObject *whole)
     PyObject *capacity = GET(backend, capacity, whole);
     if (capacity == Py_None)
         return 1;
-    if (PyDict_GET_SIZE(GET(capacity, waiting, capacity)))
+    if (PyDict_GET_SIZE(AS(Capacity, capacity)->waiting))
         return 0;
-    if (self->now_s < NUMBER(capacity, part_until, capacity) &&
-        INTEGER(backend, connections, whole) < NUMBER(capacity, part, capacity))
+    if (self->now_s < AS(Capacity, capacity)->part_until &&
+        INTEGER(backend, connections, whole) < AS(Capacity, capacity)->part)
         return 1;
     PyObject *is_full = PyObject_GetAttr(capacity, IS_FULL_OBJECT);
     Py_XDECREF(is_full);

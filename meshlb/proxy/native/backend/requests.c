@@ -129,7 +129,7 @@ Flight *
 find_queued(FastPath *self, PyObject *turn)
 {
     PyObject *owner =
-        (PyObject *)Py_TYPE(turn) == queued_class ? GET(queued, owner, turn) : Py_None;
+        (PyObject *)Py_TYPE(turn) == QueuedRequest_class ? AS(QueuedRequest, turn)->owner : Py_None;
     if (!PyObject_TypeCheck(owner, (PyTypeObject *)stream_class))
         return NULL;
     Flight *flight = flight_at(self, INTEGER(stream, fd, owner));

@@ -15,11 +15,9 @@ counts_to_end(const Flight *flight)
 {
     PyObject *context = flight->context, *backend = PyTuple_GET_ITEM(flight->session, BACKEND);
     PyObject *counts = PyDict_GetItemWithError(
-        GET(requests, latest, GET(recorder, requests, GET(context, recorder, context))),
-        GET(backend, whole, backend));
-    int may_end = counts != NULL && PyList_GET_SIZE(GET(latest, ended, counts)) < ENDED_MAX &&
-                  GET(clients, draining, GET(context, clients, context)) == Py_False &&
-                  GET(clients, parking, GET(context, clients, context)) == Py_False &&
+        AS(RequestCounts, recorder_of(context)->requests)->latest, GET(backend, whole, backend));
+    int may_end = counts != NULL && PyList_GET_SIZE(AS(Latest, counts)->ended) < ENDED_MAX &&
+                  !clients_of(context)->draining && !clients_of(context)->parking &&
                   GET(backend, takes_pinned, backend) == Py_True &&
                   PyList_GET_SIZE(GET(backend, idle, backend)) < IDLE_CONNECTIONS_MAX;
     return may_end ? counts : NULL;
@@ -61,7 +59,7 @@ count_outcome(const Flight *flight, PyObject *counts)
     PyObject *route = GET(route, name, flight->facts.route);
     const int status = flight->response.status;
     PyObject *by_key =
-        status < ERRORS_FROM ? GET(latest, served, counts) : GET(latest, errors, counts);
+        status < ERRORS_FROM ? AS(Latest, counts)->served : AS(Latest, counts)->errors;
     PyObject *key = status < ERRORS_FROM ? Py_NewRef(route) : Py_BuildValue("Oi", route, status);
     if (key == NULL)
         return -1;
@@ -79,13 +77,14 @@ count_exchange(FastPath *self, const Flight *flight, PyObject *counts)
     const Response *response = &flight->response;
     double took_s = self->now_s - flight->asked_at;
     if (response->status == QUICK_STATUS && took_s <= QUICK_S && !flight->body_bytes &&
-        flight->answered_at == self->now_s)
-        return ADD_INTEGER(latest, quick, counts, 1) < 0 ||
-                       SET_NUMBER(latest, quick_s, counts,
-                                  NUMBER(latest, quick_s, counts) + took_s) < 0
-                   ? -1
-                   : ADD_INTEGER(latest, quick_bytes, counts, response->body_bytes);
-    PyObject *all = GET(latest, ended, counts);
+        flight->answered_at == self->now_s) {
+        Latest *latest = AS(Latest, counts);
+        latest->quick++;
+        latest->quick_s += took_s;
+        latest->quick_bytes += (long long)response->body_bytes;
+        return 0;
+    }
+    PyObject *all = AS(Latest, counts)->ended;
     PyObject *ended =
         Py_BuildValue("(iddOnn)", response->status, flight->asked_at, flight->answered_at,
                       self->now, (Py_ssize_t)flight->body_bytes, (Py_ssize_t)response->body_bytes);
@@ -93,8 +92,8 @@ count_exchange(FastPath *self, const Flight *flight, PyObject *counts)
     Py_XDECREF(ended);
     if (result < 0 || PyList_GET_SIZE(all) < ENDED_MAX)
         return result;
-    return succeeded(PyObject_CallMethod(
-        GET(recorder, requests, GET(context, recorder, flight->context)), "take", "O", counts));
+    return succeeded(
+        PyObject_CallMethod(recorder_of(flight->context)->requests, "take", "O", counts));
 }
 
 int

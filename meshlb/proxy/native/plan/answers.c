@@ -26,12 +26,11 @@ log_ending(FastPath *self, Facts *facts, Ending ending, double ago_s)
 {
     if (facts->trace.is_sampled)
         return end_sampled(self, facts, &ending);
-    PyObject *template = GET(plan, log, GET(route, plan, facts->route));
-    PyObject *log = GET(recorder, access_log, GET(context, recorder, facts->context));
+    PyObject *template = AS(Plan, GET(route, plan, facts->route))->log;
+    PyObject *log = recorder_of(facts->context)->access_log;
     if (template == Py_None || log == Py_None ||
-        (ending.status <
-             INTEGER(recorder, logs_from_status, GET(context, recorder, facts->context)) &&
-         ending.total_s <= NUMBER(recorder, logs_beyond_s, GET(context, recorder, facts->context))))
+        (ending.status < recorder_of(facts->context)->logs_from_status &&
+         ending.total_s <= recorder_of(facts->context)->logs_beyond_s))
         return 0;
     struct timespec now;
     clock_gettime(CLOCK_REALTIME, &now);

@@ -6,7 +6,7 @@
 inline int
 count(const Facts *facts, Count what)
 {
-    numbers_of(GET(decisions, counts, decisions_of(facts)))[what]++;
+    numbers_of(decisions_of(facts)->counts)[what]++;
     return 0;
 }
 
@@ -28,7 +28,7 @@ decide(FastPath *self, Facts *facts, PyObject *question)
     PyObject *key = make_key(self, facts, PyTuple_GET_ITEM(question, QUESTION_KEY), &has_value);
     if (key == NULL)
         return NULL;
-    PyObject *answer = PyDict_GetItem(GET(decisions, answers, decisions_of(facts)), key);
+    PyObject *answer = PyDict_GetItem(decisions_of(facts)->answers, key);
     PyObject *decision = NULL;
     if (answer != NULL && self->now_s < PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(answer, ANSWER_UNTIL)))
         decision = Py_NewRef(PyTuple_GET_ITEM(answer, ANSWER_DECISION));
@@ -62,9 +62,9 @@ takes_request(Search *search, PyObject *route)
 {
     RouteSearch *whole = (RouteSearch *)search;
     PyObject *plan = use_route(whole->facts, route);
-    if (plan == NULL || GET(plan, conditions, plan) == Py_None)
+    if (plan == NULL || AS(Plan, plan)->conditions == Py_None)
         return plan == NULL ? -1 : 1;
-    PyObject *takes = decide(whole->self, whole->facts, GET(plan, conditions, plan));
+    PyObject *takes = decide(whole->self, whole->facts, AS(Plan, plan)->conditions);
     int result = takes == NULL ? -1 : takes == Py_True;
     Py_XDECREF(takes);
     return result;
@@ -73,14 +73,12 @@ takes_request(Search *search, PyObject *route)
 PyObject *
 find_plan(FastPath *self, Facts *facts, Span authority)
 {
-    PyObject *decisions = decisions_of(facts), *only = GET(decisions, only, decisions);
-    if (only != Py_None)
-        return use_route(facts, only);
+    const Decisions *decisions = decisions_of(facts);
+    if (decisions->only != Py_None)
+        return use_route(facts, decisions->only);
     Span path = path_of(&self->scratch, facts);
-    int is_plain =
-        path.at != NULL && !(GET(decisions, closes, decisions) == Py_True && is_ambiguous(path));
-    PyObject *places =
-        is_plain ? look_up(GET(decisions, hosts, decisions), authority.at, authority.size) : NULL;
+    int is_plain = path.at != NULL && !(decisions->closes && is_ambiguous(path));
+    PyObject *places = is_plain ? look_up(decisions->hosts, authority.at, authority.size) : NULL;
     if (places != NULL) {
         RouteSearch search = {{takes_request, NULL}, self, facts};
         int found = 0;
@@ -95,7 +93,7 @@ find_plan(FastPath *self, Facts *facts, Span authority)
         if (found)
             return found < 0 ? NULL : use_route(facts, facts->route);
         if (work <= (size_t)WORK_MAX)
-            return use_route(facts, GET(decisions, nowhere, decisions_of(facts)));
+            return use_route(facts, decisions_of(facts)->nowhere);
     }
     PyObject *route = PyErr_Occurred() ? NULL : decide(self, facts, WHICH_ROUTE_OBJECT);
     PyObject *plan = route == NULL ? NULL : use_route(facts, route);
@@ -109,7 +107,7 @@ find_plan(FastPath *self, Facts *facts, Span authority)
 static int
 session_holds(FastPath *self, const Facts *facts, PyObject *session)
 {
-    uint64_t *moves = numbers_of(GET(decisions, moves, decisions_of(facts)));
+    uint64_t *moves = numbers_of(decisions_of(facts)->moves);
     uint64_t of_all = __atomic_load_n(moves, __ATOMIC_ACQUIRE);
     uint64_t of_key = __atomic_load_n(moves + integer_at(session, PLACE), __ATOMIC_ACQUIRE);
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
@@ -123,7 +121,7 @@ session_holds(FastPath *self, const Facts *facts, PyObject *session)
 PyObject *
 find_session(FastPath *self, Facts *facts, PyObject *key, int is_last)
 {
-    PyObject *session = PyDict_GetItem(GET(decisions, sessions, decisions_of(facts)), key);
+    PyObject *session = PyDict_GetItem(decisions_of(facts)->sessions, key);
     if (session != NULL && session_holds(self, facts, session))
         return Py_NewRef(session);
     if (sync_reactor(self) < 0)
@@ -137,9 +135,9 @@ find_session(FastPath *self, Facts *facts, PyObject *key, int is_last)
 PyObject *
 next_turn(FastPath *self, const Facts *facts, PyObject *turns)
 {
-    PyObject *prepared = GET(turns, prepared, turns), *secure = boolean(is_secure(facts));
-    int is_ready = PyList_GET_SIZE(prepared) && self->now_s < NUMBER(turns, until, turns) &&
-                   GET(turns, secure, turns) == secure;
+    PyObject *prepared = AS(BackendTurns, turns)->prepared, *secure = boolean(is_secure(facts));
+    int is_ready = PyList_GET_SIZE(prepared) && self->now_s < AS(BackendTurns, turns)->until &&
+                   boolean(AS(BackendTurns, turns)->secure) == secure;
     if (!is_ready && succeeded(PyObject_CallMethod(turns, "prepare", "OO", self->now, secure)) < 0)
         return NULL;
     Py_ssize_t size = PyList_GET_SIZE(prepared);

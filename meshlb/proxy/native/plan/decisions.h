@@ -24,10 +24,10 @@
     (facts)->request_id, (Py_ssize_t)(facts)->request_id_bytes, user_of(facts).at, \
         (Py_ssize_t)user_of(facts).size
 
-static inline PyObject *
+static inline Decisions *
 decisions_of(const Facts *facts)
 {
-    return GET(cache, decisions, GET(context, cache, facts->context));
+    return AS(Decisions, cache_of(facts->context)->decisions);
 }
 
 static inline uint64_t *

@@ -84,8 +84,8 @@ matches_path(PyObject *pattern, Span path, Py_ssize_t index, Span *part)
 inline size_t
 most_work(PyObject *paths, Span path, Span head)
 {
-    return path.size * INTEGER(paths, work_per_path_byte, paths) +
-           head.size * INTEGER(paths, work_per_head_byte, paths);
+    return path.size * AS(Paths, paths)->work_per_path_byte +
+           head.size * AS(Paths, paths)->work_per_head_byte;
 }
 
 /* The kinds of paths, as `route_matching.py` numbers them. */
@@ -140,14 +140,14 @@ int
 try_paths(Search *search, PyObject *paths, Span path)
 {
     assert(path.size > 0 && path.at[0] == '/');
-    PyObject *exact = GET(paths, _exact, paths), *patterns = GET(paths, _patterns, paths);
-    PyObject *prefixes = GET(paths, _prefixes, paths), *beginnings = GET(paths, _beginnings, paths);
+    PyObject *exact = AS(Paths, paths)->_exact, *patterns = AS(Paths, paths)->_patterns;
+    PyObject *prefixes = AS(Paths, paths)->_prefixes, *beginnings = AS(Paths, paths)->_beginnings;
     int found = PyDict_GET_SIZE(exact) ? try_place(search, look_up(exact, path.at, path.size)) : 0;
     for (Py_ssize_t i = 0; !found && i < PyList_GET_SIZE(patterns); i++)
         if ((found = is_path_for(PyList_GET_ITEM(patterns, i), path)) > 0)
             found = try_place(search, PyTuple_GET_ITEM(PyList_GET_ITEM(patterns, i), 1));
     size_t end = 0;
-    long depth = INTEGER(paths, _depth, paths);
+    long depth = AS(Paths, paths)->_depth;
     while (end < path.size && (path.at[end] != '/' || depth--))
         end++;
     Py_ssize_t next = 0;

@@ -5,38 +5,33 @@
 int
 admit(PyObject *limit, PyObject *key, PyObject *now, int *is_beyond)
 {
-    PyObject *bucket = PyDict_GetItemWithError(GET(limit, _buckets, limit), key);
-    if (bucket == NULL)
+    const Limit *terms = AS(Limit, limit);
+    PyObject *found = PyDict_GetItemWithError(terms->_buckets, key);
+    if (found == NULL)
         return PyErr_Occurred() ? -1 : 0;
-    double level = NUMBER(bucket, level, bucket), credit = NUMBER(bucket, credit, bucket);
-    double heat = NUMBER(bucket, heat, bucket), untold = NUMBER(bucket, untold, bucket);
-    double warm = NUMBER(limit, _warm, limit);
-    double leaks =
-        (PyFloat_AsDouble(now) - NUMBER(bucket, at, bucket)) * NUMBER(limit, _rate_per_s, limit);
-    int is_news = GET(bucket, is_news, bucket) == Py_True, is_later = leaks > 0;
-    if (is_later) {
-        level -= leaks;
-        if (level < 0) {
-            credit = Py_MIN(credit - level, NUMBER(limit, _credit_max, limit));
-            level = 0;
+    Bucket *bucket = AS(Bucket, found), next = *bucket;
+    double now_s = PyFloat_AsDouble(now), leaks = (now_s - next.at) * terms->_rate_per_s;
+    if (leaks > 0) {
+        next.at = now_s;
+        next.level -= leaks;
+        if (next.level < 0) {
+            next.credit = Py_MIN(next.credit - next.level, terms->_credit_max);
+            next.level = 0;
         }
-        heat = Py_MAX(heat - leaks * NUMBER(limit, _calm, limit), 0);
-        if (!is_news)
-            untold = Py_MAX(untold - leaks, 0);
+        if (terms->_warm)
+            next.heat = Py_MAX(next.heat - leaks * terms->_calm, 0);
+        if (terms->_warm && !next.is_news)
+            next.untold = Py_MAX(next.untold - leaks, 0);
     }
-    heat = Py_MIN(heat + 1, NUMBER(limit, _heat_max, limit));
-    *is_beyond = level > NUMBER(limit, _brim, limit);
-    if (*is_beyond || (warm && heat > warm && !is_news) || PyErr_Occurred())
-        return PyErr_Occurred() ? -1 : 0;
-    if (is_later)
-        SET(bucket, at, bucket, now);
-    if (SET_NUMBER(bucket, level, bucket, level + 1) < 0 ||
-        (credit != NUMBER(bucket, credit, bucket) &&
-         SET_NUMBER(bucket, credit, bucket, credit) < 0))
-        return -1;
-    if (warm && (SET_NUMBER(bucket, heat, bucket, heat) < 0 ||
-                 SET_NUMBER(bucket, untold, bucket, untold + 1) < 0))
-        return -1;
+    *is_beyond = next.level > terms->_brim;
+    next.level += 1;
+    if (terms->_warm) {
+        next.heat = Py_MIN(next.heat + 1, terms->_heat_max);
+        next.untold += 1;
+    }
+    if (*is_beyond || (terms->_warm && next.heat > terms->_warm && !next.is_news))
+        return 0;
+    *bucket = next;
     return 1;
 }
 

@@ -171,7 +171,7 @@ choose_and_send(FastPath *self, Passage *passage, PyObject *template, PyObject *
     int done = 0;
     if (session == Py_None)
         count(facts, passage->has_issued_id ? COUNT_ISSUED_ID : COUNT_NEW_PIN);
-    else if ((!has_key && drop_last(GET(turns, prepared, turns)) < 0) ||
+    else if ((!has_key && drop_last(AS(BackendTurns, turns)->prepared) < 0) ||
              use_version(passage, session) < 0)
         done = -1;
     else if ((done = send_to_backend(self, passage->client, session, passage->outgoing)) >= 0)
@@ -249,7 +249,7 @@ take_request_step(FastPath *self, Passage *passage, PyObject *step)
 static int
 describe_client(FastPath *self, Facts *facts, Head *head, Span authority)
 {
-    if (GET(decisions, has_proxies, decisions_of(facts)) == Py_False) {
+    if (!decisions_of(facts)->has_proxies) {
         head->end = write_client(head->end, span_of(facts->peer), is_secure(facts), authority);
         return 1;
     }
@@ -272,7 +272,7 @@ follow_plan(FastPath *self, Passage *passage)
     PyObject *plan = find_plan(self, passage->facts, authority);
     if (plan == NULL)
         return -1;
-    PyObject *steps = Py_NewRef(GET(plan, request, plan)); /* A split changes the route. */
+    PyObject *steps = Py_NewRef(AS(Plan, plan)->request); /* A split changes the route. */
     for (Py_ssize_t i = 0; done > 0 && !passage->is_answered && i < PyTuple_GET_SIZE(steps); i++)
         done = take_request_step(self, passage, PyTuple_GET_ITEM(steps, i));
     if (done > 0 && !passage->is_answered && passage->outgoing->request.drops_upgrade)
@@ -287,7 +287,7 @@ follow_plan(FastPath *self, Passage *passage)
 static char *
 write_cookies_of_host(PyObject *decisions, Request *request, char *out)
 {
-    PyObject *names = GET(decisions, cookie_names, decisions);
+    PyObject *names = AS(Decisions, decisions)->cookie_names;
     if (!request->cookie_count)
         return write_cookies(request, NO_SPAN, out);
     if (PyBytes_Check(names))
@@ -307,7 +307,7 @@ write_cookies_of_host(PyObject *decisions, Request *request, char *out)
 int
 read_outgoing(FastPath *self, const Client *client, Span message, Outgoing *outgoing)
 {
-    PyObject *decisions = GET(cache, decisions, GET(context, cache, client->context));
+    PyObject *decisions = cache_of(client->context)->decisions;
     Request *request = &outgoing->request;
     request->key = self->key;
     char *end = read_request(message.at, message.size, self->out, request);
@@ -315,7 +315,7 @@ read_outgoing(FastPath *self, const Client *client, Span message, Outgoing *outg
         return 0;
     outgoing->head = (Span){message.at, message.size - request->body.size};
     outgoing->unsent = (Span){self->out, end - self->out};
-    return outgoing->head.size <= (size_t)INTEGER(decisions, head_bytes_max, decisions);
+    return outgoing->head.size <= (size_t)AS(Decisions, decisions)->head_bytes_max;
 }
 
 int
@@ -323,9 +323,7 @@ forward_request(FastPath *self, const Client *client, Outgoing *outgoing)
 {
     Facts facts = {.head = outgoing->head,
                    .context = Py_NewRef(client->context),
-                   .route =
-                       Py_NewRef(GET(decisions, nowhere,
-                                     GET(cache, decisions, GET(context, cache, client->context)))),
+                   .route = Py_NewRef(AS(Decisions, cache_of(client->context)->decisions)->nowhere),
                    .peer = Py_NewRef(client->address),
                    .is_peer_secure = client->is_secure,
                    .is_http2 = (PyObject *)Py_TYPE(client->connection) == http2_class,

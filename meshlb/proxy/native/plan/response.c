@@ -133,7 +133,7 @@ read_first_piece(FastPath *self, Flight *flight, size_t size, Piece *piece)
                  .limit = self->out + out_bytes() - READ_BYTES - ENDING_ROOM};
     piece->body = (Span){self->in + received_head.size, response->body_bytes};
     PyObject *plan = GET(route, plan, flight->facts.route);
-    int done = take_response_steps(self, flight, &head, GET(plan, response, plan));
+    int done = take_response_steps(self, flight, &head, AS(Plan, plan)->response);
     if (done > 0 && (head.is_for_python || (ptrdiff_t)cookie_lines.size > head.limit - head.end))
         done = ask_for_response(self, flight, received_head, &head, &piece->body);
     else if (done > 0)

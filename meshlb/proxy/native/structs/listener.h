@@ -1,0 +1,49 @@
+/* The state of a listener: its remembered decisions, its clients and its counts. */
+
+#pragma once
+
+#include "struct.h"
+
+#define Decisions_FIELDS(F) \
+    F(dict, sessions) \
+    F(dict, answers) \
+    F(memoryview, moves) \
+    F(memoryview, counts) \
+    F(object, only) \
+    F(object, nowhere) \
+    F(dict, hosts) \
+    F(bool, closes) \
+    F(object, cookie_names) \
+    F(bool, has_proxies) \
+    F(int, head_bytes_max)
+STRUCT(Decisions);
+
+#define DecisionCache_FIELDS(F) \
+    F(object, decisions) \
+    F(bool, takes_plans)
+STRUCT(DecisionCache);
+
+#define ListenerClients_FIELDS(F) \
+    F(bool, draining) \
+    F(bool, parking)
+STRUCT(ListenerClients);
+
+#define RequestRecorder_FIELDS(F) \
+    F(object, requests) \
+    F(object, access_log) \
+    F(int, logs_from_status) \
+    F(float, logs_beyond_s)
+STRUCT(RequestRecorder);
+
+#define RequestCounts_FIELDS(F) \
+    F(dict, latest)
+STRUCT(RequestCounts);
+
+#define Latest_FIELDS(F) \
+    F(int, quick) \
+    F(float, quick_s) \
+    F(int, quick_bytes) \
+    F(list, ended) \
+    F(dict, served) \
+    F(dict, errors)
+STRUCT(Latest);

@@ -1,0 +1,29 @@
+/* The index that finds a route, its plan, and the backends that it uses next. */
+
+#pragma once
+
+#include "struct.h"
+
+#define Paths_FIELDS(F) \
+    F(dict, _exact) \
+    F(dict, _prefixes) \
+    F(int, _depth) \
+    F(list, _beginnings) \
+    F(list, _patterns) \
+    F(int, work_per_path_byte) \
+    F(int, work_per_head_byte)
+STRUCT(Paths);
+
+#define Plan_FIELDS(F) \
+    F(tuple_or_none, conditions) \
+    F(tuple, request) \
+    F(tuple, response) \
+    F(tuple, switching) \
+    F(tuple_or_none, log)
+STRUCT(Plan);
+
+#define BackendTurns_FIELDS(F) \
+    F(list, prepared) \
+    F(float, until) \
+    F(bool, secure)
+STRUCT(BackendTurns);
