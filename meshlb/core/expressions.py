@@ -144,6 +144,9 @@ class Expression:
         search: returns the `Span` of the match and of each group, for a text, a start and an end.
     """
 
+    beginning: bytes
+    search: Callable[[bytes, int, int], Sequence[Span]]
+
     __slots__ = ("__weakref__", "_is_bounded", "_width", "beginning", "groups", "search", "size")
 
     def __init__(self, text: str) -> None:

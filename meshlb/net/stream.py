@@ -79,6 +79,13 @@ class ReactorStream:
         progress_at: monotonic seconds of the last byte read or written.
     """
 
+    _sock: SocketChannel
+    fd: int
+    closed: bool
+    backlog: bytearray | None
+    progress_at: float
+    _tick: int
+
     __slots__ = (
         "_acked_bytes",
         "_interest",
@@ -96,7 +103,7 @@ class ReactorStream:
         self._reactor = reactor
         self._sock = sock
         self.fd = sock.fileno()
-        self.backlog: bytearray | None = None
+        self.backlog = None
         self.closed = False
         self.muted = False
         self.progress_at = reactor.now

@@ -103,6 +103,8 @@ class TunnelEnd(ReactorStream):
 
     peer: "TunnelEnd"
     tunnel: "Tunnel"
+    is_bulky: bool
+    moved_bytes: int
 
     def __init__(self, reactor: Reactor, sock: SocketChannel) -> None:
         super().__init__(reactor, sock)

@@ -131,6 +131,18 @@ class Backend:
             connection, or has exhausted the patience.
     """
 
+    name: BackendName
+    whole: "Backend"
+    takes_pinned: bool
+    spreads: bool
+    announces: ProxyVersion | None
+    idle: list[ReactorStream]
+    reserved: dict[Hashable, list[ReactorStream]]
+    connections: int
+    failures: int
+    shared_count: memoryview | None
+    capacity: Capacity | None
+
     __slots__ = (
         "_admin_state",
         "_dated_state",
@@ -193,7 +205,7 @@ class Backend:
         self.warmth = 1.0
         self.precedence = int(settings.backup), False
         self.is_sticky: bool = settings.sticky
-        self.announces: ProxyVersion | None = settings.proxy_protocol
+        self.announces = settings.proxy_protocol
         self.health: BackendHealthSettings | None = settings.health
         self.connections = 0
         self.elsewhere = self.waiting_elsewhere = 0
@@ -201,15 +213,15 @@ class Backend:
         self.shared_count = None if occupancy is None else occupancy.own
         self._on_change: Callable[[], None] = lambda: None
         self.reason = ""
-        self.idle: list[ReactorStream] = []
-        self.reserved: dict[Hashable, list[ReactorStream]] = {}
+        self.idle = []
+        self.reserved = {}
         self.place: Place | UnixPlace | None = known_place(settings.address)
         self.is_named = self.place is None
         self.endpoints: list[Endpoint] = []
         self.spreads = False
         self.turn: int | None = None
-        self.whole: Backend = self
-        self.capacity: Capacity | None = None
+        self.whole = self
+        self.capacity = None
         self._healthy = True
         self._admin_state = BackendState.UP
         self.presence = DnsPresence.PRESENT

@@ -114,6 +114,7 @@ class TlsChannel(socket.socket):
     )
 
     resumes_until: float
+    records: RecordLayer | None
 
     def __init__(
         self,
@@ -137,7 +138,7 @@ class TlsChannel(socket.socket):
         name = server_name.encode("idna").decode() if server_name is not None else None
         kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
         super().__init__(type=kind, proto=0, fileno=sock.detach())
-        self.records: RecordLayer | None = None
+        self.records = None
         self.host: tuple[bytes, frozenset[bytes]] | None = None
         self.requested_name = ""
         self._was_cut = False

@@ -75,6 +75,10 @@ class ListenerContext:
         has_hurried_pools: the requests of some pools need earlier checks; see `recheck_s_of`.
     """
 
+    clients: ListenerClients
+    cache: DecisionCache
+    recorder: RequestRecorder
+
     __slots__ = (
         "buffers",
         "cache",

@@ -85,6 +85,8 @@ class Exchange(ResponseReceiver):
         download: the response, if it is read ahead of the client.
     """
 
+    kept: PrivateBackendConnection | None
+
     __slots__ = (
         "_changed_body",
         "_decisions",
@@ -124,7 +126,7 @@ class Exchange(ResponseReceiver):
         self._changed_body: ChangedBody | None = None
         self.download: BufferedResponse | None = None
         # Kept for the next request.
-        self.kept: PrivateBackendConnection | None = None
+        self.kept = None
         self._sent_head = b""
         self._sent_request: RequestHead | None = None
 

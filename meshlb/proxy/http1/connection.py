@@ -108,6 +108,12 @@ class Http1Connection(ReactorStream, ClientConnection):
     )
 
     exchange: Exchange
+    phase: ConnectionPhase
+    _phase_since: float
+    _buffer: bytes
+    _ended: bool
+    _is_new: bool
+    _context: ListenerContext
 
     def __init__(
         self, context: ListenerContext, sock: SocketChannel, client: str, ends: AddressPair | None

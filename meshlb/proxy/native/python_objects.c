@@ -55,7 +55,7 @@ import_constants(void)
 SlotOffsets offsets;
 
 static int
-find_slot(PyObject *type, const char *name, Py_ssize_t *offset)
+find_slot(PyObject *type, const char *name, const char *expected, Py_ssize_t *offset)
 {
     PyObject *descriptor = PyObject_GetAttrString(type, name);
     if (descriptor == NULL)
@@ -67,7 +67,9 @@ find_slot(PyObject *type, const char *name, Py_ssize_t *offset)
     }
     *offset = ((PyMemberDescrObject *)descriptor)->d_member->offset;
     Py_DECREF(descriptor);
-    return 0;
+    if (!*expected)
+        return 0;
+    return succeeded(PyObject_CallFunction(check_type_OBJECT, "Oss", type, name, expected));
 }
 
 /* Fetches the classes of the structs, and checks their fields; -1 with an exception. */
@@ -96,8 +98,8 @@ find_slots(void)
     if ((owner##_class = import_attribute("meshlb." module, #name)) == NULL) \
         return -1;
     CLASSES(ASK_CLASS)
-#define FIND(owner, name) \
-    if (find_slot(owner##_class, #name, &offsets.owner##_##name) < 0) \
+#define FIND(owner, name, ...) \
+    if (find_slot(owner##_class, #name, "" #__VA_ARGS__, &offsets.owner##_##name) < 0) \
         return -1;
     SLOTS(FIND)
     /* Without this private class, Python reads and writes TLS; see `net.tls.ssl_internals`. */

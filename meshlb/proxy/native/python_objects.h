@@ -66,6 +66,7 @@ LIMITS(DECLARE_LIMIT)
 /* clang-format off */
 #define OBJECTS(OBJECT) \
     OBJECT(check_struct, "native") \
+    OBJECT(check_type, "native") \
     OBJECT(Do, "proxy.plans.steps") \
     OBJECT(Count, "proxy.plans.steps") \
     OBJECT(Fact, "proxy.plans.facts") \
@@ -141,16 +142,54 @@ CLASSES(DECLARE_CLASS)
 extern PyObject *socket_class; /* The class of sockets without TLS. */
 extern PyObject *ssl_class;    /* The class of `TlsChannel.tls`. */
 
-/* The slots that are read or written here, by the class that has them. */
+/* The slots that are read or written here: class, name, and type as it is annotated. */
 /* clang-format off */
 #define SLOTS(SLOT) \
-    SLOT(stream, _sock) SLOT(stream, fd) SLOT(stream, closed) SLOT(stream, backlog) \
-    SLOT(stream, progress_at) SLOT(stream, _tick) \
-    SLOT(channel, records) \
-    SLOT(tunnel_end, peer) SLOT(tunnel_end, is_bulky) SLOT(tunnel_end, moved_bytes) \
-    SLOT(connection, phase) SLOT(connection, _buffer) SLOT(connection, _ended) \
-    SLOT(connection, _phase_since) SLOT(connection, _context) SLOT(connection, exchange) \
-    SLOT(connection, client) SLOT(connection, secure) SLOT(connection, _is_new) \
+    SLOT(stream, _sock, object) \
+    SLOT(stream, fd, int) \
+    SLOT(stream, closed, bool) \
+    SLOT(stream, backlog, bytearray | None) \
+    SLOT(stream, progress_at, float) \
+    SLOT(stream, _tick, int) \
+    SLOT(channel, records, RecordLayer | None) \
+    SLOT(tunnel_end, peer, TunnelEnd) \
+    SLOT(tunnel_end, is_bulky, bool) \
+    SLOT(tunnel_end, moved_bytes, int) \
+    SLOT(connection, phase, ConnectionPhase) \
+    SLOT(connection, _phase_since, float) \
+    SLOT(connection, _buffer, bytes) \
+    SLOT(connection, _ended, bool) \
+    SLOT(connection, _is_new, bool) \
+    SLOT(connection, _context, ListenerContext) \
+    SLOT(connection, exchange, Exchange) \
+    SLOT(connection, client, bytes) \
+    SLOT(connection, secure, bool) \
+    SLOT(connection, announced, list) \
+    SLOT(exchange, kept, object) \
+    SLOT(upstream, backend, Backend) \
+    SLOT(upstream, reused, bool) \
+    SLOT(upstream, is_private, bool) \
+    SLOT(upstream, idle_s_max, float) \
+    SLOT(upstream, connect_s, float) \
+    SLOT(backend, name, str) \
+    SLOT(backend, whole, Backend) \
+    SLOT(backend, takes_pinned, bool) \
+    SLOT(backend, spreads, bool) \
+    SLOT(backend, announces, object) \
+    SLOT(backend, idle, list) \
+    SLOT(backend, reserved, dict) \
+    SLOT(backend, connections, int) \
+    SLOT(backend, failures, int) \
+    SLOT(backend, shared_count, memoryview | None) \
+    SLOT(backend, capacity, Capacity | None) \
+    SLOT(expression, beginning, bytes) \
+    SLOT(expression, search, Callable) \
+    SLOT(route, name, str) \
+    SLOT(route, plan, Plan | None) \
+    SLOT(route, next_at_place, Route | None) \
+    SLOT(context, clients, ListenerClients) \
+    SLOT(context, cache, DecisionCache) \
+    SLOT(context, recorder, RequestRecorder) \
     SLOT(http2, session) SLOT(http2, context) SLOT(http2, client) SLOT(http2, secure) \
     SLOT(http2, _departure) SLOT(http2, _head_due_at) SLOT(http2, _writers) \
     SLOT(request_stream, stream_id) SLOT(request_stream, send_window) SLOT(request_stream, closed) \
@@ -169,23 +208,13 @@ extern PyObject *ssl_class;    /* The class of `TlsChannel.tls`. */
     SLOT(session, _next) SLOT(session, _last_data) SLOT(session, streams_max) \
     SLOT(session, fields_bytes_max) \
     SLOT(place, shared) SLOT(shared, session) SLOT(shared, places) SLOT(shared, _spare) \
-    SLOT(shared, _owner) SLOT(shared, is_deaf) SLOT(shared, has_had_reset) SLOT(backend, reserved) \
+    SLOT(shared, _owner) SLOT(shared, is_deaf) SLOT(shared, has_had_reset) \
     SLOT(decoder, _table) SLOT(decoder, _table_bytes) SLOT(decoder, _room_bytes) \
     SLOT(decoder, _list_bytes_max) SLOT(decoder, _decoded) \
-    SLOT(exchange, kept) \
-    SLOT(upstream, idle_s_max) SLOT(upstream, reused) SLOT(upstream, connect_s) \
-    SLOT(upstream, backend) SLOT(upstream, is_private) SLOT(backend, announces) \
-    SLOT(connection, announced) SLOT(http2, announced) \
-    SLOT(backend, idle) SLOT(backend, connections) SLOT(backend, shared_count) \
-    SLOT(backend, name) SLOT(backend, takes_pinned) SLOT(backend, whole) \
-    SLOT(backend, spreads) SLOT(backend, failures) \
-    SLOT(backend, capacity) \
-    SLOT(expression, beginning) SLOT(expression, search) \
-    SLOT(route, next_at_place) SLOT(route, plan) SLOT(route, name) \
-    SLOT(context, clients) SLOT(context, cache) SLOT(context, recorder)
+    SLOT(http2, announced)
 /* clang-format on */
 
-#define DECLARE(owner, name) Py_ssize_t owner##_##name;
+#define DECLARE(owner, name, ...) Py_ssize_t owner##_##name;
 typedef struct {
     SLOTS(DECLARE)
 } SlotOffsets;

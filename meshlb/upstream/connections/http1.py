@@ -218,6 +218,12 @@ class Upstream(ReactorStream):
     talks_at_once: ClassVar[bool] = False
     """Whether a response may begin while its request is still being sent, as in a gRPC call."""
 
+    backend: Backend
+    reused: bool
+    is_private: bool
+    idle_s_max: float
+    connect_s: float
+
     def __init__(
         self,
         reactor: Reactor,
