@@ -10,6 +10,7 @@ run, or to Redis. `frame` says what a bench is.
 - As deployed: CPU of a request in each row of `deployed` 1.0, in `ingress` and `everything` 0.8;
   with 100,000 sessions, and with two workers, 1.0. A request with one option takes 1.8 of one
   without it, unless it has to compress, read a file or ask a service (`options`).
+- Whole visits at three nodes (`visits`): CPU of each kind 1.0, of HAProxy, nginx or Squid.
 - With buffers, another request waits 1.0 of its time behind nginx (`slow_clients`).
 - WebSockets: added round trip 0.25; CPU at 4,000 messages a second 0.4, saturated 0.9; bulk for a
   second of CPU 2; memory of an idle one with a pin, in the kernel relay, 1,000 bytes.

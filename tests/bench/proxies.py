@@ -24,6 +24,7 @@ from tests.fakes.certificates import Files
 from tests.peers.harness import backends as harness
 from tests.peers.harness.backends import Backend, tool
 from tests.peers.harness.child import PYTHON
+from tests.peers.harness.mesh import Node
 from tests.peers.harness.ports import free_port
 
 CLIENTS = 9_900
@@ -259,15 +260,16 @@ def meshlb(
     return _on_its_core(node, workers)
 
 
-def ask_admin(node: Backend, path: str, method: str = "GET") -> str:
+def ask_admin(node: Backend | Node, path: str, method: str = "GET") -> str:
     """Return the answer of the admin API of a node of meshlb."""
-    admin = tomllib.loads((node.folder / "meshlb.toml").read_text())["admin"]["bind"]
+    config = node.config if isinstance(node, Node) else node.folder / "meshlb.toml"
+    admin = tomllib.loads(config.read_text())["admin"]["bind"]
     request = urllib.request.Request(f"http://{admin}{path}", method=method)
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request) as response:
         return response.read().decode()
 
 
-def samples(node: Backend, metric: str) -> dict[str, float]:
+def samples(node: Backend | Node, metric: str) -> dict[str, float]:
     """Return the values of a metric of a node of meshlb, by the text of their labels."""
     text = ask_admin(node, "/metrics")
     assert f"# TYPE {metric} " in text, f"the node's metrics lack {metric}"
@@ -275,7 +277,7 @@ def samples(node: Backend, metric: str) -> dict[str, float]:
     return {labels: float(value) for labels, value in found}
 
 
-def python_requests(node: Backend) -> Counter[str]:
+def python_requests(node: Backend | Node) -> Counter[str]:
     """Return how many requests a node of meshlb has carried in Python, by reason."""
     counts: Counter[str] = Counter()
     for labels, value in samples(node, "meshlb_python_requests_total").items():
