@@ -24,6 +24,7 @@ TESTS = [
     "[fast_path]",
     "tests/fuzz/test_targets.py::test_a_target_finds_nothing_in_its_seeds_and_their_neighbours"
     "[fast_http2]",
+    "tests/unit/test_native.py",
     "tests/runtime/proxy/decision_cache",
     "tests/runtime/proxy/fast_path",
 ]
