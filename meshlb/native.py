@@ -5,6 +5,7 @@ See `proxy.fast_path.loading` for what that part does. Any layer may import this
 
 import os
 from functools import cache
+from importlib.machinery import ExtensionFileLoader
 from importlib.util import find_spec, module_from_spec, spec_from_file_location
 from types import ModuleType, UnionType
 from typing import Any, TypeVar, Union, cast, get_args, get_origin
@@ -23,7 +24,11 @@ _REBUILD = "install meshlb again, so that both are built from the same source"
 @cache
 def is_compiled() -> bool:
     """Whether that part is there, and `MESHLB_NATIVE=0` does not ask for plain Python."""
-    return os.environ.get("MESHLB_NATIVE") != "0" and is_installed()
+    return _is_wanted() and is_installed()
+
+
+def _is_wanted() -> bool:
+    return os.environ.get("MESHLB_NATIVE") != "0"
 
 
 def is_installed() -> bool:
@@ -55,10 +60,15 @@ def c_struct(cls: type[T]) -> type[T]:
 @cache
 def _structs() -> ModuleType | None:
     """Return the module with the types of the structs, which is in the file of the fast path."""
-    library = find_spec("meshlb.proxy._fast_path") if is_compiled() else None
-    spec = library and spec_from_file_location("meshlb.proxy._structs", library.origin)
+    library = find_spec("meshlb.proxy._fast_path") if _is_wanted() else None
+    if library is None or library.origin is None:
+        return None
+    # The path has no suffix if an installation has replaced the file; see `files.kept_imports`.
+    loader = ExtensionFileLoader("meshlb.proxy._structs", library.origin)
+    spec = spec_from_file_location(loader.name, loader.path, loader=loader)
+    assert spec is not None
     try:
-        return module_from_spec(spec) if spec else None
+        return module_from_spec(spec)
     except ImportError:
         return None  # Commands work without it, and a node fails when it imports the fast path.
 

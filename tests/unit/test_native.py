@@ -80,6 +80,32 @@ def test_the_fast_path_is_not_imported_after_a_type_has_changed(tmp_path: Path) 
         changed.write_text(source)
 
 
+AFTER_AN_INSTALLATION = """
+import glob, os
+from meshlb.files import kept_program
+kept_program.begin()
+kept_program.complete()
+for path in glob.glob("meshlb/proxy/*.so"):
+    os.remove(path)
+import meshlb.proxy._fast_path
+assert meshlb.proxy._fast_path.__file__.startswith("/proc/")
+"""
+
+
+@compiled
+def test_the_structs_are_found_after_an_installation_has_removed_their_file(tmp_path: Path) -> None:
+    shutil.copytree(PACKAGE, tmp_path / "meshlb")
+    subprocess.run([sys.executable, "-c", AFTER_AN_INSTALLATION], cwd=tmp_path, check=True)
+
+
+@compiled
+def test_importing_a_struct_leaves_a_forked_node_the_choice_of_plain_python() -> None:
+    """Otherwise both twins would be compiled, and could never differ."""
+    code = "import os, meshlb.core.rate_limits; os.environ['MESHLB_NATIVE'] = '0'"
+    code += "; assert not meshlb.native.is_compiled()"
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
 @compiled
 @pytest.mark.parametrize(
     ("name", "value"), [("quick", 0.5), ("quick_s", None), ("ended", ()), ("served", None)]

@@ -76,6 +76,8 @@ class Child:
 
     def _begin(self, output: IO[bytes]) -> "subprocess.Popen[bytes] | Forked":
         is_usual = can_fork(self._argv) and self.cwd == REPOSITORY
+        if self._env.get("MESHLB_NATIVE") == "1" and os.environ.get("MESHLB_NATIVE") == "0":
+            is_usual = False  # The loaders have made their classes without the structs of C.
         if is_usual and self.loaders and not READ_AT_THE_START & self._env.keys():
             loader = self.loaders[sum(self.name.encode()) % len(self.loaders)]
             with self._namespaces() as namespaces, open(os.devnull, "rb") as nothing:

@@ -11,6 +11,9 @@ from tests.runtime.proxy.rig import Rig, scripted
 
 STILL_S = 0.02
 
+HAS_STRUCTS = is_compiled()
+"""A process that has made its classes in plain Python cannot use the compiled part later."""
+
 
 @pytest.fixture
 def unhurried() -> MockClock:
@@ -23,7 +26,7 @@ def unhurried() -> MockClock:
 
 def carried_by(monkeypatch: pytest.MonkeyPatch, native: str) -> Iterator[None]:
     """Let data planes that start from now on use the compiled part ("1"), or not ("0")."""
-    monkeypatch.setenv("MESHLB_NATIVE", native)
+    monkeypatch.setenv("MESHLB_NATIVE", native if HAS_STRUCTS else "0")
     is_compiled.cache_clear()
     yield
     is_compiled.cache_clear()
