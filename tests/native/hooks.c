@@ -229,7 +229,7 @@ static PyObject *
 hook_find_route(PyObject *Py_UNUSED(module), PyObject *args)
 {
     PyObject *paths, *path;
-    if (!PyArg_ParseTuple(args, "O!S", paths_class, &paths, &path))
+    if (!PyArg_ParseTuple(args, "O!S", Paths_class, &paths, &path))
         return NULL;
     if (!begins_with(span_of(path), TEXT("/")))
         return PyErr_Format(PyExc_ValueError, "the path has no slash");
