@@ -28,7 +28,7 @@ The events that one call of epoll reports are a *batch*:
 import math
 import select
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Protocol, TypeVar
 
 import trio
@@ -37,6 +37,7 @@ from meshlb.net.deadlines import Abortable as Abortable
 from meshlb.net.deadlines import Deadlines, Expiring
 from meshlb.net.deadlines import end_failed as end_failed
 from meshlb.net.direct_poll import DirectPoll, clock_offset_s
+from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.pipe import Pipe
 from meshlb.net.ration import Ration, Stage
 
@@ -111,6 +112,34 @@ class FastPath(Protocol):
         """Leave the exchange in progress on the descriptor to its handler."""
         ...
 
+    def owned_clients(self) -> Sequence[OwnedClient]:
+        """Return an empty set of clients, which the C code fills."""
+        ...
+
+    def begin(self, plan: object, fd: int, peer: bytes, /) -> bool:
+        """Own a new connection, as a listener's `opening_plan` says; False: Python keeps it."""
+        ...
+
+    def connect(
+        self, plan: object, sock: object, key: object, origin: object, attempt: object, at: float, /
+    ) -> None:
+        """Own a client that came `at`, and connect it to a backend; see `listeners.tcp_plan`."""
+        ...
+
+    def relay(
+        self,
+        plan: object,
+        down: object,
+        up: object,
+        key: object,
+        origin: object,
+        tally: object,
+        seen: int,
+        /,
+    ) -> None:
+        """Own a tunnel whose sockets are both watched for `READ`; see `tunnel.owned_tunnels`."""
+        ...
+
 
 class Reactor:
     """Owns the epoll descriptor, the timer wheel, the ration and a pipe; `close` releases them.
@@ -151,6 +180,15 @@ class Reactor:
             handlers=self._handlers,
             changed=self._changed,
         )
+
+    @property
+    def fast_path(self) -> FastPath | None:
+        """The C code that handles the events; None in plain Python."""
+        return self._fast_path
+
+    def owned_clients(self) -> Sequence[OwnedClient]:
+        """Return an empty set for clients that the C code owns; in plain Python it stays empty."""
+        return () if self._fast_path is None else self._fast_path.owned_clients()
 
     def leave_fast_path(self, fd: int) -> None:
         """Let the handler of `fd` continue the exchange that is in progress on the fast path."""

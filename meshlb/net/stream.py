@@ -193,6 +193,18 @@ class ReactorStream:
         self.closed = True
         self._reactor.deadlines.forget(self, self._tick)
 
+    @property
+    def suits_c(self) -> bool:
+        """Whether the C code could own the socket now."""
+        is_usable = self.is_plain or getattr(self._sock, "records", None) is not None
+        return is_usable and self.backlog is None and not (self.closed or self.muted)
+
+    def leave_to_c(self, interest: int = READ) -> socket.socket | int:
+        """Do as `spend`; return the channel if there is TLS, and else only the descriptor."""
+        self._watch(interest)
+        self.spend()
+        return self.sock.detach() if self.is_plain else self.sock
+
     def watch_reading(self, wanted: bool) -> None:
         """Start or stop reading this stream; costs nothing without a change. Ends `mute`."""
         interest = self._interest | READ if wanted else self._interest & ~READ

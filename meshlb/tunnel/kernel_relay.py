@@ -204,6 +204,11 @@ class RelayedEnd(TunnelEnd):
             self.state = USER
         self._listen_for(READ if self.peer.send(chunk) else 0)
 
+    def note_messages(self, count: int) -> None:
+        """Count the small reads that the C code has made, and let the kernel continue if it can."""
+        self._messages = count
+        self.offload()
+
     def _lose(self) -> None:
         self._listen_for(0)
         if self.state in (KERNEL, DELIVERING) and not self.is_delivered():

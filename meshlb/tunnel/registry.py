@@ -5,9 +5,9 @@ relay it belongs to (`relays`).
 """
 
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import lru_cache
+from functools import lru_cache, partial
 
 import trio
 
@@ -17,9 +17,11 @@ from meshlb.core.affinity.table import StickTable
 from meshlb.core.pins.pin import endpoint_key
 from meshlb.counters import ProxyCounters
 from meshlb.model import SessionKey
+from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.reactor import Reactor
 from meshlb.net.stream import ReactorStream
 from meshlb.tunnel.opening import ENDED, judge
+from meshlb.tunnel.owned_tunnels import OwnedTunnels, TunnelPlan
 from meshlb.tunnel.relays import KernelRelays
 from meshlb.tunnel.tally import TunnelTally
 from meshlb.tunnel.tunnel import Tunnel, TunnelEnd, TunnelHost, TunnelState, TunnelTerms
@@ -42,14 +44,41 @@ def _itself(value: Hashable) -> Hashable:
     return value
 
 
+def _terms_of(
+    backend: Backend,
+    ttl_s: float | None,
+    idle_s: float,
+    is_websocket: bool,
+    host: TunnelHost,
+    place: str,
+) -> TunnelTerms:
+    """Return the terms of new tunnels; `ttl_s` is None if they have no pins."""
+    renew_every_s = idle_s if ttl_s is None else ttl_s / RENEWALS_PER_TTL
+    return TunnelTerms(backend, ttl_s or 0.0, renew_every_s, idle_s, is_websocket, host, place)
+
+
+def _retired(backends: Iterable[Backend]) -> dict[Hashable, list[Backend]]:
+    """Return those of `backends` that are retired, by name and address."""
+    found: dict[Hashable, list[Backend]] = {}
+    for backend in backends:
+        if backend.is_retired:
+            found.setdefault((backend.name, backend.address), []).append(backend)
+    return found
+
+
+def tunnel_of(found: Tunnel | OwnedClient) -> Tunnel | None:
+    """Return the object of a tunnel; None if it has ended in the C code."""
+    return found if isinstance(found, Tunnel) else found.to_python()
+
+
 class Tunnels:
     """All tunnels of one process; `len` returns their number, and iteration yields them.
 
     Attributes:
         counters: the counters of the process.
         relays: the kernel relays, which carry the bytes of tunnels where possible.
-        websockets: the number of open tunnels that are WebSockets.
-        streams_at: the number of the other open tunnels, by listener.
+        owned: the tunnels that the C code owns.
+        terms_of, plan_of: return `_terms_of` and a `TunnelPlan`, which equal arguments share.
         carriers: for each tunnel in an HTTP/2 stream, a call that ends its client's connection.
     """
 
@@ -62,14 +91,16 @@ class Tunnels:
     ) -> None:
         self.counters = counters
         self.relays = KernelRelays(reactor)
-        self.websockets = 0
-        self.streams_at: Counter[TunnelHost] = Counter()
+        self.owned = OwnedTunnels(reactor, self)
+        self._websockets = 0
+        self._streams_at: Counter[TunnelHost] = Counter()
         self.carriers: dict[Tunnel, Callable[[], None]] = {}
         self._arriving = 0
         self._reactor = reactor
         self._table = table
         self._table_now = table_now
-        self._terms = lru_cache(TERMS_MAX)(TunnelTerms)
+        self.terms_of = lru_cache(TERMS_MAX)(_terms_of)
+        self.plan_of = lru_cache(TERMS_MAX)(partial(TunnelPlan, self.owned))
         self._admissions = lru_cache(TERMS_MAX)(_itself)
         self._open: dict[Tunnel, int | None] = {}  # With the evidence, until it is judged.
         self._by_backend: Counter[Backend] = Counter()
@@ -78,34 +109,59 @@ class Tunnels:
 
     def __len__(self) -> int:
         """Return the number of open tunnels."""
-        return len(self._open)
+        return len(self._open) + self.owned.count
 
     def __iter__(self) -> Iterator[Tunnel]:
-        """Iterate over the tunnels that are open now, oldest first; some may end meanwhile."""
-        return iter(list(self._open))
+        """Iterate over all tunnels; see `where`."""
+        return self.where(bool)
+
+    def where(self, applies: Callable[[TunnelTerms], bool]) -> Iterator[Tunnel]:
+        """Iterate over the tunnels with such terms that are open now; some may end meanwhile.
+
+        The oldest come first, but those of the C code last: each gets its objects in its turn.
+        """
+        return filter(None, map(tunnel_of, self.find(applies)))
+
+    def find(self, applies: Callable[[TunnelTerms], bool]) -> list[Tunnel | OwnedClient]:
+        """Do as `where`, but leave it to the caller to call `tunnel_of`."""
+        return [*(each for each in self._open if applies(each.terms)), *self.owned.where(applies)]
+
+    @property
+    def websockets(self) -> int:
+        """The number of open tunnels that are WebSockets."""
+        return self._websockets + self.owned.websockets
+
+    @property
+    def streams_at(self) -> Counter[TunnelHost]:
+        """The number of the other open tunnels, by listener."""
+        counts = self._streams_at.copy()
+        for plan in self.owned.plans:
+            if plan.tunnels and not plan.is_websocket:
+                counts[plan.host] += len(plan.tunnels)
+        return counts
 
     def to(self, backend: Backend) -> list[Tunnel]:
         """Return the tunnels to `backend`, also to a predecessor that a reload has replaced."""
-        same = {backend, *self._retired().get((backend.name, backend.address), ())}
-        return [tunnel for tunnel in self._open if tunnel.terms.backend in same]
+        same = {backend, *_retired(self._per_backend()).get((backend.name, backend.address), ())}
+        return list(self.where(lambda terms: terms.backend in same))
 
     def counts(self, pools: Iterable[Pool]) -> Counter[str]:
         """Return how many tunnels `to` finds for each backend that has any, by `pool/backend`."""
-        retired, found = self._retired(), Counter[str]()
-        for pool in pools if self._open else ():
+        per_backend = self._per_backend()
+        retired, found = _retired(per_backend), Counter[str]()
+        for pool in pools if per_backend else ():
             for backend in pool.backends.values():
                 same = {backend, *retired.get((backend.name, backend.address), ())}
-                if count := sum(self._by_backend[each] for each in same):
+                if count := sum(per_backend.get(each, 0) for each in same):
                     found[f"{pool.name}/{backend.name}"] = count
         return found
 
-    def _retired(self) -> dict[Hashable, list[Backend]]:
-        """Return the retired backends that still have tunnels, by name and address."""
-        found: dict[Hashable, list[Backend]] = {}
-        for backend in self._by_backend:
-            if backend.is_retired:
-                found.setdefault((backend.name, backend.address), []).append(backend)
-        return found
+    def _per_backend(self) -> dict[Backend, int]:
+        counts = dict(self._by_backend)
+        for plan in self.owned.plans:
+            if count := len(plan.tunnels):
+                counts[plan.terms.backend] = counts.get(plan.terms.backend, 0) + count
+        return counts
 
     def start(
         self,
@@ -121,27 +177,30 @@ class Tunnels:
         seen: int = 0,
         admission: Hashable = None,
         tally: TunnelTally | None = None,
-    ) -> Tunnel:
+        needs_object: bool = True,
+    ) -> Tunnel | None:
         """Start a tunnel of two streams, which must not be used afterwards.
 
         The caller has entered `backend`, which is recorded as working, because a tunnel learns no
         more. When the tunnel ends, it leaves the backend and notifies `host`. It keeps `admission`,
         by which the `host` decides whether the client may stay. Its outcome is counted at `place`;
         `seen` says who has sent bytes before the start, in bits of `opening`.
+
+        Returns:
+            None if the C code owns the tunnel, which `needs_object` rules out.
         """
         backend.record(BackendVerdict.GOOD)
         rule = decision.rule
-        terms = self._terms(
-            backend.whole,
-            ttl_s=rule.ttl_s if rule is not None else 0.0,
-            renew_every_s=rule.ttl_s / RENEWALS_PER_TTL if rule is not None else idle_s,
-            idle_s=idle_s,
-            is_websocket=is_websocket,
-            host=host,
-            place=place,
-        )
+        ttl_s = None if rule is None else rule.ttl_s
+        terms = self.terms_of(backend.whole, ttl_s, idle_s, is_websocket, host, place)
         key = decision.key if rule is not None else None
         kept = self._admissions(admission)
+        fast_path = self._reactor.fast_path
+        if fast_path and not needs_object and downstream.suits_c and upstream.suits_c:
+            plan = self.plan_of(terms, backend, tally is not None)
+            ends = downstream.leave_to_c(), upstream.leave_to_c()
+            fast_path.relay(plan, *ends, key, kept, tally, seen)
+            return None
         tunnel = self._join(terms, key, *self.relays.pair(downstream, upstream), kept)
         if place:
             self._open[tunnel] = seen
@@ -166,6 +225,23 @@ class Tunnels:
         tunnel.resume()
         return tunnel
 
+    def take_over(
+        self,
+        terms: TunnelTerms,
+        key: SessionKey | None,
+        states: Sequence[TunnelState],
+        admission: Hashable,
+        *,
+        seen: int | None,
+        renew_at: float,
+    ) -> Tunnel:
+        """Enter a tunnel of the C code, without opening it; `seen` is None once it is judged."""
+        ends = self.relays.resumed(*states)
+        tunnel = self._join(terms, key, *ends, self._admissions(admission), renew_at)
+        self._open[tunnel] = seen
+        terms.host.tunnel_began()
+        return tunnel
+
     def _join(
         self,
         terms: TunnelTerms,
@@ -173,8 +249,17 @@ class Tunnels:
         down: TunnelEnd,
         up: TunnelEnd,
         admission: Hashable,
+        renew_at: float | None = None,
     ) -> Tunnel:
-        tunnel = Tunnel(self, terms, key=key, downstream=down, upstream=up, reactor=self._reactor)
+        tunnel = Tunnel(
+            self,
+            terms,
+            key=key,
+            downstream=down,
+            upstream=up,
+            reactor=self._reactor,
+            renew_at=renew_at,
+        )
         tunnel.admission = admission
         if not self._open:
             self._emptied = trio.Event()
@@ -185,9 +270,9 @@ class Tunnels:
 
     def _count(self, terms: TunnelTerms, change: int) -> None:
         if terms.is_websocket:
-            self.websockets += change
-        elif count := self.streams_at.pop(terms.host, 0) + change:
-            self.streams_at[terms.host] = count
+            self._websockets += change
+        elif count := self._streams_at.pop(terms.host, 0) + change:
+            self._streams_at[terms.host] = count
 
     def note(self, tunnel: Tunnel, seen: int) -> None:
         """Add evidence for the outcome of `tunnel`; `seen` has bits of `opening`."""
@@ -246,9 +331,11 @@ class Tunnels:
 
     async def wait_empty(self) -> None:
         """Return when no tunnel is left."""
+        await self.owned.give_up_in_turns()
         await self._emptied.wait()
 
     def close_all(self) -> None:
         """Close every tunnel."""
         for tunnel in self:
             tunnel.close()
+        self.owned.sum_up()

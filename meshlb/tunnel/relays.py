@@ -7,6 +7,7 @@ relay does.
 """
 
 import os
+import socket
 from collections.abc import Sequence
 from io import FileIO
 
@@ -64,10 +65,11 @@ class KernelRelays:
         )
 
     def resumed(self, downstream: TunnelState, upstream: TunnelState) -> Pair:
-        """Return ends for a tunnel that another process has sent."""
+        """Return ends for a tunnel that another process has sent, or the C code."""
         names = {end.slot.relay for end in (downstream, upstream) if end.slot}
         relay = self._adopted[names.pop()] if names else self.own
-        if relay is not None and not is_unix(upstream.sock):
+        is_plain = type(downstream.sock) is type(upstream.sock) is socket.socket
+        if relay is not None and is_plain and not is_unix(upstream.sock):
             return relay.adopt(downstream, upstream)
         return (
             TunnelEnd.adopted(self._reactor, downstream),

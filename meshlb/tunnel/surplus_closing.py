@@ -68,7 +68,7 @@ class SurplusClosing:
     def counts(self) -> Counter[str]:
         """Return the open tunnels that are not WebSockets, by `ConnectionKind`."""
         found = Counter[str]()
-        if self._tunnels.streams_at:
+        if len(self._tunnels) > self._tunnels.websockets:
             kinds = tunnel_kinds(self._listeners())
             for host, count in self._tunnels.streams_at.items():
                 if host.name in kinds:

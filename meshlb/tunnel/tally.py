@@ -9,6 +9,10 @@ from typing import Any, Self
 
 from meshlb.core.connection_line import ConnectionLine, EndedBy, OpeningRequest
 from meshlb.errors import Cause
+from meshlb.tunnel.opening import CLIENT_ENDED, ENDED
+
+WriteLine = Callable[[ConnectionLine, float], None]
+"""Logs a connection that has ended so many seconds ago."""
 
 
 class TunnelTally:
@@ -20,7 +24,7 @@ class TunnelTally:
 
     __slots__ = ("_began_at", "_has_end", "_line", "_write", "received_bytes", "sent_bytes")
 
-    def __init__(self, line: ConnectionLine, write: Callable[[ConnectionLine], None]) -> None:
+    def __init__(self, line: ConnectionLine, write: WriteLine) -> None:
         """Go on from the bytes and the duration in `line`; `finish` calls `write`."""
         self._line, self._write = line, write
         # The reactor's clock stands still while the kernel relays.
@@ -34,14 +38,21 @@ class TunnelTally:
             self._has_end = True
             self._line = self._line._replace(ended_by=ended_by, error=error)
 
-    def finish(self) -> None:
+    def add(self, received_bytes: int, sent_bytes: int, seen: int) -> None:
+        """Add what has happened in the C code; `seen` has bits of `opening`."""
+        self.received_bytes += received_bytes
+        self.sent_bytes += sent_bytes
+        if seen & ENDED:
+            self.note_end(EndedBy.CLIENT if seen & CLIENT_ENDED else EndedBy.BACKEND)
+
+    def finish(self, *, ago_s: float = 0.0) -> None:
         """Write the line. If nobody has ended the tunnel before, this node has cut it."""
         self.note_end(EndedBy.NODE, Cause.ABORTED)
-        self._write(self._so_far())
+        self._write(self._so_far(ago_s), ago_s)
 
-    def _so_far(self) -> ConnectionLine:
+    def _so_far(self, ago_s: float = 0.0) -> ConnectionLine:
         return self._line._replace(
-            duration_s=time.monotonic() - self._began_at,
+            duration_s=max(0.0, time.monotonic() - ago_s - self._began_at),
             received_bytes=self.received_bytes,
             sent_bytes=self.sent_bytes,
         )
@@ -51,7 +62,7 @@ class TunnelTally:
         return {**self._so_far()._asdict(), "has_end": self._has_end}
 
     @classmethod
-    def unpack(cls, packed: Mapping[str, Any], write: Callable[[ConnectionLine], None]) -> Self:
+    def unpack(cls, packed: Mapping[str, Any], write: WriteLine) -> Self:
         """Return the tally that another process has packed, without facts of later releases."""
         line = ConnectionLine(
             **{key: packed[key] for key in packed.keys() & ConnectionLine._fields}

@@ -258,6 +258,18 @@ class TunnelEnd(ReactorStream):
             self._pass_on(left)
         return True
 
+    def handle_read(self, result: bytes | OSError) -> None:
+        """Continue after a read by the C code, which has counted the bytes."""
+        if isinstance(result, OSError):
+            self._lose()
+        elif result:
+            self._pass_on(result)
+        else:
+            self._end()
+
+    def note_messages(self, count: int) -> None:
+        """Note the small reads in a row that the C code has made; only a kernel relay cares."""
+
     def _pass_on(self, chunk: bytes) -> None:
         if not self.peer.send(chunk):
             self.watch_reading(False)
@@ -362,8 +374,12 @@ class TunnelHost(Hashable, Protocol):
 
     name: str
 
-    def tunnel_judged(self, reason: Reason, place: str) -> None:
-        """Count the outcome of one of its tunnels."""
+    def tunnel_judged(self, reason: Reason, place: str, times: int = 1) -> None:
+        """Count the outcome of some of its tunnels."""
+        ...
+
+    def tunnel_began(self) -> None:
+        """Note that it has one more tunnel."""
         ...
 
     def count_bytes(self, backend: "Backend", up_bytes: int, down_bytes: int) -> None:
@@ -475,6 +491,7 @@ class Tunnel:
         downstream: TunnelEnd,
         upstream: TunnelEnd,
         reactor: Reactor,
+        renew_at: float | None = None,
     ) -> None:
         """Join two ends, which may already have a backlog."""
         self._owner = owner
@@ -488,9 +505,10 @@ class Tunnel:
         self.key = key
         self.closed = False
         self._join(downstream, upstream)
-        self._renew_at = reactor.now + terms.renew_every_s
-        first_s = SILENT_S if terms.place else RECHECK_S_MAX
-        reactor.schedule(self, reactor.now + min(terms.idle_s, terms.renew_every_s, first_s))
+        self._renew_at = reactor.now + terms.renew_every_s if renew_at is None else renew_at
+        first_s = SILENT_S - self.age_s if terms.place else RECHECK_S_MAX
+        due_at = min(downstream.progress_at + terms.idle_s, self._renew_at, reactor.now + first_s)
+        reactor.schedule(self, max(reactor.now, due_at))
 
     def _join(self, downstream: TunnelEnd, upstream: TunnelEnd) -> None:
         self._downstream = downstream
@@ -568,11 +586,16 @@ class Tunnel:
 
     def resume(self) -> None:
         """Continue forwarding bytes after another process has sent both ends."""
-        for end in (self.downstream, self.upstream):
+        for end in self.open_ends():
+            end.offload()
+
+    def open_ends(self) -> tuple[TunnelEnd, TunnelEnd]:
+        """Register both adopted ends with the reactor, and return them; the client's is first."""
+        ends = self.downstream, self.upstream
+        for end in ends:
             reads = not (end.ended or end.peer.backlog)
             end.open((READ if reads else 0) | (WRITE if end.backlog else 0))
-        self.downstream.offload()
-        self.upstream.offload()
+        return ends
 
     @property
     def is_plain(self) -> bool:

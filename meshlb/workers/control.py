@@ -80,6 +80,7 @@ def apply(plane: DataPlane, notice: Notice) -> None:
         case EarlierConnections(listeners):
             for listener in plane.stream_listeners:
                 listener.context.gate.connections_earlier = listeners.get(listener.name, 0)
+                listener.clients.accept_credit = 0
         case OverrideSplits(overrides):
             plane.override_splits(overrides)
         case _:

@@ -199,8 +199,7 @@ class Worker:
             sock.close()
 
     def _clients(self) -> int:
-        listeners = self._counters.proxy.listeners.values()
-        return sum(counters.connections for counters in listeners) + len(self._plane.tunnels)
+        return sum(len(each.clients) for each in self._plane.listeners) + len(self._plane.tunnels)
 
     def _take_given(self) -> dict[str, socket.socket]:
         given, self._given = self._given, {}

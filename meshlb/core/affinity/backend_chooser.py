@@ -230,7 +230,7 @@ class BackendChooser(Generic[B]):
             return Decision(self._choose(b""))
         return Decision(self._choose(hash_request(request, self._hash_by)))
 
-    def follow(self, request: RequestHead, client: bytes, now: float) -> Decision[B] | None:
+    def follow(self, request: RequestHead | None, client: bytes, now: float) -> Decision[B] | None:
         """Do as `route` if a pin leads to a backend; else take no turn, and return None."""
         self._may_choose = False
         try:

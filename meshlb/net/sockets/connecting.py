@@ -7,6 +7,7 @@ on a connection.
 import errno
 import os
 import socket
+import struct
 from collections.abc import Callable
 from typing import Final
 
@@ -105,6 +106,19 @@ def known_place(address: Address) -> Place | UnixPlace | None:
     if is_ip(address.host):
         return family_of(address.host), (address.host, address.port)
     return None
+
+
+def packed_place(place: Place | UnixPlace) -> bytes:
+    """Return `place` as a `struct sockaddr`; nothing if it names a network interface."""
+    family, target = place
+    start = struct.pack("H", family)
+    if isinstance(target, str):
+        return start + os.fsencode(target)
+    host, port = target
+    if "%" in host:
+        return b""
+    form = "!H4s8x" if family == socket.AF_INET else "!H4x16s4x"
+    return start + struct.pack(form, port, socket.inet_pton(family, host))
 
 
 def begin_connecting(place: Place | UnixPlace) -> socket.socket:

@@ -6,7 +6,7 @@ tunnel may outlive its listener. Must not know protocols or listening sockets.
 """
 
 import math
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Protocol
 
 import trio
@@ -15,6 +15,7 @@ from meshlb.core.affinity.address_pins import FORWARD
 from meshlb.counters import ListenerCounters
 from meshlb.native import c_struct
 from meshlb.net.deadlines import Abortable
+from meshlb.net.owned_clients import OwnedClient, take_from_c
 from meshlb.net.reactor import ENDS_MAX, Reactor
 from meshlb.net.sockets.tcp import local_host
 from meshlb.net.stream import ReactorStream
@@ -41,6 +42,12 @@ class ListenerClients:
     Attributes:
         name: the name of the listener.
         tunnels: the tunnels of all listeners; `tunnels_open` of them have this object as host.
+        owned: the connections or flows that the C code owns; iteration makes their objects.
+        opening_plan: how the C code begins a new connection; None: Python does.
+        accept_credit: how many clients the C code may accept before the `Acceptor` looks again.
+            Code that adds a client in another way, or lowers a limit, sets it to 0.
+        last_fd: from this descriptor on, the C code leaves new sockets to Python.
+        accepted: how many clients it has accepted since `sum_up`.
         draining: each response is the last one of its connection, and no new flow begins.
         allows_first_request: while draining, a client that has sent no request yet may send one.
         parking: connections that can move to another process read no further request.
@@ -48,6 +55,12 @@ class ListenerClients:
             that is logged in on its backend connection.
     """
 
+    owned: Sequence[OwnedClient]
+    opening_plan: object
+    accept_credit: int
+    last_fd: int
+    accepted: int
+    tunnels_open: int
     draining: bool
     parking: bool
 
@@ -57,10 +70,16 @@ class ListenerClients:
         "_emptied",
         "_open",
         "_reactor",
+        "_shows_owned",
+        "accept_credit",
+        "accepted",
         "allows_first_request",
         "draining",
         "keeps_logins",
+        "last_fd",
         "name",
+        "opening_plan",
+        "owned",
         "parking",
         "tunnels",
         "tunnels_open",
@@ -72,6 +91,8 @@ class ListenerClients:
         self.name, self._reactor, self._counters = name, reactor, counters
         self.tunnels, self.tunnels_open = tunnels, 0
         self.draining = self.allows_first_request = self.parking = self.keeps_logins = False
+        self.owned, self.opening_plan, self._shows_owned = reactor.owned_clients(), None, False
+        self.accept_credit = self.last_fd = self.accepted = 0
         self._dismisses_at = math.inf
         self._open: set[Client] = set()
         self._emptied = trio.Event()
@@ -79,21 +100,22 @@ class ListenerClients:
 
     def __len__(self) -> int:
         """Return the number of connections or flows."""
-        return len(self._open)
+        return len(self._open) + len(self.owned)
 
     def __iter__(self) -> Iterator[Client]:
         """Iterate over the connections or flows that are open now; some may end meanwhile."""
+        take_from_c(self.owned)
         return iter(list(self._open))
 
     @property
     def total(self) -> int:
         """The number of clients, including tunnels."""
-        return len(self._open) + self.tunnels_open
+        return len(self._open) + len(self.owned) + self.tunnels_open
 
     @property
     def connections(self) -> list[ReactorStream]:
         """The clients that have a socket of their own, without tunnels."""
-        return [client for client in self._open if isinstance(client, ReactorStream)]
+        return [client for client in self if isinstance(client, ReactorStream)]
 
     def enter(self, client: Client) -> None:
         """Add a new client."""
@@ -109,8 +131,16 @@ class ListenerClients:
         if not self._open:
             self._emptied.set()
 
+    def sum_up(self) -> None:
+        """Add the clients of the C code to the counters, which a removed listener may share."""
+        self._counters.accepted += self.accepted
+        self.accepted = 0
+        if self.owned or self._shows_owned:
+            self._counters.connections, self._shows_owned = len(self), bool(self.owned)
+
     async def wait_empty(self) -> None:
         """Return when no client is left, apart from tunnels."""
+        take_from_c(self.owned)
         await self._emptied.wait()
 
     # Tunnels; see `TunnelHost`
@@ -119,9 +149,9 @@ class ListenerClients:
         """Note that a tunnel of this listener has begun, or has come from another process."""
         self.tunnels_open += 1
 
-    def tunnel_judged(self, reason: Reason, place: str) -> None:
-        """Count the outcome of a tunnel."""
-        self._counters.count(reason, place)
+    def tunnel_judged(self, reason: Reason, place: str, times: int = 1) -> None:
+        """Count the outcome of some tunnels."""
+        self._counters.count(reason, place, times=times)
 
     def count_bytes(self, backend: Backend, up_bytes: int, down_bytes: int) -> None:
         """Count further bytes of a tunnel or a UDP flow."""
@@ -180,6 +210,8 @@ class ListenerClients:
         it was carried out.
         """
         self.close_after_response()
+        take_from_c(self.owned)
+        self.sum_up()
         if ask_s > 0 and self._open:
             self._dismisses_at = self._reactor.now + ask_s
             self._reactor.schedule(self, self._dismisses_at)
@@ -198,7 +230,7 @@ class ListenerClients:
 
     def _dismiss(self) -> None:
         self.allows_first_request = False
-        self._reactor.in_turns(list(self._open), lambda client: client.drain())
+        self._reactor.in_turns(list(self), lambda client: client.drain())
 
     def cut(self) -> None:
         """End every connection or flow, whatever it is doing."""
@@ -224,16 +256,10 @@ class ClientRegister:
         """The connections that are open now, without tunnels."""
         return [client for each in self._listeners() for client in each.connections]
 
-    def by_listener(self, names: Iterable[str]) -> dict[str, tuple[list[Client], list[Tunnel]]]:
-        """Return the clients and tunnels of these listeners, and of their predecessors."""
-        found: dict[str, tuple[list[Client], list[Tunnel]]] = {name: ([], []) for name in names}
-        for each in self._listeners():
-            if each.name in found:
-                found[each.name][0].extend(each)
-        for tunnel in self.tunnels:
-            if tunnel.terms.host.name in found:
-                found[tunnel.terms.host.name][1].append(tunnel)
-        return found
+    def of_listener(self, name: str) -> tuple[list[Client], list[Tunnel | OwnedClient]]:
+        """Return the clients and tunnels of a listener and its predecessors; see `Tunnels.find`."""
+        clients = [client for each in self._listeners() if each.name == name for client in each]
+        return clients, self.tunnels.find(lambda terms: terms.host.name == name)
 
     # The clients at some IP addresses of this machine
 
@@ -245,8 +271,8 @@ class ClientRegister:
         """Return the WebSockets to these addresses."""
         return [
             tunnel
-            for tunnel in self.tunnels
-            if tunnel.terms.is_websocket and local_host(tunnel.downstream.fd) in hosts
+            for tunnel in self.tunnels.where(lambda terms: terms.is_websocket)
+            if local_host(tunnel.downstream.fd) in hosts
         ]
 
     def has_requests_for(self, so_long_s: float, hosts: Collection[str]) -> bool:

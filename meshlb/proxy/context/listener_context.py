@@ -166,6 +166,7 @@ class ListenerContext:
         self.recheck_s = min(RECHECK_S_MAX, settings.timeouts.head_s, settings.timeouts.idle_s)
         self.has_hurried_pools = any(recheck_s_of(each) < self.recheck_s for each in needs)
         self.heads.apply(settings, pools, needs, address)
+        self.clients.tunnels.owned.sum_up()  # Tunnels that have ended belong in the old log.
         had_log = self.recorder.connections.is_on
         self.recorder.apply(settings, pools.every)
         if self.recorder.connections.is_on and not had_log:
@@ -199,6 +200,12 @@ class ListenerContext:
     def sum_up(self) -> None:
         """Bring `listener_counters` and `counters` up to date."""
         self.recorder.sum_up(self.cache.decisions)
+
+    def may_leave_to_c(self, asked_at: float) -> bool:
+        """Return whether no drain, upgrade or review needs the objects of a client of that time."""
+        return asked_at > self.gate.judged_at and not (
+            self.clients.draining or self.clients.parking
+        )
 
     # Tunnels
 
@@ -243,7 +250,11 @@ class ListenerContext:
             place="" if is_forward and not is_websocket else place_of(pool, backend, route),
             admission=admission,
             tally=None if line is None else TunnelTally(line, self.recorder.connections.write),
+            needs_object=carrier is not None or not self.may_leave_to_c(asked_at),
         )
+        if tunnel is None:
+            self.clients.forget(client)
+            return
         if carrier is not None and not tunnel.closed:
             self.clients.tunnels.carriers[tunnel] = carrier
         self.clients.tunnel_began()
@@ -266,6 +277,7 @@ class ListenerContext:
         release up to 0.2.0.dev0, which did not record it.
         """
         self.clients.tunnel_began()
+        self.clients.accept_credit = 0
         log, tally = self.recorder.connections, None
         if packed_tally is not None:
             tally = TunnelTally.unpack(packed_tally, log.write)
@@ -279,8 +291,10 @@ class ListenerContext:
 
     def _log_open_tunnels(self) -> None:
         """Let the tunnels that began without an access log have a line at their end, too."""
-        for tunnel in self.clients.tunnels if self.clients.tunnels_open else ():
-            if tunnel.terms.host is self.clients and isinstance(tunnel.admission, Admission):
+        if not self.clients.tunnels_open:
+            return
+        for tunnel in self.clients.tunnels.where(lambda terms: terms.host is self.clients):
+            if isinstance(tunnel.admission, Admission):
                 tunnel.tally = tunnel.tally or self._late_tally(
                     tunnel.terms, tunnel.key, tunnel.admission
                 )

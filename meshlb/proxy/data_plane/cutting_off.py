@@ -52,9 +52,9 @@ class CutOffServer:
 
 def reset_connections(server: CutOffServer, tunnels: Tunnels, clients: Iterable[Client]) -> None:
     """End what these `tunnels` and `clients` have open at `server`."""
-    for tunnel in tunnels:
+    for tunnel in tunnels.where(lambda terms: terms.backend in server):
         try:
-            if tunnel.terms.backend in server and leads_to(tunnel, server.ips):
+            if leads_to(tunnel, server.ips):
                 tunnel.abort()
         except Exception:
             end_failed(tunnel)

@@ -407,11 +407,8 @@ class DataPlane:
             for each in reversed([*self.listeners])
             if each.name in listeners
         }
-        if not changed:
-            return
-        clients = self.clients.by_listener(listeners)
         for listener in changed.values():
-            listener.review(*clients[listener.name])
+            listener.review(*self.clients.of_listener(listener.name))
 
     def _watch_failover(self, pools: Iterable[Pool]) -> None:
         for pool in pools if self._role.resolves else ():
@@ -653,6 +650,9 @@ class DataPlane:
     @property
     def counters(self) -> ProxyCounters:
         """The counters for the metrics, brought up to date."""
+        self.tunnels.owned.sum_up()
+        for each in self.listeners:
+            each.clients.sum_up()
         for listener in self.stream_listeners:
             listener.context.sum_up()
         self._counters.queues = {

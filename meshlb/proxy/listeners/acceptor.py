@@ -10,6 +10,8 @@ is better for a client than being refused, and better than a node that crashes.
 The kernel's queue has only the order of arrival, and keeps clients that have left. So a process
 that is behind moves new clients from there to its own `OverloadQueue`. Clients with TLS join
 that queue once their ClientHello has arrived.
+
+While none of that applies, the C code gets a credit of clients that it may accept on its own.
 """
 
 import math
@@ -21,6 +23,7 @@ from typing import Protocol
 
 from meshlb.core.adaptive_queue import LONG_S
 from meshlb.errors import ListenError
+from meshlb.native import c_struct
 from meshlb.net.descriptors import left_to_clients
 from meshlb.net.reactor import READ
 from meshlb.net.sockets.tcp import (
@@ -36,6 +39,7 @@ from meshlb.net.sockets.tcp import (
     silent_s,
 )
 from meshlb.outcomes import Reason
+from meshlb.proxy.admission.client_register import ListenerClients
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.listeners.handshakes import WaitingClient
 
@@ -44,6 +48,9 @@ ACCEPTS_PER_EVENT_MAX = 16
 ACCEPTS_BEHIND_MAX = 64
 """The same for a process that is behind, whose new clients only join a queue."""
 ACCEPT_PAUSE_S = 0.1
+
+CREDIT_MAX = 256
+"""How many clients the C code accepts before the limits are looked at again."""
 
 SAMPLE_EVERY_S = 0.05
 """How often the kernel is asked how long a new client has waited there."""
@@ -67,6 +74,7 @@ class AcceptTurn(Protocol):
         """Call `resume` after a moment in which other processes could accept."""
 
 
+@c_struct
 class Acceptor:
     """The listening socket of one listener, in one process.
 
@@ -75,12 +83,40 @@ class Acceptor:
         address: where clients connect; its port is the actual one, even if 0 was configured.
     """
 
+    _clients: ListenerClients
+    _ready_in_batch: int
+    """The latest batch with an event of the socket; two in a row mean that clients queue."""
+
+    __slots__ = (
+        "_accepting",
+        "_accepts_max",
+        "_clients",
+        "_context",
+        "_family",
+        "_gate",
+        "_is_late",
+        "_kept_out",
+        "_on_accepted",
+        "_on_crowded",
+        "_on_declined",
+        "_part_of",
+        "_paused",
+        "_paused_at",
+        "_reactor",
+        "_ready_in_batch",
+        "_sample_at",
+        "_turn",
+        "address",
+        "sock",
+    )
+
     def __init__(
         self,
         sock: socket.socket,
         context: ListenerContext,
         on_accepted: Callable[[socket.socket, str], None],
         *,
+        on_declined: Callable[[socket.socket, str], None],
         on_crowded: Callable[[int], None],
         accepts_max: int,
         turn: AcceptTurn | None,
@@ -90,6 +126,7 @@ class Acceptor:
 
         Args:
             on_accepted: called with the socket and the IP address of each new client.
+            on_declined: the same, for a client that the C code has accepted and cannot begin.
             on_crowded: called with the number of clients that still find no room after a pause.
             accepts_max: clients accepted per event; 0: other processes accept at this socket.
             turn: decides when to leave new clients to other processes; None: the socket is not
@@ -100,6 +137,8 @@ class Acceptor:
         self._reactor = context.reactor
         self._gate = context.gate
         self._on_accepted = on_accepted
+        self._on_declined = on_declined
+        self._clients, self._ready_in_batch = context.clients, 0
         self._on_crowded = on_crowded
         self._accepts_max = accepts_max
         self._turn = turn
@@ -176,6 +215,16 @@ class Acceptor:
             self._accept(ACCEPTS_BEHIND_MAX, is_behind=True)
         else:
             self._accept(self._accepts_max)
+            if turn is None and self._clients.opening_plan is not None and not self._is_late:
+                self._clients.accept_credit = min(self._gate.room, CREDIT_MAX)
+
+    def take_accepted(self, fd: int, peer: bytes) -> None:
+        """Own a connection that the C code has accepted, and leaves to Python."""
+        kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
+        self._on_declined(socket.socket(self._family, kind, 0, fd), peer.decode())
+        if fd >= self._clients.last_fd:
+            self._clients.accept_credit = 0
+            self._pause(OUT_OF_DESCRIPTORS)
 
     def _resume(self, sock: socket.socket) -> None:
         if self.sock is sock and self._accepting and not self._paused:
@@ -184,6 +233,7 @@ class Acceptor:
     def _accept(self, count: int, *, is_behind: bool = False) -> bool:
         """Accept up to `count` new clients. Return True if there may be more of them."""
         context, last_fd = self._context, left_to_clients()
+        self._clients.accept_credit, self._clients.last_fd = 0, last_fd
         room = self._gate.room
         for _ in range(count):
             if self.sock is None:

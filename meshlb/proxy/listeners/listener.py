@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from meshlb.config.schema import ListenerSettings
+from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.proxy.admission.client_guards import ClosedGuards, Guards
 from meshlb.proxy.admission.client_register import Client
@@ -20,6 +21,7 @@ from meshlb.proxy.listeners.acceptor import Acceptor, AcceptTurn
 from meshlb.proxy.listeners.protocol_choice import ProtocolChoice
 from meshlb.proxy.listeners.tcp import TcpClient
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
+from meshlb.tunnel.registry import tunnel_of
 from meshlb.tunnel.tunnel import Tunnel
 
 ASK_S = 0.5
@@ -50,6 +52,7 @@ class StreamListener:
             sock,
             context,
             self.protocol_choice.on_accepted,
+            on_declined=self.protocol_choice.take_up,
             on_crowded=self.protocol_choice.make_room,
             accepts_max=accepts_max,
             turn=turn,
@@ -80,7 +83,7 @@ class StreamListener:
 
     # Changes of the guards
 
-    def review(self, clients: Sequence[Client], tunnels: Sequence[Tunnel]) -> None:
+    def review(self, clients: Sequence[Client], tunnels: Sequence[Tunnel | OwnedClient]) -> None:
         """Disconnect clients of this listener or its predecessor that are no longer admitted."""
         self._reactor.catch_up()
         self.context.gate.judged_at = self._reactor.now
@@ -97,8 +100,9 @@ class StreamListener:
         if isinstance(client, (Http1Connection, Http2Connection, TcpClient)):
             client.review(guards or self.guards)
 
-    def _review_tunnel(self, tunnel: Tunnel) -> None:
-        self.guards.review_tunnel(tunnel)
+    def _review_tunnel(self, found: Tunnel | OwnedClient) -> None:
+        if (tunnel := tunnel_of(found)) is not None:
+            self.guards.review_tunnel(tunnel)
 
     # Upgrades and drains
 

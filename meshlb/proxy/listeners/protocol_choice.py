@@ -34,6 +34,7 @@ from meshlb.proxy.listeners.handshakes import (
     TlsResult,
 )
 from meshlb.proxy.listeners.tcp import TcpClient
+from meshlb.proxy.listeners.tcp_plan import FailedAttempt, TcpPlan
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.upstream.pool import Pool
 
@@ -60,6 +61,17 @@ class ProtocolChoice:
         self._opens_with_http = settings.protocol == "http" and not (
             settings.proxy_protocol or settings.sni or tls or self._context.gate.checks_address
         )
+        context = self._context
+        self._tcp_plan = plan = TcpPlan(context, self._retry)
+        is_direct = (
+            self._reactor.fast_path is not None
+            and settings.protocol == "tcp"
+            and not (settings.proxy_protocol or settings.sni or tls or context.gate.checks_address)
+            and isinstance(pools.target, Pool)
+            and plan.begins_with(pools.target)
+        )
+        context.clients.opening_plan = plan if is_direct else None
+        context.clients.accept_credit = 0
 
     def make_room(self, places: int) -> None:
         """Close stalled handshakes, because this many clients wait at the full listener."""
@@ -67,6 +79,19 @@ class ProtocolChoice:
 
     def on_accepted(self, sock: socket.socket, peer: str) -> None:
         """Own `sock`, the connection of a new client from the IP address `peer`."""
+        clients = self._context.clients
+        if (plan := clients.opening_plan) is not None:
+            clients.accept_credit, fast_path = 0, self._reactor.fast_path
+            if fast_path is not None and not (clients.draining or clients.parking):
+                self._reactor.unregister(fd := sock.fileno())  # It may have waited in a queue.
+                if fast_path.begin(plan, fd, peer.encode()):
+                    sock.detach()
+                    clients.accepted += 1
+                    return
+        self.take_up(sock, peer)
+
+    def take_up(self, sock: socket.socket, peer: str) -> None:
+        """Do as `on_accepted`, without offering the connection to the C code."""
         self._context.listener_counters.accepted += 1
         if self._opens_with_http:  # This saves a third of the calls that a connection costs.
             self._start_stream(sock, partial(Http1Connection, self._context, sock, peer, None))
@@ -182,9 +207,15 @@ class ProtocolChoice:
         ends: AddressPair | None,
         pool: Pool | Split[Pool],
         hello: ServerNameResult,
+        failed: FailedAttempt | None = None,
     ) -> None:
         """Start a tunnel to `pool` for a client that has already sent `hello`. See `_admit`."""
-        self._start_stream(sock, lambda: TcpClient(self._context, sock, client, ends, pool, hello))
+        self._start_stream(
+            sock, lambda: TcpClient(self._tcp_plan, sock, client, ends, pool, hello, failed)
+        )
+
+    def _retry(self, sock: SocketChannel, client: str, failed: FailedAttempt) -> None:
+        self._start_tunnel(sock, client, None, failed.pool, NO_HELLO, failed)
 
     def _refuse(
         self, sock: socket.socket, client: str, ends: AddressPair | None, error: DownstreamError
@@ -205,6 +236,7 @@ class ProtocolChoice:
 
         That process may have had other guards, and the client speaks plain text.
         """
+        self._context.clients.accept_credit = 0
         shown = admission_of(self._context, client.encode(), sock, secure=False)
         if self._tls is not None or not self._context.gate.guards.admit_connection(shown):
             sock.close()

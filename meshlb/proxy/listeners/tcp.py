@@ -1,6 +1,7 @@
 """Serves a client of a TCP listener: chooses a backend once, then starts a tunnel.
 
 The client's bytes are not read before the backend is connected, so nothing has to be buffered.
+If compiled, the C code makes the first attempt to connect (`tcp_plan`); all others take a task.
 """
 
 from functools import partial
@@ -18,10 +19,10 @@ from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.to_clients import client_at
 from meshlb.outcomes import WAITED_S, Reason
 from meshlb.proxy.admission.client_guards import Guards, admission_of
-from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange.backend_search import has_failed
 from meshlb.proxy.listeners.handshakes import ServerNameResult
-from meshlb.proxy.listeners.pool_choice import agreed_pool
+from meshlb.proxy.listeners.pool_choice import agreed_pool, pool_at_once
+from meshlb.proxy.listeners.tcp_plan import ConnectAttempt, FailedAttempt, TcpPlan
 from meshlb.proxy.logs.request_counts import place_of
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import Upstream
@@ -38,32 +39,38 @@ class TcpClient(ReactorStream):
         "_asked_at",
         "_client",
         "_context",
+        "_decision",
         "_early",
         "_ended_by",
         "_ends",
         "_failed",
         "_failure",
+        "_plan",
         "_pool",
         "_scope",
         "_target",
         "_upstream",
+        "_waited_s",
     )
 
     def __init__(
         self,
-        context: ListenerContext,
+        plan: TcpPlan,
         sock: SocketChannel,
         client: str,
         ends: AddressPair | None,
         target: Pool | Split[Pool],
         hello: ServerNameResult,
+        failed: FailedAttempt | None = None,
     ) -> None:
         """Own `sock`, and start choosing a backend immediately.
 
         Args:
             ends: the addresses that a PROXY header gave; None: those of `sock`.
             hello: what the client has already sent.
+            failed: the attempt that the C code has made for this client.
         """
+        context = plan.context
         super().__init__(context.reactor, sock)
         self._ends = ends
         self._ended_by = EndedBy.CLIENT
@@ -74,17 +81,70 @@ class TcpClient(ReactorStream):
         self._early = hello.early
         self._client = client_at(sock, client)
         shown = admission_of(context, self._client, sock, secure=not self.is_plain)
-        self._admission = shown._replace(target=hello.name or "")
+        self._admission = shown._replace(target=hello.name) if hello.name else shown
         self._asked_at = self.progress_at
         self._context = context
-        self._scope = trio.CancelScope()
+        self._plan, self._waited_s = plan, 0.0
+        self._decision: Decision[Backend] | None = None
+        """The decision in `_pool` that the task begins with."""
+        self._scope: trio.CancelScope | None = None
         self._upstream: Upstream | None = None
-        self.open(0)  # Nothing is read yet, so any event means a disconnect.
-        context.nursery.start_soon(self._decide)
+        if failed is not None:
+            self._pool, self._decision, self._asked_at, self._waited_s = failed
+            self._start_task()
+        elif self._reactor.fast_path is None or context.table.is_paused:
+            self._start_task()
+        else:
+            self._decide_at_once()
 
-    async def _decide(self) -> None:
+    def _decide_at_once(self) -> None:
+        context = self._context
+        pool = self._pool = pool_at_once(context, self._target, self._client)
+        if pool is None:
+            self._start_task()
+            return
+        decision = self._decision = pool.chooser.route(None, self._client, context.table_now)
+        if decision.proposal is None:
+            self.claimed()
+        else:
+            self.open(0)
+            pool.connector.claim_soon(decision, self)
+
+    def claimed(self) -> None:
+        """Connect as `_decision` says, which needs no claim or has had its first one."""
+        if not (self.closed or self._connect_in_c()):
+            self._start_task()
+
+    def _connect_in_c(self) -> bool:
+        """Leave the client to the C code; return False if that is not possible."""
+        pool, decision, fast_path = self._pool, self._decision, self._reactor.fast_path
+        assert pool is not None
+        assert decision is not None
+        assert fast_path is not None
+        if pool.settings.tls or not (self.suits_c and self._context.may_leave_to_c(self._asked_at)):
+            return False
+        if (plan := self._plan.plan_for(pool, decision)) is None:
+            return False
+        header, early = pool.connector.header_for(plan.backend, self.fd, self._ends), self._early
+        attempt = ConnectAttempt(header + early, bool(early), self._take_back)
+        self._context.clients.forget(self)
+        origin = self._admission, len(early)
+        fast_path.connect(plan, self.leave_to_c(0), decision.key, origin, attempt, self._asked_at)
+        return True
+
+    def _take_back(self, sock: SocketChannel, waited_s: float) -> None:
+        self._sock, self.closed, self._waited_s = sock, False, waited_s
+        self._context.clients.enter(self)
+        self._start_task()
+
+    def _start_task(self) -> None:
+        self.open(0)  # Nothing is read yet, so any event means a disconnect.
+        self._scope = trio.CancelScope()
+        self._context.nursery.start_soon(self._decide, self._scope)
+
+    async def _decide(self, scope: trio.CancelScope) -> None:
         try:
-            with self._scope:
+            with scope:
                 await self._connect()
         except Exception:
             end_failed(self)
@@ -141,7 +201,8 @@ class TcpClient(ReactorStream):
         """Connect to a backend; in a split, try the other pools if one fails."""
         target, failed = self._target, list[Pool]()
         while True:
-            pool = self._pool = await agreed_pool(self._context, target, self._client, failed)
+            if (pool := self._pool) is None or self._decision is None:
+                pool = self._pool = await agreed_pool(self._context, target, self._client, failed)
             self._failed.clear()
             try:
                 return await self._reach(pool)
@@ -155,10 +216,15 @@ class TcpClient(ReactorStream):
     async def _reach(self, pool: Pool) -> tuple[Decision[Backend], Upstream]:
         table, connector = self._context.table, pool.connector
         route = partial(pool.chooser.route, None, self._client, self._context.table_now)
-        decision = await table.decide(route) if table.is_paused else route()
+        decision, waited_s = self._decision, self._waited_s
+        self._decision, self._waited_s = None, 0.0
+        if decision is None:
+            decision = await table.decide(route) if table.is_paused else route()
+        elif decision.refusal:
+            raise UpstreamError(503, decision.refusal, outcome=Reason.NO_QUORUM)
         ends = connector.ends_of(self.fd, self._ends)
         return decision, await connector.obtain(
-            decision, fresh=True, ends=ends, on_failed=self._failed.append
+            decision, fresh=True, ends=ends, waited_s=waited_s, on_failed=self._failed.append
         )
 
     def review(self, guards: Guards) -> None:
@@ -189,4 +255,5 @@ class TcpClient(ReactorStream):
                     error = Cause.ABORTED if self._ended_by is EndedBy.NODE else None
                     line = line._replace(ended_by=ended_by, failure=reason, error=error)
                     self._context.recorder.connections.write(line)
-            self._scope.cancel()
+            if self._scope is not None:
+                self._scope.cancel()

@@ -36,7 +36,6 @@ from meshlb.proxy.listeners.udp_flow import MovingFlow, UdpFlow
 from meshlb.proxy.logs.request_counts import forget_outcomes
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
-from meshlb.tunnel.tunnel import Tunnel
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.health.closed_port import opens_again
 from meshlb.upstream.pool import Pool
@@ -123,7 +122,7 @@ class UdpListener:
             ),
         )
 
-    def review(self, clients: Sequence[Client], tunnels: Sequence[Tunnel]) -> None:
+    def review(self, clients: Sequence[Client], tunnels: Sequence[object]) -> None:
         """End the flows among `clients` that are no longer admitted."""
         flows = [client for client in clients if isinstance(client, UdpFlow)]
         self.reactor.in_turns(flows, lambda flow: flow.review(self.context.gate.guards))

@@ -89,8 +89,8 @@ class ConnectionLog:
         self._format = as_json if form == "json" else as_combined
         self.is_on = log is not None
 
-    def write(self, line: ConnectionLine) -> None:
-        """Log a connection that ends now, unless `access_log_only` leaves it out."""
+    def write(self, line: ConnectionLine, ago_s: float = 0.0) -> None:
+        """Log a connection that has ended, unless `access_log_only` leaves it out."""
         only = self._only
         if self._log is not None and (
             only is None
@@ -98,7 +98,7 @@ class ConnectionLog:
             or _error_of(line) is not None
             or line.wait_s > (only.slower_than_s or math.inf)
         ):
-            self._log.note(self._format(line, self._listener, time.time()))
+            self._log.note(self._format(line, self._listener, time.time() - ago_s))
 
     def refused(self, protocol: str, client: str, reason: Reason, now: float) -> None:
         """Log a client that is turned away at once; see `REFUSED_SENDERS_MAX` for UDP."""

@@ -10,6 +10,9 @@
 #include "http2/exchange.h"
 #include "http2/session.h"
 #include "http2/tunnel.h"
+#include "owned/accepting.h"
+#include "owned/relay.h"
+#include "owned/tcp.h"
 #include "python_objects.h"
 #include "sockets.h"
 #include "span.h"
@@ -152,6 +155,10 @@ take_event(FastPath *self, int fd, uint32_t mask, PyObject *handler)
 {
     PyObject *owner = PyMethod_Check(handler) ? PyMethod_GET_SELF(handler) : handler;
     PyObject *kind = (PyObject *)Py_TYPE(owner);
+    if (kind == (PyObject *)&Owned_Type)
+        return ((Owned *)owner)->kind->on_event(self, (Owned *)owner, fd, mask) < 0 ? -1 : 1;
+    if (kind == Acceptor_class)
+        return accept_alone(self, fd, owner);
     if (kind == http2_class)
         return mask == EPOLLIN ? receive_frames(self, fd, owner) : 0;
     if (kind == shared_class)
@@ -307,6 +314,7 @@ FastPath_serve(FastPath *self, PyObject *const *args, Py_ssize_t count)
     int trio_fd = (int)PyLong_AsLong(args[1]);
     if (PyErr_Occurred())
         return NULL;
+    self->has_other_work = until == -Py_HUGE_VAL;
     if (self->next == self->ready && poll_ready(self, 0) < 0)
         return NULL;
     for (int timeout_ms = 0;;) {
@@ -364,6 +372,10 @@ FastPath_after_queue(FastPath *self, PyObject *turn)
 static PyMethodDef FastPath_methods[] = {
     {"serve", (PyCFunction)(void (*)(void))FastPath_serve, METH_FASTCALL, serve_doc},
     {"leave", (PyCFunction)FastPath_leave, METH_O, leave_doc},
+    {"owned_clients", (PyCFunction)make_owned_clients, METH_NOARGS, NULL},
+    {"begin", (PyCFunction)FastPath_begin, METH_VARARGS, NULL},
+    {"connect", (PyCFunction)FastPath_connect, METH_VARARGS, NULL},
+    {"relay", (PyCFunction)FastPath_relay, METH_VARARGS, NULL},
     {"_after_queue", (PyCFunction)FastPath_after_queue, METH_O, NULL},
     {NULL, NULL, 0, NULL},
 };

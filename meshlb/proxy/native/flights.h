@@ -69,6 +69,7 @@ typedef struct {
     double clock_offset_s; /* See `direct_poll.clock_offset_s`; NaN stands for None. */
     unsigned long batch;
     int is_synced; /* The reactor knows the batch and its time: a handler has been called. */
+    int has_other_work; /* Tasks, or work that takes turns, wait for the end of this batch. */
     int ready, next, ends;
     /* By descriptor: the latest flight of a client's, or of a backend's. */
     Flight **flights;

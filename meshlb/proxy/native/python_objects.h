@@ -38,6 +38,21 @@
     LIMIT(long, RANDOM_ID, "core.protocols.http.trace_context") \
     LIMIT(long, LEAST_BYTES, "proxy.filters.compression") \
     LIMIT(long, RECORD_BYTES, "net.tls.channel") \
+    LIMIT(long, ASKED_MAX, "net.deadlines") \
+    LIMIT(long, CROWDED_EVENTS_MIN, "net.reactor") \
+    LIMIT(int, KEEPALIVE_IDLE_S, "net.sockets.tcp") \
+    LIMIT(int, KEEPALIVE_EVERY_S, "net.sockets.tcp") \
+    LIMIT(int, KEEPALIVE_PROBES, "net.sockets.tcp") \
+    LIMIT(double, SILENT_S, "outcomes") \
+    LIMIT(double, WAITED_S, "outcomes") \
+    LIMIT(int, CLIENT_SENT, "tunnel.opening") \
+    LIMIT(int, BACKEND_SENT, "tunnel.opening") \
+    LIMIT(int, CLIENT_ENDED, "tunnel.opening") \
+    LIMIT(int, BACKEND_ENDED, "tunnel.opening") \
+    LIMIT(int, WAS_BRIEF, "tunnel.opening") \
+    LIMIT(long, SPLICED_FROM_BYTES, "tunnel.owned_tunnels") \
+    LIMIT(long, UNLOGGED_MAX, "tunnel.owned_tunnels") \
+    LIMIT(double, SHORT_OF_PORTS_S, "proxy.listeners.tcp_plan") \
     LIMIT(long, BULKY_BYTES_MIN, "tunnel.tunnel") \
     LIMIT(double, TURN_S_MAX, "proxy.http2.connection") \
     LIMIT(long, USELESS_FRAMES_MAX, "proxy.http2.flood_limits") \
@@ -93,6 +108,7 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(NO_IDENTITY, "core.protocols.tls.client_identity") \
     OBJECT(IS_FULL, "upstream.queueing") \
     OBJECT(ROOM, "upstream.queueing") \
+    OBJECT(end_failed, "net.deadlines") \
     OBJECT(VisitOutcome, "upstream.outcome") \
     OBJECT(GRPC_ERRORS, "proxy.logs.reasons") \
     OBJECT(GAINS, "proxy.filters.compression") \

@@ -203,6 +203,11 @@ class Connector:
             return told or AddressPair(*ends_of(fd))
         return None
 
+    def header_for(self, backend: Backend, fd: int, told: AddressPair | None) -> bytes:
+        """Return the PROXY header that `backend` gets for a client, if any; see `ends_of`."""
+        version = backend.whole.announces
+        return b"" if version is None else _announcement(version, self.ends_of(fd, told))
+
     def claim_soon(self, decision: Decision[Backend], claimant: Claimant) -> None:
         """Claim the pin of `decision` without a task, then call `claimant.claimed`.
 

@@ -119,6 +119,14 @@ session_holds(FastPath *self, const Facts *facts, PyObject *session)
 }
 
 PyObject *
+recall_session(FastPath *self, PyObject *context, PyObject *key)
+{
+    const Facts facts = {.context = context};
+    PyObject *session = PyDict_GetItem(decisions_of(&facts)->sessions, key);
+    return session != NULL && session_holds(self, &facts, session) ? session : NULL;
+}
+
+PyObject *
 find_session(FastPath *self, Facts *facts, PyObject *key, int is_last)
 {
     PyObject *session = PyDict_GetItem(decisions_of(facts)->sessions, key);

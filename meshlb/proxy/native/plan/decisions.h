@@ -52,6 +52,9 @@ PyObject *use_route(Facts *facts, PyObject *route);
 /* Does as `RouteTable.answering`, and returns as `use_route`. */
 PyObject *find_plan(FastPath *self, Facts *facts, Span authority);
 
+/* Does as `Decisions.recall`, for a client without HTTP; the result is borrowed, or NULL. */
+PyObject *recall_session(FastPath *self, PyObject *context, PyObject *key);
+
 /* Returns the `KnownSession` with `key`, which may be None, from memory or from Python; None: the
  * request has no pin that it can follow. `is_last`: the session will hardly send more requests. */
 PyObject *find_session(FastPath *self, Facts *facts, PyObject *key, int is_last);

@@ -5,6 +5,7 @@
 #include "limiting.h"
 #include "listener.h"
 #include "routes.h"
+#include "tunnels.h"
 
 #define STRUCTS(EACH) \
     EACH(Decisions, "proxy.decision_cache.decisions") \
@@ -13,6 +14,11 @@
     EACH(RequestRecorder, "proxy.context.request_recorder") \
     EACH(RequestCounts, "proxy.logs.request_counts") \
     EACH(Latest, "proxy.logs.request_counts") \
+    EACH(Acceptor, "proxy.listeners.acceptor") \
+    EACH(TcpPlan, "proxy.listeners.tcp_plan") \
+    EACH(ConnectAttempt, "proxy.listeners.tcp_plan") \
+    EACH(TunnelPlan, "tunnel.owned_tunnels") \
+    EACH(OwnedTunnels, "tunnel.owned_tunnels") \
     EACH(Paths, "proxy.routing.route_matching") \
     EACH(Plan, "proxy.plans.steps") \
     EACH(BackendTurns, "proxy.decision_cache.backend_turns") \

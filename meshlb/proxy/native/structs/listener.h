@@ -24,9 +24,20 @@ STRUCT(Decisions);
 STRUCT(DecisionCache);
 
 #define ListenerClients_FIELDS(F) \
+    F(object, owned) \
+    F(object, opening_plan) \
+    F(int, accept_credit) \
+    F(int, last_fd) \
+    F(int, accepted) \
+    F(int, tunnels_open) \
     F(bool, draining) \
     F(bool, parking)
 STRUCT(ListenerClients);
+
+#define Acceptor_FIELDS(F) \
+    F(object, _clients) \
+    F(int, _ready_in_batch)
+STRUCT(Acceptor);
 
 #define RequestRecorder_FIELDS(F) \
     F(object, requests) \

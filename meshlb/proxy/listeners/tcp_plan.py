@@ -1,0 +1,173 @@
+"""The plans by which the C code connects the TCP clients of one listener to their backends.
+
+The C code (`native/owned/tcp.h`) follows a remembered decision, or asks `TcpPlan.choose`. A client
+that needs more, such as a claim or a handshake, begins as a `TcpClient`, and joins the C code once
+it has a backend. Each failed attempt is made again by a `TcpClient`, which alone knows retries.
+"""
+
+from collections.abc import Callable, Hashable
+from copy import copy
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+import trio
+
+from meshlb.bounded import cache
+from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.connection_line import ConnectionLine
+from meshlb.model import KeySource, SessionKey
+from meshlb.native import c_struct
+from meshlb.net.sockets.connecting import packed_place
+from meshlb.net.stream import SocketChannel
+from meshlb.outcomes import Reason
+from meshlb.proxy.admission.client_guards import Admission
+from meshlb.proxy.context.listener_context import ListenerContext
+from meshlb.proxy.logs.request_counts import place_of
+from meshlb.records import dataclass
+from meshlb.tunnel.owned_tunnels import BareSocket, TunnelHistory, TunnelPlan, socket_of
+from meshlb.tunnel.tally import TunnelTally
+from meshlb.upstream.backend import Backend
+from meshlb.upstream.pool import Pool
+
+PLANS_MAX: Final = 1_024
+"""For how many backends a listener keeps plans; a plan that was dropped is made again."""
+
+SHORT_OF_PORTS_S: Final = 1.0
+"""How long Python connects to a backend once the kernel has found no port; see `local_ports`."""
+
+
+class FailedAttempt(NamedTuple):
+    """An attempt to connect that the C code has given up after `waited_s`."""
+
+    pool: Pool
+    decision: Decision[Backend]
+    asked_at: float
+    waited_s: float
+
+
+@c_struct
+@dataclass(slots=True)
+class ConnectAttempt:
+    """What the C code needs in order to connect for a client that began in Python."""
+
+    for_backend: bytes
+    """The first bytes to send: a PROXY header, and what the client has sent so far."""
+    has_client_bytes: bool
+    take_back: Callable[[SocketChannel, float], None]
+    """Gets the client's socket after a failure, and the seconds that the attempt took."""
+
+
+class TcpTunnelPlan(TunnelPlan):
+    """The plan for one backend.
+
+    The origin of a tunnel is its client's address. If Python has begun with the client, it is the
+    admission and the number of bytes that were read by then.
+    """
+
+    __slots__ = ("_context", "_pool", "_retry")
+
+    def __init__(self, tcp: "TcpPlan", pool: Pool, backend: Backend, ttl_s: float | None) -> None:
+        context = tcp.context
+        self._context, self._pool, self._retry = context, pool, tcp.retry
+        tunnels = context.clients.tunnels
+        idle_s, place = context.settings.timeouts.tunnel_idle_s, place_of(pool, backend)
+        terms = tunnels.terms_of(backend.whole, ttl_s, idle_s, False, context.clients, place)
+        super().__init__(tunnels.owned, terms, backend, context.recorder.connections.is_on)
+        if backend.place is not None and pool.settings.tls is None:
+            self.address = packed_place(backend.place)
+        self.connect_s = pool.settings.connect_timeout_s / 2  # Python's attempt has the rest.
+        self.take_back = self._take_back
+
+    def describe(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:
+        """Make both from the tunnel's origin."""
+        origin = history.origin
+        admission, early_bytes = (
+            (Admission(origin, False, False, None), 0) if isinstance(origin, bytes) else origin
+        )
+        if not self.is_logged:
+            return admission, None
+        line = ConnectionLine(
+            "TCP",
+            admission.client.decode(),
+            duration_s=trio.current_time() - history.began_at,
+            received_bytes=early_bytes,
+            pool=self._pool.name,
+            backend=self.backend.name,
+            key=history.key,
+            host=admission.target,
+            wait_s=history.wait_s,
+        )
+        return admission, TunnelTally(line, self._context.recorder.connections.write)
+
+    def _take_back(
+        self,
+        sock: BareSocket,
+        origin: bytes,
+        attempt: ConnectAttempt | Decision[Backend],
+        asked_at: float,
+        waited_s: float,
+    ) -> None:
+        if isinstance(attempt, ConnectAttempt):
+            attempt.take_back(socket_of(sock), waited_s)
+        else:
+            failed = FailedAttempt(self._pool, copy(attempt), asked_at, waited_s)
+            self._retry(socket_of(sock), origin.decode(), failed)
+
+
+@c_struct
+class TcpPlan:
+    """The plans of one listener, until its settings change.
+
+    Attributes:
+        pinned_plans: the plans for remembered sessions, by their backends.
+        choose: called with the address of a client without such a session. It returns the plan, the
+            session key and the decision; or None, and Python gets the client.
+        retry: continues with a client that began in the C code, after a failure.
+    """
+
+    context: ListenerContext
+    pinned_plans: dict[Backend, TcpTunnelPlan]
+    choose: Callable[[bytes], tuple[TcpTunnelPlan, SessionKey | None, Decision[Backend]] | None]
+
+    __slots__ = ("_is_sticky", "_plans", "_pool", "choose", "context", "pinned_plans", "retry")
+
+    def __init__(
+        self, context: ListenerContext, retry: Callable[[SocketChannel, str, FailedAttempt], None]
+    ) -> None:
+        self.context, self.retry, self.pinned_plans, self.choose = context, retry, {}, self._choose
+        self._plans = lru_cache(PLANS_MAX)(TcpTunnelPlan)
+
+    def begins_with(self, pool: Pool) -> bool:
+        """Lead the clients that begin in the C code to `pool`; return False if none can."""
+        self._pool = pool
+        self._is_sticky = any(rule.by == KeySource.SOURCE_IP for rule in pool.settings.sticky)
+        return pool.settings.tls is None and not pool.connector.announces
+
+    def plan_for(self, pool: Pool, decision: Decision[Backend]) -> TcpTunnelPlan | None:
+        """Return the plan that follows `decision`; None if something has to be awaited first."""
+        backend, rule = decision.backend, decision.rule
+        if backend is None or pool.backends.get(backend.name) is not backend:
+            return None
+        if backend.endpoints:
+            backend = pool.connector.endpoints.find_now(decision)
+        if backend is None or not backend.takes_pinned:
+            return None
+        return self._plans(self, pool, backend, None if rule is None else rule.ttl_s)
+
+    def _choose(
+        self, client: bytes
+    ) -> tuple[TcpTunnelPlan, SessionKey | None, Decision[Backend]] | None:
+        context, pool = self.context, self._pool
+        if context.table.is_paused:
+            return None
+        decide = pool.chooser.follow if self._is_sticky else pool.chooser.route
+        decision = decide(None, client, context.table_now)
+        if decision is None or (plan := self.plan_for(pool, decision)) is None:
+            return None
+        if decision.key is not None and context.remember(client, pool, decision, plan.backend):
+            cache(self.pinned_plans, plan.backend, plan, PLANS_MAX)
+        return plan, decision.key, decision
+
+    def abort(self) -> None:
+        """Count a client that the C code has disconnected after an internal error."""
+        self.context.listener_counters.count(Reason.INTERNAL_ERROR)

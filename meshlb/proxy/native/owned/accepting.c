@@ -1,0 +1,83 @@
+#include "accepting.h"
+
+#include "tcp.h"
+
+#include <arpa/inet.h>
+#include <sys/socket.h>
+
+/* Begins the new connection `fd` from the IP address `peer`, which is bytes, as `plan` says.
+ *
+ * Returns 1; or 0 to leave it to Python. A protocol that fails closes `fd`, and returns -1. That
+ * must not end the listener, so the error is logged here, and the plan's `abort` counts it. */
+static int
+begin_connection(FastPath *self, PyObject *plan, int fd, PyObject *peer)
+{
+    int done = 0;
+    if ((PyObject *)Py_TYPE(plan) == TcpPlan_class)
+        done = begin_tcp(self, plan, fd, peer);
+    return done < 0 && report_failure(plan) == 0 ? 1 : done;
+}
+
+PyObject *
+FastPath_begin(FastPath *self, PyObject *args)
+{
+    PyObject *plan, *peer;
+    int fd;
+    if (!PyArg_ParseTuple(args, "OiS", &plan, &fd, &peer) || follow_reactor(self) < 0)
+        return NULL;
+    int done = begin_connection(self, plan, fd, peer);
+    return done < 0 ? NULL : PyBool_FromLong(done);
+}
+
+typedef union {
+    struct sockaddr any;
+    struct sockaddr_in four;
+    struct sockaddr_in6 six;
+} PeerAddress;
+
+/* Returns the IP address as text in bytes; NULL with an exception. */
+static PyObject *
+name_peer(const PeerAddress *peer)
+{
+    char text[INET6_ADDRSTRLEN] = "", *end = text;
+    if (peer->any.sa_family == AF_INET6)
+        return PyBytes_FromString(inet_ntop(AF_INET6, &peer->six.sin6_addr, text, sizeof(text)));
+    for (int i = 0; i < 4; i++) { /* `inet_ntop` would load all of `sprintf` into the caches. */
+        int octet = ((const uint8_t *)&peer->four.sin_addr)[i];
+        for (int unit = 100; unit; unit /= 10)
+            if (octet >= unit || unit == 1)
+                *end++ = (char)('0' + octet / unit % 10);
+        *end++ = '.';
+    }
+    return PyBytes_FromStringAndSize(text, end - text - 1);
+}
+
+int
+accept_alone(FastPath *self, int listening_fd, PyObject *object)
+{
+    Acceptor *acceptor = AS(Acceptor, object);
+    ListenerClients *clients = AS(ListenerClients, acceptor->_clients);
+    int has_queue = (unsigned long)acceptor->_ready_in_batch + 1 == self->batch;
+    acceptor->_ready_in_batch = (long long)self->batch;
+    if (has_queue || self->has_other_work || self->ready >= CROWDED_EVENTS_MIN ||
+        clients->accept_credit <= 0 || clients->draining || clients->parking)
+        return 0;
+    PeerAddress address = {0};
+    socklen_t size = sizeof(address);
+    int fd = accept4(listening_fd, &address.any, &size, SOCK_NONBLOCK | SOCK_CLOEXEC);
+    if (fd < 0)
+        return 0;
+    clients->accept_credit--;
+    PyObject *peer = name_peer(&address);
+    if (peer == NULL) {
+        close(fd);
+        return -1;
+    }
+    int done = fd < clients->last_fd ? begin_connection(self, clients->opening_plan, fd, peer) : 0;
+    if (done)
+        clients->accepted++;
+    else if ((done = sync_reactor(self)) == 0)
+        done = succeeded(PyObject_CallMethod(object, "take_accepted", "iO", fd, peer));
+    Py_DECREF(peer);
+    return done < 0 ? -1 : 1;
+}

@@ -1,0 +1,324 @@
+#include "relay.h"
+
+#include "../backend/connections.h"
+
+#include <netinet/in.h>
+#include <netinet/tcp.h>
+#include <sys/socket.h>
+
+/* The ends ------------------------------------------------------------------------------------- */
+
+static TlsRecords *
+records_at(const RelayEnd *end)
+{
+    return end->channel == NULL ? NULL : (TlsRecords *)GET(channel, records, end->channel);
+}
+
+int
+take_socket(RelayEnd *end, PyObject *sock)
+{
+    int has_tls = (PyObject *)Py_TYPE(sock) == channel_class &&
+                  Py_IS_TYPE(GET(channel, records, sock), &TlsRecords_Type);
+    end->channel = has_tls ? Py_NewRef(sock) : NULL;
+    end->fd = has_tls ? records_at(end)->fd : (int)PyLong_AsLong(sock);
+    return PyErr_Occurred() ? -1 : 0;
+}
+
+PyObject *
+give_socket(RelayEnd *end)
+{
+    PyObject *sock = end->channel != NULL ? end->channel : PyLong_FromLong(end->fd);
+    end->channel = NULL;
+    end->fd = -1;
+    return sock;
+}
+
+int
+close_end(FastPath *self, RelayEnd *end, int resets)
+{
+    int fd = end->fd;
+    if (fd < 0)
+        return 0;
+    if (unwatch(self, fd) < 0)
+        return -1;
+    end->fd = -1;
+    if (resets)
+        setsockopt(fd, SOL_SOCKET, SO_LINGER, &(struct linger){1, 0}, sizeof(struct linger));
+    if (end->channel != NULL)
+        return succeeded(PyObject_CallMethod(end->channel, "close", NULL));
+    close(fd);
+    return 0;
+}
+
+/* Does as `keep_alive`. Most connections end long before a probe, and save these calls. */
+static void
+keep_backend_alive(Relay *relay)
+{
+    int fd = relay->ends[BACKEND_END].fd;
+    if (!relay->lacks_keep_alive)
+        return;
+    relay->lacks_keep_alive = 0;
+    setsockopt(fd, SOL_SOCKET, SO_KEEPALIVE, &(int){1}, sizeof(int));
+    setsockopt(fd, IPPROTO_TCP, TCP_KEEPIDLE, &KEEPALIVE_IDLE_S, sizeof(int));
+    setsockopt(fd, IPPROTO_TCP, TCP_KEEPINTVL, &KEEPALIVE_EVERY_S, sizeof(int));
+    setsockopt(fd, IPPROTO_TCP, TCP_KEEPCNT, &KEEPALIVE_PROBES, sizeof(int));
+}
+
+/* Counting ------------------------------------------------------------------------------------- */
+
+static void
+count_open(TunnelPlan *plan, int by)
+{
+    AS(ListenerClients, plan->host)->tunnels_open += by;
+    AS(OwnedTunnels, plan->owner)->count += by;
+    AS(OwnedTunnels, plan->owner)->websockets += by * plan->is_websocket;
+}
+
+/* Counts the evidence by which Python judges the outcome. */
+static int
+count_evidence(FastPath *self, Relay *relay)
+{
+    if (relay->is_judged)
+        return 0;
+    relay->is_judged = 1;
+    int is_brief = self->now_s - relay->owned.began_at - relay->wait_s < WAITED_S;
+    PyObject *seen = PyLong_FromLong(relay->seen | is_brief * WAS_BRIEF); /* It is preallocated. */
+    PyObject *before = PyDict_GetItem(relay->plan->evidence, seen);
+    PyObject *times = PyLong_FromLong(before == NULL ? 1 : PyLong_AsLong(before) + 1);
+    int result = times == NULL ? -1 : PyDict_SetItem(relay->plan->evidence, seen, times);
+    Py_DECREF(seen);
+    Py_XDECREF(times);
+    return result;
+}
+
+/* Returns the fields of a `TunnelHistory`; NULL with an exception. */
+static PyObject *
+history_of(const Relay *relay)
+{
+    return Py_BuildValue("OOOddLLi", relay->key, relay->origin, relay->tally, relay->owned.began_at,
+                         (double)relay->wait_s, relay->ends[CLIENT_END].read_bytes,
+                         relay->ends[BACKEND_END].read_bytes, relay->seen);
+}
+
+static int
+log_later(FastPath *self, Relay *relay)
+{
+    PyObject *owner = relay->plan->owner, *unlogged = AS(OwnedTunnels, owner)->unlogged;
+    PyObject *entry = Py_BuildValue("ONO", relay->plan, history_of(relay), self->now);
+    int result = entry == NULL ? -1 : PyList_Append(unlogged, entry);
+    Py_XDECREF(entry);
+    Py_ssize_t count = PyList_GET_SIZE(unlogged);
+    return !result && (count == 1 || count >= UNLOGGED_MAX) ? call(self, owner, "plan_lines", NULL)
+                                                            : result;
+}
+
+/* The end -------------------------------------------------------------------------------------- */
+
+static int
+end_relay(FastPath *self, Relay *relay, int resets)
+{
+    disown(&relay->owned);
+    count_open(relay->plan, -1);
+    int failed = close_end(self, &relay->ends[CLIENT_END], resets) < 0 ||
+                 close_end(self, &relay->ends[BACKEND_END], resets) < 0 ||
+                 count_evidence(self, relay) < 0 ||
+                 leave_backend(self, relay->plan->backend, 0) < 0;
+    return failed ? -1 : relay->plan->is_logged ? log_later(self, relay) : 0;
+}
+
+static int
+abort_relay(FastPath *self, Owned *client)
+{
+    return end_relay(self, (Relay *)client, 1);
+}
+
+/* Gives the tunnel to Python, with the result of the last read at `side`; see `TunnelPlan.adopt`.
+ * This steals the reference to `pending`. */
+static int
+give_up_relay(FastPath *self, Relay *relay, int side, PyObject *pending)
+{
+    RelayEnd *down = &relay->ends[CLIENT_END], *up = &relay->ends[BACKEND_END];
+    int fds[] = {down->fd, up->fd};
+    if (pending == NULL || sync_reactor(self) < 0) {
+        Py_XDECREF(pending);
+        return -1;
+    }
+    keep_backend_alive(relay);
+    disown(&relay->owned);
+    count_open(relay->plan, -1);
+    relay->owned.successor = PyObject_CallMethod(
+        (PyObject *)relay->plan, "adopt", "N(NOi)(NOi)ddOiN", history_of(relay), give_socket(down),
+        boolean(down->has_ended), down->messages, give_socket(up), boolean(up->has_ended),
+        up->messages, relay->progress_at, relay->renew_at, boolean(relay->is_judged), side,
+        pending);
+    if (relay->owned.successor != NULL)
+        return 0;
+    unwatch(self, fds[CLIENT_END]);
+    unwatch(self, fds[BACKEND_END]);
+    return -1;
+}
+
+static int
+relay_to_python(FastPath *self, Owned *client)
+{
+    return give_up_relay(self, (Relay *)client, CLIENT_END, Py_NewRef(Py_None));
+}
+
+void
+clear_relay(Owned *client)
+{
+    Relay *relay = (Relay *)client;
+    Py_CLEAR(relay->plan);
+    Py_CLEAR(relay->key);
+    Py_CLEAR(relay->origin);
+    Py_CLEAR(relay->tally);
+    Py_CLEAR(relay->attempt);
+    Py_CLEAR(relay->ends[CLIENT_END].channel);
+    Py_CLEAR(relay->ends[BACKEND_END].channel);
+}
+
+/* Bytes ---------------------------------------------------------------------------------------- */
+
+int
+pass_on(FastPath *self, Relay *relay, int side, Span bytes)
+{
+    const RelayEnd *to = &relay->ends[!side];
+    ssize_t sent = to->channel != NULL ? send_encrypted(records_at(to), bytes.at, bytes.size)
+                                       : send(to->fd, bytes.at, bytes.size, MSG_NOSIGNAL);
+    if (sent == (ssize_t)bytes.size)
+        return 0;
+    Span rest = sent > 0 ? without_first(bytes, sent) : bytes;
+    return give_up_relay(self, relay, side, PyBytes_FromStringAndSize(rest.at, rest.size));
+}
+
+static int
+pass_fin_on(FastPath *self, Relay *relay, int side)
+{
+    RelayEnd *from = &relay->ends[side], *to = &relay->ends[!side];
+    if (to->channel != NULL &&
+        succeeded(PyObject_CallMethod(to->channel, "shutdown", "i", SHUT_WR)) < 0) {
+        PyErr_Clear(); /* Python tries again, and handles the error. */
+        return give_up_relay(self, relay, side, Py_NewRef(self->no_bytes));
+    }
+    if (to->has_ended)
+        return end_relay(self, relay, 0);
+    if (to->channel == NULL)
+        shutdown(to->fd, SHUT_WR);
+    from->has_ended = 1;
+    relay->seen |= side == CLIENT_END ? CLIENT_ENDED : BACKEND_ENDED;
+    return unwatch(self, from->fd);
+}
+
+static int
+relay_event(FastPath *self, Owned *client, int fd, uint32_t Py_UNUSED(mask))
+{
+    Relay *relay = (Relay *)client;
+    int side = fd == relay->ends[BACKEND_END].fd;
+    RelayEnd *from = &relay->ends[side];
+    ssize_t size = from->channel != NULL ? receive_decrypted(records_at(from), self->in, READ_BYTES)
+                                         : recv(fd, self->in, READ_BYTES, 0);
+    if (size < 0)
+        return is_early(size) ? 0 : give_up_relay(self, relay, side, read_error(records_at(from)));
+    if (size == 0)
+        return pass_fin_on(self, relay, side);
+    TunnelPlan *plan = relay->plan;
+    relay->progress_at = self->now_s;
+    relay->seen |= side == CLIENT_END ? CLIENT_SENT : BACKEND_SENT;
+    *(side == CLIENT_END ? &plan->up_bytes : &plan->down_bytes) += size;
+    from->read_bytes += size;
+    from->messages = size >= BULKY_BYTES_MIN ? 0 : from->messages + 1;
+    if (pass_on(self, relay, side, (Span){self->in, size}) < 0)
+        return -1;
+    int is_for_kernel = size >= BULKY_BYTES_MIN ? from->read_bytes >= SPLICED_FROM_BYTES
+                                                : from->messages >= plan->messages_max;
+    if (!is_for_kernel || !client->among || from->channel || relay->ends[!side].channel)
+        return 0;
+    return relay_to_python(self, client);
+}
+
+/* Time ----------------------------------------------------------------------------------------- */
+
+static double
+next_check_of(const Relay *relay)
+{
+    double idle_at = relay->progress_at + relay->plan->idle_s;
+    return relay->key == Py_None ? idle_at : Py_MIN(idle_at, relay->renew_at);
+}
+
+static int
+check_relay(FastPath *self, Owned *client, double now)
+{
+    Relay *relay = (Relay *)client;
+    if (count_evidence(self, relay) < 0)
+        return -1;
+    if (now >= relay->progress_at + relay->plan->idle_s)
+        return relay_to_python(self, client);
+    keep_backend_alive(relay);
+    int renews = relay->key != Py_None && now >= relay->renew_at;
+    if (renews)
+        relay->renew_at = now + relay->plan->renew_every_s;
+    if (check_owned_at(client, next_check_of(relay)) < 0)
+        return -1;
+    return renews ? call(self, (PyObject *)relay->plan, "renew", relay->key) : 0;
+}
+
+const OwnedKind RELAY = {sizeof(Relay),   relay_event, check_relay,
+                         relay_to_python, abort_relay, clear_relay};
+
+/* The start ------------------------------------------------------------------------------------ */
+
+Relay *
+make_relay(PyObject *among, const OwnedKind *kind, PyObject *plan, PyObject *key, PyObject *origin,
+           PyObject *tally)
+{
+    assert(Py_IS_TYPE(among, &OwnedClients_Type));
+    Relay *relay = (Relay *)own((OwnedClients *)among, kind, Py_HUGE_VAL);
+    if (relay == NULL)
+        return NULL;
+    relay->plan = AS(TunnelPlan, Py_NewRef(plan));
+    relay->key = Py_NewRef(key);
+    relay->origin = Py_NewRef(origin);
+    relay->tally = Py_NewRef(tally);
+    relay->ends[CLIENT_END].fd = relay->ends[BACKEND_END].fd = -1;
+    return relay;
+}
+
+int
+start_relay(FastPath *self, Relay *relay)
+{
+    TunnelPlan *plan = relay->plan;
+    relay->owned.kind = &RELAY;
+    count_open(plan, 1);
+    relay->wait_s = (float)(self->now_s - relay->owned.began_at);
+    relay->progress_at = self->now_s;
+    relay->renew_at = self->now_s + plan->renew_every_s;
+    double due_at = Py_MIN(next_check_of(relay), self->now_s + SILENT_S);
+    if (move_owned(&relay->owned, (OwnedClients *)plan->tunnels, due_at) < 0 ||
+        PyDict_SetItem(AS(OwnedTunnels, plan->owner)->plans, (PyObject *)plan, Py_None) < 0)
+        return -1;
+    return INTEGER(backend, failures, plan->backend) ? call(self, (PyObject *)plan, "reached", NULL)
+                                                     : 0;
+}
+
+PyObject *
+FastPath_relay(FastPath *self, PyObject *args)
+{
+    PyObject *plan, *socks[2], *key, *origin, *tally;
+    uint8_t seen;
+    if (!PyArg_ParseTuple(args, "O!OOOOOb", TunnelPlan_class, &plan, &socks[CLIENT_END],
+                          &socks[BACKEND_END], &key, &origin, &tally, &seen) ||
+        follow_reactor(self) < 0)
+        return NULL;
+    Relay *relay = make_relay(AS(TunnelPlan, plan)->tunnels, &RELAY, plan, key, origin, tally);
+    if (relay == NULL)
+        return NULL;
+    Py_INCREF(relay);
+    relay->seen = seen;
+    int failed = start_relay(self, relay) < 0;
+    for (int side = CLIENT_END; side <= BACKEND_END && !failed; side++)
+        failed = take_socket(&relay->ends[side], socks[side]) < 0 ||
+                 take_events(self, &relay->owned, relay->ends[side].fd) < 0;
+    failed = failed && report_failure((PyObject *)relay) < 0;
+    Py_DECREF(relay);
+    return failed ? NULL : Py_NewRef(Py_None);
+}

@@ -1,0 +1,59 @@
+/* A tunnel that the C code owns: it copies bytes and passes FINs on; see `tunnel/owned_tunnels.py`.
+ *
+ * Python gets the tunnel at a reset, a backlog or the idle time-out, and when splicing or the
+ * kernel relay would carry it at a lower cost.
+ */
+
+#pragma once
+
+#include "../tls.h"
+#include "clients.h"
+
+enum { CLIENT_END, BACKEND_END };
+
+typedef struct {
+    PyObject *channel; /* The `TlsChannel`, which has `records` and owns `fd`; NULL without TLS. */
+    long long read_bytes;
+    int fd;
+    uint16_t messages; /* The number of small reads in a row. */
+    char has_ended;    /* Its FIN has been passed on. */
+} RelayEnd;
+
+typedef struct {
+    Owned owned;
+    TunnelPlan *plan;
+    PyObject *key, *origin, *tally; /* See `TunnelPlan.adopt`; each may be None. */
+    PyObject *attempt;              /* Only while `tcp.c` connects to the backend. */
+    RelayEnd ends[2];
+    double progress_at, renew_at;
+    float wait_s; /* The time from `began_at` to the start of the tunnel. */
+    uint8_t seen; /* The evidence for its outcome; see `tunnel/opening.py`. */
+    char is_judged, lacks_keep_alive;
+} Relay;
+
+extern const OwnedKind RELAY;
+
+/* Returns a struct without sockets, which counts as one of `among`; NULL with an exception. */
+Relay *make_relay(PyObject *among, const OwnedKind *kind, PyObject *plan, PyObject *key,
+                  PyObject *origin, PyObject *tally);
+
+/* Begins the tunnel. The caller has filled in `ends`, has entered the backend, and has both sockets
+ * watched for EPOLLIN, with `relay` as their handler. */
+int start_relay(FastPath *self, Relay *relay);
+
+/* Sends `bytes` from the end `side` to the other one; Python gets the tunnel if some are left. */
+int pass_on(FastPath *self, Relay *relay, int side, Span bytes);
+
+/* Gives `end` a socket from Python: a descriptor, or a `TlsChannel` that has `records`. */
+int take_socket(RelayEnd *end, PyObject *sock);
+
+/* Returns the socket of `end`, which no longer has it, in that form; NULL with an exception. */
+PyObject *give_socket(RelayEnd *end);
+
+/* Closes the socket of `end`, if it has one. */
+int close_end(FastPath *self, RelayEnd *end, int resets);
+
+void clear_relay(Owned *client);
+
+/* `FastPath.relay`; see `net/reactor.py`. */
+PyObject *FastPath_relay(FastPath *self, PyObject *args);

@@ -1,0 +1,15 @@
+/* Connects a client to its backend, and starts their tunnel; see `listeners/tcp_plan.py`.
+ *
+ * The client is not read before that. So if the attempt fails or takes long, Python can begin again
+ * with nothing lost.
+ */
+
+#pragma once
+
+#include "clients.h"
+
+/* Begins a connection of a TCP listener; see `begin_connection`. */
+int begin_tcp(FastPath *self, PyObject *plan, int fd, PyObject *peer);
+
+/* `FastPath.connect`; see `net/reactor.py`. */
+PyObject *FastPath_connect(FastPath *self, PyObject *args);

@@ -1,0 +1,304 @@
+"""The tunnels that the C code owns: their plans, their counts, and their way to a `Tunnel`.
+
+Such a tunnel is only a struct (`proxy/native/owned/relay.h`). The C code adds its figures to its
+plan, and `sum_up` moves them to the counters, so that metrics make no objects. Must not know how a
+tunnel began.
+"""
+
+import socket
+from collections.abc import Callable, Hashable, Sequence
+from operator import attrgetter
+from typing import Any, Final, NamedTuple, Protocol
+
+import trio
+
+from meshlb.counters import ProxyCounters
+from meshlb.model import SessionKey
+from meshlb.native import c_struct
+from meshlb.net.deadlines import end_failed
+from meshlb.net.owned_clients import OwnedClient
+from meshlb.net.reactor import ENDS_MAX, Reactor
+from meshlb.net.stream import READ_BYTES
+from meshlb.outcomes import WAITED_S
+from meshlb.tunnel.opening import WAS_BRIEF, judge
+from meshlb.tunnel.relays import KernelRelays
+from meshlb.tunnel.tally import TunnelTally
+from meshlb.tunnel.tunnel import Tunnel, TunnelHost, TunnelState, TunnelTerms
+from meshlb.upstream.backend import Backend
+from meshlb.upstream.outcome import BackendVerdict
+
+SPLICED_FROM_BYTES: Final = 16 * READ_BYTES
+"""Bulk data beyond this is spliced by Python; less takes no longer to copy than objects to make."""
+
+UNLOGGED_MAX: Final = 32
+"""How many ended tunnels may wait for the next tick of the timer wheel to get their log lines.
+
+Lines that are made together take a fraction of the time each.
+"""
+
+SPARE_PLANS_MAX: Final = 128
+"""How many plans without tunnels are kept if nobody reads the counters, or as many as have some."""
+
+_NEVER: Final = 1 << 32
+
+BareSocket = socket.socket | int
+"""A socket as the C code holds it: a `TlsChannel`, or else only the descriptor."""
+
+
+class TunnelHistory(NamedTuple):
+    """What the C code knows of one tunnel."""
+
+    key: SessionKey | None
+    origin: Any
+    """Its admission, or what the plan's `describe` makes that from."""
+    tally: TunnelTally | None
+    """Its tally when the C code got it, unless `describe` makes one."""
+    began_at: float
+    wait_s: float
+    """For how long the client has waited for its backend since `began_at`."""
+    received_bytes: int
+    sent_bytes: int
+    seen: int
+    """The evidence for its outcome, in bits of `opening`."""
+
+
+class Registry(Protocol):
+    """The part of `Tunnels` that the owned tunnels use."""
+
+    counters: ProxyCounters
+    relays: KernelRelays
+
+    def renew_pins(self, session_key: SessionKey, ttl_s: float) -> None: ...
+
+    def take_over(
+        self,
+        terms: TunnelTerms,
+        key: SessionKey | None,
+        states: Sequence[TunnelState],
+        admission: Hashable,
+        *,
+        seen: int | None,
+        renew_at: float,
+    ) -> Tunnel: ...
+
+
+def socket_of(bare: BareSocket) -> socket.socket:
+    """Return the object for a socket that the C code has given up."""
+    if isinstance(bare, int):
+        return socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, proto=0, fileno=bare)
+    return bare
+
+
+@c_struct
+class TunnelPlan:
+    """The terms of some tunnels as numbers for the C code, and what it has counted for them.
+
+    Attributes:
+        tunnels: those that are open.
+        backend: the backend, or the endpoint of it, that they lead to.
+        messages_max: after this many messages from one end, the kernel relay gets a tunnel.
+        evidence: how many tunnels are to be judged by each combination of the bits of `opening`.
+        address, connect_s, short_of_ports_until, take_back: set if the C code also connects; see
+            `proxy.listeners.tcp_plan`.
+    """
+
+    owner: "OwnedTunnels"
+    host: TunnelHost
+    backend: Backend
+    tunnels: Sequence[OwnedClient]
+    idle_s: float
+    renew_every_s: float
+    messages_max: int
+    is_websocket: bool
+    is_logged: bool
+    up_bytes: int
+    down_bytes: int
+    connects: int
+    evidence: dict[int, int]
+    address: bytes
+    connect_s: float
+    short_of_ports_until: float
+    take_back: Callable[..., None] | None
+
+    __slots__ = (
+        "address",
+        "backend",
+        "connect_s",
+        "connects",
+        "down_bytes",
+        "evidence",
+        "host",
+        "idle_s",
+        "is_logged",
+        "is_websocket",
+        "messages_max",
+        "owner",
+        "renew_every_s",
+        "short_of_ports_until",
+        "take_back",
+        "terms",
+        "tunnels",
+        "up_bytes",
+    )
+
+    def __init__(
+        self, owner: "OwnedTunnels", terms: TunnelTerms, backend: Backend, is_logged: bool
+    ) -> None:
+        self.owner, self.terms, self.backend, self.host = owner, terms, backend, terms.host
+        self.tunnels = owner.reactor.owned_clients()
+        self.idle_s, self.renew_every_s = terms.idle_s, terms.renew_every_s
+        relay = owner.registry.relays.own
+        self.messages_max = _NEVER if relay is None else relay.messages_min
+        self.is_websocket, self.is_logged = terms.is_websocket, is_logged
+        self.up_bytes = self.down_bytes = self.connects = 0
+        self.evidence = {}
+        self.address, self.take_back = b"", None
+        self.connect_s = self.short_of_ports_until = 0.0
+        owner.drop_spare_plans()
+
+    def describe(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:
+        """Return the admission of a tunnel, and its tally without what the C code has moved."""
+        return history.origin, history.tally
+
+    def sum_up(self) -> None:
+        """Move what the C code has counted to the counters."""
+        counters, terms = self.owner.registry.counters, self.terms
+        counters.connects += self.connects
+        if self.up_bytes or self.down_bytes:
+            counters.relayed_up_bytes += self.up_bytes
+            counters.relayed_down_bytes += self.down_bytes
+            terms.host.count_bytes(terms.backend, self.up_bytes, self.down_bytes)
+        self.up_bytes = self.down_bytes = self.connects = 0
+        for seen, times in self.evidence.items() if terms.place else ():
+            age_s = 0.0 if seen & WAS_BRIEF else WAITED_S
+            reason = judge(seen, age_s, is_websocket=terms.is_websocket)
+            terms.host.tunnel_judged(reason, terms.place, times)
+        self.evidence.clear()
+
+    # Calls from the C code
+
+    def reached(self) -> None:
+        """Note that the backend, which has failed before, has taken a tunnel."""
+        self.backend.record(BackendVerdict.GOOD)
+        self.backend.outage.end()
+
+    def renew(self, key: SessionKey) -> None:
+        """Keep the pins of a tunnel alive."""
+        self.owner.registry.renew_pins(key, self.terms.ttl_s)
+
+    def adopt(
+        self,
+        fields: tuple[Any, ...],
+        down: tuple[BareSocket, bool, int],
+        up: tuple[BareSocket, bool, int],
+        progress_at: float,
+        renew_at: float,
+        is_judged: bool,
+        is_from_backend: int,
+        pending: bytes | OSError | None,
+    ) -> Tunnel:
+        """Make the objects of a tunnel that the C code gives up.
+
+        Args:
+            fields: those of its `TunnelHistory`.
+            down, up: the socket, whether its FIN was passed on, and its messages in a row.
+            is_from_backend, pending: where the last read was, and its result; None: it is handled.
+        """
+        history, now = TunnelHistory(*fields), self.owner.reactor.now
+        states = [
+            TunnelState(socket_of(sock), b"", has_ended, is_shut, now - progress_at)
+            for (sock, has_ended, _), (_, is_shut, _) in ((down, up), (up, down))
+        ]
+        admission, tally = self.describe(history)
+        seen = history.seen if self.terms.place and not is_judged else None
+        tunnel = self.owner.registry.take_over(
+            self.terms, history.key, states, admission, seen=seen, renew_at=renew_at
+        )
+        if tally is not None:
+            tally.add(history.received_bytes, history.sent_bytes, history.seen)
+            tunnel.tally = tally
+        try:
+            ends = tunnel.open_ends()
+            if pending is not None:
+                ends[is_from_backend].handle_read(pending)
+            elif now >= progress_at + self.idle_s:
+                tunnel.check_deadline(now)
+            else:
+                for end, (_, _, messages) in zip(ends, (down, up), strict=True):
+                    end.note_messages(messages)
+                tunnel.rest_soon()
+        except Exception:
+            end_failed(tunnel)
+        return tunnel
+
+
+@c_struct
+class OwnedTunnels:
+    """All tunnels of one process that the C code owns.
+
+    Attributes:
+        count, websockets: how many are open, and how many of these are WebSockets.
+        plans: the plans that have had tunnels since the last `sum_up`.
+        unlogged: the plan, the history and the time of each ended tunnel that has no line yet.
+    """
+
+    count: int
+    websockets: int
+    plans: dict[TunnelPlan, None]
+    unlogged: list[tuple[TunnelPlan, tuple[Any, ...], float]]
+
+    __slots__ = ("_plans_max", "count", "plans", "reactor", "registry", "unlogged", "websockets")
+
+    def __init__(self, reactor: Reactor, registry: Registry) -> None:
+        self.reactor, self.registry = reactor, registry
+        self.count = self.websockets = 0
+        self.plans, self.unlogged = {}, []
+        self._plans_max = SPARE_PLANS_MAX
+
+    def where(self, applies: Callable[[TunnelTerms], bool]) -> list[OwnedClient]:
+        """Return the tunnels with such terms, oldest first."""
+        found = [each for plan in self.plans if applies(plan.terms) for each in plan.tunnels]
+        return sorted(found, key=attrgetter("began_at"))
+
+    async def give_up_in_turns(self) -> None:
+        """Make the objects of all tunnels, with pauses for other work."""
+        for number, tunnel in enumerate(self.where(bool), 1):
+            tunnel.to_python()
+            if number % ENDS_MAX == 0:
+                await trio.lowlevel.checkpoint()
+
+    def sum_up(self) -> None:
+        """Bring the counters and the access logs up to date."""
+        for plan in self.plans:
+            plan.sum_up()
+        self.plans = {plan: None for plan in self.plans if plan.tunnels}
+        self._plans_max = len(self.plans) + max(len(self.plans), SPARE_PLANS_MAX)
+        self._write_lines()
+
+    def drop_spare_plans(self) -> None:
+        """Keep to `SPARE_PLANS_MAX`; each destination of a forward proxy has a plan."""
+        if len(self.plans) >= self._plans_max:
+            self.sum_up()
+
+    def plan_lines(self) -> None:
+        """See to the `unlogged` tunnels; the C code calls this at the first, and at the limit."""
+        if len(self.unlogged) < UNLOGGED_MAX:
+            self.reactor.schedule(self, self.reactor.now)
+        else:
+            self._write_lines()
+
+    def check_deadline(self, now: float) -> None:
+        """Log the tunnels that have ended."""
+        self._write_lines()
+
+    def abort(self) -> None:
+        """Do nothing if `check_deadline` fails: only lines are lost."""
+
+    def _write_lines(self) -> None:
+        ended, self.unlogged = self.unlogged, []
+        for plan, fields, ended_at in ended:
+            history = TunnelHistory(*fields)
+            _, tally = plan.describe(history)
+            if tally is not None:
+                tally.add(history.received_bytes, history.sent_bytes, history.seen)
+                tally.finish(ago_s=trio.current_time() - ended_at)
