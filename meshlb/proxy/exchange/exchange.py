@@ -63,6 +63,7 @@ from meshlb.proxy.route_parts.own_answer import OwnAnswer
 from meshlb.proxy.routing.route import Route
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import ResponseReceiver, Upstream
+from meshlb.upstream.connections.pending import PendingConnection
 from meshlb.upstream.connections.reuse import (
     ANNOUNCED_MAX,
     release,
@@ -118,7 +119,7 @@ class Exchange(ResponseReceiver):
         self._session_key = b""
         """Where the decision on this request may be remembered; None: it need not be."""
         # Set while a task waits.
-        self._scope: trio.CancelScope | None = None
+        self._scope: trio.CancelScope | PendingConnection | None = None
         # Used in the phases 7 and 8.
         self.upstream: Upstream | None = None
         self.learns = self.wants_plain_body = False

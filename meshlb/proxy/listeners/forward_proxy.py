@@ -40,7 +40,12 @@ from meshlb.proxy.exchange import timeouts
 from meshlb.proxy.exchange.connection_search import ConnectionSearch, find_connection
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.proxy.exchange.own_answers import answer
-from meshlb.proxy.exchange.request_state import AWAITING_LOGIN, AWAITING_RESPONSE, RequestState
+from meshlb.proxy.exchange.request_state import (
+    AWAITING_CONNECTION,
+    AWAITING_LOGIN,
+    AWAITING_RESPONSE,
+    RequestState,
+)
 from meshlb.proxy.filters.rate_limit import too_many
 from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.proxy.listeners.forward_rights import ForwardRights, check_addresses
@@ -52,6 +57,7 @@ from meshlb.proxy.routing.route_matching import RouteTable
 from meshlb.upstream.backend import Backend, Endpoint
 from meshlb.upstream.connections.connector import PoolContext
 from meshlb.upstream.connections.http1 import Upstream
+from meshlb.upstream.connections.pending import PendingConnection
 from meshlb.upstream.destinations import Hop, Hops, HostHop
 from meshlb.upstream.outcome import FAILED, UNUSED
 from meshlb.upstream.parent_proxies import Parent
@@ -354,9 +360,28 @@ class ForwardExchange(Exchange):
                 hop.parent.probe_if_due(self.context.nursery)
         decision = self._decide(destination)
         if is_tunnel:
-            ConnectionSearch(self).connect_in_task(fresh=True)
+            self._connect_for_tunnel(decision)
         else:
             find_connection(self, decision, request)
+
+    def _connect_for_tunnel(self, decision: Decision[Backend]) -> None:
+        """Open a connection; a host name, a parent or a second attempt takes a task."""
+        state, backend, upstream = self.state, decision.backend, None
+        if state.parent is None and backend is not None:
+            upstream = state.connector.open_for_upgrade(backend, self.connection)
+        if upstream is None:
+            ConnectionSearch(self).connect_in_task(fresh=True)
+            return
+        state.enter_waiting(AWAITING_CONNECTION)
+        self._scope = PendingConnection(self.context.reactor, upstream, self._connected, self)
+
+    def _connected(self, upstream: Upstream | None, waited_s: float) -> None:
+        self._scope = None
+        if upstream is None:
+            ConnectionSearch(self).connect_in_task(fresh=True, waited_s=waited_s)
+        else:
+            assert self.state.request is not None
+            self.await_response(upstream, self.state.request)
 
     def _decide(self, destination: Address) -> Decision[Backend]:
         """Direct the request to the first of its hops."""

@@ -1,0 +1,54 @@
+"""Waits without a task until a backend has accepted a connection on which nothing is sent yet.
+
+Must not know retries: after a failure, the caller uses `Connector.obtain`.
+"""
+
+from collections.abc import Callable
+
+from meshlb.net.reactor import WRITE, Abortable, Reactor
+from meshlb.upstream.connections.http1 import Upstream
+from meshlb.upstream.connections.reuse import release
+from meshlb.upstream.outcome import UNUSED
+
+
+class PendingConnection:
+    """One connection that is being opened."""
+
+    __slots__ = ("_on_end", "_reactor", "_since", "_tick", "_upstream", "abort")
+
+    def __init__(
+        self,
+        reactor: Reactor,
+        upstream: Upstream,
+        on_end: Callable[[Upstream | None, float], None],
+        owner: Abortable,
+    ) -> None:
+        """Call `on_end` with `upstream`, or None after a failure, and with the seconds it took.
+
+        If that raises, `owner` is aborted.
+        """
+        self._reactor, self._upstream, self._on_end = reactor, upstream, on_end
+        self._since, self.abort = reactor.now, owner.abort
+        self._tick = reactor.schedule(self, reactor.now + upstream.connect_s)
+        reactor.register(upstream.fd, self, WRITE)
+
+    def __call__(self, event: int) -> None:
+        """End the wait, which has succeeded if the socket is writable and not broken."""
+        reactor, upstream = self._reactor, self._upstream
+        if event == WRITE:
+            reactor.deadlines.forget(self, self._tick)
+            upstream.connect_s = 0.0
+            upstream.open()
+        else:
+            self.cancel()
+        self._on_end(None if upstream.closed else upstream, reactor.now - self._since)
+
+    def check_deadline(self, now: float) -> None:
+        """Give up, because the backend has not answered."""
+        self(0)
+
+    def cancel(self) -> None:
+        """Close the connection, without a call of `on_end`."""
+        self._reactor.deadlines.forget(self, self._tick)
+        if not self._upstream.closed:
+            release(self._upstream, UNUSED, reusable=False)
