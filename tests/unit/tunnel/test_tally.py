@@ -10,11 +10,11 @@ def test_a_half_closed_tunnel_keeps_its_figures_even_from_a_later_release() -> N
     written: list[ConnectionLine] = []
     request = OpeningRequest("7", "CONNECT", "a.example:443")
     begun = ConnectionLine("CONNECT", "::1", duration_s=1e6, tried=("a", "b"), request=request)
-    first = TunnelTally(begun, written.append)
+    first = TunnelTally(begun, lambda line, _: written.append(line))
     first.sent_bytes += 5
     first.note_end(EndedBy.CLIENT)
     parcel = msgpack.packb({**first.pack(), "unknown": 1})
-    second = TunnelTally.unpack(msgpack.unpackb(parcel), written.append)
+    second = TunnelTally.unpack(msgpack.unpackb(parcel), lambda line, _: written.append(line))
     second.sent_bytes += 2
     second.note_end(EndedBy.BACKEND)
     second.finish()

@@ -1,5 +1,6 @@
 """The register finds and ends connections, tunnels and flows."""
 
+from meshlb.tunnel.registry import tunnel_of
 from tests.runtime.proxy.listeners.test_udp import running
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 
@@ -19,8 +20,9 @@ async def test_a_tunnel_is_found_by_its_listener(tmp_path):
         await rig.client()
         register, own = rig.plane.clients, rig.plane.listeners.current[0].clients
         await eventually(lambda: len(register.tunnels) == 1)
-        found = register.by_listener([own.name, "another"])
-        assert found == {own.name: ([], [*register.tunnels]), "another": ([], [])}
+        clients, (found,) = register.of_listener(own.name)
+        assert (clients, [*register.tunnels]) == ([], [tunnel_of(found)])
+        assert register.of_listener("another") == ([], [])
         assert (len(own), own.total) == (0, 1)
         await register.cut_in_turns()
         assert own.total == 0

@@ -1,0 +1,165 @@
+"""A TCP connection is a struct in C, until Python has to decide something about it."""
+
+import random
+import socket
+
+import pytest
+import trio
+
+from meshlb.native import is_compiled
+from meshlb.net.deadlines import ASKED_MAX
+from meshlb.net.owned_clients import take_from_c
+from meshlb.proxy.listeners.acceptor import CREDIT_MAX
+from meshlb.tunnel.owned_tunnels import (
+    SPARE_PLANS_MAX,
+    SPLICED_FROM_BYTES,
+    UNLOGGED_MAX,
+    TunnelPlan,
+)
+from tests.runtime.proxy.logs.test_access_log import LOGGED, lines
+from tests.runtime.proxy.logs.test_connection_log import connected
+from tests.runtime.proxy.rig import eventually, scripted
+from tests.runtime.proxy.wire import Wire
+
+pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
+
+BY_ADDRESS = 'sticky = [{ by = "source-ip" }]'
+
+
+def tcp(folder, *names, **settings):
+    return scripted(folder, *names, protocol="tcp", relay="off", **settings)
+
+
+async def part(client: Wire, backend: Wire) -> None:
+    await client.stream.send_eof()
+    await backend.ended()
+    await backend.say(b"bye")
+    await backend.stream.send_eof()
+    assert await client.rest() == b"bye"
+
+
+@pytest.mark.parametrize("sticky", ["", BY_ADDRESS])
+async def test_metrics_count_connections_without_making_their_objects(tmp_path, sticky):
+    async with tcp(tmp_path, sticky=sticky) as rig:
+        pairs = [await connected(rig) for _ in range(4)]
+        tunnels = rig.plane.tunnels
+        assert (rig.tally.accepted, rig.plane.counters.relayed_up_bytes) == (4, 8)
+        assert tunnels.counts(rig.plane.pools.values()) == {"app/s1": 4}
+        assert sum(tunnels.streams_at.values()) == rig.backend().connections == 4
+        assert tunnels.owned.count == len(tunnels) == 4
+        for pair in pairs:
+            await part(*pair)
+        await rig.settled()
+        assert (rig.plane.counters.connects, rig.plane.counters.relayed_down_bytes) == (4, 12)
+
+
+async def test_the_c_code_accepts_no_more_clients_than_the_limit(tmp_path):
+    async with tcp(tmp_path, listener="max_connections = 4") as rig:
+        first, *_ = [await connected(rig) for _ in range(4)]
+        await rig.exchange(b"late")
+        await eventually(lambda: rig.tally.pauses == 1)
+        assert rig.tally.accepted == 4
+        await part(*first)
+        await (await rig.accept()).hear(b"late")
+
+
+async def test_a_client_that_comes_alone_is_accepted_on_credit(tmp_path):
+    async with tcp(tmp_path, listener=LOGGED) as rig:
+        clients, place = rig.plane.stream_listeners[0].clients, (rig.address.host, rig.address.port)
+        while not 0 < clients.accept_credit < CREDIT_MAX:
+            sock = socket.create_connection(place, source_address=("127.100.20.3", 0))
+            with sock:
+                sock.send(b"hi")
+                await trio.sleep(0.01)  # While a task is ready, Python accepts.
+                await (await rig.accept()).hear(b"hi")
+    assert {line["client"] for line in lines(tmp_path)} == {"127.100.20.3"}
+
+
+async def test_a_remembered_session_follows_its_pin(tmp_path):
+    async with tcp(tmp_path, "s1", "s2", sticky=BY_ADDRESS) as rig:
+        for _ in range(3):
+            await connected(rig)
+        rig.table.pins.clear()
+        await rig.exchange(b"again")
+        await (await rig.accept("s2")).hear(b"again")
+
+
+async def test_an_owned_tunnel_keeps_its_pin_alive(tmp_path):
+    async with tcp(tmp_path, sticky='sticky = [{ by = "source-ip", ttl = "2s" }]') as rig:
+        await connected(rig)
+        await eventually(lambda: len(rig.table.touched) >= 2)
+        assert rig.plane.tunnels.owned.count == 1
+
+
+async def test_a_crowd_of_idle_tunnels_times_out(tmp_path):
+    async with tcp(tmp_path, listener=f'{LOGGED}\ntimeouts.tunnel_idle = "1s"') as rig:
+        for client in [rig.connect_now() for _ in range(2 * ASKED_MAX)]:
+            await client.ended()
+    assert [line["ended_by"] for line in lines(tmp_path)] == ["timeout"] * 2 * ASKED_MAX
+
+
+async def test_only_a_long_transfer_is_left_to_python_for_splicing(tmp_path):
+    async with tcp(tmp_path) as rig:
+        client, backend = await connected(rig)
+        sent_bytes, piece = 0, bytes(40_000)
+        while rig.plane.tunnels.owned.count:
+            await backend.say(piece)
+            await client.hear(piece)
+            sent_bytes += len(piece)
+        assert sent_bytes >= SPLICED_FROM_BYTES
+        await part(client, backend)
+
+
+@pytest.mark.parametrize("is_taken", [False, True])
+async def test_a_backend_that_does_not_answer_is_replaced(tmp_path, is_taken):
+    async with tcp(tmp_path, "s1", "s2", pool='connect_timeout = "1s"') as rig:
+        owned = rig.plane.stream_listeners[0].clients.owned
+        with rig.swallowing():
+            await rig.exchange(b"hi")
+            await eventually(lambda: len(owned) == rig.tally.connections == 1)
+            if is_taken:
+                take_from_c(owned)
+            await (await rig.accept("s2")).hear(b"hi")
+
+
+async def test_a_backend_that_accepts_late_gets_an_owned_tunnel(tmp_path):
+    async with tcp(tmp_path, pool='connect_timeout = "1m"') as rig:
+        with rig.swallowing():
+            await rig.exchange(b"hi")
+            await eventually(lambda: len(rig.plane.stream_listeners[0].clients.owned) == 1)
+        rig.origins["s1"].open()
+        await (await rig.accept()).hear(b"hi")
+        assert rig.plane.tunnels.owned.count == 1
+
+
+async def test_plans_without_tunnels_are_dropped_even_if_nobody_reads_the_counters(tmp_path):
+    async with tcp(tmp_path) as rig:
+        await connected(rig)
+        owned = rig.plane.tunnels.owned
+        (used,) = owned.plans
+        for _ in range(3 * SPARE_PLANS_MAX):
+            owned.plans[TunnelPlan(owned, used.terms, used.backend, False)] = None
+        assert used in owned.plans
+        assert len(owned.plans) <= SPARE_PLANS_MAX + 1
+
+
+async def test_python_may_take_a_tunnel_at_any_moment(tmp_path):
+    draw, expected = random.Random(76), []
+    async with tcp(tmp_path, listener=LOGGED, sticky=BY_ADDRESS) as rig:
+        for _ in range(3 * UNLOGGED_MAX):
+            wires, sent, ended = await connected(rig), [2, 0], list[int]()
+            while len(ended) < 2:
+                side = draw.choice([each for each in (0, 1) if each not in ended])
+                piece = draw.randbytes(draw.choice([0, 1, 300, 40_000]))
+                await (wires[side].say(piece) if piece else wires[side].stream.send_eof())
+                if draw.random() < 0.1:
+                    list(rig.plane.tunnels)
+                await (wires[1 - side].hear(piece) if piece else wires[1 - side].ended())
+                sent[side] += len(piece)
+                ended += [] if piece else [side]
+            expected.append((*sent, ("client", "backend")[ended[0]]))
+            assert len(rig.plane.tunnels.owned.unlogged) < UNLOGGED_MAX
+        await rig.settled()
+        assert rig.plane.counters.relayed_up_bytes == sum(each[0] for each in expected)
+    logged = [(line["received_bytes"], line["bytes"], line["ended_by"]) for line in lines(tmp_path)]
+    assert sorted(logged) == sorted(expected)
