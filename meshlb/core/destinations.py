@@ -20,6 +20,7 @@ from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from typing import Final, Self
 
+from meshlb.bounded import Memo
 from meshlb.core.networks import Networks
 from meshlb.core.protocols.http.forwarded import Ip, as_ip, unmapped
 from meshlb.model import Address
@@ -175,6 +176,10 @@ class AllowList:
         return is_open and (is_named or self.has_name(ANY, port))
 
 
+_with_port: Final[Memo[Address]] = Memo()
+"""The destinations of authorities that need no default port, as those of CONNECT."""
+
+
 def destination_of(authority: bytes, *, default_port: int | None = None) -> Address | None:
     """Return the host and port that a request names, in normal form; None if it names none.
 
@@ -182,6 +187,15 @@ def destination_of(authority: bytes, *, default_port: int | None = None) -> Addr
         authority: `host:port`, as in RFC 3986 3.2, without user information.
         default_port: the port for an authority without one.
     """
+    found = _with_port.get(authority)
+    if found is None:
+        found = _parse_destination(authority, default_port)
+        if found is not None and default_port is None:
+            _with_port.keep(authority, found)
+    return found
+
+
+def _parse_destination(authority: bytes, default_port: int | None) -> Address | None:
     text = authority.decode("latin-1").lower()
     host, colon, port = text.rpartition(":")
     if not colon or port.endswith("]"):

@@ -17,7 +17,7 @@ Redirects are passed to the client, which sends a new request.
 import time
 from collections.abc import Mapping
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from typing import Final
 
 from meshlb.config.schema import ListenerSettings
@@ -58,7 +58,7 @@ from meshlb.upstream.backend import Backend, Endpoint
 from meshlb.upstream.connections.connector import PoolContext
 from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.connections.pending import PendingConnection
-from meshlb.upstream.destinations import Hop, Hops, HostHop
+from meshlb.upstream.destinations import DESTINATIONS_MAX, Hop, Hops, HostHop
 from meshlb.upstream.outcome import FAILED, UNUSED
 from meshlb.upstream.parent_proxies import Parent
 from meshlb.upstream.pool import Pool
@@ -85,15 +85,17 @@ class ForwardRoutes(RouteTable):
     Attributes:
         hops: finds the next hop to each destination.
         rights: the destinations of each client.
+        route_to: returns the route to the pool of a hop.
         users: the users who may use the proxy; None: every client may.
     """
 
-    __slots__ = ("hops", "rights", "users")
+    __slots__ = ("hops", "rights", "route_to", "users")
 
     def __init__(self, hops: Hops, rights: ForwardRights, users: Users | None) -> None:
         super().__init__(())
         self.hops = hops
         self.rights = rights
+        self.route_to = lru_cache(DESTINATIONS_MAX)(lambda pool: Route(action=ToPool(pool)))
         self.users = users
 
     def use_pools(self, pools: Mapping[PoolName, Pool]) -> None:
@@ -386,7 +388,7 @@ class ForwardExchange(Exchange):
     def _decide(self, destination: Address) -> Decision[Backend]:
         """Direct the request to the first of its hops."""
         state, hop = self.state, self._hops[0]
-        state.route = Route(action=ToPool(hop.pool))
+        state.route = self._routes.route_to(hop.pool)
         state.connector, state.parent, self._pinned = hop.pool.connector, hop.parent, None
         if hop.parent is not None:
             hop.parent.note_attempt()

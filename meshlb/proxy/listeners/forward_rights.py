@@ -9,6 +9,7 @@ from ipaddress import ip_address
 
 import trio
 
+from meshlb.bounded import Memo
 from meshlb.config.schema import ListenerSettings
 from meshlb.config.schema.forward_access import AccessConditions, AccessSettings
 from meshlb.core.destinations import ANY, AllowedDestination, AllowList, with_nat64
@@ -43,6 +44,8 @@ class ForwardRights:
         login = [AccessCondition(users=frozenset([ANY]))] if has_users else []
         self._rules = [_rule_of(each, login) for each in settings.access]
         self._rules.append(AccessRule(AllowList(settings.allow), login))
+        self._tunnels: Memo[Clearance] = Memo()
+        """The CONNECTs that were allowed, by all that the rules read of them."""
         self._reads_client = bool(settings.access)
         self.needs_login = has_users and not any(each.anonymous for each in settings.access)
 
@@ -50,6 +53,17 @@ class ForwardRights:
         self, request: RequestHead, destination: Address, client: bytes, user: str
     ) -> Clearance:
         """Return where `request` may be sent; raise `DownstreamError` if it is refused."""
+        if request.method != b"CONNECT":
+            return self._apply_rules(request, destination, client, user)
+        key = b"%b %b %a" % (request.host, client if self._reads_client else b"", user)
+        if (allowed := self._tunnels.get(key)) is None:
+            allowed = self._apply_rules(request, destination, client, user)
+            self._tunnels.keep(key, allowed)
+        return allowed
+
+    def _apply_rules(
+        self, request: RequestHead, destination: Address, client: bytes, user: str
+    ) -> Clearance:
         address = parse_address(client) if self._reads_client else None
         path = b"" if request.method == b"CONNECT" else request.target
         method = request.method.upper().decode("latin-1")  # Some servers ignore its case.
