@@ -127,9 +127,10 @@ PyDoc_STRVAR(read_block_doc,
 static PyObject *
 hook_read_block(PyObject *Py_UNUSED(module), PyObject *args)
 {
-    PyObject *decoder, *text;
+    Decoder *decoder;
+    PyObject *text;
     int has_body;
-    if (!PyArg_ParseTuple(args, "O!Sp", decoder_class, &decoder, &text, &has_body))
+    if (!PyArg_ParseTuple(args, "O!Sp", Decoder_class, &decoder, &text, &has_body))
         return NULL;
     if (PyBytes_GET_SIZE(text) > FRAME_BYTES_MAX)
         Py_RETURN_NONE;
@@ -176,8 +177,9 @@ PyDoc_STRVAR(read_response_block_doc,
 static PyObject *
 hook_read_response_block(PyObject *Py_UNUSED(module), PyObject *args)
 {
-    PyObject *decoder, *text;
-    if (!PyArg_ParseTuple(args, "O!S", decoder_class, &decoder, &text))
+    Decoder *decoder;
+    PyObject *text;
+    if (!PyArg_ParseTuple(args, "O!S", Decoder_class, &decoder, &text))
         return NULL;
     Block block;
     StatedBody body;

@@ -105,6 +105,13 @@ class Http2Connection(ReactorStream):
         "takes_requests",
     )
 
+    session: Http2Session
+    context: ListenerContext
+    client: bytes
+    secure: bool
+    announced: list[Upstream]
+    _writers: list[Http2Stream]
+
     def __init__(
         self,
         context: ListenerContext,
@@ -118,7 +125,7 @@ class Http2Connection(ReactorStream):
         self.context = context
         self.client = client_at(sock, client) if context.has_tls else client.encode()
         self.ends = ends
-        self.announced: list[Upstream] = []
+        self.announced = []
         self.takes_requests = True
         self.secure = context.has_tls or (ends is not None and ends.secure)
         self.session = Http2Session(
@@ -138,7 +145,7 @@ class Http2Connection(ReactorStream):
         self._departure = GracefulClose()
         self._heads: dict[int, tuple[list[Field], bool, RequestParser, RequestHead]] = {}
         self._spare: list[Http2Stream] = []
-        self._writers: list[Http2Stream] = []
+        self._writers = []
         self._will_begin = self._will_write = False
         self.check_at(self.progress_at + context.recheck_s)
         self.open()
@@ -173,6 +180,8 @@ class Http2Connection(ReactorStream):
         self._drop_spare()
         if self.closed:
             return None
+        if self.session.completed != self._completed:  # The fast path has read the rest.
+            self._head_due_at = math.inf
         if now >= self._head_due_at:
             self.session.send_goaway()
             self._end("a head took too long", status=408)
@@ -363,7 +372,7 @@ class Http2Connection(ReactorStream):
         if self.session.is_idle and not (self.closed or self.backlog):
             if self.session.has_sent_goaway:
                 self.close()
-            elif self.is_leaving:
+            elif self.session.is_closing:
                 self._departure.go_on(self, self._reactor.now)
 
     # Heads
@@ -401,7 +410,7 @@ class Http2Connection(ReactorStream):
             for stream in self.streams:
                 stream.review(guards)
             return
-        self._departure.has_begun = True
+        self.session.is_closing = True
         self.session.send_goaway()
         self.write_soon()
         for stream in self.streams:
@@ -413,11 +422,6 @@ class Http2Connection(ReactorStream):
         return admission_of(self.context, self.client, self._sock, secure=self.secure, state=state)
 
     # The end of the connection
-
-    @property
-    def is_leaving(self) -> bool:
-        """Whether the connection ends as soon as the client has no request in progress."""
-        return self._departure.has_begun
 
     @property
     def has_asked(self) -> bool:

@@ -53,21 +53,20 @@ class GracefulClose:
     """The end of one connection.
 
     Attributes:
-        has_begun: the connection ends as soon as the client has no request in progress.
         is_announced: the client has been asked to send no further requests.
         is_urgent: do not wait for the client to fall quiet, because another process takes requests.
     """
 
-    __slots__ = ("_leave_by", "has_begun", "is_announced", "is_urgent")
+    __slots__ = ("_leave_by", "is_announced", "is_urgent")
 
     def __init__(self) -> None:
-        self.has_begun = self.is_urgent = self.is_announced = False
+        self.is_urgent = self.is_announced = False
         self._leave_by = math.inf
 
     def begin(self, connection: Departing, now: float) -> None:
         """End `connection` as soon as no request would fail."""
-        if not self.has_begun:
-            self.has_begun = True
+        if not connection.session.is_closing:
+            connection.session.is_closing = True
             self._wait(connection, now)
             self.go_on(connection, now)
 
@@ -88,7 +87,7 @@ class GracefulClose:
     def go_on(self, connection: Departing, now: float) -> None:
         """Do what is due by now. Call this also whenever the last request has ended."""
         session = connection.session
-        if not self.has_begun or session.has_sent_goaway:
+        if not session.is_closing or session.has_sent_goaway:
             return
         if session.is_idle:
             quiet_at = connection.progress_at + QUIET_S

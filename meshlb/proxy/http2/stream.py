@@ -121,6 +121,11 @@ class Http2Stream(RequestStream, ClientConnection):
         "uploading",
     )
 
+    _connection: StreamOwner
+    _pipe: StreamPipe | None
+    is_writing: bool
+    progress_at: float
+
     def __init__(self, connection: StreamOwner) -> None:
         super().__init__()
         self._connection = connection
@@ -135,7 +140,7 @@ class Http2Stream(RequestStream, ClientConnection):
         self.is_writing = self.uploading = False
         self._block = self._last_block = b""
         self._is_answered = self._is_complete = False
-        self._pipe: StreamPipe | None = None
+        self._pipe = None
         self._expect_body()
         self.exchange = Exchange(connection.context, self)
 

@@ -40,6 +40,8 @@ class StreamPipe(ReactorStream):
 
     __slots__ = ("_ends", "_has_tunnel_ended", "_stream", "_unacknowledged_bytes")
 
+    _stream: TunnelledStream
+
     def __init__(self, reactor: Reactor, sock: SocketChannel, stream: TunnelledStream) -> None:
         """Own `sock`, whose other end belongs to the tunnel."""
         super().__init__(reactor, sock)

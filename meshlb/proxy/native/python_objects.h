@@ -140,9 +140,6 @@ int import_constants(void);
     CLASS(http2, Http2Connection, "proxy.http2.connection") \
     CLASS(request_stream, Http2Stream, "proxy.http2.stream") \
     CLASS(pipe, StreamPipe, "proxy.http2.websocket_stream") \
-    CLASS(departure, GracefulClose, "proxy.http2.graceful_close") \
-    CLASS(session, Http2Session, "core.protocols.http2.session") \
-    CLASS(decoder, Decoder, "core.protocols.http2.hpack") \
     CLASS(exchange, Exchange, "proxy.exchange.exchange") \
     CLASS(upstream, Upstream, "upstream.connections.http1") \
     CLASS(place, Http2Upstream, "upstream.connections.http2") \
@@ -206,28 +203,21 @@ extern PyObject *ssl_class;    /* The class of `TlsChannel.tls`. */
     SLOT(context, clients, ListenerClients) \
     SLOT(context, cache, DecisionCache) \
     SLOT(context, recorder, RequestRecorder) \
-    SLOT(http2, session) SLOT(http2, context) SLOT(http2, client) SLOT(http2, secure) \
-    SLOT(http2, _departure) SLOT(http2, _head_due_at) SLOT(http2, _writers) \
-    SLOT(request_stream, stream_id) SLOT(request_stream, send_window) SLOT(request_stream, closed) \
-    SLOT(request_stream, receive_window) SLOT(request_stream, window_bytes) SLOT(request_stream, _pipe) \
-    SLOT(request_stream, unacknowledged_bytes) SLOT(request_stream, has_received_end) \
-    SLOT(request_stream, is_writing) SLOT(request_stream, progress_at) SLOT(request_stream, _connection) \
-    SLOT(pipe, _stream) SLOT(departure, has_begun) \
-    SLOT(session, _out) SLOT(session, _begun) SLOT(session, _awaits) SLOT(session, _block_of) \
-    SLOT(session, _decoder) SLOT(session, _latest) SLOT(session, streams) \
-    SLOT(session, lent_streams) SLOT(session, _streams_max) SLOT(session, has_settings) \
-    SLOT(session, has_sent_goaway) SLOT(session, has_received_goaway) SLOT(session, resets) \
-    SLOT(session, useless_frames) SLOT(session, _owes_table_size) SLOT(session, _send_window) \
-    SLOT(session, _first_send_window) SLOT(session, _widest_send_window) \
-    SLOT(session, _receive_window) SLOT(session, _unacknowledged_bytes) SLOT(session, _window_bytes) \
-    SLOT(session, _window_bytes_max) SLOT(session, _spare_window_bytes) \
-    SLOT(session, _next) SLOT(session, _last_data) SLOT(session, streams_max) \
-    SLOT(session, fields_bytes_max) \
-    SLOT(place, shared) SLOT(shared, session) SLOT(shared, places) SLOT(shared, _spare) \
-    SLOT(shared, _owner) SLOT(shared, is_deaf) SLOT(shared, has_had_reset) \
-    SLOT(decoder, _table) SLOT(decoder, _table_bytes) SLOT(decoder, _room_bytes) \
-    SLOT(decoder, _list_bytes_max) SLOT(decoder, _decoded) \
-    SLOT(http2, announced)
+    SLOT(http2, session, Http2Session) \
+    SLOT(http2, context, ListenerContext) \
+    SLOT(http2, client, bytes) \
+    SLOT(http2, secure, bool) \
+    SLOT(http2, announced, list) \
+    SLOT(http2, _writers, list) \
+    SLOT(request_stream, _connection, StreamOwner) \
+    SLOT(request_stream, _pipe, StreamPipe | None) \
+    SLOT(request_stream, is_writing, bool) \
+    SLOT(request_stream, progress_at, float) \
+    SLOT(pipe, _stream, object) \
+    SLOT(place, shared, SharedConnection) \
+    SLOT(shared, session, Http2Session) \
+    SLOT(shared, occupancy, Occupancy) \
+    SLOT(shared, is_deaf, bool)
 /* clang-format on */
 
 #define DECLARE(owner, name, ...) Py_ssize_t owner##_##name;

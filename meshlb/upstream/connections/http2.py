@@ -47,6 +47,7 @@ from meshlb.core.protocols.http2.translation import (
     trailer_lines,
 )
 from meshlb.errors import UpstreamError
+from meshlb.native import c_struct
 from meshlb.net.reactor import BROKEN, READ, WRITE, Reactor, end_failed
 from meshlb.net.sockets.local_ports import skip_time_wait
 from meshlb.net.sockets.tcp import describe
@@ -140,6 +141,8 @@ class Http2Upstream(Upstream):
 
     __slots__ = ("_stream", "shared")
 
+    shared: "SharedConnection"
+
     talks_at_once = True  # Both sides of a stream are open from the start.
 
     def __init__(self, shared: "SharedConnection", *, reused: bool) -> None:
@@ -153,7 +156,7 @@ class Http2Upstream(Upstream):
         self._stream = StreamChannel(shared, self)
         super().__init__(shared.reactor, self._stream, shared.backend, shared.parser)
         self.reused = reused
-        shared.places.add(self)
+        shared.occupancy.places.add(self)
 
     def open(self, interest: int = READ) -> None:
         """Receive events from the shared connection, and not from the reactor."""
@@ -431,7 +434,7 @@ class StreamChannel(StreamState):
             # Some servers would end the connection, and with it the client's other requests.
             reason = (
                 f"the header list has {fields_bytes} bytes; the backend accepts at most"
-                f" {fields_bytes_max}"
+                f" {fields_bytes_max:.0f}"
             )
             self._end_early(UpstreamError(431, reason, outcome=Reason.REQUEST_REJECTED))
             return
@@ -586,7 +589,7 @@ class StreamChannel(StreamState):
         """End the exchange; reset the stream unless it has ended."""
         is_open = not (self.has_sent_end and self.has_received_end)
         if self.stream_id and (is_open or not self._is_complete):
-            self._shared.has_had_reset = True
+            self._shared.occupancy.has_had_reset = True
         if self.stream_id and is_open:
             self._shared.session.reset(
                 self, ErrorCode.NO_ERROR if self._is_complete else ErrorCode.CANCEL
@@ -596,6 +599,25 @@ class StreamChannel(StreamState):
             self._shared.session.acknowledge(self, self._body_bytes)
             self._body_bytes = 0
             self._shared.write_soon()
+
+
+@c_struct
+class Occupancy:
+    """The exchanges and the client that use a connection, for the rules of `reuse`."""
+
+    __slots__ = ("has_had_reset", "owner", "places", "spare")
+
+    places: set[Http2Upstream]
+    """The places of the current exchanges, or the one that is idle."""
+    spare: list[Http2Upstream]
+    """The places that were given up, and are kept for further exchanges."""
+    owner: Hashable
+    """The client for which the connection is reserved, or None."""
+    has_had_reset: bool
+    """Whether either side has cut a request short."""
+
+    def __init__(self) -> None:
+        self.places, self.spare, self.owner, self.has_had_reset = set(), [], None, False
 
 
 class SharedConnection(ReactorStream):
@@ -608,29 +630,28 @@ class SharedConnection(ReactorStream):
         fault: why the connection has ended; empty before.
         outcome: what is counted for the requests that fail with `fault`.
         has_broken_off: whether the backend has ended it, and not this node.
-        has_had_reset: whether either side has cut a request short.
-        places: the places of the current exchanges, or the one that is idle.
         stalled: the places that wait to send more of their requests.
     """
 
     __slots__ = (
         "_due",
-        "_owner",
-        "_spare",
         "_will_write",
         "backend",
         "fault",
         "has_broken_off",
-        "has_had_reset",
         "heads",
         "is_deaf",
+        "occupancy",
         "outcome",
         "parser",
-        "places",
         "ready",
         "session",
         "stalled",
     )
+
+    session: Http2Session
+    occupancy: Occupancy
+    is_deaf: bool
 
     def __init__(
         self,
@@ -653,12 +674,10 @@ class SharedConnection(ReactorStream):
         self.ready = trio.Event()
         self.fault = ""
         self.outcome = Reason.BACKEND_CLOSED
-        self.has_broken_off = self.has_had_reset = self.is_deaf = False
-        self.places: set[Http2Upstream] = set()
+        self.has_broken_off = self.is_deaf = False
+        self.occupancy = Occupancy()
         self.stalled: set[Http2Upstream] = set()
         self._due: dict[Http2Upstream, None] = {}
-        self._owner: Hashable = None
-        self._spare: list[Http2Upstream] = []
         self._will_write = False
         with suppress(OSError):  # A Unix socket has none.
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKED_MS_MAX)
@@ -693,20 +712,20 @@ class SharedConnection(ReactorStream):
     @property
     def is_crowded(self) -> bool:
         """Whether the backend now allows fewer exchanges than there are places."""
-        return len(self.places) > self.places_max
+        return len(self.occupancy.places) > self.places_max
 
     @property
     def has_room(self) -> bool:
         """Whether there is a place for another exchange."""
-        return self.takes_bodies and len(self.places) < self.places_max
+        return self.takes_bodies and len(self.occupancy.places) < self.places_max
 
     def take_place(self, *, reused: bool) -> Http2Upstream:
         """Return a place for another exchange; for `reused` see `Http2Upstream`."""
-        if not self._spare:
+        if not self.occupancy.spare:
             return Http2Upstream(self, reused=reused)
-        place = self._spare.pop()
+        place = self.occupancy.spare.pop()
         place.reused = reused
-        self.places.add(place)
+        self.occupancy.places.add(place)
         return place
 
     def join(self) -> Http2Upstream:
@@ -715,17 +734,17 @@ class SharedConnection(ReactorStream):
 
     def put_aside(self, place: Http2Upstream) -> None:
         """Give up a place that is not the last, but keep it: a new one costs a third more CPU."""
-        self.places.remove(place)
-        self._spare.append(place)
+        self.occupancy.places.remove(place)
+        self.occupancy.spare.append(place)
 
     def reserve(self, owner: Hashable) -> None:
         """List the connection among the `reserved` ones of `owner`; None: of no client."""
         reserved = self.backend.reserved
-        if self._owner is not None:
-            reserved[self._owner].remove(self)
-            if not reserved[self._owner]:
-                del reserved[self._owner]
-        self._owner = owner
+        if self.occupancy.owner is not None:
+            reserved[self.occupancy.owner].remove(self)
+            if not reserved[self.occupancy.owner]:
+                del reserved[self.occupancy.owner]
+        self.occupancy.owner = owner
         if owner is not None:
             reserved.setdefault(owner, []).append(self)
 
@@ -834,9 +853,9 @@ class SharedConnection(ReactorStream):
 
     def release_place(self, upstream: Http2Upstream) -> None:
         """Forget `upstream`, which is closed; close the connection after the last one."""
-        self.places.discard(upstream)
+        self.occupancy.places.discard(upstream)
         self.stalled.discard(upstream)
-        if not (self.places or self.closed):
+        if not (self.occupancy.places or self.closed):
             self.session.send_goaway()
             self.send(self.session.data_to_send())
             self.close()
@@ -844,8 +863,8 @@ class SharedConnection(ReactorStream):
     def _leave_idle(self, *, stay: int = 0) -> None:
         """Close idle places until `stay` are left, as no more exchanges are accepted here."""
         self._leave_fast_path()  # Its places look idle.
-        for upstream in list(self.places):
-            if len(self.places) <= stay:
+        for upstream in list(self.occupancy.places):
+            if len(self.occupancy.places) <= stay:
                 break
             upstream.leave_idle()
 
@@ -857,7 +876,7 @@ class SharedConnection(ReactorStream):
         self.fault = reason
         self.close()
         self._leave_idle()
-        for upstream in list(self.places):
+        for upstream in list(self.occupancy.places):
             upstream.on_connection_lost(reason)
         self._serve()
 
@@ -876,5 +895,5 @@ class SharedConnection(ReactorStream):
             skip_time_wait(self._sock)
             super().close()
             self.reserve(None)
-            self._spare.clear()
+            self.occupancy.spare.clear()
             self.ready.set()

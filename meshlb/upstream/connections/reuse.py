@@ -107,9 +107,9 @@ def release(upstream: Upstream, outcome: VisitOutcome, *, reusable: bool) -> Non
 def _release_place(place: Http2Upstream) -> None:
     """Make the connection of `place` idle, if it may serve another client now."""
     shared = place.shared
-    if len(shared.places) > 1:
+    if len(shared.occupancy.places) > 1:
         shared.put_aside(place)
-    elif shared.has_had_reset:
+    elif shared.occupancy.has_had_reset:
         place.close()  # The connection closes with its last place.
     else:
         shared.reserve(None)

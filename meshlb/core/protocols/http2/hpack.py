@@ -10,6 +10,7 @@ connection, and can be remembered along with its head. nginx does not use the ta
 from typing import Final
 
 from meshlb.bounded import Memo
+from meshlb.native import c_struct
 
 Field = tuple[bytes, bytes]
 
@@ -73,16 +74,23 @@ class TooLongListError(ValueError):
     """The list is longer than allowed, but the tables are still valid."""
 
 
+@c_struct
 class Decoder:
     """Decodes the blocks of one connection, in the order in which they arrive."""
 
     __slots__ = ("_decoded", "_list_bytes_max", "_room_bytes", "_table", "_table_bytes")
 
+    _table: list[Field]
+    _decoded: Memo[list[Field]]
+    _table_bytes: int
+    _room_bytes: int
+    _list_bytes_max: int
+
     def __init__(self, *, list_bytes_max: int) -> None:
         """Create a decoder that refuses lists larger than `list_bytes_max`."""
         self._list_bytes_max = list_bytes_max
-        self._decoded: Memo[list[Field]] = Memo()
-        self._table: list[Field] = []
+        self._decoded = Memo()
+        self._table = []
         self._table_bytes = 0
         self._room_bytes = TABLE_BYTES
 

@@ -62,6 +62,7 @@ from meshlb.core.protocols.http2.hpack import (
     HpackError,
     TooLongListError,
 )
+from meshlb.native import c_struct
 
 CONTINUATIONS_MAX: Final = 16
 """The maximum number of CONTINUATION frames in one header list of a client. More of them end the
@@ -93,6 +94,7 @@ class SessionError(Exception):
         self.code = code
 
 
+@c_struct
 class StreamState(ABC):
     """One stream, and the events on it.
 
@@ -118,6 +120,13 @@ class StreamState(ABC):
         "unacknowledged_bytes",
         "window_bytes",
     )
+
+    stream_id: int
+    send_window: int
+    receive_window: int
+    window_bytes: int
+    unacknowledged_bytes: int
+    has_received_end: bool
 
     def __init__(self) -> None:
         self.stream_id = 0
@@ -158,17 +167,19 @@ class RequestStream(StreamState):
         """Handle the start of a request; `fields` is None if there are too many of them."""
 
 
+@c_struct
 class Http2Session:
     """One HTTP/2 connection.
 
     Attributes:
-        completed: counts the calls of `receive_data` that have completed a frame, along with its
-            header list if it was part of one.
+        completed: grows with each read that completes a frame, along with its header list if it
+            was part of one.
         fields_bytes_max: the largest header list that the peer accepts; infinite without a limit.
         resets: counts the requests that the peer has reset, minus those that were answered.
         has_sent_goaway: whether the peer has been told which of its requests is the last one.
         has_settings: whether the peer has shown that it speaks HTTP/2.
         has_received_goaway: whether the peer accepts, or makes, no further requests.
+        is_closing: whether the owner ends the connection once it is idle, and lends no streams.
         lent_streams: the number of open streams that other code carries, such as the fast path.
             That code sends their frames, and passes none of the peer's on until `take_back`.
         streams: the other streams that have not ended, by number.
@@ -207,12 +218,43 @@ class Http2Session:
         "has_received_goaway",
         "has_sent_goaway",
         "has_settings",
+        "is_closing",
         "lent_streams",
         "resets",
         "streams",
         "streams_max",
         "useless_frames",
     )
+
+    _out: bytearray
+    _begun: bytes
+    _awaits: bytes
+    _decoder: Decoder
+    streams: dict[int, StreamState]
+    _last_data: tuple[int, int, int] | None
+    _block_of: int
+    _latest: int
+    _next: int
+    lent_streams: int
+    _streams_max: int
+    streams_max: int
+    completed: int
+    resets: int
+    useless_frames: int
+    _send_window: int
+    _first_send_window: int
+    _widest_send_window: int
+    _receive_window: int
+    _unacknowledged_bytes: int
+    _window_bytes: int
+    _window_bytes_max: int
+    _spare_window_bytes: int
+    fields_bytes_max: float
+    has_settings: bool
+    has_sent_goaway: bool
+    has_received_goaway: bool
+    is_closing: bool
+    _owes_table_size: bool
 
     def __init__(
         self,
@@ -253,7 +295,7 @@ class Http2Session:
         self._block_of = 0
         self._first_send_window = self._send_window = self._widest_send_window = FIRST_WINDOW
         self.has_settings = False
-        self._last_data: tuple[int, int, int] | None = None
+        self._last_data = None
         """The stream, start and end of the latest DATA frame in `_out`."""
         self._latest = 0
         self._next = 1
@@ -261,8 +303,8 @@ class Http2Session:
         self._reset_streams: deque[int] = deque(maxlen=_RESETS_KNOWN)
         self._unacknowledged_bytes = 0
         self.fields_bytes_max = math.inf
-        self.has_sent_goaway = self.has_received_goaway = False
-        self.streams: dict[int, StreamState] = {}
+        self.has_sent_goaway = self.has_received_goaway = self.is_closing = False
+        self.streams = {}
         self.streams_max = STREAMS_MAX_UNSTATED
         self.completed = self.lent_streams = self.resets = self.useless_frames = 0
         settings = [(INITIAL_WINDOW_SIZE, window_bytes), (MAX_HEADER_LIST_SIZE, list_bytes_max)]

@@ -13,6 +13,12 @@
 
 /* Places ------------------------------------------------------------------------------------- */
 
+static inline Occupancy *
+occupancy_of(PyObject *shared)
+{
+    return AS(Occupancy, GET(shared, occupancy, shared));
+}
+
 PyObject *
 find_idle_place(PyObject *backend)
 {
@@ -26,10 +32,9 @@ find_idle_place(PyObject *backend)
 static int
 takes_bodies(PyObject *shared)
 {
-    PyObject *session = GET(shared, session, shared);
+    Http2Session *session = session_of(shared);
     return GET(stream, closed, shared) == Py_False && GET(shared, is_deaf, shared) == Py_False &&
-           GET(session, has_received_goaway, session) == Py_False &&
-           INTEGER(session, _send_window, session) >= ROOM_BYTES_MIN;
+           !session->has_received_goaway && session->_send_window >= ROOM_BYTES_MIN;
 }
 
 /* Returns a new reference to the `ClientKey` of a request; NULL with an exception. */
@@ -48,10 +53,10 @@ find_reserved(PyObject *backend, PyObject *key)
 {
     PyObject *own = PyDict_GetItemWithError(GET(backend, reserved, backend), key);
     for (Py_ssize_t i = 0; own != NULL && i < PyList_GET_SIZE(own); i++) {
-        PyObject *shared = PyList_GET_ITEM(own, i), *session = GET(shared, session, shared);
-        if (takes_bodies(shared) && PySet_GET_SIZE(GET(shared, places, shared)) <
-                                        Py_MIN(INTEGER(session, streams_max, session),
-                                               INTEGER(session, _streams_max, session)))
+        PyObject *shared = PyList_GET_ITEM(own, i);
+        Http2Session *session = session_of(shared);
+        if (takes_bodies(shared) && PySet_GET_SIZE(occupancy_of(shared)->places) <
+                                        Py_MIN(session->streams_max, session->_streams_max))
             return shared;
     }
     return NULL;
@@ -61,12 +66,12 @@ find_reserved(PyObject *backend, PyObject *key)
 static PyObject *
 join_connection(FastPath *self, PyObject *shared)
 {
-    PyObject *spare = GET(shared, _spare, shared);
+    PyObject *spare = occupancy_of(shared)->spare;
     if (!PyList_GET_SIZE(spare))
         return sync_reactor(self) < 0 ? NULL : PyObject_CallMethod(shared, "join", NULL);
     PyObject *place = Py_NewRef(PyList_GET_ITEM(spare, PyList_GET_SIZE(spare) - 1));
     SET(upstream, reused, place, Py_True);
-    if (drop_last(spare) < 0 || PySet_Add(GET(shared, places, shared), place) < 0)
+    if (drop_last(spare) < 0 || PySet_Add(occupancy_of(shared)->places, place) < 0)
         Py_CLEAR(place);
     return place;
 }
@@ -78,7 +83,7 @@ reserve_connection(PyObject *backend, PyObject *shared, PyObject *key)
     PyObject *none = PyList_New(0);
     PyObject *own =
         none == NULL ? NULL : PyDict_SetDefault(GET(backend, reserved, backend), key, none);
-    SET(shared, _owner, shared, key);
+    Py_SETREF(occupancy_of(shared)->owner, Py_NewRef(key));
     int result = own == NULL ? -1 : PyList_Append(own, shared);
     Py_XDECREF(none);
     return result;
@@ -88,14 +93,14 @@ reserve_connection(PyObject *backend, PyObject *shared, PyObject *key)
 static int
 end_reservation(PyObject *backend, PyObject *shared)
 {
-    PyObject *reserved = GET(backend, reserved, backend), *key = GET(shared, _owner, shared);
+    PyObject *reserved = GET(backend, reserved, backend), *key = occupancy_of(shared)->owner;
     PyObject *own = key == Py_None ? NULL : PyDict_GetItemWithError(reserved, key);
     if (own == NULL)
         return PyErr_Occurred() ? -1 : 0;
     if (PyList_GET_SIZE(own) > 1)
         return succeeded(PyObject_CallMethod(shared, "reserve", "O", Py_None));
     int result = PyDict_DelItem(reserved, key);
-    SET(shared, _owner, shared, Py_None);
+    Py_SETREF(occupancy_of(shared)->owner, Py_NewRef(Py_None));
     return result;
 }
 
@@ -114,15 +119,14 @@ take_idle_place(PyObject *backend, PyObject *key)
 int
 release_place(FastPath *self, PyObject *backend, PyObject *place)
 {
-    PyObject *shared = GET(place, shared, place), *session = GET(shared, session, shared);
-    PyObject *places = GET(shared, places, shared);
-    if (ADD_INTEGER(session, lent_streams, session, -1) < 0)
-        return -1;
+    PyObject *shared = GET(place, shared, place);
+    Http2Session *session = session_of(shared);
+    PyObject *places = occupancy_of(shared)->places;
+    session->lent_streams--;
     if (PySet_GET_SIZE(places) > 1)
         return PySet_Discard(places, place) < 0 ? -1
-                                                : PyList_Append(GET(shared, _spare, shared), place);
-    if (GET(shared, has_had_reset, shared) == Py_True ||
-        GET(session, has_received_goaway, session) == Py_True)
+                                                : PyList_Append(occupancy_of(shared)->spare, place);
+    if (occupancy_of(shared)->has_had_reset || session->has_received_goaway)
         return call(self, place, "close", NULL);
     return end_reservation(backend, shared) < 0 ? -1
                                                 : PyList_Append(GET(backend, idle, backend), place);
@@ -136,7 +140,7 @@ upload_room(const Flight *flight)
     PyObject *shared = shared_of(flight);
     if (GET(stream, backlog, shared) != Py_None)
         return 0;
-    long window = INTEGER(session, _send_window, GET(shared, session, shared));
+    long window = session_of(shared)->_send_window;
     return Py_MAX(0, Py_MIN(window, flight->backend.stream.send_window));
 }
 
@@ -172,10 +176,9 @@ send_body_by_http2(FastPath *self, Flight *flight, Span piece)
     PyObject *shared = shared_of(flight);
     backend->unsent = flight->rest;
     backend->stream.send_window -= content.size;
-    return ADD_INTEGER(session, _send_window, GET(shared, session, shared), -(long)content.size) <
-                       0 ||
-                   add_message_frames(self, shared, backend->stream.id, TEXT(""), content,
-                                      flight->rest.is_over) < 0
+    session_of(shared)->_send_window -= (long)content.size;
+    return add_message_frames(self, shared, backend->stream.id, TEXT(""), content,
+                              flight->rest.is_over) < 0
                ? -1
                : 1;
 }
@@ -184,14 +187,14 @@ send_body_by_http2(FastPath *self, Flight *flight, Span piece)
 static int
 list_fields_for(PyObject *shared, const Outgoing *outgoing, RequestFields *list)
 {
-    PyObject *session = GET(shared, session, shared);
+    Http2Session *session = session_of(shared);
     Span head = {outgoing->unsent.at, outgoing->unsent.size - outgoing->request.body.size};
     if (!is_usable(shared) || GET(stream, backlog, shared) != Py_None ||
-        INTEGER(session, _next, session) + 2 > WINDOW_MAX ||
+        session->_next + 2 > WINDOW_MAX ||
         !list_request_fields(head, is_plain(shared) ? TEXT("http") : TEXT("https"), list))
         return 0;
     size_t size = list_bytes(list->fields, list->count);
-    return size <= REQUEST_BLOCK_ROOM && size <= NUMBER(session, fields_bytes_max, session);
+    return size <= REQUEST_BLOCK_ROOM && size <= session->fields_bytes_max;
 }
 
 /* Opens the stream of the flight of `outgoing`, and adds the frames for the fields in `list` and
@@ -200,21 +203,22 @@ static int
 begin_backend_stream(FastPath *self, const RequestFields *list, Outgoing *outgoing)
 {
     Flight *flight = outgoing->flight;
-    PyObject *shared = shared_of(flight), *session = GET(shared, session, shared);
+    PyObject *shared = shared_of(flight);
+    Http2Session *session = session_of(shared);
     Span body = outgoing->request.body;
     Rest whole = {.is_chunked = flight->rest.is_chunked,
                   .is_over = flight->rest.is_over && !body.size,
                   .left_bytes = flight->rest.is_chunked ? 0 : body.size + flight->rest.left_bytes};
-    uint32_t id = (uint32_t)INTEGER(session, _next, session);
+    uint32_t id = (uint32_t)session->_next;
     flight->backend = (BackendStream){.stream = open_stream(session, id),
                                       .unsent = whole,
                                       .wants_trailers = list->wants_trailers};
     char room[REQUEST_BLOCK_ROOM];
     Span block = {room,
                   encode_fields(begin_block(session, room), list->fields, list->count) - room};
-    if (SET_INTEGER(session, _next, session, id + 2) < 0 ||
-        ADD_INTEGER(session, lent_streams, session, 1) < 0 ||
-        add_message_frames(self, shared, id, block, TEXT(""), whole.is_over) < 0)
+    session->_next += 2;
+    session->lent_streams++;
+    if (add_message_frames(self, shared, id, block, TEXT(""), whole.is_over) < 0)
         return -1;
     int is_sent = body.size ? send_body_by_http2(self, flight, body) : 1;
     outgoing->unsent = is_sent ? TEXT("") : body;

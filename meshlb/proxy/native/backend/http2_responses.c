@@ -35,7 +35,7 @@ typedef struct {
 /* Takes the HEADERS frame that `*frames` begins with, and adds its fields to `taken`; 0: for
  * Python. */
 static int
-gather_fields(PyObject *decoder, Span *frames, ResponseFrames *taken)
+gather_fields(Decoder *decoder, Span *frames, ResponseFrames *taken)
 {
     Frame frame;
     Span text;
@@ -50,8 +50,8 @@ gather_fields(PyObject *decoder, Span *frames, ResponseFrames *taken)
 static int
 gather_response(FastPath *self, const Flight *flight, Span *frames, ResponseFrames *taken)
 {
-    PyObject *session = GET(shared, session, shared_of(flight));
-    PyObject *decoder = GET(session, _decoder, session);
+    Http2Session *session = session_of(shared_of(flight));
+    Decoder *decoder = decoder_of(session);
     const Stream *stream = &flight->backend.stream;
     Block *block = &taken->block;
     begin_decoding(decoder, self->backend_strings, block);
@@ -180,7 +180,8 @@ forward_frames(FastPath *self, Flight *flight, const ResponseFrames *taken)
 static int
 take_response(FastPath *self, Flight *flight, Span *frames)
 {
-    PyObject *shared = shared_of(flight), *session = GET(shared, session, shared);
+    PyObject *shared = shared_of(flight);
+    Http2Session *session = session_of(shared);
     uint32_t id = flight->backend.stream.id;
     int fd = flight->upstream_fd;
     ResponseFrames taken;
@@ -193,9 +194,10 @@ take_response(FastPath *self, Flight *flight, Span *frames)
     *frames = rest;
     long content_bytes = taken.body.content_bytes;
     flight = taken.body.is_last ? NULL : find_backend_stream(self, fd, id);
+    session->_receive_window -= content_bytes;
     int failed =
-        commit_block(GET(session, _decoder, session), &taken.block) < 0 ||
-        ADD_INTEGER(session, _receive_window, session, -content_bytes) < 0 ||
+        commit_block(decoder_of(session), &taken.block) < 0 ||
+
         (flight != NULL && reopen_stream_window(self, shared, &flight->backend.stream) < 0) ||
         give_back(self, shared, content_bytes) < 0;
     return failed ? -1 : 1;
@@ -205,7 +207,7 @@ take_response(FastPath *self, Flight *flight, Span *frames)
 
 /* Applies a WINDOW_UPDATE of `flight`, or else of the connection or of a stream that has ended. */
 static int
-take_backend_window_update(PyObject *session, Flight *flight, const Frame *frame)
+take_backend_window_update(Http2Session *session, Flight *flight, const Frame *frame)
 {
     long long by = increment_of(frame);
     if (!by)
@@ -216,13 +218,14 @@ take_backend_window_update(PyObject *session, Flight *flight, const Frame *frame
         flight->backend.stream.send_window += by;
         return 1;
     }
-    if (PyDict_GET_SIZE(GET(session, streams, session))) /* One of Python's may wait for it. */
+    if (PyDict_GET_SIZE(session->streams)) /* One of Python's may wait for it. */
         return 0;
     if (frame->stream_id)
-        return frame->stream_id & 1 && frame->stream_id < INTEGER(session, _next, session);
-    if (INTEGER(session, _send_window, session) + by > WINDOW_MAX)
+        return frame->stream_id & 1 && frame->stream_id < session->_next;
+    if (session->_send_window + by > WINDOW_MAX)
         return 0;
-    return ADD_INTEGER(session, _send_window, session, by) < 0 ? -1 : 1;
+    session->_send_window += by;
+    return 1;
 }
 
 /* Takes `frame`, which `*frames` begins with, off `*frames`; perhaps with some frames behind it. */
@@ -230,8 +233,8 @@ static int
 take_backend_frame(FastPath *self, PyObject *shared, const Frame *frame, Flight *flight,
                    Span *frames)
 {
-    PyObject *session = GET(shared, session, shared);
-    if (INTEGER(session, _block_of, session))
+    Http2Session *session = session_of(shared);
+    if (session->_block_of)
         return 0;
     if (!is_ping(frame) && frame->kind != WINDOW_UPDATE)
         return flight == NULL ? 0 : take_response(self, flight, frames);
@@ -273,15 +276,15 @@ take_backend_frames(FastPath *self, int fd, PyObject *shared, Span frames)
         return pass_frames(self, shared, &for_python, frames.at + frames.size);
     return pass_frames(self, shared, &for_python, frames.at) < 0
                ? -1
-               : keep_incomplete(GET(shared, session, shared), frames);
+               : keep_incomplete(session_of(shared), frames);
 }
 
 int
 receive_backend_frames(FastPath *self, int fd, PyObject *shared)
 {
-    PyObject *session = GET(shared, session, shared);
-    if (GET(stream, closed, shared) != Py_False || !is_usable(shared) ||
-        GET(session, has_settings, session) != Py_True || !may_read_frames(session))
+    Http2Session *session = session_of(shared);
+    if (GET(stream, closed, shared) != Py_False || !is_usable(shared) || !session->has_settings ||
+        !may_read_frames(session))
         return 0;
     Span frames;
     ssize_t size = read_frames(self, shared, self->backend_in, &frames);

@@ -25,29 +25,28 @@ find_stream(FastPath *self, int fd, uint32_t stream_id)
 static int
 find_http2_client(Client *client, int fd, PyObject *connection)
 {
-    PyObject *session = GET(http2, session, connection);
+    Http2Session *session = session_of(connection);
     return GET(stream, closed, connection) == Py_False &&
            find_client(client, fd, connection, GET(http2, context, connection),
                        GET(http2, client, connection), GET(http2, secure, connection)) &&
-           GET(departure, has_begun, GET(http2, _departure, connection)) == Py_False &&
-           GET(session, has_sent_goaway, session) == Py_False &&
-           GET(session, has_received_goaway, session) == Py_False &&
-           !INTEGER(session, _block_of, session);
+           !session->is_closing && !session->has_sent_goaway && !session->has_received_goaway &&
+           !session->_block_of;
 }
 
 /* Counts a frame without effect. Python judges a client that sends too many. */
 static int
-count_useless(PyObject *session)
+count_useless(Http2Session *session)
 {
-    if (INTEGER(session, useless_frames, session) >= USELESS_FRAMES_MAX)
+    if (session->useless_frames >= USELESS_FRAMES_MAX)
         return 0;
-    return ADD_INTEGER(session, useless_frames, session, 1) < 0 ? -1 : 1;
+    session->useless_frames++;
+    return 1;
 }
 
 static int
 take_client_ping(FastPath *self, PyObject *connection, const Frame *frame)
 {
-    int done = is_ping(frame) ? count_useless(GET(http2, session, connection)) : 0;
+    int done = is_ping(frame) ? count_useless(session_of(connection)) : 0;
     return done > 0 ? answer_ping(self, connection, frame) : done;
 }
 
@@ -55,20 +54,21 @@ take_client_ping(FastPath *self, PyObject *connection, const Frame *frame)
 static int
 take_window_update(PyObject *connection, Flight *flight, const Frame *frame)
 {
-    PyObject *session = GET(http2, session, connection);
+    Http2Session *session = session_of(connection);
     long by = increment_of(frame);
-    long long window = (long long)by + (flight == NULL ? INTEGER(session, _send_window, session)
-                                                       : flight->stream.send_window);
+    long long window =
+        (long long)by + (flight == NULL ? session->_send_window : flight->stream.send_window);
     if (!by || window > WINDOW_MAX)
         return 0;
     if (flight == NULL) {
-        if (window > INTEGER(session, _widest_send_window, session) ||
+        if (window > session->_widest_send_window ||
             PyList_GET_SIZE(GET(http2, _writers, connection)))
             return 0;
-        return SET_INTEGER(session, _send_window, session, window) < 0 ? -1 : 1;
+        session->_send_window = window;
+        return 1;
     }
     /* Firefox widens the window of each request at once. */
-    int done = window > INTEGER(session, _first_send_window, session) ? count_useless(session) : 1;
+    int done = window > session->_first_send_window ? count_useless(session) : 1;
     if (done > 0)
         flight->stream.send_window = window;
     return done;
@@ -121,9 +121,9 @@ pass_rest(FastPath *self, int fd, PyObject *connection, const char *begin, Span 
     /* Python would not know the stream, and would give the frame no more time than a head. */
     if (pass_frames(self, connection, &begin, rest.at) < 0)
         return -1;
-    PyObject *session = GET(http2, session, connection);
-    if (!INTEGER(session, _block_of, session))
-        SET(http2, _head_due_at, connection, self->forever);
+    Http2Session *session = session_of(connection);
+    if (!session->_block_of)
+        session->completed++;
     return keep_incomplete(session, rest);
 }
 
@@ -142,11 +142,11 @@ static int
 take_frames(FastPath *self, Client *client, Span bytes)
 {
     int fd = client->fd;
-    PyObject *connection = client->connection, *session = GET(http2, session, connection);
+    PyObject *connection = client->connection;
+    Http2Session *session = session_of(connection);
     const char *for_python = bytes.at,
                *end = bytes.at + bytes.size; /* Python has yet to get these. */
-    Span frames =
-        without_first(bytes, Py_MIN(bytes.size, span_of(GET(session, _awaits, session)).size));
+    Span frames = without_first(bytes, Py_MIN(bytes.size, span_of(session->_awaits).size));
     if (has_reset(frames))
         return pass_everything(self, fd, connection, for_python, end);
     Frame frame;
@@ -154,7 +154,7 @@ take_frames(FastPath *self, Client *client, Span bytes)
     for (Span behind = frames; next_frame(&behind, &frame); behind = frames) {
         int is_of_stream =
             frame.kind == DATA || frame.kind == HEADERS || frame.kind == WINDOW_UPDATE;
-        int is_new = frame.kind == HEADERS && frame.stream_id > INTEGER(session, _latest, session);
+        int is_new = frame.kind == HEADERS && frame.stream_id > session->_latest;
         if (is_new && coarse_time() >= until) /* Python lets the other requests wait. */
             return pass_everything(self, fd, connection, for_python, end);
         int has_flight = is_of_stream && !is_new && find_stream(self, fd, frame.stream_id) != NULL;
@@ -169,14 +169,13 @@ take_frames(FastPath *self, Client *client, Span bytes)
         }
         Flight *flight = has_flight ? find_stream(self, fd, frame.stream_id) : NULL;
         int done = 0;
-        if (is_ours && (flight != NULL) == has_flight &&
-            GET(session, has_settings, session) == Py_True)
+        if (is_ours && (flight != NULL) == has_flight && session->has_settings)
             done = take_frame(self, client, &frame, flight, &frames);
         if (done < 0)
             return -1;
         if (done) {
             for_python = frames.at;
-            SET(http2, _head_due_at, connection, self->forever);
+            session->completed++;
             if (!find_http2_client(client, fd, connection))
                 return pass_everything(self, fd, connection, for_python, end);
             continue;
@@ -194,8 +193,7 @@ int
 receive_frames(FastPath *self, int fd, PyObject *connection)
 {
     Client client;
-    if (!find_http2_client(&client, fd, connection) ||
-        !may_read_frames(GET(http2, session, connection)))
+    if (!find_http2_client(&client, fd, connection) || !may_read_frames(session_of(connection)))
         return 0;
     Span bytes;
     ssize_t size = read_frames(self, connection, self->in, &bytes);

@@ -18,8 +18,7 @@ account_upload(FastPath *self, Flight *flight, long size)
 {
     if (!size)
         return 0;
-    if (use_receive_windows(flight->connection, &flight->stream, size) < 0)
-        return -1;
+    use_receive_windows(flight->connection, &flight->stream, size);
     return acknowledge(self, flight->connection, &flight->stream, size, flight->rest.is_over);
 }
 
@@ -29,8 +28,8 @@ static int
 read_stream(FastPath *self, const Client *client, const Frame *frame, Span *later_frames,
             Block *block, BodyPiece *body, Outgoing *outgoing)
 {
-    PyObject *session = GET(http2, session, client->connection);
-    PyObject *decoder = GET(session, _decoder, session);
+    Http2Session *session = session_of(client->connection);
+    Decoder *decoder = decoder_of(session);
     int has_body = !(frame->flags & END_STREAM), is_chunked = has_body;
     Span text;
     begin_decoding(decoder, self->strings, block);
@@ -64,27 +63,25 @@ read_stream(FastPath *self, const Client *client, const Frame *frame, Span *late
 static int
 answer_by_http2(FastPath *self, PyObject *connection, uint32_t stream_id, const Outgoing *outgoing)
 {
-    PyObject *session = GET(http2, session, connection);
+    Http2Session *session = session_of(connection);
     Span head = {outgoing->unsent.at, outgoing->unsent.size - outgoing->answer_body_bytes};
     Span body = without_first(outgoing->unsent, head.size), block = {self->strings, 0};
     block.size = translate_response(head, begin_block(session, self->strings)) - block.at;
+    session->_latest = stream_id;
+    session->_send_window -= (long)body.size;
+    session->resets -= session->resets > 0;
     int failed =
-        SET_INTEGER(session, _latest, session, stream_id) < 0 ||
-        ADD_INTEGER(session, _send_window, session, -(long)body.size) < 0 ||
-        (INTEGER(session, resets, session) && ADD_INTEGER(session, resets, session, -1) < 0) ||
         add_message_frames(self, connection, stream_id, block, body, 1) < 0 ||
-        (PyByteArray_GET_SIZE(GET(session, _out, session)) >= READ_BYTES &&
-         send_frames(self, connection) < 0);
+        (PyByteArray_GET_SIZE(session->_out) >= READ_BYTES && send_frames(self, connection) < 0);
     return failed ? -1 : 1;
 }
 
 int
 take_headers(FastPath *self, const Client *client, const Frame *frame, Span *later_frames)
 {
-    PyObject *session = GET(http2, session, client->connection);
-    if (frame->stream_id <= INTEGER(session, _latest, session) || !(frame->stream_id & 1) ||
-        PyDict_GET_SIZE(GET(session, streams, session)) + INTEGER(session, lent_streams, session) >=
-            INTEGER(session, _streams_max, session))
+    Http2Session *session = session_of(client->connection);
+    if (frame->stream_id <= session->_latest || !(frame->stream_id & 1) ||
+        PyDict_GET_SIZE(session->streams) + session->lent_streams >= session->_streams_max)
         return 0;
     Block block;
     BodyPiece body;
@@ -98,13 +95,13 @@ take_headers(FastPath *self, const Client *client, const Frame *frame, Span *lat
     *later_frames = rest;
     Flight *flight = outgoing.flight;
     if (flight == NULL)
-        return commit_block(GET(session, _decoder, session), &block) < 0
+        return commit_block(decoder_of(session), &block) < 0
                    ? -1
                    : answer_by_http2(self, client->connection, frame->stream_id, &outgoing);
     flight->stream = open_stream(session, frame->stream_id);
-    int failed = ADD_INTEGER(session, lent_streams, session, 1) < 0 ||
-                 SET_INTEGER(session, _latest, session, frame->stream_id) < 0 ||
-                 commit_block(GET(session, _decoder, session), &block) < 0 ||
+    session->lent_streams++;
+    session->_latest = frame->stream_id;
+    int failed = commit_block(decoder_of(session), &block) < 0 ||
                  account_upload(self, flight, body.content_bytes) < 0 ||
                  (outgoing.unsent.size && resume_python_with(self, flight, outgoing.unsent) < 0);
     return failed ? -1 : 1;
@@ -114,7 +111,7 @@ int
 take_data(FastPath *self, Flight *flight, Span *frames)
 {
     BodyRoom room = {self->translated, READ_BYTES,
-                     receive_room(GET(http2, session, flight->connection), &flight->stream),
+                     receive_room(session_of(flight->connection), &flight->stream),
                      flight->rest.is_chunked};
     if (!room.is_chunked)
         room.content_bytes_max =
@@ -140,26 +137,24 @@ take_data(FastPath *self, Flight *flight, Span *frames)
 
 /* The response -------------------------------------------------------------------------------- */
 
-/* Does for the stream of `flight` what `Http2Session._sent_end` does; -1 with an exception. */
-static int
-end_stream(PyObject *session, const Flight *flight)
+/* Does for the stream of `flight` what `Http2Session._sent_end` does. */
+static void
+end_stream(Http2Session *session, const Flight *flight)
 {
-    long widened = flight->stream.window_bytes - INTEGER(session, _window_bytes, session);
-    int failed =
-        ADD_INTEGER(session, lent_streams, session, -1) < 0 ||
-        (INTEGER(session, resets, session) && ADD_INTEGER(session, resets, session, -1) < 0) ||
-        (widened && ADD_INTEGER(session, _spare_window_bytes, session, widened) < 0);
-    return failed ? -1 : 0;
+    session->lent_streams--;
+    session->resets -= session->resets > 0;
+    session->_spare_window_bytes += flight->stream.window_bytes - session->_window_bytes;
 }
 
 int
 deliver_by_http2(FastPath *self, Flight *flight, const Piece *piece)
 {
     assert(flight->stream.id != 0);
-    PyObject *connection = flight->connection, *session = GET(http2, session, connection);
+    PyObject *connection = flight->connection;
+    Http2Session *session = session_of(connection);
     Span content = content_of(piece->body, piece->before, self->translated);
     Span block = {self->strings, 0}, trailers = piece->trailers;
-    long window = INTEGER(session, _send_window, session);
+    long window = session->_send_window;
     if (GET(stream, backlog, connection) != Py_None ||
         piece->head.size > (size_t)FRAME_BYTES_MAX / 2 ||
         (content.size && (long)content.size > Py_MIN(window, flight->stream.send_window)))
@@ -171,15 +166,17 @@ deliver_by_http2(FastPath *self, Flight *flight, const Piece *piece)
     note_piece(self, flight, piece, content.size);
     SET(stream, progress_at, connection, self->now);
     Py_INCREF(connection);
-    int failed = SET_INTEGER(session, _send_window, session, window - content.size) < 0 ||
-                 add_message_frames(self, connection, flight->stream.id, block, content,
+    session->_send_window -= (long)content.size;
+    int failed = add_message_frames(self, connection, flight->stream.id, block, content,
                                     piece->rest.is_over && !trailers.size) < 0 ||
                  (trailers.size && add_message_frames(self, connection, flight->stream.id, trailers,
-                                                      TEXT(""), 1) < 0) ||
-                 (piece->rest.is_over && (end_stream(session, flight) < 0 ||
-                                          end_exchange(self, flight, piece->counts) < 0)) ||
-                 (PyByteArray_GET_SIZE(GET(session, _out, session)) >= READ_BYTES &&
-                  send_frames(self, connection) < 0);
+                                                      TEXT(""), 1) < 0);
+    if (!failed && piece->rest.is_over) {
+        end_stream(session, flight);
+        failed = end_exchange(self, flight, piece->counts) < 0;
+    }
+    failed = failed || (PyByteArray_GET_SIZE(session->_out) >= READ_BYTES &&
+                        send_frames(self, connection) < 0);
     Py_DECREF(connection);
     return failed ? -1 : 1;
 }

@@ -190,20 +190,20 @@ add_entry(Block *block, Field field)
 }
 
 void
-begin_decoding(PyObject *decoder, char *strings, Block *block)
+begin_decoding(Decoder *decoder, char *strings, Block *block)
 {
     block->count = block->added_count = block->evicted_count = block->changes_table = 0;
     block->is_of_backend = 0;
-    block->table = GET(decoder, _table, decoder);
-    block->table_bytes = INTEGER(decoder, _table_bytes, decoder);
-    block->room_bytes = INTEGER(decoder, _room_bytes, decoder);
+    block->table = decoder->_table;
+    block->table_bytes = decoder->_table_bytes;
+    block->room_bytes = decoder->_room_bytes;
     block->strings_end = strings;
 }
 
 int
-decode_block(PyObject *decoder, Span text, Block *block)
+decode_block(Decoder *decoder, Span text, Block *block)
 {
-    long left_bytes = INTEGER(decoder, _list_bytes_max, decoder);
+    long left_bytes = decoder->_list_bytes_max;
     while (text.size) {
         uint8_t first = text.at[0];
         Field *field = &block->fields[block->count];
@@ -249,7 +249,7 @@ shared_entry(Field field)
 }
 
 int
-commit_block(PyObject *decoder, const Block *block)
+commit_block(Decoder *decoder, const Block *block)
 {
     if (!block->changes_table)
         return 0;
@@ -260,10 +260,10 @@ commit_block(PyObject *decoder, const Block *block)
         if (result < 0)
             return -1;
     }
-    if (PyList_SetSlice(block->table, 0, block->evicted_count, NULL) < 0 ||
-        SET_INTEGER(decoder, _table_bytes, decoder, block->table_bytes) < 0)
+    if (PyList_SetSlice(block->table, 0, block->evicted_count, NULL) < 0)
         return -1;
-    PyObject *remembered = GET(decoder, _decoded, decoder);
+    decoder->_table_bytes = block->table_bytes;
+    PyObject *remembered = decoder->_decoded;
     return PyDict_GET_SIZE(remembered) ? succeeded(PyObject_CallMethod(remembered, "forget", NULL))
                                        : 0;
 }

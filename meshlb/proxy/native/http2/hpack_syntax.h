@@ -9,6 +9,7 @@
 
 #include "../http1_syntax.h"
 #include "../span.h"
+#include "../structs/http2.h"
 
 /* Fields of one block, of which browsers use one for each cookie; more are for Python. */
 #define BLOCK_FIELDS_ROOM 256
@@ -33,13 +34,13 @@ typedef struct {
 size_t list_bytes(const Field *fields, size_t count);
 
 /* Prepares `block` for the next blocks of `decoder`. `strings` has room for twice their size. */
-void begin_decoding(PyObject *decoder, char *strings, Block *block);
+void begin_decoding(Decoder *decoder, char *strings, Block *block);
 
 /* Decodes `text` as `decoder` would, and adds its fields to `block`; 0: for Python. */
-int decode_block(PyObject *decoder, Span text, Block *block);
+int decode_block(Decoder *decoder, Span text, Block *block);
 
 /* Makes the changes of `block` to the table of `decoder`; -1 with an exception. */
-int commit_block(PyObject *decoder, const Block *block);
+int commit_block(Decoder *decoder, const Block *block);
 
 /* Writes a field as `hpack.encode` does, with its name in lower case; returns the end. */
 char *encode_field(char *to, Span name, Span value);

@@ -2,14 +2,6 @@
 
 #include "../sockets.h"
 
-/* Returns the session of a client's `Http2Connection`, or of a backend's `SharedConnection`. */
-static inline PyObject *
-session_of(PyObject *connection)
-{
-    return (PyObject *)Py_TYPE(connection) == http2_class ? GET(http2, session, connection)
-                                                          : GET(shared, session, connection);
-}
-
 /* The room that the first frame of a batch gets, so that most further ones need no more. */
 #define FIRST_FRAMES_ROOM 4096
 
@@ -32,7 +24,7 @@ grow_frames(PyObject *frames, Py_ssize_t size)
 static char *
 add_frames(FastPath *self, PyObject *connection, size_t size)
 {
-    PyObject *frames = GET(session, _out, session_of(connection));
+    PyObject *frames = session_of(connection)->_out;
     Py_ssize_t before = PyByteArray_GET_SIZE(frames);
     /* If there are frames already, the code that has added them has arranged for them to be sent.
      */
@@ -45,11 +37,12 @@ add_frames(FastPath *self, PyObject *connection, size_t size)
 int
 send_frames(FastPath *self, PyObject *connection)
 {
-    PyObject *session = session_of(connection), *frames = GET(session, _out, session);
+    Http2Session *session = session_of(connection);
+    PyObject *frames = session->_out;
     Span unsent = {PyByteArray_AS_STRING(frames), PyByteArray_GET_SIZE(frames)};
     if (!unsent.size || GET(stream, closed, connection) != Py_False)
         return 0;
-    SET(session, _last_data, session, Py_None);
+    Py_SETREF(session->_last_data, Py_NewRef(Py_None));
     if (GET(stream, backlog, connection) == Py_None)
         unsent = send_some(connection, unsent);
     PyObject *rest = PyBytes_FromStringAndSize(unsent.at, unsent.size);
@@ -60,11 +53,11 @@ send_frames(FastPath *self, PyObject *connection)
 }
 
 char *
-begin_block(PyObject *session, char *to)
+begin_block(Http2Session *session, char *to)
 {
-    if (GET(session, _owes_table_size, session) == Py_False)
+    if (!session->_owes_table_size)
         return to;
-    SET(session, _owes_table_size, session, Py_False);
+    session->_owes_table_size = 0;
     return append(to, PyBytes_AS_STRING(NO_TABLE_OBJECT), PyBytes_GET_SIZE(NO_TABLE_OBJECT));
 }
 
@@ -103,12 +96,12 @@ grow_window(FastPath *self, PyObject *connection, uint32_t stream_id, long by)
     return 0;
 }
 
-int
+void
 use_receive_windows(PyObject *connection, Stream *stream, long size)
 {
     assert(size <= stream->receive_window);
     stream->receive_window -= size;
-    return ADD_INTEGER(session, _receive_window, session_of(connection), -size);
+    session_of(connection)->_receive_window -= size;
 }
 
 int
@@ -116,12 +109,11 @@ reopen_stream_window(FastPath *self, PyObject *connection, Stream *stream)
 {
     if (stream->unacknowledged_bytes < stream->window_bytes / 2)
         return 0;
-    PyObject *session = session_of(connection);
-    long wider = Py_MIN(
-        Py_MAX(0, INTEGER(session, _window_bytes_max, session) - stream->window_bytes),
-        Py_MIN(INTEGER(session, _spare_window_bytes, session), stream->unacknowledged_bytes));
-    if (ADD_INTEGER(session, _spare_window_bytes, session, -wider) < 0 ||
-        grow_window(self, connection, stream->id, stream->unacknowledged_bytes + wider) < 0)
+    Http2Session *session = session_of(connection);
+    long wider = Py_MIN(Py_MAX(0, session->_window_bytes_max - stream->window_bytes),
+                        Py_MIN(session->_spare_window_bytes, stream->unacknowledged_bytes));
+    session->_spare_window_bytes -= wider;
+    if (grow_window(self, connection, stream->id, stream->unacknowledged_bytes + wider) < 0)
         return -1;
     stream->window_bytes += wider;
     stream->receive_window += stream->unacknowledged_bytes + wider;
@@ -132,13 +124,12 @@ reopen_stream_window(FastPath *self, PyObject *connection, Stream *stream)
 int
 give_back(FastPath *self, PyObject *connection, long size)
 {
-    PyObject *session = session_of(connection);
-    long owed = INTEGER(session, _unacknowledged_bytes, session) + size;
-    if (owed < INTEGER(session, _window_bytes, session) / 2)
-        return SET_INTEGER(session, _unacknowledged_bytes, session, owed);
-    if (SET_INTEGER(session, _unacknowledged_bytes, session, 0) < 0 ||
-        ADD_INTEGER(session, _receive_window, session, owed) < 0)
-        return -1;
+    Http2Session *session = session_of(connection);
+    long owed = session->_unacknowledged_bytes += size;
+    if (owed < session->_window_bytes / 2)
+        return 0;
+    session->_unacknowledged_bytes = 0;
+    session->_receive_window += owed;
     return grow_window(self, connection, 0, owed);
 }
 
@@ -152,11 +143,10 @@ acknowledge(FastPath *self, PyObject *connection, Stream *stream, long size, int
 }
 
 Stream
-open_stream(PyObject *session, uint32_t id)
+open_stream(Http2Session *session, uint32_t id)
 {
-    long window_bytes = INTEGER(session, _window_bytes, session);
-    return (Stream){id, INTEGER(session, _first_send_window, session), window_bytes, window_bytes,
-                    0};
+    long window_bytes = session->_window_bytes;
+    return (Stream){id, session->_first_send_window, window_bytes, window_bytes, 0};
 }
 
 BodyPiece
@@ -217,20 +207,20 @@ read_frames(FastPath *self, PyObject *connection, char *to, Span *bytes)
     ssize_t size = receive_from(connection, to);
     if (size <= 0)
         return size;
-    PyObject *session = session_of(connection);
-    Span begun = span_of(GET(session, _begun, session));
+    Http2Session *session = session_of(connection);
+    Span begun = span_of(session->_begun);
     append(to - begun.size, begun.at, begun.size);
     *bytes = (Span){to - begun.size, begun.size + size};
-    SET(session, _begun, session, self->no_bytes);
+    Py_SETREF(session->_begun, Py_NewRef(self->no_bytes));
     SET(stream, progress_at, connection, self->now);
     return size;
 }
 
 int
-keep_incomplete(PyObject *session, Span rest)
+keep_incomplete(Http2Session *session, Span rest)
 {
     PyObject *begun = PyBytes_FromStringAndSize(rest.at, rest.size);
     if (begun != NULL)
-        SET(session, _begun, session, begun);
+        Py_SETREF(session->_begun, Py_NewRef(begun));
     return succeeded(begun);
 }

@@ -1,6 +1,6 @@
 /* The windows of an `Http2Session`, of a client or a backend, and the frames that wait to be sent.
  *
- * This does the ordinary cases of `core/protocols/http2/session.py`, on the slots of its object.
+ * This does the ordinary cases of `core/protocols/http2/session.py`, on its struct.
  */
 
 #pragma once
@@ -10,19 +10,34 @@
 #include "../span.h"
 #include "syntax.h"
 
+/* Returns the session of a client's `Http2Connection`, or of a backend's `SharedConnection`. */
+static inline Http2Session *
+session_of(PyObject *connection)
+{
+    return AS(Http2Session, (PyObject *)Py_TYPE(connection) == http2_class
+                                ? GET(http2, session, connection)
+                                : GET(shared, session, connection));
+}
+
+static inline Decoder *
+decoder_of(const Http2Session *session)
+{
+    return AS(Decoder, session->_decoder);
+}
+
 /* Sends the frames that wait for the peer; -1 with an exception. */
 int send_frames(FastPath *self, PyObject *connection);
 
 /* Writes what has to precede the fields of the next header block; returns its end. */
-char *begin_block(PyObject *session, char *to);
+char *begin_block(Http2Session *session, char *to);
 
 /* Adds the frames for a header `block`, which may be empty, and for `content`; -1 with an
  * exception. */
 int add_message_frames(FastPath *self, PyObject *connection, uint32_t id, Span block, Span content,
                        int is_last);
 
-/* Takes `size` bytes that have arrived off the windows; -1 with an exception. */
-int use_receive_windows(PyObject *connection, Stream *stream, long size);
+/* Takes `size` bytes that have arrived off the windows. */
+void use_receive_windows(PyObject *connection, Stream *stream, long size);
 
 /* Returns the used bytes of `stream` to the peer, once they are many; -1 with an exception. */
 int reopen_stream_window(FastPath *self, PyObject *connection, Stream *stream);
@@ -34,13 +49,13 @@ int give_back(FastPath *self, PyObject *connection, long size);
 int acknowledge(FastPath *self, PyObject *connection, Stream *stream, long size, int has_ended);
 
 /* Returns a stream that `session` begins now. */
-Stream open_stream(PyObject *session, uint32_t id);
+Stream open_stream(Http2Session *session, uint32_t id);
 
 /* Returns how many bytes the peer may send on `stream` now. */
 static inline long
-receive_room(PyObject *session, const Stream *stream)
+receive_room(Http2Session *session, const Stream *stream)
 {
-    return Py_MIN(stream->receive_window, INTEGER(session, _receive_window, session));
+    return Py_MIN(stream->receive_window, session->_receive_window);
 }
 
 /* Consecutive DATA frames of one stream, as a piece of a body of HTTP/1.1. */
@@ -84,10 +99,10 @@ ssize_t read_frames(FastPath *self, PyObject *connection, char *to, Span *bytes)
 
 /* Returns whether `read_frames` has room for the incomplete frame that `session` holds. */
 static inline int
-may_read_frames(PyObject *session)
+may_read_frames(Http2Session *session)
 {
-    return PyBytes_GET_SIZE(GET(session, _begun, session)) <= FRAME_HEAD_BYTES + FRAME_BYTES_MAX;
+    return PyBytes_GET_SIZE(session->_begun) <= FRAME_HEAD_BYTES + FRAME_BYTES_MAX;
 }
 
 /* Keeps `rest`, an incomplete frame, for the next read; -1 with an exception. */
-int keep_incomplete(PyObject *session, Span rest);
+int keep_incomplete(Http2Session *session, Span rest);

@@ -8,42 +8,39 @@
 #include <sys/socket.h>
 
 PyObject *
-find_websocket(PyObject *session, uint32_t stream_id)
+find_websocket(Http2Session *session, uint32_t stream_id)
 {
     PyObject *key = PyLong_FromUnsignedLong(stream_id);
-    PyObject *stream = key == NULL ? NULL : PyDict_GetItem(GET(session, streams, session), key);
+    PyObject *stream = key == NULL ? NULL : PyDict_GetItem(session->streams, key);
     Py_XDECREF(key);
-    return stream != NULL && GET(request_stream, _pipe, stream) != Py_None &&
-                   GET(request_stream, closed, stream) == Py_False
-               ? stream
-               : NULL;
+    return stream != NULL && GET(request_stream, _pipe, stream) != Py_None ? stream : NULL;
 }
 
 int
 take_message(FastPath *self, const Client *client, const Frame *frame, Span *frames)
 {
-    PyObject *connection = client->connection, *session = GET(http2, session, connection);
+    PyObject *connection = client->connection;
+    Http2Session *session = session_of(connection);
     PyObject *object = find_websocket(session, frame->stream_id);
     if (object == NULL)
         return 0;
     PyObject *pipe = GET(request_stream, _pipe, object);
-    Stream stream = {frame->stream_id, 0, INTEGER(request_stream, receive_window, object),
-                     INTEGER(request_stream, window_bytes, object),
-                     INTEGER(request_stream, unacknowledged_bytes, object)};
+    StreamState *state = AS(StreamState, object);
+    Stream stream = {frame->stream_id, 0, state->receive_window, state->window_bytes,
+                     state->unacknowledged_bytes};
     long size = frame->payload.size;
-    if (frame->flags || !size || size > receive_room(session, &stream) ||
-        GET(request_stream, has_received_end, object) != Py_False ||
+    if (frame->flags || !size || size > receive_room(session, &stream) || state->has_received_end ||
         GET(stream, closed, pipe) != Py_False || GET(stream, backlog, pipe) != Py_None)
         return 0;
     *frames = without_first(*frames, frame->whole.size);
     Span unsent = send_some(pipe, frame->payload);
     SET(request_stream, progress_at, object, self->now);
-    if (use_receive_windows(connection, &stream, size) < 0 ||
-        (!unsent.size && acknowledge(self, connection, &stream, size, 0) < 0) ||
-        SET_INTEGER(request_stream, receive_window, object, stream.receive_window) < 0 ||
-        SET_INTEGER(request_stream, window_bytes, object, stream.window_bytes) < 0 ||
-        SET_INTEGER(request_stream, unacknowledged_bytes, object, stream.unacknowledged_bytes) < 0)
+    use_receive_windows(connection, &stream, size);
+    if (!unsent.size && acknowledge(self, connection, &stream, size, 0) < 0)
         return -1;
+    state->receive_window = stream.receive_window;
+    state->window_bytes = stream.window_bytes;
+    state->unacknowledged_bytes = stream.unacknowledged_bytes;
     if (!unsent.size)
         return 1;
     PyObject *arguments = Py_BuildValue("(y#l)", unsent.at, (Py_ssize_t)unsent.size, size);
@@ -58,23 +55,23 @@ read_pipe(FastPath *self, int fd, PyObject *pipe)
     PyObject *stream = GET(pipe, _stream, pipe);
     if ((PyObject *)Py_TYPE(stream) != request_stream_class)
         return 0;
-    PyObject *connection = GET(request_stream, _connection, stream),
-             *session = GET(http2, session, connection);
-    long room = Py_MIN(INTEGER(request_stream, send_window, stream),
-                       INTEGER(session, _send_window, session));
-    if (room <= 0 || GET(request_stream, closed, stream) != Py_False ||
+    PyObject *connection = GET(request_stream, _connection, stream);
+    Http2Session *session = session_of(connection);
+    StreamState *state = AS(StreamState, stream);
+    long room = Py_MIN(state->send_window, session->_send_window);
+    if (room <= 0 || GET(request_stream, _pipe, stream) != pipe ||
         GET(request_stream, is_writing, stream) != Py_False ||
         GET(stream, backlog, connection) != Py_None ||
-        PyByteArray_GET_SIZE(GET(session, _out, session)) >= READ_BYTES || !is_usable(connection))
+        PyByteArray_GET_SIZE(session->_out) >= READ_BYTES || !is_usable(connection))
         return 0;
     ssize_t size = recv(fd, self->in, Py_MIN(room, READ_BYTES), 0);
     if (size <= 0) /* Python reads the end again, but an error is reported only once. */
         return size == 0 ? 0 : !is_early(size) && call(self, stream, "abort", NULL) < 0 ? -1 : 1;
     SET(request_stream, progress_at, stream, self->now);
     SET(stream, progress_at, connection, self->now);
-    int failed = ADD_INTEGER(request_stream, send_window, stream, -size) < 0 ||
-                 ADD_INTEGER(session, _send_window, session, -size) < 0 ||
-                 add_message_frames(self, connection, INTEGER(request_stream, stream_id, stream),
-                                    (Span){"", 0}, (Span){self->in, size}, 0) < 0;
+    state->send_window -= size;
+    session->_send_window -= size;
+    int failed = add_message_frames(self, connection, (uint32_t)state->stream_id, (Span){"", 0},
+                                    (Span){self->in, size}, 0) < 0;
     return failed ? -1 : 1;
 }

@@ -11,8 +11,8 @@
 #include "../span.h"
 #include "syntax.h"
 
-/* Returns the stream with this number if it is an open WebSocket; else NULL. */
-PyObject *find_websocket(PyObject *session, uint32_t stream_id);
+/* Returns the stream with this number if it is a WebSocket; else NULL. */
+PyObject *find_websocket(Http2Session *session, uint32_t stream_id);
 
 /* Sends the content of a DATA `frame` into the pipe of its WebSocket, and takes it off
  * `*frames`. */

@@ -1,6 +1,7 @@
 #include "answers.h"
 
 #include "../http1_syntax.h"
+#include "../http2/session.h"
 #include "../python_objects.h"
 #include "../span.h"
 #include "decisions.h"
@@ -64,9 +65,8 @@ takes_answer(const Client *client, const Facts *facts, size_t size, size_t body_
 {
     if (!facts->is_http2)
         return size <= out_bytes();
-    PyObject *session = GET(http2, session, client->connection);
-    long window = Py_MIN(INTEGER(session, _send_window, session),
-                         INTEGER(session, _first_send_window, session));
+    Http2Session *session = session_of(client->connection);
+    long window = Py_MIN(session->_send_window, session->_first_send_window);
     return size <= out_bytes() && size - body_bytes <= (size_t)FRAME_BYTES_MAX / 2 &&
            (long)body_bytes <= window;
 }

@@ -2,6 +2,7 @@
 
 #pragma once
 
+#include "http2.h"
 #include "limiting.h"
 #include "listener.h"
 #include "routes.h"
@@ -22,6 +23,10 @@
     EACH(Paths, "proxy.routing.route_matching") \
     EACH(Plan, "proxy.plans.steps") \
     EACH(BackendTurns, "proxy.decision_cache.backend_turns") \
+    EACH(Http2Session, "core.protocols.http2.session") \
+    EACH(StreamState, "core.protocols.http2.session") \
+    EACH(Decoder, "core.protocols.http2.hpack") \
+    EACH(Occupancy, "upstream.connections.http2") \
     EACH(Limit, "core.rate_limits") \
     EACH(Bucket, "core.rate_limits") \
     EACH(Capacity, "upstream.queueing") \

@@ -13,7 +13,7 @@ typedef double float_field;
 typedef long long int_field;
 typedef char bool_field;
 typedef PyObject *bytes_field, *bytearray_field, *str_field, *list_field, *dict_field, *tuple_field,
-    *tuple_or_none_field, *memoryview_field, *object_field;
+    *tuple_or_none_field, *set_field, *memoryview_field, *object_field;
 
 #define DECLARE_FIELD(type, name) type##_field name;
 #define STRUCT(Name) \

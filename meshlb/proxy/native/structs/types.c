@@ -24,6 +24,7 @@ typedef struct {
 #define str_STORAGE T_OBJECT_EX, &PyUnicode_Type, 0
 #define list_STORAGE T_OBJECT_EX, &PyList_Type, 0
 #define dict_STORAGE T_OBJECT_EX, &PyDict_Type, 0
+#define set_STORAGE T_OBJECT_EX, &PySet_Type, 0
 #define tuple_STORAGE T_OBJECT_EX, &PyTuple_Type, 0
 #define tuple_or_none_STORAGE T_OBJECT_EX, &PyTuple_Type, 1
 #define memoryview_STORAGE T_OBJECT_EX, &PyMemoryView_Type, 0

@@ -67,7 +67,7 @@ class Site:
         return all(place._stream is stream for place, stream in self._channels.items())
 
     def note_places(self) -> None:
-        self._channels = {place: place._stream for place in self.shared.places}
+        self._channels = {place: place._stream for place in self.shared.occupancy.places}
 
     async def arrival(self) -> int:
         """Wait until the backend has the head of a request of the fast path; return its stream."""
@@ -117,7 +117,7 @@ class Site:
     async def goes_on(self) -> None:
         """Check that nothing is left of earlier requests, and that the connection serves on."""
         await eventually(lambda: self.shared.session.is_idle and self.rig.backend().idle)
-        assert (len(self.shared.places), self.rig.backend().connections) == (1, 0)
+        assert (len(self.shared.occupancy.places), self.rig.backend().connections) == (1, 0)
         assert not self.rig.backend().reserved
         asked, stream = await self.ask()
         await self.say(stream, OK, b"next")
@@ -298,7 +298,7 @@ async def test_the_requests_of_a_client_share_a_connection_and_one_write(site: S
     await site.client.flush()
     arrived = site.backend.frames.receive_data(await site.backend.wire.some(65_536))
     requests = [each for each in arrived if isinstance(each, events.RequestReceived)]
-    assert len(requests) == site.flights == len(site.shared.places) == 5
+    assert len(requests) == site.flights == len(site.shared.occupancy.places) == 5
     site.note_places()
     for request in requests:
         site.prepare(request.stream_id, OK, ends=False)
@@ -321,7 +321,7 @@ async def test_a_connection_serves_one_client_at_a_time(site: Site, other: str):
     else:
         await (await Http2Client.at(site.rig)).ask("GET", "/", site.cookie)
     await (await accepted(site.rig)).request()
-    assert site.flights == len(site.shared.places) == 1
+    assert site.flights == len(site.shared.occupancy.places) == 1
 
 
 async def test_clients_behind_a_trusted_proxy_share_no_connection(tmp_path: Path):
