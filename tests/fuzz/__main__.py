@@ -12,8 +12,8 @@ import sys
 from pathlib import Path
 
 TARGETS = (
-    *("codec", "fast_http2", "fast_path", "http", "imports", "members", "names", "soap"),
-    *("pins", "redis", "scripts", "sealing", "turns", "merges", "certificates"),
+    *("codec", "fast_frames", "fast_http2", "fast_path", "http", "imports", "members", "names"),
+    *("soap", "pins", "redis", "scripts", "sealing", "turns", "merges", "certificates"),
 )
 INPUT_BYTES_MAX = 2_048
 FOUND = Path(__file__).with_name("found")

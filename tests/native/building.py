@@ -25,6 +25,7 @@ SUFFIX = sysconfig.get_config_var("EXT_SUFFIX")
 HOOKS = Path(f"tests/native/_hooks{SUFFIX}")
 HOOKED_PARTS = (
     *("http1_syntax.c", "python_objects.c", "http2/hpack_syntax.c", "http2/syntax.c"),
+    "http2/control.c",
     *("plan/facts.c", "plan/paths.c", "plan/rate_limits.c", "plan/text_syntax.c"),
 )
 HOOK_SOURCES = (HOOKS.with_name("hooks.c"), *(NATIVE / name for name in HOOKED_PARTS))

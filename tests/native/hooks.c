@@ -5,6 +5,7 @@
 
 #include "flights.h"
 #include "http1_syntax.h"
+#include "http2/control.h"
 #include "http2/hpack_syntax.h"
 #include "http2/syntax.h"
 #include "plan/facts.h"
@@ -152,6 +153,27 @@ hook_read_block(PyObject *Py_UNUSED(module), PyObject *args)
     return result;
 }
 
+PyDoc_STRVAR(apply_frame_doc,
+             "apply_frame(session, frame) -> bytes | None\n\n"
+             "The reply to a control frame of a client, by which `session` goes on.");
+
+static PyObject *
+hook_apply_frame(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    Http2Session *session;
+    PyObject *bytes;
+    if (!PyArg_ParseTuple(args, "O!S", Http2Session_class, &session, &bytes))
+        return NULL;
+    Frame frame;
+    Span text = span_of(bytes), payload;
+    if (session->_block_of || !next_frame(&text, &frame) || !apply_control_frame(session, &frame))
+        Py_RETURN_NONE;
+    char reply[32], *end = reply;
+    if (awaits_ack(&frame, &payload))
+        end = write_frame(reply, frame.kind, ACK, 0, payload);
+    return PyBytes_FromStringAndSize(reply, end - reply);
+}
+
 PyDoc_STRVAR(write_block_doc, "write_block(head) -> bytes\n\n"
                               "The header block for a head that `read_response` has written.");
 
@@ -276,6 +298,7 @@ hook_admit(PyObject *module, PyObject *args)
 
 static PyMethodDef hook_methods[] = {
     {"admit", hook_admit, METH_VARARGS, admit_doc},
+    {"apply_frame", hook_apply_frame, METH_VARARGS, apply_frame_doc},
     {"fill", hook_fill, METH_VARARGS, fill_doc},
     {"find_route", hook_find_route, METH_VARARGS, find_route_doc},
     {"read_block", hook_read_block, METH_VARARGS, read_block_doc},

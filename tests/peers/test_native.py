@@ -23,6 +23,8 @@ TESTS = [
     "tests/fuzz/test_targets.py::test_a_target_finds_nothing_in_its_seeds_and_their_neighbours"
     "[fast_path]",
     "tests/fuzz/test_targets.py::test_a_target_finds_nothing_in_its_seeds_and_their_neighbours"
+    "[fast_frames]",
+    "tests/fuzz/test_targets.py::test_a_target_finds_nothing_in_its_seeds_and_their_neighbours"
     "[fast_http2]",
     "tests/unit/test_native.py",
     "tests/runtime/proxy/decision_cache",

@@ -67,6 +67,14 @@
     LIMIT(long, PING, "core.protocols.http2.frames") \
     LIMIT(long, GOAWAY, "core.protocols.http2.frames") \
     LIMIT(long, WINDOW_UPDATE, "core.protocols.http2.frames") \
+    LIMIT(long, PRIORITY, "core.protocols.http2.frames") \
+    LIMIT(long, CONTINUATION, "core.protocols.http2.frames") \
+    LIMIT(long, ENABLE_PUSH, "core.protocols.http2.frames") \
+    LIMIT(long, MAX_CONCURRENT_STREAMS, "core.protocols.http2.frames") \
+    LIMIT(long, INITIAL_WINDOW_SIZE, "core.protocols.http2.frames") \
+    LIMIT(long, MAX_FRAME_SIZE, "core.protocols.http2.frames") \
+    LIMIT(long, MAX_HEADER_LIST_SIZE, "core.protocols.http2.frames") \
+    LIMIT(long, ENABLE_CONNECT_PROTOCOL, "core.protocols.http2.frames") \
     LIMIT(long, ACK, "core.protocols.http2.frames") \
     LIMIT(long, END_STREAM, "core.protocols.http2.frames") \
     LIMIT(long, END_HEADERS, "core.protocols.http2.frames") \

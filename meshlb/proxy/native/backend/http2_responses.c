@@ -238,7 +238,7 @@ take_backend_frame(FastPath *self, PyObject *shared, const Frame *frame, Flight 
         return 0;
     if (!is_ping(frame) && frame->kind != WINDOW_UPDATE)
         return flight == NULL ? 0 : take_response(self, flight, frames);
-    int done = is_ping(frame) ? answer_ping(self, shared, frame)
+    int done = is_ping(frame) ? acknowledge_frame(self, shared, frame)
                               : take_backend_window_update(session, flight, frame);
     if (done > 0)
         *frames = without_first(*frames, frame->whole.size);

@@ -5,6 +5,7 @@
 #include "../python_objects.h"
 #include "../span.h"
 #include "../tls.h"
+#include "control.h"
 #include "exchange.h"
 #include "session.h"
 #include "syntax.h"
@@ -33,40 +34,26 @@ find_http2_client(Client *client, int fd, PyObject *connection)
            !session->_block_of;
 }
 
-/* Counts a frame without effect. Python judges a client that sends too many. */
+/* Takes a frame that concerns no open stream. */
 static int
-count_useless(Http2Session *session)
+take_control_frame(FastPath *self, PyObject *connection, const Frame *frame)
 {
-    if (session->useless_frames >= USELESS_FRAMES_MAX)
-        return 0;
-    session->useless_frames++;
-    return 1;
+    if (frame->kind == WINDOW_UPDATE && PyList_GET_SIZE(GET(http2, _writers, connection)))
+        return 0; /* Streams in Python may wait for it. */
+    return apply_control_frame(session_of(connection), frame)
+               ? acknowledge_frame(self, connection, frame)
+               : 0;
 }
 
-static int
-take_client_ping(FastPath *self, PyObject *connection, const Frame *frame)
-{
-    int done = is_ping(frame) ? count_useless(session_of(connection)) : 0;
-    return done > 0 ? answer_ping(self, connection, frame) : done;
-}
-
-/* Applies a WINDOW_UPDATE of `flight`, or of the connection if that is NULL. */
+/* Applies a WINDOW_UPDATE of `flight`. */
 static int
 take_window_update(PyObject *connection, Flight *flight, const Frame *frame)
 {
     Http2Session *session = session_of(connection);
     long by = increment_of(frame);
-    long long window =
-        (long long)by + (flight == NULL ? session->_send_window : flight->stream.send_window);
+    long long window = (long long)by + flight->stream.send_window;
     if (!by || window > WINDOW_MAX)
         return 0;
-    if (flight == NULL) {
-        if (window > session->_widest_send_window ||
-            PyList_GET_SIZE(GET(http2, _writers, connection)))
-            return 0;
-        session->_send_window = window;
-        return 1;
-    }
     /* Firefox widens the window of each request at once. */
     int done = window > session->_first_send_window ? count_useless(session) : 1;
     if (done > 0)
@@ -83,21 +70,22 @@ take_frame(FastPath *self, const Client *client, const Frame *frame, Flight *fli
                               : take_message(self, client, frame, frames);
     Span behind = without_first(*frames, frame->whole.size);
     int done = frame->kind == HEADERS ? take_headers(self, client, frame, &behind)
-               : frame->kind == PING  ? take_client_ping(self, client->connection, frame)
-                                      : take_window_update(client->connection, flight, frame);
+               : flight == NULL       ? take_control_frame(self, client->connection, frame)
+               : frame->kind == WINDOW_UPDATE
+                   ? take_window_update(client->connection, flight, frame)
+                   : 0;
     if (done > 0)
         *frames = behind;
     return done;
 }
 
-/* Returns whether a client cancels a request in `frames`. Python then begins none that has just
- * arrived. */
+/* Returns whether `frames` cancel a request that they also begin. Python then does not begin it. */
 static int
-has_reset(Span frames)
+cancels_new_request(const Http2Session *session, Span frames)
 {
     Frame frame;
     while (next_frame(&frames, &frame))
-        if (frame.kind == RST_STREAM)
+        if (frame.kind == RST_STREAM && frame.stream_id > session->_latest)
             return 1;
     return 0;
 }
@@ -144,22 +132,28 @@ take_frames(FastPath *self, Client *client, Span bytes)
     int fd = client->fd;
     PyObject *connection = client->connection;
     Http2Session *session = session_of(connection);
-    const char *for_python = bytes.at,
-               *end = bytes.at + bytes.size; /* Python has yet to get these. */
-    Span frames = without_first(bytes, Py_MIN(bytes.size, span_of(session->_awaits).size));
-    if (has_reset(frames))
+    Span frames = bytes, preface = span_of(session->_awaits);
+    if (preface.size && begins_with(frames, preface)) {
+        frames = without_first(frames, preface.size);
+        Py_SETREF(session->_awaits, Py_NewRef(self->no_bytes));
+        session->completed++;
+    }
+    const char *for_python = frames.at,
+               *end = frames.at + frames.size; /* Python has yet to get these. */
+    if (PyBytes_GET_SIZE(session->_awaits) || cancels_new_request(session, frames))
         return pass_everything(self, fd, connection, for_python, end);
     Frame frame;
     double until = coarse_time() + TURN_S_MAX;
     for (Span behind = frames; next_frame(&behind, &frame); behind = frames) {
-        int is_of_stream =
-            frame.kind == DATA || frame.kind == HEADERS || frame.kind == WINDOW_UPDATE;
+        int is_of_stream = frame.kind == DATA || frame.kind == HEADERS ||
+                           frame.kind == WINDOW_UPDATE || frame.kind == RST_STREAM;
         int is_new = frame.kind == HEADERS && frame.stream_id > session->_latest;
         if (is_new && coarse_time() >= until) /* Python lets the other requests wait. */
             return pass_everything(self, fd, connection, for_python, end);
         int has_flight = is_of_stream && !is_new && find_stream(self, fd, frame.stream_id) != NULL;
-        int is_ours = is_new || has_flight || is_ping(&frame) ||
-                      (frame.kind == WINDOW_UPDATE && !frame.stream_id) ||
+        /* Behind a frame for Python, a control frame goes there too, which saves a call. */
+        int is_control = frame.kind != DATA && frame.kind != HEADERS && for_python == frames.at;
+        int is_ours = is_new || has_flight || is_control ||
                       (frame.kind == DATA && find_websocket(session, frame.stream_id) != NULL);
         if (is_ours && for_python < frames.at) {
             if (pass_frames(self, connection, &for_python, frames.at) < 0)
@@ -169,7 +163,7 @@ take_frames(FastPath *self, Client *client, Span bytes)
         }
         Flight *flight = has_flight ? find_stream(self, fd, frame.stream_id) : NULL;
         int done = 0;
-        if (is_ours && (flight != NULL) == has_flight && session->has_settings)
+        if (is_ours && (flight != NULL) == has_flight && (session->has_settings || is_control))
             done = take_frame(self, client, &frame, flight, &frames);
         if (done < 0)
             return -1;

@@ -1,6 +1,7 @@
 #include "session.h"
 
 #include "../sockets.h"
+#include "control.h"
 
 /* The room that the first frame of a batch gets, so that most further ones need no more. */
 #define FIRST_FRAMES_ROOM 4096
@@ -180,12 +181,15 @@ is_ping(const Frame *frame)
 }
 
 int
-answer_ping(FastPath *self, PyObject *connection, const Frame *frame)
+acknowledge_frame(FastPath *self, PyObject *connection, const Frame *frame)
 {
-    char *to = add_frames(self, connection, frame->whole.size);
+    Span payload;
+    if (!awaits_ack(frame, &payload))
+        return 1;
+    char *to = add_frames(self, connection, FRAME_HEAD_BYTES + payload.size);
     if (to == NULL)
         return -1;
-    write_frame(to, PING, ACK, 0, frame->payload);
+    write_frame(to, frame->kind, ACK, 0, payload);
     return 1;
 }
 

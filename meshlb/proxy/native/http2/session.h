@@ -75,19 +75,12 @@ typedef struct {
 /* Takes the DATA frames of a stream that `*frames` begins with, as far as they fit into `room`. */
 BodyPiece gather_body(Span *frames, uint32_t stream_id, BodyRoom room);
 
-/* Returns by how much a WINDOW_UPDATE widens a window; 0: it is malformed. */
-static inline long
-increment_of(const Frame *frame)
-{
-    return frame->payload.size == sizeof(uint32_t) ? read_number(frame->payload.at) : 0;
-}
-
 /* Returns whether `frame` is a valid PING that awaits an answer. gRPC clients and servers send one
  * with most calls, to measure the line. */
 int is_ping(const Frame *frame);
 
-/* Adds the frame that acknowledges a PING; 1, or -1 with an exception. */
-int answer_ping(FastPath *self, PyObject *connection, const Frame *frame);
+/* Adds the frame that acknowledges `frame`, if it awaits one; 1, or -1 with an exception. */
+int acknowledge_frame(FastPath *self, PyObject *connection, const Frame *frame);
 
 /* Passes the bytes from `*begin` to `end` to Python, and moves `*begin` there; -1 with an
  * exception. */

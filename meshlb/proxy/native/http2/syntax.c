@@ -51,6 +51,23 @@ write_frame(char *to, long kind, long flags, uint32_t stream_id, Span payload)
 }
 
 int
+next_setting(Span *payload, Setting *setting)
+{
+    const uint8_t *p = (const uint8_t *)payload->at;
+    if (payload->size < SETTING_BYTES)
+        return 0;
+    long name = p[0] << 8 | p[1];
+    uint32_t value = (uint32_t)p[2] << 24 | read_number(payload->at + 2);
+    *setting = (Setting){name, value};
+    *payload = without_first(*payload, SETTING_BYTES);
+    if (name == MAX_FRAME_SIZE)
+        return value >= (uint32_t)FRAME_BYTES_MAX && value < 1 << 24;
+    if (name == INITIAL_WINDOW_SIZE)
+        return value <= (uint32_t)WINDOW_MAX;
+    return value <= 1 || (name != ENABLE_PUSH && name != ENABLE_CONNECT_PROTOCOL);
+}
+
+int
 find_block(const Frame *frame, Span *block)
 {
     *block = frame->payload;

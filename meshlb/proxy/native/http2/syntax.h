@@ -12,6 +12,8 @@
 
 #define PRIORITY_BYTES 5
 #define PING_BYTES 8
+#define SETTING_BYTES 6
+#define GOAWAY_BYTES_MIN 8
 /* Room for the framing of a chunk, and for the last chunk behind it. */
 #define CHUNK_ROOM 16
 static_assert(CHUNK_ROOM >= sizeof("ffffff\r\n\r\n0\r\n\r\n") - 1,
@@ -41,6 +43,21 @@ int next_frame(Span *text, Frame *frame);
 
 /* Writes a frame with its head; returns its end. */
 char *write_frame(char *to, long kind, long flags, uint32_t stream_id, Span payload);
+
+/* Returns by how much a WINDOW_UPDATE widens a window; 0: it is malformed. */
+static inline long
+increment_of(const Frame *frame)
+{
+    return frame->payload.size == sizeof(uint32_t) ? read_number(frame->payload.at) : 0;
+}
+
+typedef struct {
+    long name;
+    uint32_t value;
+} Setting;
+
+/* Takes the setting that `*payload` begins with; 0 if that is incomplete or invalid. */
+int next_setting(Span *payload, Setting *setting);
 
 /* Finds the header block of a HEADERS frame that has all of it; 0: for Python. */
 int find_block(const Frame *frame, Span *block);

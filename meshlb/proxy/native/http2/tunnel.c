@@ -3,6 +3,7 @@
 #include "../python_objects.h"
 #include "../sockets.h"
 #include "../tls.h"
+#include "control.h"
 #include "session.h"
 
 #include <sys/socket.h>
@@ -10,9 +11,7 @@
 PyObject *
 find_websocket(Http2Session *session, uint32_t stream_id)
 {
-    PyObject *key = PyLong_FromUnsignedLong(stream_id);
-    PyObject *stream = key == NULL ? NULL : PyDict_GetItem(session->streams, key);
-    Py_XDECREF(key);
+    PyObject *stream = find_python_stream(session, stream_id);
     return stream != NULL && GET(request_stream, _pipe, stream) != Py_None ? stream : NULL;
 }
 

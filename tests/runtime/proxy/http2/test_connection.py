@@ -291,7 +291,7 @@ async def test_requests_under_way_are_answered_while_the_node_leaves(rig: Rig):
     stream, backend = await passed_on(rig, client)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lambda: rig.plane.drain(timeout_s=NEVER_S))
-        await eventually(lambda: rig.downstreams[0].is_leaving)
+        await eventually(lambda: rig.downstreams[0].session.is_closing)
         await backend.say(ok(b"last"))
         assert (await client.answer(stream)).body == b"last"
         await client.until(lambda: client.has_ended)
@@ -364,7 +364,7 @@ async def test_a_request_that_crosses_the_goaway_is_answered(rig: Rig):
     first, backend = await passed_on(rig, client)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lambda: rig.plane.drain(timeout_s=NEVER_S))
-        await eventually(lambda: rig.downstreams[0].is_leaving)
+        await eventually(lambda: rig.downstreams[0].session.is_closing)
         crossing, other = await passed_on(rig, client, "GET", "/crossing")
         await other.say(ok(b"in time"))
         assert (await client.answer(crossing)).body == b"in time"
@@ -395,7 +395,7 @@ async def test_the_goaway_comes_after_the_last_response(rig: Rig):
     backend = await rig.accept_request()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lambda: rig.plane.drain(timeout_s=NEVER_S))
-        await eventually(lambda: rig.downstreams[0].is_leaving)
+        await eventually(lambda: rig.downstreams[0].session.is_closing)
         await backend.say(ok(b"last"))
         assert await client.body(stream) == b"last"
         assert (await client.next(ConnectionTerminated)).last_stream_id == stream
