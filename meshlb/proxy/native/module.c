@@ -17,7 +17,7 @@
  *     backend/                           sends requests and reads responses
  *     exchange, flights                  hold the state of exchanges
  *     sockets, tls, tls_callbacks        read and write connections
- *     structs/                           hold the state that Python works on too
+ *     structs/, slots                    hold the state that Python works on too
  *     python_objects, span, *syntax      give access to Python's objects, and parse bytes
  */
 

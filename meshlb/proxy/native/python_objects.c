@@ -67,8 +67,6 @@ find_slot(PyObject *type, const char *name, const char *expected, Py_ssize_t *of
     }
     *offset = ((PyMemberDescrObject *)descriptor)->d_member->offset;
     Py_DECREF(descriptor);
-    if (!*expected)
-        return 0;
     return succeeded(PyObject_CallFunction(check_type_OBJECT, "Oss", type, name, expected));
 }
 
@@ -98,8 +96,8 @@ find_slots(void)
     if ((owner##_class = import_attribute("meshlb." module, #name)) == NULL) \
         return -1;
     CLASSES(ASK_CLASS)
-#define FIND(owner, name, ...) \
-    if (find_slot(owner##_class, #name, "" #__VA_ARGS__, &offsets.owner##_##name) < 0) \
+#define FIND(owner, name, type) \
+    if (find_slot(owner##_class, #name, #type, &offsets.owner##_##name) < 0) \
         return -1;
     SLOTS(FIND)
     /* Without this private class, Python reads and writes TLS; see `net.tls.ssl_internals`. */

@@ -1,4 +1,4 @@
-/* The constants, classes and slots of meshlb's Python code that the fast path uses.
+/* The constants of meshlb's Python code that the fast path uses, and access to `slots.h`.
  *
  * Python alone defines them. They are looked up by name when the module is imported, so the
  * import fails if one of them has been renamed there and not here.
@@ -6,6 +6,7 @@
 
 #pragma once
 
+#include "slots.h"
 #include "span.h"
 #include "structs/all.h"
 
@@ -138,97 +139,12 @@ OBJECTS(DECLARE_OBJECT)
 /* Fetches all of them; -1 with an exception. */
 int import_constants(void);
 
-/* The classes whose objects are used here: their name in `SLOTS`, name, module. */
-/* clang-format off */
-#define CLASSES(CLASS) \
-    CLASS(stream, ReactorStream, "net.stream") \
-    CLASS(channel, TlsChannel, "net.tls.channel") \
-    CLASS(tunnel_end, TunnelEnd, "tunnel.tunnel") \
-    CLASS(connection, Http1Connection, "proxy.http1.connection") \
-    CLASS(http2, Http2Connection, "proxy.http2.connection") \
-    CLASS(request_stream, Http2Stream, "proxy.http2.stream") \
-    CLASS(pipe, StreamPipe, "proxy.http2.websocket_stream") \
-    CLASS(exchange, Exchange, "proxy.exchange.exchange") \
-    CLASS(upstream, Upstream, "upstream.connections.http1") \
-    CLASS(place, Http2Upstream, "upstream.connections.http2") \
-    CLASS(shared, SharedConnection, "upstream.connections.http2") \
-    CLASS(backend, Backend, "upstream.backend") \
-    CLASS(expression, Expression, "core.expressions") \
-    CLASS(route, Route, "proxy.routing.route") \
-    CLASS(context, ListenerContext, "proxy.context.listener_context")
-/* clang-format on */
-
 #define DECLARE_CLASS(owner, name, module) extern PyObject *owner##_class;
 CLASSES(DECLARE_CLASS)
 extern PyObject *socket_class; /* The class of sockets without TLS. */
 extern PyObject *ssl_class;    /* The class of `TlsChannel.tls`. */
 
-/* The slots that are read or written here: class, name, and type as it is annotated. */
-/* clang-format off */
-#define SLOTS(SLOT) \
-    SLOT(stream, _sock, object) \
-    SLOT(stream, fd, int) \
-    SLOT(stream, closed, bool) \
-    SLOT(stream, backlog, bytearray | None) \
-    SLOT(stream, progress_at, float) \
-    SLOT(stream, _tick, int) \
-    SLOT(channel, records, RecordLayer | None) \
-    SLOT(tunnel_end, peer, TunnelEnd) \
-    SLOT(tunnel_end, is_bulky, bool) \
-    SLOT(tunnel_end, moved_bytes, int) \
-    SLOT(connection, phase, ConnectionPhase) \
-    SLOT(connection, _phase_since, float) \
-    SLOT(connection, _buffer, bytes) \
-    SLOT(connection, _ended, bool) \
-    SLOT(connection, _is_new, bool) \
-    SLOT(connection, _context, ListenerContext) \
-    SLOT(connection, exchange, Exchange) \
-    SLOT(connection, client, bytes) \
-    SLOT(connection, secure, bool) \
-    SLOT(connection, announced, list) \
-    SLOT(exchange, kept, object) \
-    SLOT(upstream, backend, Backend) \
-    SLOT(upstream, reused, bool) \
-    SLOT(upstream, is_private, bool) \
-    SLOT(upstream, idle_s_max, float) \
-    SLOT(upstream, connect_s, float) \
-    SLOT(backend, name, str) \
-    SLOT(backend, whole, Backend) \
-    SLOT(backend, takes_pinned, bool) \
-    SLOT(backend, spreads, bool) \
-    SLOT(backend, announces, object) \
-    SLOT(backend, idle, list) \
-    SLOT(backend, reserved, dict) \
-    SLOT(backend, connections, int) \
-    SLOT(backend, failures, int) \
-    SLOT(backend, shared_count, memoryview | None) \
-    SLOT(backend, capacity, Capacity | None) \
-    SLOT(expression, beginning, bytes) \
-    SLOT(expression, search, Callable) \
-    SLOT(route, name, str) \
-    SLOT(route, plan, Plan | None) \
-    SLOT(route, next_at_place, Route | None) \
-    SLOT(context, clients, ListenerClients) \
-    SLOT(context, cache, DecisionCache) \
-    SLOT(context, recorder, RequestRecorder) \
-    SLOT(http2, session, Http2Session) \
-    SLOT(http2, context, ListenerContext) \
-    SLOT(http2, client, bytes) \
-    SLOT(http2, secure, bool) \
-    SLOT(http2, announced, list) \
-    SLOT(http2, _writers, list) \
-    SLOT(request_stream, _connection, StreamOwner) \
-    SLOT(request_stream, _pipe, StreamPipe | None) \
-    SLOT(request_stream, is_writing, bool) \
-    SLOT(request_stream, progress_at, float) \
-    SLOT(pipe, _stream, object) \
-    SLOT(place, shared, SharedConnection) \
-    SLOT(shared, session, Http2Session) \
-    SLOT(shared, occupancy, Occupancy) \
-    SLOT(shared, is_deaf, bool)
-/* clang-format on */
-
-#define DECLARE(owner, name, ...) Py_ssize_t owner##_##name;
+#define DECLARE(owner, name, type) Py_ssize_t owner##_##name;
 typedef struct {
     SLOTS(DECLARE)
 } SlotOffsets;

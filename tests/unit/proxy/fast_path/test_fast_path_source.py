@@ -15,10 +15,13 @@ NUMBERS_MAX = 99
 
 MS_PER_S = "1000"
 
+SLOTS_MAX = 60
+"""One page of them. Each ties the C code to the inside of a Python class."""
+
 
 def code_of(paths: list[Path]) -> str:
     """Return their text without comments and includes."""
-    text = "".join(path.read_text() for path in paths)
+    text = ";\n".join(path.read_text() for path in paths)
     return re.sub(r"/\*.*?\*/|#include \S+", "", text, flags=re.DOTALL)
 
 
@@ -40,6 +43,21 @@ def test_the_c_code_has_no_hard_coded_protocol_strings() -> None:
     )
     assert texts
     assert [text for text in texts if re.search(r"[A-Za-z]{2}", text)] == []
+
+
+def test_the_c_code_knows_one_page_of_slots_and_uses_each() -> None:
+    code = code_of(FILES)
+    slots = set(re.findall(r"\bSLOT\((\w+), (\w+),", code))
+    assert 0 < len(slots) <= SLOTS_MAX
+    used = re.findall(r"(?:GET|SET|NUMBER|INTEGER)\(\s*(\w+),\s*(\w+),", code)
+    assert slots - set(used) == set()
+
+
+def test_the_c_code_uses_numbers_in_slots_as_their_types_say() -> None:
+    code = code_of(FILES)
+    for owner, name, kind in re.findall(r"\bSLOT\((\w+), (\w+), (.+)\)", code):
+        used = re.findall(rf"(NUMBER|INTEGER)\(\s*{owner},\s*{name},", code)
+        assert set(used) <= {{"float": "NUMBER", "int": "INTEGER"}.get(kind)}, (owner, name)
 
 
 def includes_of(path: Path) -> list[Path]:
