@@ -23,9 +23,9 @@ class Waits:
 
     __slots__ = ("_current", "_since", "took_s")
 
-    def __init__(self, *, queue_s: float = 0.0, connect_s: float = 0.0) -> None:
+    def __init__(self, *, pin_s: float = 0.0, queue_s: float = 0.0, connect_s: float = 0.0) -> None:
         """Begin with the waits that are over."""
-        self.took_s = [0.0, queue_s, connect_s]
+        self.took_s = [pin_s, queue_s, connect_s]
         self._current: Wait | None = None
         self._since = 0.0
 

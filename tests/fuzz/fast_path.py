@@ -22,7 +22,7 @@ from meshlb.core.protocols.http2.hpack import encode
 from meshlb.core.protocols.http2.translation import field_list
 from meshlb.model import KeySource
 from meshlb.proxy.decision_cache.decisions import packed_names
-from meshlb.proxy.fast_path.questions import UnparsedHead
+from meshlb.proxy.fast_path.session_questions import UnparsedHead
 from meshlb.proxy.logs.access_line import escaped
 from meshlb.proxy.plans.facts import READERS, Escape, Fact, Piece, fact_of_rule, key_template
 from meshlb.proxy.route_parts.place import host_of

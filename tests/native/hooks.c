@@ -9,6 +9,7 @@
 #include "http2/hpack_syntax.h"
 #include "http2/syntax.h"
 #include "plan/facts.h"
+#include "plan/soap_syntax.h"
 #include "plan/paths.h"
 #include "plan/rate_limits.h"
 #include "python_objects.h"
@@ -119,6 +120,22 @@ hook_read_switch(PyObject *Py_UNUSED(module), PyObject *args)
                            : PyBytes_FromStringAndSize(out, end_switch(end, &accepted) - out);
     PyMem_Free(out);
     return result;
+}
+
+PyDoc_STRVAR(find_soap_element_doc,
+             "find_soap_element(xml, name) -> bytes | None\n\n"
+             "The text of an element in the Header of an ordinary envelope.");
+
+static PyObject *
+hook_find_soap_element(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *xml, *name;
+    Span text;
+    if (!PyArg_ParseTuple(args, "SS", &xml, &name))
+        return NULL;
+    if (!find_soap_element(span_of(xml), span_of(name), &text))
+        Py_RETURN_NONE;
+    return PyBytes_FromStringAndSize(text.at, text.size);
 }
 
 PyDoc_STRVAR(read_block_doc,
@@ -307,6 +324,7 @@ static PyMethodDef hook_methods[] = {
     {"write_request_block", hook_write_request_block, METH_VARARGS, write_request_block_doc},
     {"read_request", hook_read_request, METH_VARARGS, read_request_doc},
     {"read_response", hook_read_response, METH_VARARGS, read_response_doc},
+    {"find_soap_element", hook_find_soap_element, METH_VARARGS, find_soap_element_doc},
     {"read_switch", hook_read_switch, METH_VARARGS, read_switch_doc},
     {NULL, NULL, 0, NULL},
 };

@@ -317,9 +317,7 @@ class PoolSettings(DeclaredTable):
     the one with the fewest connections. `"rendezvous"` hashes the session key, so even nodes that
     cannot reach each other choose the same backend."""
 
-    hash_by: Literal["target", "path"] | None = option_for(
-        HTTP, shown="the session key", in_python=True
-    )
+    hash_by: Literal["target", "path"] | None = option_for(HTTP, shown="the session key")
     """The part of a request that `balance = "rendezvous"` hashes in a pool without `sticky` rules.
     `"target"` is the path with its query, as the client has sent them, and `"path"` is only the
     path. Use it for caches: all nodes send an address to the same backend, and store no pins."""

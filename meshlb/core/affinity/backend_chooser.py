@@ -29,10 +29,10 @@ from meshlb.core.affinity.session_key import (
     cookies_given,
     extract_given,
     hash_key,
-    hash_request,
+    hash_target,
 )
 from meshlb.core.affinity.sessions import FoundSession, SessionFinder, is_over
-from meshlb.core.affinity.table import StickTable, moves_of
+from meshlb.core.affinity.table import StickTable, moves_of, place_of_moves
 from meshlb.core.affinity.version_pins import first_version_pin, pool_named_by
 from meshlb.core.balancing import Policy, Routable
 from meshlb.core.pins.pin import MS_PER_S, NO_BACKEND, Pin, Proposal, endpoint_key, same_pin
@@ -228,16 +228,29 @@ class BackendChooser(Generic[B]):
             return self._mint(self._cookie_rule, request, now)
         if self._hash_by is None or request is None:
             return Decision(self._choose(b""))
-        return Decision(self._choose(hash_request(request, self._hash_by)))
+        return Decision(self._choose(hash_target(request.target, self._hash_by)))
 
-    def follow(self, request: RequestHead | None, client: bytes, now: float) -> Decision[B] | None:
-        """Do as `route` if a pin leads to a backend; else take no turn, and return None."""
-        self._may_choose = False
+    def follow(
+        self, request: RequestHead | None, client: bytes, now: float, *, may_begin: bool = False
+    ) -> Decision[B] | None:
+        """Do as `route` if a pin leads to a backend; else take no turn, and return None.
+
+        With `may_begin`, a key that has no pin gets a proposal, which the caller has to claim.
+        """
+        if (session := self.sessions.find(request, client, now)) is None:
+            return None
+        self._may_choose = begins = may_begin and session.pin is None and session.cookie is None
         try:
-            decision = self.route(request, client, now)
+            decision = self._by_session(session, now)
         finally:
             self._may_choose = True
+        if session.other is not None:
+            self._also_use(decision, session.other, now)
         backend = decision.backend
+        if begins:
+            if backend is not None:  # It takes no pins.
+                self.put_back(backend)
+            return None if decision.proposal is None else decision
         return decision if backend and self._backends.get(backend.name) is backend else None
 
     def inquiry(self, request: RequestHead, now: float) -> Proposal | None:
@@ -253,16 +266,18 @@ class BackendChooser(Generic[B]):
                 return Proposal(key, self._pool, chosen.name, _COOKIE, UNKNOWN_ID_TTL_S, None)
         return None
 
-    def begin_unrecorded(self, now: float) -> Decision[B] | None:
+    def begin_unrecorded(self, now: float, target: bytes = b"") -> Decision[B] | None:
         """Decide on a request that has no key of any rule, and asks for no upgrade.
 
         The decision has a cookie if there is a rule for one. Nothing is stored, so it may be
-        dropped unused.
+        dropped unused. `target` is that of the request, for a pool with `hash_by`.
 
         Returns:
             None if such a request needs `route`; no backend has lost its turn then.
         """
         rule = self._keyless_rule
+        if self._hash_by is not None and target:
+            return Decision(self._choose(hash_target(target, self._hash_by)))
         if not self._always_finds_key:
             return Decision(self._choose(b""))
         if rule is None or self._table.is_strict:
@@ -279,7 +294,8 @@ class BackendChooser(Generic[B]):
 
     def put_back(self, backend: B) -> None:
         """Return the turn of `backend`, which `begin_unrecorded` has chosen and nobody has used."""
-        self._policy.put_back(backend)
+        if self._hash_by is None:  # A hash takes no turn.
+            self._policy.put_back(backend)
 
     def take_back_turns(self) -> None:
         """Get back the turns that were taken ahead of time, so that choices keep their order."""
@@ -438,8 +454,12 @@ class BackendChooser(Generic[B]):
         decision.other_keys += tuple((rule, self.hash(rule, said[rule.name])) for rule in rules)
         return decision
 
-    def reuse_terms(self, decision: Decision[B], now: float) -> tuple[float, float, int] | None:
+    def reuse_terms(
+        self, decision: Decision[B], now: float, *, with_id: bool = False
+    ) -> tuple[float, float, int] | None:
         """Return how long requests with the same session keys need no decision of their own.
+
+        `with_id`: those keys include the one issued id that the request has.
 
         Returns:
             The table time until which that holds; the table time until which responses that set
@@ -457,9 +477,8 @@ class BackendChooser(Generic[B]):
             key is None
             or pin is None
             or rule is None
-            or id(rule) not in self._reusable_rules
+            or with_id == (id(rule) in self._reusable_rules and not decision.other_keys)
             or decision.cookie is not None
-            or decision.other_keys
             or pin.rank is not Rank.QUORATE
             or decision.backend is None
             or decision.backend.name != pin.backend  # it is only a temporary stand-in
@@ -470,8 +489,6 @@ class BackendChooser(Generic[B]):
         found = pin if moves == decision.moves else self._table.look_up(key, now)
         if not moves or found is None or not same_pin(found, pin):
             return None
-        if self.soap_names:  # any response may start a session
-            return None
         until, check_logins_from = found.expires_at - rule.quiet_s, math.inf
         if rule.by is _COOKIE:
             if sent_cookie is None:
@@ -481,14 +498,29 @@ class BackendChooser(Generic[B]):
                 until = min(until, sent_cookie.made_at + rule.max_age_s)
             if rule.same_site is None:
                 check_logins_from = sent_cookie.refreshed_at + FRESH_S
+        for other_rule, other_key in decision.other_keys:
+            moves += self._table.moves[place_of_moves(self._table.moves, other_key)]
+            until = min(until, self._stays_second_until(decision, other_rule, other_key, now))
         return (until, check_logins_from, moves) if until > now else None
+
+    def _stays_second_until(
+        self, decision: Decision[B], rule: KeyRule, key: SessionKey, now: float
+    ) -> float:
+        """Return until when one of the `other_keys` neither decides nor has to be touched."""
+        pin, backend = self._table.look_up(key, now), decision.backend
+        if pin is None or backend is None or pin.rank is not Rank.QUORATE:
+            return now
+        # See `SessionFinder._outranks`. The backend of an id that has lost may come back.
+        cookie_decides = pin.backend == backend.name and not backend.spreads
+        is_id = rule.by not in (_COOKIE, KeySource.APP_COOKIE)
+        return pin.expires_at - rule.quiet_s if is_id == cookie_decides else now
 
     def renew(self, decision: Decision[B], now: float) -> None:
         """Keep the pins of `decision` alive, because its exchange or tunnel is still under way."""
         rule, session_key = decision.rule, decision.key
         if rule is not None and session_key is not None:
             if decision.minted and now >= decision.minted_at + min(UNRECORDED_S_MAX, rule.reseal_s):
-                self._record(decision)
+                self.record(decision)
             self._keep_alive(rule, session_key, now)
         for rule, session_key in decision.other_keys:
             self._keep_alive(rule, session_key, now)
@@ -651,7 +683,7 @@ class BackendChooser(Generic[B]):
             return Decision(chosen)
         decision = self._unrecorded(rule, chosen, now)
         if request.upgrade or chosen.spreads:
-            self._record(decision)
+            self.record(decision)
         return decision
 
     def _unrecorded(self, rule: KeyRule, backend: B, now: float) -> Decision[B]:
@@ -664,7 +696,7 @@ class BackendChooser(Generic[B]):
         cookie = self._sealer.seal_first(key, backend.name, now, nonce)
         return Decision(backend, rule, key, None, None, True, cookie, now)
 
-    def _record(self, decision: Decision[B]) -> None:
+    def record(self, decision: Decision[B]) -> None:
         """Store the pin of a minted key now, unless it has one or the table makes no such pins."""
         rule, key, backend = decision.rule, decision.key, decision.backend
         if decision.pin is not None or decision.cookie is None or self._table.is_strict:
@@ -680,7 +712,7 @@ class BackendChooser(Generic[B]):
             other = self._unrecorded(decision.rule, chosen, decision.minted_at)
             decision.key, decision.cookie = other.key, other.cookie
             if chosen.spreads:
-                self._record(decision)
+                self.record(decision)
 
     def _restore(self, rule: KeyRule, cookie: LbCookie, now: float) -> Pin | None:
         """Store the pin that the cookie describes; return None if it has expired or was unpinned.

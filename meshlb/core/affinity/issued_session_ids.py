@@ -20,12 +20,15 @@ from urllib.parse import quote
 
 from meshlb.core.protocols.http.envelope import Envelope, is_searchable
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.core.protocols.http.response import ResponseHead
+from meshlb.core.protocols.http.response import ResponseHead, ResponseParser
 from meshlb.model import KeySource
 
 ANSWER_BYTES_MAX: Final = 4 << 10
 """How many bytes at the start of a body are searched for the id; such responses have a few hundred.
 A client is not recognised by an id that comes later."""
+
+SESSION_STATUS: Final = 200
+"""The status of all responses whose body issues an id."""
 
 
 class SessionProtocol(NamedTuple):
@@ -40,6 +43,8 @@ class SessionProtocol(NamedTuple):
     before."""
     hint: bytes
     """A text that occurs in each target that `begins` matches."""
+    continues: bytes = b""
+    """The start of a parameter with whose value `begins` matches no target; or empty."""
 
 
 def _json(key: bytes) -> re.Pattern[bytes]:
@@ -53,6 +58,7 @@ PROTOCOLS: Final = (
         # Version 3 puts a length in front of the packet; in JSONP its quotes are escaped.
         (re.compile(rb'0\{[^{}]*?\\?"sid\\?"\s*:\s*\\?"([^"\\]++)\\?"'),),
         b"EIO=",
+        b"sid=",
     ),
     SessionProtocol(  # SignalR
         "id",
@@ -89,8 +95,7 @@ PLACES: Final = (
 """Where clients send such ids."""
 
 ID_PARAMETERS: Final = tuple(b"%b=" % name.encode() for by, name in PLACES if by is KeySource.QUERY)
-ID_FIELDS: Final = tuple(name.lower().encode() for by, name in PLACES if by is KeySource.HEADER)
-"""The same places in the form in which the fast path looks for them."""
+"""The beginnings of those parameters."""
 
 has_id_parameter: Final = re.compile(rb"[?&](?:%b)" % b"|".join(ID_PARAMETERS)).search
 """Returns whether a target may have such an id; it is quicker than a search for each of them."""
@@ -180,6 +185,11 @@ class EndpointReader:
                     self.found.setdefault(parameter, value)
         return True
 
+    @property
+    def is_between_events(self) -> bool:
+        """Whether only whole lines such as comments were read, so a new reader may take over."""
+        return self._begun.endswith(b"\n") and not re.search(rb"event|data", self._begun)
+
 
 def _first_event(stream: bytes) -> dict[bytes, bytes] | None:
     """Return the fields of the first complete event with data (HTML Standard, 9.2.6), or None."""
@@ -219,5 +229,26 @@ def begins_event_stream(request: RequestHead, response: ResponseHead) -> Envelop
     return None
 
 
+_CHUNKED: Final = ResponseParser().parse(
+    b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n", method=b"GET"
+)
+
+
+def may_issue_id(chunks: bytes) -> bool | None:
+    """Return whether an event stream may issue an id in its first `chunks`. The fast path asks.
+
+    False: the whole stream issues none. None: its first event has not begun yet.
+    """
+    reader = EndpointReader()
+    if Envelope(_CHUNKED, reader).feed(chunks):
+        return bool(reader.found)
+    return None if reader.is_between_events else True
+
+
+def rest_of_event_stream() -> tuple[ResponseHead, Envelope]:
+    """Return a head and an envelope for a chunked stream whose first event has not begun yet."""
+    return _CHUNKED, Envelope(_CHUNKED, EndpointReader())
+
+
 def _has_readable_body(response: ResponseHead) -> bool:
-    return response.status == 200 and is_searchable(response)
+    return response.status == SESSION_STATUS and is_searchable(response)

@@ -246,9 +246,9 @@ def hash_key(secret: bytes, pool: PoolName, by: KeySource, name: str, value: byt
     return SessionKey(digest.digest())
 
 
-def hash_request(request: RequestHead, part: str) -> bytes:
+def hash_target(target: bytes, part: str) -> bytes:
     """Return the key for a pool's `hash_by`. It is never stored or sent, so it needs no secret."""
-    value = request.target.partition(b"?")[0] if part == "path" else request.target
+    value = target.partition(b"?")[0] if part == "path" else target
     return hashlib.blake2b(value, digest_size=SESSION_KEY_BYTES).digest()
 
 

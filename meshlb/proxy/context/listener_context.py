@@ -190,11 +190,23 @@ class ListenerContext:
         self.cache.clear()
 
     def remember(
-        self, key: bytes, pool: Pool, decision: Decision[Backend], backend: Backend
+        self,
+        key: bytes,
+        pool: Pool,
+        decision: Decision[Backend],
+        backend: Backend,
+        *,
+        with_id: bool = False,
     ) -> KnownSession | None:
         """Let further requests of a session follow `decision`; see `Decisions.remember`."""
         return self.cache.decisions.remember(
-            key, pool, decision, backend, now=self.reactor.now, table_ahead_s=self.table_ahead_s
+            key,
+            pool,
+            decision,
+            backend,
+            now=self.reactor.now,
+            table_ahead_s=self.table_ahead_s,
+            with_id=with_id,
         )
 
     def sum_up(self) -> None:

@@ -63,29 +63,35 @@ class BackendTurns:
         follows_load = any(
             pool.chooser.may_wait or pool.settings.balance == "least-connections" for pool in pools
         )
-        self._count_max = 1 if follows_load else PREPARED_MAX
+        hashes = any(pool.settings.hash_by for pool in pools)
+        self._count_max = 1 if follows_load or hashes else PREPARED_MAX
 
-    def prepare(self, now: float, secure: bool) -> None:
-        """Replace the prepared decisions; none are left if Python has to carry the request."""
+    def prepare(self, now: float, secure: bool, url: bytes = b"") -> None:
+        """Replace the prepared decisions; none are left if Python has to carry the request.
+
+        `url` is the target of that request, which a pool with `hash_by` needs.
+        """
         were_used = not self.prepared and now < self.until
         self._count = min(2 * self._count, self._count_max) if were_used else 1
         target, table_now = self._target, now + self._table_ahead_s()
         if isinstance(target, Split):
-            self._choose(target.draw(self._count), now, table_now, secure)
+            self._choose(target.draw(self._count), now, table_now, secure, url)
             target.put_back(self._count - len(self.prepared))
         else:
             target.chooser.take_back_turns()
-            self._choose([target] * self._count, now, table_now, secure)
+            self._choose([target] * self._count, now, table_now, secure, url)
         self.until, self.secure = now + PREPARED_S, secure
         for chooser in self._choosers.values():
             chooser.lent_turns = self.put_back
 
-    def _choose(self, pools: list[Pool], now: float, table_now: float, secure: bool) -> None:
+    def _choose(
+        self, pools: list[Pool], now: float, table_now: float, secure: bool, url: bytes
+    ) -> None:
         """Prepare a decision in each of `pools`, up to the first one that needs Python."""
         prepared = self.prepared
         for pool in pools:
             chooser, connector = pool.chooser, pool.connector
-            decision = chooser.begin_unrecorded(table_now)
+            decision = chooser.begin_unrecorded(table_now, url)
             if decision is None or (whole := decision.backend) is None:
                 break
             backend = connector.endpoints.find_now(decision) if whole.endpoints else whole
@@ -98,7 +104,7 @@ class BackendTurns:
                 lines = decision.cookie.join(chooser.around_first_cookie[secure])
                 fields = (backend, connector, decision, decision.key or b"", _NEW, lines, math.inf)
             # This takes a third of the time of `KnownSession(*fields)`.
-            prepared.append(tuple.__new__(KnownSession, (*fields, now, 0, 0, False)))
+            prepared.append(tuple.__new__(KnownSession, (*fields, now, 0, 0, False, 0, b"")))
         prepared.reverse()
 
     def put_back(self, *unused: KnownSession) -> None:

@@ -16,6 +16,7 @@ from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.split import Split
 from meshlb.core.affinity.table import place_of_moves
 from meshlb.core.protocols.http.request import RequestHead, plain_name
+from meshlb.model import KeySource
 from meshlb.native import c_struct
 from meshlb.proxy.plans.facts import READERS, Fact, Piece, fact_of_rule, key_template
 from meshlb.proxy.plans.steps import Count
@@ -40,6 +41,9 @@ SESSION_BYTES_MAX: Final = 2_048
 ANSWER_BYTES_MAX: Final = 512
 """The longest key of any other decision. Clients choose these facts freely, and need no pin."""
 
+_REPEATED: Final = (KeySource.HEADER, KeySource.SOAP)
+"""The sources of keys that many servers repeat in each response."""
+
 
 class KnownSession(NamedTuple):
     """The decision on the backend of a request. The C code reads the fields in this order."""
@@ -63,6 +67,10 @@ class KnownSession(NamedTuple):
     """Where `StickTable.moves` counts the moves of the pin, and the result of `moves_of`."""
     spreads: bool = False
     """What `Backend.spreads` was."""
+    other_place: int = 0
+    """The `place` of a second pin that the decision depends on, and that `moves` includes; or 0."""
+    pinned_name: bytes = b""
+    """The field or SOAP element whose value in the request is known to have a pin; or empty."""
 
 
 class Remembered(dict[bytes, T]):
@@ -95,11 +103,12 @@ class SessionFacts:
     """The facts that decide on the sessions of one pool or split, whichever route leads there.
 
     Attributes:
-        pieces: one fact for each rule; None: a rule needs more than the head of a request.
-        template: makes the key of a session from them; None with `pieces`.
+        pieces: the facts that its rules read.
+        template: makes the key of a session from them.
+        template_with_ids: the same for a request with a session id that a backend has issued.
     """
 
-    __slots__ = ("_is_by_cookie", "_name", "_readers", "pieces", "template")
+    __slots__ = ("_is_by_cookie", "_name", "_readers", "pieces", "template", "template_with_ids")
 
     def __init__(self, target: Pool | Split[Pool]) -> None:
         pools = pools_of(target)
@@ -107,14 +116,15 @@ class SessionFacts:
         name = b"+".join(b"%d" % pool.serial for pool in pools) + b"+" * isinstance(target, Split)
         # The rules are the same, but a pool that also takes connections does not ask the last one.
         rules = max((pool.chooser.rules_asked for pool in pools), key=len)
-        found = [fact_of_rule(rule) for rule in rules]
-        known: list[Piece] = [piece for piece in found if piece is not None]
-        is_complete = len(known) == len(found)
+        self.pieces = list(filter(None, map(fact_of_rule, rules)))
+        if soap_names := pools[0].chooser.soap_names:
+            self.pieces.append(Piece(Fact.SOAP_ELEMENTS, soap_names))
+        ids = filter(None, map(fact_of_rule, pools[0].chooser.sessions.id_rules))
         self._name = name + b"\n"
-        self._readers = [(READERS[piece.fact], piece.argument) for piece in known if is_complete]
-        self._is_by_cookie = found == [Piece(Fact.LB_COOKIES)]
-        self.pieces = known if is_complete else None
-        self.template = key_template(name, known) if is_complete else None
+        self._readers = [(READERS[piece.fact], piece.argument) for piece in self.pieces]
+        self._is_by_cookie = self.pieces == [Piece(Fact.LB_COOKIES)]
+        self.template = key_template(name, self.pieces)
+        self.template_with_ids = key_template(name + b"?", [*ids, *self.pieces])
 
     def key_of(self, request: RequestHead, address: bytes) -> bytes:
         """Fill in `template`; return nothing if no rule can find a session key in `request`."""
@@ -219,7 +229,10 @@ class Decisions:
         )
 
     def recall(self, key: bytes, now: float) -> KnownSession | None:
-        """Return the decision on a session while it holds; `session_holds` does the same in C."""
+        """Return the decision on a session while it holds; `session_holds` does the same in C.
+
+        Only the C code has keys with issued ids, whose decisions may have an `other_place`.
+        """
         session, moves = self.sessions.get(key), self.moves
         if (
             session is None
@@ -240,20 +253,26 @@ class Decisions:
         *,
         now: float,
         table_ahead_s: float,
+        with_id: bool = False,
     ) -> KnownSession | None:
         """Remember and return the decision on a session; None: it is only good for one request.
 
         Args:
             backend: the backend that gets the request; for a host name, the address behind it.
             table_ahead_s: by how much table time is ahead of `now`, the reactor's clock.
+            with_id: `key` is from `SessionFacts.template_with_ids`.
         """
-        terms = pool.chooser.reuse_terms(decision, now + table_ahead_s)
+        terms = pool.chooser.reuse_terms(decision, now + table_ahead_s, with_id=with_id)
         if terms is None or decision.key is None or len(key) > SESSION_BYTES_MAX:
             self.sessions.pop(key, None)
             return None
         until, check_logins_from, moves = terms
         if spreads := backend.whole.spreads:
             until = min(until, pool.connector.endpoints.stays_until(decision, backend))
+        rule, other_place = decision.rule, 0
+        for other_rule, other_key in decision.other_keys:
+            other_place = place_of_moves(self.moves, other_key)
+            rule = other_rule if other_rule.by in _REPEATED else rule
         session = KnownSession(
             backend,
             pool.connector,
@@ -266,6 +285,8 @@ class Decisions:
             place_of_moves(self.moves, decision.key),
             moves,
             spreads,
+            other_place,
+            rule.token if rule is not None and rule.by in _REPEATED else b"",
         )
         self.sessions.keep(key, session)
         return session

@@ -15,6 +15,7 @@ from meshlb.core.protocols.http.request import RequestHead
 from meshlb.errors import NoQuorumError, UpstreamError
 from meshlb.outcomes import Reason
 from meshlb.proxy.context.listener_context import ListenerContext
+from meshlb.proxy.exchange.claims_in_c import AwaitedClaim
 from meshlb.proxy.exchange.connection_search import (
     ConnectingExchange,
     find_connection,
@@ -24,6 +25,7 @@ from meshlb.proxy.exchange.request_state import (
 )
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
+from meshlb.upstream.waits import Wait
 
 
 class SearchingExchange(ConnectingExchange, Protocol):
@@ -144,6 +146,14 @@ class BackendSearch:
         else:
             self._state.enter_waiting(AWAITING_PIN)
             self._state.connector.claim_soon(decision, self)
+
+    def resume(self, claim: AwaitedClaim) -> None:
+        """Continue to wait for a claim that the fast path has begun."""
+        if self._exchange.connection.uploading:
+            self._exchange.connection.watch_reading(False)
+        self._state.enter(AWAITING_PIN)
+        self._state.wait_for(None).change_to(Wait.PIN, claim.began_at)
+        claim.successor = self
 
     def claimed(self) -> None:
         """Continue with the backend on which the cluster has agreed."""

@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 from meshlb.proxy.decision_cache.decisions import KnownSession
+from meshlb.proxy.exchange.claims_in_c import AwaitedClaim
 from meshlb.proxy.routing.route import Route
 from meshlb.upstream.connections.http1 import BegunResponse, Upstream
 from meshlb.upstream.queueing import QueuedRequest
@@ -23,7 +24,7 @@ class BegunExchange(NamedTuple):
     unsent: bytes
     """The bytes that the backend has not taken; or the client, once the response has begun."""
     upstream: Upstream | None
-    """None if the request has a `turn`."""
+    """None if the request waits for a `turn` or a `claim`."""
     session: KnownSession
     """The session by which the request was routed."""
     asked_at: float
@@ -47,3 +48,9 @@ class BegunExchange(NamedTuple):
     """The waits that are over."""
     traceparent: bytes
     """The value for the backend; empty if the request is not traced."""
+    claim: AwaitedClaim | None
+    """The claim for which the request or its response waits; the wait may have just ended."""
+    pin_s: float
+    """The waits for claims that are over."""
+    awaits_first_event: bool
+    """Whether the response is an event stream that may still issue a session id."""

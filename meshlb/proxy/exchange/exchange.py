@@ -28,7 +28,7 @@ from typing import Final
 import trio
 
 from meshlb.core.affinity.backend_chooser import Decision
-from meshlb.core.affinity.issued_session_ids import has_id_place, rule_out_id
+from meshlb.core.affinity.issued_session_ids import has_id_place, rest_of_event_stream, rule_out_id
 from meshlb.core.protocols.http.envelope import Envelope
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
@@ -320,7 +320,7 @@ class Exchange(ResponseReceiver):
         state.reset(request, begun.asked_at)
         state.received_bytes = begun.body_bytes
         state.take_over(request, begun.route, request_id=begun.request_id, user=begun.user)
-        waits = Waits(queue_s=begun.queue_s, connect_s=begun.connect_s)
+        waits = Waits(pin_s=begun.pin_s, queue_s=begun.queue_s, connect_s=begun.connect_s)
         state.take_over_record(session, begun.traceparent, waits)
         self.context.recorder.resumed += 1
         self.method = request.method
@@ -330,9 +330,12 @@ class Exchange(ResponseReceiver):
         if begun.response is None and begun.kept_body:
             state.retries = Retries()
             state.retries.body.append(bytes(begun.kept_body))
+        if upstream is None and begun.claim is not None:
+            BackendSearch(self, request, state.client_of(request).address).resume(begun.claim)
+            return
         if upstream is None or not begun.is_sent:
             wait = Wait.QUEUE if upstream is None else Wait.CONNECTION
-            waits.change_to(wait, begun.asked_at + begun.queue_s)
+            waits.change_to(wait, begun.asked_at + begun.pin_s + begun.queue_s)
             ConnectionSearch(self).resume(request, begun)
             return
         state.enter(AWAITING_RESPONSE)
@@ -343,6 +346,7 @@ class Exchange(ResponseReceiver):
         if begun.response is None and state.route.filters.change_body:
             self._change_body(request, upstream)
         upstream.resume(self, begun_in=begun.batch)
+        self._resume_learning(begun, upstream)
         if begun.response is not None:
             state.answer_has_begun(begun.response)
             upstream.resume_response(begun.response, wants_plain_body=self.wants_plain_body)
@@ -351,6 +355,16 @@ class Exchange(ResponseReceiver):
                 upstream.pause()
         elif begun.unsent and not upstream.send(begun.unsent):
             self.connection.watch_reading(False)
+
+    def _resume_learning(self, begun: BegunExchange, upstream: Upstream) -> None:
+        """Continue to wait for the session that the response begins, or may begin."""
+        if (claim := begun.claim) is not None:
+            assert claim.response is not None
+            self.state.wait_for(None).change_to(Wait.PIN, claim.began_at)
+            upstream.hold_until_claimed(*claim.response)
+            claim.successor = upstream
+        elif begun.awaits_first_event and begun.response is not None:
+            upstream.watch_for(*rest_of_event_stream())
 
     # 7 and 8. The body of the request follows
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from meshlb.config.schema.declarations import options_in_python
 from meshlb.config.schema.route import CONDITIONS
-from meshlb.core.affinity.issued_session_ids import HINTS
+from meshlb.core.affinity.issued_session_ids import PROTOCOLS, SESSION_STATUS
 from meshlb.model import KeySource
 from meshlb.proxy.context.listener_context import RECHECK_S_MAX, ListenerContext, recheck_s_of
 from meshlb.proxy.fast_path import questions
@@ -20,7 +20,7 @@ from meshlb.proxy.plans.facts import (
     Fact,
     Piece,
 )
-from meshlb.proxy.plans.steps import Count, Do, Plan, Step
+from meshlb.proxy.plans.steps import Count, Do, IdPlaces, Plan, Step
 from meshlb.proxy.route_parts.plan_draft import PlanDraft, question
 from meshlb.proxy.routing.conditions import FieldConditions, RouteConditions
 from meshlb.proxy.routing.route import Route
@@ -49,8 +49,8 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
     draft = _draft(context, route)
     if not route.pools:
         return Plan(conditions=conditions, request=tuple(draft.admit), log=log)
-    if any(each.chooser.knows_handed_out for each in route.pools):
-        draft.admit.append(Step(Do.LEAVE_IF_LINE_HAS, HINTS, Count.ISSUED_ID))
+    if names := _soap_names(route.pools[0]):
+        draft.admit.insert(0, Step(Do.READ_SOAP, names))
     request = (*draft.admit, *draft.request, *draft.count, *_send(context, route))
     if pool is None:  # The response follows the plan of one of the split's versions.
         return Plan(conditions=conditions, request=request, log=log)
@@ -58,7 +58,8 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
         conditions=conditions,
         request=request,
         response=(*_look_at_response(pool), *draft.inspect, *draft.response),
-        switching=(*_look_at_fields(pool), *draft.switch),
+        learning=tuple(_look_for_session(pool)),
+        switching=(*_look_at_switch(pool), *draft.switch),
         log=log,
     )
 
@@ -98,9 +99,6 @@ def _obstacle(context: ListenerContext, route: Route) -> str:
     for level, settings in levels:
         if settings is not None and (option := next(options_in_python(settings), "")):
             return f"{level}.{option}"
-    for pool in route.pools:
-        if context.cache.decisions.facts[pool].template is None or pool.chooser.soap_names:
-            return "pool.sticky.by"
     return ""
 
 
@@ -148,8 +146,13 @@ def _facts_of_fields(on_fields: FieldConditions) -> Iterator[Piece]:
 def _send(context: ListenerContext, route: Route) -> Iterator[Step]:
     target = route.split or route.pools[0]
     facts = context.cache.decisions.facts[target]
-    if route.pools[0].chooser.sessions.id_rules:
-        yield Step(Do.SKIP_SESSION_IF_ID, _has_issued_id_in(route.pools))
+    if rules := route.pools[0].chooser.sessions.id_rules:
+        places = IdPlaces(
+            tuple(rule.token for rule in rules if rule.by is KeySource.HEADER),
+            tuple(rule.token + b"=" for rule in rules if rule.by is KeySource.QUERY),
+            _has_issued_id_in(route.pools),
+        )
+        yield Step(Do.LOOK_FOR_ID, facts.template_with_ids, places)
     recheck_s = min(recheck_s_of(pool.needs) for pool in route.pools)
     if recheck_s < RECHECK_S_MAX:
         yield Step(Do.CHECK_WITHIN, recheck_s)
@@ -170,16 +173,31 @@ def _has_issued_id_in(pools: Sequence[Pool]) -> Callable[[bytes], bool]:
 def _look_at_response(pool: Pool) -> Iterator[Step]:
     """Yield the steps that find the responses which Python has to see for their session."""
     if pool.chooser.knows_handed_out:
-        yield Step(Do.LEAVE_IF_EVENTS)
-    yield from _look_at_fields(pool)
+        yield Step(Do.WATCH_EVENTS, SESSION_STATUS)
     if any(rule.by is KeySource.COOKIE for rule in pool.rules):
         yield Step(Do.ASK_IF_LOGIN)
 
 
-def _look_at_fields(pool: Pool) -> Iterator[Step]:
-    """Yield the steps that find fields which may begin a session."""
+def _look_for_session(pool: Pool) -> Iterator[Step]:
+    """Yield the steps that find the responses which may begin a session."""
+    chooser = pool.chooser
+    yield from (Step(Do.LEARN_IF_FIELD, name) for name in chooser.key_fields)
+    yield from (Step(Do.LEARN_IF_COOKIE_SET, name) for name in chooser.key_cookies)
+    if chooser.knows_handed_out:
+        yield from dict.fromkeys(
+            Step(Do.LEARN_IF_TARGET_HAS, each.hint, each.continues) for each in PROTOCOLS
+        )
+    if names := _soap_names(pool):
+        yield Step(Do.LEARN_IF_SOAP, names)
+
+
+def _soap_names(pool: Pool) -> tuple[bytes, ...]:
+    return tuple(name.encode() for name in pool.chooser.soap_names)
+
+
+def _look_at_switch(pool: Pool) -> Iterator[Step]:
+    """Yield the steps that find fields of a 101 which may begin a session."""
     chooser = pool.chooser
     if chooser.key_fields:
         yield Step(Do.ASK_IF_FIELD, tuple(chooser.key_fields))
-    if chooser.key_cookies:
-        yield Step(Do.ASK_IF_COOKIE_SET, chooser.key_cookies)
+    yield from (Step(Do.ASK_IF_COOKIE_SET, name) for name in chooser.key_cookies)

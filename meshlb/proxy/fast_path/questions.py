@@ -9,10 +9,10 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
-from meshlb.core.protocols.http.fields import field_value
 from meshlb.core.protocols.http.forwarded import TELL_OF_TLS, ClientFacts
 from meshlb.core.protocols.http.paths import compared_path
-from meshlb.core.protocols.http.request import RequestHead, RequestParser
+from meshlb.core.protocols.http.request import RequestHead
+from meshlb.core.protocols.http.soap import with_soap_header
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.decision_cache.decisions import ANSWER_BYTES_MAX, KnownSession
 from meshlb.proxy.decision_cache.repeated_answers import (
@@ -21,8 +21,15 @@ from meshlb.proxy.decision_cache.repeated_answers import (
     shows_request_id,
 )
 from meshlb.proxy.exchange.request_state import RequestState
-from meshlb.proxy.plans.facts import FINGERPRINT, Fact, Piece, Template, key_template
-from meshlb.proxy.plans.steps import Count, Question
+from meshlb.proxy.plans.facts import (
+    FINGERPRINT,
+    Fact,
+    Piece,
+    Template,
+    key_template,
+    unpack_elements,
+)
+from meshlb.proxy.plans.steps import Question
 from meshlb.proxy.route_parts.own_answer import OwnAnswer
 from meshlb.proxy.route_parts.plan_draft import ALWAYS, ONCE, Decided
 from meshlb.proxy.routing.route import Route
@@ -77,9 +84,16 @@ def answer(
     secure: bool,
     decide: Callable[[AskedRequest], Decided],
     key: bytes | None,
+    elements: bytes | None = None,
 ) -> Any:
-    """Return what `decide` decides, and remember that under `key` unless it is None."""
+    """Return what `decide` decides, and remember that under `key` unless it is None.
+
+    For `elements`, see `Fact.SOAP_ELEMENTS`.
+    """
     request = context.heads.parser.parse(head)
+    if elements:
+        names = route.pools[0].chooser.soap_names
+        request = with_soap_header(request, unpack_elements(names, elements))
     client = context.forwarding.facts(peer, request, secure=secure)
     answered = until, decision = decide(AskedRequest(context, route, request, client))
     if key is not None and until != ONCE and len(key) <= ANSWER_BYTES_MAX:
@@ -145,67 +159,6 @@ IS_FOR_CONNECTION: Final = Question(
 )
 
 
-class UnparsedHead(RequestHead):
-    """A head that the C code has found valid. It is only parsed if a rule needs more than this.
-
-    Most decisions on sessions read one field or the cookies, and take less time than the parser.
-    """
-
-    __slots__ = ("_head", "_parser")
-
-    def __init__(self, parser: RequestParser, head: bytes, lb_cookies: bytes) -> None:
-        """Describe `head`; `lb_cookies` is its `Fact.LB_COOKIES`."""
-        self._parser, self._head = parser, head
-        self.method, self.target, _ = head.split(b" ", 2)
-        self.lb_cookies = lb_cookies.split(b";") if lb_cookies else []
-
-    def field(self, name: bytes) -> bytes | None:
-        """Do as `RequestHead.field`."""
-        return field_value(self._head, name)
-
-    def __getattr__(self, name: str) -> Any:
-        """Return any other attribute."""
-        return getattr(self._parser.parse(self._head), name)
-
-
-def which_session(
-    context: ListenerContext,
-    route: Route,
-    head: bytes,
-    lb_cookies: bytes,
-    client: bytes,
-    secure: bool,
-    key: bytes | None,
-    is_last: bool,
-) -> KnownSession | None:
-    """Return the decision on a request that has a pin, and remember it under `key` if it lasts.
-
-    Return None if a backend has to be chosen, or if the cluster has to be asked.
-
-    Args:
-        client, secure: see `ClientFacts`.
-        is_last: the session is unlikely to send more requests, so nothing is remembered.
-    """
-    pool, now = route.pool, context.table_now
-    request = UnparsedHead(context.heads.parser, head, lb_cookies)
-    if context.table.is_paused:
-        return None
-    if (split := route.split) is not None and (key or split.inquiry(request, now) is None):
-        pool = split.follow(request, client, now)
-    if pool is None or (key is None and pool.chooser.inquiry(request, now) is not None):
-        return None
-    decision = pool.chooser.follow(request, client, now)
-    backend = None if decision is None else decision.backend
-    if decision is not None and backend is not None and backend.endpoints:
-        backend = pool.connector.endpoints.find_now(decision)
-    if decision is None or decision.key is None or backend is None:
-        return None
-    if key and not is_last and (session := context.remember(key, pool, decision, backend)):
-        return session
-    lines = pool.chooser.cookie_lines(decision, request, secure=secure)
-    return KnownSession(backend, pool.connector, decision, decision.key, Count.PINS_HIT, lines)
-
-
 def request_head(
     context: ListenerContext,
     route: Route,
@@ -233,10 +186,8 @@ def response_head(
     received_head: bytes,
     body: bytes,
     is_whole: bool,
-) -> tuple[int, bytes, bytes] | None:
+) -> tuple[int, bytes, bytes]:
     """Return the status, the head without its last line, and the body that the client gets.
-
-    Return None if the response has to wait until the session that it begins is pinned.
 
     Args:
         came, body: the head of the response, and as much of its body as has arrived.
@@ -245,10 +196,7 @@ def response_head(
     state, request = RequestState(context, peer, secure=secure), context.heads.parser.parse(head)
     state.take_over(request, route, request_id=request_id, user=user)
     state.decision, backend = session.decision, session.backend
-    assert route.pool is not None
     response = context.heads.response_parser.parse(received_head, method=request.method)
-    if route.pool.chooser.learn(response.forward, backend, context.table_now):
-        return None
     if is_whole and (changed := route.filters.changed_body(request, backend.address)) is not None:
         response, body = changed.begin(response, body)
     response, added = state.head_for_client(response, body, session)
@@ -268,6 +216,7 @@ def end_sampled(
     session: KnownSession | None,
     status: int,
     sent_bytes: int,
+    pin_s: float,
     queue_s: float,
     connect_s: float,
     first_byte_s: float,
@@ -277,7 +226,8 @@ def end_sampled(
     state = RequestState(context, peer, secure=secure)
     request = (context.heads.http2_parser if is_http2 else context.heads.parser).parse(head)
     state.take_over(request, route, request_id=request_id, user=user)
-    state.take_over_record(session, traceparent, Waits(queue_s=queue_s, connect_s=connect_s))
+    waits = Waits(pin_s=pin_s, queue_s=queue_s, connect_s=connect_s)
+    state.take_over_record(session, traceparent, waits)
     state.asked_at = context.reactor.now - total_s
     state.answered_at = state.asked_at + first_byte_s
     state.status, state.sent_bytes = status, sent_bytes

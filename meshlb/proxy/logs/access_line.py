@@ -41,7 +41,7 @@ class PinResult(enum.StrEnum):
     """The pin stays, but this node could not use its backend."""
 
 
-_BY_COUNT: Final = (b"", b'"kept"', b'"new"')
+_BY_COUNT: Final = (b"", b'"kept"', b'"new"', b'"new"')
 """The `pin` of a request that the C code has carried, by the `Count` of its session."""
 
 
@@ -224,7 +224,7 @@ def json_template(listener: str, route: str, pool: str | None, *, has_user: bool
         *(b', "host": ', text(Fact.HOST), b', "pool": ', _json_text(pool)),
         *(b', "request_id": ', text(Fact.REQUEST_ID)),
         *(b', "pin": ', Piece(Fact.PIN, _BY_COUNT, default=b"null")),
-        *(b', "pin_ms": 0, "queue_ms": ', Piece(Fact.QUEUE_MS)),
+        *(b', "pin_ms": ', Piece(Fact.PIN_MS), b', "queue_ms": ', Piece(Fact.QUEUE_MS)),
         *(b', "connect_ms": ', Piece(Fact.CONNECT_MS)),
         *((b', "user": ', Piece(Fact.USER, escape=_json_text)) if has_user else ()),
         b"}\n",

@@ -3,6 +3,7 @@
 #include "backend/http2_responses.h"
 #include "backend/requests.h"
 #include "backend/responses.h"
+#include "claims.h"
 #include "exchange.h"
 #include "flights.h"
 #include "http1_exchange.h"
@@ -78,6 +79,7 @@ FastPath_traverse(FastPath *self, visitproc visit, void *arg)
             Py_VISIT(flight->connection);
             Py_VISIT(flight->upstream);
             Py_VISIT(flight->session);
+            Py_VISIT(flight->claim);
             Py_VISIT(flight->facts.route);
         }
     }
@@ -123,6 +125,8 @@ FastPath_dealloc(FastPath *self)
 static int
 receive_response(FastPath *self, Flight *flight)
 {
+    if (flight->claim != NULL)
+        return pause_for_claim(self, flight) < 0 ? -1 : 1;
     if (flight->batch == self->batch) /* The bytes had arrived before the request was sent. */
         return resume_python(self, flight);
     PyObject *upstream = flight->upstream; /* The handler of the event keeps it alive. */
@@ -142,6 +146,8 @@ receive_response(FastPath *self, Flight *flight)
         done = switch_to_websocket(self, flight, size);
     else if (read_piece(self, flight, size, &piece))
         done = (flight->stream.id ? deliver_by_http2 : deliver_by_http1)(self, flight, &piece);
+    else
+        done = flight->claim != NULL;
     if (done)
         return done;
     int failed = PyErr_Occurred() || resume_python(self, flight) < 0 ||
@@ -369,6 +375,18 @@ FastPath_after_queue(FastPath *self, PyObject *turn)
     Py_RETURN_NONE;
 }
 
+/* Implements `AfterClaim`. */
+static PyObject *
+FastPath_after_claim(FastPath *self, PyObject *args)
+{
+    PyObject *claim, *result;
+    int fd;
+    if (!PyArg_ParseTuple(args, "iOO", &fd, &claim, &result) ||
+        continue_after_claim(self, fd, claim, result) < 0 || send_all_frames(self) < 0)
+        return NULL;
+    Py_RETURN_NONE;
+}
+
 static PyMethodDef FastPath_methods[] = {
     {"serve", (PyCFunction)(void (*)(void))FastPath_serve, METH_FASTCALL, serve_doc},
     {"leave", (PyCFunction)FastPath_leave, METH_O, leave_doc},
@@ -376,6 +394,7 @@ static PyMethodDef FastPath_methods[] = {
     {"begin", (PyCFunction)FastPath_begin, METH_VARARGS, NULL},
     {"connect", (PyCFunction)FastPath_connect, METH_VARARGS, NULL},
     {"relay", (PyCFunction)FastPath_relay, METH_VARARGS, NULL},
+    {"_after_claim", (PyCFunction)FastPath_after_claim, METH_VARARGS, NULL},
     {"_after_queue", (PyCFunction)FastPath_after_queue, METH_O, NULL},
     {NULL, NULL, 0, NULL},
 };

@@ -121,6 +121,7 @@ end_flight(FastPath *self, Flight *flight)
     Py_CLEAR(flight->context);
     Py_CLEAR(flight->upstream);
     Py_CLEAR(flight->session);
+    Py_CLEAR(flight->claim);
     Py_CLEAR(flight->backend.kept_body);
     Py_CLEAR(flight->backend.last_piece);
     Py_CLEAR(flight->waiting.turn);
@@ -193,7 +194,7 @@ describe_flight(const Flight *flight, Span unsent)
     return begun == NULL
                ? NULL
                : PyObject_CallFunction(
-                     BegunExchange_OBJECT, "y#nOOny#OOdkNNOOOy#y#ddy#", flight->head,
+                     BegunExchange_OBJECT, "y#nOOny#OOdkNNOOOy#y#ddy#OdO", flight->head,
                      (Py_ssize_t)flight->head_bytes, (Py_ssize_t)flight->body_bytes,
                      boolean(!flight->rest.is_over), boolean(flight->rest.is_chunked),
                      (Py_ssize_t)flight->rest.left_bytes, unsent.at, (Py_ssize_t)unsent.size,
@@ -202,7 +203,8 @@ describe_flight(const Flight *flight, Span unsent)
                      or_none(flight->waiting.turn), facts->route, facts->request_id,
                      (Py_ssize_t)facts->request_id_bytes, user_of(facts).at,
                      (Py_ssize_t)user_of(facts).size, flight->queue_s, flight->connect_s,
-                     facts->trace.own, (Py_ssize_t)facts->trace.own_bytes);
+                     facts->trace.own, (Py_ssize_t)facts->trace.own_bytes, or_none(flight->claim),
+                     flight->pin_s, boolean(flight->awaits_first_event));
 }
 
 /* Lets the place of `flight` take its stream back, if it has one; -1 with an exception. */

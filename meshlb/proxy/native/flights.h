@@ -42,6 +42,11 @@ typedef struct Flight {
     Stream stream;
     BackendStream backend;
     Waiting waiting;
+    PyObject *claim;          /* The `AwaitedClaim` of its request or its response; or NULL. */
+    double claimed_at, pin_s; /* When that began, and how long earlier ones have taken. */
+    int has_learned;          /* The session that its response begins has been claimed. */
+    int is_paused_for_claim;
+    int awaits_first_event; /* That event may issue a session id. */
     double asked_at, answered_at;
     double queue_s, connect_s; /* The waits that are over. */
     double uploaded_at;        /* When the latest piece of a request of HTTP/2 arrived. */

@@ -11,6 +11,7 @@
  *
  *     event_loop                         takes the events of a reactor
  *     owned/                             has the clients for which Python has no objects
+ *     claims                             continues with exchanges that have waited for the cluster
  *     http1_exchange, http2/             read from clients and answer them
  *     websocket, tunnel                  begin tunnels and copy their bytes
  *     plan/                              carries out what Python has decided about a request

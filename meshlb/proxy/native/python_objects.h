@@ -33,6 +33,7 @@
     LIMIT(long, ERRORS_FROM, "proxy.logs.reasons") \
     LIMIT(long, FIELDS_MAX, "core.protocols.http.fields") \
     LIMIT(long, SESSION_BYTES_MAX, "proxy.decision_cache.decisions") \
+    LIMIT(long, ENVELOPE_BYTES_MAX, "core.protocols.http.envelope") \
     LIMIT(long, WORK_MAX, "proxy.routing.regex_budget") \
     LIMIT(long, REQUEST_ID_BYTES, "proxy.rewriting.headers") \
     LIMIT(long, SAMPLED, "core.protocols.http.trace_context") \
@@ -97,7 +98,12 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(Escape, "proxy.plans.facts") \
     OBJECT(plan_of, "proxy.fast_path.plan") \
     OBJECT(answer, "proxy.fast_path.questions") \
-    OBJECT(which_session, "proxy.fast_path.questions") \
+    OBJECT(which_session, "proxy.fast_path.session_questions") \
+    OBJECT(record_pin, "proxy.fast_path.session_questions") \
+    OBJECT(claim_for_request, "proxy.fast_path.session_questions") \
+    OBJECT(claim_for_response, "proxy.fast_path.session_questions") \
+    OBJECT(soap_elements, "proxy.fast_path.session_questions") \
+    OBJECT(PLAIN_XML, "proxy.fast_path.session_questions") \
     OBJECT(request_head, "proxy.fast_path.questions") \
     OBJECT(response_head, "proxy.fast_path.questions") \
     OBJECT(LOG_UPGRADE, "proxy.fast_path.questions") \
@@ -107,9 +113,8 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(PARENT_FIELD, "core.protocols.http.trace_context") \
     OBJECT(TRACE_FIELDS, "core.protocols.http.trace_context") \
     OBJECT(NOTE, "proxy.logs.access_log") \
-    OBJECT(ID_PARAMETERS, "core.affinity.issued_session_ids") \
     OBJECT(EVENT_STREAM, "core.affinity.issued_session_ids") \
-    OBJECT(ID_FIELDS, "core.affinity.issued_session_ids") \
+    OBJECT(may_issue_id, "core.affinity.issued_session_ids") \
     OBJECT(ADMIT, "core.rate_limits") \
     OBJECT(TAKE_BACK, "core.rate_limits") \
     OBJECT(IDENTITY, "proxy.plans.facts") \

@@ -63,6 +63,9 @@ class Fact(IntEnum):
     `Expression`, and an index."""
     PLACE = auto()
     """Present if one of some `Paths` matches the plain path."""
+    SOAP_ELEMENTS = auto()
+    """The texts of the elements with some names in the SOAP Header; see `pack_elements`. They may
+    have line breaks, so a key has this fact only once."""
 
     # The end of the exchange.
     BACKEND = auto()
@@ -76,6 +79,7 @@ class Fact(IntEnum):
     """What a function returns for the Unix second in which the response began."""
     MILLISECOND = auto()
     """The three digits that follow that second."""
+    PIN_MS = auto()
     QUEUE_MS = auto()
     CONNECT_MS = auto()
     PIN = auto()
@@ -155,6 +159,16 @@ def fact_of_rule(rule: KeyRule) -> Piece | None:
     }.get(rule.by)
 
 
+def pack_elements(names: Sequence[str], texts: Mapping[str, bytes]) -> bytes:
+    """Return the `texts` in the order of `names`. Zero bytes, which XML lacks, separate them."""
+    return b"\0".join([texts.get(name, b"") for name in names]).rstrip(b"\0")
+
+
+def unpack_elements(names: Sequence[str], packed: bytes) -> dict[str, bytes]:
+    """Return the texts that `pack_elements` has packed."""
+    return {name: text for name, text in zip(names, packed.split(b"\0"), strict=False) if text}
+
+
 def _cookie(name: bytes, request: RequestHead, address: bytes) -> bytes | None:
     pairs = [pair.partition(b"=") for each in request.cookies for pair in each.split(b";")]
     values = [value.strip(b" \t") for key, _, value in pairs if key.strip(b" \t") == name]
@@ -182,5 +196,8 @@ READERS: Final[Mapping[Fact, Callable[[Any, RequestHead, bytes], bytes | None]]]
     Fact.LB_COOKIES: lambda _, request, address: b";".join(request.lb_cookies) or None,
     Fact.PARAMETER: _parameter,
     Fact.PATH_PARAMETER: _path_parameter,
+    Fact.SOAP_ELEMENTS: lambda names, request, _: (
+        pack_elements(names, request.soap_elements) or None
+    ),
 }
 """Each returns a fact for its argument, a request and the client's address; None: it is absent."""

@@ -4,6 +4,7 @@ The C code has the same lists in `native/plan/steps.h`, and is not imported if t
 know options: each filter and action names its own steps.
 """
 
+from collections.abc import Callable
 from enum import IntEnum, auto
 from typing import Any, NamedTuple
 
@@ -33,6 +34,8 @@ class Do(IntEnum):
     LEAVE_IF_LINE_HAS = auto()
     """Leave if the request line contains one of some texts, unless it opens a WebSocket: Python
     sees each response to that but a 101 (texts, `Count`)."""
+    READ_SOAP = auto()
+    """Read `Fact.SOAP_ELEMENTS`, or leave if the SOAP Header has not arrived yet (names)."""
 
     # Change the head of a request or a response.
     SET_TARGET = auto()
@@ -57,22 +60,33 @@ class Do(IntEnum):
     ASK_IF_COOKIES_REPEAT = auto()
     """Ask if two cookies of the request may have the same name."""
     ASK_IF_COOKIE_SET = auto()
-    """Ask if a Set-Cookie field contains one of some names (lower-case names)."""
+    """Ask if a Set-Cookie field contains a name (lower-case name)."""
     ASK_IF_LOGIN = auto()
     """Ask if the response may begin a login, and the client's cookie is no longer young."""
     ASK_IF_COMPRESSIBLE = auto()
     """Ask for head and body if the body may be compressed; leave if it is not complete."""
-    LEAVE_IF_EVENTS = auto()
-    """Leave if an event stream answers a GET, because its first event may issue a session id."""
+    WATCH_EVENTS = auto()
+    """If an event stream answers a GET, leave once its first event may issue a session id; at once
+    unless it is chunked, not compressed, and has the usual status (status)."""
     LEAVE_IF_STREAM = auto()
     """Leave if the response is incomplete and may be a stream, because Python buffers all that it
     takes over later (beginnings of media types, lower-case names of fields)."""
 
+    # Let Python pin the session that a response may begin; the response waits for that.
+    LEARN_IF_FIELD = auto()
+    """Ask if it has a field, unless that repeats the request's key (lower-case name)."""
+    LEARN_IF_COOKIE_SET = auto()
+    """Ask if a Set-Cookie field contains a name (lower-case name)."""
+    LEARN_IF_TARGET_HAS = auto()
+    """Ask if the request may be for a new id (`hint` and `continues` of a `SessionProtocol`)."""
+    LEARN_IF_SOAP = auto()
+    """Ask if its SOAP Header may have an element that does not repeat the request's key (names)."""
+
     # Send a request.
     LIMIT_RATE = auto()
     """Count the request, or refuse it (question for its key, `Limit` and question for `ANSWER`)."""
-    SKIP_SESSION_IF_ID = auto()
-    """Use no remembered decision if a session id outranks the cookies (function)."""
+    LOOK_FOR_ID = auto()
+    """Let `SEND` use another template if the request has an issued id (template, `IdPlaces`)."""
     CHECK_WITHIN = auto()
     """Bring the connection's next check forward, for a short time-out or `ttl` (seconds)."""
     SPLIT = auto()
@@ -89,6 +103,8 @@ class Count(IntEnum):
     UNPINNED = 0
     PINS_HIT = auto()
     PINS_NEW = auto()
+    PINS_CLAIMED = auto()
+    """Marks a session whose request has claimed its pin; the stick table counts those."""
     OPTION = auto()
     OWN_ANSWER = auto()
     LOGIN = auto()
@@ -109,6 +125,16 @@ class Step(NamedTuple):
     second: Any = None
 
 
+class IdPlaces(NamedTuple):
+    """Where a request may have an issued id. The C code reads the fields in this order."""
+
+    fields: tuple[bytes, ...]
+    parameters: tuple[bytes, ...]
+    """Their names, each with its equals sign."""
+    is_in_line: Callable[[bytes], bool]
+    """Returns whether such a parameter of a request line may really be an issued id."""
+
+
 class Question(NamedTuple):
     """A decision that Python makes. The C code reads the fields in this order."""
 
@@ -127,6 +153,7 @@ class Plan:
         conditions: says whether the route takes a request for its place; None: it takes all.
         request: the steps for a request. The last one is `SEND`, `ANSWER` or `LEAVE`.
         response: the steps for the head of its response.
+        learning: those that find out whether that response may begin a session.
         switching: those for a 101, which Python forwards if one of them asks.
         log: the line for the access log; None: there is no log.
         obstacle: the option because of which Python carries all requests; empty: there is none.
@@ -135,6 +162,7 @@ class Plan:
     conditions: Question | None = None
     request: tuple[Step, ...]
     response: tuple[Step, ...] = ()
+    learning: tuple[Step, ...] = ()
     switching: tuple[Step, ...] = ()
     log: Template | None = None
     obstacle: str = ""

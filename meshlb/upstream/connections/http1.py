@@ -547,6 +547,11 @@ class Upstream(ReactorStream):
             self._buffer = response.head  # This keeps the body from being taken for another head.
             self._read_envelope(client, rest)
 
+    def hold_until_claimed(self, response: ResponseHead, rest: bytes) -> None:
+        """Hold a response that the fast path has read, after `resume`."""
+        self._held, self._may_have_more = (response, rest), True
+        self.watch_reading(False)
+
     def hold_for(self, envelope: Envelope) -> None:
         """Hold the response until `envelope` has read the SOAP Header in its body."""
         self._envelope = envelope

@@ -170,6 +170,22 @@ class SoapHeaderReader:
 MEDIA_TYPES: Final = frozenset((b"text/xml", b"application/soap+xml", b"application/xml"))
 """The media types of an envelope without attachments."""
 
+_MULTIPART: Final = b"multipart/related"
+_DIME: Final = b"application/dime"
+
+
+def is_plain_xml(content_type: bytes) -> bool | None:
+    """Return whether such a body is only XML, in a superset of ASCII; None: it is not searched."""
+    media_type = _media_type(content_type)
+    if media_type not in MEDIA_TYPES:
+        return False if media_type in (_MULTIPART, _DIME) else None
+    charset = (parameters_of(content_type).get(b"charset") or b"utf-8").decode("latin-1").lower()
+    return charset in CHARSETS and not charset.startswith("utf-16")
+
+
+def _media_type(content_type: bytes) -> bytes:
+    return content_type.partition(b";")[0].strip().lower()
+
 
 def open_envelope(head: RequestHead | ResponseHead, names: Iterable[str]) -> Envelope | None:
     """Return the body that follows `head`, to be searched for the elements with `names`.
@@ -184,12 +200,12 @@ def open_envelope(head: RequestHead | ResponseHead, names: Iterable[str]) -> Env
     if not is_searchable(head):
         return None
     content_type = head.field(b"content-type") or b""
-    media_type = content_type.partition(b";")[0].strip().lower()
+    media_type = _media_type(content_type)
     if media_type in MEDIA_TYPES:
         return Envelope(head, open_xml(content_type))
-    if media_type == b"multipart/related":
+    if media_type == _MULTIPART:
         return Envelope(head, RootPartReader(content_type, open_xml))
-    if media_type == b"application/dime":
+    if media_type == _DIME:
         return Envelope(head, DimeReader(open_xml(content_type)))
     return None
 

@@ -80,7 +80,7 @@ take_writable(FastPath *self, Flight *flight, uint32_t mask)
     if (!sent)
         return resume_python(self, flight) < 0 ? -1 : 1;
     flight->waiting.held = (Span){NULL, 0};
-    flight->connect_s = self->now_s - flight->asked_at - flight->queue_s;
+    flight->connect_s = self->now_s - flight->asked_at - flight->pin_s - flight->queue_s;
     flight->batch = self->batch;
     int failed =
         sent < held.size && resume_python_with(self, flight, without_first(held, sent)) < 0;
@@ -126,6 +126,18 @@ join_queue(FastPath *self, const Client *client, PyObject *session, Outgoing *ou
 }
 
 Flight *
+hold_request(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
+{
+    Waiting waiting = {.is_repeatable = outgoing->request.is_repeatable};
+    if (!reserve_flight(self, client->fd, -1, outgoing->head.size) ||
+        !hold(&waiting.held, outgoing->unsent))
+        return NULL;
+    begin_request(self, client, session, outgoing)->waiting = waiting;
+    outgoing->unsent.size = 0;
+    return outgoing->flight;
+}
+
+Flight *
 find_queued(FastPath *self, PyObject *turn)
 {
     PyObject *owner =
@@ -141,9 +153,9 @@ find_queued(FastPath *self, PyObject *turn)
 int
 take_turn(FastPath *self, Flight *flight)
 {
-    assert(flight->waiting.turn != NULL && flight->upstream == NULL);
+    assert(!is_sent(flight) && flight->upstream == NULL);
     PyObject *connection = flight->connection;
-    flight->queue_s = self->now_s - flight->asked_at;
+    flight->queue_s = self->now_s - flight->asked_at - flight->pin_s;
     if (GET(backend, takes_pinned, PyTuple_GET_ITEM(flight->session, BACKEND)) != Py_True)
         return 0; /* The backend's name no longer has this address. */
     Client client = {.fd = flight->client_fd,
@@ -154,6 +166,7 @@ take_turn(FastPath *self, Flight *flight)
     Waiting waiting = flight->waiting;
     Outgoing outgoing = {.request = {.body = held_body(flight),
                                      .rest = flight->rest,
+                                     .opens_websocket = flight->opens_websocket,
                                      .is_repeatable = waiting.is_repeatable},
                          .head = {flight->head, flight->head_bytes},
                          .unsent = waiting.held,
@@ -169,7 +182,7 @@ take_turn(FastPath *self, Flight *flight)
     if (done > 0 && outgoing.unsent.size && resume_python_with(self, flight, outgoing.unsent) < 0)
         done = -1;
     PyMem_Free((void *)waiting.held.at);
-    Py_DECREF(waiting.turn);
+    Py_XDECREF(waiting.turn);
     return done;
 }
 

@@ -27,3 +27,6 @@ int send_to_backend(FastPath *self, const Client *client, PyObject *session, Out
 /* Sends the backend a piece of the request's body; Python continues unless all is taken. -1 with an
  * exception. */
 int forward_body(FastPath *self, Flight *flight, Span piece);
+
+/* Begins a flight that keeps its request until `take_turn`; NULL: there is no memory. */
+Flight *hold_request(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing);

@@ -3,6 +3,7 @@
 #include "../http1_syntax.h"
 #include "../plan/answers.h"
 #include "../plan/response.h"
+#include "../plan/session_keys.h"
 #include "../plan/steps.h"
 #include "../python_objects.h"
 #include "../sockets.h"
@@ -34,6 +35,8 @@ read_piece(FastPath *self, Flight *flight, size_t size, Piece *piece)
     piece->before = piece->rest = flight->response.rest;
     if (flight->is_answering ? !read_body(&piece->rest, self->in, self->in + size, NULL)
                              : !read_first_piece(self, flight, size, piece))
+        return 0;
+    if (flight->awaits_first_event && watch_events(flight, piece) <= 0)
         return 0;
     /* A large read may have left bytes that follow the response, out of turn. */
     return !piece->rest.is_over || flight->backend.stream.id || size < (size_t)RECORD_BYTES ||

@@ -15,10 +15,10 @@ end_sampled(FastPath *self, Facts *facts, const Ending *ending)
     if (sync_reactor(self) < 0)
         return -1;
     return succeeded(PyObject_CallFunction(
-        end_sampled_OBJECT, ASKING VARIABLES "y#OOindddd", ASKING_OF(facts), VARIABLES_OF(facts),
+        end_sampled_OBJECT, ASKING VARIABLES "y#OOinddddd", ASKING_OF(facts), VARIABLES_OF(facts),
         facts->trace.own, (Py_ssize_t)facts->trace.own_bytes, boolean(facts->is_http2),
-        or_none(ending->session), ending->status, (Py_ssize_t)ending->sent_bytes, ending->queue_s,
-        ending->connect_s, ending->first_byte_s, ending->total_s));
+        or_none(ending->session), ending->status, (Py_ssize_t)ending->sent_bytes, ending->pin_s,
+        ending->queue_s, ending->connect_s, ending->first_byte_s, ending->total_s));
 }
 
 /* Writes the line for an exchange whose response began `ago_s` ago; -1 with an exception. */
@@ -52,6 +52,7 @@ log_exchange(FastPath *self, Flight *flight)
     Ending ending = {.session = flight->session,
                      .status = flight->response.status,
                      .sent_bytes = flight->response.body_bytes,
+                     .pin_s = flight->pin_s,
                      .queue_s = flight->queue_s,
                      .connect_s = flight->connect_s,
                      .first_byte_s = flight->answered_at - flight->asked_at,

@@ -33,8 +33,9 @@ decide(FastPath *self, Facts *facts, PyObject *question)
     if (answer != NULL && self->now_s < PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(answer, ANSWER_UNTIL)))
         decision = Py_NewRef(PyTuple_GET_ITEM(answer, ANSWER_DECISION));
     else if (sync_reactor(self) == 0)
-        decision = PyObject_CallFunction(answer_OBJECT, ASKING "OO", ASKING_OF(facts),
-                                         PyTuple_GET_ITEM(question, QUESTION_DECIDE), key);
+        decision = PyObject_CallFunction(answer_OBJECT, ASKING "OOO", ASKING_OF(facts),
+                                         PyTuple_GET_ITEM(question, QUESTION_DECIDE), key,
+                                         or_none(facts->soap_elements));
     Py_DECREF(key);
     return decision;
 }
@@ -103,13 +104,15 @@ find_plan(FastPath *self, Facts *facts, Span authority)
 
 /* The session ---------------------------------------------------------------------------------- */
 
-/* Does as `Decisions.recall`, for a session that has been found. */
-static int
+int
 session_holds(FastPath *self, const Facts *facts, PyObject *session)
 {
     uint64_t *moves = numbers_of(decisions_of(facts)->moves);
     uint64_t of_all = __atomic_load_n(moves, __ATOMIC_ACQUIRE);
     uint64_t of_key = __atomic_load_n(moves + integer_at(session, PLACE), __ATOMIC_ACQUIRE);
+    long other_place = integer_at(session, OTHER_PLACE);
+    if (other_place)
+        of_key += __atomic_load_n(moves + other_place, __ATOMIC_ACQUIRE);
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
     return self->now_s < PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(session, UNTIL)) && of_all &&
            of_all + of_key == (uint64_t)integer_at(session, MOVES) &&
@@ -127,17 +130,18 @@ recall_session(FastPath *self, PyObject *context, PyObject *key)
 }
 
 PyObject *
-find_session(FastPath *self, Facts *facts, PyObject *key, int is_last)
+find_session(FastPath *self, Facts *facts, PyObject *key, int has_id, int is_last)
 {
     PyObject *session = PyDict_GetItem(decisions_of(facts)->sessions, key);
     if (session != NULL && session_holds(self, facts, session))
         return Py_NewRef(session);
     if (sync_reactor(self) < 0)
         return NULL;
-    return PyObject_CallFunction(which_session_OBJECT, "OOy#y#OOOO", facts->context, facts->route,
+    return PyObject_CallFunction(which_session_OBJECT, "OOy#y#OOOOOO", facts->context, facts->route,
                                  facts->head.at, (Py_ssize_t)facts->head.size, facts->lb_cookies.at,
-                                 (Py_ssize_t)facts->lb_cookies.size, address_of(facts),
-                                 boolean(is_secure(facts)), key, boolean(is_last));
+                                 (Py_ssize_t)facts->lb_cookies.size, or_none(facts->soap_elements),
+                                 address_of(facts), boolean(is_secure(facts)), key, boolean(has_id),
+                                 boolean(is_last));
 }
 
 PyObject *
@@ -146,7 +150,9 @@ next_turn(FastPath *self, const Facts *facts, PyObject *turns)
     PyObject *prepared = AS(BackendTurns, turns)->prepared, *secure = boolean(is_secure(facts));
     int is_ready = PyList_GET_SIZE(prepared) && self->now_s < AS(BackendTurns, turns)->until &&
                    boolean(AS(BackendTurns, turns)->secure) == secure;
-    if (!is_ready && succeeded(PyObject_CallMethod(turns, "prepare", "OO", self->now, secure)) < 0)
+    Span target = is_ready ? NO_SPAN : target_of(facts->head);
+    if (!is_ready && succeeded(PyObject_CallMethod(turns, "prepare", "OOy#", self->now, secure,
+                                                   target.at, (Py_ssize_t)target.size)) < 0)
         return NULL;
     Py_ssize_t size = PyList_GET_SIZE(prepared);
     return Py_NewRef(size ? PyList_GET_ITEM(prepared, size - 1) : Py_None);

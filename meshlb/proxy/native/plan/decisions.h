@@ -55,9 +55,11 @@ PyObject *find_plan(FastPath *self, Facts *facts, Span authority);
 /* Does as `Decisions.recall`, for a client without HTTP; the result is borrowed, or NULL. */
 PyObject *recall_session(FastPath *self, PyObject *context, PyObject *key);
 
-/* Returns the `KnownSession` with `key`, which may be None, from memory or from Python; None: the
- * request has no pin that it can follow. `is_last`: the session will hardly send more requests. */
-PyObject *find_session(FastPath *self, Facts *facts, PyObject *key, int is_last);
+/* Does as `Decisions.recall`, for a session that has been found. */
+int session_holds(FastPath *self, const Facts *facts, PyObject *session);
+
+/* Does as `which_session`, from memory or by asking Python. */
+PyObject *find_session(FastPath *self, Facts *facts, PyObject *key, int has_id, int is_last);
 
 /* Returns the last of the decisions that `turns` has prepared, where it stays; or None. */
 PyObject *next_turn(FastPath *self, const Facts *facts, PyObject *turns);

@@ -32,6 +32,7 @@ copy_facts(const Facts *facts)
     Py_INCREF(facts->peer);
     Py_XINCREF(facts->client);
     Py_XINCREF(facts->user);
+    Py_XINCREF(facts->soap_elements);
     return *facts;
 }
 
@@ -43,6 +44,7 @@ clear_facts(Facts *facts)
     Py_CLEAR(facts->peer);
     Py_CLEAR(facts->client);
     Py_CLEAR(facts->user);
+    Py_CLEAR(facts->soap_elements);
 }
 
 inline int
@@ -162,6 +164,9 @@ read_fact_of_ending(Scratch *scratch, const Ending *ending, Fact fact, PyObject 
             llrint(1000 * (fact == FACT_TOTAL_MS ? ending->total_s : ending->first_byte_s)), 1,
             room);
         return 1;
+    case FACT_PIN_MS:
+        *value = in_decimal(llrint(1000 * ending->pin_s), 1, room);
+        return 1;
     case FACT_QUEUE_MS:
     case FACT_CONNECT_MS:
         *value = in_decimal(
@@ -235,6 +240,10 @@ read_fact(Scratch *scratch, Facts *facts, const Ending *ending, Fact fact, PyObj
         return 1;
     case FACT_LB_COOKIES:
         *value = facts->lb_cookies.size ? facts->lb_cookies : NO_SPAN;
+        return 1;
+    case FACT_SOAP_ELEMENTS:
+        if (facts->soap_elements != NULL && PyBytes_GET_SIZE(facts->soap_elements))
+            *value = span_of(facts->soap_elements);
         return 1;
     case FACT_PARAMETER:
     case FACT_ESCAPED_PARAMETERS:

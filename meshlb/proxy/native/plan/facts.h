@@ -28,9 +28,10 @@ typedef struct {
 typedef struct {
     Span head; /* The head of the request, as HTTP/1.1. */
     PyObject *context, *route;
-    PyObject *peer;   /* The address of the connection. */
-    PyObject *client; /* The `ClientFacts`; NULL: the peer is the client. */
-    PyObject *user;   /* NULL: the route has no login. */
+    PyObject *peer;          /* The address of the connection. */
+    PyObject *client;        /* The `ClientFacts`; NULL: the peer is the client. */
+    PyObject *user;          /* NULL: the route has no login. */
+    PyObject *soap_elements; /* NULL: the request is not SOAP, or no rule asks. */
     int is_peer_secure, is_http2;
     size_t request_id_bytes; /* 0: none has been drawn yet. */
     char request_id[REQUEST_ID_ROOM];
@@ -43,7 +44,7 @@ typedef struct {
     PyObject *session; /* NULL: this node has answered. */
     int status;
     size_t sent_bytes;
-    double queue_s, connect_s, first_byte_s, total_s;
+    double pin_s, queue_s, connect_s, first_byte_s, total_s;
     double answered_unix_s;
 } Ending;
 

@@ -8,6 +8,7 @@
 #include "facts.h"
 #include "heads.h"
 #include "rate_limits.h"
+#include "session_keys.h"
 #include "steps.h"
 #include "text_syntax.h"
 #include "traces.h"
@@ -20,7 +21,8 @@ typedef struct {
     Head head;
     PyObject *limit, *limit_key; /* Set once a rate limit has counted the request. */
     PyObject *versions;          /* See `Route.versions`; NULL: the route does not split. */
-    int has_issued_id, is_answered;
+    PyObject *id_key;            /* The key of its session if it has an issued id; else NULL. */
+    int is_answered;
 } Passage;
 
 static int
@@ -90,24 +92,37 @@ limit_rate(FastPath *self, Passage *passage, PyObject *question, PyObject *terms
     return 1;
 }
 
-/* Notes whether the request has a session id that outranks its cookies. Python is asked about a
- * parameter, because most that are called `id` are something else. */
 static int
-look_for_id(Passage *passage, PyObject *has_issued_id_in)
+has_id_parameter(Span target, PyObject *starts)
 {
-    Span head = passage->facts->head, pair;
-    if ((passage->has_issued_id = has_field(field_lines(head), ID_FIELDS_OBJECT, 0)))
+    for (Span query = behind(target, '?'), pair; next_part(&query, '&', &pair);)
+        for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(starts); i++)
+            if (begins_with(pair, span_at(starts, i)))
+                return 1;
+    return 0;
+}
+
+/* Sets `id_key` if the request has a session id that may outrank its cookies. Python is asked about
+ * a new parameter, because most that are called `id` are something else. */
+static int
+look_for_id(FastPath *self, Passage *passage, PyObject *template, PyObject *places)
+{
+    Facts *facts = passage->facts;
+    int has_value,
+        is_in_field = has_field(field_lines(facts->head), PyTuple_GET_ITEM(places, ID_FIELDS), 0);
+    if (!is_in_field &&
+        !has_id_parameter(target_of(facts->head), PyTuple_GET_ITEM(places, ID_PARAMETERS)))
         return 1;
-    for (Span query = behind(target_of(head), '?'); next_part(&query, '&', &pair);)
-        for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(ID_PARAMETERS_OBJECT); i++)
-            if (begins_with(pair, span_at(ID_PARAMETERS_OBJECT, i))) {
-                Span line = request_line(head);
-                PyObject *has =
-                    PyObject_CallFunction(has_issued_id_in, "y#", line.at, (Py_ssize_t)line.size);
-                passage->has_issued_id = has == Py_True;
-                return succeeded(has) < 0 ? -1 : 1;
-            }
-    return 1;
+    if ((passage->id_key = make_key(self, facts, template, &has_value)) == NULL)
+        return -1;
+    if (is_in_field || PyDict_GetItem(decisions_of(facts)->sessions, passage->id_key) != NULL)
+        return 1;
+    Span line = request_line(facts->head);
+    PyObject *has = PyObject_CallFunction(PyTuple_GET_ITEM(places, ID_IS_IN_LINE), "y#", line.at,
+                                          (Py_ssize_t)line.size);
+    if (has != Py_True)
+        Py_CLEAR(passage->id_key);
+    return succeeded(has) < 0 ? -1 : 1;
 }
 
 /* Completes what the backend gets: the head, which Python may have to write, and the body. */
@@ -151,26 +166,45 @@ use_version(Passage *passage, PyObject *session)
     return done;
 }
 
+/* Holds a request until the cluster has agreed on the pin that `session` proposes. */
+static int
+claim_and_hold(FastPath *self, Passage *passage, PyObject *session)
+{
+    const Facts *facts = passage->facts;
+    Flight *flight = hold_request(self, passage->client, session, passage->outgoing);
+    if (flight == NULL)
+        return count(facts, COUNT_NEW_PIN);
+    flight->claimed_at = self->now_s;
+    flight->claim = PyObject_CallFunction(
+        claim_for_request_OBJECT, CLAIMING "y#O", CLAIMING_OF(flight, after_claim_of(self)),
+        facts->lb_cookies.at, (Py_ssize_t)facts->lb_cookies.size, boolean(is_secure(facts)));
+    if (flight->claim != NULL)
+        return 1;
+    end_flight(self, flight);
+    return -1;
+}
+
 /* Sends the request to the backend of its session, whose key `template` makes; without a key, to
  * the next one of `turns`. */
 static int
 choose_and_send(FastPath *self, Passage *passage, PyObject *template, PyObject *turns)
 {
     Facts *facts = passage->facts;
-    int has_key, opens_websocket = passage->outgoing->request.opens_websocket;
-    PyObject *key = make_key(self, facts, passage->has_issued_id ? Py_None : template, &has_key);
+    int has_key = 1, has_id = passage->id_key != NULL;
+    int opens_websocket = passage->outgoing->request.opens_websocket;
+    PyObject *key = has_id ? Py_NewRef(passage->id_key) : make_key(self, facts, template, &has_key);
     if (key == NULL)
         return -1;
-    PyObject *session =
-        has_key ? find_session(self, facts, key, opens_websocket) : next_turn(self, facts, turns);
+    PyObject *session = has_key ? find_session(self, facts, key, has_id, opens_websocket)
+                                : next_turn(self, facts, turns);
     Py_DECREF(key);
     if (session == NULL)
         return -1;
-    if (opens_websocket && session != Py_None && integer_at(session, COUNTED) == COUNT_PINS_NEW)
-        Py_SETREF(session, Py_NewRef(Py_None)); /* Its cookie needs a pin at once. */
     int done = 0;
     if (session == Py_None)
-        count(facts, passage->has_issued_id ? COUNT_ISSUED_ID : COUNT_NEW_PIN);
+        count(facts, has_id ? COUNT_ISSUED_ID : COUNT_NEW_PIN);
+    else if (integer_at(session, COUNTED) == COUNT_PINS_CLAIMED)
+        done = claim_and_hold(self, passage, session);
     else if ((!has_key && drop_last(AS(BackendTurns, turns)->prepared) < 0) ||
              use_version(passage, session) < 0)
         done = -1;
@@ -178,6 +212,10 @@ choose_and_send(FastPath *self, Passage *passage, PyObject *template, PyObject *
         count(facts, done ? (Count)integer_at(session, COUNTED) : COUNT_BACKEND);
     if (!done && !has_key && session != Py_None)
         done = succeeded(PyObject_CallMethod(turns, "put_back", "(O)", session));
+    else if (done > 0 && opens_websocket && integer_at(session, COUNTED) == COUNT_PINS_NEW &&
+             succeeded(
+                 PyObject_CallFunctionObjArgs(record_pin_OBJECT, facts->route, session, NULL)) < 0)
+        done = -1;
     Py_DECREF(session);
     return done;
 }
@@ -230,8 +268,10 @@ take_request_step(FastPath *self, Passage *passage, PyObject *step)
         return 1;
     case DO_LIMIT_RATE:
         return limit_rate(self, passage, first, second);
-    case DO_SKIP_SESSION_IF_ID:
-        return look_for_id(passage, first);
+    case DO_READ_SOAP:
+        return read_soap_header(self, facts, request, first);
+    case DO_LOOK_FOR_ID:
+        return look_for_id(self, passage, first, second);
     case DO_CHECK_WITHIN:
         return check_by(self, passage->client->connection, self->now_s + PyFloat_AsDouble(first));
     case DO_SPLIT:
@@ -338,6 +378,7 @@ forward_request(FastPath *self, const Client *client, Outgoing *outgoing)
     int done = follow_plan(self, &passage);
     outgoing->facts = NULL;
     Py_XDECREF(passage.limit_key);
+    Py_XDECREF(passage.id_key);
     clear_facts(&facts);
     return done;
 }

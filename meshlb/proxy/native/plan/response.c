@@ -5,6 +5,7 @@
 #include "../span.h"
 #include "decisions.h"
 #include "facts.h"
+#include "session_keys.h"
 #include "steps.h"
 #include "text_syntax.h"
 
@@ -29,16 +30,6 @@ is_whole(const Response *response)
 }
 
 static int
-sets_cookie(Span lines, PyObject *names)
-{
-    for (Span value; (value = next_set_cookie(&lines)).at != NULL;)
-        for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(names); i++)
-            if (contains_in_lower_case(value, span_at(names, i)))
-                return 1;
-    return 0;
-}
-
-static int
 may_be_stream(const Response *response, Span lines, PyObject *kinds, PyObject *names)
 {
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(kinds); i++)
@@ -58,9 +49,13 @@ take_response_steps(FastPath *self, Flight *flight, Head *head, PyObject *steps)
         case DO_LEAVE:
             done = 0;
             break;
-        case DO_LEAVE_IF_EVENTS:
-            done = !(is_get(flight->facts.head) &&
-                     begins_in_lower_case(response->kind, span_of(EVENT_STREAM_OBJECT)));
+        case DO_WATCH_EVENTS:
+            flight->awaits_first_event =
+                is_get(flight->facts.head) &&
+                begins_in_lower_case(response->kind, span_of(EVENT_STREAM_OBJECT));
+            done =
+                !flight->awaits_first_event || (response->rest.is_chunked && !response->is_coded &&
+                                                response->status == PyLong_AsLong(first));
             break;
         case DO_LEAVE_IF_STREAM:
             done = response->rest.is_over || !may_be_stream(response, lines_of(head), first,
@@ -73,7 +68,7 @@ take_response_steps(FastPath *self, Flight *flight, Head *head, PyObject *steps)
             }
             break;
         case DO_ASK_IF_COOKIE_SET:
-            head->is_for_python |= response->may_begin_login && sets_cookie(lines_of(head), first);
+            head->is_for_python |= sets_cookie(lines_of(head), span_of(first));
             break;
         case DO_ASK_IF_LOGIN:
             head->is_for_python |=
@@ -110,8 +105,8 @@ ask_for_response(FastPath *self, Flight *flight, Span received_head, Head *head,
         flight->session, received_head.at, (Py_ssize_t)received_head.size, body->at,
         (Py_ssize_t)body->size, boolean(is_whole(&flight->response)));
     Py_XSETREF(self->scratch.head, answer);
-    if (answer == NULL || answer == Py_None)
-        return answer == NULL ? -1 : 0;
+    if (answer == NULL)
+        return -1;
     flight->response.status = (int)integer_at(answer, 0);
     *body = span_at(answer, 2);
     return body->size <= (size_t)READ_BYTES && use_text(head, span_at(answer, 1));
@@ -134,12 +129,14 @@ read_first_piece(FastPath *self, Flight *flight, size_t size, Piece *piece)
     piece->body = (Span){self->in + received_head.size, response->body_bytes};
     PyObject *plan = GET(route, plan, flight->facts.route);
     int done = take_response_steps(self, flight, &head, AS(Plan, plan)->response);
+    if (done > 0 && !flight->has_learned)
+        done = look_for_session(self, flight, (Span){self->in, size}, AS(Plan, plan)->learning);
     if (done > 0 && (head.is_for_python || (ptrdiff_t)cookie_lines.size > head.limit - head.end))
         done = ask_for_response(self, flight, received_head, &head, &piece->body);
     else if (done > 0)
         head.end = write_own_lines(head.end, lines_of(&head), cookie_lines, response, time(NULL));
     if (done <= 0)
-        return done < 0 ? 0 : count(&flight->facts, COUNT_RESPONSE);
+        return done < 0 || flight->claim != NULL ? 0 : count(&flight->facts, COUNT_RESPONSE);
     piece->head = (Span){self->out, end_head(head.end, flight->is_last) - self->out};
     piece->rest = response->rest;
     piece->before = (Rest){.is_chunked = response->rest.is_chunked};

@@ -95,6 +95,19 @@ stated_request_id(Span head, char *room)
     return field_value(head, TEXT("x-request-id"), room);
 }
 
+static inline Span
+content_type_of(Span head, char *room)
+{
+    return field_value(head, TEXT("content-type"), room);
+}
+
+static inline int
+has_content_encoding(Span head)
+{
+    Span lines = behind(head, '\n');
+    return next_value(&lines, TEXT("content-encoding")).at != NULL;
+}
+
 /* Takes `*lines` up to the next Set-Cookie, and returns its value; absent at the end. */
 static inline Span
 next_set_cookie(Span *lines)

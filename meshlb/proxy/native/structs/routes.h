@@ -18,6 +18,7 @@ STRUCT(Paths);
     F(tuple_or_none, conditions) \
     F(tuple, request) \
     F(tuple, response) \
+    F(tuple, learning) \
     F(tuple, switching) \
     F(tuple_or_none, log)
 STRUCT(Plan);

@@ -75,6 +75,8 @@ USUAL = [
     ({"pool": 'balance = "least-connections"'}, get(), b"GET / HTTP/1.1"),
     (sticky("header", "X-Key"), get(b"/", b"X-Key: 1"), b"X-Key: 1"),
     (sticky("header", "X-Key"), get(), b"GET / HTTP/1.1"),
+    ({"pool": 'balance = "rendezvous"\nhash_by = "path"'}, get(), b"GET / HTTP/1.1"),
+    (sticky("soap", "{urn:a}S"), get(), b"GET / HTTP/1.1"),
     (sticky("source-ip"), get(), b"X-Forwarded-For: 127.0.0.1\r\n"),
     (sticky("query", "s"), get(b"/?a=1&s=2"), b"s=2"),
     (sticky("path", "s"), get(b"/a;s=2/b"), b"s=2"),
@@ -136,10 +138,7 @@ async def test_a_response_that_python_has_to_see_stays_in_c(
 @pytest.mark.parametrize(
     ("settings", "request_", "response", "reason"),
     [
-        (sticky("soap", "{urn:a}S"), get(), ok(), "option"),
-        (sticky("header", "X-Key"), get(b"/", b"X-Key: new"), ok(), "new_pin"),
-        ({"sticky": BY_COOKIE}, get(b"/?EIO=4"), ok(), "issued_id"),
-        (sticky("app-cookie", "S"), get(), ok(b"", b"Set-Cookie: S=new"), "response"),
+        ({"sticky": BY_COOKIE}, get(b"/?EIO=4&sid=unknown"), ok(), "issued_id"),
         (route("compress = true"), get(), ok_chunked(PAGE), "response"),
         ({}, head(b"PROPFIND / HTTP/1.1", b"Host: shop"), ok(), "request"),
     ],

@@ -1,0 +1,204 @@
+"""The calls in which the C code asks Python about sessions; `questions` has all others.
+
+The answers come from the code that plain Python uses. A claim is only made for an exchange that
+can wait for it in C, so none is repeated if Python carries the exchange after all.
+"""
+
+from functools import partial
+from typing import Any, Final
+
+from meshlb.bounded import Memo
+from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.issued_session_ids import begins_session
+from meshlb.core.affinity.session_key import NOTHING_SAID
+from meshlb.core.protocols.http.fields import field_value
+from meshlb.core.protocols.http.request import RequestHead, RequestParser
+from meshlb.core.protocols.http.soap import is_plain_xml, open_envelope
+from meshlb.proxy.context.listener_context import ListenerContext
+from meshlb.proxy.decision_cache.decisions import KnownSession
+from meshlb.proxy.exchange.claims_in_c import AfterClaim, AwaitedClaim
+from meshlb.proxy.plans.facts import pack_elements, unpack_elements
+from meshlb.proxy.plans.steps import Count
+from meshlb.proxy.routing.route import Route
+from meshlb.upstream.backend import Backend
+from meshlb.upstream.pool import Pool
+
+
+class UnparsedHead(RequestHead):
+    """A head that the C code has found valid. It is only parsed if a rule needs more than this.
+
+    Most decisions on sessions read one field or the cookies, and take less time than the parser.
+    """
+
+    __slots__ = ("_head", "_parser")
+
+    def __init__(self, parser: RequestParser, head: bytes, lb_cookies: bytes) -> None:
+        """Describe `head`; `lb_cookies` is its `Fact.LB_COOKIES`."""
+        self._parser, self._head = parser, head
+        self.method, self.target, _ = head.split(b" ", 2)
+        self.lb_cookies = lb_cookies.split(b";") if lb_cookies else []
+        self.soap_elements = NOTHING_SAID
+
+    def field(self, name: bytes) -> bytes | None:
+        """Do as `RequestHead.field`."""
+        return field_value(self._head, name)
+
+    def __getattr__(self, name: str) -> Any:
+        """Return any other attribute."""
+        return getattr(self._parser.parse(self._head), name)
+
+
+class _PlainXml(Memo[bool | None]):
+    def __missing__(self, content_type: bytes) -> bool | None:
+        is_plain = is_plain_xml(content_type)
+        self.keep(content_type, is_plain)
+        return is_plain
+
+
+PLAIN_XML: Final = _PlainXml()
+"""The results of `is_plain_xml`."""
+
+
+def soap_elements(
+    context: ListenerContext, route: Route, head: bytes, peer: bytes, body: bytes
+) -> bytes | None:
+    """Return `Fact.SOAP_ELEMENTS` for a body that the C code cannot read; None: more is needed."""
+    request = context.heads.parser.parse(head)
+    if context.table.is_paused:
+        return None
+    for pool in route.pools:
+        if pool.chooser.sessions.needs_body(request, peer, context.table_now):
+            names = pool.chooser.soap_names
+            if (envelope := open_envelope(request, names)) is not None:
+                return pack_elements(names, envelope.found) if envelope.feed(body) else None
+    return b""
+
+
+def which_session(
+    context: ListenerContext,
+    route: Route,
+    head: bytes,
+    lb_cookies: bytes,
+    elements: bytes | None,
+    client: bytes,
+    secure: bool,
+    key: bytes | None,
+    has_id: bool,
+    is_last: bool,
+) -> KnownSession | None:
+    """Return the decision on a request with a session key, and remember it under `key` if it lasts.
+
+    If the key is new, the decision has `Count.PINS_CLAIMED`, and `claim_for_request` comes next.
+    Return None if the session has to move, or if the cluster has to be asked about an id.
+
+    Args:
+        elements: see `Fact.SOAP_ELEMENTS`.
+        client, secure: see `ClientFacts`.
+        has_id: the request may have a session id that a backend has issued, which is part of `key`.
+        is_last: the session is unlikely to send more requests, so nothing is remembered.
+    """
+    pool, split, now = route.pool, route.split, context.table_now
+    request = UnparsedHead(context.heads.parser, head, lb_cookies)
+    if context.table.is_paused:
+        return None
+    if elements:
+        request.soap_elements = unpack_elements(route.pools[0].chooser.soap_names, elements)
+    if split is not None and not (has_id and split.inquiry(request, now)):
+        pool = split.follow(request, client, now)
+    if pool is None or (has_id and pool.chooser.inquiry(request, now)):
+        return None
+    decision = pool.chooser.follow(request, client, now, may_begin=split is None)
+    if decision is None:
+        return None
+    if (proposal := decision.proposal) is not None:
+        proposed = pool.backends[proposal.backend]
+        return KnownSession(proposed, pool.connector, decision, proposal.key, Count.PINS_CLAIMED)
+    if decision.key is None or (backend := _address_of(pool, decision)) is None:
+        return None
+    # Of several ids, one that has no pin yet may get one, and outrank the others.
+    if key and not is_last and not (has_id and len(pool.chooser.sessions.ids_in(request)) > 1):
+        session = context.remember(key, pool, decision, backend, with_id=has_id)
+        if session is not None:
+            return session
+    lines = pool.chooser.cookie_lines(decision, request, secure=secure)
+    return KnownSession(backend, pool.connector, decision, decision.key, Count.PINS_HIT, lines)
+
+
+def _address_of(pool: Pool, decision: Decision[Backend]) -> Backend | None:
+    backend = decision.backend
+    if backend is not None and backend.endpoints:
+        return pool.connector.endpoints.find_now(decision)
+    return backend
+
+
+def record_pin(route: Route, session: KnownSession) -> None:
+    """Store the pin of a session that begins with a WebSocket, as its cookie may not come back."""
+    route.pools[0].chooser.record(session.decision)
+
+
+def claim_for_request(
+    context: ListenerContext,
+    route: Route,
+    head: bytes,
+    session: KnownSession,
+    fd: int,
+    after: AfterClaim,
+    lb_cookies: bytes,
+    secure: bool,
+) -> AwaitedClaim:
+    """Claim the pin that `session` proposes, for a request that waits in C."""
+    request = UnparsedHead(context.heads.parser, head, lb_cookies)
+    result = partial(_agreed_session, route.pools[0], session.decision, request, secure)
+    claim = AwaitedClaim(context.reactor, fd, after, result)
+    session.connector.claim_soon(session.decision, claim)
+    return claim
+
+
+def _agreed_session(
+    pool: Pool, decision: Decision[Backend], request: RequestHead, secure: bool
+) -> KnownSession | None:
+    agreed = decision.backend
+    if agreed is None or agreed.spreads or pool.backends.get(agreed.name) is not agreed:
+        return None
+    if decision.key is None or (backend := _address_of(pool, decision)) is None:
+        return None
+    lines = pool.chooser.cookie_lines(decision, request, secure=secure)
+    return KnownSession(backend, pool.connector, decision, decision.key, Count.PINS_CLAIMED, lines)
+
+
+def claim_for_response(
+    context: ListenerContext,
+    route: Route,
+    head: bytes,
+    session: KnownSession,
+    fd: int,
+    after: AfterClaim | None,
+    received: bytes,
+    head_bytes: int,
+    is_over: bool,
+) -> AwaitedClaim | bool:
+    """Pin the session that a response begins, if it begins one; see `Connector.holds`.
+
+    Return the claim for which the response has to wait, or else whether the C code may forward it.
+
+    Args:
+        after: None if this response cannot wait in C.
+        received: the response's head of `head_bytes`, and as much of its body as has arrived.
+        is_over: that is all of the body.
+    """
+    chooser, body = route.pools[0].chooser, received[head_bytes:]
+    request = UnparsedHead(context.heads.parser, head, b"")
+    response = context.heads.response_parser.parse(received[:head_bytes], method=request.method)
+    envelope = begins_session(request, response) if chooser.knows_handed_out else None
+    if envelope is not None and not is_over:
+        return False  # The id has to be kept alive for as long as the response lasts.
+    if envelope is None and chooser.soap_names:
+        envelope = open_envelope(response, chooser.soap_names)
+    if envelope is not None and not envelope.feed(body):
+        return False
+    said = NOTHING_SAID if envelope is None else envelope.found
+    if after is None:
+        return not chooser.learn(response.forward, session.backend, context.table_now, said)
+    claim = AwaitedClaim(context.reactor, fd, after, lambda: received)
+    claim.response = response, body
+    return claim if session.connector.learn(response, session.backend, claim, said) else True
