@@ -1,5 +1,7 @@
 """SOAP messages of any form: reading them raises nothing, and does not depend on their pieces.
 
+If the C code reads one, it finds the same key.
+
 Input: a byte with the size of the pieces, the Content-Type, a line feed, and the body.
 """
 
@@ -9,11 +11,33 @@ import quopri
 from collections.abc import Iterator
 
 from meshlb.core.protocols.http.request import RequestParser
-from meshlb.core.protocols.http.soap import ROUNDS_MAX, open_envelope
+from meshlb.core.protocols.http.soap import ROUNDS_MAX, SoapHeaderReader, open_envelope
 from meshlb.errors import DownstreamError
-from tests.fakes.soap import CLIENT_ID, SOAP_12, dime, element, envelope, part
+from tests.fakes.soap import CLIENT_ID, SOAP_12, dime, element, envelope, part, reply_to
+from tests.native.building import hook
+
+find_soap_element = hook("find_soap_element")
 
 WORDS = ("\r\n--uuid:7f", "\r\n\r\n", "Content-ID: <root>", "; charset=", '; start="')
+WORDS += (*"<>/:='\" \t\r\n&]-.1}\0\x0b\x7f\xe9", "", "]]>", "&amp;", "<!---->", "<![CDATA[x]]>")
+WORDS += ("<a>", "</a>", "<a/>", "<p:a/>", ' a=""', ' xmlns=""', ' xmlns:p="x"', ' xmlns:s="x"')
+WORDS += ("<?a?>", "<s:Header/>", element(CLIENT_ID, "inner"), element(CLIENT_ID, " "))
+
+ORDINARY = [
+    each.encode()
+    for each in (
+        envelope(element(CLIENT_ID, "k")),
+        '<?xml version="1.0" encoding=\'UTF-8\' standalone="no" ?>\r\n'
+        + envelope("\n\t", reply_to("7"), element(CLIENT_ID, "\n a b \r\n"), version=SOAP_12),
+        envelope(
+            '<a xmlns="http://ws.apache.org/ns/synapse" s:mustUnderstand="1"><ClientID />'
+            "<ClientID xmlns=''>other</ClientID><ClientID></ClientID><ClientID>k</ClientID></a>"
+        ),
+        envelope(body=element(CLIENT_ID, "k")),
+        f"<Envelope xmlns='{SOAP_12}'><Body/></Envelope>",
+    )
+]
+"""Envelopes that the C code reads."""
 
 TEXT = envelope(element(CLIENT_ID, "ké"), version=SOAP_12)
 XML = TEXT.encode()
@@ -63,11 +87,23 @@ def read(
     raise AssertionError("the reader waits for bytes after the end of the body")
 
 
+def compare_with_c(xml: bytes) -> bool:
+    """Raise if the C code finds another key than Python; return whether it has read `xml`."""
+    if (text := find_soap_element(xml, CLIENT_ID.encode())) is None:
+        return False
+    for charset in (None, "us-ascii"):
+        reader = SoapHeaderReader([CLIENT_ID], charset)
+        assert reader.feed(xml)
+        assert reader.found.get(CLIENT_ID, b"") == text
+    return True
+
+
 def check(given: bytes) -> None:
     """Raise if a key depends on the pieces of its message, or on their compression."""
     content_type, _, body = given[1:].partition(b"\n")
     if not body:
         return
+    compare_with_c(body)
     size = 1 + given[0] + 2 * len(body) // ROUNDS_MAX
     try:
         key = read(content_type, body, len(body))[0]
@@ -79,5 +115,6 @@ def check(given: bytes) -> None:
 
 
 def seeds() -> Iterator[bytes]:
+    yield from (b"\2text/xml\n" + xml for xml in ORDINARY)
     for content_type, body in MESSAGES.values():
         yield b"\2%b\n%b" % (content_type, body)
