@@ -20,6 +20,7 @@ from tests.peers.harness.sanitizers import build_with_sanitizers, copy_source
 
 TESTS = [
     "tests/properties/test_fast_path.py",
+    "tests/properties/test_fast_soap.py",
     "tests/fuzz/test_targets.py::test_a_target_finds_nothing_in_its_seeds_and_their_neighbours"
     "[fast_path]",
     "tests/fuzz/test_targets.py::test_a_target_finds_nothing_in_its_seeds_and_their_neighbours"

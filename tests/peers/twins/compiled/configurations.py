@@ -156,6 +156,7 @@ CHANCES = {
     r".*\.access_log|.*\.routes\.pool|listener\.pool|pool\.sticky": 0.85,
     r".*\.(routes|http2|path)": 0.65,
     r".*\.(headers|trusted_proxies|access_log_format|set_request|failures)|pool\.protocol": 0.4,
+    r"pool\.hash_by": 0.5,
     r".*\.(limit|auth|cors|answer|unless|also|certificates)\.\w+": 0.4,
     r".*\.(map_cookies|realm|pass_password)": 0.4,
     r".*\.(tracing|trace|follow)": 0.25,
@@ -307,7 +308,11 @@ def _complete(document: Document) -> None:
             pool.pop("max_connections", None)  # The client's idle connections would use it up.
         for number, backend in enumerate(pool["backend"], start=1):
             backend |= {"name": f"b{number}", "address": "unix:/nowhere"}
+        if "hash_by" in pool and "sticky" not in pool:
+            pool["balance"] = "rendezvous"
         for rule in pool.get("sticky", ()):
+            if rule["by"] == "soap":
+                rule["name"] = "{urn:app}sid"
             if rule["by"] not in ("cookie", "source-ip", "certificate"):
                 rule.setdefault("name", "X-Session" if rule["by"] == "header" else "sid")
             if rule.get("partitioned"):

@@ -56,7 +56,7 @@ class Reply:
 
 _SOAP = (
     '<e:Envelope xmlns:e="http://schemas.xmlsoap.org/soap/envelope/">'
-    "<e:Header><sid>%s</sid></e:Header><e:Body/></e:Envelope>"
+    "<e:Header><sid xmlns='urn:app'>%s</sid></e:Header><e:Body/></e:Envelope>"
 )
 _HTML = "Content-Type: text/html"
 _PAGE = Content("<p>text</p>", 300)
@@ -75,6 +75,9 @@ CONTENTS = {
     "late trailers": Content("abc", 90, "chunks", "grpc-status: 0\nX-Sum: 1", is_late=True),
     "soap a": Content(_SOAP % "a1"),
     "soap b": Content(_SOAP % "b2"),
+    "soap in chunks": Content(_SOAP % "b2", framing="chunks"),
+    "soap with a reference": Content(_SOAP % "a&#49;"),
+    "late soap": Content(_SOAP % "a1", is_late=True),
 }
 
 REPLIES = {
@@ -105,6 +108,11 @@ REPLIES = {
     "key a": Reply(lines="X-Session: a1\nsid: a1"),
     "key b": Reply(lines="X-Session: b2\nMcp-Session-Id: b2"),
     "issued id": Reply(content=Content('0{"sid":"a1"}')),
+    "same soap key": Reply(lines="Content-Type: text/xml", content=CONTENTS["soap a"]),
+    "endpoint event": Reply(
+        lines="Content-Type: text/event-stream",
+        content=Content(": hi\n\nevent: endpoint\ndata: /m?sessionId=a1\n\n", framing="chunks"),
+    ),
     "soap key": Reply(lines="Content-Type: text/xml", content=CONTENTS["soap b"]),
     "links": Reply("201 Created", "Content-Location: /a\nLink: </b>; rel=next\nRefresh: 1; url=/c"),
     "redirect": Reply("302 Found", "Location: /login;sid=b2?sid=b2", Content()),
@@ -134,6 +142,7 @@ SWITCHING = Reply(
 """The reply to a request for an upgrade in place of a 200, whose fields it gets too."""
 
 WEBSOCKET = "Connection: Upgrade\nUpgrade: websocket\nSec-WebSocket-Version: 13"
+ISSUED_CHANCE = 0.15
 WEBSOCKET_CHANCE = 0.15
 """How often the usual request opens a WebSocket."""
 
@@ -249,6 +258,7 @@ FACTS: Mapping[str, tuple[str, ...]] = {
         "", "?", "?sid=a1", "?sid=b2", "?x=1&sid=a1", "?sid=a%31", "?sid=b2&sid=a1", "?xsid=a1",
         "?%73id=a1", "?sid", "?lang=de", "?lang=en", "?l%61ng=d%65", "?X-Session=a1", "?a=/../%",
         '?q="\\\xff', "?EIO=4&transport=polling", "?EIO=4&transport=polling&sid=a1",
+        "?sessionId=a1",
     ),
     "session": ("first", "second", "none", "none", "both", "garbled", "quoted", "own field"),
     "cookie": (
@@ -364,6 +374,8 @@ def _series(chance: Random, document: Document, usual: Request) -> Iterator[Step
     weights = {fact: 4 if re.search(LOOKED_AT_BY.get(fact, "$^"), text) else 1 for fact in FACTS}
     weights["reply"] *= 2  # There are many replies.
     yield from [usual] * 3
+    if chance.random() < ISSUED_CHANCE:
+        yield from _with_issued_key(chance, usual)
     for fact in chance.choices(list(weights), list(weights.values()), k=CHANGES):
         changed = replace(usual, **{fact: chance.choice(FACTS[fact])})
         if fact == "content" and changed.method == "GET":
@@ -373,6 +385,22 @@ def _series(chance: Random, document: Document, usual: Request) -> Iterator[Step
         yield from chance.choice(([changed], [changed] * 2, [changed, usual]))
         if chance.random() < (0.3 if changed.timing == "held" else ORDER_CHANCE):
             yield from chance.choice(_incidents(usual))
+
+
+def _with_issued_key(chance: Random, usual: Request) -> Iterator[Step]:
+    """Yield a response that issues a key, and requests that have it next to various cookies."""
+    first, later = chance.choice(
+        (
+            ({"query": "?EIO=4", "reply": "issued id"}, {"query": "?EIO=4&sid=a1"}),
+            ({"reply": "key b"}, {"key": "Mcp-Session-Id: b2", "reply": "key b"}),
+            ({"reply": "endpoint event"}, {"query": "?sessionId=a1"}),
+            ({"reply": "soap key"}, {"reply": "same soap key"}),
+        )
+    )
+    yield replace(usual, **first)
+    for session in chance.sample(("first", "second", "none"), 2):
+        yield from [request := replace(usual, session=session, **later)] * 2
+    yield from chance.choice(_incidents(request))
 
 
 def _depends_on_timing(request: Request, configuration: str) -> bool:

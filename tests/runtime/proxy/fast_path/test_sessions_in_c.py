@@ -14,7 +14,7 @@ from meshlb.core.affinity.table import MOVES_COUNTERS, place_of_moves
 from meshlb.native import is_compiled
 from meshlb.proxy.fast_path import session_questions
 from tests.fakes.soap import CLIENT_ID, GROUP_ID, element, envelope
-from tests.runtime.proxy.fast_path.test_plans import by_python, exchange, sticky
+from tests.runtime.proxy.fast_path.test_plans import by_python, exchange, sticky, warmed_up
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.known import known
 from tests.runtime.proxy.listeners.test_reload import Scene
@@ -62,6 +62,7 @@ def questions_asked() -> Iterator[list[str]]:
 )
 async def test_a_known_id_needs_no_python(tmp_path, has_cookie, first, issuing, further, response):
     async with known(tmp_path, "s1", "s2") as site:
+        by_python(site.rig)
         ends, asks = (site.client, site.backend), site.asks if has_cookie else get
         await exchange(*ends, site.asks(first), issuing)
         await exchange(*ends, asks(further[0] % 1, *further[1:]), response)
@@ -87,8 +88,7 @@ async def test_a_decision_by_a_cookie_ends_when_the_pin_of_the_id_next_to_it_mov
 @pytest.mark.parametrize("earlier_rule", ["", sticky("soap", GROUP_ID)["sticky"] + "\n"])
 async def test_a_known_soap_key_needs_no_python_in_any_message(tmp_path, earlier_rule):
     async with scripted(tmp_path, "s1", "s2", sticky=earlier_rule + BY_SOAP["sticky"]) as rig:
-        client, backend = await rig.asked(post(soap("k"), XML))
-        await backend.answer(client)
+        client, backend = await warmed_up(rig, post(soap("k"), XML), ok())
         await exchange(client, backend, post(soap("k", 1), XML))
         in_chunks = head(b"POST / HTTP/1.1", b"Host: shop", b"Transfer-Encoding: chunked", XML)
         with questions_asked() as names:
@@ -127,16 +127,14 @@ async def test_a_request_waits_for_its_one_claim_and_follows_the_agreed_pin(tmp_
         rig.table.answers.set()
         backend = await rig.accept("s2")
         assert (await backend.message()).body == b"hello"
-        await backend.answer(client)
         assert (rig.table.claims, by_python(rig).total()) == ([claim], reloads)
+        await backend.answer(client)
 
 
 @pytest.mark.parametrize("reloads", [False, True])
 async def test_a_response_waits_for_its_one_claim_while_more_of_it_arrives(tmp_path, reloads):
     async with scripted(tmp_path, **sticky("app-cookie", "S")) as rig:
-        client, backend = await rig.asked()
-        await backend.answer(client)
-        by_python(rig)
+        client, backend = await warmed_up(rig, get(), ok())
         rig.table.answers = trio.Event()
         await client.say(get())
         await backend.message()
