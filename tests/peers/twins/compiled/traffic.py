@@ -142,9 +142,10 @@ SWITCHING = Reply(
 """The reply to a request for an upgrade in place of a 200, whose fields it gets too."""
 
 WEBSOCKET = "Connection: Upgrade\nUpgrade: websocket\nSec-WebSocket-Version: 13"
-ISSUED_CHANCE = 0.15
 WEBSOCKET_CHANCE = 0.15
 """How often the usual request opens a WebSocket."""
+ISSUED_CHANCE = 0.15
+"""How often a backend issues a key for it."""
 
 OPENINGS = {
     "preface": "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",

@@ -740,7 +740,7 @@ async def test_a_session_of_the_application_is_followed_until_another_one_begins
             await client.say(session.asks(polling))
             await session.backend.message()
             await session.answered()
-        assert session.followed == followed + 1
+        assert session.followed == followed + 2
         session.cookie = b"SID=2; SID=1"
         await client.say(session.asks())
         await session.backend.message()

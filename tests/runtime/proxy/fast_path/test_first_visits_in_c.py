@@ -83,7 +83,6 @@ async def test_a_session_id_that_the_response_issues_is_pinned(site: Known):
 @pytest.mark.parametrize(
     "request_",
     [
-        get(b"/?EIO=4"),
         get(b"/?a=b&sid=1&EIO=4"),
         get(b"/?connectionToken=1"),
         get(b"/", b"mcp-SESSION-id: 1"),
@@ -94,7 +93,7 @@ async def test_a_request_that_may_have_a_session_id_is_left_to_python(site: Know
     assert begun(site.rig) == 0
 
 
-async def test_a_key_of_a_later_rule_is_claimed_by_python(tmp_path):
+async def test_a_key_of_a_later_rule_is_claimed_and_gets_no_prepared_cookie(tmp_path):
     sticky = BY_COOKIE + '\n[[pool.app.sticky]]\nby = "header"\nname = "X-User"'
     async with scripted(tmp_path, sticky=sticky) as rig:
         client, backend = await rig.asked()

@@ -70,11 +70,12 @@ async def test_a_websocket_opens_in_c_with_the_bytes_that_python_sends(tmp_path,
 
 async def test_the_websocket_of_socket_io_opens_in_c(tmp_path):
     async with scripted(tmp_path, sticky=BY_COOKIE) as rig:
+        await warmed_up(rig, get(), ok())
         client, backend, _ = await asked(rig)
         await backend.say(switching())
         cookie = b"Cookie: " + (await client.head()).cookie
         assert len(rig.table.pins) == 1, "expected a pin at once, as no other request may follow"
-        assert by_python(rig) == {"new_pin": 1}
+        assert by_python(rig) == {}
         client, backend, _ = await asked(rig, cookie, target=b"/io/?EIO=4&transport=websocket")
         await backend.say(switching())
         assert (await client.head()).status == 101
