@@ -166,6 +166,15 @@ use_version(Passage *passage, PyObject *session)
     return done;
 }
 
+static int
+record_pin(FastPath *self, const Facts *facts, PyObject *session)
+{
+    int failed =
+        sync_reactor(self) < 0 ||
+        succeeded(PyObject_CallFunctionObjArgs(record_pin_OBJECT, facts->route, session, NULL)) < 0;
+    return failed ? -1 : 1;
+}
+
 /* Holds a request until the cluster has agreed on the pin that `session` proposes. */
 static int
 claim_and_hold(FastPath *self, Passage *passage, PyObject *session)
@@ -212,10 +221,8 @@ choose_and_send(FastPath *self, Passage *passage, PyObject *template, PyObject *
         count(facts, done ? (Count)integer_at(session, COUNTED) : COUNT_BACKEND);
     if (!done && !has_key && session != Py_None)
         done = succeeded(PyObject_CallMethod(turns, "put_back", "(O)", session));
-    else if (done > 0 && opens_websocket && integer_at(session, COUNTED) == COUNT_PINS_NEW &&
-             succeeded(
-                 PyObject_CallFunctionObjArgs(record_pin_OBJECT, facts->route, session, NULL)) < 0)
-        done = -1;
+    else if (done > 0 && opens_websocket && integer_at(session, COUNTED) == COUNT_PINS_NEW)
+        done = record_pin(self, facts, session);
     Py_DECREF(session);
     return done;
 }
