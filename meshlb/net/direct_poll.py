@@ -1,9 +1,12 @@
-"""Polls the kernel for the reactor's events, for a moment, without a pass of trio's loop.
+"""Lets the reactor wait in the kernel for the whole process, without passes of trio's loop.
 
-Owns that wait. Waiting through trio costs a pass of its loop, several times as much as handling an
-event, and the next event mostly comes soon. So the reactor first waits here, in the kernel, for its
-own epoll descriptor and for trio's at the same time. It returns to trio when trio has something to
-do, or when no event comes, so no other task is delayed.
+Owns the knowledge of when trio has work. Waiting through trio costs a pass of its loop, many times
+as much as handling an event. So the reactor *leads*: trio's epoll descriptor is one of those that
+it watches, and it waits no longer than until trio's next deadline. An event then costs one system
+call, however long the pause before it, and no task is delayed.
+
+Only one reactor of a process leads. None does with a test's clock, or while a test waits for all
+tasks to block. Those that do not lead wait through trio.
 
 Trio has no public way to reach its epoll descriptor and its next deadline. (Its statistics include
 the deadline, but count all tasks first.) With a version of trio that keeps them elsewhere, the
@@ -12,15 +15,12 @@ reactor always waits through trio.
 
 import math
 import select
-from collections.abc import Callable
-from typing import Final, NamedTuple, Self
+from collections.abc import Callable, Sized
+from typing import NamedTuple, Self
 
 import trio
 
-DIRECT_POLL_S: Final = 0.01
-"""The longest wait here. After it the reactor waits through trio, and the next event costs more."""
-
-_MS_PER_S: Final = 1_000
+from meshlb.net.alarms import current_alarms
 
 
 class _Ready(trio.abc.Instrument):
@@ -37,15 +37,22 @@ class _Ready(trio.abc.Instrument):
 
 
 class DirectPoll:
-    """Waits for one descriptor. Made inside trio; its `with` block tracks which tasks are ready."""
+    """The lead of one reactor. Made inside trio; its `with` block tracks which tasks are ready.
 
-    def __init__(self, descriptor: int) -> None:
+    Attributes:
+        leads: whether the reactor waits for the whole process, and rings the `alarms`.
+        has_events: whether trio's descriptor was readable since the last `checkpoint`.
+        ready_tasks: the other tasks that trio is about to run.
+    """
+
+    def __init__(self, epoll: select.epoll, handlers: dict[int, Callable[[int], None]]) -> None:
+        """Take the reactor's epoll descriptor, and its handlers by descriptor."""
+        self._epoll, self._handlers = epoll, handlers
         self._ready = _Ready()
-        self._trios = _inside_of_trio()
-        if self._trios is not None:
-            self._poll = select.poll()
-            self._poll.register(descriptor, select.POLLIN)
-            self._poll.register(self._trios.descriptor, select.POLLIN)
+        self._trios = None if clock_offset_s() is None else _inside_of_trio()
+        self.alarms = current_alarms()
+        self.ready_tasks = self._ready.tasks
+        self.leads = self.has_events = False
 
     def __enter__(self) -> Self:
         trio.lowlevel.add_instrument(self._ready)
@@ -53,35 +60,47 @@ class DirectPoll:
 
     def __exit__(self, *_: object) -> None:
         trio.lowlevel.remove_instrument(self._ready)
+        self._step_down()
 
     @property
-    def has_ready_tasks(self) -> bool:
-        """Whether trio is about to run other tasks."""
-        return bool(self._ready.tasks)
+    def may_lead(self) -> bool:
+        """Whether no reactor leads yet, and this one can."""
+        return not (self.alarms.are_polled or self._trios is None or self._trios.waiting_for_idle)
 
-    @property
-    def free_until(self) -> float:
-        """When trio has work next if `trio_fd` stays silent; -inf if it has some now."""
-        if self._trios is None or self._ready.tasks:
+    async def lead(self) -> None:
+        """Begin to lead; call this only if it `may_lead`."""
+        assert self._trios is not None
+        # Two epoll descriptors cannot watch each other.
+        trio.lowlevel.notify_closing(self._epoll.fileno())
+        self._epoll.register(self._trios.descriptor, select.EPOLLIN)
+        self._handlers[self._trios.descriptor] = self._note_events
+        self.leads = True
+        self.alarms.set_polled(are_polled=True)
+        for _ in range(2):  # Tasks that were ready before the tracking began run in these passes.
+            await self.checkpoint()
+
+    def _step_down(self) -> None:
+        if self.leads and self._trios is not None:
+            self.leads = False
+            self.alarms.set_polled(are_polled=False)
+            if self._handlers.pop(self._trios.descriptor, None) is not None:
+                self._epoll.unregister(self._trios.descriptor)
+
+    def _note_events(self, _: int) -> None:
+        self.has_events = True
+
+    async def checkpoint(self) -> None:
+        """Let trio make one pass of its loop."""
+        self.has_events = False
+        await trio.lowlevel.checkpoint()
+        if self._trios is not None and self._trios.waiting_for_idle:
+            self._step_down()
+
+    def free_until(self, now: float) -> float:
+        """Return until when the reactor may keep trio waiting; -inf if trio has work now."""
+        if self.ready_tasks or self.has_events:
             return -math.inf
-        return self._trios.next_deadline()
-
-    @property
-    def trio_fd(self) -> int:
-        """The descriptor that becomes readable when there are events for trio; -1 if unknown."""
-        return -1 if self._trios is None else self._trios.descriptor
-
-    def wait(self) -> bool:
-        """Wait until the descriptor is readable, trio has work, or `DIRECT_POLL_S` has passed.
-
-        Returns:
-            False if trio has something to do, which comes first.
-        """
-        until_due_s = self.free_until - trio.current_time()
-        if until_due_s <= 0:
-            return False
-        ready = self._poll.poll(min(DIRECT_POLL_S, until_due_s) * _MS_PER_S)
-        return (self.trio_fd, select.POLLIN) not in ready
+        return self._trios.next_deadline() if self.leads and self._trios is not None else now
 
 
 def clock_offset_s() -> float | None:
@@ -98,6 +117,7 @@ class _TrioInternals(NamedTuple):
 
     descriptor: int
     next_deadline: Callable[[], float]
+    waiting_for_idle: Sized
 
 
 def _inside_of_trio() -> _TrioInternals | None:
@@ -106,7 +126,11 @@ def _inside_of_trio() -> _TrioInternals | None:
         from trio._core._run import GLOBAL_RUN_CONTEXT
 
         runner = GLOBAL_RUN_CONTEXT.runner
-        return _TrioInternals(runner.io_manager._epoll.fileno(), runner.deadlines.next_deadline)
+        return _TrioInternals(
+            runner.io_manager._epoll.fileno(),
+            runner.deadlines.next_deadline,
+            runner.waiting_for_idle,
+        )
     except (ImportError, AttributeError):
         return None
 

@@ -5,8 +5,8 @@ are synchronous and must not block. Must not know HTTP, peers or pins.
 
 The events that one call of epoll reports are a *batch*:
 
-- All handlers of a batch run without a task switch. While events are frequent, the reactor waits
-  for the next ones without a pass of trio's loop (`direct_poll`).
+- All handlers of a batch run without a task switch. The reactor also waits for the next events
+  without a pass of trio's loop (`direct_poll`).
 - A handler may change the events for which other descriptors of the same batch are watched. So an
   event is delivered only if its descriptor has been watched for it since the batch began. No event
   is lost: epoll is level-triggered, and reports again whatever is still true.
@@ -65,6 +65,10 @@ an end, and once its response is sent."""
 YIELD_S_MAX: Final = 0.001
 """The longest time for which a busy reactor keeps trio from running other tasks."""
 
+WAIT_S_MAX: Final = 5.0
+"""The longest time without a pass of trio's loop, in which the reactor learns of a cancellation
+that one of its own handlers has asked for."""
+
 TASKS_S_MAX: Final = 0.02
 """The longest time that the reactor leaves to other tasks after a long batch."""
 
@@ -88,15 +92,14 @@ class FastPath(Protocol):
         """The descriptor and the handler of the event during which `serve` has raised."""
         ...
 
-    def serve(self, until: float, trio_fd: int) -> int:
+    def serve(self, until: float) -> int:
         """Handle one batch, and further ones for as long as no handler is called.
 
         It sets `batch` and `now` of the reactor. If it raises, the next call continues after the
         event whose handler has raised.
 
         Args:
-            until: from this time on, handle only one batch.
-            trio_fd: once this descriptor is readable, handle only one batch.
+            until: wait for events until this time; if it has passed, handle only one batch.
 
         Returns:
             The number of events in the last batch.
@@ -163,6 +166,7 @@ class Reactor:
         self._after_batch: list[Callable[[], None]] = []
         self._fast_path: FastPath | None = None
         self._asleep: trio.CancelScope | None = None
+        self._poll = DirectPoll(self._epoll, self._handlers)
         self.batch = 0
         self.events = 0
         self.now = trio.current_time()
@@ -179,6 +183,8 @@ class Reactor:
             epoll=self._epoll.fileno(),
             handlers=self._handlers,
             changed=self._changed,
+            after_batch=self._after_batch,
+            ready_tasks=self._poll.ready_tasks,
         )
 
     @property
@@ -197,7 +203,7 @@ class Reactor:
 
     def __len__(self) -> int:
         """Return the number of registered descriptors."""
-        return len(self._handlers)
+        return max(0, len(self._handlers) - self._poll.leads)
 
     def register(self, fd: int, handler: Handler, interest: int = READ) -> None:
         """Call `handler`, in place of any earlier one, when `fd` is ready for `interest` or broken.
@@ -290,38 +296,56 @@ class Reactor:
 
     async def run(self) -> None:
         """Serve until cancelled; a callback that raises is logged and its descriptor dropped."""
-        yield_at = 0.0
-        with DirectPoll(self._epoll.fileno()) as poll:
-            while True:
-                done = self._serve(poll)
-                if (done >= BUSY_EVENTS_MIN or self._after_batch) and self.now < yield_at:
+        yielded_at = -math.inf
+        with self._poll as poll:
+            free_until = poll.free_until(self.now)
+            while not self._epoll.closed:
+                done = self._serve(free_until)
+                free_until = min(poll.free_until(self.now), yielded_at + WAIT_S_MAX)
+                is_busy = done >= BUSY_EVENTS_MIN or self._after_batch
+                if is_busy and self.now < yielded_at + YIELD_S_MAX:
                     continue
-                if not done:
-                    await self._sleep()
-                elif done >= CROWDED_EVENTS_MIN or not self.ration.is_idle:
+                if done >= CROWDED_EVENTS_MIN or not self.ration.is_idle:
                     await self._let_tasks_run(poll)
-                elif self._after_batch or not poll.wait():
-                    await trio.lowlevel.checkpoint()
-                yield_at = self.now + YIELD_S_MAX
+                elif self.now < free_until:
+                    continue
+                elif poll.may_lead:
+                    await poll.lead()
+                elif done or poll.leads:
+                    await poll.checkpoint()
+                else:
+                    await self._sleep()
+                yielded_at = self.now
+                free_until = min(poll.free_until(self.now), yielded_at + WAIT_S_MAX)
 
     async def _let_tasks_run(self, poll: DirectPoll) -> None:
         """Yield for a pass of trio's loop; after a long batch, for as long if tasks have work."""
         began_at = trio.current_time()
         batch_s = began_at - self.now
-        await trio.lowlevel.checkpoint()
+        await poll.checkpoint()
         if batch_s > YIELD_S_MAX:
             until = began_at + min(batch_s, TASKS_S_MAX)
-            while poll.has_ready_tasks and trio.current_time() < until:
-                await trio.lowlevel.checkpoint()
+            while poll.ready_tasks and trio.current_time() < until:
+                await poll.checkpoint()
 
-    def _serve(self, poll: DirectPoll) -> int:
-        """Handle one batch; return the number of its events and of the callbacks after them."""
+    def _serve(self, until: float) -> int:
+        """Handle one batch, for which it waits at most `until` then.
+
+        Returns:
+            The number of its events and of the callbacks after them.
+        """
+        poll = self._poll
+        if self._after_batch:
+            until = -math.inf
+        else:
+            until = min(until, self.deadlines.next_at, poll.alarms.next_at)
         if self._fast_path is not None:
-            count = self._serve_by(self._fast_path, poll)
+            count = self._serve_by(self._fast_path, until)
             ends = self._fast_path.ends
         else:
             self._changed.clear()
-            events = self._epoll.poll(0, BATCH_EVENTS_MAX)
+            wait_s = max(0.0, until - trio.current_time()) if until > self.now else 0
+            events = self._epoll.poll(wait_s, BATCH_EVENTS_MAX)
             self.batch += 1
             self.now = trio.current_time()
             ends = self._handle(events)
@@ -330,8 +354,10 @@ class Reactor:
             read_until = self._all_read_until(count, ends)
             if read_until >= self.deadlines.next_at:
                 self.deadlines.expire(read_until)
-        self.events = count
-        return count + self._call_after_batch()
+        self.events = count = max(0, count - 1) if poll.has_events else count
+        if self.now >= poll.alarms.next_at:
+            poll.alarms.ring_due(self.now)
+        return count + self._call_after_batch() if self._after_batch else count
 
     def _all_read_until(self, count: int, ends: int) -> float:
         """Return the time before which all events were handled, as known after a batch.
@@ -355,11 +381,10 @@ class Reactor:
             self._read_until = self._unread_since
         return self._read_until
 
-    def _serve_by(self, fast_path: FastPath, poll: DirectPoll) -> int:
-        until = -math.inf if self._after_batch else poll.free_until
+    def _serve_by(self, fast_path: FastPath, until: float) -> int:
         while True:
             try:
-                return fast_path.serve(min(until, self.deadlines.next_at), poll.trio_fd)
+                return fast_path.serve(until)
             except Exception:
                 assert fast_path.failed is not None
                 self._end_failed(*fast_path.failed)
@@ -389,9 +414,8 @@ class Reactor:
         return ENDS_MAX - ends_left
 
     def _call_after_batch(self) -> int:
-        if not self._after_batch:
-            return 0
-        callbacks, self._after_batch = self._after_batch, []
+        callbacks = self._after_batch.copy()
+        self._after_batch.clear()
         for callback in callbacks:
             callback()
         return len(callbacks)

@@ -22,7 +22,6 @@
 #include "websocket.h"
 
 #include <math.h>
-#include <poll.h>
 #include <structmember.h>
 #include <sys/epoll.h>
 #include <time.h>
@@ -30,13 +29,14 @@
 static int
 FastPath_init(FastPath *self, PyObject *args, PyObject *kwargs)
 {
-    static char *names[] = {"reactor", "clock",          "epoll", "handlers",
-                            "changed", "clock_offset_s", NULL};
-    PyObject *reactor, *clock, *handlers, *changed, *offset;
+    static char *names[] = {"reactor",        "clock",       "epoll",       "handlers", "changed",
+                            "clock_offset_s", "after_batch", "ready_tasks", NULL};
+    PyObject *reactor, *clock, *handlers, *changed, *offset, *after_batch, *ready_tasks;
     int epoll_fd;
-    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "$OOiO!O!O:FastPath", names, &reactor, &clock,
-                                     &epoll_fd, &PyDict_Type, &handlers, &PyDict_Type, &changed,
-                                     &offset))
+    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "$OOiO!O!OO!O!:FastPath", names, &reactor,
+                                     &clock, &epoll_fd, &PyDict_Type, &handlers, &PyDict_Type,
+                                     &changed, &offset, &PyList_Type, &after_batch, &PySet_Type,
+                                     &ready_tasks))
         return -1;
     if (self->handlers != NULL) {
         PyErr_SetString(PyExc_RuntimeError, "already initialised");
@@ -53,6 +53,8 @@ FastPath_init(FastPath *self, PyObject *args, PyObject *kwargs)
     self->clock = Py_NewRef(clock);
     self->handlers = Py_NewRef(handlers);
     self->changed = Py_NewRef(changed);
+    self->after_batch = Py_NewRef(after_batch);
+    self->ready_tasks = Py_NewRef(ready_tasks);
     self->now = PyFloat_FromDouble(0.0);
     self->nothing = PyFloat_FromDouble(0.0);
     self->forever = PyFloat_FromDouble(Py_HUGE_VAL);
@@ -69,6 +71,8 @@ FastPath_traverse(FastPath *self, visitproc visit, void *arg)
     Py_VISIT(self->clock);
     Py_VISIT(self->handlers);
     Py_VISIT(self->changed);
+    Py_VISIT(self->after_batch);
+    Py_VISIT(self->ready_tasks);
     Py_VISIT(self->failed);
     Py_VISIT(self->writers);
     for (size_t fd = 0; fd < self->room; fd++) {
@@ -96,6 +100,8 @@ FastPath_clear(FastPath *self)
     Py_CLEAR(self->clock);
     Py_CLEAR(self->handlers);
     Py_CLEAR(self->changed);
+    Py_CLEAR(self->after_batch);
+    Py_CLEAR(self->ready_tasks);
     Py_CLEAR(self->failed);
     Py_CLEAR(self->writers);
     return 0;
@@ -253,14 +259,22 @@ handle_event(FastPath *self, struct epoll_event *event)
     return result;
 }
 
+/* Returns trio's time; NaN if a test has replaced its clock. */
+static double
+kernel_time_s(FastPath *self)
+{
+    struct timespec now;
+    if (clock_gettime(CLOCK_MONOTONIC, &now) < 0)
+        return Py_NAN;
+    return self->clock_offset_s + (now.tv_sec * 1e9 + now.tv_nsec) / 1e9;
+}
+
 /* Returns trio's time, without a call of Python unless a test has replaced its clock. */
 static PyObject *
 read_clock(FastPath *self)
 {
-    struct timespec now;
-    if (isnan(self->clock_offset_s) || clock_gettime(CLOCK_MONOTONIC, &now) < 0)
-        return PyObject_CallNoArgs(self->clock);
-    return PyFloat_FromDouble(self->clock_offset_s + (now.tv_sec * 1e9 + now.tv_nsec) / 1e9);
+    double now_s = kernel_time_s(self);
+    return isnan(now_s) ? PyObject_CallNoArgs(self->clock) : PyFloat_FromDouble(now_s);
 }
 
 /* Begins the next batch with what is ready within `timeout_ms`; -1 with an exception. */
@@ -290,57 +304,40 @@ poll_ready(FastPath *self, int timeout_ms)
     return 0;
 }
 
-/* Waits for the next event; 1 if there is one, and no other task has work. */
+/* Returns the time-out for a wait from `now_s` to `until`, which the reactor keeps finite. */
 static int
-wait_for_more(FastPath *self, double until, int trio_fd)
+milliseconds_until(double until, double now_s)
 {
-    double left_s = until - self->now_s;
-    if (left_s <= 0)
-        return 0;
-    int timeout_ms =
-        left_s < DIRECT_POLL_S ? (int)(left_s * 1000) + 1 : (int)(DIRECT_POLL_S * 1000);
-    struct pollfd both[] = {{self->epoll_fd, POLLIN, 0}, {trio_fd, POLLIN, 0}};
-    int found;
-    Py_BEGIN_ALLOW_THREADS
-    found = poll(both, 2, timeout_ms);
-    Py_END_ALLOW_THREADS
-    return found > 0 && !both[1].revents;
+    return until > now_s ? (int)((until - now_s) * 1000) + 1 : 0;
 }
 
-PyDoc_STRVAR(serve_doc, "serve(until, trio_fd) -> int\n\nSee `net.reactor.FastPath`.");
+PyDoc_STRVAR(serve_doc, "serve(until) -> int\n\nSee `net.reactor.FastPath`.");
 
 static PyObject *
-FastPath_serve(FastPath *self, PyObject *const *args, Py_ssize_t count)
+FastPath_serve(FastPath *self, PyObject *time)
 {
-    if (count != 2) {
-        PyErr_SetString(PyExc_TypeError, "serve(until: float, trio_fd: int)");
-        return NULL;
-    }
-    double until = PyFloat_AsDouble(args[0]), look_at = 0;
-    int trio_fd = (int)PyLong_AsLong(args[1]);
+    double until = PyFloat_AsDouble(time);
     if (PyErr_Occurred())
         return NULL;
     self->has_other_work = until == -Py_HUGE_VAL;
-    if (self->next == self->ready && poll_ready(self, 0) < 0)
-        return NULL;
-    for (int timeout_ms = 0;;) {
+    if (self->next == self->ready) {
+        int may_wait = until > self->now_s && !PyList_GET_SIZE(self->writers);
+        if (poll_ready(self, may_wait ? milliseconds_until(until, kernel_time_s(self)) : 0) < 0)
+            return NULL;
+    }
+    for (;;) {
         while (self->next < self->ready)
             if (handle_event(self, &self->events[self->next++]) < 0)
                 return NULL;
         if (send_all_frames(self) < 0)
             return NULL;
-        if (self->is_synced || !(self->ready || timeout_ms) || trio_fd < 0)
+        if (self->is_synced || PyList_GET_SIZE(self->after_batch) ||
+            PySet_GET_SIZE(self->ready_tasks))
             break;
-        /* Between two looks at trio, one system call both waits for the next events and fetches
-         * them. */
-        int looks = !self->ready || self->now_s >= look_at || self->now_s + YIELD_S_MAX >= until;
-        if (looks) {
-            if (!wait_for_more(self, until, trio_fd))
-                break;
-            look_at = self->now_s + YIELD_S_MAX;
-        }
-        timeout_ms = looks ? 0 : (int)(YIELD_S_MAX * 1000);
-        if (poll_ready(self, timeout_ms) < 0)
+        /* An empty batch may be due to a signal, and a full one may have left trio's event out. */
+        if (!self->ready || self->ready == BATCH_EVENTS_MAX || self->now_s >= until)
+            break;
+        if (poll_ready(self, milliseconds_until(until, kernel_time_s(self))) < 0)
             return NULL;
     }
     if (sync_reactor(self) < 0)
@@ -388,7 +385,7 @@ FastPath_after_claim(FastPath *self, PyObject *args)
 }
 
 static PyMethodDef FastPath_methods[] = {
-    {"serve", (PyCFunction)(void (*)(void))FastPath_serve, METH_FASTCALL, serve_doc},
+    {"serve", (PyCFunction)FastPath_serve, METH_O, serve_doc},
     {"leave", (PyCFunction)FastPath_leave, METH_O, leave_doc},
     {"owned_clients", (PyCFunction)make_owned_clients, METH_NOARGS, NULL},
     {"begin", (PyCFunction)FastPath_begin, METH_VARARGS, NULL},

@@ -71,6 +71,7 @@ typedef struct {
     PyObject *now, *nothing, *forever, *no_bytes, *failed;
     PyObject *writers; /* The HTTP/2 connections to which frames have been added in this batch. */
     double now_s;
+    PyObject *after_batch, *ready_tasks; /* The work that waits for `serve` to return. */
     double clock_offset_s; /* See `direct_poll.clock_offset_s`; NaN stands for None. */
     unsigned long batch;
     int is_synced; /* The reactor knows the batch and its time: a handler has been called. */

@@ -16,9 +16,7 @@
     LIMIT(long, READ_BYTES, "net.stream") \
     LIMIT(long, BATCH_EVENTS_MAX, "net.reactor") \
     LIMIT(long, ENDS_MAX, "net.reactor") \
-    LIMIT(double, YIELD_S_MAX, "net.reactor") \
     LIMIT(double, TICK_S, "net.deadlines") \
-    LIMIT(double, DIRECT_POLL_S, "net.direct_poll") \
     LIMIT(long, IDLE_CONNECTIONS_MAX, "upstream.connections.reuse") \
     LIMIT(double, UNSTATED_IDLE_S, "upstream.connections.reuse") \
     LIMIT(long, ROOM_BYTES_MIN, "upstream.connections.http2") \

@@ -1,105 +1,113 @@
-"""Waiting beside trio: for one's own descriptor, and never in the way of trio's tasks."""
+"""The reactor waits for the whole process, and is never in the way of trio's tasks."""
 
 import socket
+import threading
+import time
+from collections.abc import AsyncIterator
+from contextlib import closing
 
 import pytest
 import trio
 import trio.testing
 
-from meshlb.net import direct_poll
-from meshlb.net.direct_poll import DirectPoll
+from meshlb.net.alarms import Alarm, current_alarms
+from meshlb.net.reactor import WAIT_S_MAX, Reactor
+
+ROUNDS = 20
 
 
-class Ends:
-    """A direct poll on one end of a connection."""
+class Passes(trio.abc.Instrument):
+    """Counts the passes of trio's loop."""
 
     def __init__(self) -> None:
-        self.ours, self.theirs = socket.socketpair()
-        self.poll = DirectPoll(self.ours.fileno())
+        self.count = 0
+        trio.lowlevel.add_instrument(self)
 
-    def __enter__(self) -> "Ends":
-        self.poll.__enter__()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.poll.__exit__()
-        self.ours.close()
-        self.theirs.close()
+    def before_io_wait(self, timeout: float) -> None:
+        self.count += 1
 
 
-async def test_the_installed_trio_can_be_waited_for() -> None:
-    assert direct_poll._inside_of_trio() is not None
-
-
-async def test_what_comes_to_the_descriptor_is_found() -> None:
-    with Ends() as ends:
-        ends.theirs.send(b"x")
-        assert ends.poll.wait()
-
-
-async def test_a_moment_in_which_nothing_comes_ends() -> None:
-    with Ends() as ends:
-        assert ends.poll.wait()
-
-
-async def test_a_task_of_trio_that_can_run_is_not_kept_waiting() -> None:
-    with Ends() as ends:
-        ends.theirs.send(b"x")
-        event = trio.Event()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(event.wait)
-            await trio.testing.wait_all_tasks_blocked()
-            event.set()
-            assert not ends.poll.wait()
-
-
-async def test_a_socket_that_a_task_of_trio_waits_for_ends_the_moment() -> None:
-    with Ends() as ends:
-        far, plain = socket.socketpair()
-        with far, trio.socket.from_stdlib_socket(plain) as near:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(near.recv, 1)
-                await trio.testing.wait_all_tasks_blocked()
-                far.send(b"x")
-                assert not ends.poll.wait()
-
-
-async def test_what_a_thread_has_for_trio_ends_the_moment() -> None:
-    with Ends() as ends:
-        token = trio.lowlevel.current_trio_token()
-        token.run_sync_soon(lambda: None)
-        assert not ends.poll.wait()
-
-
-async def test_where_trio_cannot_be_waited_for_nobody_polls(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(direct_poll, "_inside_of_trio", lambda: None)
-    with Ends() as ends:
-        assert not ends.poll.wait()
-
-
-async def test_a_deadline_of_trio_that_has_passed_goes_first() -> None:
-    with Ends() as ends:
-        ends.theirs.send(b"x")
-        async with trio.open_nursery() as nursery:
-            due = trio.current_time() + 0.01
-            nursery.start_soon(trio.sleep_until, due)
+@pytest.fixture
+async def reactor(nursery: trio.Nursery) -> AsyncIterator[Reactor]:
+    with closing(Reactor()) as leader:
+        nursery.start_soon(leader.run)
+        await trio.sleep(0.01)
+        while not current_alarms().are_polled:
             await trio.lowlevel.checkpoint()
-            while trio.current_time() <= due:
-                pass
-            assert not ends.poll.wait()
+        yield leader
+        nursery.cancel_scope.cancel()
 
 
-async def test_a_task_that_woke_in_the_same_pass_goes_first() -> None:
-    with Ends() as ends:
-        ends.theirs.send(b"x")
-        found: list[bool] = []
+async def test_events_after_pauses_cost_no_pass_of_trio(reactor: Reactor) -> None:
+    ours, theirs = socket.socketpair()
 
-        async def look() -> None:
-            found.append(ends.poll.wait())
+    def ask() -> None:
+        for _ in range(ROUNDS):
+            time.sleep(0.015)
+            theirs.send(b"x")
+            theirs.recv(1)
 
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(look)
-            nursery.start_soon(look)
-        assert not found[0]
+    with ours, theirs:
+        reactor.register(ours.fileno(), lambda _: ours.sendall(ours.recv(1)))
+        passes = Passes()
+        await trio.to_thread.run_sync(ask)
+        assert passes.count < ROUNDS
+        assert len(reactor) == 1
+
+
+@pytest.mark.parametrize("cause", ["timer", "thread", "socket", "handler"])
+async def test_a_task_does_not_wait_for_the_end_of_the_reactors_wait(
+    reactor: Reactor, cause: str
+) -> None:
+    ours, theirs = socket.socketpair()
+    read = trio.Semaphore(0)
+    with ours, theirs, trio.fail_after(ROUNDS * WAIT_S_MAX / 2):
+        if cause == "handler":
+            reactor.register(ours.fileno(), lambda _: read.release() if ours.recv(1) else None)
+        for _ in range(ROUNDS):
+            if cause == "timer":
+                await trio.sleep(0.002)
+            elif cause == "thread":
+                await trio.to_thread.run_sync(time.sleep, 0.002)
+            else:
+                threading.Timer(0.002, theirs.send, [b"x"]).start()
+                if cause == "handler":
+                    await read.acquire()
+                else:
+                    await trio.lowlevel.wait_readable(ours)
+                    ours.recv(1)
+
+
+async def test_two_reactors_do_not_keep_each_other_awake(reactor: Reactor) -> None:
+    with closing(Reactor()) as second, trio.move_on_after(0.1):
+        passes = Passes()
+        await second.run()
+    assert passes.count < ROUNDS
+
+
+async def test_alarms_cost_no_pass_of_trio_and_their_errors_reach_their_task(
+    reactor: Reactor,
+) -> None:
+    left = list(range(ROUNDS))
+
+    def ring() -> None:
+        left.pop()
+        alarm.set(trio.current_time() + 0.002)
+
+    alarm, passes = Alarm(ring), Passes()
+    alarm.set(trio.current_time())
+    with pytest.raises(IndexError):
+        await alarm.run()
+    assert passes.count < ROUNDS
+
+
+async def test_an_alarm_rings_after_the_reactor_has_stopped_leading(
+    reactor: Reactor, nursery: trio.Nursery
+) -> None:
+    rung = trio.Event()
+    alarm = Alarm(rung.set)
+    alarm.set(trio.current_time() + 0.05)
+    nursery.start_soon(alarm.run)
+    await trio.testing.wait_all_tasks_blocked()
+    assert not current_alarms().are_polled
+    await rung.wait()

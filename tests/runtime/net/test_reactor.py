@@ -294,7 +294,7 @@ async def test_events_that_come_often_cost_no_pass_of_the_loop_of_trio(reactor: 
             self.count += 1
 
     left, right = Party(reactor), Party(reactor)
-    left_over = 100
+    left_over, done = 100, trio.Event()
 
     def answer(party: Party) -> None:
         nonlocal left_over
@@ -302,12 +302,14 @@ async def test_events_that_come_often_cost_no_pass_of_the_loop_of_trio(reactor: 
             left_over -= 1
             other = right if party is left else left
             other.partner.send(b"x")
+        else:
+            done.set()
 
     left._act = right._act = answer
     passes = Passes()
     trio.lowlevel.add_instrument(passes)
     left.partner.send(b"x")
-    await blocked()
+    await done.wait()
     trio.lowlevel.remove_instrument(passes)
     assert left.events + right.events == 101
     assert passes.count < 50

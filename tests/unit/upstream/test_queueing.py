@@ -45,9 +45,8 @@ class Busy:
 
 
 @pytest.fixture
-async def capacity_of(nursery, monkeypatch):
+async def capacity_of(nursery):
     """A function that limits a backend, with a reactor that runs."""
-    monkeypatch.setattr("meshlb.net.direct_poll.DIRECT_POLL_S", 0)  # It waits in real time.
     reactor = Reactor()
     nursery.start_soon(reactor.run)
 

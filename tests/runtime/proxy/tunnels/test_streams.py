@@ -14,7 +14,6 @@ from dataclasses import dataclass, field
 import pytest
 import trio
 
-from meshlb.net.direct_poll import DirectPoll
 from meshlb.net.reactor import Reactor
 from meshlb.tunnel.kernel_relay import CREDIT_BYTES_MAX
 from tests.runtime.proxy.tunnels.test_tunnel import WAYS, Rig, possible, running
@@ -160,9 +159,9 @@ class Shuffling(Reactor):
 
     rng = random.Random(SEED)
 
-    def _serve(self, poll: DirectPoll) -> int:
+    def _serve(self, until: float) -> int:
         time.sleep(self.rng.choice((0, 0.0005, 0.003)))
-        return super()._serve(poll)
+        return super()._serve(until)
 
     def _handle(self, events: list[tuple[int, int]]) -> None:
         super()._handle(self.rng.sample(events, len(events)))
