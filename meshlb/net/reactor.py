@@ -119,7 +119,7 @@ class FastPath(Protocol):
         """Return an empty set of clients, which the C code fills."""
         ...
 
-    def begin(self, plan: object, fd: int, peer: bytes, /) -> bool:
+    def begin(self, plan: object, fd: int, peer: bytes, ends: object = None, /) -> bool:
         """Own a new connection, as a listener's `opening_plan` says; False: Python keeps it."""
         ...
 

@@ -33,6 +33,8 @@ RECORD_BYTES: Final = 16_384
 _RECORD_OVERHEAD_BYTES: Final = 512
 """An estimate of what TLS and the kernel add to each record in the send buffer."""
 
+_NON_BLOCKING: Final = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
+
 _TELLS_ENDS: Final = ssl.OPENSSL_VERSION_INFO >= (3,)
 """Whether OpenSSL reports an end of TCP without close_notify as such: version 3 does so once, with
 a reason. Some versions of Python raise the same exception for a reset, without a reason (such as
@@ -119,7 +121,7 @@ class TlsChannel(socket.socket):
     def __init__(
         self,
         context: ssl.SSLContext,
-        sock: socket.socket,
+        sock: socket.socket | int,
         *,
         server_side: bool = False,
         server_name: str | None = None,
@@ -136,8 +138,7 @@ class TlsChannel(socket.socket):
             ValueError: `server_name` is not a valid name.
         """
         name = server_name.encode("idna").decode() if server_name is not None else None
-        kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
-        super().__init__(type=kind, proto=0, fileno=sock.detach())
+        super().__init__(-1, _NON_BLOCKING, 0, sock if isinstance(sock, int) else sock.detach())
         self.records = None
         self.host: tuple[bytes, frozenset[bytes]] | None = None
         self.requested_name = ""

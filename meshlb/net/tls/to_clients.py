@@ -332,7 +332,7 @@ class ServerTls:
         for host in self._settings.hosts:
             self._check_of(host)
 
-    def wrap(self, sock: socket.socket) -> TlsChannel:
+    def wrap(self, sock: socket.socket | int) -> TlsChannel:
         """Return a TLS channel over `sock`; call its `shake_hands` next."""
         return TlsChannel(self._default, sock, server_side=True)
 

@@ -117,6 +117,11 @@ class ListenerClients:
         """The clients that have a socket of their own, without tunnels."""
         return [client for client in self if isinstance(client, ReactorStream)]
 
+    @property
+    def descriptors(self) -> list[int]:
+        """The descriptors of the connections that may have requests; this makes no objects."""
+        return [each.fd for each in (*self._open, *self.owned) if hasattr(each, "fd")]
+
     def enter(self, client: Client) -> None:
         """Add a new client."""
         if not self._open:

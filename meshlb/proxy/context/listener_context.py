@@ -176,8 +176,8 @@ class ListenerContext:
     def _leave_fast_path(self) -> None:
         """Take all requests back from the fast path, while the settings can still parse them."""
         if is_compiled():
-            for client in self.clients.connections:
-                self.reactor.leave_fast_path(client.fd)
+            for fd in self.clients.descriptors:
+                self.reactor.leave_fast_path(fd)
 
     @property
     def table_now(self) -> float:

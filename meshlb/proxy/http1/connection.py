@@ -34,6 +34,7 @@ from meshlb.core.protocols.http.soap import GO_ON, with_soap_header
 from meshlb.core.protocols.http2.translation import PREFACE_HEAD
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import DownstreamError
+from meshlb.net.deadlines import TICK_S
 from meshlb.net.reactor import READ
 from meshlb.net.sockets.tcp import has_sent_bytes
 from meshlb.net.stream import FEW_BYTES, HUNG_UP, READ_BYTES, ReactorStream, SocketChannel
@@ -202,6 +203,12 @@ class Http1Connection(ReactorStream, ClientConnection):
             self.abort()  # The kernel would keep them for a client that reads nothing.
 
     # The fast path
+
+    def continue_from(self, progress_at: float, check_at: float, has_asked: bool) -> None:
+        """Take over the state of a connection that the C code has owned so far."""
+        self.progress_at = self._phase_since = progress_at
+        self._is_new = not has_asked
+        self.check_by(max(check_at, self._reactor.now - TICK_S))
 
     def resume_exchange(self, begun: BegunExchange) -> None:
         """Take over the current request from the fast path."""

@@ -14,7 +14,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 
 from meshlb.core.connection_line import EndedBy
 from meshlb.core.protocols.proxy_protocol import (
@@ -41,7 +41,7 @@ from meshlb.net.tls.client_chains import admitted_until, take_refused
 from meshlb.net.tls.failures import reason_with_client
 from meshlb.net.tls.to_clients import ServerTls, late_refusal
 from meshlb.outcomes import Reason
-from meshlb.proxy.admission.overload_queue import LEFT
+from meshlb.proxy.admission.overload_queue import LEFT, Newcomer
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.fast_path.loading import speed_up_tls
 from meshlb.records import dataclass
@@ -324,9 +324,12 @@ class TlsHandshakes:
         """Add a handshake."""
         self._open[handshake] = None
 
-    def make_room(self, places: int, clients: int) -> None:
-        """Close the oldest stalled handshakes, to free `places` at a listener full of `clients`."""
-        surplus = max(0, len(self._open) - int(clients * HANDSHAKES_SHARE))
+    def make_room(self, places: int, clients: int, in_c: int = 0) -> None:
+        """Close the oldest stalled handshakes, to free `places` at a listener full of `clients`.
+
+        The C code has `in_c` further handshakes, none of which is stalled.
+        """
+        surplus = max(0, len(self._open) + in_c - int(clients * HANDSHAKES_SHARE))
         places = min(places, surplus, CROWDED_OUT_MAX)
         stalled = (each for each in islice(self._open, places * LOOKS_MAX) if each.is_stalled)
         for handshake in list(islice(stalled, places)):
@@ -335,6 +338,32 @@ class TlsHandshakes:
     def leave(self, handshake: "TlsHandshake") -> None:
         """Remove a handshake that has ended."""
         self._open.pop(handshake, None)
+
+
+class BegunHandshake(NamedTuple):
+    """A handshake that the C code has begun."""
+
+    channel: TlsChannel | None
+    progress_at: float
+    due_at: float
+    waiting: Newcomer | None
+    """C's struct if it waits for a turn. It keeps its place, and passes the turn on."""
+    has_waited: bool
+
+
+def count_handshake(context: ListenerContext, tls: ServerTls, channel: TlsChannel) -> None:
+    """Count a handshake that has succeeded, and note when its client's certificate expires."""
+    if tls.asks_for_certificates:
+        context.expiries.note(admitted_until(channel.tls))
+    counters = context.listener_counters
+    counters.handshakes += 1
+    counters.handshakes_resumed += bool(channel.tls.session_reused)
+
+
+def shed_departed(context: ListenerContext, client: Newcomer) -> None:
+    """Shed a waiting client that has stopped sending, and so cannot finish its handshake."""
+    context.listener_counters.handshakes_failed[BROKEN_OFF] += 1
+    context.newcomers.shed(client, LEFT)
 
 
 class TlsHandshake(Handshake[TlsResult]):
@@ -355,6 +384,7 @@ class TlsHandshake(Handshake[TlsResult]):
         "_others",
         "_peeked_bytes",
         "_tls",
+        "_waits_as",
     )
 
     def __init__(
@@ -366,6 +396,7 @@ class TlsHandshake(Handshake[TlsResult]):
         client: str,
         tls: ServerTls,
         others: TlsHandshakes,
+        begun: BegunHandshake | None,
     ) -> None:
         """Own `sock`, a new connection of `client`; `others` belong to the same listener."""
         super().__init__(context, sock, done)
@@ -375,9 +406,16 @@ class TlsHandshake(Handshake[TlsResult]):
         self._others = others
         self._peeked_bytes = 0
         self._tls = tls
+        self._waits_as: Newcomer | None = None
         others.enter(self)
+        if begun is not None:
+            self._channel, self.progress_at, self._due_at, self._waits_as, self._has_waited = begun
+            self._is_waiting = self._waits_as is not None
+            self.check_by(self._due_at)
+            if not self._is_waiting:
+                self.open()
         # In a crowd, the ClientHello is here already, and the reactor would only report that.
-        if self._reactor.ration.is_idle or not self._join_newcomers():
+        elif self._reactor.ration.is_idle or not self._join_newcomers():
             self.open()
 
     @property
@@ -418,13 +456,13 @@ class TlsHandshake(Handshake[TlsResult]):
 
     def _read(self) -> None:
         ration, is_new = self._reactor.ration, self._channel is None and not self._peeked_bytes
-        if ration.try_now(self._step, Stage.NEW if is_new else Stage.BEGUN):
+        if ration.try_now(self.advance, Stage.NEW if is_new else Stage.BEGUN):
             return
         if not is_new:
             self._begin_waiting()
             ration.enqueue(self.take_turn, Stage.BEGUN)
         elif not self._join_newcomers():
-            self._step()  # It ends without a handshake.
+            self.advance()  # It ends without a handshake.
 
     def _join_newcomers(self) -> bool:
         """Wait for the first turn if a ClientHello has arrived; return whether one has."""
@@ -446,22 +484,36 @@ class TlsHandshake(Handshake[TlsResult]):
     def take_turn(self) -> None:
         """Take the step that has waited."""
         if not self.closed:
-            self._is_waiting = False
+            self._is_waiting, self._waits_as = False, None
             self._due_at += self._reactor.now - self.progress_at
             self.progress_at = self._reactor.now
             self.open(self._interest or READ)
-            self._step()
+            self.advance()
 
     def on_left(self, event: int) -> None:
         """Give up: a client that has stopped sending cannot finish its handshake."""
-        self._context.listener_counters.handshakes_failed[BROKEN_OFF] += 1
-        self._context.newcomers.shed(self, LEFT)
+        shed_departed(self._context, self)
 
     def shed(self) -> None:
         """Reset the connection of a client that has not been served."""
         self.abort()
 
-    def _step(self) -> None:
+    def on_broken(self) -> None:
+        """Fail, because the C code has lost the connection."""
+        self.fail(BROKEN_OFF)
+
+    def on_tls_error(self) -> None:
+        """Fail for the reason that OpenSSL has found in a step of the C code."""
+        assert self._channel is not None
+        try:
+            self._channel.do_handshake()
+        except (OSError, ValueError) as error:
+            self._failed(error)
+        else:
+            self.fail(BROKEN_OFF)
+
+    def advance(self) -> None:
+        """Take the next step now, without asking the ration."""
         try:
             if self._channel is None and not self._begin():
                 return
@@ -549,13 +601,11 @@ class TlsHandshake(Handshake[TlsResult]):
             self._awaits_request = True
             self._wait_for(READ)
             return
-        if self._tls.asks_for_certificates:
-            if openssl_of_python() is None and (refusal := late_refusal(channel.tls)):
-                self._refuse(*refusal, channel.tls.getpeercert(True) or b"")
-                return
-            self._context.expiries.note(admitted_until(channel.tls))
-        self._context.listener_counters.handshakes += 1
-        self._context.listener_counters.handshakes_resumed += bool(channel.tls.session_reused)
+        is_unchecked = self._tls.asks_for_certificates and openssl_of_python() is None
+        if is_unchecked and (refusal := late_refusal(channel.tls)):
+            self._refuse(*refusal, channel.tls.getpeercert(True) or b"")
+            return
+        count_handshake(self._context, self._tls, channel)
         self._finish(channel)
 
     def spend(self) -> None:
@@ -563,7 +613,8 @@ class TlsHandshake(Handshake[TlsResult]):
         super().spend()
         self._others.leave(self)
         if self._is_waiting:
-            self._context.newcomers.leave(self)
+            self._context.newcomers.leave(self._waits_as or self)
+            self._waits_as = None
 
 
 class SniHandshake(Handshake[ServerNameResult]):

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from meshlb.config.schema import ListenerSettings
-from meshlb.net.owned_clients import OwnedClient
+from meshlb.net.owned_clients import OwnedClient, take_from_c
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.proxy.admission.client_guards import ClosedGuards, Guards
 from meshlb.proxy.admission.client_register import Client
@@ -18,6 +18,7 @@ from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.proxy.http2.connection import Http2Connection
 from meshlb.proxy.listeners.acceptor import Acceptor, AcceptTurn
+from meshlb.proxy.listeners.http_opening import opens_alike
 from meshlb.proxy.listeners.protocol_choice import ProtocolChoice
 from meshlb.proxy.listeners.tcp import TcpClient
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
@@ -65,6 +66,8 @@ class StreamListener:
         self, settings: ListenerSettings, pools: ListenerPools, *, tls: ServerTls | None
     ) -> None:
         """Use other settings from now on; exchanges in progress keep the old ones."""
+        if self.clients.owned and not opens_alike(self.settings, settings):
+            take_from_c(self.clients.owned)
         self.tls, self.pools = tls, pools
         self.context.apply(settings, pools, address=self.acceptor.address, has_tls=tls is not None)
         guards = Guards(self.context, tls, pools.passed_through)

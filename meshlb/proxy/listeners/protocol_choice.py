@@ -17,7 +17,7 @@ from meshlb.core.affinity.split import Split
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import DownstreamError
 from meshlb.net.stream import ReactorStream, SocketChannel
-from meshlb.net.tls.channel import TlsChannel
+from meshlb.net.tls.channel import TlsChannel, openssl_of_python
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.outcomes import Reason
 from meshlb.proxy.admission.client_guards import admission_of
@@ -26,6 +26,7 @@ from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.proxy.http2.connection import Http2Connection
 from meshlb.proxy.listeners.forward_proxy import ForwardConnection
 from meshlb.proxy.listeners.handshakes import (
+    BegunHandshake,
     ProxyHandshake,
     ServerNameResult,
     SniHandshake,
@@ -33,6 +34,7 @@ from meshlb.proxy.listeners.handshakes import (
     TlsHandshakes,
     TlsResult,
 )
+from meshlb.proxy.listeners.http_opening import HttpOpening
 from meshlb.proxy.listeners.tcp import TcpClient
 from meshlb.proxy.listeners.tcp_plan import FailedAttempt, TcpPlan
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
@@ -72,10 +74,21 @@ class ProtocolChoice:
         )
         context.clients.opening_plan = plan if is_direct else None
         context.clients.accept_credit = 0
+        self._opening = HttpOpening(context, tls, self) if self._suits_http_opening() else None
+        if self._opening and not (settings.proxy_protocol or context.gate.checks_address):
+            context.clients.opening_plan = self._opening
+
+    def _suits_http_opening(self) -> bool:
+        if self._reactor.fast_path is None:
+            return False
+        if self._tls is not None:
+            return not self._pools.passes_through and openssl_of_python() is not None
+        return self._context.settings.protocol == "http" and not self._context.settings.sni
 
     def make_room(self, places: int) -> None:
         """Close stalled handshakes, because this many clients wait at the full listener."""
-        self._handshakes.make_room(places, self._context.clients.total)
+        in_c = 0 if self._opening is None else self._opening.handshakes
+        self._handshakes.make_room(places, self._context.clients.total, in_c)
 
     def on_accepted(self, sock: socket.socket, peer: str) -> None:
         """Own `sock`, the connection of a new client from the IP address `peer`."""
@@ -118,13 +131,15 @@ class ProtocolChoice:
         if not self._context.gate.admit(client):
             self._close(sock)
             return
-        tls = self._tls
-        if tls is not None:
-            self._start_tls(sock, client, ends, tls)
+        tls, plan, fast_path = self._tls, self._opening, self._reactor.fast_path
+        if plan and fast_path and fast_path.begin(plan, sock.fileno(), client.encode(), ends):
+            sock.detach()
+        elif tls is not None:
+            self._start_stream(sock, lambda: self.handshake(sock, client, ends, tls))
         elif self._context.settings.sni:
             self._read_server_name(sock, client, ends)
         else:
-            self._serve(sock, client, ends)
+            self.serve(sock, client, ends)
 
     def _turn_away(self, sock: SocketChannel, client: str) -> None:
         """Close a connection that is no longer admitted after its handshake."""
@@ -149,9 +164,15 @@ class ProtocolChoice:
             return False
         return True
 
-    def _start_tls(
-        self, sock: socket.socket, client: str, ends: AddressPair | None, tls: ServerTls
-    ) -> None:
+    def handshake(
+        self,
+        sock: socket.socket,
+        client: str,
+        ends: AddressPair | None,
+        tls: ServerTls,
+        begun: BegunHandshake | None = None,
+    ) -> TlsHandshake:
+        """Return the TLS handshake of a client, after which it is served; see `_admit`."""
         began_at = self._reactor.now
 
         def done(result: TlsResult) -> None:
@@ -160,13 +181,10 @@ class ProtocolChoice:
             elif isinstance(result, ServerNameResult):
                 self._pass_through(sock, client, ends, result, began_at)
             elif self._may_go_on(result, client, began_at):
-                self._serve(result, client, ends)
+                self.serve(result, client, ends)
 
-        self._start_stream(
-            sock,
-            lambda: TlsHandshake(
-                self._context, sock, done, client=client, tls=tls, others=self._handshakes
-            ),
+        return TlsHandshake(
+            self._context, sock, done, client=client, tls=tls, others=self._handshakes, begun=begun
         )
 
     def _read_server_name(self, sock: socket.socket, client: str, ends: AddressPair | None) -> None:
@@ -186,7 +204,7 @@ class ProtocolChoice:
             pool = self._pools.passed_through(name) or self._pools.target
             self._start_tunnel(sock, client, ends, pool, hello)
 
-    def _serve(self, sock: SocketChannel, client: str, ends: AddressPair | None) -> None:
+    def serve(self, sock: SocketChannel, client: str, ends: AddressPair | None) -> None:
         """Serve a client after its handshakes; see `_admit`."""
         if isinstance(sock, TlsChannel) and sock.tls.selected_alpn_protocol() == "h2":
             self._start_stream(sock, lambda: Http2Connection(self._context, sock, client, ends))

@@ -12,6 +12,7 @@
 #include "http2/session.h"
 #include "http2/tunnel.h"
 #include "owned/accepting.h"
+#include "owned/http_opening.h"
 #include "owned/relay.h"
 #include "owned/tcp.h"
 #include "python_objects.h"
@@ -167,7 +168,8 @@ take_event(FastPath *self, int fd, uint32_t mask, PyObject *handler)
 {
     PyObject *owner = PyMethod_Check(handler) ? PyMethod_GET_SELF(handler) : handler;
     PyObject *kind = (PyObject *)Py_TYPE(owner);
-    if (kind == (PyObject *)&Owned_Type)
+    if (kind == (PyObject *)&Owned_Type ||
+        (kind == (PyObject *)&HttpClient_Type && flight_at(self, fd) == NULL))
         return ((Owned *)owner)->kind->on_event(self, (Owned *)owner, fd, mask) < 0 ? -1 : 1;
     if (kind == Acceptor_class)
         return accept_alone(self, fd, owner);
@@ -242,7 +244,8 @@ handle_event(FastPath *self, struct epoll_event *event)
     }
     Py_INCREF(handler);
     int taken = take_event(self, number, mask, handler);
-    if (taken)
+    /* The successor of a struct gets the event in the next batch. */
+    if (taken || Py_IS_TYPE(handler, &HttpClient_Type))
         result = taken < 0 ? -1 : 0;
     else {
         PyObject *events = PyLong_FromUnsignedLong(mask);

@@ -9,8 +9,9 @@ find_client(Client *client, int fd, PyObject *connection, PyObject *context, PyO
 {
     *client = (Client){fd, connection, context, address, secure == Py_True};
     return cache_of(context)->takes_plans && !clients_of(context)->draining &&
-           !clients_of(context)->parking && GET(stream, backlog, connection) == Py_None &&
-           is_usable(connection);
+           !clients_of(context)->parking &&
+           (struct_in(&connection) != NULL ||
+            (GET(stream, backlog, connection) == Py_None && is_usable(connection)));
 }
 
 Flight *
@@ -23,7 +24,9 @@ begin_request(FastPath *self, const Client *client, PyObject *session, Outgoing 
     flight->is_last = request->is_last;
     flight->is_head = request->is_head;
     flight->opens_websocket = request->opens_websocket;
-    flight->connection = Py_NewRef(client->connection);
+    flight->connection = client->connection;
+    struct_in(&flight->connection); /* A step of the plan may have needed its successor. */
+    Py_INCREF(flight->connection);
     flight->context = Py_NewRef(client->context);
     flight->session = Py_NewRef(session);
     flight->facts = copy_facts(outgoing->facts);

@@ -9,12 +9,23 @@
 #include "span.h"
 #include "tls.h"
 
+/* Notes that a request has begun, or has been answered; a struct has no `phase`. */
+static void
+enter_phase(FastPath *self, PyObject *connection, PyObject *phase)
+{
+    note_progress(self, connection);
+    if (struct_in(&connection) != NULL)
+        return;
+    SET(connection, phase, connection, phase);
+    if (phase == HEAD_OBJECT)
+        SET(connection, _phase_since, connection, self->now);
+}
+
 /* Sends the client a whole `response` of this node's own. */
 static int
 answer_by_http1(FastPath *self, const Client *client, Span response)
 {
-    SET(stream, progress_at, client->connection, self->now);
-    SET(connection, _phase_since, client->connection, self->now);
+    enter_phase(self, client->connection, HEAD_OBJECT);
     Span unsent = send_some(client->connection, response);
     return unsent.size && call_with_bytes(self, client->connection, "send_rest", unsent) < 0 ? -1
                                                                                              : 1;
@@ -28,33 +39,50 @@ pass_read_to_python(FastPath *self, PyObject *connection, ssize_t size)
     return result < 0 ? -1 : 1;
 }
 
+/* Does as `find_client`, unless Python has to read the next request of `connection`. */
+static int
+find_http1_client(Client *client, int fd, PyObject *connection)
+{
+    const HttpClient *owned = struct_in(&connection);
+    if (owned != NULL)
+        return find_client(client, fd, connection, owned->opening->context, owned->address,
+                           boolean(owned->is_secure));
+    PyObject *exchange = GET(connection, exchange, connection);
+    return find_client(client, fd, connection, GET(connection, _context, connection),
+                       GET(connection, client, connection), GET(connection, secure, connection)) &&
+           GET(connection, phase, connection) == HEAD_OBJECT &&
+           !PyBytes_GET_SIZE(GET(connection, _buffer, connection)) &&
+           GET(connection, _ended, connection) == Py_False &&
+           GET(stream, closed, connection) == Py_False &&
+           (exchange == NULL || GET(exchange, kept, exchange) == Py_None);
+}
+
 int
 receive_request(FastPath *self, int fd, PyObject *connection)
 {
     Client client;
-    PyObject *exchange = GET(connection, exchange, connection);
-    if (!find_client(&client, fd, connection, GET(connection, _context, connection),
-                     GET(connection, client, connection), GET(connection, secure, connection)) ||
-        GET(connection, phase, connection) != HEAD_OBJECT ||
-        PyBytes_GET_SIZE(GET(connection, _buffer, connection)) ||
-        GET(connection, _ended, connection) != Py_False ||
-        GET(stream, closed, connection) != Py_False ||
-        (exchange != NULL && GET(exchange, kept, exchange) != Py_None))
+    if (!find_http1_client(&client, fd, connection))
         return 0;
+    HttpClient *owned = struct_in(&connection);
     ssize_t size = receive_from(connection, self->in);
     if (is_early(size))
         return 1;
+    if (size <= 0 && owned != NULL)
+        return close_http_client(self, owned, size < 0) < 0 ? -1 : 1;
     Outgoing outgoing;
-    if (size <= 0 || !read_outgoing(self, &client, (Span){self->in, size}, &outgoing))
+    if (size <= 0 || (owned != NULL && owned->stage == IS_PARTING) ||
+        !read_outgoing(self, &client, (Span){self->in, size}, &outgoing))
         return pass_read_to_python(self, connection, size);
-    SET(connection, _is_new, connection, Py_False);
+    if (owned == NULL)
+        SET(connection, _is_new, connection, Py_False);
+    else if (note_request(self, owned) < 0)
+        return -1;
     int done = forward_request(self, &client, &outgoing);
     if (done > 0 && outgoing.flight == NULL)
         return answer_by_http1(self, &client, outgoing.unsent);
     if (done <= 0)
         return done < 0 ? -1 : pass_read_to_python(self, connection, size);
-    SET(connection, phase, connection, FAST_OBJECT);
-    SET(stream, progress_at, connection, self->now);
+    enter_phase(self, connection, FAST_OBJECT);
     return outgoing.unsent.size && resume_python_with(self, outgoing.flight, outgoing.unsent) < 0
                ? -1
                : 1;
@@ -70,7 +98,7 @@ receive_body(FastPath *self, Flight *flight)
         return 1;
     if (size <= 0 || !read_body(&flight->rest, self->in, self->in + size, NULL))
         return resume_python(self, flight) < 0 ? -1 : pass_read_to_python(self, connection, size);
-    SET(stream, progress_at, connection, self->now);
+    note_progress(self, connection);
     return forward_body(self, flight, (Span){self->in, size}) < 0 ? -1 : 1;
 }
 
@@ -90,12 +118,10 @@ deliver_by_http1(FastPath *self, Flight *flight, const Piece *piece)
         return unsent.size && resume_python_with(self, flight, unsent) < 0 ? -1 : 1;
     PyObject *connection = Py_NewRef(flight->connection);
     int is_last = flight->is_last, may_send_more = flight->body_bytes > 0;
-    SET(connection, _phase_since, connection, self->now);
-    SET(connection, phase, connection, HEAD_OBJECT);
-    int failed =
-        end_exchange(self, flight, piece->counts) < 0 ||
-        (unsent.size && call_with_bytes(self, connection, "send_rest", unsent) < 0) ||
-        (is_last && call(self, connection, "end_after_response", boolean(may_send_more)) < 0);
+    enter_phase(self, connection, HEAD_OBJECT);
+    int failed = end_exchange(self, flight, piece->counts) < 0 ||
+                 (unsent.size && call_with_bytes(self, connection, "send_rest", unsent) < 0) ||
+                 (is_last && end_after_response(self, connection, may_send_more) < 0);
     Py_DECREF(connection);
     return failed ? -1 : 1;
 }

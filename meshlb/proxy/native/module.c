@@ -26,6 +26,7 @@
 #include "http1_syntax.h"
 #include "http2/hpack_syntax.h"
 #include "owned/clients.h"
+#include "owned/http_opening.h"
 #include "plan/steps.h"
 #include "python_objects.h"
 #include "tls.h"
@@ -58,7 +59,7 @@ PyInit__fast_path(void)
     PyObject *made = PyModule_Create(&module);
     if (made == NULL || PyModule_AddType(made, &FastPath_Type) < 0 ||
         PyType_Ready(&Owned_Type) < 0 || PyType_Ready(&OwnedClients_Type) < 0 ||
-        PyModule_AddType(made, &TlsRecords_Type) < 0) {
+        PyType_Ready(&HttpClient_Type) < 0 || PyModule_AddType(made, &TlsRecords_Type) < 0) {
         Py_XDECREF(made);
         return NULL;
     }

@@ -29,6 +29,8 @@
     LIMIT(double, QUICK_S, "proxy.logs.request_counts") \
     LIMIT(long, QUICK_STATUS, "proxy.logs.request_counts") \
     LIMIT(long, ERRORS_FROM, "proxy.logs.reasons") \
+    LIMIT(long, OWED_BYTES_MAX, "proxy.http1.connection") \
+    LIMIT(long, PEEKED_BYTES, "proxy.listeners.handshakes") \
     LIMIT(long, FIELDS_MAX, "core.protocols.http.fields") \
     LIMIT(long, SESSION_BYTES_MAX, "proxy.decision_cache.decisions") \
     LIMIT(long, ENVELOPE_BYTES_MAX, "core.protocols.http.envelope") \
@@ -132,6 +134,8 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(BegunStream, "upstream.connections.http2") \
     OBJECT(BegunExchange, "proxy.exchange.begun_in_c") \
     OBJECT(BegunResponse, "upstream.connections.http1") \
+    OBJECT(FIRST_STEP, "proxy.listeners.http_opening") \
+    OBJECT(NEXT_STEP, "proxy.listeners.http_opening") \
     OBJECT(HEAD, "proxy.http1.connection") \
     OBJECT(FAST, "proxy.http1.connection")
 /* clang-format on */

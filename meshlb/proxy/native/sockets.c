@@ -2,9 +2,19 @@
 
 #include <sys/socket.h>
 
+static inline int
+descriptor_of(PyObject *stream)
+{
+    const HttpClient *client = struct_in(&stream);
+    return client != NULL ? client->fd : (int)INTEGER(stream, fd, stream);
+}
+
 inline TlsRecords *
 records_of(PyObject *stream)
 {
+    const HttpClient *client = struct_in(&stream);
+    if (client != NULL)
+        return client->records;
     PyObject *sock = GET(stream, _sock, stream);
     PyObject *records =
         (PyObject *)Py_TYPE(sock) == channel_class ? GET(channel, records, sock) : Py_None;
@@ -16,23 +26,22 @@ receive_from(PyObject *stream, char *to)
 {
     TlsRecords *records = records_of(stream);
     return records != NULL ? receive_decrypted(records, to, READ_BYTES)
-                           : recv((int)INTEGER(stream, fd, stream), to, READ_BYTES, 0);
+                           : recv(descriptor_of(stream), to, READ_BYTES, 0);
 }
 
 inline int
 is_silent(PyObject *stream)
 {
     char byte;
-    return recv((int)INTEGER(stream, fd, stream), &byte, 1, MSG_PEEK) < 0 && errno == EAGAIN;
+    return recv(descriptor_of(stream), &byte, 1, MSG_PEEK) < 0 && errno == EAGAIN;
 }
 
 inline ssize_t
 send_to(PyObject *stream, Span chunk)
 {
     TlsRecords *records = records_of(stream);
-    return records != NULL
-               ? send_encrypted(records, chunk.at, chunk.size)
-               : send((int)INTEGER(stream, fd, stream), chunk.at, chunk.size, MSG_NOSIGNAL);
+    return records != NULL ? send_encrypted(records, chunk.at, chunk.size)
+                           : send(descriptor_of(stream), chunk.at, chunk.size, MSG_NOSIGNAL);
 }
 
 inline Span

@@ -1,7 +1,9 @@
-/* Reads from and writes to the socket of a `ReactorStream`, which may use TLS. */
+/* Reads from and writes to the socket of a `ReactorStream` or an `HttpClient`, which may use TLS.
+ */
 
 #pragma once
 
+#include "owned/http_client.h"
 #include "python_objects.h"
 #include "span.h"
 #include "tls.h"

@@ -252,8 +252,7 @@ take_handshake_turn(TlsRecords *self, int *has_request)
     return goes_on;
 }
 
-/* Does as `RecordLayer.shake_hands`; -1 and `errno` if the connection is lost. */
-static int
+int
 shake_hands(TlsRecords *self)
 {
     if (self->unsent != NULL && send_unsent(self) < 0)
@@ -319,18 +318,24 @@ TlsRecords_send(TlsRecords *self, PyObject *chunk)
     return result;
 }
 
-static PyObject *
-TlsRecords_send_close_notify(TlsRecords *self, PyObject *Py_UNUSED(ignored))
+int
+send_close_notify(TlsRecords *self)
 {
     if (!self->error && self->unsent != NULL && send_unsent(self) < 0)
-        return PyBool_FromLong(!is_early(-1));
+        return !is_early(-1);
     if (self->error || self->has_sent_close_notify)
-        Py_RETURN_TRUE;
+        return 1;
     self->has_sent_close_notify = 1;
     turn.written_bytes = 0;
     if (openssl.SSL_shutdown(self->ssl) < 0)
         openssl.ERR_clear_error();
-    return PyBool_FromLong(send_turn(self) < 0 || self->unsent == NULL);
+    return send_turn(self) < 0 || self->unsent == NULL;
+}
+
+static PyObject *
+TlsRecords_send_close_notify(TlsRecords *self, PyObject *Py_UNUSED(ignored))
+{
+    return PyBool_FromLong(send_close_notify(self));
 }
 
 static PyObject *

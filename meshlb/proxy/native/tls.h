@@ -88,6 +88,12 @@ ssize_t receive_decrypted(TlsRecords *self, char *to, size_t wanted_bytes);
  * was not. */
 ssize_t send_encrypted(TlsRecords *self, const char *from, size_t size);
 
+/* Does as `RecordLayer.shake_hands`; -1 and `errno` if the connection is lost. */
+int shake_hands(TlsRecords *self);
+
+/* Does as `RecordLayer.send_close_notify`. */
+int send_close_notify(TlsRecords *self);
+
 /* Returns the OSError for a read that has just failed, of `records` or else of a plain socket; NULL
  * with an exception. */
 PyObject *read_error(const TlsRecords *records);

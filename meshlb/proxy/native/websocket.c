@@ -32,6 +32,8 @@ write_switch(FastPath *self, Flight *flight, size_t size, Switch *accepted)
 static int
 begin_tunnel(FastPath *self, Flight *flight, Span unsent, size_t early_bytes)
 {
+    if (as_python(self, flight->connection) == NULL)
+        return -1;
     PyObject *connection = Py_NewRef(flight->connection);
     PyObject *arguments = Py_BuildValue(
         "(OOOy#y#dy#y#n)", flight->upstream, PyTuple_GET_ITEM(flight->session, DECISION),

@@ -80,9 +80,13 @@ PyObject *
 take_connection(FastPath *self, const Client *client, PyObject *session, const Request *request)
 {
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
-    PyObject *idle = GET(backend, announces, GET(backend, whole, backend)) == Py_None
-                         ? GET(backend, idle, backend)
-                         : announced_of(client->connection);
+    PyObject *idle = GET(backend, idle, backend);
+    if (GET(backend, announces, GET(backend, whole, backend)) != Py_None) {
+        PyObject *connection = as_python(self, client->connection);
+        if (connection == NULL)
+            return NULL;
+        idle = announced_of(connection);
+    }
     if (PyList_GET_SIZE(idle) && !request->opens_websocket) {
         PyObject *last = PyList_GET_ITEM(idle, PyList_GET_SIZE(idle) - 1);
         if ((PyObject *)Py_TYPE(last) != upstream_class ||

@@ -107,15 +107,16 @@ join_queue(FastPath *self, const Client *client, PyObject *session, Outgoing *ou
 {
     const Request *request = &outgoing->request;
     Waiting waiting = {.is_repeatable = request->is_repeatable};
-    if (sync_reactor(self) < 0)
+    PyObject *connection = as_python(self, client->connection);
+    if (connection == NULL || sync_reactor(self) < 0)
         return -1;
     if (!reserve_flight(self, client->fd, -1, outgoing->head.size) ||
         !hold(&waiting.held, outgoing->unsent))
         return 0;
-    waiting.turn = PyObject_CallMethod(
-        PyTuple_GET_ITEM(session, CONNECTOR), "join_queue", "OONO",
-        PyTuple_GET_ITEM(session, BACKEND), PyTuple_GET_ITEM(session, DECISION),
-        PyObject_GetAttrString((PyObject *)self, "_after_queue"), client->connection);
+    waiting.turn =
+        PyObject_CallMethod(PyTuple_GET_ITEM(session, CONNECTOR), "join_queue", "OONO",
+                            PyTuple_GET_ITEM(session, BACKEND), PyTuple_GET_ITEM(session, DECISION),
+                            PyObject_GetAttrString((PyObject *)self, "_after_queue"), connection);
     if (waiting.turn == NULL || waiting.turn == Py_None) {
         PyMem_Free((void *)waiting.held.at);
         return succeeded(waiting.turn);

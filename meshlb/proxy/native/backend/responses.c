@@ -109,7 +109,7 @@ end_exchange(FastPath *self, Flight *flight, PyObject *counts)
     int is_place = flight->backend.stream.id != 0;
     int failed = count_outcome(flight, counts) < 0 || count_exchange(self, flight, counts) < 0 ||
                  log_exchange(self, flight) < 0;
-    SET(stream, progress_at, connection, self->now);
+    note_progress(self, connection);
     end_flight(self, flight);
     failed = failed ||
              (is_place ? release_place(self, backend, upstream)

@@ -1,5 +1,6 @@
 #include "accepting.h"
 
+#include "http_opening.h"
 #include "tcp.h"
 
 #include <arpa/inet.h>
@@ -10,22 +11,24 @@
  * Returns 1; or 0 to leave it to Python. A protocol that fails closes `fd`, and returns -1. That
  * must not end the listener, so the error is logged here, and the plan's `abort` counts it. */
 static int
-begin_connection(FastPath *self, PyObject *plan, int fd, PyObject *peer)
+begin_connection(FastPath *self, PyObject *plan, int fd, PyObject *peer, PyObject *ends)
 {
     int done = 0;
     if ((PyObject *)Py_TYPE(plan) == TcpPlan_class)
         done = begin_tcp(self, plan, fd, peer);
+    else if ((PyObject *)Py_TYPE(plan) == HttpOpening_class)
+        done = begin_http_client(self, AS(HttpOpening, plan), fd, peer, ends);
     return done < 0 && report_failure(plan) == 0 ? 1 : done;
 }
 
 PyObject *
 FastPath_begin(FastPath *self, PyObject *args)
 {
-    PyObject *plan, *peer;
+    PyObject *plan, *peer, *ends = Py_None;
     int fd;
-    if (!PyArg_ParseTuple(args, "OiS", &plan, &fd, &peer) || follow_reactor(self) < 0)
+    if (!PyArg_ParseTuple(args, "OiS|O", &plan, &fd, &peer, &ends) || follow_reactor(self) < 0)
         return NULL;
-    int done = begin_connection(self, plan, fd, peer);
+    int done = begin_connection(self, plan, fd, peer, ends);
     return done < 0 ? NULL : PyBool_FromLong(done);
 }
 
@@ -73,7 +76,9 @@ accept_alone(FastPath *self, int listening_fd, PyObject *object)
         close(fd);
         return -1;
     }
-    int done = fd < clients->last_fd ? begin_connection(self, clients->opening_plan, fd, peer) : 0;
+    int done = fd < clients->last_fd
+                   ? begin_connection(self, clients->opening_plan, fd, peer, Py_None)
+                   : 0;
     if (done)
         clients->accepted++;
     else if ((done = sync_reactor(self)) == 0)

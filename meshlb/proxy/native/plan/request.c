@@ -2,6 +2,7 @@
 
 #include "../backend/requests.h"
 #include "../http1_syntax.h"
+#include "../owned/http_client.h"
 #include "../python_objects.h"
 #include "answers.h"
 #include "decisions.h"
@@ -231,6 +232,9 @@ choose_and_send(FastPath *self, Passage *passage, PyObject *template, PyObject *
 static int
 check_by(FastPath *self, PyObject *connection, double at)
 {
+    HttpClient *client = struct_in(&connection);
+    if (client != NULL)
+        return check_http_client_by(client, at) < 0 ? -1 : 1;
     long tick = INTEGER(stream, _tick, connection);
     if (tick && (double)(tick - 1) * TICK_S <= at)
         return 1;

@@ -5,6 +5,7 @@
 #include "http2.h"
 #include "limiting.h"
 #include "listener.h"
+#include "opening.h"
 #include "routes.h"
 #include "tunnels.h"
 
@@ -16,6 +17,7 @@
     EACH(RequestCounts, "proxy.logs.request_counts") \
     EACH(Latest, "proxy.logs.request_counts") \
     EACH(Acceptor, "proxy.listeners.acceptor") \
+    EACH(HttpOpening, "proxy.listeners.http_opening") \
     EACH(TcpPlan, "proxy.listeners.tcp_plan") \
     EACH(ConnectAttempt, "proxy.listeners.tcp_plan") \
     EACH(TunnelPlan, "tunnel.owned_tunnels") \

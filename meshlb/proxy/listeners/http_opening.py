@@ -1,0 +1,197 @@
+"""The plan by which the C code begins connections with HTTP or TLS, and its calls to Python.
+
+C has a struct for such a client, from `accept` through the handshake and HTTP/1 to its end
+(decision 76). This module answers the questions of a handshake, and makes the `TlsHandshake` or
+`Http1Connection` that continues when a client does something unusual, or is looked for. Must not
+know the listening socket.
+"""
+
+import socket
+from collections.abc import Callable, Sequence
+from typing import Final, Protocol, TypeVar
+
+from meshlb.config.schema import ListenerSettings
+from meshlb.core.protocols.proxy_protocol import AddressPair
+from meshlb.core.protocols.tls.names_and_tickets import offers_ticket
+from meshlb.native import c_struct
+from meshlb.net.owned_clients import OwnedClient
+from meshlb.net.ration import Ration, Stage
+from meshlb.net.stream import ReactorStream, SocketChannel
+from meshlb.net.tls.channel import TlsChannel
+from meshlb.net.tls.to_clients import ServerTls, client_at
+from meshlb.outcomes import Reason
+from meshlb.proxy.admission.overload_queue import Newcomer
+from meshlb.proxy.context.listener_context import ListenerContext
+from meshlb.proxy.fast_path.loading import speed_up_tls
+from meshlb.proxy.http1.connection import Http1Connection
+from meshlb.proxy.listeners.handshakes import (
+    STALLED_S,
+    BegunHandshake,
+    TlsHandshake,
+    count_handshake,
+    shed_departed,
+)
+from meshlb.tunnel.owned_tunnels import socket_of
+
+FIRST_STEP: Final = Stage.NEW
+NEXT_STEP: Final = Stage.BEGUN
+"""The stages in which C asks the ration for the steps of a handshake."""
+
+S = TypeVar("S", bound=ReactorStream)
+
+
+class FirstSteps(Protocol):
+    """The part of `ProtocolChoice` that continues what C has begun."""
+
+    def handshake(
+        self,
+        sock: socket.socket,
+        client: str,
+        ends: AddressPair | None,
+        tls: ServerTls,
+        begun: BegunHandshake | None = None,
+    ) -> TlsHandshake:
+        """Return the handshake of a client, after which it is served."""
+
+    def serve(self, sock: SocketChannel, client: str, ends: AddressPair | None) -> None:
+        """Serve a client after its handshakes."""
+
+
+def opens_alike(before: ListenerSettings, after: ListenerSettings) -> bool:
+    """Return whether the clients that C owns can keep their plan through this reload."""
+    has_same_protocols = before.protocol == after.protocol and bool(before.tls) == bool(after.tls)
+    return has_same_protocols and before.timeouts == after.timeouts
+
+
+@c_struct
+class HttpOpening:
+    """How the connections of one listener begin; each reload makes a new plan.
+
+    Attributes:
+        idle_s: after this long without a request, C closes a connection that is owed nothing.
+        recheck_s: see `ListenerContext`.
+        brief_s: how long C keeps a handshake, or a client that does not close after its last
+            response. Python has the time-outs of both.
+        handshakes: how many of them C has now.
+    """
+
+    context: ListenerContext
+    owned: Sequence[OwnedClient]
+    ration: Ration
+    has_tls: bool
+    idle_s: float
+    recheck_s: float
+    brief_s: float
+    handshakes: int
+
+    __slots__ = (
+        *("_is_for_http", "_steps", "_tls", "brief_s", "context", "handshakes", "has_tls"),
+        *("idle_s", "owned", "ration", "recheck_s"),
+    )
+
+    def __init__(self, context: ListenerContext, tls: ServerTls | None, steps: FirstSteps) -> None:
+        self.context, self._tls, self._steps = context, tls, steps
+        self.owned, self.ration = context.clients.owned, context.reactor.ration
+        self.has_tls = tls is not None
+        self.idle_s, self.recheck_s = context.settings.timeouts.idle_s, context.recheck_s
+        self.brief_s = min(STALLED_S, self.idle_s) / 2
+        self.handshakes = 0
+        self._is_for_http = context.settings.protocol == "http"
+
+    def abort(self) -> None:
+        """Count a client that the C code has disconnected after an internal error."""
+        self.context.listener_counters.count(Reason.INTERNAL_ERROR)
+
+    # The handshake
+
+    def wait(self, client: Newcomer, hello: bytes) -> None:
+        """Let a client that has sent `hello` wait for its first turn."""
+        self.context.newcomers.join(client, resumes=offers_ticket(hello))
+
+    def on_left(self, client: Newcomer) -> None:
+        """Do as `TlsHandshake.on_left`."""
+        shed_departed(self.context, client)
+
+    def wrap(self, fd: int) -> TlsChannel:
+        """Return the channel that owns `fd`. If this raises, the connection is closed."""
+        assert self._tls is not None
+        try:
+            channel = self._tls.wrap(fd)
+            speed_up_tls(channel)
+        except Exception:
+            self.context.reactor.unregister(fd)
+            raise
+        return channel
+
+    def agreed(self, channel: TlsChannel, address: bytes) -> bytes | None:
+        """Count a finished handshake. Return the client if it speaks HTTP/1; None: call `serve`."""
+        assert self._tls is not None
+        if self._tls.is_for_authorities(channel):
+            return None
+        count_handshake(self.context, self._tls, channel)
+        if not self._is_for_http or channel.tls.selected_alpn_protocol() == "h2":
+            return None
+        return client_at(channel, address.decode()) if self._tls.asks_for_certificates else address
+
+    def serve(self, channel: TlsChannel, address: bytes, ends: AddressPair | None) -> None:
+        """Own `channel`, whose client does not speak HTTP/1 after its handshake."""
+        assert self._tls is not None
+        if self._tls.is_for_authorities(channel):
+            self._close(channel)
+        else:
+            self._steps.serve(channel, address.decode(), ends)
+
+    # The objects that take over; the arguments are fields of C's `HttpClient`
+
+    def make_handshake(
+        self,
+        fd: int,
+        channel: TlsChannel | None,
+        address: bytes,
+        ends: AddressPair | None,
+        progress_at: float,
+        check_at: float,
+        waiting: Newcomer | None,
+        has_waited: bool,
+    ) -> TlsHandshake:
+        """Return the handshake that continues."""
+        assert self._tls is not None
+        sock, tls = socket_of(channel or fd), self._tls
+        # Beyond `brief_s`, it is this node that is late.
+        until = self.context.reactor.now if waiting is None else progress_at
+        due_at = max(check_at, until) - self.brief_s + self.idle_s
+        begun = BegunHandshake(channel, progress_at, due_at, waiting, has_waited)
+        return self._enter(
+            sock, lambda: self._steps.handshake(sock, address.decode(), ends, tls, begun)
+        )
+
+    def make_connection(
+        self,
+        fd: int,
+        channel: TlsChannel | None,
+        address: bytes,
+        ends: AddressPair | None,
+        progress_at: float,
+        check_at: float,
+        has_asked: bool,
+    ) -> Http1Connection:
+        """Return the connection that continues."""
+        sock = socket_of(channel or fd)
+        made = self._enter(
+            sock, lambda: Http1Connection(self.context, sock, address.decode(), ends)
+        )
+        made.continue_from(progress_at, check_at, has_asked)
+        return made
+
+    def _enter(self, sock: socket.socket, make: Callable[[], S]) -> S:
+        try:
+            stream = make()
+        except Exception:
+            self._close(sock)
+            raise
+        self.context.clients.enter(stream)
+        return stream
+
+    def _close(self, sock: socket.socket) -> None:
+        self.context.reactor.unregister(sock.fileno())
+        sock.close()

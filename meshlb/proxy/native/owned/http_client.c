@@ -1,0 +1,135 @@
+#include "http_client.h"
+
+#include <sys/ioctl.h>
+#include <sys/socket.h>
+
+void
+spend_http_client(HttpClient *client)
+{
+    assert(client->owned.among != NULL);
+    client->opening->handshakes -= is_in_handshake(client);
+    disown(&client->owned);
+}
+
+/* Returns the object that continues with `client`, which it has spent; NULL with an exception. */
+static PyObject *
+make_successor(HttpClient *client)
+{
+    PyObject *opening = (PyObject *)client->opening, *channel = or_none(client->channel);
+    spend_http_client(client);
+    if (!is_in_handshake(client))
+        return PyObject_CallMethod(opening, "make_connection", "iOOOddO", client->fd, channel,
+                                   client->address, client->ends, client->progress_at,
+                                   client->check_at, boolean(client->has_asked));
+    return PyObject_CallMethod(opening, "make_handshake", "iOOOddOO", client->fd, channel,
+                               client->address, client->ends, client->progress_at, client->check_at,
+                               client->stage == AWAITS_TURN ? (PyObject *)client : Py_None,
+                               boolean(client->has_waited));
+}
+
+int
+http_client_to_python(FastPath *self, Owned *owned)
+{
+    HttpClient *client = (HttpClient *)owned;
+    if (sync_reactor(self) < 0 || (client->owned.successor = make_successor(client)) == NULL)
+        return -1;
+    Flight *flight = flight_at(self, client->fd);
+    if (flight != NULL) {
+        SET(connection, phase, client->owned.successor, FAST_OBJECT);
+        Py_SETREF(flight->connection, Py_NewRef(client->owned.successor));
+    }
+    return client->stage == IS_PARTING ? call(self, client->owned.successor, "linger", NULL) : 0;
+}
+
+PyObject *
+as_python(FastPath *self, PyObject *connection)
+{
+    HttpClient *client = struct_in(&connection);
+    if (client == NULL)
+        return connection;
+    if (client->owned.among == NULL)
+        return PyErr_Format(PyExc_AttributeError, "the client's connection is closed");
+    Py_INCREF(client); /* If the caller has no reference, a flight keeps the successor alive. */
+    connection = http_client_to_python(self, &client->owned) < 0 ? NULL : client->owned.successor;
+    Py_DECREF(client);
+    return connection;
+}
+
+int
+close_http_client(FastPath *self, HttpClient *client, int with_reset)
+{
+    assert(flight_at(self, client->fd) == NULL);
+    if (unwatch(self, client->fd) < 0)
+        return -1;
+    spend_http_client(client);
+    if (with_reset)
+        setsockopt(client->fd, SOL_SOCKET, SO_LINGER, &(struct linger){1, 0},
+                   sizeof(struct linger));
+    if (client->channel != NULL)
+        return succeeded(PyObject_CallMethod(client->channel, "close", NULL));
+    close(client->fd);
+    return 0;
+}
+
+int
+abort_http_client(FastPath *self, Owned *owned)
+{
+    HttpClient *client = (HttpClient *)owned;
+    if (flight_at(self, client->fd) == NULL && client->stage != AWAITS_TURN)
+        return close_http_client(self, client, 1);
+    return http_client_to_python(self, owned) < 0
+               ? -1
+               : call(self, client->owned.successor, "abort", NULL);
+}
+
+void
+clear_http_client(Owned *owned)
+{
+    HttpClient *client = (HttpClient *)owned;
+    Py_CLEAR(client->opening);
+    Py_CLEAR(client->address);
+    Py_CLEAR(client->ends);
+    Py_CLEAR(client->channel);
+}
+
+/* Does as `ReactorStream.owed_bytes`. */
+static int
+bytes_owed_to(const HttpClient *client)
+{
+    int size;
+    return ioctl(client->fd, TIOCOUTQ, &size) < 0 ? INT_MAX : size;
+}
+
+int
+end_after_response(FastPath *self, PyObject *connection, int may_send_more)
+{
+    HttpClient *client = struct_in(&connection);
+    if (client != NULL && !may_send_more && bytes_owed_to(client) <= OWED_BYTES_MAX)
+        return close_http_client(self, client, 0);
+    if (client == NULL || !may_send_more ||
+        (client->records != NULL && !send_close_notify(client->records)))
+        return call(self, connection, "end_after_response", boolean(may_send_more));
+    shutdown(client->fd, SHUT_WR);
+    client->stage = IS_PARTING;
+    return check_http_client_by(client, self->now_s + client->opening->brief_s);
+}
+
+int
+check_http_client_by(HttpClient *client, double at)
+{
+    client->check_at = Py_MIN(client->check_at, at);
+    return at < client->owned.due_at ? check_owned_at(&client->owned, at) : 0;
+}
+
+int
+http_client_is_due(FastPath *self, Owned *owned, double now)
+{
+    HttpClient *client = (HttpClient *)owned;
+    if (now < client->check_at)
+        return check_owned_at(owned, client->check_at);
+    if (client->stage != SPEAKS_HTTP || flight_at(self, client->fd) != NULL ||
+        bytes_owed_to(client))
+        return http_client_to_python(self, owned);
+    double idle_at = client->progress_at + client->opening->idle_s;
+    return now < idle_at ? check_owned_at(owned, idle_at) : close_http_client(self, client, 0);
+}

@@ -1,0 +1,97 @@
+/* The struct of a client in its TLS handshake, or of one that speaks HTTP/1; see `HttpOpening`.
+ *
+ * It takes the place of an `Http1Connection` in a `Client` and a `Flight`. If an attribute of that
+ * class is looked up in the struct, Python makes the object, which is its `successor` from then on.
+ *
+ * Functions that return an int return -1 with an exception.
+ */
+
+#pragma once
+
+#include "../tls.h"
+#include "clients.h"
+
+typedef enum {
+    IN_HANDSHAKE,
+    AWAITS_TURN, /* The next step of its handshake waits, outside the reactor. */
+    SPEAKS_HTTP,
+    IS_PARTING, /* It has been sent its last response and a FIN. */
+} HttpStage;
+
+typedef struct {
+    Owned owned;
+    HttpOpening *opening;
+    PyObject *address;   /* See `ClientConnection.client`. */
+    PyObject *ends;      /* The addresses in its PROXY header, or None. */
+    PyObject *channel;   /* The `TlsChannel`, which owns `fd`; or NULL. */
+    TlsRecords *records; /* Those of `channel`. */
+    double progress_at;
+    double check_at; /* When the latest request is checked, or Python gets the handshake. */
+    int fd;
+    HttpStage stage;
+    char is_secure;
+    char has_waited; /* It has been in the `OverloadQueue`. */
+    char has_asked;  /* It has sent a request. */
+} HttpClient;
+
+/* Returns the struct that `connection` is; NULL for an object of Python, and for a struct whose
+ * successor has taken over, which then replaces it in `*connection`. */
+static inline HttpClient *
+struct_in(PyObject **connection)
+{
+    if (Py_TYPE(*connection)->tp_base != &Owned_Type)
+        return NULL;
+    HttpClient *client = (HttpClient *)*connection;
+    if (client->owned.successor == NULL)
+        return client;
+    *connection = client->owned.successor;
+    return NULL;
+}
+
+static inline int
+is_in_handshake(const HttpClient *client)
+{
+    return client->stage <= AWAITS_TURN;
+}
+
+/* Returns Python's object for a client's connection, and has it made if there is none; NULL with an
+ * exception. The reference is borrowed. A flight of the client goes on here. */
+PyObject *as_python(FastPath *self, PyObject *connection);
+
+/* Notes that a client's connection has moved bytes. */
+static inline void
+note_progress(FastPath *self, PyObject *connection)
+{
+    HttpClient *client = struct_in(&connection);
+    if (client != NULL)
+        client->progress_at = self->now_s;
+    else
+        SET(stream, progress_at, connection, self->now);
+}
+
+/* Brings the next check of `client` forward to `at`. */
+int check_http_client_by(HttpClient *client, double at);
+
+/* Notes that `client` has sent a request, which is checked if it lasts. */
+static inline int
+note_request(FastPath *self, HttpClient *client)
+{
+    client->has_asked = 1;
+    client->check_at = self->now_s + client->opening->recheck_s;
+    return check_http_client_by(client, client->check_at);
+}
+
+/* Takes `client` out of its set, and leaves its socket to the caller. */
+void spend_http_client(HttpClient *client);
+
+/* Closes the connection of a client that has no flight. */
+int close_http_client(FastPath *self, HttpClient *client, int with_reset);
+
+/* Does as `Http1Connection.end_after_response`. */
+int end_after_response(FastPath *self, PyObject *connection, int may_send_more);
+
+/* The functions of its `OwnedKind`. */
+int http_client_is_due(FastPath *self, Owned *owned, double now);
+int http_client_to_python(FastPath *self, Owned *owned);
+int abort_http_client(FastPath *self, Owned *owned);
+void clear_http_client(Owned *owned);

@@ -1,0 +1,16 @@
+/* The plan for the new connections of a listener with HTTP or TLS. */
+
+#pragma once
+
+#include "struct.h"
+
+#define HttpOpening_FIELDS(F) \
+    F(object, context) \
+    F(object, owned) \
+    F(object, ration) \
+    F(bool, has_tls) \
+    F(float, idle_s) \
+    F(float, recheck_s) \
+    F(float, brief_s) \
+    F(int, handshakes)
+STRUCT(HttpOpening);
