@@ -41,8 +41,8 @@ class Histogram:
 
     def add_one(self, duration_s: float) -> None:
         """Add one duration."""
-        for index in range(bisect_left(BUCKETS_S, duration_s), len(BUCKETS_S)):
-            self.counts[index] += 1
+        first = bisect_left(BUCKETS_S, duration_s)
+        self.counts[first:] = map((1).__add__, self.counts[first:])
         self.sum_us += round(1e6 * duration_s)
 
     def add_quick(self, count: int, sum_s: float) -> None:

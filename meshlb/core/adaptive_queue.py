@@ -49,27 +49,29 @@ class _Line(Generic[T]):
 
 
 class AdaptiveQueue(Generic[T]):
-    """Clients that wait for a turn. The owner limits their number."""
+    """Clients that wait for a turn. The owner limits their number, which is `size`."""
 
     def __init__(self) -> None:
         self._preferred: _Line[T] = _Line()
         self._others: _Line[T] = _Line()
-        self._turns = self._owed_turns = 0
+        self.size = self._turns = self._owed_turns = 0
 
     def __len__(self) -> int:
         """Return the number of clients that wait."""
-        return len(self._preferred.since) + len(self._others.since)
+        return self.size
 
     def join(self, client: T, now: float, *, is_preferred: bool = False) -> None:
         """Add a client."""
         (self._preferred if is_preferred else self._others).since[client] = now
+        self.size += 1
 
     def leave(self, client: T) -> float | None:
         """Remove a client; return when it has joined, or None if it does not wait."""
         since = self._others.since.pop(client, None)
         if since is None:
             since = self._preferred.since.pop(client, None)
-        if not self:
+        self.size -= since is not None
+        if not self.size:
             self._owed_turns = 0
         return since
 

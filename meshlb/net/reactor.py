@@ -119,6 +119,10 @@ class FastPath(Protocol):
         """Return an empty set of clients, which the C code fills."""
         ...
 
+    def accept(self, acceptor: object, fd: int, /) -> int | None:
+        """Accept clients on the `acceptor`'s credit. Return how many; None: no other one waits."""
+        ...
+
     def begin(self, plan: object, fd: int, peer: bytes, ends: object = None, /) -> bool:
         """Own a new connection, as a listener's `opening_plan` says; False: Python keeps it."""
         ...

@@ -14,6 +14,7 @@
 #include "plan/rate_limits.h"
 #include "python_objects.h"
 #include "span.h"
+#include "tls_syntax.h"
 
 PyDoc_STRVAR(read_request_doc,
              "read_request(chunk, cookie_names) -> "
@@ -313,7 +314,14 @@ hook_admit(PyObject *module, PyObject *args)
     return done < 0 ? NULL : PyBool_FromLong(done);
 }
 
+static PyObject *
+hook_offers_ticket(PyObject *Py_UNUSED(module), PyObject *record)
+{
+    return PyBool_FromLong(offers_ticket(span_of(record)));
+}
+
 static PyMethodDef hook_methods[] = {
+    {"offers_ticket", hook_offers_ticket, METH_O, NULL},
     {"admit", hook_admit, METH_VARARGS, admit_doc},
     {"apply_frame", hook_apply_frame, METH_VARARGS, apply_frame_doc},
     {"fill", hook_fill, METH_VARARGS, fill_doc},

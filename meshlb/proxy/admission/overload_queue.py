@@ -47,9 +47,9 @@ class OverloadQueue:
 
     def __len__(self) -> int:
         """Return the number of clients that wait."""
-        return len(self._queue)
+        return self._queue.size
 
-    def join(self, client: Newcomer, *, resumes: bool) -> None:
+    def join(self, client: Newcomer, resumes: bool) -> None:
         """Add a client, whose descriptor is not in the reactor.
 
         Args:
@@ -58,7 +58,8 @@ class OverloadQueue:
         self._ration.watch_hang_up(client.fd, client.on_left)
         self._queue.join(client, self._reactor.now, is_preferred=resumes)
         self._counters.waiting += 1
-        self._ask_for_turn()
+        if not self._is_enqueued:
+            self._ask_for_turn()
 
     def leave(self, client: Newcomer) -> float:
         """Remove a client if it waits, and return how long it has waited."""
@@ -94,18 +95,17 @@ class OverloadQueue:
 
     def _ask_for_turn(self) -> None:
         """Wait in the ration with one step at a time, so that listeners take turns."""
-        if not self._is_enqueued:
-            self._is_enqueued = True
-            self._ration.enqueue(self._serve_next, Stage.NEW)
+        self._is_enqueued = True
+        self._ration.enqueue(self._serve_next, Stage.NEW)
 
     def _serve_next(self) -> None:
-        self._is_enqueued = False
-        if self:
+        if self._queue.size:
             client = self._queue.choose(self._reactor.now)
             self.leave(client)
             try:
                 client.take_turn()
             except Exception:
                 end_failed(client)
-        if self:
+        self._is_enqueued = False
+        if self._queue.size:
             self._ask_for_turn()

@@ -38,18 +38,18 @@ from meshlb.net.deadlines import TICK_S
 from meshlb.net.reactor import READ
 from meshlb.net.sockets.tcp import has_sent_bytes
 from meshlb.net.stream import FEW_BYTES, HUNG_UP, READ_BYTES, ReactorStream, SocketChannel
-from meshlb.net.tls.to_clients import client_at, proof_of
+from meshlb.net.tls.to_clients import client_at
 from meshlb.outcomes import Reason
 from meshlb.proxy.admission.client_guards import Admission, Farewell, Guards, admission_of
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange.begun_in_c import BegunExchange
 from meshlb.proxy.exchange.client_connection import ClientConnection, RenderAnswer
 from meshlb.proxy.exchange.exchange import Exchange
-from meshlb.proxy.exchange.request_state import AWAITING_UPLOAD, DECIDING, RequestState
+from meshlb.proxy.exchange.request_state import AWAITING_UPLOAD, DECIDING
 from meshlb.proxy.exchange.timeouts import client_left, due_at, keep_up, time_out
 from meshlb.proxy.exchange.unread_body_limits import PARTING_S, UnreadBodyLimits
+from meshlb.proxy.http1.websocket_in_c import OpenedWebSocket
 from meshlb.proxy.http2.connection import Http2Connection
-from meshlb.proxy.routing.route import Route
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.connections.reuse import close_announced, release
@@ -246,52 +246,21 @@ class Http1Connection(ReactorStream, ClientConnection):
         else:
             self.linger()
 
-    def begin_websocket(
-        self,
-        upstream: Upstream,
-        decision: Decision[Backend],
-        route: Route,
-        head: bytes,
-        user: bytes,
-        asked_at: float,
-        unsent: bytes,
-        request_id: bytes,
-        early_bytes: int,
-    ) -> None:
-        """Do as `become_tunnel`, once the fast path has forwarded the 101 but for `unsent`.
-
-        `early_bytes` of the tunnel have come with the 101.
-        """
+    def begin_websocket(self, opened: OpenedWebSocket, upstream: Upstream, unsent: bytes) -> None:
+        """Do as `become_tunnel`, once the fast path has forwarded the 101 but for `unsent`."""
         if unsent and not self.send(unsent) and self.closed:
             release(upstream, UNUSED, reusable=False)
             return
-        context, login = self._context, route.login
-        assert route.pool is not None
-        admission = Admission(
-            self.client,
-            context.settings.proxy_protocol,
-            self.secure,
-            proof_of(self._sock),
-            head,
-            route.pool.name,
-            () if login is None else login.proof_of(user.decode()),
-        )
-        line = None
-        if context.recorder.access_log is not None:
-            state = RequestState(context, self.client, secure=self.secure)
-            request = context.heads.parser.parse(head)
-            state.take_over(request, route, request_id=request_id, user=user)
-            state.decision, state.asked_at, state.sent_bytes = decision, asked_at, early_bytes
-            line = state.tunnel_line(upstream.backend, is_websocket=True)
-        context.tunnel(
+        admission, line = opened.describe(self._context, self._sock, self.client, self.secure)
+        self._context.tunnel(
             self,
             upstream,
             upstream.backend,
-            decision,
+            opened.decision,
             admission,
-            asked_at=asked_at,
-            pool=route.pool,
-            route=route.name,
+            asked_at=opened.asked_at,
+            pool=opened.route.pool,
+            route=opened.route.name,
             is_websocket=True,
             line=line,
         )

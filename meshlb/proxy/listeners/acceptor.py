@@ -235,10 +235,16 @@ class Acceptor:
         context, last_fd = self._context, left_to_clients()
         self._clients.accept_credit, self._clients.last_fd = 0, last_fd
         room = self._gate.room
-        for _ in range(count):
+        while count > 0:
             if self.sock is None:
                 return False
-            room -= 1
+            spare = (last_fd // 2 - len(context.newcomers)) * context.has_tls if is_behind else room
+            taken = self._accept_in_c(self.sock, min(count, room, spare))
+            if taken is None:
+                return False
+            count, room = count - (taken or 1), room - (taken or 1)
+            if taken:
+                continue
             if room < 0 and self._gate.is_full and not self._make_room():
                 self._pause("the connection limit is reached")
                 return False
@@ -267,6 +273,18 @@ class Acceptor:
                 self._pause(OUT_OF_DESCRIPTORS)
                 return False
         return True
+
+    def _accept_in_c(self, sock: socket.socket, count: int) -> int | None:
+        """Let the C code accept up to `count` clients. Return how many; None: accept no more."""
+        clients, fast_path = self._clients, self._reactor.fast_path
+        needs_look = self._paused or self._reactor.now >= self._sample_at
+        if needs_look or fast_path is None or clients.opening_plan is None:
+            return 0
+        clients.accept_credit = count
+        taken = fast_path.accept(self, sock.fileno())
+        clients.accept_credit = 0
+        self._is_late &= taken is not None
+        return None if self._paused else taken
 
     def _make_room(self) -> bool:
         """Shed a waiting client in favour of one in the kernel's queue; return whether one was."""

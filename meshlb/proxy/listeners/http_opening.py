@@ -7,12 +7,12 @@ know the listening socket.
 """
 
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import Final, Protocol, TypeVar
 
+from meshlb.bounded import cache
 from meshlb.config.schema import ListenerSettings
 from meshlb.core.protocols.proxy_protocol import AddressPair
-from meshlb.core.protocols.tls.names_and_tickets import offers_ticket
 from meshlb.native import c_struct
 from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.ration import Ration, Stage
@@ -20,10 +20,11 @@ from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.channel import TlsChannel
 from meshlb.net.tls.to_clients import ServerTls, client_at
 from meshlb.outcomes import Reason
-from meshlb.proxy.admission.overload_queue import Newcomer
+from meshlb.proxy.admission.overload_queue import Newcomer, OverloadQueue
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.fast_path.loading import speed_up_tls
 from meshlb.proxy.http1.connection import Http1Connection
+from meshlb.proxy.http1.websocket_in_c import OpenedWebSocket
 from meshlb.proxy.listeners.handshakes import (
     STALLED_S,
     BegunHandshake,
@@ -31,7 +32,13 @@ from meshlb.proxy.listeners.handshakes import (
     count_handshake,
     shed_departed,
 )
-from meshlb.tunnel.owned_tunnels import socket_of
+from meshlb.proxy.logs.request_counts import place_of
+from meshlb.tunnel.owned_tunnels import BareSocket, TunnelPlan, socket_of
+from meshlb.tunnel.registry import TERMS_MAX
+from meshlb.tunnel.tally import TunnelTally
+from meshlb.upstream.connections.http1 import Upstream
+from meshlb.upstream.connections.reuse import release
+from meshlb.upstream.outcome import UNUSED
 
 FIRST_STEP: Final = Stage.NEW
 NEXT_STEP: Final = Stage.BEGUN
@@ -78,6 +85,7 @@ class HttpOpening:
     context: ListenerContext
     owned: Sequence[OwnedClient]
     ration: Ration
+    newcomers: OverloadQueue
     has_tls: bool
     idle_s: float
     recheck_s: float
@@ -86,7 +94,7 @@ class HttpOpening:
 
     __slots__ = (
         *("_is_for_http", "_steps", "_tls", "brief_s", "context", "handshakes", "has_tls"),
-        *("idle_s", "owned", "ration", "recheck_s"),
+        *("_tunnel_plans", "idle_s", "newcomers", "owned", "ration", "recheck_s"),
     )
 
     def __init__(self, context: ListenerContext, tls: ServerTls | None, steps: FirstSteps) -> None:
@@ -95,7 +103,8 @@ class HttpOpening:
         self.has_tls = tls is not None
         self.idle_s, self.recheck_s = context.settings.timeouts.idle_s, context.recheck_s
         self.brief_s = min(STALLED_S, self.idle_s) / 2
-        self.handshakes = 0
+        self.newcomers, self.handshakes = context.newcomers, 0
+        self._tunnel_plans: dict[Hashable, TunnelPlan] = {}
         self._is_for_http = context.settings.protocol == "http"
 
     def abort(self) -> None:
@@ -103,10 +112,6 @@ class HttpOpening:
         self.context.listener_counters.count(Reason.INTERNAL_ERROR)
 
     # The handshake
-
-    def wait(self, client: Newcomer, hello: bytes) -> None:
-        """Let a client that has sent `hello` wait for its first turn."""
-        self.context.newcomers.join(client, resumes=offers_ticket(hello))
 
     def on_left(self, client: Newcomer) -> None:
         """Do as `TlsHandshake.on_left`."""
@@ -140,6 +145,44 @@ class HttpOpening:
             self._close(channel)
         else:
             self._steps.serve(channel, address.decode(), ends)
+
+    # WebSockets
+
+    def begin_websocket(
+        self,
+        opened: OpenedWebSocket,
+        upstream: Upstream,
+        sock: BareSocket,
+        client: bytes,
+        secure: bool,
+    ) -> None:
+        """Do as `ListenerContext.tunnel`, for a client that stays in the C code."""
+        context, rule = self.context, opened.decision.rule
+        try:
+            admission, line = opened.describe(context, sock, client, secure)
+            plan = self._tunnel_plan(opened, None if rule is None else rule.ttl_s)
+        except Exception:
+            release(upstream, UNUSED, reusable=False)
+            self._close(socket_of(sock))
+            raise
+        tally = None if line is None else TunnelTally(line, context.recorder.connections.write)
+        key = None if rule is None else opened.decision.key
+        kept = context.clients.tunnels.shared_admission(admission)
+        fast_path = context.reactor.fast_path
+        assert fast_path is not None
+        fast_path.relay(plan, sock, upstream.leave_to_c(), key, kept, tally, 0)
+
+    def _tunnel_plan(self, opened: OpenedWebSocket, ttl_s: float | None) -> TunnelPlan:
+        context, backend, route = self.context, opened.backend, opened.route
+        is_logged = context.recorder.access_log is not None
+        key = backend, route.name, ttl_s, is_logged
+        if (plan := self._tunnel_plans.get(key)) is None:
+            tunnels, place = context.clients.tunnels, place_of(route.pool, backend, route.name)
+            idle_s = context.settings.timeouts.tunnel_idle_s
+            terms = tunnels.terms_of(backend.whole, ttl_s, idle_s, True, context.clients, place)
+            plan = tunnels.plan_of(terms, backend, is_logged)
+            cache(self._tunnel_plans, key, plan, TERMS_MAX)
+        return plan
 
     # The objects that take over; the arguments are fields of C's `HttpClient`
 

@@ -391,6 +391,7 @@ static PyMethodDef FastPath_methods[] = {
     {"serve", (PyCFunction)FastPath_serve, METH_O, serve_doc},
     {"leave", (PyCFunction)FastPath_leave, METH_O, leave_doc},
     {"owned_clients", (PyCFunction)make_owned_clients, METH_NOARGS, NULL},
+    {"accept", (PyCFunction)FastPath_accept, METH_VARARGS, NULL},
     {"begin", (PyCFunction)FastPath_begin, METH_VARARGS, NULL},
     {"connect", (PyCFunction)FastPath_connect, METH_VARARGS, NULL},
     {"relay", (PyCFunction)FastPath_relay, METH_VARARGS, NULL},

@@ -24,6 +24,7 @@
     LIMIT(long, FAILURE_STATUS_MIN, "upstream.backend") \
     LIMIT(double, IDLE_MARGIN_S, "core.protocols.http.response") \
     LIMIT(int, SWITCHING_PROTOCOLS, "core.protocols.http.response") \
+    LIMIT(long, EXTENSIONS_MAX, "core.protocols.tls.names_and_tickets") \
     LIMIT(long, TICKET_NAME_BYTES, "core.protocols.tls.names_and_tickets") \
     LIMIT(long, ENDED_MAX, "proxy.logs.request_counts") \
     LIMIT(double, QUICK_S, "proxy.logs.request_counts") \
@@ -134,6 +135,7 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(BegunStream, "upstream.connections.http2") \
     OBJECT(BegunExchange, "proxy.exchange.begun_in_c") \
     OBJECT(BegunResponse, "upstream.connections.http1") \
+    OBJECT(OpenedWebSocket, "proxy.http1.websocket_in_c") \
     OBJECT(FIRST_STEP, "proxy.listeners.http_opening") \
     OBJECT(NEXT_STEP, "proxy.listeners.http_opening") \
     OBJECT(HEAD, "proxy.http1.connection") \

@@ -28,26 +28,45 @@ write_switch(FastPath *self, Flight *flight, size_t size, Switch *accepted)
     return end_switch(append(head.end, cookie_lines.at, cookie_lines.size), accepted);
 }
 
+/* Returns the `OpenedWebSocket` of `flight`; NULL with an exception. */
+static PyObject *
+describe_websocket(const Flight *flight, size_t early_bytes)
+{
+    const Facts *facts = &flight->facts;
+    return PyObject_CallFunction(
+        OpenedWebSocket_OBJECT, "OOOy#y#dy#n", PyTuple_GET_ITEM(flight->session, BACKEND),
+        PyTuple_GET_ITEM(flight->session, DECISION), facts->route, flight->head,
+        (Py_ssize_t)flight->head_bytes, user_of(facts).at, (Py_ssize_t)user_of(facts).size,
+        flight->asked_at, facts->request_id, (Py_ssize_t)facts->request_id_bytes,
+        (Py_ssize_t)early_bytes);
+}
+
 /* Ends `flight`, and gives its connections to a tunnel; -1 with an exception. */
 static int
 begin_tunnel(FastPath *self, Flight *flight, Span unsent, size_t early_bytes)
 {
-    if (as_python(self, flight->connection) == NULL)
+    if (sync_reactor(self) < 0 || (unsent.size && as_python(self, flight->connection) == NULL))
         return -1;
-    PyObject *connection = Py_NewRef(flight->connection);
-    PyObject *arguments = Py_BuildValue(
-        "(OOOy#y#dy#y#n)", flight->upstream, PyTuple_GET_ITEM(flight->session, DECISION),
-        flight->facts.route, flight->head, (Py_ssize_t)flight->head_bytes,
-        user_of(&flight->facts).at, (Py_ssize_t)user_of(&flight->facts).size, flight->asked_at,
-        unsent.at, (Py_ssize_t)unsent.size, flight->facts.request_id,
-        (Py_ssize_t)flight->facts.request_id_bytes, (Py_ssize_t)early_bytes);
-    SET(connection, phase, connection, HEAD_OBJECT);
-    SET(stream, progress_at, flight->upstream, self->now);
+    PyObject *opened = describe_websocket(flight, early_bytes), *done;
+    if (opened == NULL)
+        return -1;
+    PyObject *connection = Py_NewRef(flight->connection), *upstream = Py_NewRef(flight->upstream);
+    HttpClient *client = struct_in(&connection);
+    SET(stream, progress_at, upstream, self->now);
     end_flight(self, flight);
-    int result = arguments == NULL ? -1 : call(self, connection, "begin_websocket", arguments);
-    Py_XDECREF(arguments);
+    if (client == NULL) {
+        SET(connection, phase, connection, HEAD_OBJECT);
+        done = PyObject_CallMethod(connection, "begin_websocket", "NNy#", opened, upstream,
+                                   unsent.at, (Py_ssize_t)unsent.size);
+    }
+    else {
+        PyObject *sock = client->channel ? Py_NewRef(client->channel) : PyLong_FromLong(client->fd);
+        spend_http_client(client);
+        done = PyObject_CallMethod((PyObject *)client->opening, "begin_websocket", "NNNOO", opened,
+                                   upstream, sock, client->address, boolean(client->is_secure));
+    }
     Py_DECREF(connection);
-    return result;
+    return succeeded(done);
 }
 
 int

@@ -59,7 +59,7 @@ _PRE_SHARED_KEY: Final = 41
 _EXTENSION_HEADER: Final = struct.Struct("!HH")
 """The type and the length of an extension."""
 
-_EXTENSIONS_MAX: Final = 64
+EXTENSIONS_MAX: Final = 64
 """How many extensions are searched for a ticket; browsers send about twenty."""
 
 
@@ -193,7 +193,7 @@ def offers_ticket(record: bytes) -> bool:
         at += 1 + record[at]  # session id
         at += 2 + (record[at] << 8 | record[at + 1])  # cipher suites
         at += 1 + record[at] + 2  # compression methods, and the length of the extensions
-        for _ in range(_EXTENSIONS_MAX):
+        for _ in range(EXTENSIONS_MAX):
             kind, size = _EXTENSION_HEADER.unpack_from(record, at)
             if size and kind in (_SESSION_TICKET, _PRE_SHARED_KEY):
                 return True

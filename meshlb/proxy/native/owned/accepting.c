@@ -55,16 +55,11 @@ name_peer(const PeerAddress *peer)
     return PyBytes_FromStringAndSize(text, end - text - 1);
 }
 
-int
-accept_alone(FastPath *self, int listening_fd, PyObject *object)
+/* Accepts one client on credit. Returns 0 and `errno` if the kernel has none. */
+static int
+accept_on_credit(FastPath *self, int listening_fd, PyObject *object)
 {
-    Acceptor *acceptor = AS(Acceptor, object);
-    ListenerClients *clients = AS(ListenerClients, acceptor->_clients);
-    int has_queue = (unsigned long)acceptor->_ready_in_batch + 1 == self->batch;
-    acceptor->_ready_in_batch = (long long)self->batch;
-    if (has_queue || self->has_other_work || self->ready >= CROWDED_EVENTS_MIN ||
-        clients->accept_credit <= 0 || clients->draining || clients->parking)
-        return 0;
+    ListenerClients *clients = AS(ListenerClients, AS(Acceptor, object)->_clients);
     PeerAddress address = {0};
     socklen_t size = sizeof(address);
     int fd = accept4(listening_fd, &address.any, &size, SOCK_NONBLOCK | SOCK_CLOEXEC);
@@ -85,4 +80,34 @@ accept_alone(FastPath *self, int listening_fd, PyObject *object)
         done = succeeded(PyObject_CallMethod(object, "take_accepted", "iO", fd, peer));
     Py_DECREF(peer);
     return done < 0 ? -1 : 1;
+}
+
+int
+accept_alone(FastPath *self, int listening_fd, PyObject *object)
+{
+    Acceptor *acceptor = AS(Acceptor, object);
+    ListenerClients *clients = AS(ListenerClients, acceptor->_clients);
+    int has_queue = (unsigned long)acceptor->_ready_in_batch + 1 == self->batch;
+    acceptor->_ready_in_batch = (long long)self->batch;
+    if (has_queue || self->has_other_work || self->ready >= CROWDED_EVENTS_MIN ||
+        clients->accept_credit <= 0 || clients->draining || clients->parking)
+        return 0;
+    return accept_on_credit(self, listening_fd, object);
+}
+
+PyObject *
+FastPath_accept(FastPath *self, PyObject *args)
+{
+    PyObject *object;
+    int fd, count = 0, done = 0;
+    if (!PyArg_ParseTuple(args, "O!i", Acceptor_class, &object, &fd) || follow_reactor(self) < 0)
+        return NULL;
+    const ListenerClients *clients = AS(ListenerClients, AS(Acceptor, object)->_clients);
+    for (; clients->accept_credit > 0 && !clients->draining && !clients->parking; count++) {
+        if ((done = accept_on_credit(self, fd, object)) == 0 && errno == EAGAIN)
+            Py_RETURN_NONE;
+        if (done <= 0)
+            break;
+    }
+    return done < 0 ? NULL : PyLong_FromLong(count);
 }

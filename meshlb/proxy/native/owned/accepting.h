@@ -1,4 +1,4 @@
-/* Accepts a client that arrives alone at a calm listener. `Acceptor` handles crowds and limits. */
+/* Accepts as many clients as the `Acceptor` has allowed, which knows limits and overload. */
 
 #pragma once
 
@@ -7,5 +7,6 @@
 /* Handles an event of the listening socket `fd`. For the result, see `exchange.h`. */
 int accept_alone(FastPath *self, int fd, PyObject *acceptor);
 
-/* `FastPath.begin`; see `net/reactor.py`. */
+/* `FastPath.accept` and `begin`; see `net/reactor.py`. */
+PyObject *FastPath_accept(FastPath *self, PyObject *args);
 PyObject *FastPath_begin(FastPath *self, PyObject *args);

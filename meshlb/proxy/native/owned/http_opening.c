@@ -1,13 +1,11 @@
 #include "http_opening.h"
 
 #include "../http1_exchange.h"
+#include "../tls_syntax.h"
 
 #include <poll.h>
 #include <structmember.h>
 #include <sys/socket.h>
-
-/* The first byte of a ClientHello's record (RFC 8446 5.1). */
-#define HANDSHAKE_RECORD 0x16
 
 /* The handshake -------------------------------------------------------------------------------- */
 
@@ -89,9 +87,10 @@ join_newcomers(FastPath *self, HttpClient *client)
     if (size <= 0 || hello[0] != HANDSHAKE_RECORD)
         return 0;
     client->has_waited = 1;
+    PyObject *resumes = boolean(offers_ticket((Span){hello, size}));
     int failed = await_turn(self, client) < 0 || sync_reactor(self) < 0 ||
-                 succeeded(PyObject_CallMethod((PyObject *)client->opening, "wait", "Oy#", client,
-                                               hello, (Py_ssize_t)size)) < 0;
+                 succeeded(PyObject_CallMethod(client->opening->newcomers, "join", "OO", client,
+                                               resumes)) < 0;
     return failed ? -1 : 1;
 }
 

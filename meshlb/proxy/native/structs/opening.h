@@ -8,6 +8,7 @@
     F(object, context) \
     F(object, owned) \
     F(object, ration) \
+    F(object, newcomers) \
     F(bool, has_tls) \
     F(float, idle_s) \
     F(float, recheck_s) \
