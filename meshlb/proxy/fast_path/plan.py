@@ -50,7 +50,8 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
     if not route.pools:
         return Plan(conditions=conditions, request=tuple(draft.admit), log=log)
     if names := _soap_names(route.pools[0]):
-        draft.admit.insert(0, Step(Do.READ_SOAP, names))
+        is_first = route.pools[0].rules[0].by is KeySource.SOAP
+        draft.admit.insert(0, Step(Do.READ_SOAP, names, is_first))
     request = (*draft.admit, *draft.request, *draft.count, *_send(context, route))
     if pool is None:  # The response follows the plan of one of the split's versions.
         return Plan(conditions=conditions, request=request, log=log)

@@ -57,6 +57,29 @@ find_http1_client(Client *client, int fd, PyObject *connection)
            (exchange == NULL || GET(exchange, kept, exchange) == Py_None);
 }
 
+/* Keeps the `head` of a request that `awaits_body`. Many SOAP clients send the two apart. */
+static int
+keep_head(FastPath *self, HttpClient *client, Span head)
+{
+    client->progress_at = self->now_s;
+    client->kept_head = PyBytes_FromStringAndSize(head.at, head.size);
+    return client->kept_head == NULL ? -1 : 1;
+}
+
+/* Puts the kept head in front of the `*size` bytes that have been read; 0: for Python. */
+static int
+rejoin_head(FastPath *self, HttpClient *client, ssize_t *size)
+{
+    Span head = span_of(client->kept_head);
+    if (*size <= 0 || *size + head.size > (size_t)READ_BYTES)
+        return 0;
+    memmove(self->in + head.size, self->in, *size);
+    append(self->in, head.at, head.size);
+    *size += (ssize_t)head.size;
+    Py_CLEAR(client->kept_head);
+    return 1;
+}
+
 int
 receive_request(FastPath *self, int fd, PyObject *connection)
 {
@@ -67,6 +90,8 @@ receive_request(FastPath *self, int fd, PyObject *connection)
     ssize_t size = receive_from(connection, self->in);
     if (is_early(size))
         return 1;
+    if (owned != NULL && owned->kept_head != NULL && !rejoin_head(self, owned, &size))
+        return pass_read_to_python(self, connection, size);
     if (size <= 0 && owned != NULL)
         return close_http_client(self, owned, size < 0) < 0 ? -1 : 1;
     Outgoing outgoing;
@@ -77,7 +102,10 @@ receive_request(FastPath *self, int fd, PyObject *connection)
         SET(connection, _is_new, connection, Py_False);
     else if (note_request(self, owned) < 0)
         return -1;
+    outgoing.may_await_body = owned != NULL;
     int done = forward_request(self, &client, &outgoing);
+    if (owned != NULL && outgoing.awaits_body)
+        return keep_head(self, owned, outgoing.head);
     if (done > 0 && outgoing.flight == NULL)
         return answer_by_http1(self, &client, outgoing.unsent);
     if (done <= 0)

@@ -35,7 +35,8 @@ class Do(IntEnum):
     """Leave if the request line contains one of some texts, unless it opens a WebSocket: Python
     sees each response to that but a 101 (texts, `Count`)."""
     READ_SOAP = auto()
-    """Read `Fact.SOAP_ELEMENTS`, or leave if the SOAP Header has not arrived yet (names)."""
+    """Read `Fact.SOAP_ELEMENTS`, or leave if the SOAP Header is incomplete. A head waits for the
+    start of its body if the first rule needs that (names, whether it does)."""
 
     # Change the head of a request or a response.
     SET_TARGET = auto()

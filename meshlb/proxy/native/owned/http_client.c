@@ -27,6 +27,19 @@ make_successor(HttpClient *client)
                                boolean(client->has_waited));
 }
 
+/* Gives the successor of `client` the head that has waited for its body, with its time. */
+static int
+pass_kept_head(FastPath *self, HttpClient *client)
+{
+    PyObject *since = PyFloat_FromDouble(client->progress_at);
+    int result =
+        since == NULL ? -1 : call(self, client->owned.successor, "received", client->kept_head);
+    if (result == 0)
+        SET(connection, _phase_since, client->owned.successor, since);
+    Py_XDECREF(since);
+    return result;
+}
+
 int
 http_client_to_python(FastPath *self, Owned *owned)
 {
@@ -38,6 +51,8 @@ http_client_to_python(FastPath *self, Owned *owned)
         SET(connection, phase, client->owned.successor, FAST_OBJECT);
         Py_SETREF(flight->connection, Py_NewRef(client->owned.successor));
     }
+    if (client->kept_head != NULL)
+        return pass_kept_head(self, client);
     return client->stage == IS_PARTING ? call(self, client->owned.successor, "linger", NULL) : 0;
 }
 
@@ -89,6 +104,7 @@ clear_http_client(Owned *owned)
     Py_CLEAR(client->opening);
     Py_CLEAR(client->address);
     Py_CLEAR(client->ends);
+    Py_CLEAR(client->kept_head);
     Py_CLEAR(client->channel);
 }
 
@@ -127,6 +143,8 @@ http_client_is_due(FastPath *self, Owned *owned, double now)
     HttpClient *client = (HttpClient *)owned;
     if (now < client->check_at)
         return check_owned_at(owned, client->check_at);
+    if (client->kept_head != NULL)
+        return http_client_to_python(self, owned);
     if (client->stage != SPEAKS_HTTP || flight_at(self, client->fd) != NULL ||
         bytes_owed_to(client))
         return http_client_to_python(self, owned);

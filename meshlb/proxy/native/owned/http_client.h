@@ -25,6 +25,7 @@ typedef struct {
     PyObject *ends;      /* The addresses in its PROXY header, or None. */
     PyObject *channel;   /* The `TlsChannel`, which owns `fd`; or NULL. */
     TlsRecords *records; /* Those of `channel`. */
+    PyObject *kept_head; /* That of a request that `awaits_body`; or NULL. */
     double progress_at;
     double check_at; /* When the latest request is checked, or Python gets the handshake. */
     int fd;

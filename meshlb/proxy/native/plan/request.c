@@ -280,7 +280,7 @@ take_request_step(FastPath *self, Passage *passage, PyObject *step)
     case DO_LIMIT_RATE:
         return limit_rate(self, passage, first, second);
     case DO_READ_SOAP:
-        return read_soap_header(self, facts, request, first);
+        return read_soap_header(self, facts, passage->outgoing, first, second == Py_True);
     case DO_LOOK_FOR_ID:
         return look_for_id(self, passage, first, second);
     case DO_CHECK_WITHIN:
@@ -361,6 +361,7 @@ read_outgoing(FastPath *self, const Client *client, Span message, Outgoing *outg
     PyObject *decisions = cache_of(client->context)->decisions;
     Request *request = &outgoing->request;
     request->key = self->key;
+    outgoing->may_await_body = outgoing->awaits_body = 0;
     char *end = read_request(message.at, message.size, self->out, request);
     if (end == NULL || (end = write_cookies_of_host(decisions, request, end)) == NULL)
         return 0;

@@ -50,12 +50,16 @@ pack_elements(Span xml, PyObject *names, char *room, Span *packed)
 }
 
 int
-read_soap_header(FastPath *self, Facts *facts, const Request *request, PyObject *names)
+read_soap_header(FastPath *self, Facts *facts, Outgoing *outgoing, PyObject *names, int is_needed)
 {
+    const Request *request = &outgoing->request;
     Span body = request->body, packed = TEXT(""), xml;
     int done = find_xml(&self->scratch, facts->head, body, request->rest, &xml);
     if (done < 0 || (done && xml.at == NULL))
         return done;
+    outgoing->awaits_body = done && !body.size && is_needed && outgoing->may_await_body;
+    if (outgoing->awaits_body)
+        return 0;
     PyObject *elements = NULL;
     if (done && pack_elements(xml, names, self->scratch.path, &packed))
         elements = PyBytes_FromStringAndSize(packed.at, packed.size);

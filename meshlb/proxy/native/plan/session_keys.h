@@ -8,8 +8,10 @@
 #include "../exchange.h"
 #include "../flights.h"
 
-/* Sets `facts->soap_elements`, for the elements with `names`. */
-int read_soap_header(FastPath *self, Facts *facts, const Request *request, PyObject *names);
+/* Sets `facts->soap_elements`, for the elements with `names`. `is_needed`: no earlier rule can
+ * decide. */
+int read_soap_header(FastPath *self, Facts *facts, Outgoing *outgoing, PyObject *names,
+                     int is_needed);
 
 /* Lets Python pin the session that the response in `received` may begin, by the `steps` of
  * `Plan.learning`. 0 with `flight->claim`: the response waits for the cluster. */

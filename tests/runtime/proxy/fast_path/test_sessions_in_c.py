@@ -101,6 +101,25 @@ async def test_a_known_soap_key_needs_no_python_in_any_message(tmp_path, earlier
         assert ([claim.backend for claim in rig.table.claims], by_python(rig)) == (["s1"] * 2, {})
 
 
+@pytest.mark.parametrize("then", ["body", "large body", "reload", "nothing"])
+async def test_a_head_waits_for_the_body_that_has_its_key(tmp_path, then):
+    listener = 'timeouts.head = "300ms"' * (then == "nothing")
+    async with scripted(tmp_path, "s1", "s2", listener=listener, **BY_SOAP) as rig:
+        _, backend = await warmed_up(rig, post(soap("k"), XML), ok())
+        body = soap("k") + b" " * 70_000 * (then == "large body")
+        client = await rig.exchange(post(body, XML).removesuffix(body))
+        await backend.silent()
+        if then == "nothing":
+            assert (await client.message()).status == 408
+            return
+        if then == "reload":
+            await Scene(rig, tmp_path).change(('name = "web"', 'name = "web"\ncompress = true'))
+        await client.say(body)
+        assert (await backend.message()).body == body
+        await backend.answer(client)
+        assert then != "body" or by_python(rig) == {}
+
+
 async def test_a_repeated_key_is_pinned_again_if_its_pin_has_gone_in_the_meantime(tmp_path):
     async with scripted(tmp_path, **BY_FIELD) as rig:
         client, backend = await rig.asked(get(b"/", b"X-Key: 1"))
