@@ -162,8 +162,7 @@ take_turn(FastPath *self, Flight *flight)
     Client client = {.fd = flight->client_fd,
                      .connection = connection,
                      .context = flight->context,
-                     .address = flight->stream.id ? GET(http2, client, connection)
-                                                  : GET(connection, client, connection)};
+                     .address = flight->facts.peer};
     Waiting waiting = flight->waiting;
     Outgoing outgoing = {.request = {.body = held_body(flight),
                                      .rest = flight->rest,
