@@ -22,6 +22,7 @@ from typing import Final
 
 from meshlb.config.schema import ListenerSettings
 from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.connection_line import ConnectionLine
 from meshlb.core.destinations import destination_of
 from meshlb.core.forward_access import Clearance
 from meshlb.core.protocols.http.connect_repair import with_crlf
@@ -52,6 +53,7 @@ from meshlb.proxy.listeners.forward_rights import ForwardRights, check_addresses
 from meshlb.proxy.logins.password_check import ANONYMOUS, PasswordCheck, Users, users_in
 from meshlb.proxy.logins.route_login import Proof
 from meshlb.proxy.logs.access_line import AccessLine
+from meshlb.proxy.logs.connection_log import line_after
 from meshlb.proxy.routing.route import NOWHERE, Route
 from meshlb.proxy.routing.route_matching import RouteTable
 from meshlb.upstream.backend import Backend, Endpoint
@@ -165,7 +167,7 @@ class ForwardedRequest(RequestState):
         user: the name of the authenticated user.
     """
 
-    __slots__ = ("clearance", "login_proof", "parent", "user")
+    __slots__ = ("_line", "clearance", "login_proof", "parent", "user")
 
     login_proof: Proof
 
@@ -173,6 +175,7 @@ class ForwardedRequest(RequestState):
         """Begin with the next request."""
         super().reset(request, asked_at)
         self.user = ANONYMOUS
+        self._line: AccessLine | None = None
         self.login_proof = ()
         self.parent: Parent | None = None
         self.clearance: Clearance | None = None
@@ -208,12 +211,18 @@ class ForwardedRequest(RequestState):
             address = backend.address
             ip = address.ip if isinstance(address, ResolvedAddress) else address.host
             reached = str(Address(ip, address.port))
-        line = replace(line, target=target, backend=reached, user=self.user)
-        if self.parent is not None and self.parent.settings.pool is not None:
-            return line
-        return replace(
-            line, key=None, pin=None, moved_from=""
-        )  # `explain` takes client and target.
+        line.target, line.backend, line.user = target, reached, self.user
+        if self.parent is None or self.parent.settings.pool is None:
+            line.key, line.pin, line.moved_from = None, None, ""  # `explain` takes no key.
+        self._line = line
+        return line
+
+    def tunnel_line(self, backend: Backend, *, is_websocket: bool) -> ConnectionLine | None:
+        """Do as in `RequestState`, from the line of the request if that has been made."""
+        if self._line is None or self._context.recorder.access_log is None:
+            return super().tunnel_line(backend, is_websocket=is_websocket)
+        line = line_after(self._line, is_websocket=is_websocket, received_bytes=self.received_bytes)
+        return line._replace(sent_bytes=self.sent_bytes) if self.sent_bytes else line
 
 
 class ForwardExchange(Exchange):

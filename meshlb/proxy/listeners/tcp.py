@@ -14,6 +14,7 @@ from meshlb.core.affinity.split import Split
 from meshlb.core.connection_line import ConnectionLine, EndedBy
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import Cause, UpstreamError
+from meshlb.net.ration import Stage
 from meshlb.net.reactor import end_failed
 from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.to_clients import client_at
@@ -105,14 +106,18 @@ class TcpClient(ReactorStream):
             return
         decision = self._decision = pool.chooser.route(None, self._client, context.table_now)
         if decision.proposal is None:
-            self.claimed()
+            self._follow_decision()
         else:
             self.open(0)
             pool.connector.claim_soon(decision, self)
 
     def claimed(self) -> None:
-        """Connect as `_decision` says, which needs no claim or has had its first one."""
-        if not (self.closed or self._connect_in_c()):
+        """Connect after the first claim, but in turns: a crowd's claims are decided together."""
+        if not (self.closed or self._reactor.ration.try_now(self._follow_decision, Stage.ADMITTED)):
+            self._start_task()
+
+    def _follow_decision(self) -> None:
+        if not self._connect_in_c():
             self._start_task()
 
     def _connect_in_c(self) -> bool:

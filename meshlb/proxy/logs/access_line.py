@@ -45,7 +45,7 @@ _BY_COUNT: Final = (b"", b'"kept"', b'"new"', b'"new"')
 """The `pin` of a request that the C code has carried, by the `Count` of its session."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)  # A frozen one takes three times the bytecodes to make.
 class AccessLine:
     """A finished request and its response.
 
@@ -113,7 +113,7 @@ class AccessLine:
 
 def as_json(line: AccessLine) -> bytes:
     """Return `line` as a JSON object on a line of its own."""
-    at = datetime.fromtimestamp(line.at, UTC).isoformat(timespec="milliseconds")
+    at = iso_time(line.at)
     fields = {
         "at": at,
         "listener": line.listener,
@@ -204,6 +204,12 @@ def _json_text(text: str | bytes | None) -> bytes:
 @lru_cache(SECONDS_KEPT)
 def _iso_second(at_s: int) -> bytes:
     return f"{datetime.fromtimestamp(at_s, UTC):%Y-%m-%dT%H:%M:%S}".encode()
+
+
+def iso_time(at: float) -> str:
+    """Return a time, in seconds since 1970, as the JSON format has it."""
+    seconds, microseconds = divmod(round(at * 1e6), 1_000_000)
+    return f"{_iso_second(seconds).decode()}.{microseconds // 1_000:03}+00:00"
 
 
 def json_template(listener: str, route: str, pool: str | None, *, has_user: bool) -> Template:

@@ -10,7 +10,6 @@ JSON has the keys of requests only inside `request`, and in the combined format 
 import json
 import math
 import time
-from datetime import UTC, datetime
 from typing import Any, Final
 
 from meshlb.config.schema.tracing import LogFilterSettings
@@ -23,6 +22,7 @@ from meshlb.proxy.logs.access_line import (
     combined_second,
     combined_word,
     escaped,
+    iso_time,
 )
 from meshlb.proxy.logs.access_log import AccessLog
 from meshlb.proxy.logs.reasons import cause_of
@@ -176,7 +176,7 @@ def _word(value: object) -> bytes:
 def _fields(line: ConnectionLine, listener: str, at: float) -> dict[str, Any]:
     request, error = line.request, _error_of(line)
     fields: dict[str, Any] = {
-        "at": datetime.fromtimestamp(at, UTC).isoformat(timespec="milliseconds"),
+        "at": iso_time(at),
         "listener": listener,
         "client": line.client,
         "event": "connection_end" if request is None else "tunnel_end",

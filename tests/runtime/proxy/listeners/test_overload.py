@@ -120,7 +120,9 @@ async def test_a_tcp_client_that_has_only_finished_sending_keeps_its_place(tmp_p
 
 
 async def test_a_connection_to_a_backend_waits_for_its_turn_outside_its_time_out(tmp_path, busy):
-    async with scripted(tmp_path, protocol="tcp", pool='connect_timeout = "1s"') as rig:
+    """A client that needs no claim may connect in the turn in which it is admitted."""
+    pool = 'connect_timeout = "1s"\nsticky = [{ by = "source-ip" }]'
+    async with scripted(tmp_path, protocol="tcp", pool=pool) as rig:
         async with busy(rig):
             await rig.exchange(b"all")
             await eventually(lambda: rig.tally.waiting == 1)
