@@ -27,7 +27,7 @@ HOOKED_PARTS = (
     *("http1_syntax.c", "python_objects.c", "http2/hpack_syntax.c", "http2/syntax.c"),
     "http2/control.c",
     *("plan/facts.c", "plan/paths.c", "plan/rate_limits.c", "plan/text_syntax.c"),
-    "plan/soap_syntax.c",
+    *("plan/soap_syntax.c", "tls_syntax.c"),
 )
 HOOK_SOURCES = (HOOKS.with_name("hooks.c"), *(NATIVE / name for name in HOOKED_PARTS))
 
