@@ -147,6 +147,10 @@ class FastPath(Protocol):
         """Own a tunnel whose sockets are both watched for `READ`; see `tunnel.owned_tunnels`."""
         ...
 
+    def check(self, fd: int, now: float, /) -> float:
+        """Leave the client's exchanges whose time-outs are due; return when to check the others."""
+        ...
+
 
 class Reactor:
     """Owns the epoll descriptor, the timer wheel, the ration and a pipe; `close` releases them.
@@ -204,6 +208,11 @@ class Reactor:
         """Let the handler of `fd` continue the exchange that is in progress on the fast path."""
         assert self._fast_path is not None
         self._fast_path.leave(fd)
+
+    def check_fast_path(self, fd: int, now: float) -> float:
+        """Check the exchanges of the client at `fd` on the fast path; see `FastPath.check`."""
+        assert self._fast_path is not None
+        return self._fast_path.check(fd, now)
 
     def __len__(self) -> int:
         """Return the number of registered descriptors."""

@@ -240,9 +240,13 @@ class ReactorStream:
             return False
         if sent == len(chunk):
             return True
-        self.backlog = bytearray(memoryview(chunk)[sent:])
-        self._watch_writing(True)
+        self.begin_backlog(memoryview(chunk)[sent:])
         return False
+
+    def begin_backlog(self, unsent: bytes | memoryview) -> None:
+        """Keep `unsent`, which the kernel has not taken, until the socket is writable."""
+        self.backlog = bytearray(unsent)
+        self._watch_writing(True)
 
     def stop_writing(self) -> None:
         """Forget the backlog, as nothing that is sent from now on can arrive."""

@@ -207,7 +207,9 @@ def check_response(chunk: bytes, cut: int = 0, *, is_head: bool = False) -> bool
     end = find_response_end(chunk)
     method = b"HEAD" if is_head else b"GET"
     response = ResponseParser().parse(chunk[:end], method=method)
-    body = chunk[end:]
+    body, kind = chunk[end:], response.body.kind
+    if kind is BodyKind.CLOSE:
+        response = response.in_chunks
     head = response.line + response.forward + (b"" if response.is_dated else date_line(AT_S))
     assert forward == b"%b\r\n%b" % (head, body)
     assert last[0] == b"%bConnection: close\r\n\r\n%b" % (head, body)
@@ -222,9 +224,11 @@ def check_response(chunk: bytes, cut: int = 0, *, is_head: bool = False) -> bool
     assert may_begin_login == response.may_begin_login
     assert response.keep_alive is not bool(closes)
     assert not response.is_noteworthy
-    assert is_chunked == (response.body.kind is BodyKind.CHUNKED)
+    assert is_chunked == (kind is BodyKind.CHUNKED)
     if is_chunked:
         check_chunks(body, left_bytes, is_over=is_over, is_response=True)
+    elif kind is BodyKind.CLOSE:
+        assert (is_over, left_bytes) == (False, 0)
     else:
         assert is_over == (not left_bytes)
         assert len(body) + left_bytes == response.body.length
@@ -258,6 +262,7 @@ def seeds() -> Iterator[bytes]:
         yield b"\xff\0" + SWITCH.replace(b"Sec-", line + b"Sec-")
         yield b"\xff\0" + RESPONSE + line + b"Content-Length: 2\r\n\r\nhi"
     yield b"\xff\0" + RESPONSE + b"Content-Length: 2\r\n\r\nhi"
+    yield b"\xff\0" + RESPONSE + b"\r\nhi"
     yield b"\xff\0" + RESPONSE + b"Transfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n"
     yield b"\xff\0" + RESPONSE.replace(b"200 OK", b"304 Not Modified") + b"\r\n"
     yield b"\xff\0" + RESPONSE.replace(b"1.1", b"1.0") + b"Content-Length: 2\r\n\r\nhi"

@@ -4,6 +4,7 @@ from typing import NamedTuple
 
 from meshlb.proxy.decision_cache.decisions import KnownSession
 from meshlb.proxy.exchange.claims_in_c import AwaitedClaim
+from meshlb.proxy.rewriting.body_changes import ChangedBody
 from meshlb.proxy.routing.route import Route
 from meshlb.upstream.connections.http1 import BegunResponse, Upstream
 from meshlb.upstream.queueing import QueuedRequest
@@ -54,3 +55,9 @@ class BegunExchange(NamedTuple):
     """The waits for claims that are over."""
     awaits_first_event: bool
     """Whether the response is an event stream that may still issue a session id."""
+    is_overdue: bool
+    """Whether it has been counted as keeping its client waiting."""
+    is_stalled: bool
+    """Whether `unsent` has been waiting for room."""
+    compressor: ChangedBody | None
+    """The change that the rest of a response needs, if that has begun."""

@@ -62,7 +62,7 @@ from meshlb.proxy.rewriting.body_changes import ChangedBody
 from meshlb.proxy.route_parts.own_answer import OwnAnswer
 from meshlb.proxy.routing.route import Route
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.connections.http1 import ResponseReceiver, Upstream
+from meshlb.upstream.connections.http1 import BegunResponse, ResponseReceiver, Upstream
 from meshlb.upstream.connections.pending import PendingConnection
 from meshlb.upstream.connections.reuse import (
     ANNOUNCED_MAX,
@@ -318,7 +318,7 @@ class Exchange(ResponseReceiver):
         """Take over `request` from the fast path, which has usually sent it to a backend."""
         state, session, upstream = self.state, begun.session, begun.upstream
         state.reset(request, begun.asked_at)
-        state.received_bytes = begun.body_bytes
+        state.received_bytes, state.is_overdue = begun.body_bytes, begun.is_overdue
         state.take_over(request, begun.route, request_id=begun.request_id, user=begun.user)
         waits = Waits(pin_s=begun.pin_s, queue_s=begun.queue_s, connect_s=begun.connect_s)
         state.take_over_record(session, begun.traceparent, waits)
@@ -342,19 +342,31 @@ class Exchange(ResponseReceiver):
         self.learns = state.connector.learns or bool(state.route.filters.wants_retry)
         self.upstream = upstream
         self._changed_body, self.wants_plain_body = None, not self.takes_chunks
-        # Once a response has begun, the client gets the rest of it unchanged, too.
         if begun.response is None and state.route.filters.change_body:
             self._change_body(request, upstream)
         upstream.resume(self, begun_in=begun.batch)
         self._resume_learning(begun, upstream)
         if begun.response is not None:
-            state.answer_has_begun(begun.response)
-            upstream.resume_response(begun.response, wants_plain_body=self.wants_plain_body)
-            is_flowing = not begun.unsent or self.connection.send(begun.unsent)
-            if not (self._read_ahead(None, is_flowing=is_flowing) or self.closed):
-                upstream.pause()
+            self._resume_response(begun, begun.response, upstream)
         elif begun.unsent and not upstream.send(begun.unsent):
             self.connection.watch_reading(False)
+
+    def _resume_response(
+        self, begun: BegunExchange, response: BegunResponse, upstream: Upstream
+    ) -> None:
+        """Continue with a response that the fast path has begun, and perhaps read to its end."""
+        self._changed_body = None if response.is_over else begun.compressor
+        self.wants_plain_body |= self._changed_body is not None
+        self.state.answer_has_begun(response)
+        upstream.resume_response(response, wants_plain_body=self.wants_plain_body)
+        is_flowing = self.connection.send(begun.unsent) if begun.unsent else not begun.is_stalled
+        if response.is_over:
+            self.response_ended(upstream, reusable=response.keep_alive)
+            return
+        if not response.is_events:
+            is_flowing = self._read_ahead(None, is_flowing=is_flowing)
+        if not (is_flowing or self.closed):
+            upstream.pause()
 
     def _resume_learning(self, begun: BegunExchange, upstream: Upstream) -> None:
         """Continue to wait for the session that the response begins, or may begin."""
@@ -503,7 +515,7 @@ class Exchange(ResponseReceiver):
         """Read ahead of the client, if a filter asks for that. Return False to pause the backend.
 
         Args:
-            response: None if the fast path has begun it, which leaves streams to Python.
+            response: None if the fast path has begun it, which knows that it is not a stream.
             is_flowing: the client takes more at once.
         """
         state, upstream = self.state, self.upstream

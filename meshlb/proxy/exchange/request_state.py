@@ -147,7 +147,6 @@ class RequestState:
         "_context",
         "_described",
         "_facts",
-        "_is_overdue",
         "_secure",
         "_tried",
         "answered_at",
@@ -160,6 +159,7 @@ class RequestState:
         "failed_backend",
         "failed_pools",
         "forwarded_at",
+        "is_overdue",
         "known_variables",
         "phase",
         "pinned_to",
@@ -201,7 +201,7 @@ class RequestState:
         self.failed_backend = self.reason = self.pinned_to = ""
         self.error: Cause | None = None
         self.ending: Reason | None = None
-        self._is_overdue = False
+        self.is_overdue = False
         self.waits: Waits | None = None
         self.trace: TraceParent | None = None
         self._tried: tuple[str, ...] = ()
@@ -466,8 +466,8 @@ class RequestState:
 
     def count_overdue(self, reason: Reason, backend: Backend | None) -> None:
         """Count, once, that the client is kept waiting; the request's end is counted as well."""
-        if not self._is_overdue:
-            self._is_overdue = True
+        if not self.is_overdue:
+            self.is_overdue = True
             self._count(reason, backend)
 
     def outcome(self) -> VisitOutcome:

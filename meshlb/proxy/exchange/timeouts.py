@@ -1,7 +1,8 @@
 """Decides when an exchange has made no progress for too long, and which side is to blame.
 
 The client's connection has the timer, and calls these functions. They keep no state, so a request
-that is answered in time pays nothing for them.
+that is answered in time pays nothing for them. The C code keeps an exchange until `due_at`, whose
+numbers it has from the `Plan`; see `native/timeouts.h`.
 """
 
 import math
@@ -10,7 +11,8 @@ from typing import Protocol
 from meshlb.errors import Cause, DownstreamError, UpstreamError
 from meshlb.outcomes import SILENT_S, WAITED_S, Reason
 from meshlb.proxy.buffers.never_buffered import expects_stream
-from meshlb.proxy.context.listener_context import recheck_s_of
+from meshlb.proxy.context.listener_context import ListenerContext, recheck_s_of
+from meshlb.proxy.decision_cache.decisions import KnownSession
 from meshlb.proxy.exchange.buffered_response import BufferedResponse
 from meshlb.proxy.exchange.interface import RunningExchange
 from meshlb.proxy.exchange.request_state import (
@@ -21,6 +23,9 @@ from meshlb.proxy.exchange.request_state import (
     AWAITING_UPLOAD,
     DECIDING,
 )
+from meshlb.proxy.logs.request_counts import place_of
+from meshlb.proxy.routing.route import Route
+from meshlb.tunnel.registry import RENEWALS_PER_TTL
 from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.outcome import FAILED, VisitOutcome
 
@@ -94,6 +99,26 @@ def keep_up(exchange: TimedExchange, now: float) -> None:
     if _kept_waiting_s(exchange, now) >= SILENT_S:
         reason = Reason.BODY_STALLED if exchange.is_answering() else Reason.STILL_WAITING
         exchange.state.count_overdue(reason, None if upstream is None else upstream.backend)
+
+
+def renew_in_flight(
+    context: ListenerContext, route: Route, session: KnownSession, now: float
+) -> float:
+    """Renew the session of an exchange in the C code, and return by when to do that again."""
+    pool, decision = route.pools[0], session.decision
+    pool.chooser.renew(decision, now + context.table_ahead_s)
+    if decision.minted and decision.pin is None:
+        return now  # A new cookie gets its pin from one of the next calls.
+    return now + pool.needs.shortest_ttl_s / RENEWALS_PER_TTL
+
+
+def count_silence(
+    context: ListenerContext, route: Route, session: KnownSession, head: bytes, is_answering: bool
+) -> None:
+    """Count an exchange in the C code whose backend has sent nothing for `SILENT_S`."""
+    if not (is_answering and expects_stream(context.heads.parser.parse(head))):
+        reason = Reason.BODY_STALLED if is_answering else Reason.STILL_WAITING
+        context.listener_counters.count(reason, place_of(route.pool, session.backend, route.name))
 
 
 def plan_check(exchange: TimedExchange, now: float) -> None:

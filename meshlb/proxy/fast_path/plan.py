@@ -61,6 +61,9 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
         response=(*_look_at_response(pool), *draft.inspect, *draft.response),
         learning=tuple(_look_for_session(pool)),
         switching=(*_look_at_switch(pool), *draft.switch),
+        response_s=pool.settings.response_timeout_s,
+        idle_s=context.settings.timeouts.idle_s,
+        recheck_s=min(context.recheck_s, recheck_s_of(pool.needs)),
         log=log,
     )
 

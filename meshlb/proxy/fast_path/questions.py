@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from meshlb.core.protocols.http.forwarded import TELL_OF_TLS, ClientFacts
+from meshlb.core.protocols.http.framing import CLOSE
 from meshlb.core.protocols.http.paths import compared_path
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.soap import with_soap_header
@@ -21,6 +22,7 @@ from meshlb.proxy.decision_cache.repeated_answers import (
     shows_request_id,
 )
 from meshlb.proxy.exchange.request_state import RequestState
+from meshlb.proxy.logs.request_counts import Latest
 from meshlb.proxy.plans.facts import (
     FINGERPRINT,
     Fact,
@@ -35,6 +37,7 @@ from meshlb.proxy.route_parts.plan_draft import ALWAYS, ONCE, Decided
 from meshlb.proxy.routing.route import Route
 from meshlb.proxy.routing.route_matching import hindrance
 from meshlb.records import dataclass
+from meshlb.upstream.backend import Backend
 from meshlb.upstream.waits import Waits
 
 UPGRADE_LOGGED_S: Final = 1.0
@@ -197,10 +200,17 @@ def response_head(
     state.take_over(request, route, request_id=request_id, user=user)
     state.decision, backend = session.decision, session.backend
     response = context.heads.response_parser.parse(received_head, method=request.method)
+    if response.body.kind is CLOSE:
+        response = response.in_chunks
     if is_whole and (changed := route.filters.changed_body(request, backend.address)) is not None:
         response, body = changed.begin(response, body)
     response, added = state.head_for_client(response, body, session)
     return response.status, response.line + response.forward + added, body
+
+
+def begin_counts(context: ListenerContext, route: Route, backend: Backend) -> Latest:
+    """Return where the C code counts the requests of `backend`, which has had none so far."""
+    return context.recorder.requests.begin(route.pool, backend)
 
 
 def end_sampled(

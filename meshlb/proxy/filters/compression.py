@@ -9,9 +9,9 @@ import importlib.util
 import re
 import zlib
 from collections.abc import Callable, Mapping
-from functools import cache
+from functools import cache, partial
 from types import MappingProxyType
-from typing import Any, Final, Self
+from typing import Any, Final, NamedTuple, Self
 
 from meshlb.bounded import Memo
 from meshlb.config.schema import RouteSettings
@@ -21,7 +21,12 @@ from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.model import Address
 from meshlb.proxy.filters.filter import Filter
 from meshlb.proxy.plans.steps import Do, Step
-from meshlb.proxy.rewriting.body_changes import BodyChange, ChangedBody
+from meshlb.proxy.rewriting.body_changes import (
+    BODY_FIELDS,
+    DECIDING_FIELDS,
+    BodyChange,
+    ChangedBody,
+)
 from meshlb.proxy.route_parts.plan_draft import PlanDraft
 from meshlb.proxy.route_parts.route_source import RouteSource, has_backends
 from meshlb.records import dataclass
@@ -46,9 +51,6 @@ _gains = re.compile(
 ).match
 """Matches media types that compress well."""
 
-GAINS: Final[Memo[bool]] = Memo()
-"""Caches whether a media type compresses well. The fast path reads it, too."""
-
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Compression(Filter):
@@ -69,7 +71,7 @@ class Compression(Filter):
         return CompressedResponse(coding, takes_chunks=request.minor == 1)
 
     def plan(self, draft: PlanDraft) -> None:
-        draft.inspect.append(Step(Do.ASK_IF_COMPRESSIBLE))
+        draft.inspect.append(Step(Do.COMPRESS, _codings, (DECIDING_FIELDS, BODY_FIELDS)))
 
     def explain(self) -> str:
         return "compresses responses"
@@ -116,6 +118,15 @@ def to_zstd(*, is_held: bool) -> CompressorOutput:
     return CompressorOutput(made, zstandard.COMPRESSOBJ_FLUSH_BLOCK, is_held=is_held)
 
 
+def _pack(coding: bytes, body: bytes) -> bytes:
+    """Compress a whole `body`. One call of gzip's library saves a quarter of the time."""
+    if coding == b"gzip":
+        packed: bytes = _library(GZIP_LIBRARY).compress(body, LEVEL, 16 + zlib.MAX_WBITS)
+        return packed
+    change = CODINGS[coding](is_held=True)
+    return change.feed(body) + change.rest()
+
+
 CODINGS: Final[Mapping[bytes, Callable[..., BodyChange]]] = MappingProxyType(
     {**({b"zstd": to_zstd} if importlib.util.find_spec("zstandard") else {}), b"gzip": to_gzip}
 )
@@ -153,25 +164,75 @@ class CompressedResponse(ChangedBody):
         super().__init__(takes_chunks=takes_chunks)
         self._coding = coding
 
+    @classmethod
+    def behind_head(cls, coding: bytes, has_length: bool, takes_chunks: bool) -> Self:
+        """Return the compressor for a response whose head the C code has written."""
+        made = cls(coding, takes_chunks=takes_chunks)
+        made._change, made._is_framed = CODINGS[coding](is_held=has_length), takes_chunks
+        return made
+
+    def pass_on(self, piece: bytes, is_last: bool) -> bytes:
+        """Return what the client gets for `piece`; the C code calls this."""
+        return self._changed(piece) + self.rest() if is_last else self._changed(piece)
+
     def _look_at(self, response: ResponseHead, found: Found) -> tuple[bytes, BodyChange | None]:
-        kind = found.get(b"content-type", [b""])[0]
-        gains = GAINS.get(kind)
-        if gains is None:
-            gains = _gains(kind) is not None
-            GAINS.keep(kind, gains)
-        if not gains or response.status not in STATUSES or b"content-encoding" in found:
-            return b"", None
         size_bytes = response.body.length
-        if 0 <= size_bytes < LEAST_BYTES or b"no-transform" in _items_of(found, b"cache-control"):
+        if 0 <= size_bytes < LEAST_BYTES:
             return b"", None
-        varies = {b"*", b"accept-encoding"}.isdisjoint(_items_of(found, b"vary"))
-        added = b"Vary: Accept-Encoding\r\n" if varies else b""
-        if not self._coding:
+        added = _added_lines(response.status, found, self._coding)
+        if not (added and self._coding):
             return added, None
         if tag := found.get(b"etag"):
             added += b"ETag: %b%b\r\n" % (b"" if tag[0].startswith(b"W/") else b"W/", tag[0])
-        change = CODINGS[self._coding](is_held=size_bytes >= 0)
-        return b"Content-Encoding: %b\r\n%b" % (self._coding, added), change
+        return added, CODINGS[self._coding](is_held=size_bytes >= 0)
+
+
+class ResponseCoding(NamedTuple):
+    """What happens to a response that is long enough. The C code reads the fields in this order."""
+
+    lines: bytes
+    """The lines that go in front of all others."""
+    pack: Callable[[bytes], bytes] | None
+    """Compresses a whole body; None: this client gets it unchanged."""
+    begin: Callable[[bool, bool], CompressedResponse]
+    """See `CompressedResponse.behind_head`."""
+
+
+class ResponseCodings(Memo[ResponseCoding | None]):
+    """The decisions for the C code; None: a response stays as it is.
+
+    A key has the status, the request's `Accept-Encoding`, and a line for each of `DECIDING_FIELDS`.
+    """
+
+    def __missing__(self, key: bytes) -> ResponseCoding | None:
+        accepted, *lines = key[3:].split(b"\n")
+        found: dict[bytes, list[bytes]] = {}
+        for line in lines:
+            name, _, value = line.partition(b":")
+            found.setdefault(name.lower(), []).append(value.strip(b" "))
+        coding, decided = chosen(accepted), None
+        if added := _added_lines(int(key[:3]), found, coding):
+            pack = partial(_pack, coding) if coding else None
+            decided = ResponseCoding(added, pack, partial(CompressedResponse.behind_head, coding))
+        self.keep(key, decided)
+        return decided
+
+
+_codings: Final = ResponseCodings()
+
+
+def _added_lines(status: int, found: Found, coding: bytes) -> bytes:
+    """Return `Content-Encoding` and `Vary` for a long response; nothing if it stays as it is."""
+    if (
+        status not in STATUSES
+        or not _gains(found.get(b"content-type", [b""])[0])
+        or b"content-encoding" in found
+        or b"no-transform" in _items_of(found, b"cache-control")
+    ):
+        return b""
+    varies = {b"*", b"accept-encoding"}.isdisjoint(_items_of(found, b"vary"))
+    added = b"Vary: Accept-Encoding\r\n" if varies else b""
+    return b"Content-Encoding: %b\r\n%b" % (coding, added) if coding else added
 
 
 def _items_of(found: Found, name: bytes) -> list[bytes]:

@@ -163,7 +163,11 @@ class Http1Connection(ReactorStream, ClientConnection):
     def check_deadline(self, now: float) -> float | None:
         """Act on time-outs; see `TimeoutSettings`."""
         self.cancel_check()
-        self._leave_fast_path()
+        if self.phase is FAST:
+            again_at = self._reactor.check_fast_path(self.fd, now)
+            if self.phase is FAST:
+                self.check_by(again_at)
+                return None
         if not self.closed:
             self._check_progress(now)
         if not self.closed:
@@ -229,6 +233,11 @@ class Http1Connection(ReactorStream, ClientConnection):
             self._asked, self._buffer = begun.head, bytes(begun.kept_body or b"")
             self._expect_body(request)
             begun = begun._replace(body_bytes=0, kept_body=None)
+        if begun.is_stalled and begun.upstream is not None:
+            # The kernel might take the bytes by now, and a time-out would blame the wrong side.
+            (self if begun.response else begun.upstream).begin_backlog(begun.unsent)
+            self.watch_reading(begun.response is not None)
+            begun = begun._replace(unsent=b"")
         self.exchange.resume(request, begun)
 
     def send_rest(self, rest: bytes) -> None:

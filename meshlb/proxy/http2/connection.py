@@ -170,10 +170,13 @@ class Http2Connection(ReactorStream):
     def check_deadline(self, now: float) -> float | None:
         """Act on the time-outs of each request, and of a client without one."""
         self.cancel_check()
+        flights_at = math.inf
+        if self.session.lent_streams:
+            flights_at = self._reactor.check_fast_path(self.fd, now)
         self._look_at_download()
         if now >= self._idle_at and not self.closed and self.owed_bytes:
             self.abort()  # The kernel would keep them for a client that reads nothing.
-        for stream in self.streams:
+        for stream in self._python_streams:
             keep_up(stream.exchange, now)
             if not stream.closed and now >= stream.due_at():
                 stream.time_out()
@@ -189,7 +192,8 @@ class Http2Connection(ReactorStream):
         if now >= self._idle_at and self.session.is_idle:
             self.drain()
         self._departure.go_on(self, now)
-        due = (self._idle_at, self._head_due_at, *(stream.due_at() for stream in self.streams))
+        due = [self._idle_at, self._head_due_at, flights_at]
+        due += [stream.due_at() for stream in self._python_streams]
         self.check_by(min([now + self.context.recheck_s, *(at for at in due if at > now)]))
         return None
 
@@ -211,6 +215,10 @@ class Http2Connection(ReactorStream):
     def streams(self) -> list[Http2Stream]:
         """The current streams, as a copy, because some may end during an iteration."""
         self._leave_fast_path()
+        return self._python_streams
+
+    @property
+    def _python_streams(self) -> list[Http2Stream]:
         return cast("list[Http2Stream]", list(self.session.streams.values()))
 
     # The fast path

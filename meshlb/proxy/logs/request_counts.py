@@ -90,7 +90,7 @@ class RequestCounts:
         status, asked_at, answered_at, over_at, up_bytes, down_bytes, _ = outcome
         latest = None if backend is None else self.latest.get(backend.whole)
         if latest is None:
-            latest = self._begin(pool, backend)
+            latest = self.begin(pool, backend)
         if served_on is not None:
             latest.served[served_on] += 1
         took_s = over_at - asked_at
@@ -103,7 +103,8 @@ class RequestCounts:
             if len(latest.ended) == ENDED_MAX:
                 self.take(latest)
 
-    def _begin(self, pool: Pool | None, backend: Backend | None) -> Latest:
+    def begin(self, pool: Pool | None, backend: Backend | None) -> Latest:
+        """Return the item of `latest` for `backend`, and add it if there is none."""
         name = name_of(pool, backend)
         # All destinations of a forward proxy share one name, and so one item.
         key = name if backend is None or name == name_of(None, None) else backend.whole

@@ -1,5 +1,6 @@
 #include "event_loop.h"
 
+#include "back_pressure.h"
 #include "backend/http2_responses.h"
 #include "backend/requests.h"
 #include "backend/responses.h"
@@ -18,6 +19,7 @@
 #include "python_objects.h"
 #include "sockets.h"
 #include "span.h"
+#include "timeouts.h"
 #include "tls.h"
 #include "tunnel.h"
 #include "websocket.h"
@@ -162,6 +164,20 @@ receive_response(FastPath *self, Flight *flight)
     return failed ? -1 : 1;
 }
 
+/* Handles an event of an `Http2Connection`. For the result, see `exchange.h`. */
+static int
+take_http2_event(FastPath *self, int fd, uint32_t mask, PyObject *connection)
+{
+    if (mask & ~(uint32_t)(EPOLLIN | EPOLLOUT))
+        return 0;
+    if (mask & EPOLLOUT &&
+        (call(self, connection, "flush", NULL) < 0 || continue_stalled_streams(self, fd) < 0))
+        return -1;
+    if (!(mask & EPOLLIN) || GET(stream, closed, connection) != Py_False)
+        return 1;
+    return receive_frames(self, fd, connection);
+}
+
 /* Handles an event in place of `handler`. For the result, see `exchange.h`. */
 static int
 take_event(FastPath *self, int fd, uint32_t mask, PyObject *handler)
@@ -174,13 +190,17 @@ take_event(FastPath *self, int fd, uint32_t mask, PyObject *handler)
     if (kind == Acceptor_class)
         return accept_alone(self, fd, owner);
     if (kind == http2_class)
-        return mask == EPOLLIN ? receive_frames(self, fd, owner) : 0;
+        return take_http2_event(self, fd, mask, owner);
     if (kind == shared_class)
         return mask == EPOLLIN ? receive_backend_frames(self, fd, owner) : 0;
     Flight *flight = flight_at(self, fd);
     if (flight != NULL && !is_sent(flight) && fd == flight->upstream_fd)
         return take_writable(self, flight, mask);
+    if (flight != NULL && is_stalled(flight))
+        return take_stalled_event(self, flight, fd, mask);
     if (flight != NULL) {
+        if (fd == flight->upstream_fd && flight->claim == NULL)
+            mask &= ~(uint32_t)EPOLLHUP; /* A Unix socket reports that with its last bytes. */
         int awaited_fd = flight->rest.is_over ? flight->upstream_fd : flight->client_fd;
         if (fd != awaited_fd || mask != EPOLLIN)
             return resume_python(self, flight);
@@ -396,6 +416,7 @@ static PyMethodDef FastPath_methods[] = {
     {"connect", (PyCFunction)FastPath_connect, METH_VARARGS, NULL},
     {"relay", (PyCFunction)FastPath_relay, METH_VARARGS, NULL},
     {"_after_claim", (PyCFunction)FastPath_after_claim, METH_VARARGS, NULL},
+    {"check", (PyCFunction)FastPath_check, METH_VARARGS, NULL},
     {"_after_queue", (PyCFunction)FastPath_after_queue, METH_O, NULL},
     {NULL, NULL, 0, NULL},
 };

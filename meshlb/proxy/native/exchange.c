@@ -4,6 +4,14 @@
 #include "sockets.h"
 
 int
+may_add_to_backlog(PyObject *connection)
+{
+    PyObject *backlog = struct_in(&connection) != NULL ? Py_None : GET(stream, backlog, connection);
+    return backlog == Py_None || ((PyObject *)Py_TYPE(connection) == http2_class &&
+                                  PyByteArray_GET_SIZE(backlog) < UNREAD_BYTES_MAX / 2);
+}
+
+int
 find_client(Client *client, int fd, PyObject *connection, PyObject *context, PyObject *address,
             PyObject *secure)
 {
@@ -11,7 +19,7 @@ find_client(Client *client, int fd, PyObject *connection, PyObject *context, PyO
     return cache_of(context)->takes_plans && !clients_of(context)->draining &&
            !clients_of(context)->parking &&
            (struct_in(&connection) != NULL ||
-            (GET(stream, backlog, connection) == Py_None && is_usable(connection)));
+            (may_add_to_backlog(connection) && is_usable(connection)));
 }
 
 Flight *

@@ -18,6 +18,9 @@ typedef struct {
     int is_secure;
 } Client;
 
+/* Returns whether a client has no backlog, or speaks HTTP/2 and has one far below its limit. */
+int may_add_to_backlog(PyObject *connection);
+
 /* Fills `client`; 0 if the listener has no use for the fast path now, or not with this client. */
 int find_client(Client *client, int fd, PyObject *connection, PyObject *context, PyObject *address,
                 PyObject *secure);

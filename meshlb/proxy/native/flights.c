@@ -76,7 +76,7 @@ begin_flight(FastPath *self, int client_fd, Span head)
     Flight *flight = self->unused, *earlier = self->flights[client_fd];
     self->unused = flight->next;
     *flight = (Flight){.asked_at = self->now_s,
-                       .uploaded_at = self->now_s,
+                       .progress_at = self->now_s,
                        .client_fd = client_fd,
                        .upstream_fd = -1,
                        .head = flight->head,
@@ -99,6 +99,46 @@ attach_upstream(FastPath *self, Flight *flight, PyObject *upstream, int upstream
     flight->batch = self->batch;
     flight->sibling = self->flights[upstream_fd];
     self->flights[upstream_fd] = flight;
+}
+
+static void
+forget_stall(FastPath *self, Flight *flight)
+{
+    assert(is_stalled(flight) && self->stalled_flights > 0);
+    PyMem_Free(flight->stall.memory);
+    flight->stall = (Stall){0};
+    self->stalled_flights--;
+}
+
+int
+watch_for(FastPath *self, int fd, uint32_t events)
+{
+    struct epoll_event event = {events, {.u64 = 0}};
+    event.data.fd = fd;
+    if (epoll_ctl(self->epoll_fd, EPOLL_CTL_MOD, fd, &event) == 0)
+        return 0;
+    PyErr_SetFromErrno(PyExc_OSError);
+    return -1;
+}
+
+int
+watch_stalled_client(FastPath *self, const Flight *flight)
+{
+    assert(is_stalled(flight));
+    if (flight->stream.id)
+        return 0;
+    return watch_for(self, flight->client_fd,
+                     flight->is_answering ? READABLE | EPOLLOUT : EPOLLRDHUP);
+}
+
+int
+end_stall(FastPath *self, Flight *flight)
+{
+    int has_changed_backend = flight->stall.has_changed_backend;
+    forget_stall(self, flight);
+    if (has_changed_backend && watch_for(self, flight->upstream_fd, READABLE) < 0)
+        return -1;
+    return flight->stream.id ? 0 : watch_for(self, flight->client_fd, READABLE);
 }
 
 void
@@ -125,6 +165,9 @@ end_flight(FastPath *self, Flight *flight)
     Py_CLEAR(flight->backend.kept_body);
     Py_CLEAR(flight->backend.last_piece);
     Py_CLEAR(flight->waiting.turn);
+    Py_CLEAR(flight->compressor);
+    if (is_stalled(flight))
+        forget_stall(self, flight);
     PyMem_Free((void *)flight->waiting.held.at);
     clear_facts(&flight->facts);
     flight->next = self->unused;
@@ -186,15 +229,16 @@ describe_flight(const Flight *flight, Span unsent)
     PyObject *begun = Py_NewRef(Py_None);
     if (flight->is_answering)
         Py_SETREF(begun,
-                  PyObject_CallFunction(BegunResponse_OBJECT, "idnOndOO", response->status,
-                                        flight->answered_at, (Py_ssize_t)response->body_bytes,
-                                        boolean(response->rest.is_chunked),
-                                        (Py_ssize_t)response->rest.left_bytes, idle_s_max(response),
-                                        boolean(!response->closes), boolean(response->is_events)));
+                  PyObject_CallFunction(
+                      BegunResponse_OBJECT, "idnOndOOOO", response->status, flight->answered_at,
+                      (Py_ssize_t)response->body_bytes, boolean(response->rest.is_chunked),
+                      (Py_ssize_t)response->rest.left_bytes, idle_s_max(response),
+                      boolean(!response->closes), boolean(response->is_events),
+                      boolean(response->rest.is_until_close), boolean(response->rest.is_over)));
     return begun == NULL
                ? NULL
                : PyObject_CallFunction(
-                     BegunExchange_OBJECT, "y#nOOny#OOdkNNOOOy#y#ddy#OdO", flight->head,
+                     BegunExchange_OBJECT, "y#nOOny#OOdkNNOOOy#y#ddy#OdOOOO", flight->head,
                      (Py_ssize_t)flight->head_bytes, (Py_ssize_t)flight->body_bytes,
                      boolean(!flight->rest.is_over), boolean(flight->rest.is_chunked),
                      (Py_ssize_t)flight->rest.left_bytes, unsent.at, (Py_ssize_t)unsent.size,
@@ -204,7 +248,9 @@ describe_flight(const Flight *flight, Span unsent)
                      (Py_ssize_t)facts->request_id_bytes, user_of(facts).at,
                      (Py_ssize_t)user_of(facts).size, flight->queue_s, flight->connect_s,
                      facts->trace.own, (Py_ssize_t)facts->trace.own_bytes, or_none(flight->claim),
-                     flight->pin_s, boolean(flight->awaits_first_event));
+                     flight->pin_s, boolean(flight->awaits_first_event),
+                     boolean(flight->is_overdue), boolean(is_stalled(flight)),
+                     or_none(flight->compressor));
 }
 
 /* Lets the place of `flight` take its stream back, if it has one; -1 with an exception. */
@@ -233,9 +279,11 @@ resume_python_with(FastPath *self, Flight *flight, Span unsent)
     if (begun != NULL && stream->id)
         begun = Py_BuildValue("(Nklllld)", begun, (unsigned long)stream->id, stream->send_window,
                               stream->receive_window, stream->window_bytes,
-                              stream->unacknowledged_bytes, flight->uploaded_at);
+                              stream->unacknowledged_bytes, flight->progress_at);
     else if (begun != NULL)
         begun = Py_BuildValue("(N)", begun);
+    if (begun != NULL && is_stalled(flight) && end_stall(self, flight) < 0)
+        Py_CLEAR(begun);
     end_flight(self, flight);
     int result = begun == NULL ? -1 : call(self, connection, "resume_exchange", begun);
     Py_XDECREF(begun);
@@ -246,7 +294,7 @@ resume_python_with(FastPath *self, Flight *flight, Span unsent)
 int
 resume_python(FastPath *self, Flight *flight)
 {
-    return resume_python_with(self, flight, (Span){"", 0});
+    return resume_python_with(self, flight, is_stalled(flight) ? flight->stall.unsent : TEXT(""));
 }
 
 int

@@ -36,6 +36,13 @@ typedef struct {
     int is_repeatable; /* As in its `Request`. */
 } Waiting;
 
+/* The bytes that a slow client or backend has yet to take; see `back_pressure.h`. */
+typedef struct {
+    char *memory; /* NULL unless the flight is stalled. */
+    Span unsent;
+    int has_changed_backend; /* The backend's socket is watched for other events than usual. */
+} Stall;
+
 typedef struct Flight {
     PyObject *connection, *context, *upstream, *session;
     Facts facts;
@@ -49,12 +56,17 @@ typedef struct Flight {
     int awaits_first_event; /* That event may issue a session id. */
     double asked_at, answered_at;
     double queue_s, connect_s; /* The waits that are over. */
-    double uploaded_at;        /* When the latest piece of a request of HTTP/2 arrived. */
+    double progress_at;        /* When a piece of the request last arrived, or a stall eased. */
+    double renew_at;           /* By when its session has to be renewed. */
     unsigned long batch;
     int client_fd, upstream_fd; /* The latter is -1 without an `upstream`. */
     int is_last;                /* It is the last request on its connection. */
     int is_head, opens_websocket;
     int is_answering; /* The head of the response has gone to the client. */
+    int is_overdue;   /* It has been counted as a request that keeps its client waiting. */
+    int is_buffered;  /* Python reads the response ahead of a slow client. */
+    Stall stall;
+    PyObject *compressor; /* The `CompressedResponse` of a body in several pieces; or NULL. */
     Response response;
     size_t body_bytes; /* How much of the request's body has arrived. */
     Rest rest;         /* What is still to come of the request's body. */
@@ -74,13 +86,14 @@ typedef struct {
     PyObject *after_batch, *ready_tasks; /* The work that waits for `serve` to return. */
     double clock_offset_s; /* See `direct_poll.clock_offset_s`; NaN stands for None. */
     unsigned long batch;
-    int is_synced; /* The reactor knows the batch and its time: a handler has been called. */
+    int is_synced;      /* The reactor knows the batch and its time: a handler has been called. */
     int has_other_work; /* Tasks, or work that takes turns, wait for the end of this batch. */
     int ready, next, ends;
     /* By descriptor: the latest flight of a client's, or of a backend's. */
     Flight **flights;
     size_t room;
     Flight *unused;
+    size_t stalled_flights;
     struct epoll_event *events;
     char *before_in;  /* Room for the start of a frame that an earlier read has brought. */
     char *in;         /* What has been read; it follows `before_in`. */
@@ -149,6 +162,24 @@ is_sent(const Flight *flight)
     return flight->waiting.held.at == NULL;
 }
 
+static inline int
+is_stalled(const Flight *flight)
+{
+    return flight->stall.memory != NULL;
+}
+
+/* The events for which the sockets of a flight are watched unless it is stalled. */
+#define READABLE (EPOLLIN | EPOLLRDHUP)
+
+/* Watches a socket of a flight for `events`; -1 with an exception. */
+int watch_for(FastPath *self, int fd, uint32_t events);
+
+/* Watches the client of a stalled flight of HTTP/1.1; -1 with an exception. */
+int watch_stalled_client(FastPath *self, const Flight *flight);
+
+/* Drops what `flight` has kept, and reads its sockets again; -1 with an exception. */
+int end_stall(FastPath *self, Flight *flight);
+
 /* Returns the body of a request that is not sent yet, as far as it has come. */
 static inline Span
 held_body(const Flight *flight)
@@ -161,7 +192,7 @@ held_body(const Flight *flight)
  * backend, or for the client once the response has begun. */
 int resume_python_with(FastPath *self, Flight *flight, Span unsent);
 
-/* Does as `resume_python_with`, with nothing unsent. */
+/* Does as `resume_python_with`, with only the bytes of a stall unsent. */
 int resume_python(FastPath *self, Flight *flight);
 
 /* Lets Python continue with all flights of the connection at `fd`; -1 with an exception. */

@@ -1,8 +1,10 @@
 #include "http1_exchange.h"
 
+#include "back_pressure.h"
 #include "backend/requests.h"
 #include "backend/responses.h"
 #include "http1_syntax.h"
+#include "http2/syntax.h"
 #include "plan/request.h"
 #include "python_objects.h"
 #include "sockets.h"
@@ -134,16 +136,21 @@ int
 deliver_by_http1(FastPath *self, Flight *flight, const Piece *piece)
 {
     assert(flight->stream.id == 0);
-    assert(piece->head.size + piece->body.size <= out_bytes());
+    assert(!piece->head.size || piece->head.size + piece->body.size <= out_bytes());
     Span chunk = piece->body;
-    if (piece->head.size) {
+    if (piece->before.is_until_close) {
+        char *end = write_chunk(self->out + piece->head.size, chunk, piece->rest.is_over);
+        assert(end <= self->out + out_bytes());
+        chunk = (Span){self->out, end - self->out};
+    }
+    else if (piece->head.size) {
         append(self->out + piece->head.size, chunk.at, chunk.size);
         chunk = (Span){self->out, piece->head.size + chunk.size};
     }
-    Span unsent = send_some(flight->connection, chunk);
-    note_piece(self, flight, piece, piece->body.size);
+    Span unsent = chunk.size ? send_some(flight->connection, chunk) : chunk;
+    note_piece(self, flight, piece, chunk.size - piece->head.size);
     if (!piece->rest.is_over)
-        return unsent.size && resume_python_with(self, flight, unsent) < 0 ? -1 : 1;
+        return unsent.size && stall(self, flight, unsent) < 0 ? -1 : 1;
     PyObject *connection = Py_NewRef(flight->connection);
     int is_last = flight->is_last, may_send_more = flight->body_bytes > 0;
     enter_phase(self, connection, HEAD_OBJECT);

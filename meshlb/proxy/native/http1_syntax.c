@@ -207,6 +207,8 @@ read_body(Rest *rest, const char *p, const char *end, char **content)
 {
     size_t left_bytes = rest->left_bytes;
     int is_over;
+    if (rest->is_until_close)
+        return 1;
     if (rest->is_chunked)
         is_over = read_chunks(&left_bytes, p, end, content);
     else if ((size_t)(end - p) > left_bytes)
@@ -615,8 +617,8 @@ write_status(const char **at, const char *end, char *out, int *status)
 
 #define NO_CACHE_LINE "Cache-Control: no-cache=\"Set-Cookie\"\r\n"
 static_assert(ENDING_ROOM >= sizeof(NO_CACHE_LINE "Date: Thu, 01 Jan 1970 00:00:00 GMT\r\n"
-                                                  "Connection: close\r\n\r\n"),
-              "the lines that end a head must fit");
+                                                  "Connection: close\r\n\r\n10000\r\n\r\n"),
+              "the lines that end a head must fit, with the framing of a chunk");
 
 /* Writes `cookie_lines` behind the field `lines` of a response, with the line that keeps caches
  * from giving the cookie to others where one is needed; see `ResponseHead.guard`. */
@@ -726,17 +728,16 @@ read_response(const char *chunk, size_t size, int has_body, char *out, Response 
             return NULL;
         has_body = 0;
     }
-    if (has_body && !is_chunked && length < 0)
-        return NULL;
     response->rest = (Rest){.is_chunked = has_body && is_chunked,
-                            .left_bytes = has_body && !is_chunked ? (size_t)length : 0};
-    response->closes = options & CLOSES;
+                            .left_bytes = has_body && length >= 0 ? (size_t)length : 0,
+                            .is_until_close = has_body && !is_chunked && length < 0};
+    response->closes = options & CLOSES || response->rest.is_until_close;
     if (chunk[7] == '0') /* HTTP/1.0. */
         response->closes |= !(options & KEEPS_ALIVE) || response->rest.is_chunked;
     response->body_bytes = end - p;
     if (!read_body(&response->rest, p, end, NULL))
         return NULL;
-    if (is_chunked)
+    if (is_chunked || response->rest.is_until_close)
         out = APPEND(out, "Transfer-Encoding: chunked\r\n");
     else if (length >= 0 && status != 204)
         out = write_content_length(out, length);

@@ -72,8 +72,15 @@ char *write_content_length(char *to, unsigned long long length);
 /* What is still to come of a body. */
 typedef struct {
     int is_chunked, is_over;
-    size_t left_bytes; /* Of the body, or of the current chunk with its CRLF; 0 between chunks. */
+    size_t left_bytes;  /* Of the body, or of the current chunk with its CRLF; 0 between chunks. */
+    int is_until_close; /* It is a response that ends with the backend's connection. */
 } Rest;
+
+static inline int
+has_length(Rest rest)
+{
+    return !rest.is_chunked && !rest.is_until_close;
+}
 
 /* Reads on in a body; 0: for Python, and then `rest` is as it was. The content of chunks is written
  * to `*content`, which moves on, unless that is NULL. */
@@ -118,6 +125,13 @@ typedef struct {
     Rest rest;
 } Response;
 
+/* Returns whether all of a body with a stated length has come with the head. */
+static inline int
+is_whole(const Response *response)
+{
+    return response->rest.is_over && has_length(response->rest);
+}
+
 /* Writes what this node adds behind the field `lines` of `response`, at the Unix time `at_s`. */
 char *write_own_lines(char *to, Span lines, Span cookie_lines, const Response *response,
                       time_t at_s);
@@ -131,7 +145,7 @@ end_head(char *to, int is_last)
 
 /* Reads `chunk`, a whole head of a response and what has come of its body. Writes the head to `out`
  * as `ResponseHead.line` and `forward` have it; returns its end, or NULL: for Python. `has_body`:
- * the request was not HEAD. */
+ * the request was not HEAD. The head of a body without a length is that of `in_chunks`. */
 char *read_response(const char *chunk, size_t size, int has_body, char *out, Response *response);
 
 /* The lines that ask a backend for a WebSocket; see `RequestHead.upgrade_forward`. */

@@ -39,6 +39,8 @@
     LIMIT(long, REQUEST_ID_BYTES, "proxy.rewriting.headers") \
     LIMIT(long, SAMPLED, "core.protocols.http.trace_context") \
     LIMIT(long, RANDOM_ID, "core.protocols.http.trace_context") \
+    LIMIT(long, UNREAD_BYTES_MAX, "proxy.http2.connection") \
+    LIMIT(long, BACKLOG_BYTES_MAX, "proxy.http2.stream") \
     LIMIT(long, LEAST_BYTES, "proxy.filters.compression") \
     LIMIT(long, RECORD_BYTES, "net.tls.channel") \
     LIMIT(long, ASKED_MAX, "net.deadlines") \
@@ -110,6 +112,7 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(LOG_UPGRADE, "proxy.fast_path.questions") \
     OBJECT(WHO_ASKS, "proxy.fast_path.questions") \
     OBJECT(WHICH_ROUTE, "proxy.fast_path.questions") \
+    OBJECT(begin_counts, "proxy.fast_path.questions") \
     OBJECT(end_sampled, "proxy.fast_path.questions") \
     OBJECT(PARENT_FIELD, "core.protocols.http.trace_context") \
     OBJECT(TRACE_FIELDS, "core.protocols.http.trace_context") \
@@ -126,7 +129,8 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(end_failed, "net.deadlines") \
     OBJECT(VisitOutcome, "upstream.outcome") \
     OBJECT(GRPC_ERRORS, "proxy.logs.reasons") \
-    OBJECT(GAINS, "proxy.filters.compression") \
+    OBJECT(renew_in_flight, "proxy.exchange.timeouts") \
+    OBJECT(count_silence, "proxy.exchange.timeouts") \
     OBJECT(STATIC_TABLE, "core.protocols.http2.hpack") \
     OBJECT(HUFFMAN_BITS, "core.protocols.http2.hpack") \
     OBJECT(NO_TABLE, "core.protocols.http2.hpack") \

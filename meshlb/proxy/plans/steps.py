@@ -64,14 +64,16 @@ class Do(IntEnum):
     """Ask if a Set-Cookie field contains a name (lower-case name)."""
     ASK_IF_LOGIN = auto()
     """Ask if the response may begin a login, and the client's cookie is no longer young."""
-    ASK_IF_COMPRESSIBLE = auto()
-    """Ask for head and body if the body may be compressed; leave if it is not complete."""
+    COMPRESS = auto()
+    """Compress the response (`ResponseCodings`; the names of the fields on which that depends, and
+    of those that it removes). If another step asks, leave unless the body is complete."""
     WATCH_EVENTS = auto()
     """If an event stream answers a GET, leave once its first event may issue a session id; at once
     unless it is chunked, not compressed, and has the usual status (status)."""
     LEAVE_IF_STREAM = auto()
-    """Leave if the response is incomplete and may be a stream, because Python buffers all that it
-    takes over later (beginnings of media types, lower-case names of fields)."""
+    """Leave if the response is incomplete and may be another stream than one of events, because
+    Python buffers the rest for a slow client (beginnings of media types, lower-case field names).
+    """
 
     # Let Python pin the session that a response may begin; the response waits for that.
     LEARN_IF_FIELD = auto()
@@ -156,6 +158,8 @@ class Plan:
         response: the steps for the head of its response.
         learning: those that find out whether that response may begin a session.
         switching: those for a 101, which Python forwards if one of them asks.
+        response_s, idle_s: the pool's `response_timeout`, and the listener's `timeouts.idle`.
+        recheck_s: how often an exchange that lasts is checked.
         log: the line for the access log; None: there is no log.
         obstacle: the option because of which Python carries all requests; empty: there is none.
     """
@@ -165,6 +169,9 @@ class Plan:
     response: tuple[Step, ...] = ()
     learning: tuple[Step, ...] = ()
     switching: tuple[Step, ...] = ()
+    response_s: float = 0.0
+    idle_s: float = 0.0
+    recheck_s: float = 0.0
     log: Template | None = None
     obstacle: str = ""
 

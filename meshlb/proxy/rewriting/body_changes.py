@@ -13,7 +13,7 @@ from meshlb.core.protocols.http.framing import CLOSE, LENGTH_MAX, NONE
 from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.text.digits import whole_number
 
-_OF_BODY: Final = (
+BODY_FIELDS: Final = (
     b"accept-ranges",
     b"content-digest",
     b"content-length",
@@ -25,15 +25,15 @@ _OF_BODY: Final = (
 )
 """Fields that describe the exact bytes of a body, and are removed when the body changes."""
 
-_ABOUT = (b"cache-control", b"content-encoding", b"content-type", b"vary")
+DECIDING_FIELDS: Final = (b"cache-control", b"content-encoding", b"content-type", b"vary")
 """Fields that decide whether a body is changed."""
 
 _BODILESS: Final = frozenset((204, 304))
 """Statuses whose responses to GET have no body either."""
 
 _fields = FieldReader(
-    (*_OF_BODY, *_ABOUT),
-    passed=_ABOUT,
+    (*BODY_FIELDS, *DECIDING_FIELDS),
+    passed=DECIDING_FIELDS,
     fields_max=sys.maxsize,  # The parser has already limited their number.
     too_many=502,
     fault=backend_fault,
@@ -66,7 +66,7 @@ class ChangedBody(ABC):
     def _look_at(self, response: ResponseHead, found: Found) -> tuple[bytes, BodyChange | None]:
         """Return the lines to add to the head, and the change to the body or None.
 
-        `found` has the fields that `_OF_BODY` and `_ABOUT` name.
+        `found` has the fields that `BODY_FIELDS` and `DECIDING_FIELDS` name.
         """
 
     def begin(self, response: ResponseHead, body: bytes) -> tuple[ResponseHead, bytes]:

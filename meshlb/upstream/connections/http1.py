@@ -82,6 +82,10 @@ class BegunResponse(NamedTuple):
     """See `ResponseHead`."""
     is_events: bool = False
     """Whether it is a stream of Server-Sent Events."""
+    is_until_close: bool = False
+    """Whether its body ends with the connection."""
+    is_over: bool = False
+    """Whether all of it has been read, so that only the client has yet to take its end."""
 
 
 class ResponseReceiver(ABC):
@@ -330,7 +334,7 @@ class Upstream(ReactorStream):
         self._reusable, self._is_events = begun.keep_alive, begun.is_events
         self.idle_s_max = begun.idle_s
         self._left_bytes = begun.left_bytes
-        self._kind = CHUNKED if begun.is_chunked else LENGTH
+        self._kind = CHUNKED if begun.is_chunked else CLOSE if begun.is_until_close else LENGTH
         if begun.is_chunked:
             self._chunks = ChunkedReader(decode=wants_plain_body, is_response=True)
             self._chunks.resume(begun.left_bytes)

@@ -116,7 +116,8 @@ take_connection(FastPath *self, const Client *client, PyObject *session, const R
 int
 release(FastPath *self, PyObject *connection, PyObject *upstream, const Response *response)
 {
-    if (response->closes)
+    PyObject *idle = GET(backend, idle, GET(upstream, backend, upstream));
+    if (response->closes || PyList_GET_SIZE(idle) >= IDLE_CONNECTIONS_MAX)
         return call(self, upstream, "close", NULL);
     if (NUMBER(upstream, idle_s_max, upstream) != idle_s_max(response) &&
         SET_NUMBER(upstream, idle_s_max, upstream, idle_s_max(response)) < 0)
@@ -124,8 +125,6 @@ release(FastPath *self, PyObject *connection, PyObject *upstream, const Response
     if (GET(upstream, reused, upstream) != Py_True && call(self, upstream, "prepare", NULL) < 0)
         return -1;
     SET(upstream, reused, upstream, Py_True);
-    return PyList_Append(GET(upstream, is_private, upstream) == Py_True
-                             ? announced_of(connection)
-                             : GET(backend, idle, GET(upstream, backend, upstream)),
-                         upstream);
+    return PyList_Append(
+        GET(upstream, is_private, upstream) == Py_True ? announced_of(connection) : idle, upstream);
 }

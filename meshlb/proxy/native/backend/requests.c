@@ -1,5 +1,6 @@
 #include "requests.h"
 
+#include "../back_pressure.h"
 #include "../http1_syntax.h"
 #include "../plan/steps.h"
 #include "../python_objects.h"
@@ -218,6 +219,7 @@ hold_body(FastPath *self, Flight *flight, Span piece)
 int
 forward_body(FastPath *self, Flight *flight, Span piece)
 {
+    flight->progress_at = self->now_s;
     if (!is_sent(flight))
         return hold_body(self, flight, piece);
     flight->body_bytes += piece.size;
@@ -226,5 +228,5 @@ forward_body(FastPath *self, Flight *flight, Span piece)
         return done ? Py_MIN(done, 0) : resume_python_with(self, flight, piece);
     }
     Span unsent = piece.size ? send_some(flight->upstream, piece) : piece;
-    return unsent.size ? resume_python_with(self, flight, unsent) : 0;
+    return unsent.size ? stall(self, flight, unsent) : 0;
 }

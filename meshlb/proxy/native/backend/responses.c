@@ -2,6 +2,7 @@
 
 #include "../http1_syntax.h"
 #include "../plan/answers.h"
+#include "../plan/compression.h"
 #include "../plan/response.h"
 #include "../plan/session_keys.h"
 #include "../plan/steps.h"
@@ -17,18 +18,34 @@ counts_to_end(const Flight *flight)
     PyObject *context = flight->context, *backend = PyTuple_GET_ITEM(flight->session, BACKEND);
     PyObject *counts = PyDict_GetItemWithError(
         AS(RequestCounts, recorder_of(context)->requests)->latest, GET(backend, whole, backend));
+    if (counts == NULL && !PyErr_Occurred()) {
+        counts = PyObject_CallFunctionObjArgs(begin_counts_OBJECT, context, flight->facts.route,
+                                              backend, NULL);
+        Py_XDECREF(counts); /* `latest` keeps it. */
+    }
     int may_end = counts != NULL && PyList_GET_SIZE(AS(Latest, counts)->ended) < ENDED_MAX &&
                   !clients_of(context)->draining && !clients_of(context)->parking &&
                   GET(backend, takes_pinned, backend) == Py_True &&
-                  PyList_GET_SIZE(GET(backend, idle, backend)) < IDLE_CONNECTIONS_MAX;
+                  (!flight->backend.stream.id ||
+                   PyList_GET_SIZE(GET(backend, idle, backend)) < IDLE_CONNECTIONS_MAX);
     return may_end ? counts : NULL;
+}
+
+/* Returns whether the end of the backend's stream, which has just been read, completes the
+ * response. With TLS, that takes a close_notify. */
+static int
+is_completed_by_close(const Flight *flight)
+{
+    const TlsRecords *records = records_of(flight->upstream);
+    return flight->is_answering && flight->response.rest.is_until_close &&
+           (records == NULL || !records->was_cut);
 }
 
 int
 read_piece(FastPath *self, Flight *flight, size_t size, Piece *piece)
 {
     assert(is_sent(flight) && size <= (size_t)READ_BYTES);
-    if (!size || (piece->counts = counts_to_end(flight)) == NULL)
+    if (!(size || is_completed_by_close(flight)) || (piece->counts = counts_to_end(flight)) == NULL)
         return 0;
     piece->head = piece->trailers = (Span){"", 0};
     piece->body = (Span){self->in, size};
@@ -39,8 +56,11 @@ read_piece(FastPath *self, Flight *flight, size_t size, Piece *piece)
     if (flight->awaits_first_event && watch_events(flight, piece) <= 0)
         return 0;
     /* A large read may have left bytes that follow the response, out of turn. */
-    return !piece->rest.is_over || flight->backend.stream.id || size < (size_t)RECORD_BYTES ||
-           is_silent(flight->upstream);
+    if (piece->rest.is_over && !flight->response.closes && !flight->backend.stream.id &&
+        size >= (size_t)RECORD_BYTES)
+        flight->response.closes = !is_silent(flight->upstream);
+    piece->rest.is_over |= !size;
+    return flight->compressor == NULL || compress_piece(self, flight, piece) > 0;
 }
 
 void

@@ -193,5 +193,5 @@ receive_frames(FastPath *self, int fd, PyObject *connection)
     ssize_t size = read_frames(self, connection, self->in, &bytes);
     if (size <= 0)
         return is_early(size) ? 1 : pass_read_to_python(self, connection, size);
-    return take_frames(self, &client, bytes) < 0 ? -1 : 1;
+    return take_frames(self, &client, bytes) < 0 || continue_stalled_streams(self, fd) < 0 ? -1 : 1;
 }

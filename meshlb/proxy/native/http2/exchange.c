@@ -1,9 +1,11 @@
 #include "exchange.h"
 
+#include "../back_pressure.h"
 #include "../backend/http2_requests.h"
 #include "../backend/requests.h"
 #include "../backend/responses.h"
 #include "../http1_syntax.h"
+#include "../owned/http_client.h"
 #include "../plan/request.h"
 #include "../python_objects.h"
 #include "hpack_syntax.h"
@@ -125,7 +127,6 @@ take_data(FastPath *self, Flight *flight, Span *frames)
         (body.is_last && body.text.size < flight->rest.left_bytes))
         return 0;
     *frames = rest;
-    flight->uploaded_at = self->now_s;
     if (!room.is_chunked)
         flight->rest.left_bytes -= body.text.size;
     flight->rest.is_over = body.is_last;
@@ -146,37 +147,130 @@ end_stream(Http2Session *session, const Flight *flight)
     session->_spare_window_bytes += flight->stream.window_bytes - session->_window_bytes;
 }
 
+/* Returns how much content the windows of `flight` have room for. */
+static size_t
+window_room(const Flight *flight)
+{
+    long long window = session_of(flight->connection)->_send_window;
+    return Py_MAX(0, Py_MIN(window, flight->stream.send_window));
+}
+
+static int
+has_backlog(PyObject *connection)
+{
+    return struct_in(&connection) == NULL && GET(stream, backlog, connection) != Py_None;
+}
+
+/* Adds the frames of a header `block` and of `content`; -1 with an exception. */
+static int
+add_response_frames(FastPath *self, Flight *flight, Span block, Span content, int is_last)
+{
+    flight->stream.send_window -= (long)content.size;
+    session_of(flight->connection)->_send_window -= (long)content.size;
+    note_progress(self, flight->connection);
+    return add_message_frames(self, flight->connection, flight->stream.id, block, content, is_last);
+}
+
+/* Ends `flight` if its client has been given everything, or stalls it with `unsent`. Sends the
+ * frames if there are many. -1 with an exception. */
+static int
+finish_delivery(FastPath *self, Flight *flight, Span unsent, PyObject *counts)
+{
+    PyObject *connection = Py_NewRef(flight->connection);
+    Http2Session *session = session_of(connection);
+    int result = 0;
+    if (unsent.size)
+        result = stall(self, flight, unsent);
+    else if (flight->response.rest.is_over && !is_stalled(flight)) {
+        end_stream(session, flight);
+        result = end_exchange(self, flight, counts);
+    }
+    if (result == 0 && PyByteArray_GET_SIZE(session->_out) >= READ_BYTES)
+        result = send_frames(self, connection);
+    Py_DECREF(connection);
+    return result;
+}
+
+/* Returns whether Python would read the whole response ahead of its client, which frees the
+ * backend. `size` bytes of it have just arrived. */
+static int
+is_small_response(const Flight *flight, const Piece *piece, size_t size)
+{
+    return flight->response.body_bytes + size + piece->rest.left_bytes < (size_t)BACKLOG_BYTES_MAX;
+}
+
 int
 deliver_by_http2(FastPath *self, Flight *flight, const Piece *piece)
 {
-    assert(flight->stream.id != 0);
+    assert(flight->stream.id != 0 && !is_stalled(flight));
     PyObject *connection = flight->connection;
-    Http2Session *session = session_of(connection);
     Span content = content_of(piece->body, piece->before, self->translated);
     Span block = {self->strings, 0}, trailers = piece->trailers;
-    long window = session->_send_window;
-    if (GET(stream, backlog, connection) != Py_None ||
-        piece->head.size > (size_t)FRAME_BYTES_MAX / 2 ||
-        (content.size && (long)content.size > Py_MIN(window, flight->stream.send_window)))
+    int is_small = is_small_response(flight, piece, content.size);
+    int is_blocked = has_backlog(connection) && !(is_small && may_add_to_backlog(connection));
+    Span taken = {content.at, is_blocked ? 0 : Py_MIN(content.size, window_room(flight))};
+    Span unsent = without_first(content, taken.size);
+    if (piece->head.size > (size_t)FRAME_BYTES_MAX / 2 ||
+        (piece->head.size && !may_add_to_backlog(connection)) ||
+        (unsent.size && (flight->backend.stream.id || (is_small && piece->head.size))))
         return 0;
     if (piece->head.size)
         block.size =
-            translate_response(piece->head, begin_block(session, self->strings)) - block.at;
-    flight->stream.send_window -= content.size;
+            translate_response(piece->head, begin_block(session_of(connection), self->strings)) -
+            block.at;
     note_piece(self, flight, piece, content.size);
-    SET(stream, progress_at, connection, self->now);
-    Py_INCREF(connection);
-    session->_send_window -= (long)content.size;
-    int failed = add_message_frames(self, connection, flight->stream.id, block, content,
-                                    piece->rest.is_over && !trailers.size) < 0 ||
-                 (trailers.size && add_message_frames(self, connection, flight->stream.id, trailers,
-                                                      TEXT(""), 1) < 0);
-    if (!failed && piece->rest.is_over) {
-        end_stream(session, flight);
-        failed = end_exchange(self, flight, piece->counts) < 0;
+    int is_last = piece->rest.is_over && !unsent.size && !trailers.size;
+    if (add_response_frames(self, flight, block, taken, is_last) < 0 ||
+        (trailers.size && add_response_frames(self, flight, trailers, TEXT(""), 1) < 0))
+        return -1;
+    if (unsent.size && is_small)
+        return resume_python_with(self, flight, unsent) < 0 ? -1 : 1;
+    return finish_delivery(self, flight, unsent, piece->counts) < 0 ? -1 : 1;
+}
+
+/* Returns the stalled flight that may send and has waited longest; NULL if there is none. */
+static Flight *
+next_to_continue(FastPath *self, int fd)
+{
+    Flight *found = NULL;
+    for (Flight *flight = flight_at(self, fd); flight != NULL; flight = flight->next)
+        if (is_stalled(flight) && flight->stream.id && flight->client_fd == fd &&
+            flight->stream.send_window > 0 &&
+            (found == NULL || flight->progress_at <= found->progress_at))
+            found = flight;
+    return found;
+}
+
+/* Sends as much of what `flight` has kept as its windows allow; -1 with an exception. */
+static int
+continue_stream(FastPath *self, Flight *flight)
+{
+    PyObject *counts = counts_to_end(flight);
+    if (counts == NULL)
+        return PyErr_Occurred() ? -1 : resume_python(self, flight);
+    Span *unsent = &flight->stall.unsent;
+    Span taken = {unsent->at, Py_MIN(unsent->size, window_room(flight))};
+    *unsent = without_first(*unsent, taken.size);
+    flight->progress_at = self->now_s;
+    int is_last = flight->response.rest.is_over && !unsent->size;
+    if (add_response_frames(self, flight, TEXT(""), taken, is_last) < 0 ||
+        (!unsent->size && end_stall(self, flight) < 0))
+        return -1;
+    return finish_delivery(self, flight, TEXT(""), counts);
+}
+
+int
+continue_stalled_streams(FastPath *self, int fd)
+{
+    for (Flight *flight; self->stalled_flights && (flight = next_to_continue(self, fd)) != NULL;) {
+        PyObject *connection = flight->connection;
+        /* If streams wait in Python too, it has to share the line among all of them. */
+        int is_for_python = PyDict_GET_SIZE(session_of(connection)->streams) &&
+                            PyList_GET_SIZE(GET(http2, _writers, connection));
+        if (!is_for_python && (has_backlog(connection) || !window_room(flight)))
+            break;
+        if ((is_for_python ? resume_python : continue_stream)(self, flight) < 0)
+            return -1;
     }
-    failed = failed || (PyByteArray_GET_SIZE(session->_out) >= READ_BYTES &&
-                        send_frames(self, connection) < 0);
-    Py_DECREF(connection);
-    return failed ? -1 : 1;
+    return 0;
 }

@@ -19,3 +19,7 @@ int take_data(FastPath *self, Flight *flight, Span *frames);
 
 /* Sends `piece` of a response to the client, after this batch unless there is much to send. */
 int deliver_by_http2(FastPath *self, Flight *flight, const Piece *piece);
+
+/* Continues the stalled flights of the client at `fd`, whose windows or socket may have room now;
+ * -1 with an exception. */
+int continue_stalled_streams(FastPath *self, int fd);

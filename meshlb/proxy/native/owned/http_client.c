@@ -1,5 +1,7 @@
 #include "http_client.h"
 
+#include "../timeouts.h"
+
 #include <sys/ioctl.h>
 #include <sys/socket.h>
 
@@ -50,6 +52,8 @@ http_client_to_python(FastPath *self, Owned *owned)
     if (flight != NULL) {
         SET(connection, phase, client->owned.successor, FAST_OBJECT);
         Py_SETREF(flight->connection, Py_NewRef(client->owned.successor));
+        if (is_stalled(flight) && watch_stalled_client(self, flight) < 0)
+            return -1;
     }
     if (client->kept_head != NULL)
         return pass_kept_head(self, client);
@@ -137,16 +141,35 @@ check_http_client_by(HttpClient *client, double at)
     return at < client->owned.due_at ? check_owned_at(&client->owned, at) : 0;
 }
 
+/* Checks `client` again by `check_at`. That is at a whole second if possible, so that the node
+ * wakes once for many clients. */
+static int
+check_with_others(HttpClient *client, double now)
+{
+    double second = (double)(long long)client->check_at;
+    return check_owned_at(&client->owned, second > now ? second : client->check_at);
+}
+
+static int
+check_requests_of(FastPath *self, HttpClient *client, double now)
+{
+    double next_at = Py_HUGE_VAL;
+    client->check_at = now; /* If Python gets a request, it has to act on its time-out. */
+    if (check_flights(self, client->fd, now, &next_at) < 0)
+        return -1;
+    client->check_at = next_at;
+    return client->owned.among == NULL ? 0 : check_with_others(client, now);
+}
+
 int
 http_client_is_due(FastPath *self, Owned *owned, double now)
 {
     HttpClient *client = (HttpClient *)owned;
+    if (flight_at(self, client->fd) != NULL)
+        return check_requests_of(self, client, now);
     if (now < client->check_at)
-        return check_owned_at(owned, client->check_at);
-    if (client->kept_head != NULL)
-        return http_client_to_python(self, owned);
-    if (client->stage != SPEAKS_HTTP || flight_at(self, client->fd) != NULL ||
-        bytes_owed_to(client))
+        return check_with_others(client, now);
+    if (client->stage != SPEAKS_HTTP || client->kept_head != NULL || bytes_owed_to(client))
         return http_client_to_python(self, owned);
     double idle_at = client->progress_at + client->opening->idle_s;
     return now < idle_at ? check_owned_at(owned, idle_at) : close_http_client(self, client, 0);

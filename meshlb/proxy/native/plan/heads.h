@@ -13,6 +13,7 @@ typedef struct {
     int is_request;
     Span searched;     /* The lines in which ADD_IF_MISSING looks; absent before the first one. */
     int is_for_python; /* Python is asked for the head, so the remaining changes are skipped. */
+    PyObject *coding;  /* A reference to the `ResponseCoding` that COMPRESS has found; or NULL. */
 } Head;
 
 static inline Span

@@ -3,6 +3,7 @@
 #include "../http1_syntax.h"
 #include "../python_objects.h"
 #include "../span.h"
+#include "compression.h"
 #include "decisions.h"
 #include "facts.h"
 #include "session_keys.h"
@@ -10,24 +11,6 @@
 #include "text_syntax.h"
 
 #include <time.h>
-
-/* Returns whether Python might compress the response for the client. A response to HEAD gets the
- * fields that GET would get. */
-static int
-may_be_compressed(const Flight *flight)
-{
-    const Response *response = &flight->response;
-    int is_short = !flight->is_head && !response->rest.is_chunked &&
-                   response->body_bytes + response->rest.left_bytes < (size_t)LEAST_BYTES;
-    return !response->is_coded && !is_short &&
-           look_up(GAINS_OBJECT, response->kind.at, response->kind.size) != Py_False;
-}
-
-static inline int
-is_whole(const Response *response)
-{
-    return response->rest.is_over && !response->rest.is_chunked;
-}
 
 static int
 may_be_stream(const Response *response, Span lines, PyObject *kinds, PyObject *names)
@@ -58,14 +41,13 @@ take_response_steps(FastPath *self, Flight *flight, Head *head, PyObject *steps)
                                                 response->status == PyLong_AsLong(first));
             break;
         case DO_LEAVE_IF_STREAM:
-            done = response->rest.is_over || !may_be_stream(response, lines_of(head), first,
-                                                            PyTuple_GET_ITEM(step, STEP_SECOND));
+            flight->is_buffered = !response->is_events;
+            done = response->rest.is_over || response->is_events ||
+                   !may_be_stream(response, lines_of(head), first,
+                                  PyTuple_GET_ITEM(step, STEP_SECOND));
             break;
-        case DO_ASK_IF_COMPRESSIBLE:
-            if (may_be_compressed(flight)) {
-                head->is_for_python = 1;
-                done = is_whole(response);
-            }
+        case DO_COMPRESS:
+            done = plan_compression(self, flight, head, step);
             break;
         case DO_ASK_IF_COOKIE_SET:
             head->is_for_python |= sets_cookie(lines_of(head), span_of(first));
@@ -112,6 +94,21 @@ ask_for_response(FastPath *self, Flight *flight, Span received_head, Head *head,
     return body->size <= (size_t)READ_BYTES && use_text(head, span_at(answer, 1));
 }
 
+/* Adds this node's lines to `head` after the steps, or lets Python write all of it. */
+static int
+complete_head(FastPath *self, Flight *flight, Span received_head, Head *head, Span *body)
+{
+    const Response *response = &flight->response;
+    Span cookie_lines = span_at(flight->session, COOKIE_LINES);
+    if (head->is_for_python || (ptrdiff_t)cookie_lines.size > head->limit - head->end)
+        return head->coding == NULL || is_whole(response)
+                   ? ask_for_response(self, flight, received_head, head, body)
+                   : 0;
+    int done = head->coding == NULL ? 1 : begin_compression(self, flight, head, body);
+    head->end = write_own_lines(head->end, lines_of(head), cookie_lines, response, time(NULL));
+    return done;
+}
+
 int
 read_first_piece(FastPath *self, Flight *flight, size_t size, Piece *piece)
 {
@@ -122,7 +119,6 @@ read_first_piece(FastPath *self, Flight *flight, size_t size, Piece *piece)
     response->is_events = !response->rest.is_over &&
                           begins_in_lower_case(response->kind, span_of(EVENT_STREAM_OBJECT));
     Span received_head = {self->in, size - response->body_bytes};
-    Span cookie_lines = span_at(flight->session, COOKIE_LINES);
     Head head = {.begin = self->out,
                  .end = end,
                  .limit = self->out + out_bytes() - READ_BYTES - ENDING_ROOM};
@@ -131,15 +127,15 @@ read_first_piece(FastPath *self, Flight *flight, size_t size, Piece *piece)
     int done = take_response_steps(self, flight, &head, AS(Plan, plan)->response);
     if (done > 0 && !flight->has_learned)
         done = look_for_session(self, flight, (Span){self->in, size}, AS(Plan, plan)->learning);
-    if (done > 0 && (head.is_for_python || (ptrdiff_t)cookie_lines.size > head.limit - head.end))
-        done = ask_for_response(self, flight, received_head, &head, &piece->body);
-    else if (done > 0)
-        head.end = write_own_lines(head.end, lines_of(&head), cookie_lines, response, time(NULL));
+    if (done > 0)
+        done = complete_head(self, flight, received_head, &head, &piece->body);
+    Py_XDECREF(head.coding);
     if (done <= 0)
         return done < 0 || flight->claim != NULL ? 0 : count(&flight->facts, COUNT_RESPONSE);
     piece->head = (Span){self->out, end_head(head.end, flight->is_last) - self->out};
     piece->rest = response->rest;
-    piece->before = (Rest){.is_chunked = response->rest.is_chunked};
+    piece->before = (Rest){.is_chunked = response->rest.is_chunked,
+                           .is_until_close = response->rest.is_until_close};
     response->body_bytes = 0; /* `note_piece` counts them. */
     return 1;
 }

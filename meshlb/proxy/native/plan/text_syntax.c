@@ -263,3 +263,13 @@ authority_of(Span head)
     Span lines = field_lines(head);
     return next_value(&lines, TEXT("host"));
 }
+
+char *
+write_weak_tag(char *to, Span lines)
+{
+    Span tag = next_value(&lines, TEXT("etag"));
+    if (tag.at == NULL)
+        return to;
+    to = begins_with(tag, TEXT("W/")) ? APPEND(to, "ETag: ") : APPEND(to, "ETag: W/");
+    return APPEND(append(to, tag.at, tag.size), "\r\n");
+}

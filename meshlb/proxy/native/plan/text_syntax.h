@@ -90,6 +90,15 @@ char *write_client(char *to, Span address, int is_secure, Span authority);
 Span authority_of(Span head);
 
 static inline Span
+accepted_codings(Span head, char *room)
+{
+    return field_value(head, TEXT("accept-encoding"), room);
+}
+
+/* Writes the first ETag of `lines`, if there is one, as a line with a weak one; returns its end. */
+char *write_weak_tag(char *to, Span lines);
+
+static inline Span
 stated_request_id(Span head, char *room)
 {
     return field_value(head, TEXT("x-request-id"), room);

@@ -20,6 +20,9 @@ STRUCT(Paths);
     F(tuple, response) \
     F(tuple, learning) \
     F(tuple, switching) \
+    F(float, response_s) \
+    F(float, idle_s) \
+    F(float, recheck_s) \
     F(tuple_or_none, log)
 STRUCT(Plan);
 

@@ -95,6 +95,8 @@ REPLIES = {
     "cacheable": Reply(lines="Cache-Control: public, max-age=60"),
     "page": Reply(lines=f'{_HTML}\nETag: "a"\nAccept-Ranges: bytes', content=_PAGE),
     "page in chunks": Reply(lines=_HTML, content=replace(_PAGE, framing="chunks")),
+    "page until close": Reply(lines=_HTML, content=replace(_PAGE, framing="close", is_late=True)),
+    "large page": Reply(lines=f'ETag: W/"a"\n{_HTML}\nVary: *', content=CONTENTS["large"]),
     "short page": Reply(lines=_HTML),
     "final page": Reply(lines=f"{_HTML}\nCache-Control: no-transform", content=_PAGE),
     "encoded page": Reply(lines=f"{_HTML}\nContent-Encoding: br", content=_PAGE),
@@ -436,7 +438,7 @@ def _usual_facts(chance: Random, document: Document) -> Iterator[tuple[str, str]
     if chance.random() < WEBSOCKET_CHANCE:
         yield "other", WEBSOCKET
     if listener.get("compress") or route.get("compress"):
-        yield "reply", chance.choice(("", "page"))
+        yield "reply", chance.choice(("", "page", "page in chunks", "large page"))
     for rule in pool.get("sticky", ()):
         if chance.random() < 0.7:
             yield from _key_for(rule)

@@ -223,6 +223,7 @@ async def test_chunk_extensions_and_leading_zeros_do_not_move_the_end_of_a_body(
 
 
 @pytest.mark.parametrize("frame", ["length", "chunked"])
+@pytest.mark.plain
 async def test_a_large_upload_reaches_a_slow_backend_whole_and_within_bounds(rig: Rig, frame):
     client = await rig.client()
     pieces = [LARGE[i : i + 100_000] for i in range(0, len(LARGE), 100_000)]
@@ -251,6 +252,7 @@ async def test_a_large_download_without_a_stated_end_goes_on_in_chunks(rig: Rig)
 
 
 @pytest.mark.parametrize("frame", ["length", "chunked", "close", "decoded"])
+@pytest.mark.plain
 async def test_a_large_download_reaches_a_slow_client_whole_and_within_bounds(rig: Rig, frame):
     client = await rig.client(receive_bytes=65_536)
     await client.say(get(version=b"1.0" if frame in ("close", "decoded") else b"1.1"))
@@ -292,6 +294,7 @@ async def test_a_slow_client_gets_all_of_a_response_whose_backend_broke_off_behi
     await client.ended()
 
 
+@pytest.mark.plain
 async def test_a_broken_backend_does_not_push_its_last_bytes_past_the_bound(rig: Rig):
     client = await rig.client(receive_bytes=4_096)
     await client.say(get())

@@ -178,6 +178,7 @@ async def test_a_download_that_nobody_reads_is_cut_with_a_reset(tmp_path, unhurr
         await client.broken()
 
 
+@pytest.mark.plain
 async def test_the_end_of_a_download_that_nobody_reads_is_cut_too(tmp_path, unhurried):
     async with scripted(tmp_path, listener=SHORT_IDLE) as rig:
         client = await rig.client(receive_bytes=4_096)

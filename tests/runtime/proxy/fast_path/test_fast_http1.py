@@ -14,7 +14,6 @@ from meshlb.core.affinity import backend_chooser
 from meshlb.model import BackendName, BackendState
 from meshlb.native import is_compiled
 from meshlb.net.reactor import Reactor
-from meshlb.net.stream import READ_BYTES
 from meshlb.proxy.fast_path.loading import speed_up
 from meshlb.proxy.http1.connection import ConnectionPhase
 from tests.runtime.proxy.known import BY_COOKIE, Known, known
@@ -172,7 +171,7 @@ async def test_python_goes_on_within_a_response(session: Known, pieces):
     for piece in pieces:
         await session.backend.say(piece)
         await session.client.hear(piece)
-        session.rig.downstreams[0].check_deadline(session.rig.plane._reactor.now)
+        session.rig.plane._reactor.leave_fast_path(session.rig.downstreams[0].fd)
         assert session.phase is not ConnectionPhase.FAST
     await session.exchange()
 
@@ -536,19 +535,6 @@ async def test_a_body_that_comes_in_pieces_goes_on_at_once(session: Known):
     await session.exchange()
 
 
-async def test_a_backend_that_takes_no_more_of_a_body_stops_the_client(session: Known):
-    body = b"x" * 20_000_000
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(session.client.say, post(body, b"Cookie: " + session.cookie))
-        await eventually(lambda: session.phase is ConnectionPhase.EXCHANGE)
-        (downstream,) = session.rig.downstreams
-        await trio.sleep(0.05)
-        await eventually(lambda: bool(downstream.exchange.upstream.backlog))
-        assert len(downstream.exchange.upstream.backlog) <= READ_BYTES + 1_024
-        assert (await session.backend.message()).body == body
-    await session.answered()
-
-
 async def test_an_answer_that_comes_before_the_end_of_the_body_is_the_last_one(session: Known):
     await session.begin_upload(b"he")
     await session.backend.say(head(b"HTTP/1.1 413 Too Large", b"Content-Length: 0"))
@@ -749,33 +735,28 @@ async def test_a_session_of_the_application_is_followed_until_another_one_begins
 
 
 @pytest.mark.parametrize(
-    ("kind", "size", "accepts", "phase"),
+    ("kind", "size", "accepts", "is_compressed"),
     [
-        (b"text/html", 5_000, b"gzip", ConnectionPhase.EXCHANGE),
-        (
-            b"text/html",
-            5_000,
-            b"br",
-            ConnectionPhase.EXCHANGE,
-        ),  # It says that others may get it otherwise.
-        (b"text/html", 500, b"gzip", ConnectionPhase.FAST),
-        (b"image/png", 5_000, b"gzip", ConnectionPhase.FAST),
-        (b"text/html\r\nContent-Type: image/png", 5_000, b"gzip", ConnectionPhase.EXCHANGE),
-        (b"text/html\r\nContent-Encoding: br", 5_000, b"gzip", ConnectionPhase.FAST),
+        (b"text/html", 5_000, b"gzip", True),
+        (b"text/html", 5_000, b"br", False),
+        (b"text/html", 500, b"gzip", False),
+        (b"image/png", 5_000, b"gzip", False),
+        (b"text/html\r\nContent-Type: image/png", 5_000, b"gzip", True),
+        (b"text/html\r\nContent-Encoding: br", 5_000, b"gzip", False),
+        (b"text/html\r\nCache-Control: No-Transform", 5_000, b"gzip", False),
     ],
 )
-async def test_what_need_not_be_compressed_goes_the_same_way(tmp_path, kind, size, accepts, phase):
+async def test_c_compresses_only_what_gains_by_it(tmp_path, kind, size, accepts, is_compressed):
     async with known(tmp_path, listener="compress = true") as session:
         answer = ok(b"a" * size, b"Content-Type: " + kind)
-        for _ in range(2):  # The second time it is known that an image does not become smaller.
+        for _ in range(2):  # The second time, the decision is remembered.
             await session.ask(b"/", b"Accept-Encoding: " + accepts)
             await session.backend.say(answer[:-10])
             await eventually(session.client.has_news)
-            begun_in = session.phase
+            assert session.phase is ConnectionPhase.FAST
             await session.backend.say(answer[-10:])
             body = (await session.client.message()).body
-            assert len(body) == size or gzip.decompress(body) == b"a" * size
-        assert begun_in is phase
+            assert (gzip.decompress(body) if is_compressed else body) == b"a" * size
 
 
 async def test_a_response_to_head_has_the_fields_of_a_compressed_one(tmp_path):

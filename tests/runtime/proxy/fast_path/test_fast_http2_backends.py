@@ -433,7 +433,7 @@ async def test_python_continues_both_bodies_in_their_middle(site: Site, fields, 
     assert site.flights == 1
     if by == "time":
         for client in site.rig.downstreams:
-            client.check_deadline(trio.current_time())
+            client._reactor.leave_fast_path(client.fd)
     else:
         end = site.client.h2 if by == "client" else site.backend.frames
         end.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 99_999})

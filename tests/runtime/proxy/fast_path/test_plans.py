@@ -139,7 +139,7 @@ async def test_a_response_that_python_has_to_see_stays_in_c(
     ("settings", "request_", "response", "reason"),
     [
         ({"sticky": BY_COOKIE}, get(b"/?EIO=4&sid=unknown"), ok(), "issued_id"),
-        (route("compress = true"), get(), ok_chunked(PAGE), "response"),
+        ({}, get(), ok_chunked(PAGE, trailers=(b"X-Sum: 1",)), "response"),
         ({}, head(b"PROPFIND / HTTP/1.1", b"Host: shop"), ok(), "request"),
     ],
 )

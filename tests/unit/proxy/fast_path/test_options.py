@@ -81,7 +81,7 @@ _LISTENER: Final[Mapping[str, Entry]] = {
     "timeouts": dict.fromkeys(("head_s", "idle_s", "tunnel_idle_s"), Without.TIMER),
     "abort_on_close": Without.TIMER,
     "headers": _HEADERS,
-    "compress": (Do.ASK_IF_COMPRESSIBLE,),
+    "compress": (Do.COMPRESS,),
 }
 
 _PLACE: Final = ("host", "path", "exact", "host_regex", "path_regex")
@@ -109,7 +109,7 @@ _ROUTE: Final[Mapping[str, Entry]] = {
     "trace": (Do.TRACE,),
     **dict.fromkeys(("retry_on", "retries"), (Do.BY_STATUS,)),
     **_BUFFERS,
-    "compress": (Do.ASK_IF_COMPRESSIBLE,),
+    "compress": (Do.COMPRESS,),
     **dict.fromkeys(("users_file", "realm", "pass_password"), (Do.LOG_IN,)),
     "headers": _HEADERS,
     "cors": dict.fromkeys(

@@ -1,0 +1,143 @@
+#include "compression.h"
+
+#include "../http2/syntax.h"
+#include "../python_objects.h"
+#include "steps.h"
+#include "text_syntax.h"
+
+/* The fields of `ResponseCoding`. */
+enum { CODING_LINES, CODING_PACK, CODING_BEGIN };
+
+/* Room for the line that states the framing of a body, or for the name of the field ETag. */
+#define SHORT_LINE_ROOM 48
+
+/* Returns a new reference to the item of `codings` for a response; NULL with an exception. `names`
+ * are those of the fields on which it depends. */
+static PyObject *
+find_coding(FastPath *self, const Flight *flight, const Head *head, PyObject *codings,
+            PyObject *names)
+{
+    Span accepted = accepted_codings(flight->facts.head, self->scratch.value);
+    Span lines = lines_of(head), line;
+    PyObject *key = PyBytes_FromStringAndSize(NULL, accepted.size + (head->end - head->begin));
+    if (key == NULL)
+        return NULL;
+    char *begin = PyBytes_AS_STRING(key),
+         *to = append(begin, behind((Span){head->begin, head->end - head->begin}, ' ').at, 3);
+    if (accepted.size)
+        to = append(to, accepted.at, accepted.size);
+    while (next_part(&lines, '\n', &line) && line.size)
+        if (has_field(line, names, 0))
+            to = append(APPEND(to, "\n"), line.at, line.size - 1);
+    if (_PyBytes_Resize(&key, to - begin) < 0)
+        return NULL;
+    PyObject *coding = PyObject_GetItem(codings, key);
+    Py_DECREF(key);
+    return coding;
+}
+
+/* Replaces `part` of `head` by `text`, for which there is room. */
+static void
+replace_text(Head *head, Span part, Span text)
+{
+    char *at = head->begin + (part.at - head->begin);
+    size_t rest_bytes = head->end - at - part.size;
+    memmove(at + text.size, at + part.size, rest_bytes);
+    head->end = append(at, text.at, text.size) + rest_bytes;
+    assert(head->end <= head->limit);
+}
+
+/* Removes the fields with `names`, which describe the body as it came; keeps a weak ETag. */
+static void
+describe_compressed(Head *head, PyObject *names, char *room)
+{
+    /* With the status line and Content-Type, the tag has fitted into a read. */
+    char *end = write_weak_tag(room, lines_of(head));
+    remove_fields(head, names);
+    replace_text(head, (Span){lines_of(head).at, 0}, (Span){room, end - room});
+    head->end = write_chunked_line(head->end);
+}
+
+int
+plan_compression(FastPath *self, const Flight *flight, Head *head, PyObject *step)
+{
+    const Response *response = &flight->response;
+    if (response->is_coded ||
+        (!flight->is_head && has_length(response->rest) &&
+         response->body_bytes + response->rest.left_bytes < (size_t)LEAST_BYTES))
+        return 1;
+    PyObject *names = PyTuple_GET_ITEM(step, STEP_SECOND);
+    PyObject *coding = find_coding(self, flight, head, PyTuple_GET_ITEM(step, STEP_FIRST),
+                                   PyTuple_GET_ITEM(names, 0));
+    if (coding == NULL || coding == Py_None)
+        return succeeded(coding) < 0 ? -1 : 1;
+    Py_XSETREF(head->coding, coding);
+    Span added = span_at(coding, CODING_LINES);
+    head->is_for_python |=
+        flight->is_head || head->limit - head->end < (ptrdiff_t)added.size + 2 * SHORT_LINE_ROOM;
+    if (head->is_for_python)
+        return 1;
+    if (PyTuple_GET_ITEM(coding, CODING_PACK) != Py_None)
+        describe_compressed(head, PyTuple_GET_ITEM(names, 1), self->scratch.value);
+    replace_text(head, (Span){lines_of(head).at, 0}, added);
+    return 1;
+}
+
+/* Makes `*body` the bytes that a call has returned, and keeps them until the next piece. */
+static int
+use_compressed(FastPath *self, PyObject *packed, Span *body)
+{
+    Py_XSETREF(self->scratch.head, packed);
+    if (packed == NULL)
+        return -1;
+    *body = span_of(packed);
+    return 1;
+}
+
+/* Replaces the last line that `describe_compressed` has written by a shorter one with a length. */
+static int
+state_length(Head *head, size_t length)
+{
+    char text[SHORT_LINE_ROOM];
+    Span chunked = {text, write_chunked_line(text) - text - 1};
+    for (Span lines = lines_of(head), line; next_part(&lines, '\n', &line);)
+        if (equals(line, chunked)) {
+            replace_text(head, (Span){line.at, line.size + 1},
+                         (Span){text, write_content_length(text, length) - text});
+            return 1;
+        }
+    return 0;
+}
+
+int
+begin_compression(FastPath *self, Flight *flight, Head *head, Span *body)
+{
+    PyObject *pack = PyTuple_GET_ITEM(head->coding, CODING_PACK);
+    if (pack == Py_None)
+        return 1;
+    if (is_whole(&flight->response)) {
+        PyObject *packed = PyObject_CallFunction(pack, "y#", body->at, (Py_ssize_t)body->size);
+        if (use_compressed(self, packed, body) < 0)
+            return -1;
+        return body->size <= (size_t)READ_BYTES && state_length(head, body->size);
+    }
+    if (flight->backend.stream.id) /* Python may have to read any of its frames once more. */
+        return 0;
+    Py_XSETREF(flight->compressor,
+               PyObject_CallFunctionObjArgs(PyTuple_GET_ITEM(head->coding, CODING_BEGIN),
+                                            boolean(has_length(flight->response.rest)),
+                                            boolean(!flight->stream.id), NULL));
+    return flight->compressor == NULL ? -1 : 1;
+}
+
+int
+compress_piece(FastPath *self, Flight *flight, Piece *piece)
+{
+    Span content = content_of(piece->body, piece->before, self->translated);
+    PyObject *packed = PyObject_CallMethod(flight->compressor, "pass_on", "y#O", content.at,
+                                           (Py_ssize_t)content.size, boolean(piece->rest.is_over));
+    if (use_compressed(self, packed, &piece->body) < 0)
+        return -1;
+    piece->before = (Rest){0};
+    return !piece->head.size || piece->head.size + piece->body.size <= out_bytes();
+}
