@@ -16,7 +16,8 @@ BACKEND_ENDED: Final = 8
 """Only the side that ends first has its bit set."""
 ENDED: Final = CLIENT_ENDED | BACKEND_ENDED
 BACKEND_RESET: Final = 16
-WAS_BRIEF: Final = 32
+CLIENT_RESET: Final = 32
+WAS_BRIEF: Final = 64
 """The C code sets this in place of an age below `WAITED_S`."""
 
 

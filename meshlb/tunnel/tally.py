@@ -9,7 +9,7 @@ from typing import Any, Self
 
 from meshlb.core.connection_line import ConnectionLine, EndedBy, OpeningRequest
 from meshlb.errors import Cause
-from meshlb.tunnel.opening import CLIENT_ENDED, ENDED
+from meshlb.tunnel.opening import BACKEND_ENDED, BACKEND_RESET, CLIENT_ENDED, CLIENT_RESET
 
 WriteLine = Callable[[ConnectionLine, float], None]
 """Logs a connection that has ended so many seconds ago."""
@@ -42,8 +42,10 @@ class TunnelTally:
         """Add what has happened in the C code; `seen` has bits of `opening`."""
         self.received_bytes += received_bytes
         self.sent_bytes += sent_bytes
-        if seen & ENDED:
-            self.note_end(EndedBy.CLIENT if seen & CLIENT_ENDED else EndedBy.BACKEND)
+        if seen & CLIENT_ENDED:
+            self.note_end(EndedBy.CLIENT, Cause.CLIENT_CLOSED if seen & CLIENT_RESET else None)
+        elif seen & BACKEND_ENDED:
+            self.note_end(EndedBy.BACKEND, Cause.BACKEND_FAILED if seen & BACKEND_RESET else None)
 
     def finish(self, *, ago_s: float = 0.0) -> None:
         """Write the line. If nobody has ended the tunnel before, this node has cut it."""

@@ -65,17 +65,19 @@ class ProtocolChoice:
         )
         context = self._context
         self._tcp_plan = plan = TcpPlan(context, self._retry)
-        is_direct = (
+        suits_tcp_plan = (
             self._reactor.fast_path is not None
             and settings.protocol == "tcp"
-            and not (settings.proxy_protocol or settings.sni or tls or context.gate.checks_address)
+            and not (settings.sni or tls)
             and isinstance(pools.target, Pool)
             and plan.begins_with(pools.target)
         )
-        context.clients.opening_plan = plan if is_direct else None
+        is_checked = settings.proxy_protocol or context.gate.checks_address
+        self._joins_tcp_plan = suits_tcp_plan and is_checked
+        context.clients.opening_plan = plan if suits_tcp_plan and not is_checked else None
         context.clients.accept_credit = 0
         self._opening = HttpOpening(context, tls, self) if self._suits_http_opening() else None
-        if self._opening and not (settings.proxy_protocol or context.gate.checks_address):
+        if self._opening and not is_checked:
             context.clients.opening_plan = self._opening
 
     def _suits_http_opening(self) -> bool:
@@ -131,7 +133,9 @@ class ProtocolChoice:
         if not self._context.gate.admit(client):
             self._close(sock)
             return
-        tls, plan, fast_path = self._tls, self._opening, self._reactor.fast_path
+        tls, fast_path = self._tls, self._reactor.fast_path
+        joins = self._joins_tcp_plan and self._context.may_leave_to_c(self._reactor.now)
+        plan = self._tcp_plan if joins else self._opening
         if plan and fast_path and fast_path.begin(plan, sock.fileno(), client.encode(), ends):
             sock.detach()
         elif tls is not None:

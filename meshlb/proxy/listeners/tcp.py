@@ -96,7 +96,10 @@ class TcpClient(ReactorStream):
         elif self._reactor.fast_path is None or context.table.is_paused:
             self._start_task()
         else:
-            self._decide_at_once()
+            try:
+                self._decide_at_once()
+            except Exception:
+                end_failed(self)
 
     def _decide_at_once(self) -> None:
         context = self._context

@@ -64,11 +64,12 @@ class TcpTunnelPlan(TunnelPlan):
     admission and the number of bytes that were read by then.
     """
 
-    __slots__ = ("_context", "_pool", "_retry")
+    __slots__ = ("_context", "_is_announced", "_pool", "_retry")
 
     def __init__(self, tcp: "TcpPlan", pool: Pool, backend: Backend, ttl_s: float | None) -> None:
         context = tcp.context
         self._context, self._pool, self._retry = context, pool, tcp.retry
+        self._is_announced = context.settings.proxy_protocol
         tunnels = context.clients.tunnels
         idle_s, place = context.settings.timeouts.tunnel_idle_s, place_of(pool, backend)
         terms = tunnels.terms_of(backend.whole, ttl_s, idle_s, False, context.clients, place)
@@ -82,7 +83,9 @@ class TcpTunnelPlan(TunnelPlan):
         """Make both from the tunnel's origin."""
         origin = history.origin
         admission, early_bytes = (
-            (Admission(origin, False, False, None), 0) if isinstance(origin, bytes) else origin
+            (Admission(origin, self._is_announced, False, None), 0)
+            if isinstance(origin, bytes)
+            else origin
         )
         if not self.is_logged:
             return admission, None

@@ -54,6 +54,8 @@
     LIMIT(int, BACKEND_SENT, "tunnel.opening") \
     LIMIT(int, CLIENT_ENDED, "tunnel.opening") \
     LIMIT(int, BACKEND_ENDED, "tunnel.opening") \
+    LIMIT(int, CLIENT_RESET, "tunnel.opening") \
+    LIMIT(int, BACKEND_RESET, "tunnel.opening") \
     LIMIT(int, WAS_BRIEF, "tunnel.opening") \
     LIMIT(long, SPLICED_FROM_BYTES, "tunnel.owned_tunnels") \
     LIMIT(long, UNLOGGED_MAX, "tunnel.owned_tunnels") \

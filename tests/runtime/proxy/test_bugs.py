@@ -52,13 +52,13 @@ async def test_a_table_that_fails_costs_the_connection_that_asked(tmp_path, verb
         await served(rig)
 
 
-@pytest.mark.parametrize("verb", ["look_up", "claim"])
-async def test_a_table_that_fails_costs_the_tcp_client_that_asked(tmp_path, verb):
+@pytest.mark.parametrize("verbs", [["look_up"], ["claim", "claim_soon"]])
+async def test_a_table_that_fails_costs_the_tcp_client_that_asked(tmp_path, verbs):
     sticky = '[[pool.app.sticky]]\nby = "source-ip"'
     async with scripted(tmp_path, sticky=sticky, protocol="tcp") as rig:
-        table = break_table(rig, verb)
+        table = break_table(rig, *verbs)
         with capture_logs():
-            client = await rig.client()
+            client = rig.connect_now()
             await client.broken()
         await rig.settled()
         table.verbs.clear()
@@ -89,6 +89,7 @@ async def test_a_bug_in_a_question_of_the_c_code_costs_one_connection(rig: Rig):
     await served(rig)
 
 
+@pytest.mark.plain
 async def test_a_bug_in_starting_a_tunnel_after_a_wait_costs_one_connection(tmp_path):
     async with scripted(tmp_path, protocol="tcp") as rig:
         await rig.origins["s1"].skip_probes()

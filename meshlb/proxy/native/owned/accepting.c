@@ -42,17 +42,10 @@ typedef union {
 static PyObject *
 name_peer(const PeerAddress *peer)
 {
-    char text[INET6_ADDRSTRLEN] = "", *end = text;
-    if (peer->any.sa_family == AF_INET6)
-        return PyBytes_FromString(inet_ntop(AF_INET6, &peer->six.sin6_addr, text, sizeof(text)));
-    for (int i = 0; i < 4; i++) { /* `inet_ntop` would load all of `sprintf` into the caches. */
-        int octet = ((const uint8_t *)&peer->four.sin_addr)[i];
-        for (int unit = 100; unit; unit /= 10)
-            if (octet >= unit || unit == 1)
-                *end++ = (char)('0' + octet / unit % 10);
-        *end++ = '.';
-    }
-    return PyBytes_FromStringAndSize(text, end - text - 1);
+    char text[INET6_ADDRSTRLEN];
+    int family = peer->any.sa_family;
+    const void *ip = family == AF_INET6 ? (void *)&peer->six.sin6_addr : &peer->four.sin_addr;
+    return PyBytes_FromString(inet_ntop(family, ip, text, sizeof(text)));
 }
 
 /* Accepts one client on credit. Returns 0 and `errno` if the kernel has none. */

@@ -4,6 +4,7 @@
 
 #include <netinet/in.h>
 #include <netinet/tcp.h>
+#include <sys/ioctl.h>
 #include <sys/socket.h>
 
 /* The ends ------------------------------------------------------------------------------------- */
@@ -206,7 +207,21 @@ pass_fin_on(FastPath *self, Relay *relay, int side)
         shutdown(to->fd, SHUT_WR);
     from->has_ended = 1;
     relay->seen |= side == CLIENT_END ? CLIENT_ENDED : BACKEND_ENDED;
-    return unwatch(self, from->fd);
+    return watch_owned(self, &relay->owned, from->fd, 0);
+}
+
+/* Handles a failed read. A reset must not overtake bytes: Python waits for those still owed. */
+static int
+pass_reset_on(FastPath *self, Relay *relay, int side)
+{
+    int owed_bytes, error = errno;
+    if (relay->ends[!side].has_ended || ioctl(relay->ends[!side].fd, TIOCOUTQ, &owed_bytes) < 0 ||
+        owed_bytes) {
+        errno = error;
+        return give_up_relay(self, relay, side, read_error(records_at(&relay->ends[side])));
+    }
+    relay->seen |= side == CLIENT_END ? CLIENT_ENDED | CLIENT_RESET : BACKEND_ENDED | BACKEND_RESET;
+    return end_relay(self, relay, 1);
 }
 
 static int
@@ -215,10 +230,12 @@ relay_event(FastPath *self, Owned *client, int fd, uint32_t Py_UNUSED(mask))
     Relay *relay = (Relay *)client;
     int side = fd == relay->ends[BACKEND_END].fd;
     RelayEnd *from = &relay->ends[side];
+    if (from->has_ended) /* It is broken, which the next write will show. */
+        return unwatch(self, fd);
     ssize_t size = from->channel != NULL ? receive_decrypted(records_at(from), self->in, READ_BYTES)
                                          : recv(fd, self->in, READ_BYTES, 0);
     if (size < 0)
-        return is_early(size) ? 0 : give_up_relay(self, relay, side, read_error(records_at(from)));
+        return is_early(size) ? 0 : pass_reset_on(self, relay, side);
     if (size == 0)
         return pass_fin_on(self, relay, side);
     TunnelPlan *plan = relay->plan;

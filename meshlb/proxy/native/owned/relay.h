@@ -1,6 +1,6 @@
-/* A tunnel that the C code owns: it copies bytes and passes FINs on; see `tunnel/owned_tunnels.py`.
+/* A tunnel that the C code owns: it copies bytes and passes ends on; see `tunnel/owned_tunnels.py`.
  *
- * Python gets the tunnel at a reset, a backlog or the idle time-out, and when splicing or the
+ * Python gets the tunnel at a backlog or the idle time-out, and when splicing or the
  * kernel relay would carry it at a lower cost.
  */
 

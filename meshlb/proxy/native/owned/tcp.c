@@ -172,7 +172,7 @@ begin_tcp(FastPath *self, PyObject *object, int fd, PyObject *peer)
     else if (choice && PyArg_ParseTuple(choice, "O!OO", TunnelPlan_class, &plan, &key, &decision))
         done = connect_client(self, plan, down, key, peer, decision, self->now_s);
     else
-        close(fd);
+        close_end(self, &down, 1);
     Py_XDECREF(choice);
     return done;
 }

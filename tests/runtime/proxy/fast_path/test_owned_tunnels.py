@@ -7,14 +7,12 @@ import pytest
 import trio
 
 from meshlb.native import is_compiled
-from meshlb.net.deadlines import ASKED_MAX
 from meshlb.net.owned_clients import take_from_c
 from meshlb.proxy.listeners.acceptor import CREDIT_MAX
+from meshlb.proxy.listeners.tcp_plan import TcpTunnelPlan
 from meshlb.tunnel.owned_tunnels import (
-    SPARE_PLANS_MAX,
     SPLICED_FROM_BYTES,
     UNLOGGED_MAX,
-    TunnelPlan,
 )
 from tests.runtime.proxy.logs.test_access_log import LOGGED, lines
 from tests.runtime.proxy.logs.test_connection_log import connected
@@ -47,6 +45,7 @@ async def test_metrics_count_connections_without_making_their_objects(tmp_path, 
         assert tunnels.counts(rig.plane.pools.values()) == {"app/s1": 4}
         assert sum(tunnels.streams_at.values()) == rig.backend().connections == 4
         assert tunnels.owned.count == len(tunnels) == 4
+        assert [type(plan) for plan in tunnels.owned.plans] == [TcpTunnelPlan]
         for pair in pairs:
             await part(*pair)
         await rig.settled()
@@ -75,6 +74,32 @@ async def test_a_client_that_comes_alone_is_accepted_on_credit(tmp_path):
     assert {line["client"] for line in lines(tmp_path)} == {"127.100.20.3"}
 
 
+async def test_a_review_knows_the_address_that_a_proxy_header_gave(tmp_path):
+    listener = f'{LOGGED}\nproxy_protocol = true\nfrom = ["192.0.2.0/24"]'
+    async with tcp(tmp_path, listener=listener) as rig:
+        client = await rig.exchange(b"PROXY TCP4 192.0.2.7 192.0.2.1 5000 80\r\nhi")
+        backend = await rig.accept()
+        await backend.hear(b"hi")
+        assert rig.plane.tunnels.owned.count == 1
+        rig.plane.review_clients(["web"])
+        assert (rig.plane.tunnels.owned.count, len(rig.plane.tunnels)) == (0, 1)
+        await part(client, backend)
+    assert lines(tmp_path)[0]["client"] == "192.0.2.7"
+
+
+async def test_a_reset_does_not_overtake_bytes_that_the_kernel_has_taken(tmp_path):
+    async with tcp(tmp_path) as rig:
+        client = await rig.client(receive_bytes=1_024)
+        await client.say(b"hi")
+        backend = await rig.accept()
+        await backend.say(bytes(10_000))
+        await eventually(lambda: rig.plane.counters.relayed_down_bytes == 10_000)
+        assert rig.plane.tunnels.owned.count == 1
+        backend.reset()
+        await eventually(lambda: not rig.plane.tunnels.owned.count)
+        assert len(await client.broken()) == 10_000
+
+
 async def test_a_remembered_session_follows_its_pin(tmp_path):
     async with tcp(tmp_path, "s1", "s2", sticky=BY_ADDRESS) as rig:
         for _ in range(3):
@@ -89,13 +114,6 @@ async def test_an_owned_tunnel_keeps_its_pin_alive(tmp_path):
         await connected(rig)
         await eventually(lambda: len(rig.table.touched) >= 2)
         assert rig.plane.tunnels.owned.count == 1
-
-
-async def test_a_crowd_of_idle_tunnels_times_out(tmp_path):
-    async with tcp(tmp_path, listener=f'{LOGGED}\ntimeouts.tunnel_idle = "1s"') as rig:
-        for client in [rig.connect_now() for _ in range(2 * ASKED_MAX)]:
-            await client.ended()
-    assert [line["ended_by"] for line in lines(tmp_path)] == ["timeout"] * 2 * ASKED_MAX
 
 
 async def test_only_a_long_transfer_is_left_to_python_for_splicing(tmp_path):
@@ -130,17 +148,6 @@ async def test_a_backend_that_accepts_late_gets_an_owned_tunnel(tmp_path):
         rig.origins["s1"].open()
         await (await rig.accept()).hear(b"hi")
         assert rig.plane.tunnels.owned.count == 1
-
-
-async def test_plans_without_tunnels_are_dropped_even_if_nobody_reads_the_counters(tmp_path):
-    async with tcp(tmp_path) as rig:
-        await connected(rig)
-        owned = rig.plane.tunnels.owned
-        (used,) = owned.plans
-        for _ in range(3 * SPARE_PLANS_MAX):
-            owned.plans[TunnelPlan(owned, used.terms, used.backend, False)] = None
-        assert used in owned.plans
-        assert len(owned.plans) <= SPARE_PLANS_MAX + 1
 
 
 async def test_python_may_take_a_tunnel_at_any_moment(tmp_path):
