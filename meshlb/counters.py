@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import field, fields
-from functools import partial
+from functools import cache, partial
 from operator import add
 from typing import Any, Final, NamedTuple
 
@@ -348,35 +348,45 @@ def total(counters: Iterable[WorkerCounters]) -> WorkerCounters:
     return total_
 
 
+@cache
+def _names(kind: type) -> tuple[str, ...]:
+    return tuple(each.name for each in fields(kind))
+
+
 def _add(to: Counters, more: Counters) -> None:
-    for each in fields(to):
-        ours, theirs = getattr(to, each.name), getattr(more, each.name)
-        match ours:
+    for field_name in _names(type(to)):
+        if not (theirs := getattr(more, field_name)):
+            continue
+        match ours := getattr(to, field_name):
             case int():
-                setattr(to, each.name, ours + theirs)
+                setattr(to, field_name, ours + theirs)
             case Counter():
                 ours.update(theirs)
             case list():
                 ours[:] = map(add, ours, theirs)
             case dict():
                 for name, counters in theirs.items():
-                    _add(ours.setdefault(name, NAMED[each.name]()), counters)
+                    if name not in ours:
+                        ours[name] = NAMED[field_name]()
+                    _add(ours[name], counters)
             case _:
                 _add(ours, theirs)
 
 
 def _pack(counters: Counters) -> dict[str, Any]:
     packed: dict[str, Any] = {}
-    for each in fields(counters):
-        match getattr(counters, each.name):
-            case int() as number:
-                packed[each.name] = number
-            case Counter() | list() as numbers:
-                packed[each.name] = numbers.copy()  # The originals go on counting.
-            case dict() as named:
-                packed[each.name] = {name: _pack(inner) for name, inner in named.items()}
-            case inner:
-                packed[each.name] = _pack(inner)
+    for field_name in _names(type(counters)):
+        match value := getattr(counters, field_name):
+            case int():
+                packed[field_name] = value
+            case Counter():
+                packed[field_name] = dict(value)  # The originals go on counting.
+            case list():
+                packed[field_name] = value.copy()
+            case dict():
+                packed[field_name] = {name: _pack(inner) for name, inner in value.items()}
+            case _:
+                packed[field_name] = _pack(value)
     return packed
 
 

@@ -77,25 +77,26 @@ class MembershipTimers(Machine[swim.Effect]):
         loop: MemberLoop,
         perform: Callable[[Sequence[swim.Effect]], None],
     ) -> None:
-        """Join `loop`; `perform` carries out the effects of timers."""
+        """Join `loop`; `perform` carries out the effects of timers, and calls `update`."""
         self._membership, self._perform = membership, perform
-        self._lane = loop.add(self)
+        self._lane, self._due_at = loop.add(self), math.inf
         self.update()
 
     def update(self) -> None:
         """Look at the timers again, after the membership has handled an event."""
-        self._lane.wake_at(self.next_deadline())
+        due = self._membership.next_deadline()
+        self._due_at = math.inf if due is None else due
+        self._lane.wake_only_at(self._due_at)
 
     def next_deadline(self) -> float:
         """Return when the next timer of the membership is due; infinity for never."""
-        due = self._membership.next_deadline()
-        return math.inf if due is None else due
+        return self._due_at
 
     def decide(
         self, now: float, late_s: float
     ) -> tuple[Sequence[swim.Effect], Sequence[swim.Effect]] | None:
         """Handle the timers that are due."""
-        return ((), self._membership.handle_timer(now)) if self.next_deadline() <= now else None
+        return ((), self._membership.handle_timer(now)) if self._due_at <= now else None
 
     def tell(self, effects: Sequence[swim.Effect], now: float) -> Sequence[swim.Effect]:
         """Carry out the effects of timers."""
@@ -192,6 +193,13 @@ class Dispatcher:
             self._syncing.postpone(lag_s)
             self._receive(swim.Lagged(lag_s))
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether nothing depends on prompt calls of `upkeep` and `lagged`."""
+        return self._syncing.is_complete and not (
+            self._may_be_more or self._renewal.is_busy or self._membership.has_suspects
+        )
+
     def upkeep(self) -> None:
         """Check the sync state, keys and seeds; called a few times a second."""
         now = self._now()
@@ -228,17 +236,20 @@ class Dispatcher:
         self._perform(self._membership.receive(event, self._now()))
 
     def _perform(self, effects: Sequence[swim.Effect]) -> None:
+        is_changed = False
         for effect in effects:
             match effect:
-                case swim.SendDatagram(to, _, messages):
-                    self._port.send(to, messages)
-                case swim.SendStream(peer, messages):
-                    self._send(peer, messages)
+                case swim.SendDatagram():
+                    self._port.send(effect.to, effect.messages)
+                case swim.SendStream():
+                    self._send(effect.peer, effect.messages)
                 case swim.MemberChanged(member, previous_state, reason):
+                    is_changed = True
                     self._member_changes.changed(member, previous_state, reason)
                     if member.is_witness:  # Its stream may have opened before this was known.
                         self._synced_peers.closed(member.name, member.boot_id, are_synced=False)
                 case swim.ViewChanged(quorate=quorate):
+                    is_changed = True
                     reason = why_minority(self._membership)
                     self._member_changes.quorum_counted(is_quorate=quorate, reason=reason)
                     self._pins.receive(effect)
@@ -247,9 +258,6 @@ class Dispatcher:
                     self._member_changes.dialled(address, self._membership.members())
                 case swim.PeerRefused(peer, reason):
                     self._contested(peer, reason)
-        is_changed = any(
-            isinstance(effect, swim.MemberChanged | swim.ViewChanged) for effect in effects
-        )
         if is_changed or self.value_peers.is_outdated:
             self.value_peers.view_changed()
         if self._timers is not None:
@@ -281,10 +289,11 @@ class Dispatcher:
         self, sender: NodeName, boot_id: BootId, source: Address, messages: tuple[Message, ...]
     ) -> None:
         """Handle an authentic datagram."""
-        for message in messages:
-            if isinstance(message, Broadcast) and message.number == POSTED:
-                self.broadcasts.receive(sender, boot_id, message)
-        messages = tuple([each for each in messages if not isinstance(each, Broadcast)])
+        if Broadcast in map(type, messages):
+            for message in messages:
+                if isinstance(message, Broadcast) and message.number == POSTED:
+                    self.broadcasts.receive(sender, boot_id, message)
+            messages = tuple([each for each in messages if not isinstance(each, Broadcast)])
         if messages:
             self._reachability.by_datagram(sender, messages)
             self._receive(swim.DatagramReceived(sender, source, messages, boot_id))
@@ -486,11 +495,13 @@ class SortedFrame(NamedTuple):
 
 
 def sort_messages(messages: tuple[Any, ...]) -> SortedFrame:
-    """Sort the messages of a frame; most frames are only about pins, or only about values."""
+    """Sort the messages of a frame; most frames have messages for only one part."""
     if PINS_MESSAGES.issuperset(map(type, messages)):
         return SortedFrame((), (), messages, ())
     if VALUES_MESSAGES.issuperset(map(type, messages)):
         return SortedFrame((), (), (), messages)
+    if SWIM_MESSAGES.issuperset(map(type, messages)):
+        return SortedFrame(messages, (), (), ())
 
     def those_in(kinds: frozenset[type]) -> tuple[Any, ...]:
         return tuple([message for message in messages if type(message) in kinds])

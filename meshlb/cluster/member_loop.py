@@ -24,10 +24,12 @@ import enum
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
 import trio
 
+from meshlb.net.alarms import Alarm
 from meshlb.net.reactor import Reactor
 
 E = TypeVar("E")
@@ -119,6 +121,13 @@ class Lane(Generic[E]):
             self.due_at = due_at
             self._loop.hasten(due_at)
 
+    def wake_only_at(self, deadline: float) -> None:
+        """Do as `wake_at`, and drop an earlier deadline, so that the process does not wake then."""
+        due_at = deadline - self._ahead_s
+        if due_at != self.due_at:
+            self.due_at = due_at
+            self._loop.plan()
+
     def postpone(self) -> None:
         """Move the round that was woken to the end of `gathers_until`."""
         self.is_woken = False
@@ -172,6 +181,9 @@ class Lane(Generic[E]):
             self.machine.answer(answers)
 
 
+_DUE_AT: Final = attrgetter("due_at")
+
+
 class MemberLoop(ABC):
     """Runs the rounds of all machines of a member; a subclass says how it waits.
 
@@ -214,6 +226,14 @@ class MemberLoop(ABC):
             self._alarm_at = due_at
             self._set_alarm(due_at)
 
+    def plan(self) -> None:
+        """Set the alarm for the next round that is due."""
+        if self._alarm_at > -math.inf:
+            due_at = min(map(_DUE_AT, self._lanes), default=math.inf)
+            if due_at != self._alarm_at:
+                self._alarm_at = due_at
+                self._set_alarm(due_at)
+
     def run_woken(self) -> None:
         """Run the rounds of machines that have heard something, unless they gather more first."""
         self._is_scheduled = False
@@ -235,7 +255,7 @@ class MemberLoop(ABC):
             now = self.now()
             if lane.due_at <= now:
                 lane.run_round(now, now - lane.due_at)
-        self._alarm_at = min([lane.due_at for lane in self._lanes], default=math.inf)
+        self._alarm_at = min(map(_DUE_AT, self._lanes), default=math.inf)
         self._set_alarm(self._alarm_at)
 
 
@@ -244,22 +264,19 @@ BUSY_EVENTS_MIN: Final = 2
 
 
 class RealTimeLoop(MemberLoop):
-    """The loop in a node: the reactor runs the rounds for events, and `run` those for deadlines."""
+    """The loop in a node: the reactor runs the rounds for events, an alarm those for deadlines."""
 
     def __init__(self, reactor: Reactor) -> None:
         super().__init__(trio.lowlevel.current_clock().current_time, reactor.call_after_batch)
         self._reactor = reactor
-        self._sleep = trio.CancelScope()
+        self._alarm = Alarm(self.run_due)
 
     def _set_alarm(self, at: float) -> None:
-        self._sleep.deadline = at
+        self._alarm.set(max(at, self.now()))
 
     def _is_busy(self) -> bool:
         return self._reactor.events >= BUSY_EVENTS_MIN
 
     async def run(self) -> None:
         """Run the rounds that are due by time, until cancelled."""
-        while True:
-            with trio.CancelScope(deadline=self._alarm_at) as self._sleep:
-                await trio.sleep_forever()
-            self.run_due()
+        await self._alarm.run()

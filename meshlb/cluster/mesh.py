@@ -44,6 +44,7 @@ from meshlb.cluster.transport.broadcasts import (
 from meshlb.cluster.transport.datagrams import DatagramPort, open_ports
 from meshlb.cluster.transport.links import Credentials, Links, LinkStreams, RefusalLog
 from meshlb.cluster.values.replicated_values import ReplicatedValues
+from meshlb.core.clock.ticks import TICK_S
 from meshlb.core.consensus.events import MembersChanged
 from meshlb.core.membership.members import Member
 from meshlb.core.membership.membership import Membership
@@ -61,6 +62,7 @@ from meshlb.model import (
     PoolName,
     SessionKey,
 )
+from meshlb.net import alarms
 from meshlb.net.loop_lag import own_lag
 from meshlb.net.reactor import Reactor
 from meshlb.store.files import NO_CLUSTER, keyring_file, members_file, overrides_file
@@ -378,7 +380,8 @@ cluster: by then others have long started, so names that still lead only to this
 
 
 LAG_TICK_S: Final = 0.1
-"""How often the event loop's lag is measured."""
+"""How often the event loop's lag is measured while the node joins or suspects a member. At other
+times the timers of the membership notice a lag themselves."""
 
 UPKEEP_S: Final = 0.25
 """How often missing links are looked for, at the next tick."""
@@ -425,6 +428,7 @@ class ClusterMember:
         me = Identity(mesh.name, mesh.boot_id, cluster.advertise or address)
         keyring = self.keys.keyring
         self._loop, self._pins, self._join = mesh.loop, mesh.pins, cluster.join
+        self._reactor, self._upkeep_at = reactor, -math.inf
         self._discovery = SeedResolver(
             (*cluster.join, *self._known.addresses), family=self._bound.family
         )
@@ -462,21 +466,20 @@ class ClusterMember:
         self.dispatcher.begin(self.links, self._loop)
         async with trio.open_nursery() as nursery:
             await nursery.start(self.links.run, [self._listener])
-            nursery.start_soon(self.port.run, self.dispatcher.receive_datagram)
-            nursery.start_soon(self._tick)
+            nursery.start_soon(self.port.run, self._reactor, self.dispatcher.receive_datagram)
+            self.dispatcher.upkeep()
+            nursery.start_soon(alarms.repeat, self._tick, LAG_TICK_S)
             nursery.start_soon(self._discovery.run, self.dispatcher.set_seeds)
             task_status.started()
 
-    async def _tick(self) -> None:
-        """Measure the lag of the event loop, and periodically look for missing links."""
-        now, upkeep_at = trio.current_time(), -math.inf
-        while True:
-            if now >= upkeep_at:
-                self.dispatcher.upkeep()
-                self._note_members()
-                upkeep_at = now + UPKEEP_S
-            self.dispatcher.lagged(await own_lag.sleep(now + LAG_TICK_S - trio.current_time()))
-            now = trio.current_time()
+    def _tick(self) -> float:
+        """Report the lag of the event loop, and do the upkeep; return the period until the next."""
+        self.dispatcher.lagged(own_lag.latest_s)
+        if (now := self._loop.now()) >= self._upkeep_at:
+            self._upkeep_at = now + UPKEEP_S
+            self.dispatcher.upkeep()
+            self._note_members()
+        return TICK_S if self.dispatcher.is_settled else LAG_TICK_S
 
     def _note_members(self) -> None:
         """Save where members are; in the majority, drop the addresses from the last start."""

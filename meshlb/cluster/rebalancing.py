@@ -32,6 +32,7 @@ from meshlb.core.rebalancing import (
 )
 from meshlb.errors import MeshlbError
 from meshlb.model import BootId, NodeName
+from meshlb.net import alarms
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
 
@@ -226,7 +227,10 @@ class Rebalancer:
                 settings = self._settings()
                 if settings.auto and not self._is_running and self._leads_automatic:
                     await self._look(settings)
-                await trio.sleep(min(LOOK_S_MAX, settings.delay_s / 2) if settings.auto else 1.0)
+                if settings.auto:
+                    await trio.sleep(min(LOOK_S_MAX, settings.delay_s / 2))
+                else:
+                    await alarms.until(lambda: self._settings().auto, 1.0)
 
     @property
     def progress(self) -> RebalanceProgress | None:

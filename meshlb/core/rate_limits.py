@@ -212,6 +212,11 @@ class Limit:
             if 2 * bucket.level > self._brim:
                 bucket.level += count
 
+    @property
+    def has_news(self) -> bool:
+        """Whether `drain_news` has anything to look at."""
+        return bool(self._news)
+
     def drain_news(self) -> dict[bytes, int]:
         """Return what to report to the others, by client, and consider it reported."""
         news: dict[bytes, int] = {}
@@ -331,6 +336,11 @@ class Limits:
             self._share()
         return limit
 
+    @property
+    def has_any(self) -> bool:
+        """Whether somebody holds a limit."""
+        return bool(self._limits)
+
     def known_by(self, id_: bytes) -> Limit | None:
         """Return the limit `id_` if somebody holds it."""
         return self._limits.get(id_)
@@ -371,7 +381,9 @@ class Limits:
 
     def news(self) -> list[Payload]:
         """Return payloads for all other processes, with what was admitted since the last call."""
-        limits = list(self._limits.values())
+        limits = (
+            [limit for limit in self._limits.values() if limit.has_news] if self._limits else ()
+        )
         return [payload for limit in limits for payload in _packed(limit.id, limit.drain_news())]
 
     def known(self, now: float, *, is_exact: bool = True) -> list[Payload]:

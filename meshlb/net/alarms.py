@@ -2,7 +2,7 @@
 
 Owns who rings them: the reactor while it waits for the whole process (`direct_poll`), and otherwise
 the task of each alarm. A task that sleeps and wakes costs some sixty calls, an alarm three. A
-process has only a few alarms; the time-outs of connections are in `deadlines`.
+process has some twenty alarms; the time-outs of connections are in `deadlines`.
 """
 
 import math
@@ -10,6 +10,9 @@ from collections.abc import Callable
 from typing import Final
 
 import trio
+
+from meshlb.core.clock.ticks import TICK_S, next_tick
+from meshlb.net.loop_lag import own_lag
 
 
 class Alarm:
@@ -20,42 +23,53 @@ class Alarm:
         self._sleep = trio.CancelScope()
         self._error: Exception | None = None
         self.at = math.inf
+        self.is_asleep = False
+        """Whether `run` waits; the reactor does not ring an alarm whose task was cancelled."""
 
     def set(self, at: float) -> None:
-        """Ring at `at` on trio's clock, in place of any earlier time; infinity for never."""
-        self.at, alarms = at, self._alarms
+        """Ring at `at` on trio's clock, in place of any earlier time; infinity for never.
+
+        A time in the past would count as lag.
+        """
+        before, self.at, alarms = self.at, at, self._alarms
         if not alarms.are_polled:
             self._sleep.deadline = at
-            return
-        at = math.inf
-        for each in alarms.running:
-            if each.at < at:
-                at = each.at
-        alarms.next_at = at
+        elif at <= alarms.next_at:
+            alarms.next_at = at
+        elif before == alarms.next_at:
+            alarms.find_next()
 
-    def ring(self) -> None:
+    def ring(self, now: float) -> None:
         """Call the function; if it raises, so does `run`."""
-        self.set(math.inf)
+        own_lag.note(now - self.at)
+        self.at = math.inf
         try:
             self._call()
         except Exception as error:
-            self._error = error
+            self._error, self.at = error, math.inf
             self._sleep.cancel()
+
+    def _wake(self, _: object) -> trio.lowlevel.Abort:
+        self.is_asleep = False
+        return trio.lowlevel.Abort.SUCCEEDED
 
     async def run(self) -> None:
         """Ring whenever it is time, until cancelled."""
         self._alarms.running.append(self)
+        self.at = max(self.at, trio.current_time())
         try:
-            while self._error is None:
+            while True:
                 with trio.CancelScope() as self._sleep:
                     self.set(self.at)
-                    await trio.sleep_forever()
-                if self._error is None and self.at <= trio.current_time():
-                    self.ring()
-            raise self._error
+                    self.is_asleep = True
+                    await trio.lowlevel.wait_task_rescheduled(self._wake)
+                if self.at <= (now := trio.current_time()):
+                    self.ring(now)
+                if self._error is not None:
+                    raise self._error
         finally:
             self._alarms.running.remove(self)
-            self.set(self.at)
+            self._alarms.find_next()
 
 
 class Alarms:
@@ -79,9 +93,19 @@ class Alarms:
 
     def ring_due(self, now: float) -> None:
         """Ring the alarms whose time has come."""
+        self.next_at = -math.inf  # It is found once, below.
         for alarm in self.running:
-            if alarm.at <= now:
-                alarm.ring()
+            if alarm.at <= now and alarm.is_asleep:
+                alarm.ring(now)
+        self.find_next()
+
+    def find_next(self) -> None:
+        """Bring `next_at` up to date."""
+        at = math.inf
+        for alarm in self.running if self.are_polled else ():
+            if alarm.at < at:
+                at = alarm.at
+        self.next_at = at
 
 
 _ALARMS: Final = trio.lowlevel.RunVar[Alarms]("alarms")
@@ -94,3 +118,31 @@ def current_alarms() -> Alarms:
     except LookupError:
         _ALARMS.set(Alarms())
         return _ALARMS.get()
+
+
+async def repeat(step: Callable[[], float | None], first_s: float | None = None) -> None:
+    """Call `step` at once, or at the next tick of `first_s`, and then at ticks; see `ticks`.
+
+    `step` returns the period at whose next tick it is called again, or None to end the repeating.
+    """
+    now = trio.lowlevel.current_clock().current_time
+
+    def ring() -> None:
+        every_s = step()
+        if every_s is None:
+            scope.cancel()
+        else:
+            alarm.set(next_tick(now(), every_s))
+
+    alarm = Alarm(ring)
+    with trio.CancelScope() as scope:
+        if first_s is None:
+            ring()
+        else:
+            alarm.set(next_tick(now(), first_s))
+        await alarm.run()
+
+
+async def until(has_work: Callable[[], object], every_s: float = TICK_S) -> None:
+    """Sleep until a tick of `every_s` at which the calling task `has_work`."""
+    await repeat(lambda: None if has_work() else every_s, every_s)

@@ -162,6 +162,8 @@ class Reactor:
         deadlines: the timer wheel.
         ration: gives expensive work its turns.
         pipe: moves bulk data from socket to socket.
+        on_next_event: called once, after the next event or time-out; periodic work can sleep until
+            then.
     """
 
     def __init__(self) -> None:
@@ -181,6 +183,7 @@ class Reactor:
         self.deadlines = Deadlines()
         self.ration = Ration(self)
         self.pipe = Pipe()
+        self.on_next_event: Callable[[], None] | None = None
 
     def install_fast_path(self, make: Callable[..., FastPath]) -> None:
         """Give `make` the parts of this reactor, and let the result handle the events."""
@@ -352,6 +355,9 @@ class Reactor:
             until = -math.inf
         else:
             until = min(until, self.deadlines.next_at, poll.alarms.next_at)
+            if self.on_next_event is not None and until > self.now:  # C would not return for it.
+                self._epoll.poll(max(0.0, until - trio.current_time()), 1)
+                until = self.now
         if self._fast_path is not None:
             count = self._serve_by(self._fast_path, until)
             ends = self._fast_path.ends
@@ -363,6 +369,9 @@ class Reactor:
             self.now = trio.current_time()
             ends = self._handle(events)
             count = len(events)
+        if self.on_next_event is not None and (count or self.now >= self.deadlines.next_at):
+            callback, self.on_next_event = self.on_next_event, None
+            callback()
         if self.now >= self.deadlines.next_at:
             read_until = self._all_read_until(count, ends)
             if read_until >= self.deadlines.next_at:

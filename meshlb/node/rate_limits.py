@@ -19,8 +19,10 @@ import trio
 
 from meshlb.cluster.mesh import Mesh
 from meshlb.core import rate_limits
+from meshlb.core.clock.ticks import TICK_S
 from meshlb.core.membership.members import Member
 from meshlb.model import BootId, MemberState, NodeName
+from meshlb.net import alarms
 from meshlb.node.serving import PLACES, Serving
 from meshlb.wire.messages import Payload
 from meshlb.wire.topics import Topic
@@ -58,16 +60,30 @@ class ClusterLimits:
         self._part = 1.0
         self._boots: dict[NodeName, BootId] = {}
         self._opened: set[NodeName] = set()
+        self._seen: object = None
+        """The facts that the shares were last computed from."""
         mesh.broadcasts.handle(ADMITTED, self._receive)
-        mesh.best_effort.watch(opened=self._opened.add, closed=self._opened.discard)
+        mesh.best_effort.watch(opened=self._note_stream, closed=self._opened.discard)
 
     async def run(self) -> None:
         """Broadcast the requests that this node has admitted, until cancelled."""
-        while True:
+        await alarms.repeat(self._tick)
+
+    def _tick(self) -> float:
+        """Follow the members, report requests, and return the period until the next call."""
+        mesh, serving = self._mesh, self._serving
+        seen = mesh.members(), mesh.silent, mesh.is_quorate, serving.accepting_processes
+        is_calm = seen == self._seen and self._part == 1 and mesh.is_quorate
+        if not is_calm or mesh.ended:
+            self._seen = seen
             self.count_nodes(trio.current_time())
             self.inform_newcomers()
-            self._serving.report_admitted(self._broadcast)
-            await trio.sleep(rate_limits.TELL_EVERY_S)
+        serving.report_admitted(self._broadcast)
+        return TICK_S if is_calm and not serving.has_shared_limits else rate_limits.TELL_EVERY_S
+
+    def _note_stream(self, peer: NodeName) -> None:
+        self._opened.add(peer)
+        self._seen = None
 
     def count_nodes(self, now: float) -> None:
         """Determine this partition's share of the limits, and apply it."""

@@ -349,6 +349,12 @@ class Serving:
 
     # Request limits ----------------------------------------------------------------------
 
+    @property
+    def has_shared_limits(self) -> bool:
+        """Whether the nodes share a limit on requests or on connections."""
+        pools = self.plane.pools.values()
+        return self.plane.limits.has_any or any(pool.settings.max_connections for pool in pools)
+
     def share_limits(self, *, part: float, nodes: int, owed_s: float, place: int = 0) -> None:
         """Share the request limits with other nodes.
 

@@ -13,8 +13,9 @@ import structlog
 import trio
 
 from meshlb.cluster.mesh import Mesh
+from meshlb.core.clock.ticks import next_tick
 from meshlb.errors import StoreError
-from meshlb.net.loop_lag import own_lag
+from meshlb.net import alarms
 from meshlb.store import LmdbPins
 from meshlb.store.directory import StoreDirectory
 from meshlb.store.pins.expiry import SWEEP_PINS_MAX
@@ -44,37 +45,47 @@ log = structlog.get_logger()
 
 async def keep_store(store: LmdbPins, mesh: Mesh) -> None:
     """Remove expired records, a few at a time, and flush the store in a thread."""
-    synced_at = written_at = trio.current_time()
-    contact_at = -math.inf
-    is_flushed = True
-    while True:
-        step_s = SWEEP_ROUND_S * SWEEP_PINS_MAX / max(1, len(store))
-        await own_lag.sleep(min(SWEEP_STEP_S_MAX, max(SWEEP_STEP_S_MIN, step_s)))
-        store.sweep(mesh.clock.now())
+    now = trio.lowlevel.current_clock().current_time
+    sync_at, write_at, contact_at = now() + SYNC_EVERY_S, now() + UNWRITTEN_EVERY_S, -math.inf
+
+    def step_s() -> float:
+        if not store.needs_sweep(mesh.clock.now()):
+            return SWEEP_STEP_S_MAX
+        even_s = SWEEP_ROUND_S * SWEEP_PINS_MAX / max(1, len(store))
+        return min(SWEEP_STEP_S_MAX, max(SWEEP_STEP_S_MIN, even_s))
+
+    def step() -> float | None:
+        nonlocal write_at, contact_at
+        table_now, at = mesh.clock.now(), now()
+        if store.needs_sweep(table_now):
+            store.sweep(table_now)
         store.note_wall_clock(mesh.clock.now(), time.time())
-        is_due = trio.current_time() >= contact_at + CONTACT_EVERY_S
-        if is_due and mesh.is_quorate and mesh.readiness()[0]:
-            contact_at = trio.current_time()
-            store.note_contact(mesh.clock.now(), members=mesh.count)
-        if trio.current_time() >= written_at + UNWRITTEN_EVERY_S:
-            written_at = trio.current_time()
+        if at >= contact_at and mesh.is_quorate and mesh.readiness()[0]:
+            contact_at = at + CONTACT_EVERY_S
+            store.note_contact(table_now, members=mesh.count)
+        if at >= write_at:
+            write_at = at + UNWRITTEN_EVERY_S
             mesh.overrides.save()
             if mesh.keys is not None:
                 mesh.keys.save()
-        if trio.current_time() >= synced_at + SYNC_EVERY_S:
-            try:
-                await trio.to_thread.run_sync(store.environment.sync)
-            except StoreError as error:
-                if is_flushed:
-                    log.error("cannot flush pins to disk", reason=str(error))
-                is_flushed = False
-            except RuntimeError:
-                pass  # No thread can be started right now.
-            else:
-                if not is_flushed:
-                    log.info("flushing pins to disk works again")
-                is_flushed = True
-            synced_at = trio.current_time()
+        return None if at >= sync_at and store.environment.needs_sync else step_s()
+
+    is_flushed = True
+    while True:
+        await alarms.repeat(step, step_s())
+        try:
+            await trio.to_thread.run_sync(store.environment.sync)
+        except StoreError as error:
+            if is_flushed:
+                log.error("cannot flush pins to disk", reason=str(error))
+            is_flushed = False
+        except RuntimeError:
+            pass  # No thread can be started right now.
+        else:
+            if not is_flushed:
+                log.info("flushing pins to disk works again")
+            is_flushed = True
+        sync_at = next_tick(now(), SYNC_EVERY_S)
 
 
 async def keep_temporary(directory: StoreDirectory) -> None:

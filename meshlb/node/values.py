@@ -23,6 +23,7 @@ from meshlb.core.clock.restart import DRIFT_MS
 from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.consensus.value import VotersList
 from meshlb.errors import StoreError
+from meshlb.net import alarms
 from meshlb.net.job_thread import JobThread
 from meshlb.net.reactor import Reactor
 from meshlb.store.integrity import Owner
@@ -154,7 +155,7 @@ class NodeValues:
     async def _keep_store(self) -> None:
         is_flushed = True
         while True:
-            await trio.sleep(SYNC_EVERY_S)
+            await alarms.until(lambda: self._is_flushed_late or not self._is_sealed, SYNC_EVERY_S)
             if not self._is_sealed:
                 self.use_secrets()
             if not self._is_flushed_late:

@@ -89,6 +89,8 @@ class Environment:
         self.on_reopened: Callable[[], None] = lambda: None
         self._reader: Any = None
         self._is_durable = is_durable
+        self.needs_sync = True
+        """Whether there may be commits that `sync` has not flushed."""
         self._lock = lock_directory(data_dir)
         try:
             self._is_sound = integrity.check_pages(data_dir, contents=contents)
@@ -140,7 +142,7 @@ class Environment:
         committed = False
         try:
             result = self._write(action)
-            committed = True
+            committed = self.needs_sync = True
         finally:
             self.on_write(committed)
         return result
@@ -190,6 +192,7 @@ class Environment:
             StoreError: the disk is full or fails; nothing was written.
         """
         self._end_reader()
+        self.needs_sync = True
         if failure is not None:
             self._recover(failure)
         return failure is None
@@ -230,9 +233,11 @@ class Environment:
         Raises:
             StoreError: the disk fails.
         """
+        self.needs_sync = False
         try:
             self.lmdb.sync(True)
         except lmdb.Error as error:
+            self.needs_sync = True
             self._is_sound = False  # The kernel may have dropped what it could not write.
             raise StoreError(f"cannot flush {self.directory}: {error}") from error
 

@@ -28,6 +28,7 @@ from meshlb.core.affinity.table import StickTable
 from meshlb.counters import WorkerCounters, total
 from meshlb.errors import WorkerError
 from meshlb.model import BackendId, PoolName
+from meshlb.net import alarms
 from meshlb.proxy.data_plane.reload_preparation import ALONE, ProcessRole
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.store import LmdbPins
@@ -47,9 +48,6 @@ LIVED_WELL_S: Final = 10.0
 
 PAUSE_S_MIN, PAUSE_S_MAX = 0.1, 30.0
 """The shortest and longest pause before other workers are replaced; it doubles each time."""
-
-WATCH_S: Final = 0.1
-"""How often workers are told whether the member can write its store."""
 
 DRAIN_GRACE_FRACTION: Final = 0.1
 """The part of a drain's time that is reserved for workers to exit."""
@@ -135,6 +133,8 @@ class Supervisor:
         moves, moved = store.buckets.moves, store.buckets.moved
         moved.update(range(1, len(moves)))  # The workers may have counted for another store.
         store.environment.on_write = lambda done: self._scoreboard.note_write(done, moves, moved)
+        store.on_degraded = self._scoreboard.set_degraded
+        store.on_degraded(store.degraded is not None)
         self._scoreboard.set_readers(store.environment.readers)
 
     def _make_backend(self, pool: PoolName, settings: BackendSettings) -> Backend:
@@ -248,8 +248,7 @@ class Supervisor:
                 self._nursery = nursery
                 for slot in self.slots:
                     nursery.start_soon(self._keep_filled, slot)
-                nursery.start_soon(self._watch_degraded)
-                nursery.start_soon(self._watch_silence)
+                nursery.start_soon(alarms.repeat, self._count_silence, TICK_S)
                 nursery.start_soon(self._health_feed.run)
                 for slot in self.slots:
                     await slot.tried.wait()
@@ -257,6 +256,7 @@ class Supervisor:
                 await self._standby.keep()
         finally:
             self._store.environment.on_write = lambda committed: None
+            self._store.on_degraded = lambda is_degraded: None
             plane.stand_down()  # Its UDP flows are counted on the scoreboard.
             self._scoreboard.close()
             await self._standby.reap()
@@ -517,17 +517,10 @@ class Supervisor:
         """Return how far table time is ahead of the clock that all processes share."""
         return self._table_now() - time.perf_counter()
 
-    async def _watch_degraded(self) -> None:
-        """Show on the scoreboard whether the store can be written, until cancelled."""
-        while True:
-            self._scoreboard.set_degraded(self._store.degraded is not None)
-            await trio.sleep(WATCH_S)
-
-    async def _watch_silence(self) -> None:
-        while True:
-            await trio.sleep(TICK_S)
-            for slot in self.slots:
-                slot.tick()
+    def _count_silence(self) -> float:
+        for slot in self.slots:
+            slot.tick()
+        return TICK_S
 
 
 def _backends(pools: Iterable[Pool]) -> Iterator[BackendId]:

@@ -33,11 +33,13 @@ import trio
 
 from meshlb.config.changes import SitesChange
 from meshlb.config.schema import BackendSettings, ListenerSettings
+from meshlb.core.clock.ticks import next_tick
 from meshlb.counters import WorkerCounters
 from meshlb.errors import ListenError, StoreError, WorkerError, WorkerGoneError
 from meshlb.logs import log_output
 from meshlb.logs.recent_events import recent
 from meshlb.model import BackendId, PoolName
+from meshlb.net.alarms import Alarm
 from meshlb.net.dns.host_names import use_own_threads
 from meshlb.net.fd_passing import ParcelService
 from meshlb.net.garbage import keep_pauses_short
@@ -365,32 +367,53 @@ class Worker:
         self._channel.put(messages.Accepting())
 
     async def _report_counters(self) -> None:
-        told, told_at = None, trio.current_time()
-        while not self._lingers:
-            if self._plane.accepting.is_set() and not self._plane.draining:
-                self._share.show()
-            self._counters.proxy = self._plane.counters
-            self._counters.proxy.log_lines_dropped = log_output.dropped()
-            self._counters.tunnels = len(self._plane.tunnels)
-            self._counters.websockets = self._plane.tunnels.websockets
-            self._counters.tunnels_of = self._plane.surplus.counts()
-            self._counters.tunnels_at = self._plane.tunnels.counts(self._plane.pools.values())
-            self._counters.idle_upstreams = sum(
-                backend.idle_count
-                for pool in self._plane.pools.values()
-                for backend in pool.backends.values()
-            )
-            for payload in self._plane.limits.news():
-                self._channel.put(messages.Admitted(payload))
-            for logged in recent.take():
-                self._channel.put(messages.Logged(logged.level, logged.event, logged.fields))
+        """Report soon after the worker has done anything, and else every `REPORT_ANYWAY_S`."""
+        told, anyway_at = None, 0.0
+
+        def report() -> None:
+            nonlocal told, anyway_at
+            if self._lingers:
+                return
+            self._collect_news()
             counts, now = self._counters.pack(), trio.current_time()
-            if counts != told or now >= told_at + REPORT_ANYWAY_S:
-                told, told_at = counts, now
+            if counts != told or now >= anyway_at:
+                anyway_at = next_tick(now, REPORT_ANYWAY_S)
                 self._channel.put(
                     messages.CounterReport(counts, own_lag.latest_s, own_lag.largest_s)
                 )
-            await own_lag.sleep(REPORT_EVERY_S)
+            if counts != told:
+                told = counts
+                report_soon()
+            else:
+                alarm.set(anyway_at)
+                self._reactor.on_next_event = report_soon
+
+        def report_soon() -> None:
+            alarm.set(min(alarm.at, next_tick(trio.current_time(), REPORT_EVERY_S)))
+
+        alarm = Alarm(report)
+        report()
+        await alarm.run()
+
+    def _collect_news(self) -> None:
+        """Bring the counters up to date, and send admitted requests and log events."""
+        if self._plane.accepting.is_set() and not self._plane.draining:
+            self._share.show()
+        self._counters.proxy = self._plane.counters
+        self._counters.proxy.log_lines_dropped = log_output.dropped()
+        self._counters.tunnels = len(self._plane.tunnels)
+        self._counters.websockets = self._plane.tunnels.websockets
+        self._counters.tunnels_of = self._plane.surplus.counts()
+        self._counters.tunnels_at = self._plane.tunnels.counts(self._plane.pools.values())
+        self._counters.idle_upstreams = sum(
+            backend.idle_count
+            for pool in self._plane.pools.values()
+            for backend in pool.backends.values()
+        )
+        for payload in self._plane.limits.news():
+            self._channel.put(messages.Admitted(payload))
+        for logged in recent.take():
+            self._channel.put(messages.Logged(logged.level, logged.event, logged.fields))
 
     async def _drain(self, timeout_s: float) -> None:
         async with trio.open_nursery() as nursery:

@@ -24,7 +24,7 @@ import trio
 from meshlb.errors import WorkerError
 from meshlb.files.kept_program import child_python
 from meshlb.logs import log_output
-from meshlb.net import own_time
+from meshlb.net import alarms, own_time
 
 REAP_S: Final = 2.0
 """How long a worker may take to exit after its socket has closed, and how long the kernel may take
@@ -290,6 +290,8 @@ class Standby:
         """Keep the program imported, and a worker in reserve, until cancelled."""
         while True:
             await trio.sleep(TEMPLATE_CHECK_S)
+            if not self._has_work():
+                await alarms.until(self._has_work, TEMPLATE_CHECK_S)
             try:
                 async with self._turn:
                     if self._spare is None:
@@ -301,6 +303,10 @@ class Standby:
                     await self._replace()
             except WorkerError:  # A slot that needs a worker logs this.
                 await trio.sleep(RETRY_S)
+
+    def _has_work(self) -> bool:
+        is_loaded = self._template is not None and self._template.is_alive
+        return self._spare is None or self._is_to_be_replaced or not is_loaded
 
     async def _replace(self) -> None:
         """Import the program in a new process; meanwhile workers are forked from the old one."""

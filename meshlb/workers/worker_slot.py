@@ -68,6 +68,7 @@ class WorkerSlot:
         self.is_ready = self.is_accepting = False
         self.seen = -1
         self.counters = WorkerCounters()
+        self._reported: object = None
         self.lag = LoopLag()
         self.restarts = 0
         self._silent_ticks = 0
@@ -146,7 +147,8 @@ class WorkerSlot:
             case messages.CounterReport(counts, lag_s, largest_lag_s):
                 self.lag.note(largest_lag_s)
                 self.lag.note(lag_s)
-                self.counters = WorkerCounters.unpack(counts)
+                if counts != self._reported:
+                    self.counters, self._reported = WorkerCounters.unpack(counts), counts
             case messages.Logged(level, event, fields):
                 recent.add(level, event, fields)
             case messages.Applied(serial):
@@ -188,7 +190,7 @@ class WorkerSlot:
         self.pid = self._process = None
         self.is_ready = self.is_accepting = False
         self.seen = -1
-        self.counters = WorkerCounters()
+        self.counters, self._reported = WorkerCounters(), None
         self.lag.note(0.0)
         self.restarts += 1
 

@@ -46,6 +46,9 @@ class FakeMesh:
     def post(self, topic: Topic[T], *said: T, to: NodeName | None = None) -> None:
         self.told += [(topic, topic.pack(each), to) for each in said]
 
+    def send_once(self, topic: Topic[T], said: T) -> None:
+        self.post(topic, said)
+
     async def broadcast(self, topic: Topic[T], said: T, *, timeout_s: float = 2.0) -> Receipt:
         self.post(topic, said)
         heard = self.others().keys() - self.deaf

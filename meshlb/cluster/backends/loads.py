@@ -11,13 +11,15 @@ Spec: protocol/spec/broadcast.md, "Topics".
 """
 
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Final, NamedTuple
 
 import trio
 
 from meshlb.cluster.mesh import Mesh
+from meshlb.core.clock.ticks import next_tick
 from meshlb.model import BackendId, BackendName, NodeName, PoolName
+from meshlb.net import alarms
 from meshlb.wire.limits import NAME_BYTES_MAX, PAYLOAD_BYTES_MAX
 from meshlb.wire.topics import Topic
 
@@ -83,6 +85,7 @@ class BackendLoads:
         self._told: dict[BackendId, int] = {}
         self._reports_none = reports_none
         self._repeat_at, self._began_at = -math.inf, math.inf
+        self._due_at, self._audience = -math.inf, frozenset[NodeName]()
         mesh.broadcasts.handle(topic, self._receive, gone=self._forget)
         mesh.best_effort.watch(opened=self._repeat_soon)
 
@@ -92,28 +95,31 @@ class BackendLoads:
 
     async def run(self) -> None:
         """Broadcast this node's numbers until cancelled."""
-        audience, self._began_at = frozenset[NodeName](), trio.current_time()
-        while True:
-            live = frozenset(self._mesh.others())
-            now = trio.current_time()
-            is_repeating = now >= self._repeat_at or not live <= audience
-            if is_repeating:
-                self._repeat_at = now + REPEAT_EVERY_S
-            audience = live
-            pages = self.news(everything=is_repeating)
-            await self._broadcast(pages or ([()] if is_repeating and self._reports_none else []))
-            while (urgent := self._urgent()) and trio.current_time() < now + BROADCAST_EVERY_S:
-                await self._broadcast(self._pages(self._changed(urgent)))
-                await trio.sleep(HURRY_EVERY_S)
-            await trio.sleep_until(now + BROADCAST_EVERY_S)
+        self._began_at = trio.current_time()
+        await alarms.repeat(self._tick)
 
-    async def _broadcast(self, pages: Iterable[Loads]) -> None:
+    def _tick(self) -> float:
+        """Broadcast what is due, and return the period until the next call."""
+        now, urgent = trio.current_time(), self._urgent()
+        if now < self._due_at:
+            pages = self._pages(changed) if (changed := self._changed(urgent)) else []
+        else:
+            self._due_at = next_tick(now, BROADCAST_EVERY_S)
+            before, self._audience = self._audience, frozenset(self._mesh.others())
+            is_repeating = now >= self._repeat_at or not self._audience <= before
+            pages = self.news(everything=is_repeating)
+            if is_repeating:
+                self._repeat_at = next_tick(now, REPEAT_EVERY_S)
+                pages = pages or ([()] if self._reports_none else [])
         for page in pages:
-            await self._mesh.broadcasts.broadcast(self._topic, page, timeout_s=0.0)
+            self._mesh.broadcasts.send_once(self._topic, page)
+        return HURRY_EVERY_S if urgent else BROADCAST_EVERY_S
 
     def news(self, *, everything: bool = False) -> list[Loads]:
         """Return the numbers that have changed; with `everything`, also all others."""
         here = self._here()
+        if not (everything or any(here.values()) or any(self._told.values())):
+            return []
         now = {**dict.fromkeys(self._told, 0), **here}
         news = {b: now[b] for b in now if everything and b in self._told} | self._changed(now)
         # A 0 for a backend that is gone is sent, repeated once, and then forgotten.

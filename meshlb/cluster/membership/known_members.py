@@ -36,9 +36,9 @@ class KnownMembers:
 
     def note(self, others: Iterable[Member]) -> None:
         """Save the addresses of the live members; keep the last ones if none is live."""
-        live = [member.update() for member in others if member.is_live]
+        live = [member for member in others if member.is_live]
         addresses = frozenset(member.address for member in live)
         if live and addresses != self._saved:
             complaint = "cannot save the addresses of members"
-            if self._file.try_to_save(live, _log.warning, complaint):
+            if self._file.try_to_save([each.update() for each in live], _log.warning, complaint):
                 self._saved = addresses

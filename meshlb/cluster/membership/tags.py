@@ -11,10 +11,9 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-import trio
-
 from meshlb.cluster.mesh import Mesh
 from meshlb.model import BootId, NodeName
+from meshlb.net import alarms
 from meshlb.wire.messages import Payload
 from meshlb.wire.topics import Topic
 
@@ -66,4 +65,4 @@ class Tag:
             if live.items() - self._told.items():
                 heard = (await self._mesh.broadcasts.broadcast(self._topic, payload)).acknowledged
                 self._told = {name: boot for name, boot in live.items() if name in heard}
-            await trio.sleep(POLL_S)
+            await alarms.until(lambda: self._mesh.others().items() - self._told.items(), POLL_S)

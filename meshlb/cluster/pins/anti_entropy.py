@@ -30,6 +30,7 @@ import structlog
 
 from meshlb.cluster.pins.interfaces import LocalTable, TableStore
 from meshlb.cluster.pins.replication import Replication
+from meshlb.core.clock.ticks import next_tick
 from meshlb.core.pins.digest import (
     before,
     bucket_of,
@@ -124,8 +125,9 @@ class OwnComparison:
 class RepairSchedule:
     """Schedules digests and comparisons, and keeps what is known of each peer's table."""
 
-    def __init__(self, table: LocalTable, replication: Replication) -> None:
-        self._me = table.name
+    def __init__(self, table: LocalTable, replication: Replication, ahead_s: float) -> None:
+        """Start without peers; table time is `ahead_s` ahead of the clock of the `ticks`."""
+        self._me, self._ahead_s = table.name, ahead_s
         self._buckets = table.store.buckets
         self._streams = table.streams
         self._replication = replication
@@ -201,7 +203,7 @@ class RepairSchedule:
         if now >= self._haste_at:
             self._hasten_all(now)
         if now >= self._digest_at:
-            self._digest_at = now + DIGEST_EVERY_S
+            self._digest_at = next_tick(now - self._ahead_s, DIGEST_EVERY_S) + self._ahead_s
             self._client.give_up_stalled(now)
             self._server.give_up_stalled(now)
             for peer in list(self._peers)[:DIGEST_PEERS_MAX]:

@@ -136,7 +136,7 @@ class ReplicatedPins(Machine[Effect]):
         self.replication.on_stale = self._drop_stale
         self.replication.on_replaced = self._merge_replaced
         self.serving = PullServer(table, self.claims.stamps)
-        self.repair = RepairSchedule(table, self.replication)
+        self.repair = RepairSchedule(table, self.replication, ahead_s)
         self.repair.on_compared = self._compared
         self.healed_partitions = HealedPartitions()
         self.on_pulled: Callable[[], None] = lambda: None

@@ -132,6 +132,13 @@ class Broadcasts:
         self._handlers[topic.name] = lambda sender, payload: handler(sender, topic.unpack(payload))
         self._on_gone.append(gone)
 
+    def send_once(self, topic: Topic[T], said: T) -> None:
+        """Send a message to every live member, and do not wait for acknowledgements."""
+        self._numbers += 1
+        message = Broadcast(self._numbers, topic.name, topic.pack(said))
+        for member in self._members():
+            self._send(member, message)
+
     async def broadcast(self, topic: Topic[T], said: T, *, timeout_s: float = TIMEOUT_S) -> Receipt:
         """Send a message to every live member, to be handled by its handler for the topic.
 

@@ -32,6 +32,7 @@ from meshlb.core.membership.majority import FIRST_QUESTION
 from meshlb.counters import MeshCounters
 from meshlb.errors import ListenError, WireError
 from meshlb.model import Address, BootId, NodeName
+from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import bind_tcp, bind_udp
 from meshlb.wire.codec import decode, encode, encode_message, join
 from meshlb.wire.limits import DATAGRAM_BYTES_MAX, DATAGRAM_PLAIN_BYTES_MAX, REPLAY_SENDERS_MAX
@@ -41,7 +42,7 @@ from meshlb.wire.seal import DatagramError, DatagramOpener, DatagramSealer, Keyr
 _log = structlog.get_logger("meshlb.cluster")
 
 BURST_MAX: Final = 64
-"""The number of datagrams to read before other tasks get their turn."""
+"""The number of datagrams to read before other sockets get their turn."""
 
 RECEIVE_BUFFER_BYTES: Final = 1 << 20
 """The receive buffer requested from the kernel, so that no burst is lost while the event loop is
@@ -118,17 +119,28 @@ class DatagramPort:
         else:
             self._counters.datagrams_sent += 1
 
-    async def run(self, arrived: Arrived) -> None:
-        """Receive until cancelled, then close the socket."""
-        try:
-            while True:
-                await trio.lowlevel.wait_readable(self._socket)
-                for _ in range(BURST_MAX):
+    async def run(self, reactor: Reactor, arrived: Arrived) -> None:
+        """Receive until cancelled, then close the socket; raise what `arrived` raises."""
+        errors: list[Exception] = []
+
+        def on_event(_: int) -> None:
+            # An idle reactor reports further datagrams at once, so a read that fails is saved.
+            try:
+                for _ in range(BURST_MAX if reactor.events > 1 else 1):
                     if not self._receive(arrived):
                         break
-        finally:
-            trio.lowlevel.notify_closing(self._socket)
-            self._socket.close()
+            except Exception as error:
+                errors.append(error)
+                scope.cancel()
+
+        descriptor = self._socket.fileno()
+        with self._socket, trio.CancelScope() as scope:
+            reactor.register(descriptor, on_event)
+            try:
+                await trio.sleep_forever()
+            finally:
+                reactor.unregister(descriptor)
+        raise errors[0]
 
     def _receive(self, arrived: Arrived) -> bool:
         """Receive one datagram; return False if there is none."""
@@ -151,17 +163,17 @@ class DatagramPort:
         if not kinds <= DATAGRAM_MESSAGES or (kinds & CHALLENGES and len(messages) > 1):
             self._counters.datagrams_refused["messages"] += 1
             return True
-        self._heard(opened, Address(source[0], source[1]), messages, arrived)
+        if opened.is_proven and kinds.isdisjoint(CHALLENGES):
+            self._counters.datagrams_received += 1
+            arrived(opened.sender, opened.boot_id, Address(source[0], source[1]), messages)
+        else:
+            self._prove(opened, Address(source[0], source[1]), messages)
         return True
 
-    def _heard(
-        self,
-        opened: OpenedDatagram,
-        source: Address,
-        messages: tuple[Message, ...],
-        arrived: Arrived,
+    def _prove(
+        self, opened: OpenedDatagram, source: Address, messages: tuple[Message, ...]
     ) -> None:
-        """Handle an authentic datagram; unless its sender is proven, it may have been recorded."""
+        """Handle a challenge, its answer, or a datagram that may have been recorded."""
         match messages:
             case (Challenge(nonce),):
                 # A recorded challenge is answered too: its nonce is no longer of use to anyone.
@@ -173,9 +185,6 @@ class DatagramPort:
                 self._opener.prove(opened.sender, opened.boot_id, counter=opened.counter)
             case (ChallengeAnswer(),) if opened.is_proven:
                 self._counters.datagrams_received += 1  # an earlier copy of the challenge
-            case _ if opened.is_proven:
-                self._counters.datagrams_received += 1
-                arrived(opened.sender, opened.boot_id, source, messages)
             case _:
                 self._counters.datagrams_refused["unproven"] += 1
                 self._challenge(opened, source)
@@ -286,7 +295,7 @@ class Reachability:
     ) -> None:
         """Note `messages` that came over the stream; `address` is what `peer` advertises."""
         for message in messages:
-            if isinstance(message, Ping | Ack) and message.seq >= FIRST_QUESTION:
+            if isinstance(message, (Ping, Ack)) and message.seq >= FIRST_QUESTION:
                 continue  # These are only sent by stream, even if datagrams pass.
             if isinstance(message, Ping):
                 # One warning is enough, whichever peer it is about.

@@ -504,11 +504,17 @@ class LinkRekeying:
         self._due: dict[Link, float] = {}
         self._next_at = 0.0
         self._renewed = 0
+        self.is_busy = False
+        """Whether the last step has found links to replace."""
 
     def step(self, links: Links, now: float) -> None:
         """Replace or close links that are due; called a few times a second, with monotonic time."""
         keyring = self._keys.keyring
         stale = [link for link in links.all() if link.key_id != keyring.key_ids[0]]
+        self.is_busy = bool(stale)
+        if not stale:
+            self._due.clear()
+            return
         removed = [link for link in stale if link.key_id not in keyring.key_ids]
         self._due = {link: self._due.get(link, now + REMOVED_S_MAX) for link in removed}
         for link, due in self._due.items():

@@ -31,6 +31,7 @@ from meshlb.cluster.member_loop import DONE, FAILED, FLUSHING, Commit, Machine, 
 from meshlb.cluster.membership.member_changes import RemovedVoters
 from meshlb.cluster.pins.interfaces import Streams
 from meshlb.core.clock.expiries import Expiries, TimeFrame, moved
+from meshlb.core.clock.ticks import next_tick
 from meshlb.core.consensus.events import (
     ChangeAsked,
     ChangeDone,
@@ -527,7 +528,7 @@ class ReplicatedValues(Machine[Effect]):
             self._lane.wake_at(self._goes_on_at)
             return None
         if now >= self._tells_time_at:
-            self._tells_time_at = now + WALL_CLOCK_S
+            self._tells_time_at = next_tick(now, WALL_CLOCK_S)
             self._events.append(self._time())
             self._end_guessed()
         if self.degraded is not None:

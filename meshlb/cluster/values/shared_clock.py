@@ -23,8 +23,10 @@ from meshlb.core.clock.cluster_clock import (
 )
 from meshlb.core.clock.expiries import TimeFrame
 from meshlb.core.clock.restart import DRIFT_MS
+from meshlb.core.clock.ticks import next_tick
 from meshlb.errors import StoreError
 from meshlb.model import NodeName
+from meshlb.net import alarms
 from meshlb.store.damaged_files import set_file_aside
 from meshlb.store.files import read_private, write_private
 from meshlb.wire.topics import PayloadCodec, Topic
@@ -40,6 +42,9 @@ ANNOUNCE_EVERY_S: Final = 2.0
 
 REVIEW_EVERY_S: Final = 0.5
 """How often the wall clock is read, to notice a step."""
+
+STEP_MS_MIN: Final = 10
+"""A smaller step of the wall clock waits for the next announcement."""
 
 SAVE_EVERY_S: Final = 30.0
 """How often the time is saved; after a crash, this adds to the pause that is in doubt."""
@@ -81,6 +86,7 @@ class SharedClock:
             mesh.name, _load(file), self._now(), wall_ms(), written_ms=written_ms
         )
         self._changed = trio.Event()
+        self._announce_at = self._wall_offset_ms = 0.0
         self.on_change: Callable[[TimeFrame], None] = lambda frame: None
         mesh.broadcasts.handle(TIME, self._receive)
         mesh.broadcasts.handle(CLOCK, self._receive_legacy)
@@ -114,14 +120,23 @@ class SharedClock:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._keep_saved)
-                while True:
-                    self._announce()
-                    for _ in range(round(ANNOUNCE_EVERY_S / REVIEW_EVERY_S)):
-                        self._review()
-                        await trio.sleep(REVIEW_EVERY_S)
+                await alarms.repeat(self._tick)
         finally:
             self._clock.review(self._now(), self._wall_ms(), self._voters(), self._mesh.count)
             self._save(self._clock.to_save(self._now()))
+
+    def _tick(self) -> float:
+        """Announce the clock if it is time; review it then, or if the wall clock has stepped."""
+        now = self._now()
+        offset_ms = self._wall_ms() - now * 1000
+        is_due = now >= self._announce_at
+        if is_due:
+            self._announce_at = next_tick(now, ANNOUNCE_EVERY_S)
+            self._announce()
+        if is_due or self.frame.is_guess or abs(offset_ms - self._wall_offset_ms) > STEP_MS_MIN:
+            self._wall_offset_ms = offset_ms
+            self._review()
+        return REVIEW_EVERY_S
 
     def _announce(self, to: NodeName | None = None) -> None:
         now = self._now()

@@ -10,7 +10,7 @@ Spec: protocol/spec/values.md.
 import random
 from collections import defaultdict
 from collections.abc import Iterable
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from meshlb.core.consensus.acceptor import Acceptor
 from meshlb.core.consensus.ballots import ZERO, Ballots
@@ -69,6 +69,10 @@ from meshlb.wire.values import (
     VotersState,
 )
 
+RESTS_AFTER_S: Final = 2.0
+"""How long after the last event the background work may rest; all that an event sets off, such as
+the count of changes, is over by then."""
+
 
 class Agreement:
     """This member's part in the agreement on all values."""
@@ -113,6 +117,8 @@ class Agreement:
         self._is_hurried = True
         """Whether somebody is waiting for the missing records, as at the start of the node."""
         self._upkeep = Upkeep(member, records, self._acceptor, self._clock, self._start)
+        self._event_at = 0.0
+        """When the last event came, apart from those that come periodically."""
         self._joiners: dict[NodeName, MessageAssembler] = {}
         self._agreed = defaultdict[tuple[NodeName, bool], list[RequestNumber]](list)
         """Requests that this member agrees to, answered together at the end of the step.
@@ -212,6 +218,9 @@ class Agreement:
     def receive_all(self, events: Iterable[Event], now: float) -> list[Effect]:
         """Handle several events in order, and do the work that they share only once."""
         for event in events:
+            if self._event_at != now and not isinstance(event, (WallClock, DiskFlushed)):
+                self._event_at = now
+                self._upkeep.wake(now)
             if self._copying.unapplied:
                 self._copying.apply()
             if isinstance(event, ChangeAsked):
@@ -298,6 +307,9 @@ class Agreement:
             self._consider_voters(now)
         if now >= self._upkeep.due_at:
             self._maintain(now)
+            is_copying = self._copying.is_busy or (self._may_lack and self._acceptor.is_voter)
+            if now >= self._event_at + RESTS_AFTER_S and not is_copying:
+                self._upkeep.rest(now)
         return self._finished(now)
 
     def _finished(self, now: float) -> list[Effect]:

@@ -32,6 +32,7 @@ from typing import Final
 
 import msgpack
 
+from meshlb.core.clock.ticks import next_tick
 from meshlb.core.consensus.acceptor import FOUNDING_KEY, LIST_KEY, Acceptor
 from meshlb.core.consensus.ballots import LISTS_MAX, ZERO
 from meshlb.core.consensus.events import MembersChanged, VotersChanged, VotersProven
@@ -476,7 +477,7 @@ class Electorate:
         if now < self.due_at:
             return None
         self._now = now
-        self.due_at = now + CONSIDER_S
+        self.due_at = next_tick(now, CONSIDER_S)
         self._note_who_is_away(now)
         wanted = self._next(now)
         if wanted is None or self.number >= LISTS_MAX - 2 * LEAP:

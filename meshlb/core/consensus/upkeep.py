@@ -16,6 +16,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Any, Final
 
+from meshlb.core.clock.ticks import next_tick
 from meshlb.core.consensus.acceptor import Acceptor
 from meshlb.core.consensus.ballots import ZERO, base_of
 from meshlb.core.consensus.changes import EXPIRED_KEPT_MS
@@ -27,7 +28,7 @@ from meshlb.wire.limits import KEY_BALLOTS_PER_MESSAGE_MAX
 from meshlb.wire.values import DeletionsCheck, DeletionsKnown, Forget, KeyBallot, ValueKey
 
 STEP_S: Final = 0.1
-"""How often the background work runs."""
+"""How often the background work runs, unless it rests."""
 
 KEYS_PER_STEP: Final = 128
 """How many keys are processed at a time, so that clients do not wait."""
@@ -122,6 +123,18 @@ class Upkeep:
                 break
             self._end(expired, self._acceptor.known(expired), now)
         return False
+
+    def rest(self, now: float) -> None:
+        """Put `run` off until the next tick, if nothing will be due before."""
+        notes, until = self._notes, next_tick(now)
+        has_work = self._member.state.stray or self._is_walking or notes.stale or notes.deletions
+        if not has_work and notes.expiries.due_at > self._clock.wall_ms(until):
+            self.due_at = until
+
+    def wake(self, now: float) -> None:
+        """End a `rest`, because there may be work."""
+        if self.due_at > now + STEP_S:
+            self.due_at = now + STEP_S
 
     # Records that earlier starts have left ------------------------------------------------
 

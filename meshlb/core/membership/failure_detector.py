@@ -301,7 +301,7 @@ class PingRelay:
             self._outbox.answer(relayed.asker, Ack(relayed.request.seq))
 
     def next_deadline(self) -> float:
-        return next((r.expires_at for r in self._relayed.values()), float("inf"))
+        return next(iter(self._relayed.values())).expires_at if self._relayed else math.inf
 
     def expire(self, now: float) -> None:
         """Send a Nack to each member whose target has stayed silent."""
@@ -373,7 +373,7 @@ class Suspicions:
         return suspicion is not None and not suspicion.heard
 
     def next_deadline(self) -> float:
-        return min((self._deadline(s) for s in self._pending.values()), default=math.inf)
+        return min(map(self._deadline, self._pending.values())) if self._pending else math.inf
 
     def pop_expired(self, now: float) -> tuple[list[NodeName], list[NodeName]]:
         """Remove and return the suspects to give up, and return those to probe once more."""

@@ -80,6 +80,9 @@ class BroadcastQueue:
         self._news: dict[NodeName, _News] = {}
         self._queued = 0
 
+    def __len__(self) -> int:
+        return len(self._news)
+
     def push(self, update: MemberUpdate) -> None:
         """Spread `update` from now on, in place of older news of the same member."""
         self._queued += 1
@@ -130,14 +133,13 @@ class Outbox:
 
     def datagram(self, to: Address, peer: NodeName, *messages: Message) -> None:
         """Send `messages` to `peer`, together with as much gossip as fits."""
-        spare_bytes = DATAGRAM_PLAIN_BYTES_MAX - sum(map(size_bound_bytes, messages))
-        warning: tuple[MemberUpdate, ...] = ()
         known = self.view.get(peer)
         if known and known.state is MemberState.SUSPECT and known.update() not in messages:
-            warning = (known.update(),)
-            spare_bytes -= size_bound_bytes(warning[0])
-        gossip = self._news.pop(budget_bytes=spare_bytes, members=self.view.live_count())
-        self._effects.append(SendDatagram(to, peer, (*messages, *warning, *gossip)))
+            messages += (known.update(),)
+        if self._news:
+            spare = DATAGRAM_PLAIN_BYTES_MAX - sum(map(size_bound_bytes, messages))
+            messages += tuple(self._news.pop(budget_bytes=spare, members=self.view.live_count()))
+        self._effects.append(SendDatagram(to, peer, messages))
 
     def ping(self, to: Address, peer: NodeName) -> int:
         """Ping `peer`; return the sequence number that its Ack will have."""
@@ -231,7 +233,7 @@ class Contacts:
             attempt.wait_s = min(attempt.wait_s, HURRIED * self._timings.contact_first_s)
 
     def next_deadline(self) -> float:
-        return min((attempt.due_at for attempt in self._attempts.values()), default=math.inf)
+        return min(each.due_at for each in self._attempts.values()) if self._attempts else math.inf
 
     def pop_due(self, now: float) -> list[Address]:
         """Return the addresses to dial now; each is due again after a longer wait.

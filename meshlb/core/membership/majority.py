@@ -17,6 +17,7 @@ from collections.abc import Collection
 from typing import Final
 
 from meshlb.bounded import keep_newest
+from meshlb.core.clock.ticks import next_tick
 from meshlb.core.membership.gossip import Outbox
 from meshlb.model import NodeName
 from meshlb.wire.messages import Ping
@@ -61,6 +62,8 @@ class Majority:
         self._ask_at = math.inf
         self._kept_until = -math.inf
         """Until when the majority of the previous voters is valid."""
+        self._ends_at = -math.inf
+        """The result of `ends_at` after the last change."""
         self.voters: frozenset[NodeName] = frozenset()
         self.is_held = False
 
@@ -119,11 +122,13 @@ class Majority:
     def stream_closed(self, peer: NodeName, now: float) -> None:
         if peer in self._until:
             self._until[peer] = min(self._until[peer], now + PARTED_S)
+            self._ends_at = self.ends_at()
 
     def left(self, peer: NodeName) -> None:
         """Disregard `peer`, which has left: it confirms nothing any more, and may soon stop."""
         self._proven -= {peer}
         self._until.pop(peer, None)
+        self._ends_at = self.ends_at()
 
     def acked(self, seq: int, peer: NodeName, now: float) -> bool:
         """Handle an Ack; return whether it answers one of these requests."""
@@ -136,17 +141,18 @@ class Majority:
         return True
 
     def next_deadline(self) -> float:
-        return min(self._ask_at, self.ends_at() if self.is_held else math.inf)
+        return self._ends_at if self.is_held and self._ends_at < self._ask_at else self._ask_at
 
     def handle_timer(self, now: float) -> None:
         """Send the next request if it is time, and check whether enough answers are still valid."""
         if now >= self._ask_at:
             self._ask(now)
-        self._update(now)
+        else:
+            self._update(now)
 
     def _ask(self, now: float) -> None:
         others = sorted(self._proven - {self._me})
-        self._ask_at = now + self._lease_s / RENEWALS if others else math.inf
+        self._ask_at = next_tick(now, self._lease_s / RENEWALS) if others else math.inf
         if others:
             seq = next(self._sequence)
             keep_newest(self._questions, seq, now, 2 * RENEWALS)
@@ -155,4 +161,5 @@ class Majority:
         self._update(now)
 
     def _update(self, now: float) -> None:
-        self.is_held = self.ends_at() > now
+        self._ends_at = self.ends_at()
+        self.is_held = self._ends_at > now

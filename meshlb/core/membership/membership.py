@@ -17,6 +17,7 @@ tells others. It must not know sockets, seals, clocks or the stick table.
 Spec: protocol/spec/membership.md.
 """
 
+import math
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from types import MappingProxyType
@@ -160,6 +161,10 @@ class Membership:
         """Whether most voters have recently confirmed that they hear this node."""
         return self._majority.is_held
 
+    @property
+    def has_suspects(self) -> bool:
+        return self._suspicions.next_deadline() < math.inf
+
     def silent(self, now: float) -> set[NodeName]:
         """Return the voters that owe this node an answer; it may be cut off from them."""
         return self._majority.silent(now)
@@ -238,7 +243,7 @@ class Membership:
             self._accuse(failed, MemberState.SUSPECT, now)
         if now >= self._majority.next_deadline():
             self._majority.handle_timer(now)
-            self._review(now)
+            self._review_lease(now)
         given_up, reprieved = self._suspicions.pop_expired(now)
         for name in given_up:
             self._accuse(name, MemberState.DEAD, now)
@@ -349,7 +354,7 @@ class Membership:
                     self._relay.requested(message, path, now)
                 case Ack(seq):
                     if self._majority.acked(seq, path.peer, now):
-                        self._review(now)
+                        self._review_lease(now)
                     elif not self._prober.acked(seq, path.peer):
                         self._relay.acked(seq, path.peer)
                 case Nack(seq):
@@ -549,6 +554,11 @@ class Membership:
         if _is_visible(before, after):
             self._outbox.emit(MemberChanged(after, before.state if before else None, reason))
         self._review(now)
+
+    def _review_lease(self, now: float) -> None:
+        """Do as `_review` after a change of the lease; a mere renewal changes nothing."""
+        if not (self._majority.is_held and self.ownership.quorate):
+            self._review(now)
 
     def _review(self, now: float) -> None:
         """Report the owners and the quorum to the node if they have changed."""

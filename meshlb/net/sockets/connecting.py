@@ -5,6 +5,7 @@ on a connection.
 """
 
 import errno
+import math
 import os
 import socket
 import struct
@@ -49,6 +50,8 @@ async def connect_tcp(address: Address, *, timeout_s: float, first: First = b"")
     """
     began_at = own_time.current_time()
     try:
+        if timeout_s == math.inf:
+            return await _connect(address, first)
         with own_time.fail_after(timeout_s):
             return await _connect(address, first)
     except trio.TooSlowError:
@@ -143,7 +146,8 @@ async def _connect(address: Address, first: First) -> socket.socket:
             if isinstance(address, UnixAddress):
                 ends = _HERE, _HERE
             first = first(*(Address(host, port) for host, port, *_ in ends))
-        await send_all(connected, first)
+        if first:
+            await send_all(connected, first)
         no_delay(connected)
         keep_alive(connected)
     except BaseException:

@@ -5,14 +5,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-import trio
-
 from meshlb.admin.findings.blame import WITHOUT_BACKEND
 from meshlb.admin.view import EventView
 from meshlb.config.schema import Table
 from meshlb.core.outages import Outage, Place
 from meshlb.logs.recent_events import EVENTS_MAX, recent
 from meshlb.model import PoolName
+from meshlb.net import alarms
 from meshlb.node.monitoring.client_outcomes import client_outcomes
 from meshlb.node.monitoring.events import event_views
 from meshlb.node.monitoring.recent_clients import RecentClients, RowKey
@@ -45,12 +44,16 @@ class OutageWatch:
     async def run(self) -> None:
         """Take a step every `STEP_S` until cancelled."""
         reloads = self._node.reloader.succeeded
-        while True:
+
+        def step() -> float:
+            nonlocal reloads
             if reloads != self._node.reloader.succeeded:
                 reloads = self._node.reloader.succeeded
                 self._node.parts.outages.note_reload(time.monotonic())
             self.clients.step(None if self._may_jump() else self._totals(), time.monotonic())
-            await trio.sleep(STEP_S)
+            return STEP_S
+
+        await alarms.repeat(step)
 
     def _may_jump(self) -> bool:
         """Return whether the counts of a previous process's whole life may still be added."""

@@ -13,6 +13,7 @@ import trio
 
 from meshlb.errors import StoreError
 from meshlb.logs.recent_events import recent
+from meshlb.net import alarms
 from meshlb.store.files import read_private, write_private
 
 EVENTS_FILE: Final = "events"
@@ -72,12 +73,16 @@ def restore_events(data_dir: Path) -> None:
 async def keep_events(data_dir: Path) -> None:
     """Save the recent events when there are new ones, and when cancelled."""
     file, saved, allowed_bytes = HistoryFile(data_dir / EVENTS_FILE), 0, float(BURST_BYTES)
+
+    def may_save() -> bool:
+        nonlocal allowed_bytes
+        allowed_bytes = min(BURST_BYTES, allowed_bytes + BYTES_PER_S_MAX * SAVE_EVERY_S)
+        return recent.added != saved and allowed_bytes > 0
+
     try:
         while True:
-            await trio.sleep(SAVE_EVERY_S)
-            allowed_bytes = min(BURST_BYTES, allowed_bytes + BYTES_PER_S_MAX * SAVE_EVERY_S)
-            if recent.added != saved and allowed_bytes > 0:
-                saved = recent.added
-                allowed_bytes -= await file.save(recent.all())
+            await alarms.until(may_save, SAVE_EVERY_S)
+            saved = recent.added
+            allowed_bytes -= await file.save(recent.all())
     finally:
         file.write(recent.all())

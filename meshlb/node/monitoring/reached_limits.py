@@ -21,6 +21,7 @@ from meshlb.core.protocols.http.fields import RESPONSE_HEAD_BYTES_MAX
 from meshlb.counters import ProxyCounters
 from meshlb.logs import log_output
 from meshlb.model import UnixAddress
+from meshlb.net import alarms
 from meshlb.node.monitoring.machine_limits import Fill, local_ports, measure
 from meshlb.proxy.buffers.memory_and_disk_limits import NODE_LIMIT, default_directory
 from meshlb.proxy.logs.access_log import LINES_MAX as ACCESS_LINES_MAX
@@ -81,9 +82,11 @@ class ReachedLimits:
         """Check the limits every few seconds until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._measure)
-            while True:
-                self.look(trio.current_time(), uses(self._node))
-                await trio.sleep(LOOK_EVERY_S)
+            await alarms.repeat(self._tick)
+
+    def _tick(self) -> float:
+        self.look(trio.current_time(), uses(self._node))
+        return LOOK_EVERY_S
 
     async def _measure(self) -> None:
         node = self._node

@@ -28,6 +28,7 @@ from meshlb.counters import ProxyCounters
 from meshlb.errors import ConfigError
 from meshlb.logs.log_output import is_writable
 from meshlb.model import UnixAddress
+from meshlb.net import alarms
 from meshlb.net.sockets.tcp import describe
 from meshlb.proxy.logs.access_line import MONTHS
 
@@ -168,7 +169,10 @@ class AccessLogs:
                 for each in self._logs.values():
                     if each.waiting:
                         nursery.start_soon(_write_batch, each)
-                await trio.sleep(WRITE_EVERY_S)
+                await alarms.until(self._has_lines, WRITE_EVERY_S)
+
+    def _has_lines(self) -> bool:
+        return any(each.waiting for each in self._logs.values())
 
     def close(self) -> None:
         """Write the lines that are still queued."""

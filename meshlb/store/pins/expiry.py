@@ -22,6 +22,9 @@ SWEEP_PINS_MAX: Final = 1_000
 SWEEP_DEAD_MAX: Final = 1_000
 """The expired records after which a step ends early, because each costs some microseconds more."""
 
+REST_S_MAX: Final = 60.0
+"""The longest time between two sweeps of a store in which no record is due."""
+
 
 @dataclass(slots=True)
 class SweepResult:
@@ -36,6 +39,8 @@ class SweepResult:
     """Live pins that the cluster has not agreed on yet."""
     stopped_after: SessionKey | None = None
     """The last key that was examined, if the step ended early."""
+    due_at: float = 0.0
+    """The table time before which none of these records needs another look."""
 
     def __len__(self) -> int:
         """The number of records that are removed or retired."""
@@ -55,7 +60,7 @@ def find_expired(
     now_ms = round(now * MS_PER_S)
     gone_ms = round((now - GRACE_S_MAX) * MS_PER_S)
     fading_ms = round((now + TOMBSTONE_FADES_S) * MS_PER_S)
-    swept = SweepResult()
+    swept, due_ms = SweepResult(), round((now + REST_S_MAX) * MS_PER_S)
     for key, value in stored:
         if not is_whole(value):
             swept.removed[SessionKey(key)] = value
@@ -63,14 +68,19 @@ def find_expired(
             _, expiry, _, backend, flags = VALUE.unpack_from(value)
             expired_ms = expiry >> 16
             if backend == TOMBSTONE:
+                due_ms = min(due_ms, expired_ms - (fading_ms - now_ms))
                 if expired_ms > fading_ms or prolongs(SessionKey(key)) or expired_ms > now_ms:
                     continue
                 swept.removed[SessionKey(key)] = value
             elif expired_ms > now_ms:
                 if not flags & RANK_BITS:
                     swept.provisional.append(SessionKey(key))
+                    due_ms = now_ms
+                elif expired_ms < due_ms:
+                    due_ms = expired_ms
                 continue
             else:
+                due_ms = min(due_ms, expired_ms + (now_ms - gone_ms))
                 if flags < RETIRED:
                     swept.uncounted.append(value)
                 if expired_ms <= gone_ms:
@@ -80,4 +90,5 @@ def find_expired(
         if len(swept) >= SWEEP_DEAD_MAX:
             swept.stopped_after = SessionKey(key)
             break
+    swept.due_at = now if swept else due_ms / MS_PER_S
     return swept

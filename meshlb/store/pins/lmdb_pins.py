@@ -19,6 +19,7 @@ For one thread only, except `environment.sync`.
 """
 
 import contextlib
+import math
 import struct
 import time
 from bisect import bisect_right, insort
@@ -148,6 +149,10 @@ class LmdbPins:
             StoreError: the store cannot be opened; the message says what to do.
         """
         self.degraded: str | None = None
+        self.on_degraded: Callable[[bool], None] = lambda is_degraded: None
+        """Called when writing has failed, and when it works again."""
+        self._sweep_at = 0.0
+        """When the first record is due that was swept or stored since the sweep last began."""
         self.forgotten = 0
         self.on_expiring_tombstone: Callable[[SessionKey, Pin], bool] = lambda key, pin: False
         self.on_provisional: Callable[[SessionKey], None] = lambda key: None
@@ -373,6 +378,10 @@ class LmdbPins:
         self._unwritten.put(key, pin)
         self._recent.put(key, pin)
         self._absent.discard(key)
+        if not (pin.backend and pin.rank):  # Tombstones and provisional pins have their own times.
+            self._sweep_at = 0.0
+        elif pin.expires_at < self._sweep_at:
+            self._sweep_at = pin.expires_at
 
     def commit(self) -> None:
         """Make every `put` so far durable. Never raises; see `degraded`."""
@@ -422,6 +431,7 @@ class LmdbPins:
                 why=reason,
             )
         self.degraded = reason
+        self.on_degraded(True)
         self._retry_at = time.monotonic() + RETRY_S
         self._bound_memory()
 
@@ -433,6 +443,7 @@ class LmdbPins:
                 forgotten=self.forgotten,
             )
             self.degraded = None
+            self.on_degraded(False)
 
     def _bound_memory(self) -> None:
         excess = len(self._unwritten) - UNWRITTEN_PINS_MAX
@@ -472,6 +483,7 @@ class LmdbPins:
         self._write(activate)
         self.buckets.restart(sums)
         self._before, self._tables = self._tables, copy
+        self._sweep_at = 0.0
         self._tables.saved(self.buckets)
         self._recent, self._absent, self._swept = RecentCache(HOT_PINS_MAX), set(), None
 
@@ -504,13 +516,21 @@ class LmdbPins:
 
     # Sweeping ----------------------------------------------------------------------------
 
+    def needs_sweep(self, now: float) -> bool:
+        """Return whether `sweep` may have anything to do."""
+        is_behind = bool(self._unwritten or self._drops_replaced) or self.degraded is not None
+        return now >= self._sweep_at or self._swept is not None or is_behind
+
     def sweep(self, now: float, limit: int = SWEEP_PINS_MAX) -> int:
         """Examine the next `limit` records, and return how many were removed or retired."""
         self.commit()
         if self.degraded is not None:
             return 0
         stored, upto = self._page(self._swept, limit)
+        if self._swept is None:
+            self._sweep_at = math.inf
         dead = find_expired(stored, prolongs=self._prolongs, now=now)
+        self._sweep_at = min(self._sweep_at, dead.due_at)
         self._swept = upto if dead.stopped_after is None else dead.stopped_after
         for key in dead.provisional:
             self.on_provisional(key)

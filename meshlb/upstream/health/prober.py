@@ -61,6 +61,10 @@ BEGINNING_MAX: Final = 32
 Others wait for their turn, and that wait is not held against any backend.
 """
 
+FEW_MAX: Final = 8
+"""How many of these begin without a turn, if no more than that are running. A node with so few
+backends also probes them together, so that it wakes only once."""
+
 CHANGES_PER_TURN: Final = 50
 """How many backends start or stop being probed before other tasks get their turn: a reload may
 change thousands."""
@@ -185,7 +189,7 @@ class Prober:
         self._ended: deque[_Watch] = deque()
         self._changed = trio.Event()
         self._running = trio.CapacityLimiter(left_to_probes())
-        self._beginning = trio.Semaphore(BEGINNING_MAX)
+        self._beginning = trio.Semaphore(BEGINNING_MAX - FEW_MAX)
         for pool in pools:
             for backend in probe_targets(pool.backends.values()):
                 self._unprobed.add(backend)
@@ -397,12 +401,26 @@ class Prober:
         interval_s = pool.settings.health.interval_s
         if is_well and _is_left_to_kubernetes(pool):
             interval_s = max(interval_s, POD_INTERVAL_S, len(self._watches) * POD_PAUSE_S)
+        elif len(self._watches) <= FEW_MAX:  # Move towards a tick; see `core.clock.ticks`.
+            late_s, most_s = (
+                math.remainder(trio.current_time(), interval_s),
+                interval_s * JITTER_FRACTION,
+            )
+            return interval_s - max(-most_s, min(late_s, most_s))
         return interval_s * (1 + JITTER_FRACTION * random.uniform(-1, 1))
 
     async def _probe(self, backend: Backend, pool: Pool) -> str | None:
         """Call `probe` once it is this probe's turn."""
-        self._running.total_tokens = left_to_probes()
-        async with self._running:
+        running = self._running
+        if running.total_tokens != (allowed := left_to_probes()):
+            running.total_tokens = allowed
+        if running.borrowed_tokens < min(FEW_MAX, allowed):
+            running.acquire_nowait()
+            try:
+                return await _probe_backend(backend, pool, None)
+            finally:
+                running.release()
+        async with running:
             await self._beginning.acquire()
             is_beginning = True
 
@@ -412,17 +430,8 @@ class Prober:
                     is_beginning = False
                     self._beginning.release()
 
-            settings, health = pool.settings, _health_of(backend, pool)
-            port = health.port
             try:
-                return await probe(
-                    backend.address if port is None else _at_port(port, backend.address),
-                    health,
-                    announces=backend.whole.announces if port is None else None,
-                    tls=pool.probe_tls(health.scheme),
-                    speaks_http2=settings.protocol == "h2" and health.scheme is None,
-                    on_waiting=let_next_begin,
-                )
+                return await _probe_backend(backend, pool, let_next_begin)
             finally:
                 let_next_begin()
 
@@ -456,7 +465,7 @@ class Prober:
                 for other in kept:
                     if not other.healthy and has_failed(other):
                         self._keep_up(other, other.reason)
-        else:
+        elif reason or backend.reason or not (healthy and backend.healthy and backend.takes_new):
             _set_health(backend, watch.pool, healthy=healthy, reason=reason)
         self._unprobed.discard(backend)
         self._probed()
@@ -483,6 +492,21 @@ class Prober:
     def _probed(self) -> None:
         if not self._unprobed:
             self._all_probed.set()
+
+
+async def _probe_backend(
+    backend: Backend, pool: Pool, on_waiting: Callable[[], None] | None
+) -> str | None:
+    """Call `probe` with the settings of `backend`."""
+    health = _health_of(backend, pool)
+    return await probe(
+        backend.address if health.port is None else _at_port(health.port, backend.address),
+        health,
+        announces=backend.whole.announces if health.port is None else None,
+        tls=pool.probe_tls(health.scheme),
+        speaks_http2=pool.settings.protocol == "h2" and health.scheme is None,
+        on_waiting=on_waiting,
+    )
 
 
 def _health_of(backend: Backend, pool: Pool) -> HealthSettings:
@@ -568,7 +592,7 @@ async def probe(
     announces: ProxyVersion | None = None,
     tls: ClientTls | None = None,
     speaks_http2: bool = False,
-    on_waiting: Callable[[], None] = lambda: None,
+    on_waiting: Callable[[], None] | None = None,
 ) -> str | None:
     """Probe once, without cookies; redirects are not followed.
 
@@ -586,7 +610,8 @@ async def probe(
     by_udp = settings.path is None and settings.protocol == "udp"
     try:
         if by_udp and not settings.steps:
-            on_waiting()  # Most services do not answer, so the probe waits for its time-out.
+            if on_waiting is not None:
+                on_waiting()  # Most services do not answer, so the probe waits for its time-out.
             await probe_port(address, timeout_s=settings.timeout_s)
             return ""
         look = partial(
@@ -601,26 +626,30 @@ async def probe(
 
 
 async def _in_time(
-    look: Callable[[], Awaitable[None]], timeout_s: float, on_waiting: Callable[[], None]
+    look: Callable[[], Awaitable[None]], timeout_s: float, on_waiting: Callable[[], None] | None
 ) -> str:
     """Return the fault if `look` does not return in time, else an empty string.
 
     Raises:
         UpstreamError: `look` has raised it.
     """
+    if on_waiting is None:
+        with own_time.move_on_after(timeout_s):
+            await look()
+            return ""
+        return f"no answer within {timeout_s:g} s"
     fault: UpstreamError | None = None
     beginning_s = min(timeout_s / own_time.STEPS, BEGINNING_S_MAX)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_call_after, beginning_s, on_waiting)
         try:
-            with own_time.move_on_after(timeout_s) as timeout:
-                await look()
+            late = await _in_time(look, timeout_s, None)
         except UpstreamError as error:
             fault = error  # If raised inside the nursery, it would become an exception group.
         nursery.cancel_scope.cancel()
     if fault is not None:
         raise fault
-    return f"no answer within {timeout_s:g} s" if timeout.cancelled_caught else ""
+    return late
 
 
 async def _call_after(wait_s: float, call: Callable[[], None]) -> None:

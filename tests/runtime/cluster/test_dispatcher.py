@@ -105,7 +105,7 @@ async def test_a_crashed_seed_is_found_again_when_it_is_back() -> None:
 async def test_a_blocked_event_loop_is_counted_and_blames_nobody() -> None:
     async with cluster("a", "b") as (nodes, _):
         await trio.sleep(0.1)
-        own_lag.largest_s, deadline = 0.0, trio.current_time() + 0.3
+        own_lag.largest_s, deadline = 0.0, trio.current_time() + 0.6
         while trio.current_time() < deadline:
             """All members of this process stand still."""
         await trio.sleep(0.2)

@@ -9,8 +9,8 @@ from meshlb.node.upkeep import SWEEP_STEP_S_MAX, keep_store
 
 
 class EmptyStore(list):
-    def sweep(self, now: float) -> None:
-        pass
+    def needs_sweep(self, now: float) -> bool:
+        return False
 
     def note_wall_clock(self, now: float, wall: float) -> None:
         pass

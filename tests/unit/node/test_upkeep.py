@@ -24,6 +24,10 @@ class Store:
         self.flushed = 0
         self.fails = False
         self.environment = self
+        self.needs_sync = True
+
+    def needs_sweep(self, now: float) -> bool:
+        return True
 
     def __len__(self) -> int:
         return 0

@@ -17,6 +17,7 @@ from meshlb.cluster.transport.datagrams import (
 from meshlb.counters import MeshCounters
 from meshlb.errors import ListenError
 from meshlb.model import Address, BootId, MemberState, NodeName
+from meshlb.net.reactor import Reactor
 from meshlb.wire.codec import encode
 from meshlb.wire.limits import REPLAY_SENDERS_MAX
 from meshlb.wire.messages import (
@@ -64,11 +65,14 @@ async def two_ports() -> AsyncIterator[tuple[Port, Port]]:
     here, there = Port("here"), Port("there")
     there.port.introduce(NodeName("here"), BootId(1))
     there.opener.prove(NodeName("here"), BootId(1), counter=0)
+    reactor = Reactor()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(here.port.run, here.arrive)
-        nursery.start_soon(there.port.run, there.arrive)
+        nursery.start_soon(reactor.run)
+        nursery.start_soon(here.port.run, reactor, here.arrive)
+        nursery.start_soon(there.port.run, reactor, there.arrive)
         yield here, there
         nursery.cancel_scope.cancel()
+    reactor.close()
 
 
 async def reach(at_least: int, counted: Sized) -> None:
