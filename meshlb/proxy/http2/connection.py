@@ -2,7 +2,8 @@
 
 Owns the socket and the bytes that wait for the client; the `Http2Session` owns frames and windows.
 Each request is an `Http2Stream`, unless the fast path carries it: then the session only counts it,
-until this code needs the requests of the connection and takes them over.
+until this code needs the requests of the connection and takes them over. After a TLS handshake the
+C code begins with the session alone, and this object is made only if it is needed.
 
 A request that is cancelled in the same read in which it arrived is not even begun. Requests that a
 client cancels later, and frames without effect, are limited by an `Allowance`.
@@ -12,7 +13,7 @@ import math
 import os
 from base64 import b64encode
 from time import monotonic
-from typing import Final, cast
+from typing import Final, NoReturn, cast
 
 import structlog
 
@@ -26,6 +27,7 @@ from meshlb.core.protocols.http2.translation import (
     request_head,
 )
 from meshlb.core.protocols.proxy_protocol import AddressPair
+from meshlb.net.deadlines import TICK_S
 from meshlb.net.ration import Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.to_clients import client_at
@@ -74,6 +76,22 @@ UNREAD_BYTES_MAX: Final = 1 << 20
 log = structlog.get_logger()
 
 
+def new_session(context: ListenerContext) -> Http2Session:
+    """Return the session for a new client, whose requests only the C code can take so far."""
+    return Http2Session(
+        _no_stream,
+        list_bytes_max=context.heads.bytes_max,
+        streams_max=STREAMS_MAX,
+        window_bytes=WINDOW_BYTES,
+        window_bytes_max=WINDOW_BYTES_MAX,
+        spare_window_bytes=SPARE_WINDOW_BYTES,
+    )
+
+
+def _no_stream() -> NoReturn:
+    raise AssertionError("the session has no Http2Connection")
+
+
 class Http2Connection(ReactorStream):
     """One client that speaks HTTP/2.
 
@@ -119,8 +137,9 @@ class Http2Connection(ReactorStream):
         client: str,
         ends: AddressPair | None,
         begun: bytes = b"",
+        session: Http2Session | None = None,
     ) -> None:
-        """Own `sock`, from whose client `begun` has already arrived."""
+        """Own `sock`, from whose client `begun` has already arrived, or continue `session`."""
         super().__init__(context.reactor, sock)
         self.context = context
         self.client = client_at(sock, client) if context.has_tls else client.encode()
@@ -128,14 +147,8 @@ class Http2Connection(ReactorStream):
         self.announced = []
         self.takes_requests = True
         self.secure = context.has_tls or (ends is not None and ends.secure)
-        self.session = Http2Session(
-            self._new_stream,
-            list_bytes_max=context.heads.bytes_max,
-            streams_max=STREAMS_MAX,
-            window_bytes=WINDOW_BYTES,
-            window_bytes_max=WINDOW_BYTES_MAX,
-            spare_window_bytes=SPARE_WINDOW_BYTES,
-        )
+        self.session = session or new_session(context)
+        self.session.accept = self._new_stream
         self.asking: list[tuple[Http2Stream, RequestHead]] = []
         self._completed = -1
         """The value of `Http2Session.completed` when `_head_due_at` was set."""
@@ -222,6 +235,12 @@ class Http2Connection(ReactorStream):
         return cast("list[Http2Stream]", list(self.session.streams.values()))
 
     # The fast path
+
+    def continue_from(self, began_at: float, progress_at: float, check_at: float) -> None:
+        """Take over the times of a connection that the C code has owned so far."""
+        self._allowance = Allowance(began_at)
+        self.progress_at = progress_at
+        self.check_by(max(check_at, self._reactor.now - TICK_S))
 
     def resume_exchange(
         self,

@@ -1,8 +1,8 @@
 """The plan by which the C code begins connections with HTTP or TLS, and its calls to Python.
 
-C has a struct for such a client, from `accept` through the handshake and HTTP/1 to its end
+C has a struct for such a client, from `accept` through the handshake and HTTP to its end
 (decision 76). This module answers the questions of a handshake, and makes the `TlsHandshake` or
-`Http1Connection` that continues when a client does something unusual, or is looked for. Must not
+the connection that continues when a client does something unusual, or is looked for. Must not
 know the listening socket.
 """
 
@@ -12,6 +12,7 @@ from typing import Final, Protocol, TypeVar
 
 from meshlb.bounded import cache
 from meshlb.config.schema import ListenerSettings
+from meshlb.core.protocols.http2.session import Http2Session
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.native import c_struct
 from meshlb.net.owned_clients import OwnedClient
@@ -25,6 +26,7 @@ from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.fast_path.loading import speed_up_tls
 from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.proxy.http1.websocket_in_c import OpenedWebSocket
+from meshlb.proxy.http2.connection import Http2Connection, new_session
 from meshlb.proxy.listeners.handshakes import (
     STALLED_S,
     BegunHandshake,
@@ -128,18 +130,26 @@ class HttpOpening:
             raise
         return channel
 
-    def agreed(self, channel: TlsChannel, address: bytes) -> bytes | None:
-        """Count a finished handshake. Return the client if it speaks HTTP/1; None: call `serve`."""
+    def agreed(
+        self, channel: TlsChannel, address: bytes
+    ) -> tuple[bytes, Http2Session | None] | None:
+        """Count a finished handshake. Return the client, with a session if it speaks HTTP/2.
+
+        None: it does not speak HTTP, and C has to call `serve`.
+        """
         assert self._tls is not None
         if self._tls.is_for_authorities(channel):
             return None
         count_handshake(self.context, self._tls, channel)
-        if not self._is_for_http or channel.tls.selected_alpn_protocol() == "h2":
+        if not self._is_for_http:
             return None
-        return client_at(channel, address.decode()) if self._tls.asks_for_certificates else address
+        if self._tls.asks_for_certificates:
+            address = client_at(channel, address.decode())
+        is_http2 = channel.tls.selected_alpn_protocol() == "h2"
+        return address, new_session(self.context) if is_http2 else None
 
     def serve(self, channel: TlsChannel, address: bytes, ends: AddressPair | None) -> None:
-        """Own `channel`, whose client does not speak HTTP/1 after its handshake."""
+        """Own `channel`, whose client does not speak HTTP after its handshake."""
         assert self._tls is not None
         if self._tls.is_for_authorities(channel):
             self._close(channel)
@@ -224,6 +234,24 @@ class HttpOpening:
             sock, lambda: Http1Connection(self.context, sock, address.decode(), ends)
         )
         made.continue_from(progress_at, check_at, has_asked)
+        return made
+
+    def make_http2(
+        self,
+        channel: TlsChannel,
+        address: bytes,
+        ends: AddressPair | None,
+        session: Http2Session,
+        began_at: float,
+        progress_at: float,
+        check_at: float,
+    ) -> Http2Connection:
+        """Return the connection that continues with `session`."""
+        made = self._enter(
+            channel,
+            lambda: Http2Connection(self.context, channel, address.decode(), ends, session=session),
+        )
+        made.continue_from(began_at, progress_at, check_at)
         return made
 
     def _enter(self, sock: socket.socket, make: Callable[[], S]) -> S:

@@ -184,8 +184,8 @@ take_event(FastPath *self, int fd, uint32_t mask, PyObject *handler)
 {
     PyObject *owner = PyMethod_Check(handler) ? PyMethod_GET_SELF(handler) : handler;
     PyObject *kind = (PyObject *)Py_TYPE(owner);
-    if (kind == (PyObject *)&Owned_Type ||
-        (kind == (PyObject *)&HttpClient_Type && flight_at(self, fd) == NULL))
+    if (kind == (PyObject *)&Owned_Type || (kind == (PyObject *)&HttpClient_Type &&
+                                            (flight_at(self, fd) == NULL || speaks_http2(owner))))
         return ((Owned *)owner)->kind->on_event(self, (Owned *)owner, fd, mask) < 0 ? -1 : 1;
     if (kind == Acceptor_class)
         return accept_alone(self, fd, owner);
@@ -223,7 +223,7 @@ send_all_frames(FastPath *self)
         PyObject *connection = Py_NewRef(PyList_GET_ITEM(self->writers, count - 1));
         int failed = drop_last(self->writers) < 0 || send_frames(self, connection) < 0;
         if (failed)
-            Py_XSETREF(self->failed, PyTuple_Pack(2, GET(stream, fd, connection), connection));
+            Py_XSETREF(self->failed, Py_BuildValue("iO", descriptor_of(connection), connection));
         Py_DECREF(connection);
         if (failed)
             return -1;

@@ -62,6 +62,7 @@
     LIMIT(double, SHORT_OF_PORTS_S, "proxy.listeners.tcp_plan") \
     LIMIT(long, BULKY_BYTES_MIN, "tunnel.tunnel") \
     LIMIT(double, TURN_S_MAX, "proxy.http2.connection") \
+    LIMIT(double, QUIET_S, "proxy.http2.graceful_close") \
     LIMIT(long, USELESS_FRAMES_MAX, "proxy.http2.flood_limits") \
     LIMIT(long, ENTRY_BYTES, "core.protocols.http2.hpack") \
     LIMIT(long, FRAME_HEAD_BYTES, "core.protocols.http2.frames") \

@@ -2,7 +2,7 @@
 
 #include <sys/socket.h>
 
-static inline int
+inline int
 descriptor_of(PyObject *stream)
 {
     const HttpClient *client = struct_in(&stream);

@@ -14,6 +14,21 @@ is_plain(PyObject *stream)
     return (PyObject *)Py_TYPE(GET(stream, _sock, stream)) == socket_class;
 }
 
+int descriptor_of(PyObject *stream);
+
+static inline int
+is_closed(PyObject *stream)
+{
+    const HttpClient *client = struct_in(&stream);
+    return client != NULL ? client->owned.among == NULL : GET(stream, closed, stream) != Py_False;
+}
+
+static inline int
+has_backlog(PyObject *stream)
+{
+    return struct_in(&stream) == NULL && GET(stream, backlog, stream) != Py_None;
+}
+
 /* Returns the record layer of `stream`; NULL if it has none here. */
 TlsRecords *records_of(PyObject *stream);
 

@@ -172,6 +172,7 @@ class Http2Session:
     """One HTTP/2 connection.
 
     Attributes:
+        accept: see `__init__`; a new owner replaces it.
         completed: grows with each read that completes a frame, along with its header list if it
             was part of one.
         fields_bytes_max: the largest header list that the peer accepts; infinite without a limit.
@@ -188,7 +189,6 @@ class Http2Session:
     """
 
     __slots__ = (
-        "_accept",
         "_awaits",
         "_begun",
         "_block",
@@ -213,6 +213,7 @@ class Http2Session:
         "_widest_send_window",
         "_window_bytes",
         "_window_bytes_max",
+        "accept",
         "completed",
         "fields_bytes_max",
         "has_received_goaway",
@@ -276,7 +277,7 @@ class Http2Session:
             window_bytes_max: the same for a stream whose data is used as it arrives.
             spare_window_bytes: by how much the windows of all streams together may grow.
         """
-        self._accept = accept
+        self.accept = accept
         self._is_client = is_client = accept is None
         self._is_leaving = False
         self._decoder = Decoder(list_bytes_max=list_bytes_max)
@@ -656,7 +657,7 @@ class Http2Session:
                 self._received_end(stream)
 
     def _receive_request(self, stream_id: int, fields: list[Field] | None, *, ended: bool) -> None:
-        if self._accept is None or stream_id <= self._latest or not stream_id & 1:
+        if self.accept is None or stream_id <= self._latest or not stream_id & 1:
             self._receive_late_headers(stream_id)
             return
         self._latest = stream_id
@@ -664,7 +665,7 @@ class Http2Session:
             self.resets += 1
             self._refuse(stream_id, ErrorCode.REFUSED_STREAM)
             return
-        stream = self._accept()
+        stream = self.accept()
         stream.stream_id = stream_id
         stream.has_received_end = ended
         self._open(stream)

@@ -41,9 +41,9 @@ takes_bodies(PyObject *shared)
 static PyObject *
 client_key_of(const Client *client, const Outgoing *outgoing)
 {
-    if ((PyObject *)Py_TYPE(client->connection) != http2_class)
+    if (!speaks_http2(client->connection))
         return Py_NewRef(Py_None);
-    return PyTuple_Pack(2, GET(stream, fd, client->connection), address_of(outgoing->facts));
+    return Py_BuildValue("iO", client->fd, address_of(outgoing->facts));
 }
 
 /* Returns a connection to `backend` that is reserved for the client with `key`, and has room for

@@ -3,6 +3,7 @@
 #include "../exchange.h"
 #include "../http1_exchange.h"
 #include "../python_objects.h"
+#include "../sockets.h"
 #include "../span.h"
 #include "../tls.h"
 #include "control.h"
@@ -27,8 +28,13 @@ static int
 find_http2_client(Client *client, int fd, PyObject *connection)
 {
     Http2Session *session = session_of(connection);
-    return GET(stream, closed, connection) == Py_False &&
-           find_client(client, fd, connection, GET(http2, context, connection),
+    const HttpClient *owned = struct_in(&connection);
+    if (is_closed(connection))
+        return 0;
+    if (owned != NULL)
+        return find_client(client, fd, connection, owned->opening->context, owned->address,
+                           boolean(owned->is_secure));
+    return find_client(client, fd, connection, GET(http2, context, connection),
                        GET(http2, client, connection), GET(http2, secure, connection)) &&
            !session->is_closing && !session->has_sent_goaway && !session->has_received_goaway &&
            !session->_block_of;
@@ -38,11 +44,27 @@ find_http2_client(Client *client, int fd, PyObject *connection)
 static int
 take_control_frame(FastPath *self, PyObject *connection, const Frame *frame)
 {
-    if (frame->kind == WINDOW_UPDATE && PyList_GET_SIZE(GET(http2, _writers, connection)))
+    if (frame->kind == WINDOW_UPDATE && has_python_writers(connection))
         return 0; /* Streams in Python may wait for it. */
     return apply_control_frame(session_of(connection), frame)
                ? acknowledge_frame(self, connection, frame)
                : 0;
+}
+
+/* Closes the struct of a client that leaves with `*frames`, and takes them off. */
+static int
+take_goaway(FastPath *self, PyObject *connection, Span *frames)
+{
+    const Http2Session *session = session_of(connection);
+    if (!session->has_settings || has_streams(session) || !are_goaways(*frames))
+        return 0;
+    if (send_frames(self, connection) < 0)
+        return -1;
+    HttpClient *owned = struct_in(&connection);
+    if (owned == NULL)
+        return 0;
+    *frames = without_first(*frames, frames->size);
+    return close_http_client(self, owned, 0) < 0 ? -1 : 1;
 }
 
 /* Applies a WINDOW_UPDATE of `flight`. */
@@ -65,6 +87,8 @@ take_window_update(PyObject *connection, Flight *flight, const Frame *frame)
 static int
 take_frame(FastPath *self, const Client *client, const Frame *frame, Flight *flight, Span *frames)
 {
+    if (frame->kind == GOAWAY)
+        return take_goaway(self, client->connection, frames);
     if (frame->kind == DATA)
         return flight != NULL ? take_data(self, flight, frames)
                               : take_message(self, client, frame, frames);
@@ -191,7 +215,31 @@ receive_frames(FastPath *self, int fd, PyObject *connection)
         return 0;
     Span bytes;
     ssize_t size = read_frames(self, connection, self->in, &bytes);
+    if (is_early(size))
+        return 1;
+    HttpClient *owned = struct_in(&connection);
+    if (size <= 0 && owned != NULL && !has_streams(owned->session))
+        return close_http_client(self, owned, 1) < 0 ? -1 : 1;
     if (size <= 0)
-        return is_early(size) ? 1 : pass_read_to_python(self, connection, size);
+        return pass_read_to_python(self, connection, size);
     return take_frames(self, &client, bytes) < 0 || continue_stalled_streams(self, fd) < 0 ? -1 : 1;
+}
+
+int
+begin_http2(FastPath *self, HttpClient *client, Http2Session *session)
+{
+    client->session = (Http2Session *)Py_NewRef(session);
+    /* A ticket is only held back if data has arrived. Then one `send` after the next read will do.
+     */
+    return client->records->unsent != NULL ? 0 : send_frames(self, (PyObject *)client);
+}
+
+int
+receive_owned_frames(FastPath *self, HttpClient *client)
+{
+    if (!client->session->has_settings && PyList_Append(self->writers, (PyObject *)client) < 0)
+        return -1;
+    if (check_http_client_by(client, self->now_s + client->opening->recheck_s) < 0)
+        return -1;
+    return receive_frames(self, client->fd, (PyObject *)client);
 }

@@ -7,6 +7,13 @@
 #pragma once
 
 #include "../flights.h"
+#include "../owned/http_client.h"
 
 /* Reads from a client. */
 int receive_frames(FastPath *self, int fd, PyObject *connection);
+
+/* Gives a struct its new `session` after the TLS handshake; 0, or -1 with an exception. */
+int begin_http2(FastPath *self, HttpClient *client, Http2Session *session);
+
+/* Does as `receive_frames` for such a struct. */
+int receive_owned_frames(FastPath *self, HttpClient *client);

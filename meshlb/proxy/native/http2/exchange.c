@@ -8,6 +8,7 @@
 #include "../owned/http_client.h"
 #include "../plan/request.h"
 #include "../python_objects.h"
+#include "../sockets.h"
 #include "hpack_syntax.h"
 #include "session.h"
 
@@ -155,12 +156,6 @@ window_room(const Flight *flight)
     return Py_MAX(0, Py_MIN(window, flight->stream.send_window));
 }
 
-static int
-has_backlog(PyObject *connection)
-{
-    return struct_in(&connection) == NULL && GET(stream, backlog, connection) != Py_None;
-}
-
 /* Adds the frames of a header `block` and of `content`; -1 with an exception. */
 static int
 add_response_frames(FastPath *self, Flight *flight, Span block, Span content, int is_last)
@@ -265,8 +260,7 @@ continue_stalled_streams(FastPath *self, int fd)
     for (Flight *flight; self->stalled_flights && (flight = next_to_continue(self, fd)) != NULL;) {
         PyObject *connection = flight->connection;
         /* If streams wait in Python too, it has to share the line among all of them. */
-        int is_for_python = PyDict_GET_SIZE(session_of(connection)->streams) &&
-                            PyList_GET_SIZE(GET(http2, _writers, connection));
+        int is_for_python = has_python_writers(connection);
         if (!is_for_python && (has_backlog(connection) || !window_room(flight)))
             break;
         if ((is_for_python ? resume_python : continue_stream)(self, flight) < 0)

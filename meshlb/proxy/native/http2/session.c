@@ -41,10 +41,10 @@ send_frames(FastPath *self, PyObject *connection)
     Http2Session *session = session_of(connection);
     PyObject *frames = session->_out;
     Span unsent = {PyByteArray_AS_STRING(frames), PyByteArray_GET_SIZE(frames)};
-    if (!unsent.size || GET(stream, closed, connection) != Py_False)
+    if (!unsent.size || is_closed(connection))
         return 0;
     Py_SETREF(session->_last_data, Py_NewRef(Py_None));
-    if (GET(stream, backlog, connection) == Py_None)
+    if (!has_backlog(connection))
         unsent = send_some(connection, unsent);
     PyObject *rest = PyBytes_FromStringAndSize(unsent.at, unsent.size);
     int failed = rest == NULL || PyByteArray_Resize(frames, 0) < 0 ||
@@ -199,7 +199,7 @@ pass_frames(FastPath *self, PyObject *connection, const char **begin, const char
     assert(*begin <= end);
     Span frames = {*begin, end - *begin};
     *begin = end;
-    if (!frames.size || GET(stream, closed, connection) != Py_False)
+    if (!frames.size || is_closed(connection))
         return 0;
     return call_with_bytes(self, connection, "receive_frames", frames);
 }
@@ -216,7 +216,7 @@ read_frames(FastPath *self, PyObject *connection, char *to, Span *bytes)
     append(to - begun.size, begun.at, begun.size);
     *bytes = (Span){to - begun.size, begun.size + size};
     Py_SETREF(session->_begun, Py_NewRef(self->no_bytes));
-    SET(stream, progress_at, connection, self->now);
+    note_progress(self, connection);
     return size;
 }
 

@@ -6,17 +6,29 @@
 #pragma once
 
 #include "../flights.h"
+#include "../owned/http_client.h"
 #include "../python_objects.h"
 #include "../span.h"
 #include "syntax.h"
 
-/* Returns the session of a client's `Http2Connection`, or of a backend's `SharedConnection`. */
+/* Returns the session of a client's connection, or of a backend's `SharedConnection`. */
 static inline Http2Session *
 session_of(PyObject *connection)
 {
+    const HttpClient *client = struct_in(&connection);
+    if (client != NULL)
+        return client->session;
     return AS(Http2Session, (PyObject *)Py_TYPE(connection) == http2_class
                                 ? GET(http2, session, connection)
                                 : GET(shared, session, connection));
+}
+
+/* Returns whether streams in Python wait to send on a client's connection. */
+static inline int
+has_python_writers(PyObject *connection)
+{
+    return struct_in(&connection) == NULL && PyDict_GET_SIZE(session_of(connection)->streams) &&
+           PyList_GET_SIZE(GET(http2, _writers, connection));
 }
 
 static inline Decoder *

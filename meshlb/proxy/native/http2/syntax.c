@@ -50,6 +50,23 @@ write_frame(char *to, long kind, long flags, uint32_t stream_id, Span payload)
     return append(write_number(to, stream_id), payload.at, payload.size);
 }
 
+char *
+write_goaway(char *to, uint32_t last_stream_id)
+{
+    char payload[GOAWAY_BYTES_MIN] = {0};
+    write_number(payload, last_stream_id);
+    return write_frame(to, GOAWAY, 0, 0, (Span){payload, sizeof(payload)});
+}
+
+int
+are_goaways(Span frames)
+{
+    for (Frame frame; next_frame(&frames, &frame);)
+        if (frame.kind != GOAWAY || frame.stream_id || frame.payload.size < GOAWAY_BYTES_MIN)
+            return 0;
+    return !frames.size;
+}
+
 int
 next_setting(Span *payload, Setting *setting)
 {

@@ -14,6 +14,8 @@
 #define PING_BYTES 8
 #define SETTING_BYTES 6
 #define GOAWAY_BYTES_MIN 8
+/* Room for such a GOAWAY with its head. */
+#define GOAWAY_ROOM 17
 /* Room for the framing of a chunk, and for the last chunk behind it. */
 #define CHUNK_ROOM 16
 static_assert(CHUNK_ROOM >= sizeof("ffffff\r\n\r\n0\r\n\r\n") - 1,
@@ -43,6 +45,12 @@ int next_frame(Span *text, Frame *frame);
 
 /* Writes a frame with its head; returns its end. */
 char *write_frame(char *to, long kind, long flags, uint32_t stream_id, Span payload);
+
+/* Writes a GOAWAY without an error; returns its end. */
+char *write_goaway(char *to, uint32_t last_stream_id);
+
+/* Returns whether `frames` consist of valid GOAWAY frames. Node.js sends two. */
+int are_goaways(Span frames);
 
 /* Returns by how much a WINDOW_UPDATE widens a window; 0: it is malformed. */
 static inline long

@@ -1,5 +1,6 @@
 #include "http_client.h"
 
+#include "../http2/syntax.h"
 #include "../timeouts.h"
 
 #include <sys/ioctl.h>
@@ -19,6 +20,10 @@ make_successor(HttpClient *client)
 {
     PyObject *opening = (PyObject *)client->opening, *channel = or_none(client->channel);
     spend_http_client(client);
+    if (client->session != NULL)
+        return PyObject_CallMethod(opening, "make_http2", "OOOOddd", channel, client->address,
+                                   client->ends, client->session, client->owned.began_at,
+                                   client->progress_at, client->check_at);
     if (!is_in_handshake(client))
         return PyObject_CallMethod(opening, "make_connection", "iOOOddO", client->fd, channel,
                                    client->address, client->ends, client->progress_at,
@@ -48,9 +53,9 @@ http_client_to_python(FastPath *self, Owned *owned)
     HttpClient *client = (HttpClient *)owned;
     if (sync_reactor(self) < 0 || (client->owned.successor = make_successor(client)) == NULL)
         return -1;
-    Flight *flight = flight_at(self, client->fd);
-    if (flight != NULL) {
-        SET(connection, phase, client->owned.successor, FAST_OBJECT);
+    for (Flight *flight = flight_at(self, client->fd); flight != NULL; flight = flight->next) {
+        if (client->session == NULL)
+            SET(connection, phase, client->owned.successor, FAST_OBJECT);
         Py_SETREF(flight->connection, Py_NewRef(client->owned.successor));
         if (is_stalled(flight) && watch_stalled_client(self, flight) < 0)
             return -1;
@@ -110,6 +115,7 @@ clear_http_client(Owned *owned)
     Py_CLEAR(client->ends);
     Py_CLEAR(client->kept_head);
     Py_CLEAR(client->channel);
+    Py_CLEAR(client->session);
 }
 
 /* Does as `ReactorStream.owed_bytes`. */
@@ -161,6 +167,18 @@ check_requests_of(FastPath *self, HttpClient *client, double now)
     return client->owned.among == NULL ? 0 : check_with_others(client, now);
 }
 
+/* Does as `GracefulClose` for a client of HTTP/2 that has been idle for too long. */
+static int
+dismiss_idle(FastPath *self, HttpClient *client, double now)
+{
+    if (now < client->progress_at + QUIET_S)
+        return check_owned_at(&client->owned, client->progress_at + QUIET_S);
+    char frame[GOAWAY_ROOM];
+    send_encrypted(client->records, frame,
+                   write_goaway(frame, (uint32_t)client->session->_latest) - frame);
+    return close_http_client(self, client, 0);
+}
+
 int
 http_client_is_due(FastPath *self, Owned *owned, double now)
 {
@@ -172,5 +190,7 @@ http_client_is_due(FastPath *self, Owned *owned, double now)
     if (client->stage != SPEAKS_HTTP || client->kept_head != NULL || bytes_owed_to(client))
         return http_client_to_python(self, owned);
     double idle_at = client->progress_at + client->opening->idle_s;
+    if (now >= idle_at && client->session != NULL)
+        return dismiss_idle(self, client, now);
     return now < idle_at ? check_owned_at(owned, idle_at) : close_http_client(self, client, 0);
 }

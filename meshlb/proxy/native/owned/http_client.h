@@ -1,7 +1,8 @@
-/* The struct of a client in its TLS handshake, or of one that speaks HTTP/1; see `HttpOpening`.
+/* The struct of a client in its TLS handshake, or of one that speaks HTTP; see `HttpOpening`.
  *
- * It takes the place of an `Http1Connection` in a `Client` and a `Flight`. If an attribute of that
- * class is looked up in the struct, Python makes the object, which is its `successor` from then on.
+ * It takes the place of an `Http1Connection` or `Http2Connection` in a `Client` and a `Flight`. If
+ * an attribute of that class is looked up in the struct, Python makes the object, which is its
+ * `successor` from then on.
  *
  * Functions that return an int return -1 with an exception.
  */
@@ -21,11 +22,12 @@ typedef enum {
 typedef struct {
     Owned owned;
     HttpOpening *opening;
-    PyObject *address;   /* See `ClientConnection.client`. */
-    PyObject *ends;      /* The addresses in its PROXY header, or None. */
-    PyObject *channel;   /* The `TlsChannel`, which owns `fd`; or NULL. */
-    TlsRecords *records; /* Those of `channel`. */
-    PyObject *kept_head; /* That of a request that `awaits_body`; or NULL. */
+    PyObject *address;     /* See `ClientConnection.client`. */
+    PyObject *ends;        /* The addresses in its PROXY header, or None. */
+    PyObject *channel;     /* The `TlsChannel`, which owns `fd`; or NULL. */
+    TlsRecords *records;   /* Those of `channel`. */
+    PyObject *kept_head;   /* That of a request that `awaits_body`; or NULL. */
+    Http2Session *session; /* NULL unless it has chosen HTTP/2 in its handshake. */
     double progress_at;
     double check_at; /* When the latest request is checked, or Python gets the handshake. */
     int fd;
@@ -47,6 +49,15 @@ struct_in(PyObject **connection)
         return client;
     *connection = client->owned.successor;
     return NULL;
+}
+
+/* Returns whether a client's connection, a struct or an object, speaks HTTP/2. */
+static inline int
+speaks_http2(PyObject *connection)
+{
+    const HttpClient *client = struct_in(&connection);
+    return client != NULL ? client->session != NULL
+                          : (PyObject *)Py_TYPE(connection) == http2_class;
 }
 
 static inline int

@@ -1,6 +1,7 @@
 #include "http_opening.h"
 
 #include "../http1_exchange.h"
+#include "../http2/connection.h"
 #include "../tls_syntax.h"
 
 #include <poll.h>
@@ -9,7 +10,7 @@
 
 /* The handshake -------------------------------------------------------------------------------- */
 
-/* Continues after a handshake: here with HTTP/1, and otherwise in Python. */
+/* Continues after a handshake: here with HTTP, and otherwise in Python. */
 static int
 finish_handshake(FastPath *self, HttpClient *client)
 {
@@ -17,20 +18,26 @@ finish_handshake(FastPath *self, HttpClient *client)
     const ListenerClients *clients = clients_of(client->opening->context);
     if (clients->draining || clients->parking)
         return call(self, (PyObject *)client, "advance", NULL);
-    PyObject *address =
+    PyObject *agreed =
         PyObject_CallMethod(opening, "agreed", "OO", client->channel, client->address);
-    if (address == NULL)
+    if (agreed == NULL)
         return -1;
-    if (address == Py_None) {
-        Py_DECREF(address);
+    if (agreed == Py_None) {
+        Py_DECREF(agreed);
         spend_http_client(client);
         return succeeded(PyObject_CallMethod(opening, "serve", "OOO", client->channel,
                                              client->address, client->ends));
     }
-    Py_SETREF(client->address, address);
-    client->opening->handshakes--;
-    client->stage = SPEAKS_HTTP;
-    return 0;
+    PyObject *address, *session;
+    int result = -1;
+    if (PyArg_ParseTuple(agreed, "SO", &address, &session)) {
+        Py_SETREF(client->address, Py_NewRef(address));
+        client->opening->handshakes--;
+        client->stage = SPEAKS_HTTP;
+        result = session == Py_None ? 0 : begin_http2(self, client, AS(Http2Session, session));
+    }
+    Py_DECREF(agreed);
+    return result;
 }
 
 /* Returns whether a client that is still there begins with a ClientHello. */
@@ -124,12 +131,13 @@ static int
 on_http_event(FastPath *self, Owned *owned, int fd, uint32_t mask)
 {
     HttpClient *client = (HttpClient *)owned;
-    assert(flight_at(self, fd) == NULL);
+    assert(flight_at(self, fd) == NULL || client->session != NULL);
     int done = 0;
     if ((mask & EPOLLIN) && is_in_handshake(client))
         return continue_handshake(self, client);
     if (mask & EPOLLIN)
-        done = receive_request(self, fd, (PyObject *)client);
+        done = client->session != NULL ? receive_owned_frames(self, client)
+                                       : receive_request(self, fd, (PyObject *)client);
     /* The next batch has the event again. */
     return done ? Py_MIN(done, 0) : http_client_to_python(self, owned);
 }

@@ -378,7 +378,7 @@ forward_request(FastPath *self, const Client *client, Outgoing *outgoing)
                    .route = Py_NewRef(AS(Decisions, cache_of(client->context)->decisions)->nowhere),
                    .peer = Py_NewRef(client->address),
                    .is_peer_secure = client->is_secure,
-                   .is_http2 = (PyObject *)Py_TYPE(client->connection) == http2_class,
+                   .is_http2 = speaks_http2(client->connection),
                    .lb_cookies = outgoing->request.lb_cookies};
     Head head = {.begin = self->out,
                  .end = self->out + outgoing->unsent.size,
