@@ -133,6 +133,10 @@ class FastPath(Protocol):
         """Own a client that came `at`, and connect it to a backend; see `listeners.tcp_plan`."""
         ...
 
+    def own_flow(self, plan: object, ends: object, client: bytes | None, state: object, /) -> None:
+        """Own an open UDP flow; `client` is None without a session key. See `udp_plan`."""
+        ...
+
     def relay(
         self,
         plan: object,

@@ -30,6 +30,7 @@ TESTS = [
     "tests/unit/test_native.py",
     "tests/runtime/proxy/decision_cache",
     "tests/runtime/proxy/fast_path",
+    "tests/runtime/proxy/listeners/test_udp_plan.py",
 ]
 
 needs_compiled_part = pytest.mark.skipif(

@@ -34,6 +34,8 @@ _MEMINFO = struct.Struct("=9I")
 """The kernel's counters for a socket; the last one counts dropped datagrams."""
 
 _IPV4_INFO = struct.Struct("=i4s4s")
+_SOCKADDR_IN = struct.Struct("=HH4s8x")
+_SOCKADDR_IN6 = struct.Struct("=HH4x16sI")
 _INFO_BYTES = socket.CMSG_SPACE(20)
 
 Ancillary = list[tuple[int, int, bytes]]
@@ -88,6 +90,28 @@ def _answering(level: int, kind: int, value: bytes) -> tuple[int, int, bytes]:
         _, local, _ = _IPV4_INFO.unpack(value)
         value = _IPV4_INFO.pack(0, local, bytes(4))
     return level, kind, value
+
+
+def pack_ends(source: Source, answering: Ancillary) -> bytes:
+    """Return the addresses from `receive` in the kernel's form: a sockaddr, then a pktinfo."""
+    family = socket.AF_INET if len(source) == 2 else socket.AF_INET6
+    form = _SOCKADDR_IN if len(source) == 2 else _SOCKADDR_IN6
+    host = socket.inet_pton(family, source[0])
+    packed = form.pack(family, socket.htons(source[1]), host, *source[3:])
+    return packed + answering[0][2] if answering else packed
+
+
+def unpack_ends(ends: bytes) -> tuple[Source, Ancillary]:
+    """Undo `pack_ends`."""
+    family, port, host = _SOCKADDR_IN.unpack_from(ends)
+    if family == socket.AF_INET:
+        source: Source = socket.inet_ntoa(host), socket.ntohs(port)
+        answering = socket.IPPROTO_IP, _IP_PKTINFO, ends[_SOCKADDR_IN.size :]
+    else:
+        _, _, host, scope = _SOCKADDR_IN6.unpack_from(ends)
+        source = socket.inet_ntop(family, host), socket.ntohs(port), 0, scope
+        answering = socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, ends[_SOCKADDR_IN6.size :]
+    return source, [answering] if answering[2] else []
 
 
 def open_udp(address: Address) -> socket.socket:

@@ -653,8 +653,7 @@ class DataPlane:
         self.tunnels.owned.sum_up()
         for each in self.listeners:
             each.clients.sum_up()
-        for listener in self.stream_listeners:
-            listener.context.sum_up()
+            (each.context if isinstance(each, StreamListener) else each).sum_up()
         self._counters.queues = {
             name: counted for pool in self.pools.values() for name, counted in pool.queues().items()
         }

@@ -3,7 +3,8 @@
 Owns the listening socket and the table of flows. A flow is identified by its client's address, and
 has a socket that is connected to a single backend. Replies are sent from the address to which the
 client has sent, even if the listener is bound to the wildcard address. A new flow passes the
-same `NewClientGate` as a connection, and is entered in the same register.
+same `NewClientGate` as a connection, and is entered in the same register. In a compiled node, the C
+code reads the socket and owns most flows; see `udp_plan`.
 
 UDP does not signal an end, so a flow ends when it has been silent for a while. Source addresses can
 be forged, so a full table must not shut out new clients: the flow whose client has been silent for
@@ -17,6 +18,7 @@ from collections.abc import Sequence
 
 from meshlb.config.schema import ListenerSettings
 from meshlb.net.descriptors import left_to_flows
+from meshlb.net.owned_clients import take_from_c
 from meshlb.net.reactor import READ, end_failed
 from meshlb.net.sockets.tcp import address_of, is_silent
 from meshlb.net.sockets.udp import (
@@ -25,6 +27,7 @@ from meshlb.net.sockets.udp import (
     Source,
     dropped_by_kernel,
     enlarge_queue,
+    pack_ends,
     receive,
     receive_destinations,
 )
@@ -33,6 +36,7 @@ from meshlb.proxy.admission.client_guards import Guards
 from meshlb.proxy.admission.client_register import Client
 from meshlb.proxy.context.listener_context import RECHECK_S_MAX, ListenerContext
 from meshlb.proxy.listeners.udp_flow import MovingFlow, UdpFlow
+from meshlb.proxy.listeners.udp_plan import FlowPlan, FlowTable, UdpPlan
 from meshlb.proxy.logs.request_counts import forget_outcomes
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
@@ -90,14 +94,16 @@ class UdpListener:
         self.tls = None
         self._view = memoryview(self.buffer)
         self._serves = serves_datagrams
-        self._flows: OrderedDict[object, UdpFlow] = OrderedDict()
+        self._flows: FlowTable = OrderedDict()
         self.closed_ports: dict[Backend, dict[UdpFlow, None]] = {}
         self.arriving: list[MovingFlow] = []
-        self._refused: set[Source] = set()
+        self._refused: set[object] = set()
         self._refused_until = -math.inf
         self._waiting_bytes = 0
         self._reading = False
         self._is_wildcard = False
+        self._is_compiled = self.reactor.fast_path is not None
+        self._plan = UdpPlan(self, self._flows)
         self.set_socket(sock)
         self.apply(settings, pools)
 
@@ -106,6 +112,7 @@ class UdpListener:
     ) -> None:
         """Use other settings from now on; flows keep their backends. `tls` is ignored."""
         self.pools = pools
+        self.sum_up()
         forget_outcomes(self.listener_counters, pools.every)
         self.context.apply(settings, pools, address=self.address, has_tls=False)
         self.timeouts = settings.timeouts
@@ -121,6 +128,7 @@ class UdpListener:
                 for rule in pool.rules
             ),
         )
+        self._plan.apply()
 
     def review(self, clients: Sequence[Client], tunnels: Sequence[object]) -> None:
         """End the flows among `clients` that are no longer admitted."""
@@ -130,7 +138,8 @@ class UdpListener:
     @property
     def flows(self) -> list[UdpFlow]:
         """The open flows; the one that has been silent for the longest time is first."""
-        return list(self._flows.values())
+        take_from_c(self.clients.owned)
+        return [flow for flow in self._flows.values() if isinstance(flow, UdpFlow)]
 
     @property
     def settings(self) -> ListenerSettings:
@@ -154,7 +163,8 @@ class UdpListener:
             self._is_wildcard = self.address.is_wildcard
             if self._is_wildcard:
                 receive_destinations(self._sock)
-            self.reactor.register(self._sock.fileno(), self._on_datagrams)
+            reader = self._plan if self._is_compiled else self
+            self.reactor.register(self._sock.fileno(), reader.on_datagrams)
             self._adopt_arriving()
 
     def _adopt_arriving(self) -> None:
@@ -163,8 +173,8 @@ class UdpListener:
         for state, sock in arriving:
             source: Source = tuple(state["source"])
             answering = [(level, kind, value) for level, kind, value in state["answering"]]
-            key = (source, answering[0][2]) if answering else source
-            flow = self._add_flow(key, source, answering)
+            self._make_room()
+            flow = self._add_flow(self._key_of(source, answering), source, answering)
             try:
                 flow.adopt(state, sock)
             except Exception:
@@ -174,6 +184,7 @@ class UdpListener:
         """Own `sock`, which may be the current socket."""
         self._sock: socket.socket | None = sock
         self._unread = dropped_by_kernel(sock)
+        self._plan.fd, self._plan.unread = sock.fileno(), self._unread
         self.address = address_of(sock)
         enlarge_queue(sock)
 
@@ -186,11 +197,12 @@ class UdpListener:
         if close:
             self._read_out()
         self.clients.cut()
+        self.sum_up()
         if close:
             self.stop_accepting()
         elif self._sock is not None:
             self._stop_reading()
-            self._sock = None
+            self._sock, self._plan.fd = None, -1
 
     def park(self) -> None:
         """Leave new datagrams in the kernel's queue, for another process or for `unpark`."""
@@ -200,7 +212,8 @@ class UdpListener:
         """Continue after `park`."""
         self.listen()
 
-    def _on_datagrams(self, event: int) -> None:
+    def on_datagrams(self, event: int) -> None:
+        """Forward some datagrams of the socket's queue, while the C code owns no flow."""
         for _ in range(DATAGRAMS_PER_EVENT_MAX):
             if self._sock is None:
                 return
@@ -215,17 +228,18 @@ class UdpListener:
             except OSError:
                 continue  # The error belongs to an earlier reply, and concerns no flow.
             self._pass_on(size, source, answering)
-        self._count_unread()
+        self.count_unread()
 
     def _read_out(self) -> None:
         """Process the datagrams in the socket's queue."""
         self.reactor.catch_up()
+        take_from_c(self.clients.owned)
         for _ in range(READS_MAX):
             if self._sock is None or not self._reading or is_silent(self._sock.fileno()):
                 break
-            self._on_datagrams(READ)
+            self.on_datagrams(READ)
 
-    def _count_unread(self) -> None:
+    def count_unread(self) -> None:
         """Count datagrams that the kernel dropped, as they arrived faster than they were read."""
         if self._sock is not None:
             before, self._unread = self._unread, dropped_by_kernel(self._sock)
@@ -233,46 +247,65 @@ class UdpListener:
             if self._unread > before:  # The kernel does not say how many flows they belong to.
                 self.listener_counters.count(Reason.OVERLOADED)
 
+    def _key_of(self, source: Source, answering: Ancillary) -> object:
+        if self._is_compiled:
+            return pack_ends(source, answering)
+        return (source, answering[0][2]) if answering else source
+
     def _pass_on(self, size: int, source: Source, answering: Ancillary) -> None:
-        key = (source, answering[0][2]) if answering else source
+        key = self._key_of(source, answering)
         flow = self._flows.get(key)
         if flow is not None:
             self._flows.move_to_end(key)
-        elif (flow := self._open_flow(key, source, answering)) is None:
+        elif self.admit(key, source[0]):
+            flow = self._add_flow(key, source, answering)
+        else:
             return
+        assert isinstance(flow, UdpFlow)
         try:
             flow.forward(self.buffer[:size])
         except Exception:
             end_failed(flow)
 
-    def _open_flow(self, key: object, source: Source, answering: Ancillary) -> UdpFlow | None:
-        """Return the flow of a new client; None if it is not admitted."""
+    def admit(self, key: object, client: str) -> bool:
+        """Return whether a new flow may begin; if so, make room for it."""
         if self.clients.draining:
             self.count_dropped("draining")
-            return None
-        if (reason := self.context.gate.refusal_of(source[0])) is not None:
-            self._refuse(source, reason)
-            return None
+            return False
+        if (reason := self.context.gate.refusal_of(client)) is not None:
+            self._refuse(key, client, reason)
+            return False
         self.listener_counters.accepted += 1
-        return self._add_flow(key, source, answering)
+        self._make_room()
+        return True
 
-    def _refuse(self, source: Source, reason: Reason) -> None:
+    def _refuse(self, key: object, client: str, reason: Reason) -> None:
         self.counters.datagrams_dropped["refused"] += 1
         now = self.reactor.now
         if now >= self._refused_until:
             self._refused, self._refused_until = set(), now + REFUSED_S
-        if source not in self._refused and len(self._refused) < REFUSED_MAX:
-            self._refused.add(source)
+        if key not in self._refused and len(self._refused) < REFUSED_MAX:
+            self._refused.add(key)
             self.listener_counters.accepted += 1
-            self.context.gate.count_refused(source[0], reason)
+            self.context.gate.count_refused(client, reason)
 
-    def _add_flow(self, key: object, source: Source, answering: Ancillary) -> UdpFlow:
+    def _make_room(self) -> None:
         if self.context.gate.is_full:
             self.count_dropped("flow-evicted")
-            next(iter(self._flows.values())).close()
+            next(iter(self._flows.values())).abort()
+
+    def _add_flow(self, key: object, source: Source, answering: Ancillary) -> UdpFlow:
         flow = self._flows[key] = UdpFlow(self, key, source, answering)
         self.clients.enter(flow)
         return flow
+
+    def plan_for(self, pool: Pool, backend: Backend) -> FlowPlan:
+        """Return the plan for a flow that goes to the C code."""
+        return self._plan.plan_for(pool, backend)
+
+    def sum_up(self) -> None:
+        """Bring the counters up to date with the flows of the C code."""
+        self._plan.sum_up()
 
     def watch_port(self, pool: Pool, backend: Backend) -> None:
         """Keep `backend` in `closed_ports` until it is back, or has had its time to restart."""
@@ -336,7 +369,7 @@ class UdpListener:
         self._stop_reading()
         if self._sock is not None:
             self._sock.close()
-            self._sock = None
+            self._sock, self._plan.fd = None, -1
 
     def _stop_reading(self) -> None:
         if self._reading and self._sock is not None:

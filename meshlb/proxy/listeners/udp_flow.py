@@ -11,13 +11,16 @@ socket, or other flows. Its states:
               the flow no longer), closed
     held      the backend may be restarting; the socket stays, and datagrams are buffered
               → open (it is back), deciding (it is not), closed
+
+In a compiled node, an open flow goes to the C code with its next datagram; see `udp_plan`.
 """
 
 import errno
 import math
 import socket
 from collections.abc import Container
-from typing import Any, Protocol
+from copy import copy
+from typing import Any, NamedTuple, Protocol
 
 import trio
 
@@ -79,6 +82,60 @@ MovingFlow = tuple[dict[str, Any], socket.socket | None]
 """The state of a flow for the next process, and its socket if it has a backend."""
 
 
+class FlowState(NamedTuple):
+    """A flow as the C code holds it; times are on the reactor's clock."""
+
+    decision: Decision[Backend]
+    latest: bytes | bytearray | None
+    """The latest datagram of the client, if it has no reply yet; see `KEPT_BYTES_MAX`."""
+    fd: int
+    """The socket towards the backend; -1 if there is none."""
+    began_at: float
+    due_at: float
+    """The time of the next check of its time-outs."""
+    progress_at: float
+    asked_at: float
+    """When the oldest unanswered datagram came; 0: there is none."""
+    served_at: float
+    recheck_s: float
+    received: int
+    received_bytes: int
+    sent: int
+    sent_bytes: int
+
+
+def log_flow(
+    context: ListenerContext,
+    source: Source,
+    state: FlowState,
+    pool: Pool | None,
+    backend: Backend | None,
+    ended_by: EndedBy,
+    failure: Reason | None = None,
+) -> None:
+    """Write the access-log line of a flow that has just ended."""
+    line = ConnectionLine(
+        "UDP",
+        source[0],
+        ended_by,
+        duration_s=trio.current_time() - state.began_at,
+        sent_bytes=state.sent_bytes,
+        received_bytes=state.received_bytes,
+        pool=None if pool is None else pool.name,
+        backend=None if backend is None else backend.name,
+        key=state.decision.key,
+        failure=failure,
+        counts=(("datagrams", state.sent), ("received_datagrams", state.received)),
+    )
+    context.recorder.connections.write(line)
+
+
+def is_rolled_back(pools: ListenerPools, pool: Pool) -> bool:
+    """Return whether an operator has ordered the sessions out of `pool`."""
+    split = pools.target
+    return isinstance(split, Split) and pool in split.pools and split.loses_sessions(pool)
+
+
 class FlowHost(Protocol):
     """The part of a `UdpListener` that its flows use."""
 
@@ -95,6 +152,7 @@ class FlowHost(Protocol):
 
     def reply(self, source: Source, answering: Ancillary, size: int) -> None: ...
     def watch_port(self, pool: Pool, backend: Backend) -> None: ...
+    def plan_for(self, pool: Pool, backend: Backend) -> object: ...
     def may_wait(self, size_bytes: int) -> bool: ...
     def waits_no_longer(self, size_bytes: int) -> None: ...
     def count_dropped(self, reason: str, datagrams: int = 1) -> None: ...
@@ -118,6 +176,7 @@ class UdpFlow:
         "_counted_bytes",
         "_deciding",
         "_decision",
+        "_due_at",
         "_failed",
         "_failed_endpoints",
         "_failed_pools",
@@ -133,6 +192,7 @@ class UdpFlow:
         "_sent_bytes",
         "_served_at",
         "_sock",
+        "_tick",
         "_waiting",
         "closed",
         "key",
@@ -141,11 +201,16 @@ class UdpFlow:
     )
 
     def __init__(
-        self, listener: FlowHost, key: object, source: Source, answering: Ancillary
+        self,
+        listener: FlowHost,
+        key: object,
+        source: Source,
+        answering: Ancillary,
+        due_at: float | None = None,
     ) -> None:
         """Start the flow of `source`, identified by `key`.
 
-        `answering` sets the source of replies.
+        `answering` sets the source of replies, and `due_at` the first check of its time-outs.
         """
         self._listener = listener
         self._answering = answering
@@ -172,12 +237,26 @@ class UdpFlow:
         self.key = key
         self.source = source
         self._began_at = self.progress_at = listener.reactor.now
-        listener.reactor.schedule(self, self.progress_at + min(listener.recheck_s, SILENT_S))
+        self._due_at = due_at or self.progress_at + min(listener.recheck_s, SILENT_S)
+        self._tick = listener.reactor.schedule(self, self._due_at)
 
     # Datagrams from the client
 
-    def forward(self, datagram: bytearray) -> None:
-        """Forward a datagram of the client."""
+    def forward(
+        self, datagram: bytearray, choice: tuple[Pool, Decision[Backend]] | None = None
+    ) -> None:
+        """Forward a datagram of the client; the first may come with the `choice` to follow."""
+        self._count_received(datagram)
+        if self._backend is not None and not self._backend.takes_pinned:
+            self._leave_backend()
+        self._forward(datagram)
+        if choice is not None:
+            self._deciding, (self._pool, self._decision) = True, choice
+            self._follow_decision()
+        elif self._sock is None and not self._deciding:
+            self._decide()
+
+    def _count_received(self, datagram: bytearray) -> None:
         now = self.progress_at = self._listener.reactor.now
         self._received += 1
         self._received_bytes += len(datagram)
@@ -185,11 +264,6 @@ class UdpFlow:
             self._asked_at = now
         elif now - self._asked_at >= SILENT_S:
             self._count(Reason.UNANSWERED)
-        if self._backend is not None and not self._backend.takes_pinned:
-            self._leave_backend()
-        self._forward(datagram)
-        if self._sock is None and not self._deciding:
-            self._decide()
 
     def _count(self, reason: Reason) -> None:
         """Count what has become of the datagrams since the last outcome."""
@@ -218,7 +292,7 @@ class UdpFlow:
         except ConnectionRefusedError as error:
             # The error belongs to an earlier datagram; this one has not been sent.
             self._enqueue(datagram)
-            self._on_error(error)
+            self.on_error(error)
         except OSError:
             # The queue is full, the datagram too long, or there is no route; networks lose
             # datagrams, too.
@@ -375,9 +449,15 @@ class UdpFlow:
 
     # A backend that fails
 
-    def _on_error(self, error: OSError) -> None:
-        """Handle the network's report that a datagram has not reached the backend."""
+    def on_error(self, error: OSError, unsent: bytes | None = None) -> None:
+        """Handle the network's report that a datagram has not reached the backend.
+
+        `unsent` is a later datagram, which the C code was about to send.
+        """
         assert self._backend is not None
+        if unsent is not None:
+            self._count_received(datagram := bytearray(unsent))
+            self._enqueue(datagram)
         latest, self._latest = self._latest, None
         if latest is not None:
             self._enqueue(latest, is_first=True)
@@ -461,9 +541,9 @@ class UdpFlow:
             try:
                 size = self._sock.recv_into(listener.buffer)
             except BlockingIOError:
-                return
+                break
             except OSError as error:
-                self._on_error(error)
+                self.on_error(error)
                 return
             now = self.progress_at = listener.reactor.now
             self._asked_at, self._latest = 0.0, None
@@ -476,6 +556,7 @@ class UdpFlow:
             if self._backend is not None and self._backend.failures:
                 self._backend.record(BackendVerdict.GOOD)
             listener.reply(self.source, self._answering, size)
+        self.leave_to_c()
 
     # Time-outs
 
@@ -495,21 +576,76 @@ class UdpFlow:
             return None
         elif self._backend is not None:
             self._forget_failures()  # A backend that never replies gives no other occasion.
-            if self._is_rolled_back:
+            if is_rolled_back(listener.pools, self._current_pool):
                 self.close()
                 return None
         if self._pool is not None:
             self._current_pool.chooser.renew(self._decision, listener.context.table_now)
-        rule, recheck_s = self._decision.rule, listener.recheck_s
-        if self._backend is not None:
-            recheck_s = RECHECK_S_MAX if rule is None else rule.ttl_s / RENEWALS_PER_TTL
-        return min(self.progress_at + quiet_s, now + min(recheck_s, RECHECK_S_MAX))
+        self._due_at = min(self.progress_at + quiet_s, now + self._recheck_s)
+        return self._due_at
 
     @property
-    def _is_rolled_back(self) -> bool:
-        """Whether an operator has ordered the sessions out of the flow's pool."""
-        split, pool = self._listener.pools.target, self._current_pool
-        return isinstance(split, Split) and pool in split.pools and split.loses_sessions(pool)
+    def _recheck_s(self) -> float:
+        if self._backend is None:
+            return self._listener.recheck_s
+        rule = self._decision.rule
+        return RECHECK_S_MAX if rule is None else min(RECHECK_S_MAX, rule.ttl_s / RENEWALS_PER_TTL)
+
+    # To the C code and back
+
+    @property
+    def _state(self) -> FlowState:
+        return FlowState(
+            self._decision,
+            self._latest,
+            -1 if self._sock is None else self._sock.fileno(),
+            self._began_at,
+            self._due_at,
+            self.progress_at,
+            self._asked_at,
+            self._served_at,
+            self._recheck_s,
+            self._received,
+            self._received_bytes,
+            self._sent,
+            self._sent_bytes,
+        )
+
+    def leave_to_c(self) -> None:
+        """Let the C code own the flow, if that is open and has no failure to remember."""
+        listener, sock, backend = self._listener, self._sock, self._backend
+        fast_path = listener.reactor.fast_path
+        if fast_path is None or sock is None or backend is None or self._is_held:
+            return
+        if self._failed or self._failed_endpoints or self._failed_pools:
+            return
+        # Work that takes turns, such as a review, may have this object on its list.
+        if listener.clients.draining or not listener.reactor.ration.is_idle:
+            return
+        self._count_bytes()
+        plan = listener.plan_for(self._current_pool, backend)
+        fast_path.own_flow(plan, self.key, self._decision.key and self._client, self._state)
+        sock.detach()
+        self._sock = self._backend = None
+        listener.reactor.deadlines.forget(self, self._tick)
+        self._end()
+
+    def take_from_c(self, pool: Pool, backend: Backend, state: FlowState) -> None:
+        """Continue a flow of the C code, which has entered `backend`."""
+        self._pool, self._backend, self._place = pool, backend, place_of(pool, backend)
+        self._decision = copy(state.decision)  # Other flows may share it.
+        self._latest = None if state.latest is None else bytearray(state.latest)
+        self._began_at, self.progress_at = state.began_at, state.progress_at
+        self._asked_at, self._served_at = state.asked_at, state.served_at
+        self._received, self._received_bytes = state.received, state.received_bytes
+        self._sent, self._sent_bytes = state.sent, state.sent_bytes
+        self._counted_bytes = state.received_bytes, state.sent_bytes
+        if state.fd < 0:
+            self._leave_backend()
+        else:
+            kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
+            self._sock = socket.socket(type=kind, proto=0, fileno=state.fd)
+            self._listener.reactor.hand_over(state.fd, self._on_replies)
 
     # Upgrades
 
@@ -575,7 +711,7 @@ class UdpFlow:
     def leave_drained(self, backend: Backend, upto: int) -> None:
         """End the flow if an order of `BackendClosing.close` covers it."""
         is_there = self._backend is not None and self._backend.whole is backend
-        if is_there and not self._is_held and position(self._decision.key, self) < upto:
+        if is_there and not self._is_held and position(self._decision.key, self.key) < upto:
             self.close()
 
     def drain(self) -> None:
@@ -595,24 +731,10 @@ class UdpFlow:
         """End the flow, and log it. A later datagram of the client begins a new one."""
         if self.closed:
             return
-        backend, log = self._backend, self._listener.context.recorder.connections
+        backend, context = self._backend, self._listener.context
         self._end()
-        if log.is_on:
-            self._listener.reactor.catch_up()
-            line = ConnectionLine(
-                "UDP",
-                self.source[0],
-                ended_by,
-                duration_s=self._listener.reactor.now - self._began_at,
-                sent_bytes=self._sent_bytes,
-                received_bytes=self._received_bytes,
-                pool=None if self._pool is None else self._pool.name,
-                backend=None if backend is None else backend.name,
-                key=self._decision.key,
-                failure=failure,
-                counts=(("datagrams", self._sent), ("received_datagrams", self._received)),
-            )
-            log.write(line)
+        if context.recorder.connections.is_on:
+            log_flow(context, self.source, self._state, self._pool, backend, ended_by, failure)
 
     def _end(self) -> None:
         self.closed = True

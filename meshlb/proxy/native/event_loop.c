@@ -16,6 +16,7 @@
 #include "owned/http_opening.h"
 #include "owned/relay.h"
 #include "owned/tcp.h"
+#include "owned/udp.h"
 #include "python_objects.h"
 #include "sockets.h"
 #include "span.h"
@@ -187,6 +188,8 @@ take_event(FastPath *self, int fd, uint32_t mask, PyObject *handler)
     if (kind == (PyObject *)&Owned_Type || (kind == (PyObject *)&HttpClient_Type &&
                                             (flight_at(self, fd) == NULL || speaks_http2(owner))))
         return ((Owned *)owner)->kind->on_event(self, (Owned *)owner, fd, mask) < 0 ? -1 : 1;
+    if (kind == UdpPlan_class)
+        return receive_datagrams(self, owner);
     if (kind == Acceptor_class)
         return accept_alone(self, fd, owner);
     if (kind == http2_class)
@@ -413,6 +416,7 @@ static PyMethodDef FastPath_methods[] = {
     {"owned_clients", (PyCFunction)make_owned_clients, METH_NOARGS, NULL},
     {"accept", (PyCFunction)FastPath_accept, METH_VARARGS, NULL},
     {"begin", (PyCFunction)FastPath_begin, METH_VARARGS, NULL},
+    {"own_flow", (PyCFunction)FastPath_own_flow, METH_VARARGS, NULL},
     {"connect", (PyCFunction)FastPath_connect, METH_VARARGS, NULL},
     {"relay", (PyCFunction)FastPath_relay, METH_VARARGS, NULL},
     {"_after_claim", (PyCFunction)FastPath_after_claim, METH_VARARGS, NULL},

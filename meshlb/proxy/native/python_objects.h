@@ -60,6 +60,10 @@
     LIMIT(long, SPLICED_FROM_BYTES, "tunnel.owned_tunnels") \
     LIMIT(long, UNLOGGED_MAX, "tunnel.owned_tunnels") \
     LIMIT(double, SHORT_OF_PORTS_S, "proxy.listeners.tcp_plan") \
+    LIMIT(long, DATAGRAMS_PER_EVENT_MAX, "proxy.listeners.udp") \
+    LIMIT(long, REPLIES_PER_EVENT_MAX, "proxy.listeners.udp_flow") \
+    LIMIT(long, KEPT_BYTES_MAX, "proxy.listeners.udp_flow") \
+    LIMIT(double, SERVED_EVERY_S, "proxy.listeners.udp_flow") \
     LIMIT(long, BULKY_BYTES_MIN, "tunnel.tunnel") \
     LIMIT(double, TURN_S_MAX, "proxy.http2.connection") \
     LIMIT(double, QUIET_S, "proxy.http2.graceful_close") \

@@ -32,14 +32,7 @@ FastPath_begin(FastPath *self, PyObject *args)
     return done < 0 ? NULL : PyBool_FromLong(done);
 }
 
-typedef union {
-    struct sockaddr any;
-    struct sockaddr_in four;
-    struct sockaddr_in6 six;
-} PeerAddress;
-
-/* Returns the IP address as text in bytes; NULL with an exception. */
-static PyObject *
+PyObject *
 name_peer(const PeerAddress *peer)
 {
     char text[INET6_ADDRSTRLEN];

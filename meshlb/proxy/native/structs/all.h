@@ -3,6 +3,7 @@
 #pragma once
 
 #include "http2.h"
+#include "flows.h"
 #include "limiting.h"
 #include "listener.h"
 #include "opening.h"
@@ -20,6 +21,8 @@
     EACH(HttpOpening, "proxy.listeners.http_opening") \
     EACH(TcpPlan, "proxy.listeners.tcp_plan") \
     EACH(ConnectAttempt, "proxy.listeners.tcp_plan") \
+    EACH(UdpPlan, "proxy.listeners.udp_plan") \
+    EACH(FlowPlan, "proxy.listeners.udp_plan") \
     EACH(TunnelPlan, "tunnel.owned_tunnels") \
     EACH(OwnedTunnels, "tunnel.owned_tunnels") \
     EACH(Paths, "proxy.routing.route_matching") \

@@ -382,8 +382,8 @@ async def test_a_host_name_is_looked_up_for_each_flow():
 
 
 async def test_a_flow_that_strikes_a_bug_ends_and_the_others_go_on():
-    async with running() as rig:
-        well, ill = rig.client(), rig.client()
+    async with running(pool=BY_ADDRESS) as rig:
+        well, ill = rig.client(), rig.client("127.0.0.2")
         await rig.exchange(well, "s1")
         chooser = rig.plane.pools["app"].chooser
         chooser.route, route = (lambda *_: 1 / 0), chooser.route
@@ -450,7 +450,9 @@ async def test_a_shorter_idle_time_out_soon_applies_to_an_existing_flow(unhurrie
         await rig.exchange(rig.client(), "s1")
         await leap()
         (listener,) = rig.plane.listeners.current
-        listener.timeouts = listener.timeouts.model_copy(update={"idle_s": 1.0})
+        timeouts = listener.timeouts.model_copy(update={"idle_s": 1.0})
+        listeners = (listener.settings.model_copy(update={"timeouts": timeouts}),)
+        await rig.plane.apply(rig.plane.settings.model_copy(update={"listeners": listeners}))
         assert rig.flows == 1
         await leap()
         assert rig.flows == 0

@@ -1,0 +1,317 @@
+"""The plans by which the C code serves the flows of one UDP listener, and what it has counted.
+
+The C code (`native/owned/udp.h`) reads the listening socket. It begins a flow by a remembered or a
+prepared decision, or asks `UdpPlan.begin`. A flow is a `UdpFlow` only while it needs more, such as
+a claim or another backend. Both kinds are in one table, in the order of their latest datagrams.
+"""
+
+import os
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any, Final, Protocol
+
+from meshlb.bounded import cache
+from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.connection_line import EndedBy
+from meshlb.core.rate_limits import Limit
+from meshlb.native import c_struct
+from meshlb.net.connection_rate import key_of_address
+from meshlb.net.deadlines import end_failed
+from meshlb.net.owned_clients import OwnedClient
+from meshlb.net.sockets.connecting import known_place, packed_place
+from meshlb.net.sockets.udp import unpack_ends
+from meshlb.outcomes import Reason
+from meshlb.proxy.context.listener_context import ListenerContext
+from meshlb.proxy.decision_cache.backend_turns import BackendTurns
+from meshlb.proxy.decision_cache.decisions import DECISIONS_MAX
+from meshlb.proxy.listeners.pool_choice import pool_at_once
+from meshlb.proxy.listeners.udp_flow import FlowHost, FlowState, UdpFlow, is_rolled_back, log_flow
+from meshlb.proxy.logs.request_counts import place_of
+from meshlb.upstream.backend import Backend
+from meshlb.upstream.pool import Pool
+
+TURNS_PREPARED_S: Final = 1.0
+"""How long a prepared choice may wait for its flow. It has no cookie that could age, and a change
+of the backends takes it back."""
+
+FlowTable = OrderedDict[Any, UdpFlow | OwnedClient]
+"""The flows of a listener; the one whose client has been silent for the longest time is first."""
+
+
+class PlanHost(FlowHost, Protocol):
+    """The part of a `UdpListener` that its plan uses."""
+
+    def admit(self, key: object, client: str) -> bool: ...
+    def count_unread(self) -> None: ...
+    def on_datagrams(self, event: int) -> None: ...
+
+
+@c_struct
+class FlowPlan:
+    """The flows of one listener at one backend, or at an endpoint of it.
+
+    Attributes:
+        address: where the C code connects; empty if a name has to be looked up.
+        flows: how many are open. The other numbers count since `sum_up`.
+    """
+
+    listener: "UdpPlan"
+    backend: Backend
+    address: bytes
+    flows: int
+    received_bytes: int
+    sent_bytes: int
+    served: int
+    unanswered: int
+
+    __slots__ = (
+        "address",
+        "backend",
+        "flows",
+        "listener",
+        "pool",
+        "received_bytes",
+        "sent_bytes",
+        "served",
+        "unanswered",
+    )
+
+    def __init__(self, listener: "UdpPlan", pool: Pool, backend: Backend) -> None:
+        self.listener, self.pool, self.backend = listener, pool, backend
+        place = known_place(backend.address)
+        self.address = b"" if place is None else packed_place(place)
+        self.flows = self.received_bytes = self.sent_bytes = self.served = self.unanswered = 0
+
+    def sum_up(self) -> None:
+        """Move what the C code has counted to the counters."""
+        context = self.listener.context
+        if self.received_bytes or self.sent_bytes:
+            context.clients.count_bytes(self.backend.whole, self.received_bytes, self.sent_bytes)
+        for reason, times in (Reason.SERVED, self.served), (Reason.UNANSWERED, self.unanswered):
+            if times:
+                context.listener_counters.count(reason, place_of(self.pool, self.backend), times)
+        self.received_bytes = self.sent_bytes = self.served = self.unanswered = 0
+
+
+@c_struct
+class UdpPlan:
+    """What the C code needs to know of a `UdpListener`.
+
+    Attributes:
+        fd: the listening socket; -1 if there is none.
+        flows: the listener's table, whose keys come from `pack_ends`; `move_to_end` is its method.
+        admitted: the addresses that `from` and `not_from` have let in, with their keys for `rate`.
+        turns: the next backends if the pool has no sticky rule; else None.
+        plans: those of the backends that have had flows since `sum_up`.
+        unread: the latest result of `dropped_by_kernel` that the C code has seen.
+        up_bytes, down_bytes, unsent, evicted, pins_hit: what it has counted since `sum_up`.
+    """
+
+    context: ListenerContext
+    fd: int
+    buffer: bytearray
+    flows: FlowTable
+    move_to_end: Callable[[bytes], None]
+    flows_max: int
+    idle_s: float
+    recheck_s: float
+    is_logged: bool
+    is_split: bool
+    checks_address: bool
+    admitted: dict[bytes, bytes]
+    rate: Limit | None
+    turns: BackendTurns | None
+    plans: dict[Backend, FlowPlan]
+    closed_ports: dict[Backend, dict[UdpFlow, None]]
+    unread: int
+    up_bytes: int
+    down_bytes: int
+    unsent: int
+    evicted: int
+    pins_hit: int
+
+    __slots__ = (
+        "_listener",
+        "admitted",
+        "buffer",
+        "checks_address",
+        "closed_ports",
+        "context",
+        "down_bytes",
+        "evicted",
+        "fd",
+        "flows",
+        "flows_max",
+        "idle_s",
+        "is_logged",
+        "is_split",
+        "move_to_end",
+        "pins_hit",
+        "plans",
+        "rate",
+        "recheck_s",
+        "turns",
+        "unread",
+        "unsent",
+        "up_bytes",
+    )
+
+    def __init__(self, listener: PlanHost, flows: FlowTable) -> None:
+        """Call `apply` next."""
+        self._listener, self.context, self.buffer = listener, listener.context, listener.buffer
+        self.flows, self.move_to_end = flows, flows.move_to_end
+        self.plans, self.closed_ports, self.turns = {}, listener.closed_ports, None
+        self.fd = self.unread = -1
+        self.up_bytes = self.down_bytes = self.unsent = self.evicted = self.pins_hit = 0
+
+    def apply(self) -> None:
+        """Take the listener's new settings, for its open flows too."""
+        listener, context, target = self._listener, self.context, self._listener.pools.target
+        self.flows_max = context.gate.room + len(self.flows)
+        self.idle_s, self.recheck_s = listener.timeouts.idle_s, listener.recheck_s
+        self.is_logged = context.recorder.connections.is_on
+        self.checks_address, self.rate = context.gate.checks_address, listener.pools.limit
+        self.admitted = {}
+        self.is_split = not isinstance(target, Pool)
+        if self.turns is not None:
+            self.turns.put_back()
+        takes_turns = isinstance(target, Pool) and not target.rules
+        self.turns = context.cache.turns_of(target) if takes_turns else None
+        for plan in self.plans.values():
+            plan.pool = listener.pools.every.get(plan.pool.name, plan.pool)
+
+    def plan_for(self, pool: Pool, backend: Backend) -> FlowPlan:
+        """Return the plan for a flow that the C code is about to get."""
+        if (plan := self.plans.get(backend)) is None:
+            pool = self._listener.pools.every.get(pool.name, pool)
+            plan = self.plans[backend] = FlowPlan(self, pool, backend)
+        return plan
+
+    def sum_up(self) -> None:
+        """Move what the C code has counted to the counters."""
+        if not self.plans:
+            return
+        for plan in self.plans.values():
+            plan.sum_up()
+        self.plans = {backend: plan for backend, plan in self.plans.items() if plan.flows}
+        counters = self.context.counters
+        counters.relayed_up_bytes += self.up_bytes
+        counters.relayed_down_bytes += self.down_bytes
+        counters.pins_hit += self.pins_hit
+        self._listener.count_dropped("unsent", self.unsent)
+        self._listener.count_dropped("flow-evicted", self.evicted)
+        self.up_bytes = self.down_bytes = self.unsent = self.evicted = self.pins_hit = 0
+
+    def on_datagrams(self, event: int) -> None:
+        """Read the listening socket. The C code knows this handler, and acts in its place."""
+        self._listener.on_datagrams(event)
+
+    def abort(self) -> None:
+        """Count a datagram that was lost to an internal error."""
+        self.context.listener_counters.count(Reason.INTERNAL_ERROR)
+
+    # Calls from the C code
+
+    def begin(
+        self, ends: bytes, client: bytes, size: int
+    ) -> tuple[FlowPlan, Decision[Backend], bool] | None:
+        """Admit a new flow, whose first datagram is in the buffer.
+
+        Returns:
+            Its plan, its decision, and whether that has a session key. None if the flow is refused,
+            or has begun as a `UdpFlow`.
+        """
+        listener, context = self._listener, self.context
+        if not listener.admit(ends, client.decode()):
+            return None
+        if self.checks_address and client not in self.admitted:
+            cache(self.admitted, client, key_of_address(client), DECISIONS_MAX)
+        choice = None
+        if (pool := pool_at_once(context, listener.pools.target, client)) is not None:
+            decision, backend = self._choose(pool, client)
+            if backend is not None and (plan := self.plan_for(pool, backend)).address:
+                if decision.pin is not None and not self.is_split:
+                    context.remember(client, pool, decision, backend)
+                return plan, decision, decision.key is not None
+            choice = pool, decision
+        flow = self._make_flow(ends)
+        try:
+            flow.forward(self.buffer[:size], choice)
+        except Exception:
+            end_failed(flow)
+        return None
+
+    def _choose(self, pool: Pool, client: bytes) -> tuple[Decision[Backend], Backend | None]:
+        """Return the decision on a new flow, and where it leads if nothing has to be awaited."""
+        context, now = self.context, self.context.reactor.now
+        if (turns := self.turns) is not None:
+            if not turns.prepared or now >= turns.until:
+                turns.prepare(now, False)
+                turns.until = now + TURNS_PREPARED_S
+            if turns.prepared:
+                turn = turns.prepared.pop()
+                return turn.decision, turn.backend
+        decision = pool.chooser.route(None, client, context.table_now)
+        self.context.counters.pins_hit += decision.pin is not None
+        backend = decision.backend
+        if backend is None or pool.backends.get(backend.name) is not backend:
+            return decision, None
+        if backend.endpoints:
+            return decision, pool.connector.endpoints.find_now(decision)
+        return decision, backend
+
+    def _make_flow(self, ends: bytes, due_at: float | None = None) -> UdpFlow:
+        flow = self.flows[ends] = UdpFlow(self._listener, ends, *unpack_ends(ends), due_at)
+        self.context.clients.enter(flow)
+        return flow
+
+    def pass_on(self, ends: bytes, size: int) -> None:
+        """Give the datagram in the buffer to its `UdpFlow`."""
+        flow = self.flows[ends]
+        assert isinstance(flow, UdpFlow)
+        self.move_to_end(ends)
+        try:
+            flow.forward(self.buffer[:size])
+            flow.leave_to_c()
+        except Exception:
+            end_failed(flow)
+
+    def adopt(
+        self, plan: FlowPlan, ends: bytes, fields: tuple[Any, ...], error: int, unsent: bytes | None
+    ) -> None:
+        """Make the object of a flow that the C code gives up.
+
+        Args:
+            fields: those of its `FlowState`.
+            error: the `errno` that its socket has reported, or 0.
+            unsent: a datagram of the client that has yet to be forwarded.
+        """
+        state = FlowState(*fields)
+        flow = self._make_flow(ends, state.due_at)
+        try:
+            flow.take_from_c(plan.pool, plan.backend, state)
+            if error:
+                flow.on_error(OSError(error, os.strerror(error)), unsent)
+            elif unsent is not None:
+                flow.forward(bytearray(unsent))
+        except Exception:
+            end_failed(flow)
+
+    def renew(self, plan: FlowPlan, decision: Decision[Backend]) -> bool:
+        """Keep the pins of a flow alive; return False if it has to end instead."""
+        if is_rolled_back(self._listener.pools, plan.pool):
+            return False
+        plan.pool.chooser.renew(decision, self.context.table_now)
+        return True
+
+    def log_end(
+        self, plan: FlowPlan, ends: bytes, fields: tuple[Any, ...], has_timed_out: bool
+    ) -> None:
+        """Log a flow that the C code has ended."""
+        source, _ = unpack_ends(ends)
+        ended_by = EndedBy.TIMEOUT if has_timed_out else EndedBy.NODE
+        log_flow(self.context, source, FlowState(*fields), plan.pool, plan.backend, ended_by)
+
+    def count_unread(self) -> None:
+        """Count the datagrams that the kernel has dropped."""
+        self._listener.count_unread()

@@ -1,0 +1,478 @@
+#include "udp.h"
+
+#include "../backend/connections.h"
+#include "../plan/decisions.h"
+#include "../plan/rate_limits.h"
+#include "accepting.h"
+
+#include <linux/sock_diag.h>
+
+typedef struct {
+    Owned owned;
+    FlowPlan *plan;
+    PyObject *ends;   /* Its key in `UdpPlan.flows`; see `pack_ends`. */
+    PyObject *client; /* The client's IP address if the flow has a session key; else None. */
+    PyObject *decision;
+    /* The others are as in `FlowState`. */
+    PyObject *latest;
+    int fd;
+    double progress_at, asked_at, served_at, recheck_s;
+    long long received, received_bytes, sent, sent_bytes;
+} Flow;
+
+/* The fields of `FlowState`, for `Py_BuildValue` and, with `&`, for `PyArg_ParseTuple`. */
+#define FLOW_STATE "(OOiddddddLLLL)"
+#define FLOW_STATE_OF(flow) \
+    flow decision, flow latest, flow fd, flow owned.began_at, flow owned.due_at, flow progress_at, \
+        flow asked_at, flow served_at, flow recheck_s, flow received, flow received_bytes, \
+        flow sent, flow sent_bytes
+
+typedef union {
+    struct cmsghdr head;
+    char room[CMSG_SPACE(sizeof(struct in6_pktinfo))];
+} PacketInfo;
+
+static inline UdpPlan *
+listener_of(const FlowPlan *plan)
+{
+    return AS(UdpPlan, plan->listener);
+}
+
+static inline const PeerAddress *
+source_in(PyObject *ends)
+{
+    return (const void *)PyBytes_AS_STRING(ends);
+}
+
+static int
+takes_datagrams(const FlowPlan *plan)
+{
+    PyObject *closed_ports = listener_of(plan)->closed_ports;
+    return GET(backend, takes_pinned, plan->backend) == Py_True &&
+           !(PyDict_GET_SIZE(closed_ports) && PyDict_GetItem(closed_ports, plan->backend));
+}
+
+/* The end of a flow ---------------------------------------------------------------------------- */
+
+static int
+end_flow_by(FastPath *self, Flow *flow, int has_timed_out)
+{
+    UdpPlan *udp = listener_of(flow->plan);
+    disown(&flow->owned);
+    flow->plan->flows--;
+    int failed = unwatch(self, flow->fd) < 0;
+    if (flow->fd >= 0)
+        close(flow->fd);
+    if (failed || leave_backend(self, flow->plan->backend, 0) < 0 ||
+        PyObject_DelItem(udp->flows, flow->ends) < 0)
+        return -1;
+    if (!udp->is_logged)
+        return 0;
+    if (sync_reactor(self) < 0)
+        return -1;
+    return succeeded(PyObject_CallMethod((PyObject *)udp, "log_end", "OO" FLOW_STATE "i",
+                                         flow->plan, flow->ends, FLOW_STATE_OF(flow->),
+                                         has_timed_out));
+}
+
+static int
+abort_flow(FastPath *self, Owned *client)
+{
+    return end_flow_by(self, (Flow *)client, 0);
+}
+
+/* Gives `flow` to Python, with the `errno` of its socket or 0, and a datagram yet to be sent. */
+static int
+give_up_flow(FastPath *self, Flow *flow, int error, Span unsent)
+{
+    if (sync_reactor(self) < 0)
+        return -1;
+    disown(&flow->owned);
+    flow->plan->flows--;
+    return succeeded(PyObject_CallMethod(flow->plan->listener, "adopt", "OO" FLOW_STATE "iy#",
+                                         flow->plan, flow->ends, FLOW_STATE_OF(flow->), error,
+                                         unsent.at, (Py_ssize_t)unsent.size));
+}
+
+static int
+flow_to_python(FastPath *self, Owned *client)
+{
+    return give_up_flow(self, (Flow *)client, 0, (Span){0});
+}
+
+static void
+clear_flow(Owned *client)
+{
+    Flow *flow = (Flow *)client;
+    Py_CLEAR(flow->plan);
+    Py_CLEAR(flow->ends);
+    Py_CLEAR(flow->client);
+    Py_CLEAR(flow->decision);
+    Py_CLEAR(flow->latest);
+}
+
+/* Time-outs ------------------------------------------------------------------------------------ */
+
+/* Returns whether the flow has a pin that may be due for renewal. A remembered one is not. */
+static int
+may_need_renewal(FastPath *self, const Flow *flow)
+{
+    if (flow->client == Py_None)
+        return 0;
+    PyObject *session = recall_session(self, listener_of(flow->plan)->context, flow->client);
+    return session == NULL || PyTuple_GET_ITEM(session, BACKEND) != flow->plan->backend;
+}
+
+/* Does as `UdpFlow.check_deadline`. */
+static int
+flow_is_due(FastPath *self, Owned *client, double now)
+{
+    Flow *flow = (Flow *)client;
+    UdpPlan *udp = listener_of(flow->plan);
+    if (clients_of(udp->context)->draining)
+        return flow_to_python(self, client);
+    if (flow->asked_at && now - flow->asked_at >= WAITED_S) {
+        flow->asked_at = 0;
+        flow->plan->unanswered++;
+    }
+    if (now >= flow->progress_at + udp->idle_s)
+        return end_flow_by(self, flow, 1);
+    if (udp->is_split || may_need_renewal(self, flow)) {
+        PyObject *stays =
+            PyObject_CallMethod((PyObject *)udp, "renew", "OO", flow->plan, flow->decision);
+        if (succeeded(stays) < 0)
+            return -1;
+        if (stays != Py_True)
+            return end_flow_by(self, flow, 0);
+    }
+    /* Flows that last are checked together at whole seconds, which saves wake-ups. */
+    double due_at = Py_MIN(flow->progress_at + udp->idle_s, now + flow->recheck_s);
+    return check_owned_at(client, floor(due_at) > now + 1 ? floor(due_at) : due_at);
+}
+
+/* Datagrams of a flow -------------------------------------------------------------------------- */
+
+/* Does as `UdpListener.reply`. */
+static ssize_t
+send_reply(int fd, PyObject *ends, char *datagram, size_t size)
+{
+    const struct sockaddr *to = &source_in(ends)->any;
+    int is_six = to->sa_family == AF_INET6;
+    socklen_t to_bytes = is_six ? sizeof(struct sockaddr_in6) : sizeof(struct sockaddr_in);
+    Span from = without_first(span_of(ends), to_bytes);
+    if (!from.size)
+        return sendto(fd, datagram, size, 0, to, to_bytes);
+    assert(from.size <= sizeof(struct in6_pktinfo));
+    PacketInfo info = {.room = {0}};
+    info.head.cmsg_len = CMSG_LEN(from.size);
+    info.head.cmsg_level = is_six ? IPPROTO_IPV6 : IPPROTO_IP;
+    info.head.cmsg_type = is_six ? IPV6_PKTINFO : IP_PKTINFO;
+    memcpy(info.room + CMSG_LEN(0), from.at, from.size);
+    struct msghdr message = {.msg_name = (void *)to,
+                             .msg_namelen = to_bytes,
+                             .msg_iov = &(struct iovec){datagram, size},
+                             .msg_iovlen = 1,
+                             .msg_control = &info,
+                             .msg_controllen = CMSG_SPACE(from.size)};
+    return sendmsg(fd, &message, 0);
+}
+
+/* Does as `UdpFlow._on_replies`. */
+static int
+receive_replies(FastPath *self, Owned *client, int fd, uint32_t Py_UNUSED(mask))
+{
+    Flow *flow = (Flow *)client;
+    FlowPlan *plan = flow->plan;
+    UdpPlan *udp = listener_of(plan);
+    char *buffer = PyByteArray_AS_STRING(udp->buffer);
+    for (long left = REPLIES_PER_EVENT_MAX; left > 0; left--) {
+        ssize_t size = recv(fd, buffer, PyByteArray_GET_SIZE(udp->buffer), 0);
+        if (size < 0)
+            return errno == EAGAIN ? 0 : give_up_flow(self, flow, errno, (Span){0});
+        flow->progress_at = self->now_s;
+        flow->asked_at = 0;
+        Py_SETREF(flow->latest, Py_NewRef(Py_None));
+        flow->sent++;
+        flow->sent_bytes += size;
+        plan->sent_bytes += size;
+        if (self->now_s - flow->served_at >= SERVED_EVERY_S) {
+            flow->served_at = self->now_s;
+            plan->served++;
+        }
+        if (INTEGER(backend, failures, plan->backend) &&
+            SET_INTEGER(backend, failures, plan->backend, 0) < 0)
+            return -1;
+        if (send_reply((int)udp->fd, flow->ends, buffer, size) < 0)
+            udp->unsent++;
+        else
+            udp->down_bytes += size;
+        if (flow->sent == flow->received) /* Each has its reply, so another one is unlikely. */
+            break;
+    }
+    return 0;
+}
+
+/* Does as `UdpFlow.forward`. */
+static int
+forward_datagram(FastPath *self, Flow *flow, Span datagram)
+{
+    UdpPlan *udp = listener_of(flow->plan);
+    if (flow->fd < 0 || !takes_datagrams(flow->plan))
+        return give_up_flow(self, flow, 0, datagram);
+    int is_sent = send(flow->fd, datagram.at, datagram.size, 0) >= 0;
+    if (!is_sent && errno == ECONNREFUSED)
+        return give_up_flow(self, flow, errno, datagram);
+    flow->progress_at = self->now_s;
+    flow->received++;
+    flow->received_bytes += (long long)datagram.size;
+    flow->plan->received_bytes += (long long)datagram.size;
+    if (!flow->asked_at)
+        flow->asked_at = self->now_s;
+    else if (self->now_s - flow->asked_at >= SILENT_S) {
+        flow->asked_at = 0;
+        flow->plan->unanswered++;
+    }
+    if (!is_sent) {
+        udp->unsent++;
+        return 0;
+    }
+    udp->up_bytes += (long long)datagram.size;
+    PyObject *latest = datagram.size > (size_t)KEPT_BYTES_MAX
+                           ? Py_NewRef(Py_None)
+                           : PyBytes_FromStringAndSize(datagram.at, datagram.size);
+    if (latest == NULL)
+        return -1;
+    Py_SETREF(flow->latest, latest);
+    return 0;
+}
+
+static const OwnedKind FLOW = {.size_bytes = sizeof(Flow),
+                               .on_event = receive_replies,
+                               .on_due = flow_is_due,
+                               .to_python = flow_to_python,
+                               .abort = abort_flow,
+                               .clear = clear_flow};
+
+/* New flows ------------------------------------------------------------------------------------ */
+
+/* Enters a flow like `model`, which borrows its objects; the result is borrowed too, or NULL. */
+static Flow *
+enter_flow(Flow model)
+{
+    UdpPlan *udp = listener_of(model.plan);
+    OwnedClients *among = (OwnedClients *)clients_of(udp->context)->owned;
+    Flow *flow = (Flow *)own(among, &FLOW, model.owned.due_at);
+    if (flow == NULL)
+        return NULL;
+    if (PyObject_SetItem(udp->flows, model.ends, (PyObject *)flow) < 0) {
+        disown(&flow->owned);
+        return NULL;
+    }
+    flow->owned.began_at = model.owned.began_at;
+    model.owned = flow->owned;
+    *flow = model;
+    Py_INCREF(flow->plan);
+    Py_INCREF(flow->ends);
+    Py_INCREF(flow->client);
+    Py_INCREF(flow->decision);
+    Py_INCREF(flow->latest);
+    flow->plan->flows++;
+    return flow;
+}
+
+PyObject *
+FastPath_own_flow(FastPath *self, PyObject *args)
+{
+    Flow model = {0}, *flow;
+    if (!PyArg_ParseTuple(args, "O!SO" FLOW_STATE, FlowPlan_class, &model.plan, &model.ends,
+                          &model.client, FLOW_STATE_OF(&model.)) ||
+        follow_reactor(self) < 0 || (flow = enter_flow(model)) == NULL ||
+        take_events(self, &flow->owned, flow->fd) < 0)
+        return NULL;
+    Py_RETURN_NONE;
+}
+
+/* Does as `open_udp`. If that fails, the flow stays without a socket, and Python will try again. */
+static int
+connect_flow(FastPath *self, Flow *flow)
+{
+    const struct sockaddr *address = (void *)PyBytes_AS_STRING(flow->plan->address);
+    int fd = socket(address->sa_family, SOCK_DGRAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
+    if (fd >= 0 && connect(fd, address, (socklen_t)PyBytes_GET_SIZE(flow->plan->address)) == 0)
+        return watch_owned(self, &flow->owned, flow->fd = fd, EPOLLIN);
+    if (fd >= 0)
+        close(fd);
+    return 0;
+}
+
+/* Ends the flow whose client has been silent for the longest time. */
+static int
+evict_flow(FastPath *self, UdpPlan *udp)
+{
+    PyObject *keys = PyObject_GetIter(udp->flows);
+    PyObject *ends = keys == NULL ? NULL : PyIter_Next(keys);
+    PyObject *flow = ends == NULL ? NULL : PyObject_GetItem(udp->flows, ends);
+    Py_XDECREF(keys);
+    Py_XDECREF(ends);
+    if (flow == NULL)
+        return PyErr_Occurred() ? -1 : 0;
+    udp->evicted++;
+    int result = Py_IS_TYPE(flow, &Owned_Type) ? abort_flow(self, (Owned *)flow)
+                                               : call(self, flow, "abort", NULL);
+    Py_DECREF(flow);
+    return result;
+}
+
+/* Does as `NewClientGate.admit` for an address that it has admitted before; 0: it has to decide. */
+static int
+admit_again(FastPath *self, const UdpPlan *udp, PyObject *client)
+{
+    if (!udp->checks_address)
+        return 1;
+    PyObject *key = PyDict_GetItem(udp->admitted, client);
+    if (key == NULL || udp->rate == Py_None)
+        return key != NULL;
+    return admit(udp->rate, key, self->now, &(int){0});
+}
+
+/* Returns the decision that Python has left for a new flow of `client`; borrowed, or NULL. */
+static PyObject *
+known_decision(FastPath *self, const UdpPlan *udp, PyObject *client)
+{
+    if (udp->turns == Py_None)
+        return recall_session(self, udp->context, client);
+    const BackendTurns *turns = AS(BackendTurns, udp->turns);
+    Py_ssize_t size = PyList_GET_SIZE(turns->prepared);
+    return size && self->now_s < turns->until ? PyList_GET_ITEM(turns->prepared, size - 1) : NULL;
+}
+
+/* Admits a new flow, and returns as `UdpPlan.begin`, which it calls unless all is known. */
+static PyObject *
+admit_flow(FastPath *self, UdpPlan *udp, PyObject *ends, PyObject *client, size_t size)
+{
+    ListenerClients *clients = clients_of(udp->context);
+    PyObject *known = clients->draining ? NULL : known_decision(self, udp, client);
+    PyObject *plan = known ? PyDict_GetItem(udp->plans, PyTuple_GET_ITEM(known, BACKEND)) : NULL;
+    int is_usable = plan != NULL && PyBytes_GET_SIZE(AS(FlowPlan, plan)->address);
+    int is_admitted = is_usable ? admit_again(self, udp, client) : 0;
+    if (is_admitted <= 0)
+        return is_admitted < 0 || sync_reactor(self) < 0
+                   ? NULL
+                   : PyObject_CallMethod((PyObject *)udp, "begin", "OOn", ends, client, size);
+    int has_pin = udp->turns == Py_None;
+    clients->accepted++;
+    udp->pins_hit += has_pin;
+    PyObject *choice = PyTuple_Pack(3, plan, PyTuple_GET_ITEM(known, DECISION), boolean(has_pin));
+    if (choice == NULL || (!has_pin && drop_last(AS(BackendTurns, udp->turns)->prepared) < 0) ||
+        (PyDict_GET_SIZE(udp->flows) >= udp->flows_max && evict_flow(self, udp) < 0))
+        Py_CLEAR(choice);
+    return choice;
+}
+
+/* Returns a new flow, borrowed; NULL if Python has taken its datagram, or with an exception. */
+static Flow *
+begin_flow(FastPath *self, UdpPlan *udp, PyObject *ends, size_t size)
+{
+    PyObject *client = name_peer(source_in(ends));
+    PyObject *choice = client == NULL ? NULL : admit_flow(self, udp, ends, client, size);
+    Flow *flow = NULL;
+    if (choice != NULL && choice != Py_None)
+        flow = enter_flow((Flow){
+            .owned.began_at = self->now_s,
+            .owned.due_at = self->now_s + Py_MIN(udp->recheck_s, SILENT_S),
+            .plan = AS(FlowPlan, PyTuple_GET_ITEM(choice, 0)),
+            .decision = PyTuple_GET_ITEM(choice, 1),
+            .client = PyTuple_GET_ITEM(choice, 2) == Py_True ? client : Py_None,
+            .ends = ends,
+            .latest = Py_None,
+            .fd = -1,
+            .progress_at = self->now_s,
+            .served_at = -Py_HUGE_VAL,
+            .recheck_s = udp->recheck_s,
+        });
+    Py_XDECREF(choice);
+    Py_XDECREF(client);
+    return flow == NULL || count_use(flow->plan->backend, 1) < 0 ? NULL : flow;
+}
+
+/* The listening socket ------------------------------------------------------------------------- */
+
+/* Does as `UdpListener._pass_on`. */
+static int
+take_datagram(FastPath *self, UdpPlan *udp, PyObject *ends, Span datagram)
+{
+    PyObject *found = PyDict_GetItem(udp->flows, ends);
+    if (found != NULL && !Py_IS_TYPE(found, &Owned_Type))
+        return sync_reactor(self) < 0 ? -1
+                                      : succeeded(PyObject_CallMethod((PyObject *)udp, "pass_on",
+                                                                      "On", ends, datagram.size));
+    Flow *flow = found != NULL ? (Flow *)found : begin_flow(self, udp, ends, datagram.size);
+    if (flow == NULL)
+        return PyErr_Occurred() ? -1 : 0;
+    Py_INCREF(flow);
+    int result = found != NULL ? succeeded(PyObject_CallOneArg(udp->move_to_end, flow->ends))
+                               : connect_flow(self, flow);
+    if (result < 0 || forward_datagram(self, flow, datagram) < 0)
+        result = report_failure((PyObject *)flow);
+    Py_DECREF(flow);
+    return result;
+}
+
+/* Does as `pack_ends`, for a datagram that has been received. */
+static PyObject *
+ends_of_datagram(const struct msghdr *message)
+{
+    char ends[sizeof(PeerAddress) + sizeof(struct in6_pktinfo)];
+    char *end = mempcpy(ends, message->msg_name, message->msg_namelen);
+    const struct cmsghdr *info = CMSG_FIRSTHDR(message);
+    if (info != NULL && info->cmsg_level == IPPROTO_IPV6 && info->cmsg_type == IPV6_PKTINFO)
+        end = mempcpy(end, CMSG_DATA(info), sizeof(struct in6_pktinfo));
+    else if (info != NULL && info->cmsg_level == IPPROTO_IP && info->cmsg_type == IP_PKTINFO) {
+        struct in_pktinfo to;
+        memcpy(&to, CMSG_DATA(info), sizeof(to));
+        end = mempcpy(end, &(struct in_pktinfo){.ipi_spec_dst = to.ipi_spec_dst}, sizeof(to));
+    }
+    return PyBytes_FromStringAndSize(ends, end - ends);
+}
+
+/* Tells Python if the result of `dropped_by_kernel` has changed. */
+static int
+look_for_drops(FastPath *self, UdpPlan *udp)
+{
+    uint32_t counts[SK_MEMINFO_VARS] = {0};
+    if (getsockopt((int)udp->fd, SOL_SOCKET, SO_MEMINFO, counts, &(socklen_t){sizeof(counts)}) ||
+        counts[SK_MEMINFO_DROPS] == udp->unread)
+        return 0;
+    udp->unread = counts[SK_MEMINFO_DROPS];
+    return call(self, (PyObject *)udp, "count_unread", NULL);
+}
+
+int
+receive_datagrams(FastPath *self, PyObject *plan)
+{
+    UdpPlan *udp = AS(UdpPlan, plan);
+    struct iovec into = {PyByteArray_AS_STRING(udp->buffer), PyByteArray_GET_SIZE(udp->buffer)};
+    long reads = 0;
+    for (; reads < DATAGRAMS_PER_EVENT_MAX; reads++) {
+        PeerAddress source;
+        PacketInfo info;
+        struct msghdr message = {.msg_name = &source,
+                                 .msg_namelen = sizeof(source),
+                                 .msg_iov = &into,
+                                 .msg_iovlen = 1,
+                                 .msg_control = &info,
+                                 .msg_controllen = sizeof(info)};
+        ssize_t size = recvmsg((int)udp->fd, &message, 0);
+        if (size < 0 && errno == EAGAIN)
+            break;
+        if (size < 0)
+            continue; /* The error belongs to an earlier reply, and concerns no flow. */
+        PyObject *ends = ends_of_datagram(&message);
+        int failed = !ends || take_datagram(self, udp, ends, (Span){into.iov_base, size}) < 0;
+        Py_XDECREF(ends);
+        if (failed && report_failure(plan) < 0)
+            return -1;
+    }
+    /* A queue with one datagram has not been full. */
+    return reads > 1 && look_for_drops(self, udp) < 0 ? -1 : 1;
+}
