@@ -36,12 +36,12 @@ async def compare(folder: Path, seeds: range, program: Program) -> None:
 
 @needs_compiler
 def test_a_compiled_node_behaves_like_a_plain_one(tmp_path: Path) -> None:
-    asyncio.run(compare(tmp_path / "twins", range(24), COMPILED))
+    asyncio.run(compare(tmp_path / "twins", range(32), COMPILED))
 
 
 @needs_compiler
 def test_it_does_so_under_address_sanitizer(tmp_path: Path) -> None:
-    asyncio.run(compare(tmp_path / "twins", range(24, 104), sanitized(tmp_path / "source")))
+    asyncio.run(compare(tmp_path / "twins", range(32, 112), sanitized(tmp_path / "source")))
 
 
 def test_a_new_option_is_drawn_or_else_fails_the_test() -> None:

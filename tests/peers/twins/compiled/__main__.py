@@ -18,6 +18,7 @@ from tests.peers.twins.compiled.comparison import (
     sanitized,
 )
 from tests.peers.twins.compiled.playback import CASES
+from tests.peers.twins.compiled.raw_cases import draw_raw_case
 from tests.peers.twins.twin import Program
 
 
@@ -25,6 +26,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog=f"python -m {__package__}", description=__doc__)
     parser.add_argument("--seed", type=int, default=0, help="the first seed")
     parser.add_argument("--seeds", type=int, default=1, help="how many configurations to draw")
+    parser.add_argument("--raw", action="store_true", help="draw only cases for TCP and UDP")
     parser.add_argument("--replay", type=Path, help="play the cases in this file, and show all")
     parser.add_argument("--sanitize", action="store_true", help="compile with AddressSanitizer")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="pairs of nodes")
@@ -52,7 +54,8 @@ def run(chosen: argparse.Namespace, program: Program, folder: Path, batches: lis
                     cases = CASES.validate_json(chosen.replay.read_bytes())
                     found = await both.differences(cases, show=print)
                 else:
-                    found = await both.differences([*map(both.draw, seeds)])
+                    draw = draw_raw_case if chosen.raw else both.draw
+                    found = await both.differences([*map(draw, seeds)])
                 for difference in found:
                     print(difference, flush=True)
         return both.totals

@@ -21,11 +21,15 @@ from tests.peers.harness.sanitizers import build_with_sanitizers, copy_source
 from tests.peers.twins.compiled import seeded_node
 from tests.peers.twins.compiled.configurations import draw_documents
 from tests.peers.twins.compiled.playback import CASES, Act, Case, Playback
+from tests.peers.twins.compiled.raw_cases import draw_raw_case, playback_for
 from tests.peers.twins.compiled.stage import Stage
 from tests.peers.twins.compiled.traffic import draw_steps
 from tests.peers.twins.twin import LOOK_S, Program, Twin
 
 BATCH_CASES = 40
+
+RAW_EVERY = 4
+"""One in this many seeds is a case without HTTP."""
 
 SHARE_OF_C_MIN, PLAUSIBLE_FROM = 0.35, 20
 """C carries some 60 % of the requests. With much less, in that many configurations, the test would
@@ -111,6 +115,8 @@ class Comparison:
         self.totals = Totals()
 
     def draw(self, seed: int) -> Case:
+        if seed % RAW_EVERY == 0:
+            return draw_raw_case(seed)
         documents = draw_documents(seed, self.twins[0].node.folder)
         return Case(seed, [*map(Act, documents, draw_steps(seed, *documents))])
 
@@ -122,7 +128,7 @@ class Comparison:
         `show` gets each case as the compiled node has played it.
         """
         pairs = [
-            [Playback(case, twin, self._stage, number=number) for twin in self.twins]
+            [playback_for(case)(case, twin, self._stage, number=number) for twin in self.twins]
             for case, number in zip(cases, self._numbers, strict=False)
         ]
         playbacks = [playback for pair in pairs for playback in pair]
@@ -149,7 +155,7 @@ class Comparison:
         return path
 
     async def _play(self, twin: Twin, playbacks: Sequence[Playback]) -> None:
-        for act in range(len(playbacks[0].case.acts)):
+        for act in range(max(len(each.case.acts) for each in playbacks)):
             twin.write_config("".join(playback.prepare(act) for playback in playbacks))
             status, answer = await twin.ask("/v1/reload", "POST")
             assert status == 200, answer
@@ -207,8 +213,8 @@ class Comparison:
                 owner = owners.get(prefix[0]) if prefix else None
                 if ONLY_OF_ONE.fullmatch(name) or owner in known or (prefix and not owner):
                     continue
-                if owner and "pins_live" in name and owner.case.has_cookie_rule:
-                    continue  # A first visit gets a pin if it happens to take some seconds.
+                if owner and owner.depends_on_timing(name):
+                    continue
                 if owner is None:
                     offsets[name] = ours - theirs
                     ours -= self._offsets.get(name, 0)

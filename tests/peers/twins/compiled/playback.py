@@ -118,7 +118,7 @@ class Playback:
 
     def prepare(self, act: int) -> str:
         """Start the backends of an act, and return its tables for the twin's file."""
-        self._document = deepcopy(self.case.acts[act].document)
+        self._document = deepcopy(self.case.acts[min(act, len(self.case.acts) - 1)].document)
         self._listener["bind"] = "{}:{}".format(*self._door)
         for pool, table in self._document["pool"].items():
             for each in table["backend"]:
@@ -133,7 +133,9 @@ class Playback:
         return self._backends[pool, name]
 
     async def play(self, act: int, patience_s: float) -> None:
-        for step in () if self.is_stuck else self.case.acts[act].steps:
+        for step in (
+            () if self.is_stuck or act >= len(self.case.acts) else self.case.acts[act].steps
+        ):
             self.transcript.steps.append([])
             try:
                 async with asyncio.timeout(patience_s):
@@ -153,9 +155,17 @@ class Playback:
 
     def logged(self) -> list[str]:
         """Return the complete lines of requests; when and how a tunnel ends depends on timing."""
+        return [
+            self.transcript.comparable(each) for each in self._lines() if "ended_by" not in each
+        ]
+
+    def depends_on_timing(self, metric: str) -> bool:
+        # A first visit gets a pin if it happens to take some seconds.
+        return "pins_live" in metric and self.case.has_cookie_rule
+
+    def _lines(self) -> list[str]:
         path = self._twin.node.folder / ACCESS_LOG.replace(PREFIX, self.prefix)
-        lines = path.read_text("latin-1").split("\n")[:-1] if path.exists() else []
-        return [self.transcript.comparable(line) for line in lines if "ended_by" not in line]
+        return path.read_text("latin-1").split("\n")[:-1] if path.exists() else []
 
     async def _take(self, step: Step) -> None:
         """Take a step; then let the backend answer a request that it has held meanwhile."""

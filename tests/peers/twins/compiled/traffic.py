@@ -229,7 +229,17 @@ class Order:
 UNPINNED = "unpinned"
 USUAL_KEYS = ("a1", "127.0.0.2", "10.1.2.3")
 
-Step = Request | Order
+
+@dataclass(frozen=True)
+class RawStep:
+    """What a client without HTTP and its backend do; see `raw_cases`."""
+
+    verb: str
+    client: int
+    size: int
+
+
+Step = Request | Order | RawStep
 
 # fmt: off
 FACTS: Mapping[str, tuple[str, ...]] = {
