@@ -40,7 +40,7 @@ def c_struct(cls: type[T]) -> type[T]:
     """Store those slots of a class in C that are fields of the struct with its name.
 
     The structs are in `proxy/native/structs`. The class annotates each field, and its bases have no
-    slots. In plain Python it stays as it is.
+    slots. Plain Python leaves the class unchanged.
     """
     struct = getattr(_structs(), cls.__name__, None)
     if struct is None:

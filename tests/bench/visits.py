@@ -197,7 +197,10 @@ def measure(site: Site, visit: Visit, tier: Tier, idle_cores: float, **job: floa
         finally:
             clients.kill()
     if not report.get("done"):
-        raise SystemExit(f"{tier[0].name} has served nothing: {report}\n{tier[0].output()[-800:]}")
+        raise SystemExit(
+            f"no visit at {tier[0].name} has ended: {report}; check that the machine is quiet"
+            f"\n{tier[0].output()[-800:]}"
+        )
     return [1e6 * used_s / report["done"], report["p99"], report["failed"] + report["moved"]]
 
 
