@@ -220,13 +220,15 @@ class Delta:
     """The sender's replication log after `after_seq`, up to and including `upto_seq`.
 
     Entries that a later one supersedes are left out. A receiver that has not merged everything up
-    to `after_seq` pulls the table.
+    to `after_seq` pulls the table. Only a member that leaves needs a DeltaAck, and sets
+    `wants_ack`.
     """
 
     boot_id: BootId
     after_seq: int
     upto_seq: int
     pins: tuple[PinRecord, ...]
+    wants_ack: bool = True
 
 
 @dataclass(frozen=True, slots=True)

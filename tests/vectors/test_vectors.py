@@ -54,6 +54,7 @@ LATER = {
     "unknown type id of 64 bits is ignored",
     "a message of a later version is ignored between others",
     "pull-request of a version without packed records",
+    "empty delta of a version that always wants an acknowledgement",
     "voters-state",
     "voters-state of a member that knows no list",
     "voters-state without ancestors",

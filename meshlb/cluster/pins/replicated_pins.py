@@ -230,6 +230,7 @@ class ReplicatedPins(Machine[Effect]):
 
     def leave(self) -> None:
         """Send peers everything that only this node knows, as it is about to leave."""
+        self.replication.ask_for_acks()
         self._effects += self.claims.leave(self._now())
         self.wake()
 

@@ -13,8 +13,8 @@ A copy of a peer's table arrives in three steps, each of them bounded:
 
 Two things are delayed a little, so that fewer frames are sent:
 
-* `Acks`: acknowledgements are cumulative, and only a member that leaves needs them quickly. Two for
-  each pin would be a quarter of the cost of agreeing on it.
+* `Acks`: acknowledgements are cumulative, and only a member that leaves asks for them. They
+  would otherwise be a third of the frames that a single new pin takes.
 * `Coalescing`: above `PEERS_AT_ONCE_MAX` peers, the log is sent at most every `GATHER_S`, in one
   frame to each peer. After a quiet moment it is sent at once, and so is everything that a message
   to one peer must not overtake.
@@ -157,7 +157,8 @@ class Replication:
     def merged(self, peer: NodeName, delta: Delta) -> None:
         """Note that the pins of `delta` were merged; entries missing before them are a gap."""
         self._counters.deltas_received += 1
-        self._acks.owe(peer)
+        if delta.wants_ack:
+            self._acks.owe(peer)
         if not self._positions.advance(peer, delta):
             self.gaps.add(peer)
             if self._pull is not None:  # The pull may already have passed the missing keys.
@@ -366,6 +367,11 @@ class Replication:
         pull, self._pull = self._pull, None
         if pull is not None and pull.copy is not None:
             pull.copy.abandon()
+
+    def ask_for_acks(self) -> None:
+        """Make peers acknowledge this node's log from now on, which `has_unread` needs."""
+        for peer, delta in self._log.ask_for_acks().items():
+            self._streams.send(peer, delta)
 
     def has_unread(self, peers: Iterable[NodeName]) -> bool:
         """Return whether one of `peers` has not acknowledged all of this node's log.

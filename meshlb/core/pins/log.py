@@ -62,6 +62,7 @@ class ReplicationLog:
         self.last_seq = 0
         """The number of the latest entry."""
         self._trimmed_seq = 0
+        self._wants_acks = False
         self._readers: dict[NodeName, _Reader] = {}
         self._cut: Delta | None = None
         self._cut_at = (0, 0, 0.0)
@@ -119,6 +120,16 @@ class ReplicationLog:
         if reader is not None and boot_id == self.boot_id:
             reader.acked_seq = max(reader.acked_seq, min(seq, reader.sent_seq))
 
+    def ask_for_acks(self) -> dict[NodeName, Delta]:
+        """Have all further deltas acknowledged; return empty ones for the peers that owe that."""
+        self._wants_acks = True
+        self._cut_at = (0, 0, 0.0)
+        return {
+            peer: Delta(self.boot_id, reader.sent_seq, reader.sent_seq, ())
+            for peer, reader in self._readers.items()
+            if reader.acked_seq < reader.sent_seq
+        }
+
     def next_delta(self, peer: NodeName, now: float) -> Delta | None:
         """Return the next delta for `peer` and mark it as sent, or None if nothing is left."""
         reader = self._readers.get(peer)
@@ -141,10 +152,6 @@ class ReplicationLog:
         """Return how many numbers `peer` has not acknowledged; all of them if it has no stream."""
         reader = self._readers.get(peer)
         return self.last_seq - (reader.acked_seq if reader is not None else 0)
-
-    def waiting_for(self, seq: int) -> frozenset[NodeName]:
-        """Return the connected peers that have not acknowledged entry `seq` yet."""
-        return frozenset(peer for peer, reader in self._readers.items() if reader.acked_seq < seq)
 
     # Reading -----------------------------------------------------------------------------
 
@@ -171,7 +178,7 @@ class ReplicationLog:
             entry = self._entries.get(upto_seq)
             if entry is not None:
                 pins.append(record_from_pin(*entry, now=now))
-        return Delta(self.boot_id, after_seq, upto_seq, tuple(pins))
+        return Delta(self.boot_id, after_seq, upto_seq, tuple(pins), self._wants_acks)
 
 
 PEERS_MAX = 1_024

@@ -63,8 +63,11 @@ def _queue_unrest(process: Process, processes: list[Process]) -> str:
         return f"has gaps from {sorted(pins.replication.gaps)}"
     if pins.replication.pulling_from:
         return f"pulls from {pins.replication.pulling_from}"
-    if pins.replication.has_unread(other.name for other in processes if other is not process):
-        return "has told what is not read"
+    for other in processes:
+        read = other.pins.replication.position(process.name)
+        sent = pins.replication.log_end(other.name)
+        if pins.replication.has_unsent or (sent and sent[1] and sent != (read.boot_id, read.seq)):
+            return "has told what is not read"
     now = process.table_now()
     for key, pin in process.store.items():
         if pin.is_live(now) and pin.rank is Rank.PROVISIONAL:

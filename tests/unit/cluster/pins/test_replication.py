@@ -163,6 +163,24 @@ def test_nothing_is_sent_before_the_peer_has_said_where_it_is(rig: Rig) -> None:
     assert [record.key for record in delta.pins] == [key(1)]
 
 
+def test_only_a_member_that_leaves_asks_for_acknowledgements(rig: Rig) -> None:
+    rig.replication.append(key(1), pin())
+    rig.replication.acked(A, DeltaAck(OURS, 0))
+    rig.flush(A)
+    rig.replication.ask_for_acks()
+    rig.replication.append(key(2), pin())
+    rig.flush(A)
+    sent = [(each.after_seq, each.upto_seq, each.wants_ack) for each in rig.said(A)]
+    assert sent == [(0, 1, False), (1, 1, True), (1, 2, True)]
+
+
+def test_a_delta_that_wants_no_acknowledgement_sets_no_timer(rig: Rig) -> None:
+    rig.replication.merged(A, Delta(THEIRS, 0, 5, (), wants_ack=False))
+    rig.flush(A)
+    assert (rig.said(A), rig.replication.next_deadline()) == ([], math.inf)
+    assert rig.replication.position(A) == DeltaAck(THEIRS, 5)
+
+
 def test_a_new_stream_goes_on_where_the_peer_is(rig: Rig) -> None:
     for number in range(3):
         rig.replication.append(key(number), pin())

@@ -123,8 +123,6 @@ def test_acknowledgements_are_cumulative(log: ReplicationLog) -> None:
     log.ack(PEER, BOOT, 4)
     log.ack(PEER, BOOT, 2)
     assert log.unread(PEER) == 1
-    assert log.waiting_for(4) == frozenset()
-    assert log.waiting_for(5) == {PEER}
 
 
 def test_acks_for_unsent_entries_or_another_boot_are_ignored(log: ReplicationLog) -> None:
