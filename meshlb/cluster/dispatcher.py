@@ -380,7 +380,8 @@ class Dispatcher:
         if self.links.to(link.name) is not link or not link.is_open:
             return
         heard = sort_messages(messages)
-        if heard.swim or self._signs.is_news(link.name, self._now()):
+        is_alive = not heard.swim and self._membership.heard_on_stream(link.name)
+        if heard.swim or (not is_alive and self._signs.is_news(link.name, self._now())):
             self._reachability.by_stream(link.name, link.peer.address, heard.swim, self._now())
             self._synced_peers.heard(link.name, heard.swim)
             self._receive(swim.StreamReceived(link.name, heard.swim))
@@ -457,7 +458,7 @@ SIGN_OF_LIFE_S: Final = 0.1
 
 
 class SignsOfLife:
-    """Limits how often the membership is told that a linked peer is alive.
+    """Limits how often the membership is told that a suspected peer is alive.
 
     A busy stream proves that a thousand times a second; the membership is told ten times.
     """

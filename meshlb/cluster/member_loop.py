@@ -55,6 +55,9 @@ class Machine(ABC, Generic[E]):
     busy_gather_s: ClassVar = 0.0
     """The longest time for which a busy node collects further events before a round."""
 
+    withdraws_deadlines: ClassVar = False
+    """Whether each `next_deadline` replaces earlier ones, so that these wake nobody."""
+
     @abstractmethod
     def decide(self, now: float, late_s: float) -> tuple[Sequence[E], Sequence[E]] | None:
         """Handle the events since the last round, and the timers that are due.
@@ -154,7 +157,8 @@ class Lane(Generic[E]):
                 machine.answer(answers)
             self.commit(now)
             machine.end_round(now)
-        self.wake_at(machine.next_deadline())
+        wake_at = self.wake_only_at if machine.withdraws_deadlines else self.wake_at
+        wake_at(machine.next_deadline())
 
     def commit(self, now: float) -> None:
         """Commit and tell, unless a flush is under way; `now` is on the machine's clock."""

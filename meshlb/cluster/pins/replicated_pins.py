@@ -108,6 +108,7 @@ class ReplicatedPins(Machine[Effect]):
     """
 
     busy_gather_s = GATHER_S
+    withdraws_deadlines = True  # Nearly every claim is answered long before its time-outs.
 
     def __init__(
         self,

@@ -221,6 +221,15 @@ class Membership:
                 self._allow_for_lag(since=now - lag_s, now=now)
         return self._outbox.drain()
 
+    def heard_on_stream(self, peer: NodeName) -> bool:
+        """Note a frame of `peer` without messages for the membership; return whether that is all.
+
+        Otherwise `peer` is not known to be alive, and a `StreamReceived` tells it so.
+        """
+        self._prober.heard_from(peer)
+        known = self._view.get(peer)
+        return known is not None and known.state is MemberState.ALIVE
+
     def next_deadline(self) -> float | None:
         """Return when `handle_timer` has something to do; None after `leave`."""
         if self._has_left:

@@ -139,3 +139,15 @@ def test_a_machine_that_gathers_gets_its_round_when_that_time_is_over() -> None:
     member.now = 101.0
     member.loop.run_due()
     assert member.read_diary() == ["commit", "tell a", "answer a"]
+
+
+def test_a_withdrawn_deadline_leaves_the_alarm_to_the_other_machines() -> None:
+    member = Member()
+    pins, values = Echo(member), Echo(member)
+    pins.withdraws_deadlines = True
+    pins.set_timer(101.0)
+    values.set_timer(102.0)
+    pins.deadline = 103.0
+    pins.hear()
+    member.read_diary()
+    assert (member.loop.alarms, pins.lane.due_at) == ([102.0], 103.0)
