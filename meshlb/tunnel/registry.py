@@ -79,7 +79,6 @@ class Tunnels:
         relays: the kernel relays, which carry the bytes of tunnels where possible.
         owned: the tunnels that the C code owns.
         terms_of, plan_of: return `_terms_of` and a `TunnelPlan`, which equal arguments share.
-        shared_admission: returns an equal admission that other tunnels have, which saves memory.
         carriers: for each tunnel in an HTTP/2 stream, a call that ends its client's connection.
     """
 
@@ -102,7 +101,7 @@ class Tunnels:
         self._table_now = table_now
         self.terms_of = lru_cache(TERMS_MAX)(_terms_of)
         self.plan_of = lru_cache(TERMS_MAX)(partial(TunnelPlan, self.owned))
-        self.shared_admission = lru_cache(TERMS_MAX)(_itself)
+        self._admissions = lru_cache(TERMS_MAX)(_itself)
         self._open: dict[Tunnel, int | None] = {}  # With the evidence, until it is judged.
         self._by_backend: Counter[Backend] = Counter()
         self._emptied = trio.Event()
@@ -195,7 +194,7 @@ class Tunnels:
         ttl_s = None if rule is None else rule.ttl_s
         terms = self.terms_of(backend.whole, ttl_s, idle_s, is_websocket, host, place)
         key = decision.key if rule is not None else None
-        kept = self.shared_admission(admission)
+        kept = self._admissions(admission)
         fast_path = self._reactor.fast_path
         if (relay := self.relays.own) is not None and not relay.messages_min:
             needs_object |= downstream.is_plain and upstream.is_plain
@@ -222,7 +221,7 @@ class Tunnels:
     ) -> Tunnel:
         """Continue a tunnel that another process has sent, after its relay has been adopted."""
         terms.backend.enter()
-        ends, kept = self.relays.resumed(downstream, upstream), self.shared_admission(admission)
+        ends, kept = self.relays.resumed(downstream, upstream), self._admissions(admission)
         tunnel = self._join(terms, key, *ends, kept)
         tunnel.tally = tally
         tunnel.resume()
@@ -240,7 +239,7 @@ class Tunnels:
     ) -> Tunnel:
         """Enter a tunnel of the C code, without opening it; `seen` is None once it is judged."""
         ends = self.relays.resumed(*states)
-        tunnel = self._join(terms, key, *ends, self.shared_admission(admission), renew_at)
+        tunnel = self._join(terms, key, *ends, self._admissions(admission), renew_at)
         self._open[tunnel] = seen
         terms.host.tunnel_began()
         return tunnel

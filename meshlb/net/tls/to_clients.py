@@ -114,7 +114,7 @@ def _without_certificate(version: str | None) -> TlsProof:
     return TlsProof(version or "", frozenset())
 
 
-def proof_of(channel: SocketChannel | int) -> TlsProof | None:
+def proof_of(channel: SocketChannel | None) -> TlsProof | None:
     """Return what the client of an open connection has proved; None if it does not use TLS here."""
     if not isinstance(channel, TlsChannel):
         return None

@@ -3,16 +3,21 @@
 Must not know whether its client has an `Http1Connection`.
 """
 
+from collections.abc import Hashable
 from typing import NamedTuple
 
 from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.connection_line import ConnectionLine
+from meshlb.net.sockets.connecting import packed_place
 from meshlb.net.stream import SocketChannel
 from meshlb.net.tls.to_clients import proof_of
 from meshlb.proxy.admission.client_guards import Admission
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange.request_state import RequestState
+from meshlb.proxy.logs.request_counts import place_of
 from meshlb.proxy.routing.route import Route
+from meshlb.tunnel.owned_tunnels import TunnelHistory, TunnelPlan
+from meshlb.tunnel.tally import TunnelTally
 from meshlb.upstream.backend import Backend
 
 
@@ -30,7 +35,7 @@ class OpenedWebSocket(NamedTuple):
     """How many bytes of the tunnel have come with the 101."""
 
     def describe(
-        self, context: ListenerContext, sock: SocketChannel | int, client: bytes, secure: bool
+        self, context: ListenerContext, sock: SocketChannel | None, client: bytes, secure: bool
     ) -> tuple[Admission, ConnectionLine | None]:
         """Return the tunnel's admission, and its line if there is an access log."""
         route = self.route
@@ -52,3 +57,43 @@ class OpenedWebSocket(NamedTuple):
         state.decision, state.asked_at = self.decision, self.asked_at
         state.sent_bytes = self.early_bytes
         return admission, state.tunnel_line(self.backend, is_websocket=True)
+
+
+class WebSocketPlan(TunnelPlan):
+    """How C connects the WebSockets of one route to one backend, if their clients are structs.
+
+    The origin of such a tunnel is its client's channel, address and scheme, and its request's head.
+    With a login or an access log, it is the admission from `describe_now`.
+    """
+
+    __slots__ = ("_context", "_is_announced", "_pool_name")
+
+    def __init__(
+        self, context: ListenerContext, route: Route, backend: Backend, ttl_s: float | None
+    ) -> None:
+        pool, tunnels = route.pool, context.clients.tunnels
+        assert pool is not None
+        idle_s, place = context.settings.timeouts.tunnel_idle_s, place_of(pool, backend, route.name)
+        terms = tunnels.terms_of(backend.whole, ttl_s, idle_s, True, context.clients, place)
+        super().__init__(tunnels.owned, terms, backend, context.recorder.access_log is not None)
+        self._context, self._pool_name = context, pool.name
+        self._is_announced = context.settings.proxy_protocol
+        if backend.place is not None and not pool.settings.tls and pool.settings.protocol != "h2":
+            self.address = packed_place(backend.place)
+        self.connect_s = pool.settings.connect_timeout_s / 2  # Python's attempt has the rest.
+
+    def describe_now(
+        self, opened: OpenedWebSocket, channel: SocketChannel | None, client: bytes, secure: bool
+    ) -> tuple[Admission, TunnelTally | None]:
+        """Return the origin and the tally, which later settings could not tell."""
+        admission, line = opened.describe(self._context, channel, client, secure)
+        write = self._context.recorder.connections.write
+        return admission, None if line is None else TunnelTally(line, write)
+
+    def describe(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:
+        """Make the admission from the tunnel's origin."""
+        if isinstance(history.origin, Admission):
+            return history.origin, history.tally
+        channel, client, secure, head = history.origin
+        proof = proof_of(channel)
+        return Admission(client, self._is_announced, secure, proof, head, self._pool_name), None

@@ -12,6 +12,7 @@ from typing import Final, Protocol, TypeVar
 
 from meshlb.bounded import cache
 from meshlb.config.schema import ListenerSettings
+from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.protocols.http2.session import Http2Session
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.native import c_struct
@@ -25,7 +26,7 @@ from meshlb.proxy.admission.overload_queue import Newcomer, OverloadQueue
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.fast_path.loading import speed_up_tls
 from meshlb.proxy.http1.connection import Http1Connection
-from meshlb.proxy.http1.websocket_in_c import OpenedWebSocket
+from meshlb.proxy.http1.websocket_in_c import WebSocketPlan
 from meshlb.proxy.http2.connection import Http2Connection, new_session
 from meshlb.proxy.listeners.handshakes import (
     STALLED_S,
@@ -34,13 +35,10 @@ from meshlb.proxy.listeners.handshakes import (
     count_handshake,
     shed_departed,
 )
-from meshlb.proxy.logs.request_counts import place_of
-from meshlb.tunnel.owned_tunnels import BareSocket, TunnelPlan, socket_of
-from meshlb.tunnel.registry import TERMS_MAX
-from meshlb.tunnel.tally import TunnelTally
-from meshlb.upstream.connections.http1 import Upstream
-from meshlb.upstream.connections.reuse import release
-from meshlb.upstream.outcome import UNUSED
+from meshlb.proxy.listeners.tcp_plan import PLANS_MAX
+from meshlb.proxy.routing.route import Route
+from meshlb.tunnel.owned_tunnels import socket_of
+from meshlb.upstream.backend import Backend
 
 FIRST_STEP: Final = Stage.NEW
 NEXT_STEP: Final = Stage.BEGUN
@@ -96,7 +94,7 @@ class HttpOpening:
 
     __slots__ = (
         *("_is_for_http", "_steps", "_tls", "brief_s", "context", "handshakes", "has_tls"),
-        *("_tunnel_plans", "idle_s", "newcomers", "owned", "ration", "recheck_s"),
+        *("_websocket_plans", "idle_s", "newcomers", "owned", "ration", "recheck_s"),
     )
 
     def __init__(self, context: ListenerContext, tls: ServerTls | None, steps: FirstSteps) -> None:
@@ -106,7 +104,7 @@ class HttpOpening:
         self.idle_s, self.recheck_s = context.settings.timeouts.idle_s, context.recheck_s
         self.brief_s = min(STALLED_S, self.idle_s) / 2
         self.newcomers, self.handshakes = context.newcomers, 0
-        self._tunnel_plans: dict[Hashable, TunnelPlan] = {}
+        self._websocket_plans: dict[Hashable, WebSocketPlan] = {}
         self._is_for_http = context.settings.protocol == "http"
 
     def abort(self) -> None:
@@ -158,40 +156,22 @@ class HttpOpening:
 
     # WebSockets
 
-    def begin_websocket(
-        self,
-        opened: OpenedWebSocket,
-        upstream: Upstream,
-        sock: BareSocket,
-        client: bytes,
-        secure: bool,
-    ) -> None:
-        """Do as `ListenerContext.tunnel`, for a client that stays in the C code."""
-        context, rule = self.context, opened.decision.rule
-        try:
-            admission, line = opened.describe(context, sock, client, secure)
-            plan = self._tunnel_plan(opened, None if rule is None else rule.ttl_s)
-        except Exception:
-            release(upstream, UNUSED, reusable=False)
-            self._close(socket_of(sock))
-            raise
-        tally = None if line is None else TunnelTally(line, context.recorder.connections.write)
-        key = None if rule is None else opened.decision.key
-        kept = context.clients.tunnels.shared_admission(admission)
-        fast_path = context.reactor.fast_path
-        assert fast_path is not None
-        fast_path.relay(plan, sock, upstream.leave_to_c(), key, kept, tally, 0)
-
-    def _tunnel_plan(self, opened: OpenedWebSocket, ttl_s: float | None) -> TunnelPlan:
-        context, backend, route = self.context, opened.backend, opened.route
-        is_logged = context.recorder.access_log is not None
-        key = backend, route.name, ttl_s, is_logged
-        if (plan := self._tunnel_plans.get(key)) is None:
-            tunnels, place = context.clients.tunnels, place_of(route.pool, backend, route.name)
-            idle_s = context.settings.timeouts.tunnel_idle_s
-            terms = tunnels.terms_of(backend.whole, ttl_s, idle_s, True, context.clients, place)
-            plan = tunnels.plan_of(terms, backend, is_logged)
-            cache(self._tunnel_plans, key, plan, TERMS_MAX)
+    def websocket_plan(
+        self, route: Route, backend: Backend, decision: Decision[Backend]
+    ) -> WebSocketPlan:
+        """Return the plan for a request that asks for a WebSocket."""
+        ttl_s = None if decision.rule is None else decision.rule.ttl_s
+        key = (
+            route.name,
+            route.pool,
+            backend,
+            backend.place,
+            ttl_s,
+            self.context.recorder.access_log,
+        )
+        if (plan := self._websocket_plans.get(key)) is None:
+            plan = WebSocketPlan(self.context, route, backend, ttl_s)
+            cache(self._websocket_plans, key, plan, PLANS_MAX)
         return plan
 
     # The objects that take over; the arguments are fields of C's `HttpClient`

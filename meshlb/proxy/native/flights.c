@@ -160,6 +160,7 @@ end_flight(FastPath *self, Flight *flight)
     Py_CLEAR(flight->connection);
     Py_CLEAR(flight->context);
     Py_CLEAR(flight->upstream);
+    Py_CLEAR(flight->bare.plan);
     Py_CLEAR(flight->session);
     Py_CLEAR(flight->claim);
     Py_CLEAR(flight->backend.kept_body);
@@ -271,8 +272,32 @@ return_backend_stream(const Flight *flight)
 }
 
 int
+make_upstream(FastPath *self, Flight *flight)
+{
+    if (flight == NULL || flight->bare.plan == NULL)
+        return 0;
+    if (sync_reactor(self) < 0)
+        return -1;
+    Py_CLEAR(flight->bare.plan);
+    PyObject *upstream =
+        PyObject_CallMethod(PyTuple_GET_ITEM(flight->session, CONNECTOR), "adopt", "OidO",
+                            PyTuple_GET_ITEM(flight->session, BACKEND), flight->bare.fd,
+                            flight->asked_at + flight->connect_s, boolean(is_sent(flight)));
+    if (upstream == NULL) {
+        end_flight(self, flight);
+        return -1;
+    }
+    unsigned long sent_in = flight->batch;
+    attach_upstream(self, flight, upstream, flight->bare.fd);
+    flight->batch = sent_in;
+    return 0;
+}
+
+int
 resume_python_with(FastPath *self, Flight *flight, Span unsent)
 {
+    if (make_upstream(self, flight) < 0)
+        return -1;
     const Stream *stream = &flight->stream;
     PyObject *connection = Py_NewRef(flight->connection);
     PyObject *begun = return_backend_stream(flight) < 0 ? NULL : describe_flight(flight, unsent);

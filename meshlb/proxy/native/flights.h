@@ -43,12 +43,19 @@ typedef struct {
     int has_changed_backend; /* The backend's socket is watched for other events than usual. */
 } Stall;
 
+/* A backend's connection without an `upstream`; see `backend/bare_connections.h`. */
+typedef struct {
+    TunnelPlan *plan; /* A `WebSocketPlan`; NULL: the flight has no such connection. */
+    int fd;
+} BareConnection;
+
 typedef struct Flight {
     PyObject *connection, *context, *upstream, *session;
     Facts facts;
     Stream stream;
     BackendStream backend;
     Waiting waiting;
+    BareConnection bare;
     PyObject *claim;          /* The `AwaitedClaim` of its request or its response; or NULL. */
     double claimed_at, pin_s; /* When that began, and how long earlier ones have taken. */
     int has_learned;          /* The session that its response begins has been claimed. */
@@ -187,6 +194,9 @@ held_body(const Flight *flight)
     assert(!is_sent(flight));
     return without_first(flight->waiting.held, flight->waiting.held.size - flight->body_bytes);
 }
+
+/* Makes the `upstream` for a `bare` connection, if `flight` has one; -1 with an exception. */
+int make_upstream(FastPath *self, Flight *flight);
 
 /* Ends `flight` and lets Python continue with it; -1 with an exception. `unsent` is for the
  * backend, or for the client once the response has begun. */

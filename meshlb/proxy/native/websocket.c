@@ -1,7 +1,9 @@
 #include "websocket.h"
 
+#include "backend/bare_connections.h"
 #include "backend/responses.h"
 #include "http1_syntax.h"
+#include "owned/relay.h"
 #include "plan/answers.h"
 #include "plan/decisions.h"
 #include "plan/facts.h"
@@ -11,6 +13,8 @@
 #include "python_objects.h"
 #include "sockets.h"
 #include "span.h"
+
+#include <sys/socket.h>
 
 /* Writes to `out` what the client gets of the `size` bytes in `in`; NULL: for Python. */
 static char *
@@ -41,32 +45,70 @@ describe_websocket(const Flight *flight, size_t early_bytes)
         (Py_ssize_t)early_bytes);
 }
 
+/* Returns the origin and the tally for the tunnel of `flight`; see `WebSocketPlan`. */
+static PyObject *
+origin_and_tally(FastPath *self, const Flight *flight, size_t early_bytes)
+{
+    const HttpClient *client = (HttpClient *)flight->connection;
+    PyObject *channel = or_none(client->channel), *secure = boolean(client->is_secure);
+    if (!flight->bare.plan->is_logged && flight->facts.user == NULL)
+        return Py_BuildValue("(OOOy#)O", channel, client->address, secure, flight->head,
+                             (Py_ssize_t)flight->head_bytes, Py_None);
+    if (sync_reactor(self) < 0)
+        return NULL;
+    return PyObject_CallMethod((PyObject *)flight->bare.plan, "describe_now", "NOOO",
+                               describe_websocket(flight, early_bytes), channel, client->address,
+                               secure);
+}
+
+/* Does as `begin_tunnel` if neither connection has an object. */
+static int
+begin_bare_tunnel(FastPath *self, Flight *flight, size_t early_bytes)
+{
+    HttpClient *client = (HttpClient *)flight->connection; /* It is the handler of the event. */
+    TunnelPlan *plan = flight->bare.plan;
+    PyObject *both = origin_and_tally(self, flight, early_bytes);
+    if (both == NULL)
+        return -1;
+    PyObject *key = PyTuple_GET_ITEM(flight->session, SESSION_KEY);
+    Relay *relay =
+        make_relay(plan->tunnels, &RELAY, (PyObject *)plan, PyBytes_GET_SIZE(key) ? key : Py_None,
+                   PyTuple_GET_ITEM(both, 0), PyTuple_GET_ITEM(both, 1));
+    Py_DECREF(both);
+    if (relay == NULL)
+        return -1;
+    relay->ends[CLIENT_END] = (RelayEnd){.channel = Py_XNewRef(client->channel), .fd = client->fd};
+    relay->ends[BACKEND_END].fd = flight->bare.fd;
+    relay->lacks_keep_alive = 1;
+    plan->connects++;
+    end_flight(self, flight);
+    spend_http_client(client);
+    Py_INCREF(relay);
+    int failed = take_events(self, &relay->owned, client->fd) < 0 ||
+                 take_events(self, &relay->owned, relay->ends[BACKEND_END].fd) < 0;
+    failed = (failed || start_relay(self, relay) < 0) && report_failure((PyObject *)relay) < 0;
+    Py_DECREF(relay);
+    return failed ? -1 : 0;
+}
+
 /* Ends `flight`, and gives its connections to a tunnel; -1 with an exception. */
 static int
 begin_tunnel(FastPath *self, Flight *flight, Span unsent, size_t early_bytes)
 {
-    if (sync_reactor(self) < 0 || (unsent.size && as_python(self, flight->connection) == NULL))
+    if (flight->bare.plan != NULL && !unsent.size)
+        return begin_bare_tunnel(self, flight, early_bytes);
+    if (as_python(self, flight->connection) == NULL)
         return -1;
-    PyObject *opened = describe_websocket(flight, early_bytes), *done;
-    if (opened == NULL)
-        return -1;
-    PyObject *connection = Py_NewRef(flight->connection), *upstream = Py_NewRef(flight->upstream);
-    HttpClient *client = struct_in(&connection);
-    SET(stream, progress_at, upstream, self->now);
+    PyObject *connection = Py_NewRef(flight->connection);
+    PyObject *arguments = Py_BuildValue("NOy#", describe_websocket(flight, early_bytes),
+                                        flight->upstream, unsent.at, (Py_ssize_t)unsent.size);
+    SET(connection, phase, connection, HEAD_OBJECT);
+    SET(stream, progress_at, flight->upstream, self->now);
     end_flight(self, flight);
-    if (client == NULL) {
-        SET(connection, phase, connection, HEAD_OBJECT);
-        done = PyObject_CallMethod(connection, "begin_websocket", "NNy#", opened, upstream,
-                                   unsent.at, (Py_ssize_t)unsent.size);
-    }
-    else {
-        PyObject *sock = client->channel ? Py_NewRef(client->channel) : PyLong_FromLong(client->fd);
-        spend_http_client(client);
-        done = PyObject_CallMethod((PyObject *)client->opening, "begin_websocket", "NNNOO", opened,
-                                   upstream, sock, client->address, boolean(client->is_secure));
-    }
+    int result = arguments == NULL ? -1 : call(self, connection, "begin_websocket", arguments);
+    Py_XDECREF(arguments);
     Py_DECREF(connection);
-    return succeeded(done);
+    return result;
 }
 
 int
@@ -88,4 +130,25 @@ switch_to_websocket(FastPath *self, Flight *flight, size_t size)
         return -1;
     Span unsent = send_some(flight->connection, (Span){self->out, end - self->out});
     return begin_tunnel(self, flight, unsent, accepted.early.size) < 0 ? -1 : 1;
+}
+
+int
+take_bare_event(FastPath *self, Flight *flight, uint32_t mask)
+{
+    assert(flight != NULL && flight->bare.plan != NULL);
+    ssize_t size = 0;
+    int done = 0;
+    if (!is_sent(flight))
+        done = mask == EPOLLOUT ? send_by_bare_connection(self, flight) : 0;
+    else if (mask == EPOLLIN && (size = recv(flight->bare.fd, self->in, READ_BYTES, 0)) > 0)
+        done = switch_to_websocket(self, flight, size);
+    if (done || PyErr_Occurred() || make_upstream(self, flight) < 0)
+        return done > 0 ? 0 : -1;
+    if (size <= 0)
+        return 0; /* The next batch has the event again. */
+    PyObject *upstream = Py_NewRef(flight->upstream);
+    int failed = resume_python(self, flight) < 0 ||
+                 call_with_bytes(self, upstream, "received", (Span){self->in, size}) < 0;
+    Py_DECREF(upstream);
+    return failed ? -1 : 0;
 }

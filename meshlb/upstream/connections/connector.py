@@ -396,6 +396,28 @@ class Connector:
                 self._announce(upstream, version, client)
         return upstream
 
+    def adopt(self, backend: Backend, fd: int, since: float, has_request: bool) -> Upstream:
+        """Return the object for a connection that the C code has opened for an upgrade.
+
+        It has been waiting `since` then: for the response if it `has_request`, else to connect.
+        """
+        sock = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, proto=0, fileno=fd)
+        self._counters.connects += 1
+        connect_s = 0.0 if has_request else self._connect_timeout_s / 2
+        try:
+            upstream = Upstream(self._reactor, sock, backend, self._parser, connect_s=connect_s)
+        except Exception:
+            self._reactor.unregister(fd)
+            sock.close()
+            backend.leave()
+            raise
+        upstream.progress_at = since
+        upstream.prepare()
+        if not has_request:
+            upstream.await_writable()
+            upstream.check_by(since + connect_s)
+        return upstream
+
     def _announce(self, upstream: Upstream, version: ProxyVersion, client: AnnouncedClient) -> None:
         upstream.is_private = True
         upstream.send(_announcement(version, self.ends_of(client.fd, client.ends)))

@@ -5,6 +5,7 @@
 #include "../plan/steps.h"
 #include "../python_objects.h"
 #include "../sockets.h"
+#include "bare_connections.h"
 #include "connections.h"
 #include "http2_requests.h"
 
@@ -94,9 +95,14 @@ static int
 send_request(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
 {
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
+    int done = outgoing->request.opens_websocket
+                   ? open_bare_connection(self, client, session, outgoing)
+                   : 0;
+    if (done)
+        return done;
     if (outgoing->request.opens_websocket || !has_http2_connections(backend))
         return send_by_http1(self, client, session, outgoing);
-    int done = send_by_http2(self, client, session, outgoing);
+    done = send_by_http2(self, client, session, outgoing);
     return done > 0 && count_use(backend, 1) < 0 ? -1 : done;
 }
 

@@ -51,7 +51,8 @@ int
 http_client_to_python(FastPath *self, Owned *owned)
 {
     HttpClient *client = (HttpClient *)owned;
-    if (sync_reactor(self) < 0 || (client->owned.successor = make_successor(client)) == NULL)
+    if (make_upstream(self, flight_at(self, client->fd)) < 0 || sync_reactor(self) < 0 ||
+        (client->owned.successor = make_successor(client)) == NULL)
         return -1;
     for (Flight *flight = flight_at(self, client->fd); flight != NULL; flight = flight->next) {
         if (client->session == NULL)
@@ -183,6 +184,8 @@ int
 http_client_is_due(FastPath *self, Owned *owned, double now)
 {
     HttpClient *client = (HttpClient *)owned;
+    if (make_upstream(self, flight_at(self, client->fd)) < 0)
+        return -1;
     if (flight_at(self, client->fd) != NULL)
         return check_requests_of(self, client, now);
     if (now < client->check_at)

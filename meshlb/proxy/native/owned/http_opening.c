@@ -3,6 +3,7 @@
 #include "../http1_exchange.h"
 #include "../http2/connection.h"
 #include "../tls_syntax.h"
+#include "../websocket.h"
 
 #include <poll.h>
 #include <structmember.h>
@@ -132,6 +133,8 @@ on_http_event(FastPath *self, Owned *owned, int fd, uint32_t mask)
 {
     HttpClient *client = (HttpClient *)owned;
     assert(flight_at(self, fd) == NULL || client->session != NULL);
+    if (fd != client->fd)
+        return take_bare_event(self, flight_at(self, client->fd), mask);
     int done = 0;
     if ((mask & EPOLLIN) && is_in_handshake(client))
         return continue_handshake(self, client);

@@ -74,8 +74,7 @@ connecting_to_python(FastPath *self, Owned *client)
 static const OwnedKind CONNECTING = {sizeof(Relay),        connecting_event, NULL,
                                      connecting_to_python, abort_connecting, clear_relay};
 
-/* Does as `begin_connecting`; returns -1 if Python has to. */
-static int
+int
 connect_by_plan(FastPath *self, TunnelPlan *plan)
 {
     const struct sockaddr *address = (void *)PyBytes_AS_STRING(plan->address);

@@ -8,6 +8,9 @@
 
 #include "clients.h"
 
+/* Does as `begin_connecting`; returns -1 if Python has to. */
+int connect_by_plan(FastPath *self, TunnelPlan *plan);
+
 /* Begins a connection of a TCP listener; see `begin_connection`. */
 int begin_tcp(FastPath *self, PyObject *plan, int fd, PyObject *peer);
 

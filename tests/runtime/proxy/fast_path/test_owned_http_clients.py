@@ -2,7 +2,7 @@
 
 import ssl
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 
 import pytest
 import trio
@@ -187,6 +187,55 @@ async def test_a_request_behind_the_last_one_reaches_no_backend(tmp_path):
         await client.say(get())
         await eventually(lambda: not structs(rig))
         await backend.silent()
+
+
+@pytest.mark.parametrize("is_looked_for", [False, True])
+async def test_a_websocket_waits_for_a_backend_that_accepts_late(tmp_path, is_looked_for):
+    async with connected(tmp_path, has_tls=False) as (rig, client):
+        (struct,), connects = structs(rig), rig.plane.counters.connects
+        with rig.swallowing():
+            await client.say(get(b"/", *WEBSOCKET))
+            await eventually(lambda: rig.backend().connections == 1)
+            assert not is_looked_for or rig.downstreams
+        rig.origins["s1"].open()
+        backend = await rig.accept_request()
+        await backend.say(switching())
+        await client.head()
+        await talk(client, backend)
+        assert rig.plane.counters.connects == connects + 1
+        assert (struct.to_python() is not None) == is_looked_for
+
+
+@pytest.mark.parametrize("fault", ["refuses", "swallows"])
+async def test_a_websocket_goes_elsewhere_if_its_backend_does_not_accept(tmp_path, fault):
+    async with scripted(tmp_path, "s1", "s2", pool='connect_timeout = "400ms"') as rig:
+        with rig.swallowing() if fault == "swallows" else nullcontext(rig.origins["s1"].close()):
+            for _ in range(2):
+                client = await rig.exchange(get(b"/", *WEBSOCKET))
+                await (await rig.accept_request("s2")).say(switching())
+                assert (await client.head()).status == 101
+        assert rig.plane.counters.redispatches
+
+
+async def test_a_websocket_whose_backend_is_silent_times_out(tmp_path):
+    async with scripted(tmp_path, pool='response_timeout = "200ms"') as rig:
+        client, _ = await rig.asked(get(b"/", *WEBSOCKET))
+        assert (await client.head()).status == 504
+
+
+@WITH_AND_WITHOUT_TLS
+async def test_a_websocket_has_the_same_terms_whoever_has_opened_it(tmp_path, has_tls):
+    opened = []
+    for is_looked_for in False, True:
+        async with connected(tmp_path, has_tls) as (rig, client):
+            await client.say(get(b"/", *WEBSOCKET))
+            backend = await rig.accept_request()
+            assert not is_looked_for or rig.downstreams
+            await backend.say(switching())
+            await client.head()
+            (tunnel,) = rig.plane.tunnels
+            opened.append((tunnel.admission, tunnel.key, tunnel.terms.place, tunnel.terms.idle_s))
+    assert opened[0] == opened[1]
 
 
 async def test_a_crowd_is_accepted_only_up_to_the_limit(tmp_path):
