@@ -28,6 +28,11 @@ new clients can keep the others out. A step that has begun is not interrupted.""
 STEPS_MAX: Final = 16
 """The most steps in a round. Some only begin work that the next batch pays for."""
 
+EVENTS_OF_NEW: Final = 3
+"""How many events follow a new client's first step: its last handshake message, its request, and
+the response. Their part of a batch earns the next round no time. Otherwise rounds and batches would
+lengthen each other, and connected clients wait for both."""
+
 PASSED_OVER_MAX: Final = 16
 """After this many rounds without a turn, a stage gets one ahead of the more urgent ones."""
 
@@ -60,6 +65,7 @@ class Batches(Protocol):
     """The part of the reactor that a ration uses."""
 
     batch: int
+    events: int
     now: float
 
     def call_after_batch(self, callback: Callable[[], None]) -> None:
@@ -79,6 +85,7 @@ class Ration:
         self._passed_over = [0 for _ in Stage]
         self._batch, self._spent_s, self._steps_left = -1, 0.0, 0
         self._busy_since = 0.0
+        self._events_to_come = 0
         self._hang_ups = select.epoll()
         self._on_hang_up: dict[int, Callable[[int], None]] = {}
         self.is_idle = True
@@ -166,7 +173,10 @@ class Ration:
             steps.clear()
 
     def _run_round(self) -> None:
-        batch_s = trio.current_time() - self._reactor.now
+        events = self._reactor.events
+        caused = min(events, self._events_to_come)
+        self._events_to_come = min(self._events_to_come - caused, EVENTS_OF_NEW * STEPS_MAX)
+        batch_s = (trio.current_time() - self._reactor.now) * (1 - caused / max(events, 1))
         if self._on_hang_up:
             self._handle_hang_ups()
         until = perf_counter() + min(max(batch_s, ROUND_S_MIN), ROUND_S_MAX)
@@ -189,6 +199,7 @@ class Ration:
         if chosen is None:
             return False
         self._passed_over[chosen] = 0
+        self._events_to_come += EVENTS_OF_NEW * (chosen == Stage.NEW)
         step = self._waiting[chosen].popleft()
         try:
             step()

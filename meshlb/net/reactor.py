@@ -325,7 +325,7 @@ class Reactor:
                 is_busy = done >= BUSY_EVENTS_MIN or self._after_batch
                 if is_busy and self.now < yielded_at + YIELD_S_MAX:
                     continue
-                if done >= CROWDED_EVENTS_MIN or not self.ration.is_idle:
+                if done >= CROWDED_EVENTS_MIN or not (self.ration.is_idle or self.now < free_until):
                     await self._let_tasks_run(poll)
                 elif self.now < free_until:
                     continue

@@ -1,16 +1,28 @@
 """The ration: how much expensive work is done between two batches, and in which order."""
 
+import math
 import socket
 import time
 from collections import Counter
-from contextlib import ExitStack
+from collections.abc import Callable
+from contextlib import ExitStack, closing
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import trio
 from structlog.testing import capture_logs
 
-from meshlb.net.ration import HANG_UPS_MAX, PASSED_OVER_MAX, ROUND_S_MAX, STEPS_MAX, Stage
+from meshlb.net.ration import (
+    EVENTS_OF_NEW,
+    HANG_UPS_MAX,
+    PASSED_OVER_MAX,
+    ROUND_S_MAX,
+    ROUND_S_MIN,
+    STEPS_MAX,
+    Ration,
+    Stage,
+)
 from meshlb.net.reactor import Reactor
 from tests.runtime.net.test_reactor import Party, fail, reactor
 
@@ -148,3 +160,21 @@ async def test_a_crowd_that_hangs_up_is_handled_over_several_rounds(reactor: Rea
             reactor.ration.enqueue(lambda: None, Stage.NEW)
             await until_idle(reactor)
     assert list(handled.values()) == [HANG_UPS_MAX, 1]
+
+
+@pytest.mark.parametrize("is_caused", [False, True])
+async def test_the_events_that_new_clients_cause_earn_the_next_round_no_time(is_caused):
+    rounds: list[Callable[[], None]] = []
+    batches = SimpleNamespace(batch=0, events=0, now=math.inf, call_after_batch=rounds.append)
+    steps: list[None] = []
+    counts: set[int] = set()
+    with closing(Ration(batches)) as ration:
+        for _ in range(20 * STEPS_MAX):
+            ration.enqueue(lambda: steps.append(time.sleep(ROUND_S_MIN)), Stage.NEW)
+        for _ in range(20):
+            rounds.pop()()
+            counts.add(len(steps))
+            batches.events = EVENTS_OF_NEW * len(steps) if is_caused else 500
+            batches.now = trio.current_time() - ROUND_S_MAX
+            steps.clear()
+    assert (counts == {1}) == is_caused
