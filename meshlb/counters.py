@@ -199,7 +199,7 @@ class ProxyCounters:
     websockets_rebalanced: int = 0
     """WebSockets that were closed so that their clients spread over the nodes."""
     tunnels_rebalanced: Counter[str] = field(default_factory=Counter)
-    """The same for other tunnels, by `ConnectionKind`."""
+    """The number of other tunnels that a rebalance has closed, by `ConnectionKind`."""
     access_lines_lost: int = 0
     """Lines of access logs that could not be written."""
     spans_lost: int = 0

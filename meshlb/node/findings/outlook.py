@@ -20,7 +20,7 @@ LOST_S: Final = 10.0
 """How long redundancy must be lost to be a finding; an upgrade or a join takes less."""
 
 RESTART_S: Final = 120.0
-"""The same while an operator has stopped a voter, perhaps to restart its machine."""
+"""How long it may be lost while an operator has stopped a voter, perhaps for a reboot."""
 
 
 class Outlook:

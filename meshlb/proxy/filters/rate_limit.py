@@ -159,7 +159,7 @@ def repeated_s(wait_s: float) -> float:
 
 
 def counter_of(settings: RouteSettings, limits: Limits | LimitPlan) -> Limit:
-    """Return what counts the requests of a route that has a `limit`."""
+    """Return the counter for the requests of a route that has a `limit`."""
     limit = settings.limit
     assert limit is not None
     place, terms = _place_of(settings), _terms_of(limit)
