@@ -22,9 +22,9 @@ from meshlb.proxy.filters.filter import (
     Variables,
 )
 from meshlb.proxy.plans.facts import Fact, Piece, template
-from meshlb.proxy.plans.steps import Count, Do, Step
+from meshlb.proxy.plans.steps import Do, Step
 from meshlb.proxy.route_parts.own_answer import OwnAnswer
-from meshlb.proxy.route_parts.plan_draft import PlanDraft
+from meshlb.proxy.route_parts.plan_draft import ALWAYS, Decided, PlanDraft, PlanRequest, question
 from meshlb.proxy.route_parts.route_source import RouteSource
 
 _REQUEST_METHOD: Final = b"access-control-request-method"
@@ -110,10 +110,17 @@ class Cors(Filter):
         return lines if request is None else self.added_to(lines, request)
 
     def plan(self, draft: PlanDraft) -> None:
-        draft.admit.append(Step(Do.LEAVE_IF_LINE_HAS, (b"OPTIONS ",), Count.OWN_ANSWER))
+        facts = [*draft.answer_facts, *(Piece(Fact.FIELD, name) for name in PREFLIGHT_FIELDS)]
+        draft.admit.append(Step(Do.ANSWER, question(facts, self._which_answer), b"OPTIONS"))
         by_origin = Piece(Fact.FIELD, b"origin", self.lines_for, default=self.lines_for(b""))
         lines = template(by_origin.default if self.allows_all else by_origin)
         draft.response.extend((Step(Do.ASK_IF_FIELD, self.names), Step(Do.ADD, lines)))
+
+    def _which_answer(self, asked: PlanRequest) -> Decided:
+        """Decide on the response to a preflight; Python carries other requests with OPTIONS."""
+        if not self.is_preflight(asked.request):
+            return ALWAYS, None
+        return asked.repeated(OwnAnswer(204))
 
     def explain(self) -> str:
         return f"lets {'all' if self.allows_all else 'some'} other sites read responses (CORS)"

@@ -201,6 +201,11 @@ def _json_text(text: str | bytes | None) -> bytes:
     return json.dumps(text.decode() if isinstance(text, bytes) else text).encode()
 
 
+def _user_member(user: bytes) -> bytes:
+    """Return nothing for a preflight, which is answered before the login."""
+    return user and b', "user": ' + _json_text(user)
+
+
 @lru_cache(SECONDS_KEPT)
 def _iso_second(at_s: int) -> bytes:
     return f"{datetime.fromtimestamp(at_s, UTC):%Y-%m-%dT%H:%M:%S}".encode()
@@ -232,7 +237,7 @@ def json_template(listener: str, route: str, pool: str | None, *, has_user: bool
         *(b', "pin": ', Piece(Fact.PIN, _BY_COUNT, default=b"null")),
         *(b', "pin_ms": ', Piece(Fact.PIN_MS), b', "queue_ms": ', Piece(Fact.QUEUE_MS)),
         *(b', "connect_ms": ', Piece(Fact.CONNECT_MS)),
-        *((b', "user": ', Piece(Fact.USER, escape=_json_text)) if has_user else ()),
+        *((Piece(Fact.USER, escape=_user_member),) if has_user else ()),
         b"}\n",
     )
 

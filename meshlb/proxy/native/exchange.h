@@ -32,8 +32,9 @@ typedef struct {
     Span unsent;    /* What the backend is to get, and in the end what it has not taken. */
     Flight *flight; /* Set once the request waits, or the backend has taken some of it. */
     const Facts *facts;
-    int may_await_body; /* The caller can keep a head until its body begins. */
-    int awaits_body;    /* Set if it has to, because the body has the session key. */
+    int may_await_body;  /* The caller can keep a head until its body begins. */
+    int must_await_body; /* Otherwise the request is for Python. */
+    int awaits_body;     /* Set if it has to, because the body has the session key. */
     size_t
         answer_body_bytes; /* If this node answers, `unsent` is the response, with such a body. */
 } Outgoing;

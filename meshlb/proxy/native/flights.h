@@ -187,6 +187,13 @@ int watch_stalled_client(FastPath *self, const Flight *flight);
 /* Drops what `flight` has kept, and reads its sockets again; -1 with an exception. */
 int end_stall(FastPath *self, Flight *flight);
 
+/* Returns whether the body of the request may grow by `size` without Python. */
+static inline int
+takes_body(const Flight *flight, size_t size)
+{
+    return flight->body_bytes + size <= flight->facts.body_bytes_max;
+}
+
 /* Returns the body of a request that is not sent yet, as far as it has come. */
 static inline Span
 held_body(const Flight *flight)

@@ -25,12 +25,14 @@ enter_phase(FastPath *self, PyObject *connection, PyObject *phase)
 
 /* Sends the client a whole `response` of this node's own. */
 static int
-answer_by_http1(FastPath *self, const Client *client, Span response)
+answer_by_http1(FastPath *self, const Client *client, Span response, int is_last)
 {
     enter_phase(self, client->connection, HEAD_OBJECT);
     Span unsent = send_some(client->connection, response);
-    return unsent.size && call_with_bytes(self, client->connection, "send_rest", unsent) < 0 ? -1
-                                                                                             : 1;
+    int failed =
+        (unsent.size && call_with_bytes(self, client->connection, "send_rest", unsent) < 0) ||
+        (is_last && end_after_response(self, client->connection, 0) < 0);
+    return failed ? -1 : 1;
 }
 
 int
@@ -68,6 +70,25 @@ keep_head(FastPath *self, HttpClient *client, Span head)
     return client->kept_head == NULL ? -1 : 1;
 }
 
+/* Keeps a head whose client waits for `100 Continue` before a body with the session key, as .NET
+ * does, and asks for that body; see `_waits_for_envelope`. */
+static int
+invite_body(FastPath *self, const Client *client, HttpClient *owned, Span message)
+{
+    Outgoing outgoing;
+    Span head = without_expectation(message, self->translated);
+    if (head.at == NULL || !read_outgoing(self, client, head, &outgoing))
+        return 0;
+    outgoing.may_await_body = outgoing.must_await_body = 1;
+    int done = forward_request(self, client, &outgoing);
+    if (!outgoing.awaits_body)
+        return done;
+    if (note_request(self, owned) < 0 || keep_head(self, owned, head) < 0)
+        return -1;
+    Span unsent = send_some(client->connection, span_of(GO_ON_OBJECT));
+    return unsent.size && call_with_bytes(self, client->connection, "send", unsent) < 0 ? -1 : 1;
+}
+
 /* Puts the kept head in front of the `*size` bytes that have been read; 0: for Python. */
 static int
 rejoin_head(FastPath *self, HttpClient *client, ssize_t *size)
@@ -97,9 +118,12 @@ receive_request(FastPath *self, int fd, PyObject *connection)
     if (size <= 0 && owned != NULL)
         return close_http_client(self, owned, size < 0) < 0 ? -1 : 1;
     Outgoing outgoing;
-    if (size <= 0 || (owned != NULL && owned->stage == IS_PARTING) ||
-        !read_outgoing(self, &client, (Span){self->in, size}, &outgoing))
+    if (size <= 0 || (owned != NULL && owned->stage == IS_PARTING))
         return pass_read_to_python(self, connection, size);
+    if (!read_outgoing(self, &client, (Span){self->in, size}, &outgoing)) {
+        int invited = owned == NULL ? 0 : invite_body(self, &client, owned, (Span){self->in, size});
+        return invited ? invited : pass_read_to_python(self, connection, size);
+    }
     if (owned == NULL)
         SET(connection, _is_new, connection, Py_False);
     else if (note_request(self, owned) < 0)
@@ -109,7 +133,7 @@ receive_request(FastPath *self, int fd, PyObject *connection)
     if (owned != NULL && outgoing.awaits_body)
         return keep_head(self, owned, outgoing.head);
     if (done > 0 && outgoing.flight == NULL)
-        return answer_by_http1(self, &client, outgoing.unsent);
+        return answer_by_http1(self, &client, outgoing.unsent, outgoing.request.is_last);
     if (done <= 0)
         return done < 0 ? -1 : pass_read_to_python(self, connection, size);
     enter_phase(self, connection, FAST_OBJECT);
@@ -126,7 +150,8 @@ receive_body(FastPath *self, Flight *flight)
     ssize_t size = receive_from(connection, self->in);
     if (is_early(size))
         return 1;
-    if (size <= 0 || !read_body(&flight->rest, self->in, self->in + size, NULL))
+    if (size <= 0 || !takes_body(flight, size) ||
+        !read_body(&flight->rest, self->in, self->in + size, NULL))
         return resume_python(self, flight) < 0 ? -1 : pass_read_to_python(self, connection, size);
     note_progress(self, connection);
     return forward_body(self, flight, (Span){self->in, size}) < 0 ? -1 : 1;

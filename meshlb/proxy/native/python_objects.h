@@ -125,6 +125,7 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(TRACE_FIELDS, "core.protocols.http.trace_context") \
     OBJECT(NOTE, "proxy.logs.access_log") \
     OBJECT(EVENT_STREAM, "core.affinity.issued_session_ids") \
+    OBJECT(GO_ON, "core.protocols.http.soap") \
     OBJECT(may_issue_id, "core.affinity.issued_session_ids") \
     OBJECT(ADMIT, "core.rate_limits") \
     OBJECT(TAKE_BACK, "core.rate_limits") \

@@ -22,7 +22,7 @@ class Do(IntEnum):
     TRACE = auto()
     """Continue or begin the trace, and sample it (`Sampling`). `SEND` writes `traceparent`."""
     LIMIT_BODY = auto()
-    """Leave if the body may be too large (bytes)."""
+    """Leave once the body may be too large (bytes)."""
     LEAVE_UNLESS_WHOLE = auto()
     """Leave unless all of the body has arrived, with a stated length."""
     LOG_IN = auto()
@@ -97,7 +97,8 @@ class Do(IntEnum):
     SEND = auto()
     """Send the request to its session's backend, or to the next one (template, `BackendTurns`)."""
     ANSWER = auto()
-    """Send the client a response of this node's own (question for a `RepeatedAnswer`)."""
+    """Send the client a response of this node's own (question for a `RepeatedAnswer`, the only
+    method that gets it or None)."""
 
 
 class Count(IntEnum):

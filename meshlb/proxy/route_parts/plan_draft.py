@@ -58,7 +58,7 @@ class PlanDraft:
     Attributes:
         destination: where the route sends requests; None: this node answers them.
         sampling: that of the listener's tracer; None: it has none.
-        session_facts: the facts that decide on a request's session; None: they are not known.
+        session_facts: the facts that decide on a request's session; None: it has no destination.
         answer_facts: the facts on which this node's own responses depend.
         admit: the steps that find the requests which Python has to carry.
         request: the steps that change the head for the backend.

@@ -124,7 +124,7 @@ take_data(FastPath *self, Flight *flight, Span *frames)
         room.content_bytes_max = Py_MIN(room.content_bytes_max, upload_room(flight));
     Span rest = *frames;
     BodyPiece body = gather_body(&rest, flight->stream.id, room);
-    if (flight->rest.is_over || rest.size == frames->size ||
+    if (flight->rest.is_over || rest.size == frames->size || !takes_body(flight, body.text.size) ||
         (body.is_last && body.text.size < flight->rest.left_bytes))
         return 0;
     *frames = rest;

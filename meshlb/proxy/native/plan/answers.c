@@ -65,7 +65,7 @@ static int
 takes_answer(const Client *client, const Facts *facts, size_t size, size_t body_bytes)
 {
     if (!facts->is_http2)
-        return size <= out_bytes();
+        return size + ENDING_ROOM <= out_bytes();
     Http2Session *session = session_of(client->connection);
     long window = Py_MIN(session->_send_window, session->_first_send_window);
     return size <= out_bytes() && size - body_bytes <= (size_t)FRAME_BYTES_MAX / 2 &&
@@ -77,8 +77,7 @@ answer(FastPath *self, const Client *client, Facts *facts, Outgoing *outgoing, P
        Count reason)
 {
     const Request *request = &outgoing->request;
-    if (!request->rest.is_over || request->body.size || request->is_last ||
-        request->opens_websocket)
+    if (!request->rest.is_over || request->body.size || request->opens_websocket)
         return count(facts, reason);
     PyObject *repeated = decide(self, facts, question);
     if (repeated == NULL || repeated == Py_None)
@@ -88,9 +87,11 @@ answer(FastPath *self, const Client *client, Facts *facts, Outgoing *outgoing, P
     Filled said;
     int done = fill(&self->scratch, facts, NULL, PyTuple_GET_ITEM(repeated, REPEATED_TEXT), &said);
     if (done > 0 && takes_answer(client, facts, said.text.size, ending.sent_bytes)) {
-        append(self->out, said.text.at, said.text.size);
+        size_t head_bytes = said.text.size - ending.sent_bytes;
+        char *end = end_head(append(self->out, said.text.at, head_bytes - 2), request->is_last);
+        end = append(end, said.text.at + head_bytes, ending.sent_bytes);
         outgoing->flight = NULL;
-        outgoing->unsent = (Span){self->out, said.text.size};
+        outgoing->unsent = (Span){self->out, end - self->out};
         outgoing->answer_body_bytes = ending.sent_bytes;
         numbers_of(PyTuple_GET_ITEM(repeated, REPEATED_TIMES))[0]++;
         done = log_ending(self, facts, ending, 0) < 0 ? -1 : 1;

@@ -258,10 +258,12 @@ take_request_step(FastPath *self, Passage *passage, PyObject *step)
     case DO_TRACE:
         return begin_trace(&self->scratch, facts, first);
     case DO_ANSWER:
+        if (second != Py_None && !equals(method_of(facts->head), span_of(second)))
+            return 1;
         return answer_request(self, passage, first, COUNT_OWN_ANSWER);
     case DO_LIMIT_BODY:
-        done = !request->rest.is_chunked &&
-               request->body.size + request->rest.left_bytes <= PyLong_AsSize_t(first);
+        facts->body_bytes_max = Py_MIN(facts->body_bytes_max, PyLong_AsSize_t(first));
+        done = request->body.size + request->rest.left_bytes <= facts->body_bytes_max;
         return done ? 1 : count(facts, COUNT_LIMIT);
     case DO_LEAVE_UNLESS_WHOLE:
         return request->rest.is_over && !request->rest.is_chunked ? 1 : count(facts, COUNT_BUFFER);
@@ -324,6 +326,8 @@ follow_plan(FastPath *self, Passage *passage)
     if (plan == NULL)
         return -1;
     PyObject *steps = Py_NewRef(AS(Plan, plan)->request); /* A split changes the route. */
+    if (passage->outgoing->must_await_body)
+        done = integer_at(PyTuple_GET_ITEM(steps, 0), STEP_DO) == DO_READ_SOAP;
     for (Py_ssize_t i = 0; done > 0 && !passage->is_answered && i < PyTuple_GET_SIZE(steps); i++)
         done = take_request_step(self, passage, PyTuple_GET_ITEM(steps, i));
     if (done > 0 && !passage->is_answered && passage->outgoing->request.drops_upgrade)
@@ -361,7 +365,7 @@ read_outgoing(FastPath *self, const Client *client, Span message, Outgoing *outg
     PyObject *decisions = cache_of(client->context)->decisions;
     Request *request = &outgoing->request;
     request->key = self->key;
-    outgoing->may_await_body = outgoing->awaits_body = 0;
+    outgoing->may_await_body = outgoing->must_await_body = outgoing->awaits_body = 0;
     char *end = read_request(message.at, message.size, self->out, request);
     if (end == NULL || (end = write_cookies_of_host(decisions, request, end)) == NULL)
         return 0;
@@ -377,6 +381,7 @@ forward_request(FastPath *self, const Client *client, Outgoing *outgoing)
                    .context = Py_NewRef(client->context),
                    .route = Py_NewRef(AS(Decisions, cache_of(client->context)->decisions)->nowhere),
                    .peer = Py_NewRef(client->address),
+                   .body_bytes_max = SIZE_MAX,
                    .is_peer_secure = client->is_secure,
                    .is_http2 = speaks_http2(client->connection),
                    .lb_cookies = outgoing->request.lb_cookies};

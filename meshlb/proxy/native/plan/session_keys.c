@@ -55,11 +55,13 @@ read_soap_header(FastPath *self, Facts *facts, Outgoing *outgoing, PyObject *nam
     const Request *request = &outgoing->request;
     Span body = request->body, packed = TEXT(""), xml;
     int done = find_xml(&self->scratch, facts->head, body, request->rest, &xml);
-    if (done < 0 || (done && xml.at == NULL))
-        return done;
-    outgoing->awaits_body = done && !body.size && is_needed && outgoing->may_await_body;
-    if (outgoing->awaits_body)
+    if (done < 0)
+        return -1;
+    outgoing->awaits_body = xml.at != NULL && !body.size && is_needed && outgoing->may_await_body;
+    if (outgoing->awaits_body || outgoing->must_await_body)
         return 0;
+    if (done && xml.at == NULL)
+        return 1;
     PyObject *elements = NULL;
     if (done && pack_elements(xml, names, self->scratch.path, &packed))
         elements = PyBytes_FromStringAndSize(packed.at, packed.size);

@@ -273,3 +273,17 @@ write_weak_tag(char *to, Span lines)
     to = begins_with(tag, TEXT("W/")) ? APPEND(to, "ETag: ") : APPEND(to, "ETag: W/");
     return APPEND(append(to, tag.at, tag.size), "\r\n");
 }
+
+Span
+without_expectation(Span message, char *room)
+{
+    Span line = TEXT("\r\nExpect: 100-continue\r\n");
+    const char *at = memmem(message.at, message.size, line.at, line.size);
+    const char *head_end = memmem(message.at, message.size, "\r\n\r\n", 4);
+    if (at == NULL || head_end == NULL || at > head_end ||
+        !contains(request_line(message), TEXT(" HTTP/1.1")))
+        return NO_SPAN;
+    Span rest = without_first(message, at - message.at + line.size - 2);
+    char *end = append(append(room, message.at, at - message.at), rest.at, rest.size);
+    return (Span){room, end - room};
+}

@@ -86,6 +86,10 @@ char *write_combined(char *to, Span text);
 /* Does as `Forwarding.facts` for the `lines` of a client that is not a proxy. */
 char *write_client(char *to, Span address, int is_secure, Span authority);
 
+/* Returns a `message` of HTTP/1.1, which may be invalid, without its request for `100 Continue`;
+ * absent if it has none in the usual spelling. */
+Span without_expectation(Span message, char *room);
+
 /* Returns the value of the Host field. */
 Span authority_of(Span head);
 

@@ -462,6 +462,10 @@ def _usual_facts(chance: Random, document: Document) -> Iterator[tuple[str, str]
     ):
         for name, value in route.get(option, {}).items():
             yield fact, form.format(name, value.replace("*", "1"))
+    if "cors" in route and chance.random() < 0.5:
+        origin = route["cors"]["origins"][0].replace("*", "a")
+        yield "method", "OPTIONS"
+        yield "other", f"Origin: {origin}\nAccess-Control-Request-Method: PUT"
     if route.keys() & {"users_file", "auth"}:
         yield "login", chance.choice(LOGINS)
 

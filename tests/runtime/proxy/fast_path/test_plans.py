@@ -24,8 +24,8 @@ from tests.peers.twins.compiled import configurations
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.known import BY_COOKIE, known
 from tests.runtime.proxy.logs.test_access_log import LOGGED, lines
-from tests.runtime.proxy.messages import get, head, ok, ok_chunked
-from tests.runtime.proxy.rig import Rig, scripted
+from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post_chunked
+from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.wire import Message, Wire
 from tests.unit.proxy.fast_path.test_options import OPTIONS
 
@@ -284,3 +284,35 @@ async def test_a_choice_is_not_remembered_if_a_condition_needs_python(tmp_path):
         listener = context.settings.model_copy(update={"routes": (given,), "pool": None})
         found = ListenerPools(listener, {}).routes.find(RequestParser().parse(get()))
         assert plan_of(context, found).conditions.key is None
+
+
+@pytest.mark.parametrize("login", ["", ', users_file = "users"'])
+async def test_preflights_are_answered_and_logged_by_c_as_by_python(tmp_path, login):
+    (tmp_path / "users").write_text("ann:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=\n")
+    cors = route('cors = { origins = ["https://*.test"], headers = ["*"] }' + login)["listener"]
+    async with scripted(tmp_path, listener=f"{LOGGED}\n{cors}") as rig:
+        for site, name in ((b"a", b"x-a"), (b"b", b"x-a"), (b"b", b"x-b")):
+            fields = [b"Host: shop", b"Origin: https://%b.test" % site, b"Connection: close"]
+            fields += [
+                b"Access-Control-Request-" + f for f in (b"Method: PUT", b"Headers: " + name)
+            ]
+            answers = set()
+            for unusual in ([b"Proxy: x"], []):
+                client = await rig.exchange(head(b"OPTIONS / HTTP/1.1", *fields, *unusual))
+                answers.add(re.sub(rb"Date: .*", b"", await client.rest()))
+            assert [answer[:12] for answer in answers] == [b"HTTP/1.1 204"]
+        assert by_python(rig) == {"request": 3}
+        await eventually(lambda: len(lines(tmp_path)) == 6)
+        assert len({tuple(line) for line in lines(tmp_path)}) == 1
+
+
+async def test_a_chunked_body_stays_in_c_until_it_exceeds_its_limit(tmp_path):
+    async with scripted(tmp_path, **route('max_body = "1KiB"')) as rig:
+        client, backend = await warmed_up(rig, get(), ok())
+        await exchange(client, backend, post_chunked(b"x" * 900))
+        assert by_python(rig) == {}
+        request = post_chunked(b"x" * 900, b"y" * 900)
+        await client.say(request[:1_000])
+        await backend.head()
+        await client.say(request[1_000:])
+        assert (await client.message()).status == 413

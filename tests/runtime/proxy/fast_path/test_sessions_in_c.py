@@ -102,12 +102,14 @@ async def test_a_known_soap_key_needs_no_python_in_any_message(tmp_path, earlier
 
 
 @pytest.mark.parametrize("then", ["body", "large body", "reload", "nothing"])
-async def test_a_head_waits_for_the_body_that_has_its_key(tmp_path, then):
+@pytest.mark.parametrize("expects", [[], [b"Expect: 100-continue"]], ids=["plain", "expect"])
+async def test_a_head_waits_for_the_body_that_has_its_key(tmp_path, then, expects):
     listener = 'timeouts.head = "300ms"' * (then == "nothing")
     async with scripted(tmp_path, "s1", "s2", listener=listener, **BY_SOAP) as rig:
         _, backend = await warmed_up(rig, post(soap("k"), XML), ok())
         body = soap("k") + b" " * 70_000 * (then == "large body")
-        client = await rig.exchange(post(body, XML).removesuffix(body))
+        client = await rig.exchange(post(body, XML, *expects).removesuffix(body))
+        assert not expects or (await client.head()).status == 100
         await backend.silent()
         if then == "nothing":
             assert (await client.message()).status == 408
@@ -115,7 +117,8 @@ async def test_a_head_waits_for_the_body_that_has_its_key(tmp_path, then):
         if then == "reload":
             await Scene(rig, tmp_path).change(('name = "web"', 'name = "web"\ncompress = true'))
         await client.say(body)
-        assert (await backend.message()).body == body
+        forwarded = await backend.message()
+        assert (forwarded.body, forwarded.all("expect")) == (body, [])
         await backend.answer(client)
         assert then != "body" or by_python(rig) == {}
 

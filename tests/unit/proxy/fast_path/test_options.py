@@ -114,7 +114,7 @@ _ROUTE: Final[Mapping[str, Entry]] = {
     "headers": _HEADERS,
     "cors": dict.fromkeys(
         ("origins", "methods", "headers", "expose", "credentials", "max_age_s"),
-        (Do.LEAVE_IF_LINE_HAS, Do.ASK_IF_FIELD, Do.ADD),
+        (Do.ANSWER, Do.ASK_IF_FIELD, Do.ADD),
     ),
     "answer": dict.fromkeys(("status", "text", "type_"), (Do.ANSWER,)),
     **dict.fromkeys(("refuse", "redirect", "redirect_status", "error_pages"), (Do.ANSWER,)),
