@@ -55,8 +55,12 @@ continue_after_claim(FastPath *self, int client_fd, PyObject *claim, PyObject *r
         double earlier_s = flight->pin_s;
         flight->pin_s += self->now_s - flight->claimed_at;
         Py_CLEAR(flight->claim);
+        /* No event's handler keeps them alive, and an object may replace the client's struct. */
+        PyObject *client = Py_NewRef(flight->connection), *upstream = Py_XNewRef(flight->upstream);
         int done = PyBytes_Check(result) ? send_held_response(self, flight, span_of(result))
                                          : send_held_request(self, flight, result);
+        Py_DECREF(client);
+        Py_XDECREF(upstream);
         if (done)
             return Py_MIN(done, 0);
         flight->claim = Py_NewRef(claim);

@@ -123,6 +123,18 @@ async def test_a_head_waits_for_the_body_that_has_its_key(tmp_path, then, expect
         assert then != "body" or by_python(rig) == {}
 
 
+async def test_a_backend_gets_the_proxy_header_of_a_client_that_has_waited_for_a_claim(tmp_path):
+    async with scripted(tmp_path, pool='proxy_protocol = "v1"', **BY_FIELD) as rig:
+        client = await rig.exchange(get(b"/", b"X-Key: 1"))
+        port = b"%d" % client.stream.socket.getsockname()[1]
+        backend = await rig.accept()
+        while (line := await backend.until(b"\r\n")).split()[4:5] != [port]:
+            backend = await rig.accept()  # That was a health check.
+        assert line.startswith(b"PROXY TCP4 ")
+        await backend.message()
+        await backend.answer(client)
+
+
 async def test_a_repeated_key_is_pinned_again_if_its_pin_has_gone_in_the_meantime(tmp_path):
     async with scripted(tmp_path, **BY_FIELD) as rig:
         client, backend = await rig.asked(get(b"/", b"X-Key: 1"))
