@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from meshlb.core.membership.majority import RENEWALS
 from meshlb.core.membership.timings import LAN, LOCAL, WAN
 from meshlb.model import MemberState
 from tests.sim.cluster import Cluster, name_of
@@ -183,3 +184,33 @@ def test_all_agree_on_the_owners_once_all_are_synced():
     (view,) = {cluster.members[name].ownership for name in cluster.running()}
     assert list(view.owners) == [name_of(index) for index in range(5)]
     assert {told.view_id for told in cluster.record.views.values()} == {view.view_id}
+
+
+def datagrams_per_s(cluster: Cluster) -> float:
+    """Return how many datagrams each member sends once the cluster has calmed down."""
+    cluster.run(12 + 3 * cluster.rng.random())
+    cluster.record.sent_datagrams = 0
+    cluster.run(10.0)
+    return cluster.record.sent_datagrams / len(cluster.running()) / 10
+
+
+@pytest.mark.parametrize("nodes", [3, 5])
+def test_probes_rest_among_voters_and_a_hang_is_still_suspected_in_time(nodes):
+    for seed in range(20):
+        cluster = Cluster(seed)
+        cluster.start_all(nodes)
+        cluster.vote()
+        assert 0.6 < datagrams_per_s(cluster) < 1
+        cluster.crash(name_of(1), hang=True)
+        limit_s = LAN.suspicion_s / RENEWALS + LAN.probe_interval_s + 0.01
+        assert cluster.run(limit_s, cluster.all_hold(name_of(1), SUSPECT)), seed
+
+
+@pytest.mark.parametrize("voters", [2, 3], ids=["too rare", "a member without a vote"])
+def test_probes_do_not_rest_where_the_pings_of_voters_are_not_enough(voters):
+    cluster = Cluster(1)
+    cluster.start_all(voters)
+    cluster.vote()
+    if voters == 3:
+        cluster.start(3)
+    assert datagrams_per_s(cluster) > 5

@@ -11,6 +11,10 @@ the view.
 *Probes.* The order is random, and every member has its turn once per round, so the time until a
 crashed member is probed is bounded; a suspect is probed next.
 
+*Rest.* In a small cluster, a member pings all others anyway to renew its majority, and more often
+than it would probe each. While all of them answer in time, those pings take the place of the first
+step, and a probe by datagram is rare. A late answer, or any news, ends the rest.
+
 *Suspicions* (Lifeguard). A suspicion begins with one accuser and the long timeout. Every further
 accuser shortens it logarithmically, down to the short timeout: a node whose own network is faulty
 accuses alone, and has to wait. A suspect that was heard from meanwhile gets one more chance, with a
@@ -24,7 +28,7 @@ Spec: protocol/spec/membership.md, "Probe" and "Suspicion and local health".
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import field
 from typing import TYPE_CHECKING, Final
 
@@ -98,6 +102,12 @@ class LocalHealth:
 
 HELPERS_MAX: Final = 3
 """The most members that are asked to ping the target of a probe on behalf of this node."""
+
+CALM_INTERVALS: Final = 15
+"""How many probe intervals have to pass without a late answer or news before the probes rest."""
+
+REST_INTERVALS: Final = 7
+"""How many probe intervals pass between two probes during a rest; they show that datagrams pass."""
 
 
 class ProbeRotation:
@@ -178,12 +188,38 @@ class MemberProber:
         self._rng = rng
         self._probe: _Probe | None = None
         self._next_at = now + timings.probe_interval_s * rng.random()
+        self._begun_at = self._disturbed_at = now
         self.rotation = ProbeRotation(rng)
+        self.rests_until = math.inf
+        """When the pings that replace the probes have to be answered; infinity without a rest."""
+
+    def rest(self, now: float, *, pinged_at: float) -> None:
+        """Rest if all is calm: every member has answered, and is pinged again at `pinged_at`."""
+        interval_s = self._timings.probe_interval_s
+        is_calm = now >= self._disturbed_at + CALM_INTERVALS * interval_s
+        if is_calm and self._probe is None and not self._health.score:
+            self.rests_until = pinged_at + self._timings.ping_timeout_s
+            is_due = pinged_at >= self._begun_at + REST_INTERVALS * interval_s
+            self._next_at = pinged_at if is_due else self.rests_until
+
+    def end_rest(self, now: float, silent: Sequence[NodeName] = ()) -> None:
+        """Probe in every interval again; `silent` members have let a ping time out just now."""
+        self._disturbed_at = now
+        if self.rests_until == math.inf:
+            return
+        self.rests_until, timings = math.inf, self._timings
+        for name in silent:
+            if self._probe is None or self._probe.target != name:
+                self.rotation.hasten(name)
+        if self._probe is None and silent:
+            self._begin(now - timings.ping_timeout_s)
+        elif self._probe is None:
+            self._next_at = min(self._next_at, now + timings.probe_interval_s * self._rng.random())
 
     def next_deadline(self) -> float:
         if self._probe is not None and not self._probe.escalated:
-            return min(self._probe.escalate_at, self._next_at)
-        return self._next_at
+            return min(self._probe.escalate_at, self._next_at, self.rests_until)
+        return min(self._next_at, self.rests_until)
 
     def advance(self, now: float) -> NodeName | None:
         """Do what is due; return the member whose probe has failed, if one has."""
@@ -192,6 +228,7 @@ class MemberProber:
             failed = self._conclude()
             self._begin(now)
         elif self._probe and not self._probe.escalated and now >= self._probe.escalate_at:
+            self._disturbed_at = now
             self._escalate(self._probe)
         return failed
 
@@ -227,6 +264,7 @@ class MemberProber:
         self._next_at = now
 
     def _begin(self, now: float) -> None:
+        self._begun_at = now
         self._next_at = now + self._timings.probe_interval_s * self._health.scale
         target = self.rotation.next(self._view)
         if target is None:

@@ -124,6 +124,11 @@ class Outbox:
         self.streams: dict[NodeName, None] = {}
         """The peers with an open stream, in the order of opening."""
 
+    @property
+    def has_gossip(self) -> bool:
+        """Whether news waits for datagrams to carry it."""
+        return bool(self._news)
+
     def drain(self) -> list[Effect]:
         effects, self._effects = self._effects, []
         return effects

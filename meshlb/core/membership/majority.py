@@ -47,6 +47,8 @@ class Majority:
     Attributes:
         voters: the members that have a vote; empty until the cluster has agreed on them.
         is_held: whether this node had the majority at the last call.
+        ask_at: when the next request is sent.
+        awaited: the voters that have not answered the latest request.
     """
 
     def __init__(self, me: NodeName, outbox: Outbox, *, lease_s: float) -> None:
@@ -59,13 +61,15 @@ class Majority:
         self._questions: dict[int, float] = {}
         """When each of the latest requests was sent, by the sequence number of its ping."""
         self._until: dict[NodeName, float] = {}
-        self._ask_at = math.inf
+        self.ask_at = math.inf
         self._kept_until = -math.inf
         """Until when the majority of the previous voters is valid."""
         self._ends_at = -math.inf
         """The result of `ends_at` after the last change."""
         self.voters: frozenset[NodeName] = frozenset()
         self.is_held = False
+        self.awaited: list[NodeName] = []
+        self._latest = 0
 
     @property
     def needed(self) -> int:
@@ -135,26 +139,28 @@ class Majority:
         asked_at = self._questions.get(seq)
         if asked_at is None:
             return False
+        if seq == self._latest and peer in self.awaited:
+            self.awaited.remove(peer)
         if peer in self._proven:
             self._until[peer] = max(self._until.get(peer, -math.inf), asked_at + self._lease_s)
             self._update(now)
         return True
 
     def next_deadline(self) -> float:
-        return self._ends_at if self.is_held and self._ends_at < self._ask_at else self._ask_at
+        return self._ends_at if self.is_held and self._ends_at < self.ask_at else self.ask_at
 
     def handle_timer(self, now: float) -> None:
         """Send the next request if it is time, and check whether enough answers are still valid."""
-        if now >= self._ask_at:
+        if now >= self.ask_at:
             self._ask(now)
         else:
             self._update(now)
 
     def _ask(self, now: float) -> None:
-        others = sorted(self._proven - {self._me})
-        self._ask_at = next_tick(now, self._lease_s / RENEWALS) if others else math.inf
+        self.awaited = others = sorted(self._proven - {self._me})
+        self.ask_at = next_tick(now, self._lease_s / RENEWALS) if others else math.inf
         if others:
-            seq = next(self._sequence)
+            self._latest = seq = next(self._sequence)
             keep_newest(self._questions, seq, now, 2 * RENEWALS)
             for voter in others:
                 self._outbox.stream(voter, Ping(seq, voter))

@@ -44,7 +44,7 @@ from meshlb.core.membership.failure_detector import (
 )
 from meshlb.core.membership.founding import Founding
 from meshlb.core.membership.gossip import Contacts, Outbox, ReturnPath
-from meshlb.core.membership.majority import Majority
+from meshlb.core.membership.majority import RENEWALS, Majority
 from meshlb.core.membership.members import (
     INCARNATION_MAX,
     Member,
@@ -214,6 +214,7 @@ class Membership:
             case StreamClosed(peer):
                 self._outbox.streams.pop(peer, None)
                 self._majority.stream_closed(peer, now)
+                self._prober.end_rest(now)
                 if self._view.get(peer):
                     self._prober.rotation.hasten(peer)
                 self._contacts.follow(self._view, self._outbox.streams, now)
@@ -248,6 +249,8 @@ class Membership:
         if (due_at := self.next_deadline()) is None:
             return []
         self._allow_for_lag(since=due_at, now=now)
+        if now >= self._prober.rests_until:
+            self._prober.end_rest(now, self._majority.awaited)
         if (failed := self._prober.advance(now)) is not None:
             self._accuse(failed, MemberState.SUSPECT, now)
         if now >= self._majority.next_deadline():
@@ -323,6 +326,7 @@ class Membership:
         """Set the members that have a vote from now on; see `Majority.set_voters`."""
         is_founder = not self._majority.voters and self.ownership.quorate
         self._majority.set_voters(voters, proven, now, is_founder=is_founder)
+        self._prober.end_rest(now)
         self._review(now)
         return self._outbox.drain()
 
@@ -366,6 +370,8 @@ class Membership:
                         self._review_lease(now)
                     elif not self._prober.acked(seq, path.peer):
                         self._relay.acked(seq, path.peer)
+                    if not self._majority.awaited and self._may_rest():
+                        self._prober.rest(now, pinged_at=self._majority.ask_at)
                 case Nack(seq):
                     self._prober.nacked(seq, path.peer)
                 case PushPull(members, wants_reply, is_quorate):
@@ -378,6 +384,17 @@ class Membership:
                         self._send_view(path.peer, wants_reply=False)
                 case _:
                     """A message that is not about membership, or is for another member."""
+
+    def _may_rest(self) -> bool:
+        """Return whether the pings for the majority reach all members as often as probes would."""
+        proven, others = self._majority.proven, 0
+        for member in self._view.all()[1:]:
+            if member.state is MemberState.ALIVE and member.name in proven:
+                others += 1
+            elif member.is_live:
+                return False
+        round_s = others * self._timings.probe_interval_s
+        return self._timings.suspicion_s / RENEWALS <= round_s and not self._outbox.has_gossip
 
     def _note_life(self, known: Member, boot_id: BootId | None, path: ReturnPath) -> None:
         """Handle a packet of the member `known`, or of another boot with its name."""
@@ -393,6 +410,8 @@ class Membership:
     def _allow_for_lag(self, *, since: float, now: float) -> None:
         """Allow for this node's lag from `since` to `now`: no other member is to blame for it."""
         lag_s = self._health.credit_lag(since=since, now=now)
+        if lag_s > 0:
+            self._prober.end_rest(now)
         if lag_s >= self._timings.pause_s:
             self._prober.start_over(now)
             self._relay.clear()
@@ -497,6 +516,7 @@ class Membership:
         before, after = change.before, change.after
         if after is None or not change.outcome.replaces:
             return change
+        self._prober.end_rest(now)
         if after.state is MemberState.SUSPECT:
             self._suspicions.restart(after.name, after.reporter, now)
             self._prober.rotation.hasten(after.name)
