@@ -15,6 +15,7 @@ import trio
 
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.clock.cluster_clock import (
+    CORRECT_AFTER_S,
     DISPUTE_S,
     ClockReport,
     ClusterClock,
@@ -43,8 +44,11 @@ ANNOUNCE_EVERY_S: Final = 2.0
 REVIEW_EVERY_S: Final = 0.5
 """How often the wall clock is read, to notice a step."""
 
-STEP_MS_MIN: Final = 10
+STEP_MS_MIN: Final = 100
 """A smaller step of the wall clock waits for the next announcement."""
+
+CALM_AFTER_S: Final = CORRECT_AFTER_S + 2 * ANNOUNCE_EVERY_S
+"""How long after a change the clock is reviewed with each reading and each report."""
 
 SAVE_EVERY_S: Final = 30.0
 """How often the time is saved; after a crash, this adds to the pause that is in doubt."""
@@ -86,11 +90,12 @@ class SharedClock:
             mesh.name, _load(file), self._now(), wall_ms(), written_ms=written_ms
         )
         self._changed = trio.Event()
-        self._announce_at = self._wall_offset_ms = 0.0
+        self._announce_at = self._calm_at = 0.0
+        self._seen: dict[NodeName, tuple[object, float]] = {}
         self.on_change: Callable[[TimeFrame], None] = lambda frame: None
         mesh.broadcasts.handle(TIME, self._receive)
         mesh.broadcasts.handle(CLOCK, self._receive_legacy)
-        mesh.best_effort.watch(opened=self._announce, closed=self._clock.forget)
+        mesh.best_effort.watch(opened=self._announce, closed=self._forget)
 
     @property
     def frame(self) -> TimeFrame:
@@ -126,17 +131,28 @@ class SharedClock:
             self._save(self._clock.to_save(self._now()))
 
     def _tick(self) -> float:
-        """Announce the clock if it is time; review it then, or if the wall clock has stepped."""
+        """Announce the clock if it is time; review it then, and for a while after any change."""
         now = self._now()
-        offset_ms = self._wall_ms() - now * 1000
-        is_due = now >= self._announce_at
-        if is_due:
-            self._announce_at = next_tick(now, ANNOUNCE_EVERY_S)
+        facts = self._voters(), self._has_values()
+        is_calm = self._is_calm(self._mesh.name, facts, self._wall_ms(), now)
+        if now >= self._announce_at:
+            self._announce_at, is_calm = next_tick(now, ANNOUNCE_EVERY_S), False
             self._announce()
-        if is_due or self.frame.is_guess or abs(offset_ms - self._wall_offset_ms) > STEP_MS_MIN:
-            self._wall_offset_ms = offset_ms
+        if not is_calm:
             self._review()
         return REVIEW_EVERY_S
+
+    def _is_calm(self, member: NodeName, facts: object, wall_ms: int, now: float) -> bool:
+        """Note `facts` and the wall clock of `member`; return whether nothing changed lately."""
+        ahead_ms = wall_ms - now * 1000
+        known, known_ahead_ms = self._seen.get(member, (None, 0.0))
+        if facts != known or abs(ahead_ms - known_ahead_ms) > STEP_MS_MIN or self.frame.is_guess:
+            self._seen[member], self._calm_at = (facts, ahead_ms), now + CALM_AFTER_S
+        return now >= self._calm_at
+
+    def _forget(self, member: NodeName) -> None:
+        self._clock.forget(member)
+        self._seen.clear()
 
     def _announce(self, to: NodeName | None = None) -> None:
         now = self._now()
@@ -144,7 +160,10 @@ class SharedClock:
         self._mesh.best_effort.post(CLOCK, self._clock.legacy_report(now), to=to)
 
     def _receive(self, member: NodeName, report: TimeReport) -> None:
-        self._clock.hear(member, report, self._now())
+        self._clock.hear(member, report, now := self._now())
+        facts = report.name, report.known.generation, report.known.offset_ms
+        if self._is_calm(member, facts, report.wall_ms, now):
+            return
         if self.frame.is_guess or member in self._voters() or not report.known.generation:
             self._review()
 
@@ -165,6 +184,7 @@ class SharedClock:
         step_ms -= clock.frame.offset_ms - before.offset_ms
         if abs(step_ms) > DRIFT_MS:
             _log.warning("time of key-value data corrected", by_s=round(step_ms / 1000))
+        self._seen.clear()
         self.on_change(clock.frame)
         self._announce()
         self._changed.set()

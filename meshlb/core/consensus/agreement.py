@@ -190,6 +190,7 @@ class Agreement:
 
     def give_up(self, name: NodeName, now: float) -> None:
         """Record that an operator has given up the member `name`, which will not come back."""
+        self._event_at = now
         self._electorate.give_up(name, now)
 
     def before_flush(self) -> DiskFlushed:
@@ -494,6 +495,8 @@ class Agreement:
         self._proposer.set_alone(is_alone=self._electorate.is_alone(now), now=now)
 
     def _consider_voters(self, now: float) -> None:
+        if now >= self._event_at + RESTS_AFTER_S and self._electorate.rest(now):
+            return
         self._count_voters(now)
         if self._electorate.join_another():
             self._voters_changed(now)

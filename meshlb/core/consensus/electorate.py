@@ -75,6 +75,9 @@ If there were only one, both it and the witness would be needed for a majority.
 CONSIDER_S: Final = 0.5
 """How often a member checks whether the list of voters ought to change."""
 
+REST_S_MAX: Final = 5.0
+"""How often it does so while all voters are there and nothing happens."""
+
 TURN_S: Final = 1.0
 """How much longer each further member waits for the others before it proposes the next list."""
 
@@ -471,6 +474,15 @@ class Electorate:
         """Take the vote from `name`, which will not come back according to an operator."""
         self._given_up.add(name)
         self.due_at = min(self.due_at, now)
+
+    def rest(self, now: float) -> bool:
+        """Skip `consider` and return True if only an event, and not time, can change its result."""
+        if self._away or self._wanted is not None or now >= self._now + REST_S_MAX:
+            return False
+        if not (self._members.has_majority and self._had_enough) or self.is_alone(now):
+            return False
+        self.due_at = next_tick(now, CONSIDER_S)
+        return True
 
     def consider(self, now: float) -> NextVoters | None:
         """Return the list that this member ought to propose now, if any."""

@@ -70,7 +70,7 @@ from meshlb.config.values.kinds import ServicePort
 from meshlb.core.acme_schedule import SECOND_MS, Issuance, next_order_ms
 from meshlb.core.affinity.address_pins import FORWARD, code_of, pinned_address
 from meshlb.core.affinity.cookie import LbCookie
-from meshlb.core.clock.ticks import next_tick
+from meshlb.core.clock.ticks import TICK_S, next_tick
 from meshlb.core.membership.members import Member
 from meshlb.core.pins.pin import Pin, Proposal, endpoint_key, new_lifetime
 from meshlb.errors import ConfigError
@@ -205,7 +205,7 @@ class LiveNode:
             except Exception as error:  # A fault in a rule must not stop a node that serves.
                 self.node.verdict.report_failure(error)
             self.node.verdict.publish()
-            with trio.move_on_at(next_tick(trio.current_time(), EVALUATE_EVERY_S)):
+            with trio.move_on_at(next_tick(trio.current_time() + EVALUATE_EVERY_S - TICK_S)):
                 await self.webhook.wait_for_news()
 
     def _evaluate(self, states: PoolStates | None = None) -> StatusView:
