@@ -133,7 +133,7 @@ def check_request(chunk: bytes, read: ReadRequest = read_request) -> bool:
     assert forward == request.line + request.forward + request.upgrade_forward
     assert request.websocket == bool(request.upgrade)
     assert (host, lb_cookies) == (request.host, b";".join(request.lb_cookies))
-    assert request.minor == 1
+    assert request.minor == 1 or is_last
     check_facts(chunk[:end], lb_cookies, request)
     assert is_chunked == (request.body.kind is BodyKind.CHUNKED)
     if is_chunked:
@@ -251,6 +251,10 @@ def check_chunks(body: bytes, left_bytes: int, *, is_over: bool, is_response: bo
 def seeds() -> Iterator[bytes]:
     yield b"\0" + REQUEST
     yield b"\0" + FORM
+    for request in (REQUEST, FORM, CHUNKED_FORM, WEBSOCKET):
+        yield b"\0" + request.replace(b"HTTP/1.1", b"HTTP/1.0")
+        for method in (b"PROPFIND", b"TRACE", b"CONNECT", b"GETS"):
+            yield b"\0%b %b" % (method, request.partition(b" ")[2])
     yield b"\0" + CHUNKED_FORM
     # Found by fuzzing: the two readers did not agree on a tab behind a value.
     yield b"\0" + FORM.replace(b"Length: 5", b"Length: 5\t")

@@ -227,7 +227,7 @@ def json_template(listener: str, route: str, pool: str | None, *, has_user: bool
         *(b'{"at": "', Piece(Fact.SECOND, _iso_second), b".", Piece(Fact.MILLISECOND), b'+00:00"'),
         *(b', "listener": ', _json_text(listener), b', "client": ', text(Fact.ADDRESS)),
         *(b', "method": ', text(Fact.METHOD), b', "target": ', text(Fact.TARGET)),
-        *(b', "protocol": ', Piece(Fact.PROTOCOL, tuple(map(_json_text, PROTOCOLS[1:])))),
+        *(b', "protocol": ', Piece(Fact.PROTOCOL, tuple(map(_json_text, PROTOCOLS)))),
         *(b', "route": ', _json_text(route), b', "status": ', Piece(Fact.STATUS)),
         *(b', "ms": ', Piece(Fact.FIRST_BYTE_MS), b', "total_ms": ', Piece(Fact.TOTAL_MS)),
         *(b', "bytes": ', Piece(Fact.SENT_BYTES), b', "backend": ', text(Fact.BACKEND, b"null")),
@@ -252,7 +252,7 @@ def combined_template(listener: str, route: str, pool: str | None, *, has_user: 
         *(Piece(Fact.ADDRESS), b" - ", Piece(Fact.USER, escape=combined_word, default=b"-")),
         *(b" [", Piece(Fact.SECOND, combined_second), b'] "', Piece(Fact.METHOD), b" "),
         *(Piece(Fact.TARGET, escape=Escape.COMBINED), b" "),
-        *(Piece(Fact.PROTOCOL, (b"HTTP/1.1", b"HTTP/2.0")), b'" '),
+        *(Piece(Fact.PROTOCOL, (b"HTTP/1.0", b"HTTP/1.1", b"HTTP/2.0")), b'" '),
         *(Piece(Fact.STATUS), b" ", Piece(Fact.SENT_BYTES)),
         *(b' "', field(b"referer"), b'" "', field(b"user-agent"), b'"\n'),
     )

@@ -428,6 +428,8 @@ static PyMethodDef FastPath_methods[] = {
 static PyMemberDef FastPath_members[] = {
     {"ends", T_INT, offsetof(FastPath, ends), READONLY,
      "Connections that have ended in the last batch."},
+    {"stalled", T_INT, offsetof(FastPath, stalled_flights), READONLY,
+     "Exchanges that wait for a slow client or backend."},
     {"failed", T_OBJECT, offsetof(FastPath, failed), READONLY, "Descriptor and handler."},
     {NULL, 0, 0, 0, NULL},
 };

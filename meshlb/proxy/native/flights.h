@@ -100,7 +100,7 @@ typedef struct {
     Flight **flights;
     size_t room;
     Flight *unused;
-    size_t stalled_flights;
+    int stalled_flights;
     struct epoll_event *events;
     char *before_in;  /* Room for the start of a frame that an earlier read has brought. */
     char *in;         /* What has been read; it follows `before_in`. */

@@ -162,8 +162,10 @@ deliver_by_http1(FastPath *self, Flight *flight, const Piece *piece)
 {
     assert(flight->stream.id == 0);
     assert(!piece->head.size || piece->head.size + piece->body.size <= out_bytes());
-    Span chunk = piece->body;
-    if (piece->before.is_until_close) {
+    int takes_chunks = !flight->facts.is_http10;
+    Span chunk =
+        takes_chunks ? piece->body : content_of(piece->body, piece->before, self->translated);
+    if (piece->before.is_until_close && takes_chunks) {
         char *end = write_chunk(self->out + piece->head.size, chunk, piece->rest.is_over);
         assert(end <= self->out + out_bytes());
         chunk = (Span){self->out, end - self->out};
@@ -178,6 +180,8 @@ deliver_by_http1(FastPath *self, Flight *flight, const Piece *piece)
         return unsent.size && stall(self, flight, unsent) < 0 ? -1 : 1;
     PyObject *connection = Py_NewRef(flight->connection);
     int is_last = flight->is_last, may_send_more = flight->body_bytes > 0;
+    /* If the end of the connection may be that of the body, TLS has to send its close_notify. */
+    may_send_more |= !takes_chunks && records_of(connection) != NULL;
     enter_phase(self, connection, HEAD_OBJECT);
     int failed = end_exchange(self, flight, piece->counts) < 0 ||
                  (unsent.size && call_with_bytes(self, connection, "send_rest", unsent) < 0) ||

@@ -10,6 +10,9 @@ static_assert(LENGTH_DIGITS <= 18, "a length must fit into a long long");
 /* The most cookies of a request that identify sessions: each pool of a host has one or two. */
 #define COOKIES_MAX 16
 
+/* The size of the shortest request line with an empty line. */
+#define REQUEST_BYTES_MIN 18
+
 uint8_t kinds[256];
 
 void
@@ -321,7 +324,8 @@ write_cookies(Request *request, Span names, char *out)
     return out;
 }
 
-/* Returns the length of the method at `p`, with the blank behind it; 0: for Python. */
+/* Returns the length of the method at `p`, with the blank behind it; 0: for Python. There are at
+ * least REQUEST_BYTES_MIN bytes. */
 static size_t
 read_method(const char *p, int *is_idempotent)
 {
@@ -337,7 +341,12 @@ read_method(const char *p, int *is_idempotent)
             return size;
         }
     }
-    return 0;
+    Span name = {p, 0}; /* WebDAV alone has dozens. */
+    while (name.size < REQUEST_BYTES_MIN - 2 && p[name.size] >= 'A' && p[name.size] <= 'Z')
+        name.size++;
+    *is_idempotent = 0;
+    int is_special = NAMED(name, "connect") || NAMED(name, "trace");
+    return name.size && p[name.size] == ' ' && !is_special ? name.size + 1 : 0;
 }
 
 long long
@@ -386,18 +395,19 @@ read_request(const char *chunk, size_t size, char *out, Request *request)
 {
     const char *p = chunk, *end = chunk + size;
     long long length = -1;
-    if (size < 18)
+    if (size < REQUEST_BYTES_MIN)
         return NULL;
     p += read_method(p, &request->is_repeatable);
     if (p == chunk || *p != '/')
         return NULL;
-    request->is_head = *chunk == 'H';
+    request->is_head = !memcmp(chunk, "HEAD ", 5);
     while (p < end && is_kind(*p, TARGET))
         p++;
-    if (end - p < 11 || memcmp(p, " HTTP/1.1\r\n", 11))
+    if (end - p < 11 || (memcmp(p, " HTTP/1.1\r\n", 11) && memcmp(p, " HTTP/1.0\r\n", 11)))
         return NULL;
+    request->is_http10 = p[8] == '0';
+    out = APPEND(append(out, chunk, p - chunk), " HTTP/1.1\r\n");
     p += 11;
-    out = append(out, chunk, p - chunk);
     request->host.at = NULL;
     request->drops_upgrade = request->opens_websocket = request->cookie_count = 0;
     int is_chunked = 0, versions = 0, is_version_13 = 0;
@@ -508,10 +518,13 @@ read_request(const char *chunk, size_t size, char *out, Request *request)
     if (found < 0 || request->host.at == NULL || (is_chunked && length >= 0))
         return NULL;
     if (request->opens_websocket &&
-        (*chunk != 'G' || !(options & UPGRADES) || versions != 1 || !is_version_13 ||
+        (memcmp(chunk, "GET ", 4) || !(options & UPGRADES) || versions != 1 || !is_version_13 ||
          request->drops_upgrade || is_chunked || length > 0))
         return NULL;
-    request->is_last = options & CLOSES;
+    if (request->is_http10 &&
+        (is_chunked || options & KEEPS_ALIVE || request->opens_websocket || request->drops_upgrade))
+        return NULL;
+    request->is_last = options & CLOSES || request->is_http10;
     request->body = (Span){p + 2, end - p - 2};
     request->rest = (Rest){.is_chunked = is_chunked, .left_bytes = length < 0 ? 0 : (size_t)length};
     if (!read_body(&request->rest, p + 2, end, NULL))

@@ -96,9 +96,10 @@ typedef struct {
     int is_repeatable;
     int drops_upgrade; /* The backend does not get its Upgrade field. */
     int opens_websocket;
-    int is_last; /* It is the last request on its connection. */
-    int is_head; /* Its response has no body. */
-    char *key;   /* Room for `lb_cookies`: `session_bytes_max`. */
+    int is_last;   /* It is the last request on its connection. */
+    int is_http10; /* Its client knows no chunks. nginx asks its backends so by default. */
+    int is_head;   /* Its response has no body. */
+    char *key;     /* Room for `lb_cookies`: `session_bytes_max`. */
 } Request;
 
 /* Writes the Cookie fields of `request`, and notes its `lb_cookies`; NULL: for Python. */

@@ -41,7 +41,7 @@ class Fact(IntEnum):
     QUERY = auto()
     """The query with its `?`."""
     PROTOCOL = auto()
-    """The first of two texts for HTTP/1.1, the second for HTTP/2."""
+    """One of three texts, for HTTP/1.0, HTTP/1.1 and HTTP/2."""
     FIELD = auto()
     """The value of the field with a lower-case name."""
     FIELDS_FROM = auto()

@@ -222,6 +222,14 @@ class Rig:
     def downstreams(self) -> list[ReactorStream]:
         return self.plane.stream_listeners[0].clients.connections
 
+    def is_stalled(self) -> bool:
+        """Return whether an exchange of HTTP waits for a slow client or backend, in C or Python."""
+        if getattr(self.plane._reactor.fast_path, "stalled", 0):
+            return True
+        exchanges = [each.exchange for each in self.downstreams if hasattr(each, "exchange")]
+        upstreams = [each.upstream for each in exchanges if each.upstream is not None]
+        return any(each.backlog for each in (*self.downstreams, *upstreams))
+
     @property
     def in_use(self) -> dict[str, int]:
         """Everything that a connection may hold."""

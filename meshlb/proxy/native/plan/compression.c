@@ -8,9 +8,6 @@
 /* The fields of `ResponseCoding`. */
 enum { CODING_LINES, CODING_PACK, CODING_BEGIN };
 
-/* Room for the line that states the framing of a body, or for the name of the field ETag. */
-#define SHORT_LINE_ROOM 48
-
 /* Returns a new reference to the item of `codings` for a response; NULL with an exception. `names`
  * are those of the fields on which it depends. */
 static PyObject *
@@ -34,17 +31,6 @@ find_coding(FastPath *self, const Flight *flight, const Head *head, PyObject *co
     PyObject *coding = PyObject_GetItem(codings, key);
     Py_DECREF(key);
     return coding;
-}
-
-/* Replaces `part` of `head` by `text`, for which there is room. */
-static void
-replace_text(Head *head, Span part, Span text)
-{
-    char *at = head->begin + (part.at - head->begin);
-    size_t rest_bytes = head->end - at - part.size;
-    memmove(at + text.size, at + part.size, rest_bytes);
-    head->end = append(at, text.at, text.size) + rest_bytes;
-    assert(head->end <= head->limit);
 }
 
 /* Removes the fields with `names`, which describe the body as it came; keeps a weak ETag. */
@@ -94,21 +80,6 @@ use_compressed(FastPath *self, PyObject *packed, Span *body)
     return 1;
 }
 
-/* Replaces the last line that `describe_compressed` has written by a shorter one with a length. */
-static int
-state_length(Head *head, size_t length)
-{
-    char text[SHORT_LINE_ROOM];
-    Span chunked = {text, write_chunked_line(text) - text - 1};
-    for (Span lines = lines_of(head), line; next_part(&lines, '\n', &line);)
-        if (equals(line, chunked)) {
-            replace_text(head, (Span){line.at, line.size + 1},
-                         (Span){text, write_content_length(text, length) - text});
-            return 1;
-        }
-    return 0;
-}
-
 int
 begin_compression(FastPath *self, Flight *flight, Head *head, Span *body)
 {
@@ -119,14 +90,18 @@ begin_compression(FastPath *self, Flight *flight, Head *head, Span *body)
         PyObject *packed = PyObject_CallFunction(pack, "y#", body->at, (Py_ssize_t)body->size);
         if (use_compressed(self, packed, body) < 0)
             return -1;
-        return body->size <= (size_t)READ_BYTES && state_length(head, body->size);
+        char line[SHORT_LINE_ROOM];
+        return body->size <= (size_t)READ_BYTES &&
+               replace_chunked_line(head,
+                                    (Span){line, write_content_length(line, body->size) - line});
     }
     if (flight->backend.stream.id) /* Python may have to read any of its frames once more. */
         return 0;
     Py_XSETREF(flight->compressor,
                PyObject_CallFunctionObjArgs(PyTuple_GET_ITEM(head->coding, CODING_BEGIN),
                                             boolean(has_length(flight->response.rest)),
-                                            boolean(!flight->stream.id), NULL));
+                                            boolean(!flight->stream.id && !flight->facts.is_http10),
+                                            NULL));
     return flight->compressor == NULL ? -1 : 1;
 }
 

@@ -225,7 +225,7 @@ read_fact(Scratch *scratch, Facts *facts, const Ending *ending, Fact fact, PyObj
         *value = without_first(target, fact == FACT_QUERY ? before(target, '?').size : 0);
         return 1;
     case FACT_PROTOCOL:
-        *value = span_at(argument, facts->is_http2);
+        *value = span_at(argument, facts->is_http2 ? 2 : !facts->is_http10);
         return 1;
     case FACT_FIELD:
         *value = field_value(head, span_of(argument), room);

@@ -32,7 +32,7 @@ typedef struct {
     PyObject *client;        /* The `ClientFacts`; NULL: the peer is the client. */
     PyObject *user;          /* NULL: the route has no login. */
     PyObject *soap_elements; /* NULL: the request is not SOAP, or no rule asks. */
-    int is_peer_secure, is_http2;
+    int is_peer_secure, is_http10, is_http2;
     size_t body_bytes_max;   /* Python continues with a request whose body grows beyond it. */
     size_t request_id_bytes; /* 0: none has been drawn yet. */
     char request_id[REQUEST_ID_ROOM];

@@ -1,5 +1,6 @@
 #include "heads.h"
 
+#include "../http2/syntax.h"
 #include "../python_objects.h"
 #include "steps.h"
 #include "text_syntax.h"
@@ -41,6 +42,29 @@ remove_fields(Head *head, PyObject *names)
     head->end = to;
 }
 
+void
+replace_text(Head *head, Span part, Span text)
+{
+    char *at = head->begin + (part.at - head->begin);
+    size_t rest_bytes = head->end - at - part.size;
+    memmove(at + text.size, at + part.size, rest_bytes);
+    head->end = append(at, text.at, text.size) + rest_bytes;
+    assert(text.size <= part.size || head->end <= head->limit);
+}
+
+int
+replace_chunked_line(Head *head, Span text)
+{
+    char room[SHORT_LINE_ROOM];
+    Span chunked = {room, write_chunked_line(room) - room - 1};
+    for (Span lines = lines_of(head), line; next_part(&lines, '\n', &line);)
+        if (equals(line, chunked)) {
+            replace_text(head, (Span){line.at, line.size + 1}, text);
+            return 1;
+        }
+    return 0;
+}
+
 /* Replaces `part` of `head` by the filled-in `template`; -1 with an exception. */
 static int
 replace(Scratch *scratch, Facts *facts, Head *head, Span part, PyObject *template)
@@ -53,10 +77,7 @@ replace(Scratch *scratch, Facts *facts, Head *head, Span part, PyObject *templat
         head->is_for_python = 1;
         return Py_MIN(done, 0);
     }
-    char *at = head->begin + (part.at - head->begin);
-    size_t rest_bytes = head->end - at - part.size;
-    memmove(at + with.text.size, at + part.size, rest_bytes);
-    head->end = append(at, with.text.at, with.text.size) + rest_bytes;
+    replace_text(head, part, with.text);
     return 0;
 }
 

@@ -6,6 +6,9 @@
 #include "../span.h"
 #include "facts.h"
 
+/* Room for the line that states the framing of a body, or for the name of the field ETag. */
+#define SHORT_LINE_ROOM 48
+
 /* A head that is being changed. It lacks its last line. */
 typedef struct {
     char *begin, *end;
@@ -27,6 +30,12 @@ int has_field(Span lines, PyObject *names, int may_be_disguised);
 
 /* Removes the fields that have one of `names`. */
 void remove_fields(Head *head, PyObject *names);
+
+/* Replaces `part` of `head` by `text`, for which there is room. */
+void replace_text(Head *head, Span part, Span text);
+
+/* Replaces the line that announces chunks by `text`, which is no longer; 0 if there is none. */
+int replace_chunked_line(Head *head, Span text);
 
 /* Carries out a step that is the same for requests and responses; -1 with an exception. */
 int change_head(Scratch *scratch, Facts *facts, Head *head, PyObject *step);

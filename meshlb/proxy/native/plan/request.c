@@ -384,6 +384,7 @@ forward_request(FastPath *self, const Client *client, Outgoing *outgoing)
                    .body_bytes_max = SIZE_MAX,
                    .is_peer_secure = client->is_secure,
                    .is_http2 = speaks_http2(client->connection),
+                   .is_http10 = outgoing->request.is_http10,
                    .lb_cookies = outgoing->request.lb_cookies};
     Head head = {.begin = self->out,
                  .end = self->out + outgoing->unsent.size,

@@ -132,6 +132,8 @@ read_first_piece(FastPath *self, Flight *flight, size_t size, Piece *piece)
     Py_XDECREF(head.coding);
     if (done <= 0)
         return done < 0 || flight->claim != NULL ? 0 : count(&flight->facts, COUNT_RESPONSE);
+    if (flight->facts.is_http10)
+        replace_chunked_line(&head, TEXT(""));
     piece->head = (Span){self->out, end_head(head.end, flight->is_last) - self->out};
     piece->rest = response->rest;
     piece->before = (Rest){.is_chunked = response->rest.is_chunked,

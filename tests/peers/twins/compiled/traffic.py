@@ -427,7 +427,7 @@ def _depends_on_timing(request: Request, configuration: str) -> bool:
 def _incidents(usual: Request) -> list[list[Step]]:
     """Return ways in which the decision for a usual request becomes wrong."""
     others = [usual, usual, replace(usual, session="none")]
-    by_python = replace(usual, protocol="HTTP/1.0")
+    by_python = replace(usual, protocol="HTTP/1.0", other="Connection: keep-alive")
     return [
         [Order("draining"), *others, Order("up"), usual],
         [Order("maintenance"), *others, Order("up"), usual],
@@ -442,7 +442,7 @@ def _usual_facts(chance: Random, document: Document) -> Iterator[tuple[str, str]
     (listener,) = document["listener"]
     route = chance.choice(listener.get("routes", [{}]))
     pool = document["pool"].get(route.get("pool") or listener.get("pool"), {})
-    yield "protocol", chance.choice(("HTTP/1.1", "HTTP/2"))
+    yield "protocol", chance.choice(FACTS["protocol"])
     for fact in ("forwarded", "logged", "encoding", "session"):
         yield fact, chance.choice(FACTS[fact][:3])
     if chance.random() < WEBSOCKET_CHANCE:

@@ -178,7 +178,6 @@ async def test_a_download_that_nobody_reads_is_cut_with_a_reset(tmp_path, unhurr
         await client.broken()
 
 
-@pytest.mark.plain
 async def test_the_end_of_a_download_that_nobody_reads_is_cut_too(tmp_path, unhurried):
     async with scripted(tmp_path, listener=SHORT_IDLE) as rig:
         client = await rig.client(receive_bytes=4_096)
@@ -186,7 +185,7 @@ async def test_the_end_of_a_download_that_nobody_reads_is_cut_too(tmp_path, unhu
         backend = await rig.accept_request()
         await backend.say(head(b"HTTP/1.1 200 OK"))
         sent = 0
-        while not rig.downstreams[0].backlog:
+        while not rig.is_stalled():
             sent += await backend.stream.socket.send(b"x" * 10_000)
             await trio.testing.wait_all_tasks_blocked()
         await backend.close()

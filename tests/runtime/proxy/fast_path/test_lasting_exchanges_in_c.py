@@ -2,7 +2,6 @@
 
 import gzip
 import random
-import socket
 
 import pytest
 import trio
@@ -57,15 +56,8 @@ async def http2_client(rig: Rig, **options: int) -> Http2Client:
 
 async def say_until_blocked(rig: Rig, sender: Wire, message: bytes) -> None:
     """Begin to send `message`, and return once the node takes no more of it."""
-    sock, left = sender.stream.socket, memoryview(message)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 200_000)
-    while True:
-        with trio.move_on_after(0.05) as waited:
-            left = left[await sock.send(left) :]
-        assert left, "the node has read everything"
-        if waited.cancelled_caught:
-            break
-    rig.nursery.start_soon(sender.say_in_vain, bytes(left))
+    rig.nursery.start_soon(sender.say_in_vain, message)
+    await eventually(lambda: rig.plane._reactor.fast_path.stalled)
 
 
 # Time
@@ -281,4 +273,21 @@ async def test_a_body_in_pieces_is_compressed(rig, response, is_http2, is_taken_
     await backend.close()
     answer = await (client.answer(stream) if is_http2 else wire.message())
     assert gzip.decompress(answer.body) == BODY
+    assert by_python(rig) == is_taken_over
+
+
+@either_way
+@pytest.mark.parametrize("response", [ok(b"hello"), ok_chunked(b"hello"), head(OK) + b"hello"])
+async def test_a_client_of_http10_gets_no_chunks(rig, response, is_taken_over):
+    client = await rig.exchange(head(b"PROPFIND / HTTP/1.0", b"Host: shop"))
+    backend, cut = await rig.accept(), response.index(b"llo")
+    assert (await backend.message()).line == b"PROPFIND / HTTP/1.1"
+    await backend.say(response[:cut])
+    answer = await client.head()
+    assert (answer["connection"], answer.all("transfer-encoding")) == (b"close", [])
+    if is_taken_over:
+        take_over(rig)
+    await backend.say(response[cut:])
+    await backend.close()
+    assert await client.rest() == b"hello"
     assert by_python(rig) == is_taken_over

@@ -140,7 +140,7 @@ async def test_a_response_that_python_has_to_see_stays_in_c(
     [
         ({"sticky": BY_COOKIE}, get(b"/?EIO=4&sid=unknown"), ok(), "issued_id"),
         ({}, get(), ok_chunked(PAGE, trailers=(b"X-Sum: 1",)), "response"),
-        ({}, head(b"PROPFIND / HTTP/1.1", b"Host: shop"), ok(), "request"),
+        ({}, head(b"OPTIONS * HTTP/1.1", b"Host: shop"), ok(), "request"),
     ],
 )
 async def test_a_request_that_python_carries_is_counted_with_its_reason(

@@ -322,7 +322,7 @@ async def test_a_connection_is_not_kept_where_a_slow_client_has_hidden_since_whe
     await client.say(get())
     backend = await rig.accept_request()
     rig.nursery.start_soon(backend.say, ok(body, *stated))
-    await eventually(lambda: bool(rig.downstreams[0].backlog))
+    await eventually(rig.is_stalled)
     assert (await client.message()).body == body
     await rig.settled(clients=1, idle_upstreams=idle, descriptors=1 + idle)
 

@@ -180,7 +180,7 @@ async def test_drain_waits_for_a_client_that_is_still_reading(rig: Rig):
     await client.say(get())
     backend = await rig.accept_request()
     rig.nursery.start_soon(backend.say, ok(body))
-    await eventually(lambda: bool(rig.downstreams[0].backlog))
+    await eventually(rig.is_stalled)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(drained, rig)
         assert (await client.message()).body == body

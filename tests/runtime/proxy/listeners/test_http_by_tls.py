@@ -156,7 +156,7 @@ async def test_a_slow_client_gets_a_large_response_whole_and_within_bounds(tmp_p
         heard, worst = bytearray(), 0
         while len(heard) < len(body):
             heard += await client.some(50_000)
-            worst = max(worst, len(downstream.backlog or b""))
+            worst = max(worst, len(downstream.backlog or b""), rig.is_stalled())
         assert heard == body
         assert 0 < worst <= BACKLOG_MAX
 
