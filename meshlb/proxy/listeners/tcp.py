@@ -41,6 +41,7 @@ class TcpClient(ReactorStream):
         "_client",
         "_context",
         "_decision",
+        "_decisions",
         "_early",
         "_ended_by",
         "_ends",
@@ -85,7 +86,7 @@ class TcpClient(ReactorStream):
         self._admission = shown._replace(target=hello.name) if hello.name else shown
         self._asked_at = self.progress_at
         self._context = context
-        self._plan, self._waited_s = plan, 0.0
+        self._plan, self._decisions, self._waited_s = plan, context.cache.decisions, 0.0
         self._decision: Decision[Backend] | None = None
         """The decision in `_pool` that the task begins with."""
         self._scope: trio.CancelScope | None = None
@@ -133,6 +134,8 @@ class TcpClient(ReactorStream):
             return False
         if (plan := self._plan.plan_for(pool, decision)) is None:
             return False
+        if self._decisions is self._context.cache.decisions:  # Nothing has changed during a claim.
+            self._plan.remember(self._client, pool, decision, plan)
         header, early = pool.connector.header_for(plan.backend, self.fd, self._ends), self._early
         attempt = ConnectAttempt(header + early, bool(early), self._take_back)
         self._context.clients.forget(self)

@@ -139,12 +139,15 @@ class TcpPlan:
     ) -> None:
         self.context, self.retry, self.pinned_plans, self.choose = context, retry, {}, self._choose
         self._plans = lru_cache(PLANS_MAX)(TcpTunnelPlan)
+        self._is_sticky = False
 
     def begins_with(self, pool: Pool) -> bool:
         """Lead the clients that begin in the C code to `pool`; return False if none can."""
+        if pool.settings.tls is not None or pool.connector.announces:
+            return False
         self._pool = pool
         self._is_sticky = any(rule.by == KeySource.SOURCE_IP for rule in pool.settings.sticky)
-        return pool.settings.tls is None and not pool.connector.announces
+        return True
 
     def plan_for(self, pool: Pool, decision: Decision[Backend]) -> TcpTunnelPlan | None:
         """Return the plan that follows `decision`; None if something has to be awaited first."""
@@ -167,9 +170,15 @@ class TcpPlan:
         decision = decide(None, client, context.table_now)
         if decision is None or (plan := self.plan_for(pool, decision)) is None:
             return None
-        if decision.key is not None and context.remember(client, pool, decision, plan.backend):
-            cache(self.pinned_plans, plan.backend, plan, PLANS_MAX)
+        self.remember(client, pool, decision, plan)
         return plan, decision.key, decision
+
+    def remember(
+        self, client: bytes, pool: Pool, decision: Decision[Backend], plan: TcpTunnelPlan
+    ) -> None:
+        """Let the next connections of `client` follow `decision`, if they begin in the C code."""
+        if self._is_sticky and self.context.remember(client, pool, decision, plan.backend):
+            cache(self.pinned_plans, plan.backend, plan, PLANS_MAX)
 
     def abort(self) -> None:
         """Count a client that the C code has disconnected after an internal error."""
