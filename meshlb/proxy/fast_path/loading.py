@@ -14,8 +14,8 @@ without TLS. If no C compiler was available when meshlb was installed, everythin
 - An exchange that C cannot finish goes to `resume_exchange` of its connection, which brings all
   objects into the state that they would have reached in Python; see `begun_in_c`.
 
-The fast path also drives the TLS handshakes of clients, and copies the bytes of tunnels that the
-kernel does not relay.
+The fast path also accepts clients, drives their TLS handshakes, and carries tunnels and flows. Most
+of these have no Python objects; see `net.owned_clients`.
 
 There is only one definition of a valid request: the C code knows a part of the grammar of
 `core.protocols`, and forwards the same bytes for it. `tests/fuzz/fast_path.py` and

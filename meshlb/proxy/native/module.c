@@ -4,8 +4,8 @@
  * agreement: this code never refuses or repairs anything, though it may repeat a refusal. Whatever
  * it does not recognise in full goes to Python as it came, before a byte of it has been forwarded.
  *
- * The state of connections stays in the slots of their Python objects, which are read and written
- * in place.
+ * A client is a struct until Python needs objects for it. From then on its state is in their slots,
+ * which are read and written in place.
  *
  * Each header says what its file offers, and no files include each other in a circle. From the top:
  *
