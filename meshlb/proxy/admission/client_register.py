@@ -7,6 +7,7 @@ tunnel may outlive its listener. Must not know protocols or listening sockets.
 
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Protocol
 
 import trio
@@ -16,6 +17,7 @@ from meshlb.counters import ListenerCounters
 from meshlb.native import c_struct
 from meshlb.net.deadlines import Abortable
 from meshlb.net.owned_clients import OwnedClient, take_from_c
+from meshlb.net.ration import Stage
 from meshlb.net.reactor import ENDS_MAX, Reactor
 from meshlb.net.sockets.tcp import local_host
 from meshlb.net.stream import ReactorStream
@@ -145,7 +147,9 @@ class ListenerClients:
 
     async def wait_empty(self) -> None:
         """Return when no client is left, apart from tunnels."""
-        take_from_c(self.owned)
+        while self.owned:
+            take_from_c(list(islice(self.owned, ENDS_MAX)))
+            await trio.lowlevel.checkpoint()
         await self._emptied.wait()
 
     # Tunnels; see `TunnelHost`
@@ -215,9 +219,8 @@ class ListenerClients:
         it was carried out.
         """
         self.close_after_response()
-        take_from_c(self.owned)
         self.sum_up()
-        if ask_s > 0 and self._open:
+        if ask_s > 0 and len(self):
             self._dismisses_at = self._reactor.now + ask_s
             self._reactor.schedule(self, self._dismisses_at)
         else:
@@ -235,7 +238,11 @@ class ListenerClients:
 
     def _dismiss(self) -> None:
         self.allows_first_request = False
-        self._reactor.in_turns(list(self), lambda client: client.drain())
+        take_from_c(list(islice(self.owned, ENDS_MAX)))  # Thousands at once would stall the node.
+        if self.owned:
+            self._reactor.ration.enqueue(self._dismiss, Stage.BEGUN)
+        else:
+            self._reactor.in_turns(list(self._open), lambda client: client.drain())
 
     def cut(self) -> None:
         """End every connection or flow, whatever it is doing."""

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from meshlb.config.loader import load
 from meshlb.core.protocols.tls.names_and_tickets import EXTENSIONS_MAX, offers_ticket
 from meshlb.native import is_compiled
+from meshlb.net.reactor import ENDS_MAX
 from meshlb.proxy.admission.overload_queue import LEFT
 from meshlb.proxy.listeners.handshakes import TIMED_OUT
 from tests.native.building import hook
@@ -244,6 +245,16 @@ async def test_a_crowd_is_accepted_only_up_to_the_limit(tmp_path):
             rig.connect_now()
         await eventually(lambda: rig.tally.pauses)
         assert rig.tally.accepted == rig.tally.connections == 20
+
+
+async def test_a_drain_makes_the_objects_of_many_clients_in_turns(tmp_path):
+    async with scripted(tmp_path) as rig:
+        clients = [rig.connect_now() for _ in range(3 * ENDS_MAX)]
+        await eventually(lambda: len(structs(rig)) == len(clients))
+        rig.plane.stream_listeners[0].drain()
+        assert len(structs(rig)) == 2 * ENDS_MAX
+        for client in clients:
+            await client.ended()
 
 
 @given(
