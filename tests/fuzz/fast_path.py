@@ -20,6 +20,7 @@ from meshlb.core.protocols.http.response import ResponseParser, date_line
 from meshlb.core.protocols.http.websocket import agreed_protocols
 from meshlb.core.protocols.http2.hpack import encode
 from meshlb.core.protocols.http2.translation import field_list
+from meshlb.core.protocols.tls.names_and_tickets import offers_ticket
 from meshlb.model import KeySource
 from meshlb.proxy.decision_cache.decisions import packed_names
 from meshlb.proxy.fast_path.session_questions import UnparsedHead
@@ -29,6 +30,7 @@ from meshlb.proxy.route_parts.place import host_of
 from tests.native.building import hook
 
 fill = hook("fill")
+finds_ticket = hook("offers_ticket")
 read_request = hook("read_request")
 read_response = hook("read_response")
 read_switch = hook("read_switch")
@@ -114,6 +116,7 @@ ReadRequest = Callable[
 
 def check(given: bytes, read: ReadRequest = read_request) -> None:
     """Raises what must not happen."""
+    assert finds_ticket(given) in (None, offers_ticket(given))
     if given[:1] < b"\x80" or len(given) < 2:
         check_request(given[1:], read)
     else:
