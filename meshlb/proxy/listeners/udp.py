@@ -202,7 +202,8 @@ class UdpListener:
             self.stop_accepting()
         elif self._sock is not None:
             self._stop_reading()
-            self._sock, self._plan.fd = None, -1
+            self._sock = None
+            self._plan.forget_socket()
 
     def park(self) -> None:
         """Leave new datagrams in the kernel's queue, for another process or for `unpark`."""
@@ -369,7 +370,8 @@ class UdpListener:
         self._stop_reading()
         if self._sock is not None:
             self._sock.close()
-            self._sock, self._plan.fd = None, -1
+            self._sock = None
+            self._plan.forget_socket()
 
     def _stop_reading(self) -> None:
         if self._reading and self._sock is not None:

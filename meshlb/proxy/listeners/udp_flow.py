@@ -12,7 +12,8 @@ socket, or other flows. Its states:
     held      the backend may be restarting; the socket stays, and datagrams are buffered
               → open (it is back), deciding (it is not), closed
 
-In a compiled node, an open flow goes to the C code with its next datagram; see `udp_plan`.
+In a compiled node, an open flow goes to the C code after its claim or its next datagram; see
+`udp_plan`.
 """
 
 import errno
@@ -362,8 +363,15 @@ class UdpFlow:
 
     def claimed(self) -> None:
         """Continue with the backend on which the cluster has agreed."""
-        if not self.closed:
-            self._follow_decision()
+        if self.closed:
+            return
+        self._follow_decision()
+        listener, reactor, pool = self._listener, self._listener.reactor, self._current_pool
+        if self._backend is not None and reactor.fast_path is not None:
+            if pool is listener.pools.target:
+                listener.context.remember(self._client, pool, copy(self._decision), self._backend)
+            # If the claim was answered at once, its caller still uses this object.
+            reactor.call_after_batch(lambda: reactor.in_turns([self], UdpFlow.leave_to_c))
 
     def _follow_decision(self) -> None:
         decision, pool = self._decision, self._current_pool

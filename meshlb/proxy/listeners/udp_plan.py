@@ -7,7 +7,7 @@ a claim or another backend. Both kinds are in one table, in the order of their l
 
 import os
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
 from meshlb.bounded import cache
@@ -33,6 +33,10 @@ from meshlb.upstream.pool import Pool
 TURNS_PREPARED_S: Final = 1.0
 """How long a prepared choice may wait for its flow. It has no cookie that could age, and a change
 of the backends takes it back."""
+
+SPARE_SOCKET_S: Final = 2.0
+"""How long the socket of a flow that has timed out waits for a new flow. Each new flow uses or
+closes one, so flows and spare sockets together keep to `max_connections`."""
 
 FlowTable = OrderedDict[Any, UdpFlow | OwnedClient]
 """The flows of a listener; the one whose client has been silent for the longest time is first."""
@@ -102,6 +106,7 @@ class UdpPlan:
         flows: the listener's table, whose keys come from `pack_ends`; `move_to_end` is its method.
         admitted: the addresses that `from` and `not_from` have let in, with their keys for `rate`.
         turns: the next backends if the pool has no sticky rule; else None.
+        spares: the sockets that wait for a new flow; see `native/owned/udp_sockets.h`.
         plans: those of the backends that have had flows since `sum_up`.
         unread: the latest result of `dropped_by_kernel` that the C code has seen.
         up_bytes, down_bytes, unsent, evicted, pins_hit: what it has counted since `sum_up`.
@@ -121,6 +126,7 @@ class UdpPlan:
     admitted: dict[bytes, bytes]
     rate: Limit | None
     turns: BackendTurns | None
+    spares: Sequence[OwnedClient]
     plans: dict[Backend, FlowPlan]
     closed_ports: dict[Backend, dict[UdpFlow, None]]
     unread: int
@@ -150,6 +156,7 @@ class UdpPlan:
         "plans",
         "rate",
         "recheck_s",
+        "spares",
         "turns",
         "unread",
         "unsent",
@@ -161,6 +168,7 @@ class UdpPlan:
         self._listener, self.context, self.buffer = listener, listener.context, listener.buffer
         self.flows, self.move_to_end = flows, flows.move_to_end
         self.plans, self.closed_ports, self.turns = {}, listener.closed_ports, None
+        self.spares = listener.reactor.owned_clients()
         self.fd = self.unread = -1
         self.up_bytes = self.down_bytes = self.unsent = self.evicted = self.pins_hit = 0
 
@@ -202,6 +210,12 @@ class UdpPlan:
         self._listener.count_dropped("flow-evicted", self.evicted)
         self.up_bytes = self.down_bytes = self.unsent = self.evicted = self.pins_hit = 0
 
+    def forget_socket(self) -> None:
+        """Note that the listening socket is gone, so that no flow will need a spare socket."""
+        self.fd = -1
+        while self.spares:
+            self.spares[0].abort()
+
     def on_datagrams(self, event: int) -> None:
         """Read the listening socket. The C code knows this handler, and acts in its place."""
         self._listener.on_datagrams(event)
@@ -234,6 +248,8 @@ class UdpPlan:
                     context.remember(client, pool, decision, backend)
                 return plan, decision, decision.key is not None
             choice = pool, decision
+        if self.spares:
+            self.spares[0].abort()
         flow = self._make_flow(ends)
         try:
             flow.forward(self.buffer[:size], choice)

@@ -4,6 +4,7 @@
 #include "../plan/decisions.h"
 #include "../plan/rate_limits.h"
 #include "accepting.h"
+#include "udp_sockets.h"
 
 #include <linux/sock_diag.h>
 
@@ -60,10 +61,9 @@ end_flow_by(FastPath *self, Flow *flow, int has_timed_out)
     UdpPlan *udp = listener_of(flow->plan);
     disown(&flow->owned);
     flow->plan->flows--;
-    int failed = unwatch(self, flow->fd) < 0;
-    if (flow->fd >= 0)
-        close(flow->fd);
-    if (failed || leave_backend(self, flow->plan->backend, 0) < 0 ||
+    int result =
+        has_timed_out ? keep_socket(self, udp->spares, flow->fd) : drop_socket(self, flow->fd);
+    if (result < 0 || leave_backend(self, flow->plan->backend, 0) < 0 ||
         PyObject_DelItem(udp->flows, flow->ends) < 0)
         return -1;
     if (!udp->is_logged)
@@ -292,19 +292,6 @@ FastPath_own_flow(FastPath *self, PyObject *args)
     Py_RETURN_NONE;
 }
 
-/* Does as `open_udp`. If that fails, the flow stays without a socket, and Python will try again. */
-static int
-connect_flow(FastPath *self, Flow *flow)
-{
-    const struct sockaddr *address = (void *)PyBytes_AS_STRING(flow->plan->address);
-    int fd = socket(address->sa_family, SOCK_DGRAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
-    if (fd >= 0 && connect(fd, address, (socklen_t)PyBytes_GET_SIZE(flow->plan->address)) == 0)
-        return watch_owned(self, &flow->owned, flow->fd = fd, EPOLLIN);
-    if (fd >= 0)
-        close(fd);
-    return 0;
-}
-
 /* Ends the flow whose client has been silent for the longest time. */
 static int
 evict_flow(FastPath *self, UdpPlan *udp)
@@ -410,8 +397,9 @@ take_datagram(FastPath *self, UdpPlan *udp, PyObject *ends, Span datagram)
     if (flow == NULL)
         return PyErr_Occurred() ? -1 : 0;
     Py_INCREF(flow);
-    int result = found != NULL ? succeeded(PyObject_CallOneArg(udp->move_to_end, flow->ends))
-                               : connect_flow(self, flow);
+    int result = found != NULL
+                     ? succeeded(PyObject_CallOneArg(udp->move_to_end, flow->ends))
+                     : open_socket(self, udp->spares, flow->plan->address, &flow->owned, &flow->fd);
     if (result < 0 || forward_datagram(self, flow, datagram) < 0)
         result = report_failure((PyObject *)flow);
     Py_DECREF(flow);

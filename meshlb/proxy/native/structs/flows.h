@@ -19,6 +19,7 @@
     F(dict, admitted) \
     F(object, rate) \
     F(object, turns) \
+    F(object, spares) \
     F(dict, plans) \
     F(dict, closed_ports) \
     F(int, unread) \

@@ -10,9 +10,9 @@ from meshlb.model import POSITIONS, BackendState
 from meshlb.native import is_compiled
 from meshlb.net.reactor import ENDS_MAX
 from meshlb.outcomes import SILENT_S
-from meshlb.proxy.listeners.udp_plan import TURNS_PREPARED_S
+from meshlb.proxy.listeners.udp_plan import SPARE_SOCKET_S, TURNS_PREPARED_S
 from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
-from tests.descriptors import descriptors_left
+from tests.descriptors import descriptors_left, open_descriptors
 from tests.runtime.proxy.listeners.test_udp import BY_ADDRESS, Rig, running
 from tests.runtime.proxy.listeners.test_udp_flow import send_while_stopped, start_again
 from tests.runtime.proxy.rig import eventually
@@ -146,3 +146,24 @@ async def test_busy_flows_do_not_escape_an_order_that_takes_turns():
         for client in clients:
             rig.send_at_once(client, b"line")
         await eventually(lambda: rig.backend("s1").connections == 0)
+
+
+@pytest.mark.parametrize(("bind", "host"), [("127.0.0.1:0", "127.0.0.1"), ("[::1]:0", "::1")])
+async def test_a_spare_socket_gets_a_new_port_and_no_late_reply(unhurried, bind, host):
+    async with running(bind=bind, listener='timeouts.idle = "1s"', is_probed=False) as rig:
+        backend, sources = rig.backends["s1"], set()
+        clients = [rig.client(host) for _ in range(4)]
+        await leap(unhurried, 1)
+        before = open_descriptors()
+        for client in clients:
+            await rig.exchange(client, "s1")
+            sources.add(backend.peer)
+            while rig.flows:
+                unhurried.jump(0.2)
+                await trio.testing.wait_all_tasks_blocked()
+            await backend.answer(b"late")
+            await trio.testing.wait_all_tasks_blocked()
+            assert open_descriptors() == before + 1
+        assert len(sources) > 1
+        await leap(unhurried, SPARE_SOCKET_S)
+        assert open_descriptors() == before
