@@ -17,6 +17,7 @@ from collections import OrderedDict
 from collections.abc import Sequence
 
 from meshlb.config.schema import ListenerSettings
+from meshlb.model import Address
 from meshlb.net.descriptors import left_to_flows
 from meshlb.net.owned_clients import take_from_c
 from meshlb.net.reactor import READ, end_failed
@@ -185,7 +186,7 @@ class UdpListener:
         self._sock: socket.socket | None = sock
         self._unread = dropped_by_kernel(sock)
         self._plan.fd, self._plan.unread = sock.fileno(), self._unread
-        self.address = address_of(sock)
+        self.address: Address = address_of(sock)
         enlarge_queue(sock)
 
     def release_socket(self, *, close: bool) -> None:
