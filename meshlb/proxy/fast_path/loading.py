@@ -18,8 +18,8 @@ The fast path also accepts clients, drives their TLS handshakes, and carries tun
 of these have no Python objects; see `net.owned_clients`.
 
 There is only one definition of a valid request: the C code knows a part of the grammar of
-`core.protocols`, and forwards the same bytes for it. `tests/fuzz/fast_path.py` and
-`tests/fuzz/fast_http2.py` compare the two.
+`core.protocols`, and forwards the same bytes for it. The fuzzers `tests/fuzz/fast_*.py`
+compare the two.
 """
 
 from functools import cache
