@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import field, fields
-from functools import cache, partial
+from functools import partial
 from operator import add
 from typing import Any, Final, NamedTuple
 
@@ -348,13 +348,8 @@ def total(counters: Iterable[WorkerCounters]) -> WorkerCounters:
     return total_
 
 
-@cache
-def _names(kind: type) -> tuple[str, ...]:
-    return tuple(each.name for each in fields(kind))
-
-
 def _add(to: Counters, more: Counters) -> None:
-    for field_name in _names(type(to)):
+    for field_name in to.__dataclass_fields__:
         if not (theirs := getattr(more, field_name)):
             continue
         match ours := getattr(to, field_name):
@@ -375,7 +370,7 @@ def _add(to: Counters, more: Counters) -> None:
 
 def _pack(counters: Counters) -> dict[str, Any]:
     packed: dict[str, Any] = {}
-    for field_name in _names(type(counters)):
+    for field_name in counters.__dataclass_fields__:
         match value := getattr(counters, field_name):
             case int():
                 packed[field_name] = value

@@ -77,6 +77,8 @@ class Timeout:
         running[task].remove(self)
         if not running[task]:
             del running[task]
+            if not running:
+                self._clock.rest()
         return bool(self._scope.__exit__(kind, error, traceback))
 
 
@@ -93,6 +95,11 @@ class _Clock:
 
     def now(self) -> float:
         return min(trio.current_time(), self._step_ends_at) - self._lost_s
+
+    def rest(self) -> None:
+        """End the step now, because no time-out is left that the process should wake for."""
+        self._lost_s += max(0.0, trio.current_time() - self._step_ends_at)
+        self._step_ends_at = self._sleep.deadline = math.inf
 
     def plan_for(self, timeout: Timeout) -> None:
         self._plan_for(timeout, trio.current_time())

@@ -368,7 +368,8 @@ class Worker:
 
     async def _report_counters(self) -> None:
         """Report soon after the worker has done anything, and else every `REPORT_ANYWAY_S`."""
-        told, anyway_at = None, 0.0
+        told: object = None
+        anyway_at = 0.0
 
         def report() -> None:
             nonlocal told, anyway_at

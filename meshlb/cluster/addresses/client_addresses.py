@@ -9,12 +9,11 @@ Spec: protocol/spec/broadcast.md, "Topics".
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-import trio
-
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.addresses.dns_answers import NodeAddresses, NodeStanding, ObservedNode
 from meshlb.core.membership.members import Member
 from meshlb.model import MemberState, NodeName
+from meshlb.net import alarms
 from meshlb.net.sockets.tcp import is_ip
 from meshlb.wire.topics import Topic
 
@@ -66,11 +65,13 @@ class ClientAddresses:
 
     async def run(self) -> None:
         """Broadcast each change until cancelled."""
-        while True:
-            self.announce()
-            there = {member.name for member in self._mesh.members()}
-            self._known = {name: told for name, told in self._known.items() if name in there}
-            await trio.sleep(POLL_S)
+        await alarms.repeat(self._tick)
+
+    def _tick(self) -> float:
+        self.announce()
+        there = {member.name for member in self._mesh.members()}
+        self._known = {name: told for name, told in self._known.items() if name in there}
+        return POLL_S
 
     def places(self) -> Iterator[NodeAddresses]:
         """Yield the client addresses of this member, and those of the others in the view."""

@@ -24,6 +24,7 @@ from typing import Final, Literal
 
 import trio
 
+from meshlb.core.clock.ticks import TICK_S, next_tick
 from meshlb.errors import SealError, WireError
 from meshlb.model import Address, NodeName
 from meshlb.net import own_time
@@ -292,7 +293,9 @@ class SocketLink(Link):
         waits_until = (
             self._stuck_since + STALL_S if self._unwritten else self._said_at + KEEPALIVE_S
         )
-        return min(self._heard_at + SILENCE_S, waits_until)
+        due_at = min(self._heard_at + SILENCE_S, waits_until)
+        # The process is awake at the tick before, and mostly finds the time put off by then.
+        return next_tick(due_at - 2 * TICK_S) if due_at > now + 2 * TICK_S else due_at
 
     # Bytes -------------------------------------------------------------------------------
 

@@ -103,7 +103,7 @@ class LocalHealth:
 HELPERS_MAX: Final = 3
 """The most members that are asked to ping the target of a probe on behalf of this node."""
 
-CALM_INTERVALS: Final = 15
+CALM_INTERVALS: Final = 6
 """How many probe intervals have to pass without a late answer or news before the probes rest."""
 
 REST_INTERVALS: Final = 7

@@ -203,10 +203,11 @@ class Membership:
         if self._has_left:
             return []
         match event:
-            case DatagramReceived(sender, source, messages, boot_id):
-                self._receive_from(ReturnPath(sender, source), boot_id, messages, now)
-            case StreamReceived(sender, messages):
-                self._receive_from(ReturnPath(sender, None), None, messages, now)
+            case DatagramReceived():  # A pattern with fields takes several times as long.
+                path = ReturnPath(event.sender, event.source)
+                self._receive_from(path, event.boot_id, event.messages, now)
+            case StreamReceived():
+                self._receive_from(ReturnPath(event.sender, None), None, event.messages, now)
             case StreamOpened(peer):
                 self._outbox.streams[peer] = None
                 self._send_view(peer, wants_reply=False)
@@ -360,9 +361,9 @@ class Membership:
             match message:
                 case MemberUpdate():
                     self._report_received(message, path, now)
-                case Ping(seq, target) if target == self._name:
+                case Ping() if message.target == self._name:
                     introduction = () if known else (self.me.update(),)
-                    self._outbox.answer(path, Ack(seq), *introduction)
+                    self._outbox.answer(path, Ack(message.seq), *introduction)
                 case PingRequest() if known:
                     self._relay.requested(message, path, now)
                 case Ack(seq):

@@ -16,6 +16,7 @@ from meshlb.admin.view import AdminError
 from meshlb.config.schema.webhook import WebhookSettings
 from meshlb.core.webhook_outbox import Notice, Outbox, SenderState
 from meshlb.model import NodeName
+from meshlb.net import alarms
 from meshlb.node.findings.verdict import PASSING_KINDS, PASSING_S
 from meshlb.node.findings.webhook_messages import message_of, start_of
 from meshlb.node.monitoring.history_files import HistoryFile
@@ -98,13 +99,14 @@ class Webhook:
 
     async def wait_for_news(self) -> None:
         """Return once a start would be posted sooner if the findings were evaluated now."""
-        while self._settings is not None:
-            await trio.sleep(NEWS_EVERY_S)
-            if trio.current_time() >= self._outbox.observe_at or any(
-                each.id not in self._observed for each in self._node.verdict.current()
-            ):
-                return
-        await trio.sleep_forever()
+        if self._settings is None:
+            await trio.sleep_forever()
+        await alarms.until(self._has_news, NEWS_EVERY_S)
+
+    def _has_news(self) -> bool:
+        return trio.current_time() >= self._outbox.observe_at or any(
+            each.id not in self._observed for each in self._node.verdict.current()
+        )
 
     async def run(self) -> None:
         """Post what is due, until cancelled."""

@@ -25,6 +25,7 @@ from weakref import WeakSet
 import trio
 
 from meshlb.core.consensus.proposer import CHANGE_TIMEOUT_S
+from meshlb.net import alarms
 
 GAVE_UP_S: Final = 0.25
 """A client that disconnects this long after its last request had given up waiting for the reply.
@@ -184,9 +185,11 @@ class StallDetector:
 
     async def run(self) -> None:
         """Call `beat` regularly, until cancelled."""
-        while True:
-            self.beat()
-            await trio.sleep(BEAT_S)
+        await alarms.repeat(self._tick)
+
+    def _tick(self) -> float:
+        self.beat()
+        return BEAT_S
 
     def beat(self) -> None:
         """Check for a standstill; to be called before reading any request that may have waited."""

@@ -402,3 +402,16 @@ async def test_events_beyond_a_full_batch_are_handled_next_and_before_time_outs(
         while not at_time_out:
             await trio.lowlevel.checkpoint()
     assert (max(handled.values()), at_time_out) == (BATCH_EVENTS_MAX, [BATCH_EVENTS_MAX + 1])
+
+
+@pytest.mark.parametrize("speed_up", [lambda _: None, speed_up])
+async def test_periodic_work_can_sleep_until_the_next_event(reactor: Reactor, speed_up):
+    speed_up(reactor)
+    party, called = Party(reactor), trio.Event()
+    reactor.on_next_event = called.set
+    await trio.sleep(0.02)
+    assert not called.is_set()
+    party.partner.send(b"x")
+    await called.wait()
+    assert (party.events, reactor.on_next_event) == (1, None)
+    party.close()

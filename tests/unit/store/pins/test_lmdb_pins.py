@@ -3,6 +3,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -397,3 +398,36 @@ def test_a_pin_is_read_from_disk_again_after_many_other_writes(store: LmdbPins) 
         store.put(other, pin)
     assert store.get(a_key(1)) == first
     assert store.get(a_key(1)) is not first
+
+
+@pytest.mark.parametrize("is_swept_since", [False, True])
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"expires_at": NOW + 5},
+        {"rank": Rank.PROVISIONAL},
+        {"backend": "", "expires_at": NOW + TOMBSTONE_FADES_S + 5},
+        {"expires_at": NOW - GRACE_S_MAX + 5},
+    ],
+    ids=["expiring", "provisional", "fading", "retired"],
+)
+def test_the_sweep_rests_until_a_record_is_due(store, change, is_swept_since) -> None:
+    lasting = replace(a_pin(), expires_at=NOW + 3_600, rank=Rank.QUORATE)
+    store.put(a_key(1), lasting)
+    store.sweep(NOW)
+    assert not store.needs_sweep(NOW + sweep.REST_S_MAX - 1)
+    assert store.needs_sweep(NOW + sweep.REST_S_MAX)
+    store.put(a_key(2), replace(lasting, **change))
+    store.commit()
+    for _ in range(2 * is_swept_since):
+        store.sweep(NOW)
+    assert store.needs_sweep(NOW + 5)
+
+
+def test_only_a_store_that_was_written_needs_a_flush(store: LmdbPins) -> None:
+    store.environment.sync()
+    store.sweep(NOW)
+    assert not store.environment.needs_sync
+    store.put(a_key(1), a_pin())
+    store.commit()
+    assert store.environment.needs_sync
