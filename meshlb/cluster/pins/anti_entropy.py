@@ -314,6 +314,7 @@ class RepairSchedule:
         del news[POSITIONS_PER_MESSAGE_MAX:]
         told.update((position.origin, position) for position in news)
         total = None if self._replication.is_receiving else self._buckets.total
+        self._replication.acknowledge(peer)
         self._streams.send(peer, Digest(*log_end, total, tuple(news)))
 
     def _receive_digest(self, peer: NodeName, digest: Digest, now: float) -> None:

@@ -14,7 +14,8 @@ A copy of a peer's table arrives in three steps, each of them bounded:
 Two things are delayed a little, so that fewer frames are sent:
 
 * `Acks`: acknowledgements are cumulative, and only a member that leaves asks for them. They
-  would otherwise be a third of the frames that a single new pin takes.
+  would otherwise be a third of the frames that a single new pin takes. Other members get them with
+  the next digest, so that a quiet member does not have to ask.
 * `Coalescing`: above `PEERS_AT_ONCE_MAX` peers, the log is sent at most every `GATHER_S`, in one
   frame to each peer. After a quiet moment it is sent at once, and so is everything that a message
   to one peer must not overtake.
@@ -158,7 +159,9 @@ class Replication:
         """Note that the pins of `delta` were merged; entries missing before them are a gap."""
         self._counters.deltas_received += 1
         if delta.wants_ack:
-            self._acks.owe(peer)
+            self._acks.owe(peer, is_urgent=delta.after_seq == delta.upto_seq)
+        else:
+            self._acks.unasked.add(peer)
         if not self._positions.advance(peer, delta):
             self.gaps.add(peer)
             if self._pull is not None:  # The pull may already have passed the missing keys.
@@ -406,6 +409,12 @@ class Replication:
             self._streams.send(peer, self._positions.position(peer))
         self.newly_placed = []
 
+    def acknowledge(self, peer: NodeName) -> None:
+        """Acknowledge the deltas of `peer` that did not ask for it, as a frame is sent anyway."""
+        if peer in self._acks.unasked:
+            self._acks.unasked.remove(peer)
+            self._streams.send(peer, self._positions.position(peer))
+
     def _send_log(self, peers: Iterable[NodeName], table_now: float) -> None:
         for peer in peers:
             while (delta := self._log.next_delta(peer, table_now)) is not None:
@@ -426,15 +435,20 @@ class Acks:
     def __init__(self) -> None:
         self.owed: dict[NodeName, None] = {}
         """The peers that wait for an acknowledgement."""
+        self.unasked: set[NodeName] = set()
+        """The peers that get an acknowledgement with their next digest."""
         self.due_at = math.inf
 
-    def owe(self, peer: NodeName) -> None:
-        """Note that log entries of `peer` were merged."""
+    def owe(self, peer: NodeName, *, is_urgent: bool = False) -> None:
+        """Note that log entries of `peer` were merged; `is_urgent`: acknowledge in this round."""
         self.owed[peer] = None
+        if is_urgent:
+            self.due_at = -math.inf
 
     def drop(self, peer: NodeName) -> None:
         """Forget `peer`, as its stream has closed."""
         self.owed.pop(peer, None)
+        self.unasked.discard(peer)
         if not self.owed:
             self.due_at = math.inf
 

@@ -108,6 +108,13 @@ async def test_a_member_that_leaves_is_gone_at_once(nodes: list[Node]) -> None:
     assert again.backend == pin.backend
 
 
+async def test_a_quiet_member_would_wait_for_no_peer_when_it_leaves(nodes: list[Node]) -> None:
+    """Clients wait meanwhile in an upgrade, and a peer may hang by then."""
+    await nodes[0].mesh.table.claim(proposal(key_of(1), "s1"))
+    await until(lambda: all(len(node.store) == 1 for node in nodes))
+    await until(lambda: not any(node.mesh.pins.has_unacknowledged() for node in nodes))
+
+
 async def test_a_joining_member_has_the_whole_table_before_it_is_in_sync(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

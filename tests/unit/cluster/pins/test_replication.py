@@ -181,6 +181,13 @@ def test_a_delta_that_wants_no_acknowledgement_sets_no_timer(rig: Rig) -> None:
     assert rig.replication.position(A) == DeltaAck(THEIRS, 5)
 
 
+def test_an_empty_delta_is_acknowledged_at_once(rig: Rig) -> None:
+    rig.replication.merged(A, Delta(THEIRS, 0, 5, (), wants_ack=False))
+    rig.replication.merged(A, Delta(THEIRS, 5, 5, ()))
+    rig.flush(A)
+    assert (rig.said(A), rig.replication.next_deadline()) == ([DeltaAck(THEIRS, 5)], math.inf)
+
+
 def test_a_new_stream_goes_on_where_the_peer_is(rig: Rig) -> None:
     for number in range(3):
         rig.replication.append(key(number), pin())
