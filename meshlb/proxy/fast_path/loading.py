@@ -10,7 +10,7 @@ without TLS. If no C compiler was available when meshlb was installed, everythin
   without a key.
 - Python carries a request whose session moves, or that waits for a file or a login, and one that
   this node answers itself. It also gets what C does not read: a head that arrives in pieces,
-  `Expect`, upgrades to other protocols than WebSocket, rare methods, and chunks with extensions.
+  `Expect`, upgrades to other protocols than WebSocket, and chunks with extensions.
 - An exchange that C cannot finish goes to `resume_exchange` of its connection, which brings all
   objects into the state that they would have reached in Python; see `begun_in_c`.
 

@@ -176,7 +176,9 @@ take_http2_event(FastPath *self, int fd, uint32_t mask, PyObject *connection)
         return -1;
     if (!(mask & EPOLLIN) || GET(stream, closed, connection) != Py_False)
         return 1;
-    return receive_frames(self, fd, connection);
+    int done = receive_frames(self, fd, connection);
+    /* `on_event` would flush again, which the stalled streams would not learn of. */
+    return done ? done : call(self, connection, "_read", NULL) < 0 ? -1 : 1;
 }
 
 /* Handles an event in place of `handler`. For the result, see `exchange.h`. */
