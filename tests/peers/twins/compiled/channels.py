@@ -201,7 +201,13 @@ class Http2Connection:
             self.writer.write(unsent)
 
     def open(self) -> "Http2Channel":
-        return Http2Channel(self, self.h2.get_next_available_stream_id())
+        number = self.h2.get_next_available_stream_id()
+        if number % 3 == 0:  # Some requests follow control frames in the same read.
+            with suppress(ProtocolError):
+                self.h2.ping(bytes(8))
+                self.h2.prioritize(number, weight=9)
+                self.h2.update_settings({SettingCodes.ENABLE_PUSH: 0})
+        return Http2Channel(self, number)
 
     async def run(self, received: bytes = b"") -> None:
         failure = "disconnected"

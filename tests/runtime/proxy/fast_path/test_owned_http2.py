@@ -174,3 +174,15 @@ async def test_python_rejects_invalid_settings(visit: Visit):
     await visit.wire.say(b"\0\0\6\4\0\0\0\0\0" + b"\0\4\x80\0\0\0")
     await visit.client.until(lambda: visit.client.goodbye == ErrorCodes.FLOW_CONTROL_ERROR)
     assert visit.rig.tally.malformed == 1
+
+
+async def test_only_a_frame_that_stays_incomplete_times_out(tmp_path, unhurried):
+    async with visiting(tmp_path, 'timeouts.head = "5s"') as visit:
+        await visit.exchange()
+        await visit.wire.say(PRIORITY_UPDATE[:5])
+        await trio.sleep(1)
+        await visit.wire.say(PRIORITY_UPDATE[5:])
+        await trio.sleep(10)
+        await visit.exchange()
+        await visit.wire.say(PRIORITY_UPDATE[:5])
+        await visit.client.until(lambda: visit.client.goodbye == ErrorCodes.NO_ERROR)
