@@ -68,6 +68,9 @@ DIGEST_EVERY_S: Final = 1.0
 DIGEST_PEERS_MAX: Final = 3
 """The number of peers that get a digest at a time; the others get theirs in the next round."""
 
+EQUAL_DIGESTS_MAX: Final = 3
+"""After this many equal digests, a peer with an equal table gets only one in so many."""
+
 COMPARE_EVERY_S: Final = 30.0
 """How often this node compares its table with the peer whose last comparison is the oldest."""
 
@@ -136,6 +139,8 @@ class RepairSchedule:
         self._server = ComparisonServer(table, self._server_done)
         self._peers: dict[NodeName, dict[NodeName, Position]] = {}
         """The linked peers in the order of their next digests, with the positions last sent."""
+        self._repeated: dict[NodeName, tuple[object, int]] = {}
+        """The contents of the latest digest for each peer, and how often they have come again."""
         self._claimed: dict[NodeName, tuple[BootId, int]] = {}
         """The end of each peer's log, by its latest digest."""
         self._missed_from: set[NodeName] = set()
@@ -174,6 +179,7 @@ class RepairSchedule:
     def closed(self, peer: NodeName) -> None:
         """Forget `peer`, as its stream has closed."""
         self._peers.pop(peer, None)
+        self._repeated.pop(peer, None)
         self._claimed.pop(peer, None)
         self._missed_from.discard(peer)
         self._alike.discard(peer)
@@ -315,7 +321,12 @@ class RepairSchedule:
         told.update((position.origin, position) for position in news)
         total = None if self._replication.is_receiving else self._buckets.total
         self._replication.acknowledge(peer)
-        self._streams.send(peer, Digest(*log_end, total, tuple(news)))
+        before, times = self._repeated.get(peer, (None, 0))
+        is_same = before == (log_end, total) and total is not None and not news
+        times = times + 1 if is_same and peer in self._alike and peer not in self._awaited else 0
+        self._repeated[peer] = (log_end, total), times
+        if times < EQUAL_DIGESTS_MAX or times % EQUAL_DIGESTS_MAX == 0:
+            self._streams.send(peer, Digest(*log_end, total, tuple(news)))
 
     def _receive_digest(self, peer: NodeName, digest: Digest, now: float) -> None:
         self._vector.update(peer, digest.positions)

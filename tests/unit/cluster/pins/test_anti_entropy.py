@@ -9,6 +9,7 @@ from meshlb.cluster.pins.anti_entropy import (
     COMPARE_STALL_S,
     DIGEST_EVERY_S,
     DIGEST_PEERS_MAX,
+    EQUAL_DIGESTS_MAX,
     HASTE_EVERY_S,
     HASTE_S_MAX,
     RECEIVING_S_MAX,
@@ -61,6 +62,18 @@ def test_digests_go_to_a_few_peers_each_second_and_to_all_in_turn() -> None:
     assert all(
         len(member.turns.repair.sync()) == len(names) - 1 for member in world.members.values()
     )
+
+
+def test_equal_digests_become_rare_and_a_new_one_is_not_held_back() -> None:
+    world = World("a", "b")
+    world.run(10.5)
+    world.carried.clear()
+    world.run(4 * EQUAL_DIGESTS_MAX * DIGEST_EVERY_S)
+    assert len(world.sent(Digest)) == 2 * 4
+    world["a"].create_unclaimed(1)
+    world.carried.clear()
+    world.run(2 * DIGEST_EVERY_S)
+    assert len(world.sent(Digest)) == 2 * 2
 
 
 def test_a_lost_delta_is_noticed_by_the_next_digest_and_mended() -> None:
