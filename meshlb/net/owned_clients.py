@@ -10,7 +10,7 @@ from meshlb.net.deadlines import Abortable
 
 
 class OwnedClient(Abortable, Protocol):
-    """A connection, flow or tunnel without objects. Its methods do nothing once it is over."""
+    """A connection, flow or tunnel without objects. Its methods do nothing after its end."""
 
     @property
     def began_at(self) -> float:

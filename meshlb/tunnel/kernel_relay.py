@@ -404,8 +404,11 @@ class RelayedEnd(TunnelEnd):
 PAIRS_MAX: Final = 65_536
 """The most tunnels that one process can have in the sockmap; others stay in user space."""
 
-MESSAGES_MIN: Final = 4
-"""The number of messages in a row from one end after which the tunnel enters the sockmap."""
+MESSAGES_MIN: Final = 8
+"""The number of messages in a row from one end after which the tunnel enters the sockmap.
+
+Entering and leaving it costs about as much as the C code takes for this many round trips.
+"""
 
 DELIVERY_PAUSE_S: Final = 0.0005
 DELIVERY_PAUSE_S_MAX: Final = 0.05

@@ -196,8 +196,6 @@ class Tunnels:
         key = decision.key if rule is not None else None
         kept = self._admissions(admission)
         fast_path = self._reactor.fast_path
-        if (relay := self.relays.own) is not None and not relay.messages_min:
-            needs_object |= downstream.is_plain and upstream.is_plain
         if fast_path and not needs_object and downstream.suits_c and upstream.suits_c:
             plan = self.plan_of(terms, backend, tally is not None)
             ends = downstream.leave_to_c(), upstream.leave_to_c()

@@ -72,21 +72,29 @@ async def test_a_process_without_clients_tries_the_relay_and_makes_none():
     reactor.close()
 
 
+async def relayed(rig):
+    """Return both sides of a tunnel that has left the C code, which takes one message."""
+    client, backend = await tunnel(rig)
+    await client.say(b"first")
+    await backend.hear(b"first")
+    return client, backend
+
+
 async def test_tunnels_beyond_the_limit_stay_in_user_space_and_places_are_used_again(tmp_path):
     need_kernel_relay()
     async with scripted(tmp_path, relay="required", listener="max_connections = 2") as rig:
         relay = rig.plane.tunnels.relays.own
         assert relay is not None
         relay.program.pairs_max = 1
-        first, _ = await tunnel(rig)
+        first, _ = await relayed(rig)
         assert relay.tunnels == 1
-        second, backend = await tunnel(rig)
+        second, backend = await relayed(rig)
         assert (relay.tunnels, len(rig.plane.tunnels)) == (1, 2)
         await second.say(b"by user space")
         await backend.hear(b"by user space")
         first.reset()
         await eventually(lambda: relay.tunnels == 0)
-        _, backend = await tunnel(rig)
+        _, backend = await relayed(rig)
         assert relay.tunnels == 1
         await backend.say(b"by the kernel")
 

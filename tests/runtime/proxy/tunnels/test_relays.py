@@ -14,7 +14,8 @@ from meshlb.tunnel.relays import KernelRelays, RelayState
 from meshlb.tunnel.tunnel import SockmapSlot
 from tests.fakes.privileges import need_kernel_relay
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.upgrade.test_handover import heir_of, move, tunnel
+from tests.runtime.proxy.tunnels.test_kernel_relay import relayed
+from tests.runtime.proxy.upgrade.test_handover import heir_of, move
 
 
 async def test_a_tunnel_that_has_moved_is_the_kernels_again_and_can_move_once_more(tmp_path):
@@ -32,7 +33,7 @@ async def test_a_tunnel_that_has_moved_is_the_kernels_again_and_can_move_once_mo
             await client.hear(b"fro %d" % number)
 
     async with scripted(tmp_path, relay="required") as rig:
-        client, backend = await tunnel(rig)
+        client, backend = await relayed(rig)
         await talk()
         async with heir_of(rig, tmp_path) as heir:
             await eventually(lambda: move(rig, heir) == 1)
@@ -58,7 +59,7 @@ async def test_a_tunnel_that_has_moved_is_the_kernels_again_and_can_move_once_mo
 async def test_a_moved_tunnel_stays_in_user_space_where_the_relay_cannot_go_on(tmp_path, why):
     need_kernel_relay()
     async with scripted(tmp_path, relay="required") as rig:
-        client, backend = await tunnel(rig)
+        client, backend = await relayed(rig)
         heirs = 2 if why == "it is shared" else 1
         relay = "off" if why == "it is switched off" else "required"
         off = ('kernel_relay = "required"', f'kernel_relay = "{relay}"')
@@ -80,7 +81,7 @@ async def test_a_tunnel_on_its_way_is_not_read_for_an_end_that_the_kernel_stated
 ):
     need_kernel_relay()
     async with scripted(tmp_path, relay="required") as rig:
-        client, backend = await tunnel(rig)
+        client, backend = await relayed(rig)
         (one,) = rig.plane.tunnels
         assert isinstance(one.downstream, RelayedEnd)
         relay = rig.plane.tunnels.relays.own
