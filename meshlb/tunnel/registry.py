@@ -79,6 +79,7 @@ class Tunnels:
         relays: the kernel relays, which carry the bytes of tunnels where possible.
         owned: the tunnels that the C code owns.
         terms_of, plan_of: return `_terms_of` and a `TunnelPlan`, which equal arguments share.
+        shared: returns an admission, or an equal one of another tunnel, which saves memory.
         carriers: for each tunnel in an HTTP/2 stream, a call that ends its client's connection.
     """
 
@@ -101,7 +102,7 @@ class Tunnels:
         self._table_now = table_now
         self.terms_of = lru_cache(TERMS_MAX)(_terms_of)
         self.plan_of = lru_cache(TERMS_MAX)(partial(TunnelPlan, self.owned))
-        self._admissions = lru_cache(TERMS_MAX)(_itself)
+        self.shared = lru_cache(TERMS_MAX)(_itself)
         self._open: dict[Tunnel, int | None] = {}  # With the evidence, until it is judged.
         self._by_backend: Counter[Backend] = Counter()
         self._emptied = trio.Event()
@@ -194,7 +195,7 @@ class Tunnels:
         ttl_s = None if rule is None else rule.ttl_s
         terms = self.terms_of(backend.whole, ttl_s, idle_s, is_websocket, host, place)
         key = decision.key if rule is not None else None
-        kept = self._admissions(admission)
+        kept = self.shared(admission)
         fast_path = self._reactor.fast_path
         if fast_path and not needs_object and downstream.suits_c and upstream.suits_c:
             plan = self.plan_of(terms, backend, tally is not None)
@@ -219,7 +220,7 @@ class Tunnels:
     ) -> Tunnel:
         """Continue a tunnel that another process has sent, after its relay has been adopted."""
         terms.backend.enter()
-        ends, kept = self.relays.resumed(downstream, upstream), self._admissions(admission)
+        ends, kept = self.relays.resumed(downstream, upstream), self.shared(admission)
         tunnel = self._join(terms, key, *ends, kept)
         tunnel.tally = tally
         tunnel.resume()
@@ -237,7 +238,7 @@ class Tunnels:
     ) -> Tunnel:
         """Enter a tunnel of the C code, without opening it; `seen` is None once it is judged."""
         ends = self.relays.resumed(*states)
-        tunnel = self._join(terms, key, *ends, self._admissions(admission), renew_at)
+        tunnel = self._join(terms, key, *ends, self.shared(admission), renew_at)
         self._open[tunnel] = seen
         terms.host.tunnel_began()
         return tunnel

@@ -66,7 +66,7 @@ class WebSocketPlan(TunnelPlan):
     With a login or an access log, it is the admission from `describe_now`.
     """
 
-    __slots__ = ("_context", "_is_announced", "_pool_name")
+    __slots__ = ("_context", "_is_announced", "_pool_name", "shared")
 
     def __init__(
         self, context: ListenerContext, route: Route, backend: Backend, ttl_s: float | None
@@ -77,6 +77,7 @@ class WebSocketPlan(TunnelPlan):
         terms = tunnels.terms_of(backend.whole, ttl_s, idle_s, True, context.clients, place)
         super().__init__(tunnels.owned, terms, backend, context.recorder.access_log is not None)
         self._context, self._pool_name = context, pool.name
+        self.shared = tunnels.shared
         self._is_announced = context.settings.proxy_protocol
         if backend.place is not None and not pool.settings.tls and pool.settings.protocol != "h2":
             self.address = packed_place(backend.place)
@@ -84,11 +85,11 @@ class WebSocketPlan(TunnelPlan):
 
     def describe_now(
         self, opened: OpenedWebSocket, channel: SocketChannel | None, client: bytes, secure: bool
-    ) -> tuple[Admission, TunnelTally | None]:
+    ) -> tuple[Hashable, TunnelTally | None]:
         """Return the origin and the tally, which later settings could not tell."""
         admission, line = opened.describe(self._context, channel, client, secure)
         write = self._context.recorder.connections.write
-        return admission, None if line is None else TunnelTally(line, write)
+        return self.shared(admission), None if line is None else TunnelTally(line, write)
 
     def describe(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:
         """Make the admission from the tunnel's origin."""

@@ -51,9 +51,13 @@ origin_and_tally(FastPath *self, const Flight *flight, size_t early_bytes)
 {
     const HttpClient *client = (HttpClient *)flight->connection;
     PyObject *channel = or_none(client->channel), *secure = boolean(client->is_secure);
-    if (!flight->bare.plan->is_logged && flight->facts.user == NULL)
-        return Py_BuildValue("(OOOy#)O", channel, client->address, secure, flight->head,
-                             (Py_ssize_t)flight->head_bytes, Py_None);
+    if (!flight->bare.plan->is_logged && flight->facts.user == NULL) {
+        PyObject *origin = Py_BuildValue("OOOy#", channel, client->address, secure, flight->head,
+                                         (Py_ssize_t)flight->head_bytes);
+        if (client->channel == NULL)
+            origin = PyObject_CallMethod((PyObject *)flight->bare.plan, "shared", "(N)", origin);
+        return Py_BuildValue("NO", origin, Py_None);
+    }
     if (sync_reactor(self) < 0)
         return NULL;
     return PyObject_CallMethod((PyObject *)flight->bare.plan, "describe_now", "NOOO",
