@@ -41,7 +41,7 @@ from meshlb.proxy.route_parts.place import host_of
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.proxy.traces.tracers import Tracers
 from meshlb.tunnel.backend_closing import leads_to
-from meshlb.tunnel.opening import CLIENT_SENT
+from meshlb.tunnel.opening import BACKEND_SENT, CLIENT_SENT
 from meshlb.tunnel.registry import RENEWALS_PER_TTL, Tunnels
 from meshlb.tunnel.tally import TunnelTally
 from meshlb.tunnel.tunnel import TunnelState, TunnelTerms
@@ -233,6 +233,7 @@ class ListenerContext:
         pool: Pool | None,
         route: str = "",
         has_sent: bool = False,
+        has_answered: bool = False,
         is_websocket: bool = False,
         carrier: Callable[[], None] | None = None,
         line: ConnectionLine | None = None,
@@ -244,6 +245,7 @@ class ListenerContext:
             asked_at: when the client asked for the tunnel.
             pool, route: where its outcome is counted.
             has_sent: the backend has already got bytes of the client.
+            has_answered: the client has already got bytes of the backend, with the 101.
             carrier: see `Tunnels.carriers`.
             line: the tunnel's line in the access log so far; None: there is no log.
         """
@@ -258,7 +260,7 @@ class ListenerContext:
             idle_s=self.settings.timeouts.tunnel_idle_s,
             is_websocket=is_websocket,
             host=self.clients,
-            seen=CLIENT_SENT * has_sent,
+            seen=CLIENT_SENT * has_sent | BACKEND_SENT * has_answered,
             place="" if is_forward and not is_websocket else place_of(pool, backend, route),
             admission=admission,
             tally=None if line is None else TunnelTally(line, self.recorder.connections.write),

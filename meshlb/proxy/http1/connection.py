@@ -270,6 +270,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             asked_at=opened.asked_at,
             pool=opened.route.pool,
             route=opened.route.name,
+            has_answered=opened.early_bytes > 0,
             is_websocket=True,
             line=line,
         )
@@ -682,6 +683,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             asked_at=self.exchange.state.asked_at,
             pool=self.exchange.state.route.pool,
             route=self.exchange.state.route.name,
+            has_answered=self.exchange.state.sent_bytes > 0,
             is_websocket=is_websocket,
             line=self.exchange.state.tunnel_line(upstream.backend, is_websocket=is_websocket),
         )

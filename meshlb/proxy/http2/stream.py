@@ -498,6 +498,7 @@ class Http2Stream(RequestStream, ClientConnection):
             asked_at=state.asked_at,
             pool=state.route.pool,
             route=state.route.name,
+            has_answered=state.sent_bytes > 0,
             is_websocket=is_websocket,
             carrier=self._connection.send_away,
             line=state.tunnel_line(upstream.backend, is_websocket=is_websocket),

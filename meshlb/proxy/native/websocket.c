@@ -83,6 +83,7 @@ begin_bare_tunnel(FastPath *self, Flight *flight, size_t early_bytes)
         return -1;
     relay->ends[CLIENT_END] = (RelayEnd){.channel = Py_XNewRef(client->channel), .fd = client->fd};
     relay->ends[BACKEND_END].fd = flight->bare.fd;
+    relay->seen = early_bytes ? BACKEND_SENT : 0;
     relay->lacks_keep_alive = 1;
     plan->connects++;
     end_flight(self, flight);

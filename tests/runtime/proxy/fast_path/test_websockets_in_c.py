@@ -139,3 +139,19 @@ async def test_a_client_that_leaves_before_the_101_frees_its_backend(tmp_path):
         backend.say_now(switching())
         await backend.gone()
         await eventually(lambda: rig.backend().connections == 0)
+
+
+@pytest.mark.parametrize("early", [b"", b"frame"])
+@pytest.mark.parametrize("opener", ["struct", "object", "python"])
+async def test_frames_that_come_with_the_101_count_as_an_answer(tmp_path, opener, early):
+    async with scripted(tmp_path) as rig:
+        await warmed_up(rig, get(), ok())
+        client, backend, _ = await asked(rig, *[BY_PYTHON] * (opener == "python"))
+        assert opener != "object" or rig.downstreams
+        await backend.say(switching() + early)
+        await client.head()
+        await backend.close()
+        assert await client.rest() == early
+        await client.close()
+        await eventually(lambda: not rig.plane.tunnels)
+        assert any("closed_unanswered" in each for each in rig.tally.outcomes) == (not early)
