@@ -61,7 +61,6 @@ FastPath_init(FastPath *self, PyObject *args, PyObject *kwargs)
     self->ready_tasks = Py_NewRef(ready_tasks);
     self->now = PyFloat_FromDouble(0.0);
     self->nothing = PyFloat_FromDouble(0.0);
-    self->forever = PyFloat_FromDouble(Py_HUGE_VAL);
     self->failed = Py_NewRef(Py_None);
     self->no_bytes = PyBytes_FromString("");
     self->writers = PyList_New(0);
@@ -127,7 +126,6 @@ FastPath_dealloc(FastPath *self)
     Py_CLEAR(self->no_bytes);
     Py_CLEAR(self->now);
     Py_CLEAR(self->nothing);
-    Py_CLEAR(self->forever);
     Py_TYPE(self)->tp_free((PyObject *)self);
 }
 

@@ -87,7 +87,7 @@ typedef struct {
     PyObject_HEAD
     int epoll_fd;
     PyObject *reactor, *clock, *handlers, *changed;
-    PyObject *now, *nothing, *forever, *no_bytes, *failed;
+    PyObject *now, *nothing, *no_bytes, *failed;
     PyObject *writers; /* The HTTP/2 connections to which frames have been added in this batch. */
     double now_s;
     PyObject *after_batch, *ready_tasks; /* The work that waits for `serve` to return. */
