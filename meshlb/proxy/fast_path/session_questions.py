@@ -115,7 +115,7 @@ def which_session(
         return KnownSession(proposed, pool.connector, decision, proposal.key, Count.PINS_CLAIMED)
     if decision.key is None or (backend := _address_of(pool, decision)) is None:
         return None
-    # Of several ids, one that has no pin yet may get one, and outrank the others.
+    # If there are several ids, one without a pin may get one later, and outrank the others.
     if key and not is_last and not (has_id and len(pool.chooser.sessions.ids_in(request)) > 1):
         session = context.remember(key, pool, decision, backend, with_id=has_id)
         if session is not None:

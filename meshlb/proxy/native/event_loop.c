@@ -133,8 +133,6 @@ FastPath_dealloc(FastPath *self)
 static int
 receive_response(FastPath *self, Flight *flight)
 {
-    if (flight->claim != NULL)
-        return pause_for_claim(self, flight) < 0 ? -1 : 1;
     if (flight->batch == self->batch) /* The bytes had arrived before the request was sent. */
         return resume_python(self, flight);
     PyObject *upstream = flight->upstream; /* The handler of the event keeps it alive. */
@@ -199,6 +197,9 @@ take_event(FastPath *self, int fd, uint32_t mask, PyObject *handler)
     Flight *flight = flight_at(self, fd);
     if (flight != NULL && !is_sent(flight) && fd == flight->upstream_fd)
         return take_writable(self, flight, mask);
+    /* Python must not read behind a held response either. An error is reported again. */
+    if (flight != NULL && flight->claim != NULL && fd == flight->upstream_fd && mask & EPOLLIN)
+        return pause_for_claim(self, flight) < 0 ? -1 : 1;
     if (flight != NULL && is_stalled(flight))
         return take_stalled_event(self, flight, fd, mask);
     if (flight != NULL) {
