@@ -215,7 +215,7 @@ class Acceptor:
             self._accept(ACCEPTS_BEHIND_MAX, is_behind=True)
         else:
             self._accept(self._accepts_max)
-            if turn is None and self._clients.opening_plan is not None and not self._is_late:
+            if turn is None and not self._is_late:
                 self._clients.accept_credit = min(self._gate.room, CREDIT_MAX)
 
     def take_accepted(self, fd: int, peer: bytes) -> None:

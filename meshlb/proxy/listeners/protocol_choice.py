@@ -95,8 +95,9 @@ class ProtocolChoice:
     def on_accepted(self, sock: socket.socket, peer: str) -> None:
         """Own `sock`, the connection of a new client from the IP address `peer`."""
         clients = self._context.clients
+        clients.accept_credit = 0
         if (plan := clients.opening_plan) is not None:
-            clients.accept_credit, fast_path = 0, self._reactor.fast_path
+            fast_path = self._reactor.fast_path
             if fast_path is not None and not (clients.draining or clients.parking):
                 self._reactor.unregister(fd := sock.fileno())  # It may have waited in a queue.
                 if fast_path.begin(plan, fd, peer.encode()):

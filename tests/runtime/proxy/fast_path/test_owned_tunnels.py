@@ -54,9 +54,14 @@ async def test_metrics_count_connections_without_making_their_objects(tmp_path, 
 
 async def test_the_c_code_accepts_no_more_clients_than_the_limit(tmp_path):
     async with tcp(tmp_path, listener="max_connections = 4") as rig:
-        first, *_ = [await connected(rig) for _ in range(4)]
-        await rig.exchange(b"late")
-        await eventually(lambda: rig.tally.pauses == 1)
+        first = await connected(rig)
+        for number in range(4):
+            client = rig.connect_now()
+            await trio.sleep(0.02)  # While a task is ready, Python accepts.
+            await client.say(b"late")
+            if number < 3:
+                await rig.accept()
+        await eventually(lambda: rig.tally.pauses or rig.tally.accepted > 4)
         assert rig.tally.accepted == 4
         await part(*first)
         await (await rig.accept()).hear(b"late")
