@@ -87,7 +87,7 @@ async def test_workers_outlive_the_process_that_they_were_forked_from() -> None:
 
 
 async def test_after_a_crash_workers_are_forked_from_another_process(monkeypatch) -> None:
-    monkeypatch.setattr(process_module, "TEMPLATE_CHECK_S", 0.0)
+    monkeypatch.setattr(process_module, "TEMPLATE_CHECK_S", 0.01)
     async with standing_by() as standby, trio.open_nursery() as nursery:
         await standby.load()
         before = standby._template
@@ -104,7 +104,7 @@ async def test_after_a_crash_workers_are_forked_from_another_process(monkeypatch
 
 
 async def test_a_spare_worker_is_started_in_advance(monkeypatch) -> None:
-    monkeypatch.setattr(process_module, "TEMPLATE_CHECK_S", 0.0)
+    monkeypatch.setattr(process_module, "TEMPLATE_CHECK_S", 0.01)
     async with standing_by() as standby, trio.open_nursery() as nursery:
         nursery.start_soon(standby.keep)
         taken = []
