@@ -122,6 +122,7 @@ UNMIRRORED = {
     "meshlb/proxy/exchange/interface.py": "only declares a protocol",
     "meshlb/proxy/filters/retry.py": "tests/runtime/proxy/exchange/test_retry_on.py",
     "meshlb/proxy/exchange/begun_in_c.py": "only declares what the fast path hands to Python",
+    "meshlb/proxy/exchange/claims_in_c.py": "tests/runtime/proxy/fast_path/test_sessions_in_c.py",
     "meshlb/upstream/upgrade.py": "tests/runtime/proxy/upstream/test_backend_handoff.py",
     "meshlb/workers/upgrade/pin_questions.py": "tests/unit/proxy/context",
     "meshlb/store/pins/bulk.py": "tests/peers: a joining node takes packed pins",
