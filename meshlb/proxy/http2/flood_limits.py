@@ -7,6 +7,8 @@ allowance for some pages, which refills with time and with each response, and a 
 up is disconnected. Frames without effect have an allowance as well.
 
 A request whose response has begun is not counted: cancelling is how a gRPC client ends a stream.
+A request that this node resets because of an invalid frame always counts, as a client could
+otherwise cancel by such frames (CVE-2025-8671).
 """
 
 from typing import Final

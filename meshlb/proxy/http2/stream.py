@@ -259,6 +259,7 @@ class Http2Stream(RequestStream, ClientConnection):
             try:
                 self._trailers = trailer_lines(fields)
             except MalformedMessageError:
+                self._connection.session.resets += 1
                 client_left(self.exchange)
                 self._reset(ErrorCode.PROTOCOL_ERROR)
 

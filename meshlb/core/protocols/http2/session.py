@@ -176,7 +176,8 @@ class Http2Session:
         completed: grows with each read that completes a frame, along with its header list if it
             was part of one.
         fields_bytes_max: the largest header list that the peer accepts; infinite without a limit.
-        resets: counts the requests that the peer has reset, minus those that were answered.
+        resets: counts the requests that the peer has reset, or has ended by violating the protocol,
+            minus those that were answered.
         has_sent_goaway: whether the peer has been told which of its requests is the last one.
         has_settings: whether the peer has shown that it speaks HTTP/2.
         has_received_goaway: whether the peer accepts, or makes, no further requests.
@@ -679,6 +680,7 @@ class Http2Session:
         if stream_id in self._reset_streams or (
             self._is_client and not self._is_idle_stream(stream_id)
         ):
+            self.useless_frames += 1
             return
         if self._is_client or not stream_id & 1:
             raise SessionError(ErrorCode.PROTOCOL_ERROR, "a stream that the peer may not open")
@@ -734,6 +736,7 @@ class Http2Session:
 
     def _fail(self, stream: StreamState, code: ErrorCode, fault: str) -> None:
         """End a stream because the peer has violated a rule that concerns only that stream."""
+        self.resets += 1
         self.reset(stream, code)
         stream.on_reset(code, fault)
 
@@ -775,9 +778,9 @@ class Http2Session:
             raise SessionError(ErrorCode.PROTOCOL_ERROR, "SETTINGS on a stream other than 0")
         if len(payload) % SETTING.size or (flags & ACK and payload):
             raise SessionError(ErrorCode.FRAME_SIZE_ERROR, "malformed SETTINGS")
+        self.useless_frames += 1
         if flags & ACK:
             return
-        self.useless_frames += 1
         for name, value in SETTING.iter_unpack(payload):
             if name == INITIAL_WINDOW_SIZE:
                 self._set_initial_window(value)

@@ -197,7 +197,6 @@ take_response(FastPath *self, Flight *flight, Span *frames)
     session->_receive_window -= content_bytes;
     int failed =
         commit_block(decoder_of(session), &taken.block) < 0 ||
-
         (flight != NULL && reopen_stream_window(self, shared, &flight->backend.stream) < 0) ||
         give_back(self, shared, content_bytes) < 0;
     return failed ? -1 : 1;

@@ -82,8 +82,9 @@ apply_control_frame(Http2Session *session, const Frame *frame)
 {
     assert(!session->_block_of && !session->is_closing);
     if (frame->kind == SETTINGS && !frame->stream_id)
-        return frame->flags & ACK ? session->has_settings && !frame->payload.size
-                                  : apply_settings(session, frame->payload);
+        return frame->flags & ACK
+                   ? session->has_settings && !frame->payload.size && count_useless(session)
+                   : apply_settings(session, frame->payload);
     if (!session->has_settings)
         return 0;
     if (frame->kind == WINDOW_UPDATE && !frame->stream_id)

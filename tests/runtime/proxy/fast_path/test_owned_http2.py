@@ -8,7 +8,14 @@ import pytest
 import trio
 from h2.errors import ErrorCodes
 from h2.settings import SettingCodes
-from hyperframe.frame import PriorityFrame, RstStreamFrame, WindowUpdateFrame
+from hyperframe.frame import (
+    DataFrame,
+    HeadersFrame,
+    PriorityFrame,
+    RstStreamFrame,
+    SettingsFrame,
+    WindowUpdateFrame,
+)
 
 from meshlb.native import is_compiled
 from meshlb.proxy.http2.flood_limits import USELESS_FRAMES_MAX
@@ -168,6 +175,33 @@ async def test_useless_frames_are_forgiven_for_the_time_as_a_struct(tmp_path, un
         await visit.exchange()
         await visit.wire.say_in_vain(PRIORITY_UPDATE * 3 * USELESS_FRAMES_MAX)
         await eventually(lambda: visit.rig.tally.floods == 1)
+
+
+async def test_acknowledgements_of_settings_can_be_a_flood(visit: Visit):
+    await visit.wire.say_in_vain(SettingsFrame(flags=["ACK"]).serialize() * 20 * USELESS_FRAMES_MAX)
+    await eventually(lambda: visit.rig.tally.floods == 1)
+
+
+ENDS_OF_A_REQUEST = {
+    "reset": RstStreamFrame(3),
+    "no increment": WindowUpdateFrame(3, 0),
+    "too wide": WindowUpdateFrame(3, (1 << 31) - 1),
+    "long body": DataFrame(3, b"abc"),
+    "short body": DataFrame(3, b"a", flags=["END_STREAM"]),
+    "open trailers": HeadersFrame(3, flags=["END_HEADERS"]),
+    "method in trailers": HeadersFrame(3, b"\x82", flags=["END_HEADERS", "END_STREAM"]),
+}
+
+
+@pytest.mark.parametrize("end", ENDS_OF_A_REQUEST)
+async def test_a_request_counts_as_cancelled_whichever_frame_ends_it(visit: Visit, end):
+    head = {":method": "POST", ":scheme": "https", ":authority": "a", ":path": "/"}
+    visit.client.h2.send_headers(3, [*head.items(), ("content-length", "2")])
+    await visit.client.flush()
+    backend = await visit.rig.accept()
+    await visit.wire.say(ENDS_OF_A_REQUEST[end].serialize())
+    await backend.gone()
+    assert visit.rig.downstreams[0].session.resets == 1
 
 
 async def test_python_rejects_invalid_settings(visit: Visit):

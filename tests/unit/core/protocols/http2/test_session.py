@@ -366,6 +366,14 @@ def test_frames_without_a_use_are_counted():
     assert server.session.useless_frames == 31  # With the greeting.
 
 
+def test_header_lists_for_a_stream_that_was_reset_are_useless():
+    server, stream = Server.asked(POST)
+    server.session.reset(stream, ErrorCode.NO_ERROR)
+    before = server.session.useless_frames
+    server.session.receive_data(frame(HEADERS, BOTH, 1) * 10)
+    assert server.session.useless_frames == before + 10
+
+
 def test_window_updates_are_useless_only_beyond_the_bytes_sent():
     server, stream = Server.asked(GET)
     server.session.send_fields(stream, ASK, ended=False)
