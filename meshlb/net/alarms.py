@@ -92,11 +92,12 @@ class Alarms:
             alarm.set(alarm.at)
 
     def ring_due(self, now: float) -> None:
-        """Ring the alarms whose time has come."""
+        """Ring the alarms that were due at `now`, when the reactor's batch began."""
         self.next_at = -math.inf  # It is found once, below.
+        rung_at = trio.current_time()
         for alarm in self.running:
             if alarm.at <= now and alarm.is_asleep:
-                alarm.ring(now)
+                alarm.ring(rung_at)
         self.find_next()
 
     def find_next(self) -> None:

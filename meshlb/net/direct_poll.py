@@ -6,7 +6,7 @@ it watches, and it waits no longer than until trio's next deadline. An event the
 call, however long the pause before it, and no task is delayed.
 
 Only one reactor of a process leads. None does with a test's clock, or while a test waits for all
-tasks to block. Those that do not lead wait through trio.
+tasks to block. A reactor that does not lead waits through trio.
 
 Trio has no public way to reach its epoll descriptor and its next deadline. (Its statistics include
 the deadline, but count all tasks first.) With a version of trio that keeps them elsewhere, the

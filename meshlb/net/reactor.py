@@ -69,6 +69,12 @@ WAIT_S_MAX: Final = 5.0
 """The longest time without a pass of trio's loop, in which the reactor learns of a cancellation
 that one of its own handlers has asked for."""
 
+OVERSLEPT_S: Final = 0.005
+"""A wait that ends this late and without events is checked once more before any timer runs.
+
+If the process was stopped during the wait, the kernel reports none of the events that came since.
+"""
+
 TASKS_S_MAX: Final = 0.02
 """The longest time that the reactor leaves to other tasks after a long batch."""
 
@@ -362,17 +368,20 @@ class Reactor:
             if self.on_next_event is not None and until > self.now:  # C would not return for it.
                 self._epoll.poll(max(0.0, until - trio.current_time()), 1)
                 until = self.now
+        waits = until > self.now
         if self._fast_path is not None:
             count = self._serve_by(self._fast_path, until)
             ends = self._fast_path.ends
         else:
             self._changed.clear()
-            wait_s = max(0.0, until - trio.current_time()) if until > self.now else 0
+            wait_s = max(0.0, until - trio.current_time()) if waits else 0
             events = self._epoll.poll(wait_s, BATCH_EVENTS_MAX)
             self.batch += 1
             self.now = trio.current_time()
             ends = self._handle(events)
             count = len(events)
+        if waits and not count and self.now > until + OVERSLEPT_S:
+            return self._serve(-math.inf)
         if self.on_next_event is not None and (count or self.now >= self.deadlines.next_at):
             callback, self.on_next_event = self.on_next_event, None
             callback()

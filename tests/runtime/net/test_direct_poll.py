@@ -11,6 +11,7 @@ import trio
 import trio.testing
 
 from meshlb.net.alarms import Alarm, current_alarms
+from meshlb.net.loop_lag import own_lag
 from meshlb.net.reactor import WAIT_S_MAX, Reactor
 
 ROUNDS = 20
@@ -111,3 +112,19 @@ async def test_an_alarm_rings_after_the_reactor_has_stopped_leading(
     await trio.testing.wait_all_tasks_blocked()
     assert not current_alarms().are_polled
     await rung.wait()
+
+
+async def test_the_lag_of_an_alarm_includes_the_batch_before_it(
+    reactor: Reactor, nursery: trio.Nursery
+) -> None:
+    ours, theirs = socket.socketpair()
+    rung, batch_s = trio.Event(), 0.1
+    alarm = Alarm(rung.set)
+    nursery.start_soon(alarm.run)
+    await trio.sleep(0.01)
+    with ours, theirs:
+        reactor.register(ours.fileno(), lambda _: time.sleep(batch_s * len(ours.recv(1))))
+        theirs.send(b"x")
+        alarm.set(trio.current_time())
+        await rung.wait()
+    assert own_lag.latest_s >= batch_s
