@@ -69,7 +69,10 @@ DIGEST_PEERS_MAX: Final = 3
 """The number of peers that get a digest at a time; the others get theirs in the next round."""
 
 EQUAL_DIGESTS_MAX: Final = 3
-"""After this many equal digests, a peer with an equal table gets only one in so many."""
+"""After this many equal digests, a peer with an equal table gets only every third one."""
+
+FEW_PEERS_MAX: Final = 9
+"""With more peers no digest is left out: each waits for its turn, and alerts watch that time."""
 
 COMPARE_EVERY_S: Final = 30.0
 """How often this node compares its table with the peer whose last comparison is the oldest."""
@@ -325,7 +328,8 @@ class RepairSchedule:
         is_same = before == (log_end, total) and total is not None and not news
         times = times + 1 if is_same and peer in self._alike and peer not in self._awaited else 0
         self._repeated[peer] = (log_end, total), times
-        if times < EQUAL_DIGESTS_MAX or times % EQUAL_DIGESTS_MAX == 0:
+        is_due = times < EQUAL_DIGESTS_MAX or times % EQUAL_DIGESTS_MAX == 0
+        if is_due or len(self._peers) > FEW_PEERS_MAX:
             self._streams.send(peer, Digest(*log_end, total, tuple(news)))
 
     def _receive_digest(self, peer: NodeName, digest: Digest, now: float) -> None:

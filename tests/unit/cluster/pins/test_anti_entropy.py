@@ -10,6 +10,7 @@ from meshlb.cluster.pins.anti_entropy import (
     DIGEST_EVERY_S,
     DIGEST_PEERS_MAX,
     EQUAL_DIGESTS_MAX,
+    FEW_PEERS_MAX,
     HASTE_EVERY_S,
     HASTE_S_MAX,
     RECEIVING_S_MAX,
@@ -74,6 +75,15 @@ def test_equal_digests_become_rare_and_a_new_one_is_not_held_back() -> None:
     world.carried.clear()
     world.run(2 * DIGEST_EVERY_S)
     assert len(world.sent(Digest)) == 2 * 2
+
+
+def test_no_digest_is_left_out_where_each_peer_waits_long_for_its_turn() -> None:
+    names = [f"m{number}" for number in range(FEW_PEERS_MAX + 2)]
+    world = World(*names)
+    world.run(30.5)
+    world.carried.clear()
+    world.run(10 * DIGEST_EVERY_S)
+    assert len(world.sent(Digest)) == 10 * len(names) * DIGEST_PEERS_MAX
 
 
 def test_a_lost_delta_is_noticed_by_the_next_digest_and_mended() -> None:
