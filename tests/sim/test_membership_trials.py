@@ -214,3 +214,14 @@ def test_probes_do_not_rest_where_the_pings_of_voters_are_not_enough(voters):
     if voters == 3:
         cluster.start(3)
     assert datagrams_per_s(cluster) > 5
+
+
+def test_datagrams_that_are_blocked_during_a_rest_end_it_and_nobody_is_suspected(monkeypatch):
+    for seed in range(5):
+        cluster = Cluster(seed)
+        cluster.start_all(3)
+        cluster.vote()
+        assert datagrams_per_s(cluster) < 1
+        monkeypatch.setattr(cluster.network, "datagram_delays", lambda *_: [])
+        assert datagrams_per_s(cluster) > 5
+        assert all(told.member.state is not SUSPECT for *_, told in cluster.record.changes), seed

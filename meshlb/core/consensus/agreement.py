@@ -71,7 +71,7 @@ from meshlb.wire.values import (
 
 RESTS_AFTER_S: Final = 2.0
 """How long after the last event the background work may rest; all that an event sets off, such as
-the count of changes, is over by then."""
+the count of changes, has ended by then."""
 
 
 class Agreement:
