@@ -66,6 +66,19 @@ async def test_users_and_networks_reach_only_their_own_destinations(tmp_path, na
         await tunnel(rig, connect(rig, "b.test"))
 
 
+async def test_an_allowed_connect_gives_no_right_to_another_user_or_address(tmp_path, names):
+    rules = 'access = [{ users = ["ann"], from = ["192.0.2.1/32"], allow = ["127.0.0.1:*"] }]'
+    rules += "\nproxy_protocol = true"
+    near, far = (b"PROXY TCP4 192.0.2.%d 192.0.2.9 5000 80\r\n" % each for each in (1, 2))
+    async with forwarding(tmp_path, names, "[]", options=USERS + rules) as rig:
+        allowed = connect(rig, "127.0.0.1", ANN)
+        await tunnel(rig, near + allowed)
+        assert await refused(rig, far + allowed) == 403
+        assert await refused(rig, near + connect(rig, "127.0.0.1", BOB)) == 403
+        await change(rig, tmp_path, '"ann"', '"bob"')
+        assert await refused(rig, near + allowed) == 403
+
+
 async def test_an_idle_connection_of_another_user_gives_no_right_to_its_address(tmp_path, names):
     rules = f'access = [{{ users = ["ann"], allow = {HERE} }}]'
     async with forwarding(tmp_path, names, '["a.test:*"]', options=USERS + rules) as rig:
