@@ -12,7 +12,7 @@ from meshlb.errors import Cause
 from meshlb.tunnel.opening import BACKEND_ENDED, BACKEND_RESET, CLIENT_ENDED, CLIENT_RESET
 
 WriteLine = Callable[[ConnectionLine, float], None]
-"""Logs a connection that has ended so many seconds ago."""
+"""Logs a connection that has ended; the number is the seconds since its end."""
 
 
 class TunnelTally:

@@ -4,6 +4,7 @@ The client's bytes are not read before the backend is connected, so nothing has 
 If compiled, the C code makes the first attempt to connect (`tcp_plan`); all others take a task.
 """
 
+from contextlib import suppress
 from functools import partial
 from itertools import groupby
 
@@ -151,7 +152,8 @@ class TcpClient(ReactorStream):
     def _start_task(self) -> None:
         self.open(0)  # Nothing is read yet, so any event means a disconnect.
         self._scope = trio.CancelScope()
-        self._context.nursery.start_soon(self._decide, self._scope)
+        with suppress(RuntimeError):  # The tasks have ended, and the node cuts its clients next.
+            self._context.nursery.start_soon(self._decide, self._scope)
 
     async def _decide(self, scope: trio.CancelScope) -> None:
         try:

@@ -27,10 +27,14 @@ from meshlb.records import dataclass
 from meshlb.tunnel.owned_tunnels import BareSocket, TunnelHistory, TunnelPlan, socket_of
 from meshlb.tunnel.tally import TunnelTally
 from meshlb.upstream.backend import Backend
+from meshlb.upstream.connections.connector import ENDPOINT_S_MAX
 from meshlb.upstream.pool import Pool
 
 PLANS_MAX: Final = 1_024
 """For how many backends a listener keeps plans; a plan that was dropped is made again."""
+
+ATTEMPT_S_MIN: Final = 0.5
+"""A distant backend could miss two shorter attempts, so Python makes one with the whole time."""
 
 SHORT_OF_PORTS_S: Final = 1.0
 """How long Python connects to a backend once the kernel has found no port; see `local_ports`."""
@@ -74,9 +78,11 @@ class TcpTunnelPlan(TunnelPlan):
         idle_s, place = context.settings.timeouts.tunnel_idle_s, place_of(pool, backend)
         terms = tunnels.terms_of(backend.whole, ttl_s, idle_s, False, context.clients, place)
         super().__init__(tunnels.owned, terms, backend, context.recorder.connections.is_on)
-        if backend.place is not None and pool.settings.tls is None:
-            self.address = packed_place(backend.place)
         self.connect_s = pool.settings.connect_timeout_s / 2  # Python's attempt has the rest.
+        if backend is not backend.whole:
+            self.connect_s = min(self.connect_s, ENDPOINT_S_MAX / 2)
+        if backend.place and pool.settings.tls is None and self.connect_s >= ATTEMPT_S_MIN:
+            self.address = packed_place(backend.place)
         self.take_back = self._take_back
 
     def describe(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:
@@ -110,6 +116,8 @@ class TcpTunnelPlan(TunnelPlan):
         asked_at: float,
         waited_s: float,
     ) -> None:
+        if self.backend is not self.backend.whole and not self.terms.ttl_s:
+            self._pool.connector.endpoints.put_back(self.backend.whole)  # The task takes a turn.
         if isinstance(attempt, ConnectAttempt):
             attempt.take_back(socket_of(sock), waited_s)
         else:

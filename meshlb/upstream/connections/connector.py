@@ -504,7 +504,8 @@ class Connector:
         on_failed: Callable[[Backend], None],
     ) -> Upstream:
         failed: dict[BackendName, UpstreamError] = {}
-        timeout_s = self._connect_timeout_s - waited_s
+        # A first attempt has half of the time. If it has taken longer, this node was late.
+        timeout_s = max(self._connect_timeout_s - waited_s, self._connect_timeout_s / 2)
         for attempt in range(ATTEMPTS_MAX):
             if decision.proposal is not None:
                 wish.waits.change_to(Wait.PIN, trio.current_time())

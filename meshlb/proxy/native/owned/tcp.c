@@ -9,6 +9,14 @@
 #include <poll.h>
 #include <sys/socket.h>
 
+/* A backend at a Unix socket may have answered and hung up already, which is no failure. */
+static int
+has_accepted(int fd)
+{
+    struct pollfd backend = {fd, POLLOUT, 0};
+    return poll(&backend, 1, 0) > 0 && (backend.revents & ~POLLHUP) == POLLOUT;
+}
+
 /* Stops connecting; the client's socket stays open. */
 static int
 stop_connecting(FastPath *self, Relay *relay)
@@ -64,9 +72,8 @@ connecting_event(FastPath *self, Owned *client, int fd, uint32_t mask)
 static int
 connecting_to_python(FastPath *self, Owned *client)
 {
-    struct pollfd backend = {((Relay *)client)->ends[BACKEND_END].fd, POLLOUT, 0};
-    int is_connected = poll(&backend, 1, 0) > 0 && backend.revents == POLLOUT;
-    if (connecting_event(self, client, backend.fd, is_connected ? EPOLLOUT : 0) < 0)
+    int fd = ((Relay *)client)->ends[BACKEND_END].fd;
+    if (connecting_event(self, client, fd, has_accepted(fd) ? EPOLLOUT : 0) < 0)
         return -1;
     return client->among == NULL ? 0 : RELAY.to_python(self, client);
 }
@@ -109,8 +116,7 @@ try_backend(FastPath *self, Relay *relay)
         return give_up_connecting(self, relay);
     /* A backend on this machine has accepted already, which saves a batch and two changes of epoll.
      */
-    struct pollfd backend = {fd, POLLOUT, 0};
-    if (poll(&backend, 1, 0) > 0 && backend.revents == POLLOUT)
+    if (has_accepted(fd))
         return connecting_event(self, client, fd, EPOLLOUT);
     if (watch_owned(self, client, fd, EPOLLOUT) < 0 ||
         watch_owned(self, client, relay->ends[CLIENT_END].fd, 0) < 0)

@@ -2,9 +2,14 @@
 
 import random
 import socket
+import sys
+import time
+from contextlib import asynccontextmanager
 
 import pytest
 import trio
+from structlog.testing import capture_logs
+from trio.testing import wait_all_tasks_blocked
 
 from meshlb.native import is_compiled
 from meshlb.net.owned_clients import take_from_c
@@ -14,10 +19,11 @@ from meshlb.tunnel.owned_tunnels import (
     SPLICED_FROM_BYTES,
     UNLOGGED_MAX,
 )
+from meshlb.upstream.backend import set_addresses
 from tests.runtime.proxy.logs.test_access_log import LOGGED, lines
 from tests.runtime.proxy.logs.test_connection_log import connected
-from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.wire import Wire
+from tests.runtime.proxy.rig import eventually, running, scripted
+from tests.runtime.proxy.wire import Origin, Wire
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
 
@@ -175,3 +181,75 @@ async def test_python_may_take_a_tunnel_at_any_moment(tmp_path):
         assert rig.plane.counters.relayed_up_bytes == sum(each[0] for each in expected)
     logged = [(line["received_bytes"], line["bytes"], line["ended_by"]) for line in lines(tmp_path)]
     assert sorted(logged) == sorted(expected)
+
+
+async def test_a_pause_of_the_node_does_not_use_up_the_time_of_a_backend(tmp_path):
+    async with tcp(tmp_path, pool='connect_timeout = "1s"') as rig:
+        with rig.swallowing():
+            await rig.exchange(b"hi")
+            await eventually(lambda: len(rig.plane.stream_listeners[0].clients.owned) == 1)
+        time.sleep(1.3)  # noqa: ASYNC251  # The second SYN is refused meanwhile.
+        rig.origins["s1"].open()
+        await eventually(lambda: len(rig.plane.tunnels) or rig.tally.unserved)
+        assert not rig.plane.counters.connect_failures
+
+
+async def test_a_short_timeout_is_not_divided_between_two_attempts(tmp_path):
+    async with tcp(tmp_path, pool='connect_timeout = "300ms"') as rig:
+        with rig.swallowing():
+            client = await rig.exchange(b"hi")
+            await eventually(lambda: rig.backend().connections or rig.tally.unserved)
+            assert not rig.plane.stream_listeners[0].clients.owned
+            await client.broken()
+
+
+@asynccontextmanager
+async def with_two_addresses(folder, pool):
+    first = Origin()
+    async with running(folder, {"s1": f"localhost:{first.port}"}, protocol="tcp", pool=pool) as rig:
+        rig.origins = {"s1": first, "s2": Origin("127.0.0.2", first.port)}
+        rig.plane.backend_watch.stop()
+        await wait_all_tasks_blocked()  # A look-up may just have finished.
+        set_addresses(rig.backend(), [("127.0.0.1", 0), ("127.0.0.2", 0)])
+        for endpoint in rig.backend().endpoints:
+            endpoint.reason = ""
+            endpoint.set_healthy(True)
+        yield rig
+        await rig.leave()
+
+
+async def test_a_silent_address_of_a_name_is_left_long_before_the_timeout(tmp_path):
+    async with with_two_addresses(tmp_path, 'connect_timeout = "1m"') as rig:
+        with rig.swallowing():
+            for _ in range(2):
+                await rig.exchange(b"x")
+                await rig.accept("s2")
+        assert rig.backend().endpoints[0].failures == 1
+
+
+async def test_a_backend_that_answers_and_hangs_up_at_once_is_asked_once(tmp_path):
+    """Only another process can be done before the C code looks at the new connection."""
+    count = "import socket\ns = socket.socket(fileno=0)\nfor n in range(9999):\n"
+    count += " try: s.accept()[0].send(b'%d' % n)\n except OSError: pass"
+    with socket.create_server(str(tmp_path / "s"), family=socket.AF_UNIX) as sock:
+        server = await trio.lowlevel.open_process([sys.executable, "-c", count], stdin=sock)
+    try:
+        async with running(tmp_path, {"s1": f"unix:{tmp_path}/s"}, protocol="tcp") as rig:
+            numbers = [int(await (await rig.client()).rest()) for _ in range(200)]
+            await rig.leave()
+    finally:
+        server.kill()
+        await server.wait()
+    assert numbers[-1] - numbers[0] == 199
+
+
+async def test_a_node_may_stop_without_a_drain_while_it_connects(tmp_path):
+    origin = Origin()
+    with capture_logs() as logs:
+        async with running(tmp_path, {"s1": origin.port}, protocol="tcp") as rig:
+            rig.origins = {"s1": origin}
+            with rig.swallowing():
+                client = await rig.exchange(b"hi")
+                await eventually(lambda: len(rig.plane.stream_listeners[0].clients.owned) == 1)
+    client.reset()
+    assert not [each for each in logs if each["log_level"] == "error"]
