@@ -63,7 +63,7 @@ class WebSocketPlan(TunnelPlan):
     """How C connects the WebSockets of one route to one backend, if their clients are structs.
 
     The origin of such a tunnel is its client's channel, address and scheme, and its request's head.
-    With a login or an access log, it is the admission from `describe_now`.
+    If there is a login or an access log, `describe_now` makes the admission at once.
     """
 
     __slots__ = ("_context", "_is_announced", "_pool_name", "shared")
