@@ -53,13 +53,27 @@ _TicketCallback = ctypes.CFUNCTYPE(c_int, c_void_p, c_void_p, c_void_p, c_size_t
 log = structlog.get_logger()
 
 
+def certificate_of(tls: Any) -> bytes:
+    """Return the certificate of a peer whose handshake has succeeded, in DER; empty if it has none.
+
+    After an alert, a damaged record or half a KeyUpdate, Python reports an unfinished handshake.
+    The session still has the certificate then.
+    """
+    try:
+        return tls.getpeercert(True) or b""
+    except ValueError:
+        if (library := _library()) is None:
+            raise
+        return library.certificate(OpenSsl.connection_of(tls))
+
+
 def chain_of(tls: Any) -> bytes:
     """Return the chain of a peer; `tls` is the `_ssl` object of a connection, or wraps one."""
     tls = inner_object(tls)
-    library, own = _library(), tls.getpeercert(True)
+    library, own = _library(), certificate_of(tls)
     if library is None or not own:
         return b""
-    return bytes(own) + library.intermediates(OpenSsl.connection_of(tls))
+    return own + library.intermediates(OpenSsl.connection_of(tls))
 
 
 def verify_again(
@@ -132,6 +146,12 @@ class _ChainLibrary:
         """Do as `verify_in_handshakes`."""
         self._set_verify_callback(OpenSsl.context_of(context), self._on_chain, None)
         self._set_ticket_callbacks(OpenSsl.context_of(context), None, self._on_ticket, None)
+
+    def certificate(self, connection: int) -> bytes:
+        """Return the peer's certificate from its session; empty if it has none."""
+        session = self._session_of(connection)
+        peer = session and self._peer_of(session)
+        return self.verifier.der_of(peer) if peer else b""
 
     def intermediates(self, connection: int) -> bytes:
         """Return the intermediates that a peer has sent when its session began."""

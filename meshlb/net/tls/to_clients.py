@@ -45,7 +45,7 @@ from meshlb.errors import ConfigError
 from meshlb.net.sockets.tcp import address_of
 from meshlb.net.stream import SocketChannel
 from meshlb.net.tls.channel import TLS_VERSIONS, TlsChannel, openssl_of_python, verified_digests
-from meshlb.net.tls.client_chains import chain_of, verify_in_handshakes
+from meshlb.net.tls.client_chains import certificate_of, chain_of, verify_in_handshakes
 from meshlb.net.tls.client_checks import VERIFIED_MAX, ClientCheck, client_check_of
 from meshlb.net.tls.openssl import Callbacks, Hello, OpenSsl
 from meshlb.net.tls.resumption_trial import resumes_at
@@ -121,7 +121,7 @@ def proof_of(channel: SocketChannel | None) -> TlsProof | None:
     tls = channel.tls
     name, trusted = _host_of(channel)
     chain = chain_of(tls) if trusted else b""
-    if not chain and not (trusted and tls.getpeercert(True)):
+    if not chain and not (trusted and certificate_of(tls)):
         proof = _without_certificate(tls.version())
         return proof._replace(server_name=name) if name else proof
     used = trusted.intersection(verified_digests(tls))
@@ -133,10 +133,10 @@ def client_at(channel: SocketChannel, address: str) -> bytes:
     if type(channel) is not TlsChannel:
         return address.encode()
     name, trusted = _host_of(channel)
-    certificate = channel.tls.getpeercert(True) if trusted else None
+    certificate = certificate_of(channel.tls) if trusted else b""
     if not (certificate or name):
         return address.encode()
-    return TlsClient.of(address.encode(), certificate or b"", name)
+    return TlsClient.of(address.encode(), certificate, name)
 
 
 def late_refusal(tls: ssl.SSLObject) -> tuple[Reason, str] | None:

@@ -47,13 +47,28 @@ pass_kept_head(FastPath *self, HttpClient *client)
     return result;
 }
 
+/* Ends the flights of a connection that an internal error has closed, and keeps the exception.
+ * Otherwise the next client with the same descriptor would inherit them. */
+static void
+drop_flights(FastPath *self, int fd)
+{
+    PyObject *kind, *error, *traceback;
+    PyErr_Fetch(&kind, &error, &traceback);
+    while (resume_python_with_all(self, fd) < 0) /* Each failure ends one flight. */
+        PyErr_Clear();
+    PyErr_Restore(kind, error, traceback);
+}
+
 int
 http_client_to_python(FastPath *self, Owned *owned)
 {
     HttpClient *client = (HttpClient *)owned;
-    if (make_upstream(self, flight_at(self, client->fd)) < 0 || sync_reactor(self) < 0 ||
-        (client->owned.successor = make_successor(client)) == NULL)
+    if (make_upstream(self, flight_at(self, client->fd)) < 0 || sync_reactor(self) < 0)
         return -1;
+    if ((client->owned.successor = make_successor(client)) == NULL) {
+        drop_flights(self, client->fd);
+        return -1;
+    }
     for (Flight *flight = flight_at(self, client->fd); flight != NULL; flight = flight->next) {
         if (client->session == NULL)
             SET(connection, phase, client->owned.successor, FAST_OBJECT);
