@@ -380,12 +380,23 @@ class Connector:
         return upstream
 
     def take_http1(
-        self, backend: Backend, client: AnnouncedClient, is_repeatable: bool, is_in_pieces: bool
+        self,
+        backend: Backend,
+        client: AnnouncedClient,
+        is_repeatable: bool,
+        is_in_pieces: bool,
+        has_waited: bool,
     ) -> Upstream | None:
         """Do as `take` if the backend speaks HTTP/1.1. The fast path calls this."""
         if self._http2 is not None:
             return None
-        return self.take(backend, client, is_repeatable=is_repeatable, is_in_pieces=is_in_pieces)
+        return self.take(
+            backend,
+            client,
+            is_repeatable=is_repeatable,
+            is_in_pieces=is_in_pieces,
+            has_waited=has_waited,
+        )
 
     def open_for_upgrade(self, backend: Backend, client: AnnouncedClient) -> Upstream | None:
         """Do as `take` for a request with an upgrade, which gets a new connection."""

@@ -553,7 +553,7 @@ class Upstream(ReactorStream):
 
     def hold_until_claimed(self, response: ResponseHead, rest: bytes) -> None:
         """Hold a response that the fast path has read, after `resume`."""
-        self._held, self._may_have_more = (response, rest), True
+        self._held = response, rest
         self.watch_reading(False)
 
     def hold_for(self, envelope: Envelope) -> None:
@@ -601,7 +601,7 @@ class Upstream(ReactorStream):
         client, held = self.client, self._held
         if client is None or held is None:
             return
-        self._held = None
+        self._held, self._may_have_more = None, True  # Nothing was read during the wait.
         self.watch_reading(True)
         try:
             if self.answering:

@@ -65,19 +65,21 @@ announced_of(PyObject *connection)
  *
  * A request that cannot be sent again goes only where the backend is sure to take it. */
 static int
-is_ready(FastPath *self, PyObject *upstream, int is_repeatable)
+is_ready(FastPath *self, PyObject *upstream, int is_repeatable, int has_waited)
 {
     double idle_s = self->now_s - NUMBER(stream, progress_at, upstream);
     double idle_s_max = NUMBER(upstream, idle_s_max, upstream);
     if (idle_s >= idle_s_max || GET(stream, closed, upstream) != Py_False ||
         GET(stream, backlog, upstream) != Py_None)
         return 0;
-    return is_repeatable ||
-           ((idle_s < UNSTATED_IDLE_S || idle_s_max != Py_HUGE_VAL) && is_silent(upstream));
+    if (is_repeatable)
+        return !has_waited || is_silent(upstream);
+    return (idle_s < UNSTATED_IDLE_S || idle_s_max != Py_HUGE_VAL) && is_silent(upstream);
 }
 
 PyObject *
-take_connection(FastPath *self, const Client *client, PyObject *session, const Request *request)
+take_connection(FastPath *self, const Client *client, PyObject *session, const Request *request,
+                int has_waited)
 {
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
     PyObject *idle = GET(backend, idle, backend);
@@ -93,7 +95,7 @@ take_connection(FastPath *self, const Client *client, PyObject *session, const R
             (GET(stream, closed, last) == Py_False && !is_usable(last)))
             return NULL;
         if (GET(upstream, backend, last) == backend &&
-            is_ready(self, last, request->is_repeatable)) {
+            is_ready(self, last, request->is_repeatable, has_waited)) {
             Py_INCREF(last);
             if (drop_last(idle) < 0 || count_use(backend, 1) < 0)
                 Py_CLEAR(last);
@@ -106,8 +108,9 @@ take_connection(FastPath *self, const Client *client, PyObject *session, const R
     PyObject *upstream =
         request->opens_websocket
             ? PyObject_CallMethod(connector, "open_for_upgrade", "OO", backend, client->connection)
-            : PyObject_CallMethod(connector, "take_http1", "OOOO", backend, client->connection,
-                                  boolean(request->is_repeatable), boolean(!request->rest.is_over));
+            : PyObject_CallMethod(connector, "take_http1", "OOOOO", backend, client->connection,
+                                  boolean(request->is_repeatable), boolean(!request->rest.is_over),
+                                  boolean(has_waited));
     if (upstream == Py_None)
         Py_CLEAR(upstream);
     return upstream;

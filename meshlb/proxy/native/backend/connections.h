@@ -20,9 +20,10 @@ int has_room(FastPath *self, PyObject *whole);
 int leave_backend(FastPath *self, PyObject *backend, int status);
 
 /* Returns a new reference to a connection of HTTP/1.1 to the backend of `session`, which counts as
- * in use and may still be connecting; NULL: for Python, or an exception. */
+ * in use and may still be connecting; NULL: for Python, or an exception. For `has_waited`, see
+ * `reuse.take_idle`. */
 PyObject *take_connection(FastPath *self, const Client *client, PyObject *session,
-                          const Request *request);
+                          const Request *request, int has_waited);
 
 /* Keeps `upstream` for another request after a complete `response` to the client of `connection`,
  * or closes it; -1 with an exception. */

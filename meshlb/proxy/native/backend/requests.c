@@ -44,7 +44,8 @@ send_start(FastPath *self, PyObject *upstream, Span request)
 static int
 send_by_http1(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
 {
-    PyObject *upstream = take_connection(self, client, session, &outgoing->request);
+    PyObject *upstream =
+        take_connection(self, client, session, &outgoing->request, outgoing->flight != NULL);
     if (upstream == NULL)
         return PyErr_Occurred() ? -1 : 0;
     int upstream_fd = (int)INTEGER(stream, fd, upstream), result = 1;

@@ -227,3 +227,37 @@ async def test_an_event_stream_stays_in_c_unless_its_first_event_issues_an_id(
             await site.backend.say(chunk(piece))
             await site.client.hear(chunk(piece))
         assert len(issued(site.rig)) == by_python(site.rig).total() == ids
+
+
+async def test_bytes_behind_a_held_response_do_not_answer_a_request_that_has_waited_too(tmp_path):
+    async with scripted(tmp_path, **BY_FIELD) as rig:
+        first, backend = await rig.asked(get())
+        claims = []
+        rig.table.claim_soon = lambda proposal, done: claims.append((proposal, done))
+        await backend.say(ok(b"first", b"X-Key: 1"))
+        await eventually(lambda: len(claims) == 1)
+        await backend.say(ok(b"out of turn"))
+        second = await rig.exchange(get(b"/", b"X-Key: 2"))
+        await eventually(lambda: len(claims) == 2)
+        rig.record()
+        for proposal, done in claims:  # One message of the cluster decides both.
+            done(rig.table.pin(proposal, 0))
+        assert (await first.message()).body == b"first"
+        answer = await second.message()
+        assert (answer.status, answer.body == b"out of turn") == (200, False)
+
+
+async def test_python_keeps_no_connection_with_bytes_behind_its_held_response(tmp_path):
+    async with scripted(tmp_path, **BY_FIELD) as rig:
+        client, backend = await rig.asked(get())
+        claims = []
+        rig.table.claim_soon = lambda proposal, done: claims.append((proposal, done))
+        response = ok(b"first", b"X-Key: 1")
+        for piece in (response[:5], response[5:], ok(b"out of turn")):  # C reads only whole heads.
+            await backend.say(piece)
+            await client.silent()
+        [(proposal, done)] = claims
+        done(rig.table.pin(proposal, 0))
+        [pool] = rig.plane.pools.values()
+        assert pool.backends["s1"].idle == []  # A request of the same batch would take it.
+        assert (await client.message()).body == b"first"
