@@ -223,7 +223,6 @@ async def test_chunk_extensions_and_leading_zeros_do_not_move_the_end_of_a_body(
 
 
 @pytest.mark.parametrize("frame", ["length", "chunked"])
-@pytest.mark.plain
 async def test_a_large_upload_reaches_a_slow_backend_whole_and_within_bounds(rig: Rig, frame):
     client = await rig.client()
     pieces = [LARGE[i : i + 100_000] for i in range(0, len(LARGE), 100_000)]
@@ -231,12 +230,12 @@ async def test_a_large_upload_reaches_a_slow_backend_whole_and_within_bounds(rig
     rig.nursery.start_soon(client.say, message)
     backend = await rig.accept()
     await backend.head()
-    await eventually(lambda: any(backlogs(rig)))
+    await eventually(rig.is_stalled)
     heard, worst = bytearray(), 0
     expected = message[message.index(b"\r\n\r\n") + 4 :]
     while len(heard) < len(expected):
         heard += await backend.some(200_000)
-        worst = max(worst, *backlogs(rig))
+        worst = max(worst, rig.is_stalled(), *backlogs(rig))
         await trio.sleep(0.001)
     assert hashlib.sha256(heard).digest() == hashlib.sha256(expected).digest()
     assert 0 < worst <= STREAM_BACKLOG_MAX
@@ -252,7 +251,6 @@ async def test_a_large_download_without_a_stated_end_goes_on_in_chunks(rig: Rig)
 
 
 @pytest.mark.parametrize("frame", ["length", "chunked", "close", "decoded"])
-@pytest.mark.plain
 async def test_a_large_download_reaches_a_slow_client_whole_and_within_bounds(rig: Rig, frame):
     client = await rig.client(receive_bytes=65_536)
     await client.say(get(version=b"1.0" if frame in ("close", "decoded") else b"1.1"))
@@ -263,7 +261,7 @@ async def test_a_large_download_reaches_a_slow_client_whole_and_within_bounds(ri
     expected = chunked(LARGE[:99], LARGE[99:]) if frame == "chunked" else LARGE
     while len(heard) < len(expected):
         heard += await client.some(200_000)
-        worst = max([worst, *backlogs(rig)])
+        worst = max(worst, rig.is_stalled(), *backlogs(rig))
         await trio.sleep(0.001)
     assert hashlib.sha256(heard).digest() == hashlib.sha256(expected).digest()
     assert 0 < worst <= STREAM_BACKLOG_MAX
@@ -294,14 +292,13 @@ async def test_a_slow_client_gets_all_of_a_response_whose_backend_broke_off_behi
     await client.ended()
 
 
-@pytest.mark.plain
 async def test_a_broken_backend_does_not_push_its_last_bytes_past_the_bound(rig: Rig):
     client = await rig.client(receive_bytes=4_096)
     await client.say(get())
     backend = await rig.accept_request()
     await backend.say(head(b"HTTP/1.1 200 OK", b"Content-Length: 90000000"))
     rig.nursery.start_soon(backend.say_in_vain, LARGE * 10)
-    await eventually(lambda: max(backlogs(rig), default=0) > 0)
+    await eventually(rig.is_stalled)
     backend.reset()
     await trio.sleep(0.1)
     assert max(backlogs(rig), default=0) <= STREAM_BACKLOG_MAX

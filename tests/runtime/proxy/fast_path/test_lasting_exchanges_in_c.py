@@ -120,6 +120,22 @@ async def test_a_long_poll_keeps_its_session(unhurried, tmp_path):
         assert by_python(rig) == before
 
 
+@pytest.mark.parametrize("is_http2", [False, True])
+async def test_a_stalled_download_keeps_the_session_that_it_began(unhurried, tmp_path, is_http2):
+    sticky = '[[pool.app.sticky]]\nby = "source-ip"\nttl = "4s"'
+    async with scripted(tmp_path, listener="http2 = true", sticky=sticky) as rig:
+        if is_http2:
+            await (await http2_client(rig)).ask()
+        else:
+            await rig.exchange(get())
+        await say_until_blocked(rig, await rig.accept_request(), ok(HUGE))
+        for _ in range(12):
+            await trio.sleep(1)
+            (pin,) = rig.table.pins.values()
+            assert pin.expires_at > rig.table.now() + 2
+        assert not by_python(rig)
+
+
 # Slow clients and backends
 
 
