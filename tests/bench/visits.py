@@ -42,7 +42,7 @@ from tests.peers.harness.ports import free_port
 NEEDS_INSTALLED_RIVALS = True
 """All proxies are to use the same OpenSSL, which is that of this machine."""
 
-SETTLE_S = 4.0
+SETTLE_S = 12.0
 """By then peers have met, and a node has loaded the modules that it does not need to start."""
 
 IDLE_S = 2.0
