@@ -24,6 +24,7 @@ class NewClientGate:
     Attributes:
         guards: decide which clients may come and stay, by the current settings.
         judged_at: when the connected clients were last checked because the guards had changed.
+            It is infinite until all are checked, because a client may become a tunnel meanwhile.
         checks_address: whether `admit` may refuse a client.
         connections_earlier: the connections that earlier processes of the node still have here.
     """
@@ -39,7 +40,7 @@ class NewClientGate:
         """Call `apply` next. `part_of` returns this process's share of a number of clients."""
         self._reactor, self._clients, self._counters = reactor, clients, counters
         self._part_of, self._log_refusal = part_of, log_refusal
-        self.judged_at = -math.inf
+        self.judged_at, self._unchecked = -math.inf, 0
         self.connections_earlier = 0
 
     def apply(self, guards: Guards, rate: Limit | None, *, max_connections: int) -> None:
@@ -47,6 +48,11 @@ class NewClientGate:
         self.guards, self._rate = guards, rate
         self._clients_max = self._part_of(max_connections)
         self.checks_address = guards.has_address_rules or rate is not None
+
+    def count_unchecked(self, change: int) -> None:
+        """Note that more or fewer connected clients wait for a check by the guards."""
+        self._unchecked += change
+        self.judged_at = math.inf if self._unchecked else self._reactor.now
 
     @property
     def room(self) -> int:

@@ -89,7 +89,7 @@ class StreamListener:
     def review(self, clients: Sequence[Client], tunnels: Sequence[Tunnel | OwnedClient]) -> None:
         """Disconnect clients of this listener or its predecessor that are no longer admitted."""
         self._reactor.catch_up()
-        self.context.gate.judged_at = self._reactor.now
+        self.context.gate.count_unchecked(len(clients))
         guards = None
         if self._reviewed_proxy_protocol != self.settings.proxy_protocol:
             # Only tunnels record how they have learned their client's address.
@@ -99,6 +99,7 @@ class StreamListener:
         self._reactor.in_turns(tunnels, self._review_tunnel)
 
     def _review_client(self, guards: Guards | None, client: Client) -> None:
+        self.context.gate.count_unchecked(-1)
         # The others are in a handshake, after which `ProtocolChoice` checks them.
         if isinstance(client, (Http1Connection, Http2Connection, TcpClient)):
             client.review(guards or self.guards)

@@ -17,6 +17,8 @@ import pytest
 import trio
 
 from meshlb.config.loader import load
+from meshlb.net.ration import Stage
+from meshlb.net.reactor import ENDS_MAX
 from meshlb.proxy.admission.client_guards import GRACE_S, Admission
 from meshlb.proxy.upgrade import handover
 from meshlb.proxy.upgrade.staying_connections import judge
@@ -500,3 +502,23 @@ async def test_an_idle_client_in_plain_text_does_not_go_on_where_tls_is_needed(t
         async with heir_of(rig, tmp_path, TO_APP, site.listener) as heir:
             assert move(rig, heir) == 1
             await client.gone()
+
+
+async def test_a_client_cannot_evade_its_check_by_opening_a_websocket(tmp_path):
+    site, path = Site(tmp_path), tmp_path / "rig.toml"
+    with_ca = f'tls = {{ client_ca = "{site.authority.ca}",'
+    async with scripted(tmp_path, listener=site.listener) as rig:
+        clients = [await site.client(rig) for _ in range(ENDS_MAX + 1)]
+        await eventually(lambda: rig.tally.handshakes == len(clients))
+        path.write_text(path.read_text().replace("tls = {", with_ca))
+        stricter = await rig.plane.prepare(load(path))
+        context = rig.plane.stream_listeners[0].context
+        for _ in range(50_000):  # The last client waits for its check, as it would in a crowd.
+            context.reactor.ration.enqueue(lambda: None, Stage.BEGUN)
+        rig.plane.commit(stricter)
+        for client in clients:
+            await client.say_in_vain(UPGRADE)
+        backend = await rig.accept_request()
+        await backend.say(SWITCHED)
+        await backend.gone()
+        await eventually(lambda: context.gate.judged_at <= trio.current_time())
