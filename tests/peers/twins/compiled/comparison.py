@@ -189,7 +189,8 @@ class Comparison:
             pairs = [
                 pair
                 for pair in pairs
-                if not pair[0].lines_due <= len(logs[pair[0]][0]) == len(logs[pair[0]][1])
+                if not pair[0].is_complete(logs[pair[0]][0])
+                or len(logs[pair[0]][0]) != len(logs[pair[0]][1])
             ]
             if not pairs:
                 break

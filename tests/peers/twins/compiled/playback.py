@@ -133,17 +133,24 @@ class Playback:
         return self._backends[pool, name]
 
     async def play(self, act: int, patience_s: float) -> None:
+        self._patience_s = patience_s
         for step in (
             () if self.is_stuck or act >= len(self.case.acts) else self.case.acts[act].steps
         ):
             self.transcript.steps.append([])
             try:
-                async with asyncio.timeout(patience_s):
+                async with asyncio.timeout(patience_s) as self._timeout:
                     await self._take(step)
             except TimeoutError:
-                self.transcript.add("the step does not end", self._exchange.call.responses[0])
+                response = self._exchange.call.responses[0] if isinstance(step, Request) else None
+                self.transcript.add("the step does not end", response)
                 self.is_stuck = True
                 return
+
+    def _renew_patience(self) -> None:
+        """Note progress in a step with many messages, each of which waits for all other cases."""
+        if not self._timeout.expired():
+            self._timeout.reschedule(asyncio.get_running_loop().time() + self._patience_s)
 
     def disconnect(self) -> None:
         self._client.disconnect()
@@ -158,6 +165,9 @@ class Playback:
         return [
             self.transcript.comparable(each) for each in self._lines() if "ended_by" not in each
         ]
+
+    def is_complete(self, log: list[str]) -> bool:
+        return len(log) >= self.lines_due
 
     def depends_on_timing(self, metric: str) -> bool:
         # A first visit gets a pin if it happens to take some seconds.
@@ -242,7 +252,8 @@ class Playback:
         for response in exchange.call.responses:
             self.transcript.add("the client gets", response)
             logs_all = "access_log" in self._listener and "access_log_only" not in self._listener
-            self.lines_due += bool(response.head.start) and logs_all
+            sees_requests = self._listener.get("protocol") != "tcp"
+            self.lines_due += bool(response.head.start) and logs_all and sees_requests
             self._client.keep_cookies(exchange.request, response)
 
     # The backends ---------------------------------------------------------------------------

@@ -145,6 +145,7 @@ class RawPlayback(Playback):
 
     def _note(self, who: str, got: bytes) -> None:
         self.transcript.add(f"{who} gets {len(got)} bytes with the sum {zlib.crc32(got)}")
+        self._renew_patience()
 
     def logged(self) -> list[str]:
         """Return the lines without their times, and sorted, since flows time out together."""
@@ -158,6 +159,12 @@ class RawPlayback(Playback):
 
 class UdpPlayback(RawPlayback):
     KIND = socket.SOCK_DGRAM
+    _datagrams = 0
+
+    def is_complete(self, log: list[str]) -> bool:
+        # A client whose flow is evicted begins another one, which `lines_due` does not count.
+        counts = re.findall(r'"received_datagrams": (\d+)', "".join(log))
+        return super().is_complete(log) and sum(map(int, counts)) >= self._datagrams
 
     def depends_on_timing(self, metric: str) -> bool:
         return 'reason="served"' in metric  # See `SERVED_EVERY_S`.
@@ -178,6 +185,7 @@ class UdpPlayback(RawPlayback):
         datagrams = [payload, b"second", b"third"] if step.verb == "burst" else [payload]
         for datagram in datagrams:
             client.send(datagram)
+            self._datagrams += 1
         for _ in datagrams:
             self._latest, sock, source, got = await self._arrivals.get()
             is_same, self._sources[client] = self._sources.get(client) == source, source
