@@ -4,6 +4,7 @@ Each of them waits for the others, so that everything happens in the same order 
 """
 
 import asyncio
+import re
 from collections.abc import Awaitable
 from contextlib import suppress
 from copy import deepcopy
@@ -62,6 +63,11 @@ class Case:
 CASES = TypeAdapter(list[Case])
 """Writes and reads cases as JSON: the same seed draws another case when the code changes."""
 
+LONG_GZIP_BYTES = 1_000
+"""Such a body has reached the compressor in pieces, and its size depends on where they ended."""
+
+_LOGGED_GZIP_SIZE = re.compile(r'(" 200 |"bytes": )1\d{3}\b')
+
 
 @dataclass
 class _Exchange:
@@ -101,6 +107,7 @@ class Playback:
         self._exchange = _Exchange(Request())
         self._held: _Exchange | None = None
         self.transcript = Transcript(self._network)
+        self._has_long_gzip = False
         self.lines_due = 0
         self.is_stuck = False
 
@@ -162,14 +169,19 @@ class Playback:
 
     def logged(self) -> list[str]:
         """Return the complete lines of requests; when and how a tunnel ends depends on timing."""
-        return [
-            self.transcript.comparable(each) for each in self._lines() if "ended_by" not in each
-        ]
+        lines = [each for each in self._lines() if "ended_by" not in each]
+        if self._has_long_gzip:
+            lines = [_LOGGED_GZIP_SIZE.sub(r"\1<size>", each) for each in lines]
+        return [*map(self.transcript.comparable, lines)]
 
     def is_complete(self, log: list[str]) -> bool:
         return len(log) >= self.lines_due
 
     def depends_on_timing(self, metric: str) -> bool:
+        if "http_bytes_total" in metric and "downstream" in metric:
+            return self._has_long_gzip
+        if 'reason="served"' in metric:  # A late answer counts as none; see `SILENT_S`.
+            return self._listener.get("protocol") == "tcp"
         # A first visit gets a pin if it happens to take some seconds.
         return "pins_live" in metric and self.case.has_cookie_rule
 
@@ -251,6 +263,8 @@ class Playback:
             self.transcript.add(self._described(arrival), arrival.message)
         for response in exchange.call.responses:
             self.transcript.add("the client gets", response)
+            is_gzip = response.head.get("content-encoding") == "gzip"
+            self._has_long_gzip |= is_gzip and len(response.body) >= LONG_GZIP_BYTES
             logs_all = "access_log" in self._listener and "access_log_only" not in self._listener
             sees_requests = self._listener.get("protocol") != "tcp"
             self.lines_due += bool(response.head.start) and logs_all and sees_requests
