@@ -11,24 +11,24 @@
 typedef struct {
     const char *name;
     Py_ssize_t offset;
-    int storage;        /* As the type of a `PyMemberDef`. */
     PyTypeObject *type; /* The type of an object; NULL: any. */
+    int storage;        /* As the type of a `PyMemberDef`. */
     int may_be_none;
 } StructField;
 
-#define float_STORAGE T_DOUBLE, NULL, 0
-#define int_STORAGE T_LONGLONG, NULL, 0
-#define bool_STORAGE T_BOOL, NULL, 0
-#define bytes_STORAGE T_OBJECT_EX, &PyBytes_Type, 0
-#define bytearray_STORAGE T_OBJECT_EX, &PyByteArray_Type, 0
-#define str_STORAGE T_OBJECT_EX, &PyUnicode_Type, 0
-#define list_STORAGE T_OBJECT_EX, &PyList_Type, 0
-#define dict_STORAGE T_OBJECT_EX, &PyDict_Type, 0
-#define set_STORAGE T_OBJECT_EX, &PySet_Type, 0
-#define tuple_STORAGE T_OBJECT_EX, &PyTuple_Type, 0
-#define tuple_or_none_STORAGE T_OBJECT_EX, &PyTuple_Type, 1
-#define memoryview_STORAGE T_OBJECT_EX, &PyMemoryView_Type, 0
-#define object_STORAGE T_OBJECT_EX, NULL, 0
+#define float_STORAGE NULL, T_DOUBLE, 0
+#define int_STORAGE NULL, T_LONGLONG, 0
+#define bool_STORAGE NULL, T_BOOL, 0
+#define bytes_STORAGE &PyBytes_Type, T_OBJECT_EX, 0
+#define bytearray_STORAGE &PyByteArray_Type, T_OBJECT_EX, 0
+#define str_STORAGE &PyUnicode_Type, T_OBJECT_EX, 0
+#define list_STORAGE &PyList_Type, T_OBJECT_EX, 0
+#define dict_STORAGE &PyDict_Type, T_OBJECT_EX, 0
+#define set_STORAGE &PySet_Type, T_OBJECT_EX, 0
+#define tuple_STORAGE &PyTuple_Type, T_OBJECT_EX, 0
+#define tuple_or_none_STORAGE &PyTuple_Type, T_OBJECT_EX, 1
+#define memoryview_STORAGE &PyMemoryView_Type, T_OBJECT_EX, 0
+#define object_STORAGE NULL, T_OBJECT_EX, 0
 
 typedef struct {
     PyTypeObject type;
