@@ -109,6 +109,11 @@ class ListenerClients:
         take_from_c(self.owned)
         return iter(list(self._open))
 
+    def without_idle_in_c(self) -> list[Client]:
+        """Do as iteration, but leave the HTTP connections without a request in `owned`."""
+        take_from_c([each for each in self.owned if not getattr(each, "is_idle", False)])
+        return list(self._open)
+
     @property
     def total(self) -> int:
         """The number of clients, including tunnels."""
@@ -268,9 +273,19 @@ class ClientRegister:
         """The connections that are open now, without tunnels."""
         return [client for each in self._listeners() for client in each.connections]
 
-    def of_listener(self, name: str) -> tuple[list[Client], list[Tunnel | OwnedClient]]:
+    def without_idle_in_c(self) -> list[Client]:
+        """Return the connections and flows that may be using a backend."""
+        return [client for each in self._listeners() for client in each.without_idle_in_c()]
+
+    def of_listener(
+        self, name: str
+    ) -> tuple[list[Client | OwnedClient], list[Tunnel | OwnedClient]]:
         """Return the clients and tunnels of a listener and its predecessors; see `Tunnels.find`."""
-        clients = [client for each in self._listeners() if each.name == name for client in each]
+        clients: list[Client | OwnedClient] = []
+        for each in self._listeners():
+            if each.name == name:
+                # A predecessor's gate does not know of a review, so C must not keep its clients.
+                clients += each if each.draining else [*each.without_idle_in_c(), *each.owned]
         return clients, self.tunnels.find(lambda terms: terms.host.name == name)
 
     # The clients at some IP addresses of this machine

@@ -55,6 +55,11 @@ class NewClientGate:
         self.judged_at = math.inf if self._unchecked else self._reactor.now
 
     @property
+    def has_unchecked(self) -> bool:
+        """Whether any connected client waits for a check by the guards."""
+        return self._unchecked > 0
+
+    @property
     def room(self) -> int:
         """How many more clients this process may take; negative if it has too many."""
         earlier = self.connections_earlier and self._part_of(self.connections_earlier)

@@ -440,12 +440,11 @@ class DataPlane:
     def reset_connections(self, server: CutOffServer) -> None:
         """Reset all that this process has open at `server`."""
         self._reactor.catch_up()
-        clients = [client for each in self.listeners for client in each.clients]
-        reset_connections(server, self.tunnels, clients)
+        reset_connections(server, self.tunnels, self.clients.without_idle_in_c())
 
     def _end_streams(self, backend: Backend, upto: int) -> None:
         if backend.connections or backend.in_use:  # An earlier worker knows only the first.
-            end_event_streams(self.clients.connections, backend, upto)
+            end_event_streams(self.clients.without_idle_in_c(), backend, upto)
             for listener in self.listeners:
                 if not isinstance(listener, StreamListener):
                     listener.leave_drained(backend, upto)

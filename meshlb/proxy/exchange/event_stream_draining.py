@@ -5,14 +5,13 @@ Only a stream that answers a GET is ended: no client repeats a POST, and its str
 
 from collections.abc import Iterable
 
-from meshlb.net.deadlines import end_failed
-from meshlb.net.stream import ReactorStream
+from meshlb.net.deadlines import Abortable, end_failed
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.tunnel.backend_closing import position
 from meshlb.upstream.backend import Backend
 
 
-def end_event_streams(clients: Iterable[ReactorStream], backend: Backend, upto: int) -> None:
+def end_event_streams(clients: Iterable[Abortable], backend: Backend, upto: int) -> None:
     """End the streams from `backend` whose sessions have a position below `upto`."""
     for client in clients:
         try:

@@ -395,6 +395,9 @@ class Http1Connection(ReactorStream, ClientConnection):
             return False
         if self.is_plain and has_sent_bytes(self.sock):
             return False  # An earlier process has answered requests on this connection.
+        if context.gate.has_unchecked and not context.gate.guards.admit_connection(self._admission):
+            self.close()  # The review would not find the successor.
+            return True
         self._reactor.unregister(self.fd)
         self.spend()
         self._end_exchange()

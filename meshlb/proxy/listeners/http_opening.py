@@ -65,9 +65,8 @@ class FirstSteps(Protocol):
 
 
 def opens_alike(before: ListenerSettings, after: ListenerSettings) -> bool:
-    """Return whether the clients that C owns can keep their plan through this reload."""
-    has_same_protocols = before.protocol == after.protocol and bool(before.tls) == bool(after.tls)
-    return has_same_protocols and before.timeouts == after.timeouts
+    """Return whether the clients that C owns can still get their objects after this reload."""
+    return before.protocol == after.protocol and bool(before.tls) == bool(after.tls)
 
 
 @c_struct
@@ -158,8 +157,10 @@ class HttpOpening:
 
     def websocket_plan(
         self, route: Route, backend: Backend, decision: Decision[Backend]
-    ) -> WebSocketPlan:
-        """Return the plan for a request that asks for a WebSocket."""
+    ) -> WebSocketPlan | None:
+        """Return the plan for a request that asks for a WebSocket; None: Python has to check it."""
+        if self.context.gate.has_unchecked:
+            return None
         ttl_s = None if decision.rule is None else decision.rule.ttl_s
         key = (
             route.name,

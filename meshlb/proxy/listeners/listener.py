@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from meshlb.config.schema import ListenerSettings
+from meshlb.net.deadlines import end_failed
 from meshlb.net.owned_clients import OwnedClient, take_from_c
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.proxy.admission.client_guards import ClosedGuards, Guards
@@ -86,20 +87,29 @@ class StreamListener:
 
     # Changes of the guards
 
-    def review(self, clients: Sequence[Client], tunnels: Sequence[Tunnel | OwnedClient]) -> None:
+    def review(
+        self, clients: Sequence[Client | OwnedClient], tunnels: Sequence[Tunnel | OwnedClient]
+    ) -> None:
         """Disconnect clients of this listener or its predecessor that are no longer admitted."""
         self._reactor.catch_up()
         self.context.gate.count_unchecked(len(clients))
-        guards = None
-        if self._reviewed_proxy_protocol != self.settings.proxy_protocol:
-            # Only tunnels record how they have learned their client's address.
+        if self._reviewed_proxy_protocol == self.settings.proxy_protocol:
+            self._reactor.in_turns(clients, partial(self._review_client, None))
+        else:
+            # Only tunnels record how they have learned their client's address. A client that became
+            # one before its turn would record the new setting, so none may wait.
             self._reviewed_proxy_protocol = self.settings.proxy_protocol
             guards = ClosedGuards(self.context, self.tls)
-        self._reactor.in_turns(clients, partial(self._review_client, guards))
+            for client in clients:
+                try:
+                    self._review_client(guards, client)
+                except Exception:
+                    end_failed(client)
         self._reactor.in_turns(tunnels, self._review_tunnel)
 
-    def _review_client(self, guards: Guards | None, client: Client) -> None:
+    def _review_client(self, guards: Guards | None, found: Client | OwnedClient) -> None:
         self.context.gate.count_unchecked(-1)
+        client = found.to_python() if hasattr(found, "to_python") else found
         # The others are in a handshake, after which `ProtocolChoice` checks them.
         if isinstance(client, (Http1Connection, Http2Connection, TcpClient)):
             client.review(guards or self.guards)

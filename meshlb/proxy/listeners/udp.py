@@ -34,7 +34,6 @@ from meshlb.net.sockets.udp import (
 )
 from meshlb.outcomes import Reason
 from meshlb.proxy.admission.client_guards import Guards
-from meshlb.proxy.admission.client_register import Client
 from meshlb.proxy.context.listener_context import RECHECK_S_MAX, ListenerContext
 from meshlb.proxy.listeners.udp_flow import MovingFlow, UdpFlow
 from meshlb.proxy.listeners.udp_plan import FlowPlan, FlowTable, UdpPlan
@@ -131,7 +130,7 @@ class UdpListener:
         )
         self._plan.apply()
 
-    def review(self, clients: Sequence[Client], tunnels: Sequence[object]) -> None:
+    def review(self, clients: Sequence[object], tunnels: Sequence[object]) -> None:
         """End the flows among `clients` that are no longer admitted."""
         flows = [client for client in clients if isinstance(client, UdpFlow)]
         self.reactor.in_turns(flows, lambda flow: flow.review(self.context.gate.guards))

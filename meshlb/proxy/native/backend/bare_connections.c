@@ -44,8 +44,8 @@ open_bare_connection(FastPath *self, const Client *client, PyObject *session, Ou
     PyObject *plan =
         PyObject_CallMethod((PyObject *)owned->opening, "websocket_plan", "OOO",
                             outgoing->facts->route, backend, PyTuple_GET_ITEM(session, DECISION));
-    if (plan == NULL)
-        return -1;
+    if (plan == NULL || plan == Py_None)
+        return succeeded(plan);
     BareConnection bare = {AS(TunnelPlan, plan), connect_by_plan(self, AS(TunnelPlan, plan))};
     int done = bare.fd < 0 ? 0 : begin_bare_flight(self, client, session, outgoing, bare);
     if (!done && bare.fd >= 0)

@@ -251,6 +251,15 @@ HttpClient_shed(HttpClient *client, PyObject *nothing)
     return HttpClient_abort(client, nothing);
 }
 
+static PyObject *
+HttpClient_is_idle(HttpClient *client, void *Py_UNUSED(closure))
+{
+    const OwnedClients *among = client->owned.among;
+    return PyBool_FromLong(among != NULL && client->stage == SPEAKS_HTTP &&
+                           client->kept_head == NULL &&
+                           flight_at(among->fast_path, client->fd) == NULL);
+}
+
 /* Looks for all that the struct lacks in its successor. */
 static PyObject *
 HttpClient_getattro(HttpClient *client, PyObject *name)
@@ -277,6 +286,11 @@ static PyMemberDef HttpClient_members[] = {
     {NULL, 0, 0, 0, NULL},
 };
 
+static PyGetSetDef HttpClient_properties[] = {
+    {"is_idle", (getter)HttpClient_is_idle, NULL, NULL, NULL},
+    {NULL, NULL, NULL, NULL, NULL},
+};
+
 PyTypeObject HttpClient_Type = {
     PyVarObject_HEAD_INIT(NULL, 0).tp_name = "meshlb.proxy._fast_path.HttpClient",
     .tp_base = &Owned_Type,
@@ -284,4 +298,5 @@ PyTypeObject HttpClient_Type = {
     .tp_getattro = (getattrofunc)HttpClient_getattro,
     .tp_methods = HttpClient_methods,
     .tp_members = HttpClient_members,
+    .tp_getset = HttpClient_properties,
 };

@@ -17,11 +17,13 @@ import pytest
 import trio
 
 from meshlb.config.loader import load
+from meshlb.core.protocols.http2.frames import PREFACE
 from meshlb.net.ration import Stage
 from meshlb.net.reactor import ENDS_MAX
 from meshlb.proxy.admission.client_guards import GRACE_S, Admission
 from meshlb.proxy.upgrade import handover
 from meshlb.proxy.upgrade.staying_connections import judge
+from tests.runtime.proxy.fast_path.test_websockets_in_c import WEBSOCKET, switching
 from tests.runtime.proxy.http2_client import Http2Client, opened_websocket
 from tests.runtime.proxy.listeners import test_forward_proxy as forward
 from tests.runtime.proxy.messages import get, ok
@@ -504,21 +506,26 @@ async def test_an_idle_client_in_plain_text_does_not_go_on_where_tls_is_needed(t
             await client.gone()
 
 
-async def test_a_client_cannot_evade_its_check_by_opening_a_websocket(tmp_path):
+@pytest.mark.parametrize("way", ["websocket", "http2", "websocket-without-proxy-header"])
+async def test_a_client_cannot_evade_its_check_by_changing_its_protocol(tmp_path, way):
     site, path = Site(tmp_path), tmp_path / "rig.toml"
     with_ca = f'tls = {{ client_ca = "{site.authority.ca}",'
-    async with scripted(tmp_path, listener=site.listener) as rig:
+    async with scripted(tmp_path, listener=site.listener + "\nhttp2 = true") as rig:
         clients = [await site.client(rig) for _ in range(ENDS_MAX + 1)]
         await eventually(lambda: rig.tally.handshakes == len(clients))
-        path.write_text(path.read_text().replace("tls = {", with_ca))
+        rule = "proxy_protocol = true\ntls = {" if way.endswith("header") else with_ca
+        path.write_text(path.read_text().replace("tls = {", rule))
         stricter = await rig.plane.prepare(load(path))
         context = rig.plane.stream_listeners[0].context
         for _ in range(50_000):  # The last client waits for its check, as it would in a crowd.
             context.reactor.ration.enqueue(lambda: None, Stage.BEGUN)
         rig.plane.commit(stricter)
+        opening = get(b"/", *WEBSOCKET)
         for client in clients:
-            await client.say_in_vain(UPGRADE)
-        backend = await rig.accept_request()
-        await backend.say(SWITCHED)
-        await backend.gone()
+            await client.say_in_vain(PREFACE if way == "http2" else opening)
+        if way == "websocket":
+            backend = await rig.accept_request()
+            await backend.say(switching())
+            await backend.gone()
         await eventually(lambda: context.gate.judged_at <= trio.current_time())
+        assert not context.clients.total

@@ -15,7 +15,10 @@ from meshlb.native import is_compiled
 from meshlb.net.reactor import ENDS_MAX
 from meshlb.proxy.admission.overload_queue import LEFT
 from meshlb.proxy.listeners.handshakes import TIMED_OUT
+from meshlb.tunnel.backend_closing import POSITIONS
+from meshlb.upstream.backend import ALL_ADDRESSES
 from tests.native.building import hook
+from tests.runtime.proxy.fast_path.test_lasting_exchanges_in_c import EVENTS
 from tests.runtime.proxy.fast_path.test_websockets_in_c import WEBSOCKET, switching, talk
 from tests.runtime.proxy.listeners.test_overload import busy as busy
 from tests.runtime.proxy.messages import get, ok, post
@@ -255,6 +258,34 @@ async def test_a_drain_makes_the_objects_of_many_clients_in_turns(tmp_path):
         assert len(structs(rig)) == 2 * ENDS_MAX
         for client in clients:
             await client.ended()
+
+
+async def test_a_reload_makes_the_objects_of_idle_clients_in_turns(tmp_path):
+    async with scripted(tmp_path, listener='timeouts = { idle = "1h" }') as rig:
+        clients = [rig.connect_now() for _ in range(3 * ENDS_MAX)]
+        await eventually(lambda: len(structs(rig)) == len(clients))
+        path = tmp_path / "rig.toml"
+        path.write_text(path.read_text().replace('"1h"', '"200ms"'))
+        rig.plane.commit(await rig.plane.prepare(load(path)))
+        assert len(structs(rig)) == 2 * ENDS_MAX
+        for client in clients:
+            await client.ended()
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+async def test_closing_the_connections_to_a_backend_leaves_idle_clients_in_c(tmp_path, is_down):
+    async with connected(tmp_path, has_tls=False) as (rig, _):
+        idle = structs(rig)
+        client, backend = await rig.asked(get())
+        await backend.say(EVENTS + b"9\r\ndata: 1\n\n\r\n")
+        await client.until(b"data: 1")
+        assert len(structs(rig)) == 2
+        if is_down:
+            rig.plane.cut_off(rig.backend(), ALL_ADDRESSES)
+        else:
+            rig.plane.backend_closing.close(rig.backend(), POSITIONS)
+        await backend.gone()
+        assert structs(rig) == idle
 
 
 @given(
