@@ -17,7 +17,8 @@ def state_of(counters: RedisCounters) -> dict[str, Any]:
         "started_at": counters.started_at,
         "connections": counters.connections,
         "commands": counters.commands,
-        "rebalanced": counters.rebalanced,
+        # Running nodes up to 0.3.1 import this file once it is installed, and lack this counter.
+        "rebalanced": getattr(counters, "rebalanced", 0),
     }
 
 
