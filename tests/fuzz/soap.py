@@ -19,7 +19,7 @@ from tests.native.building import hook
 find_soap_element = hook("find_soap_element")
 
 WORDS = ("\r\n--uuid:7f", "\r\n\r\n", "Content-ID: <root>", "; charset=", '; start="')
-WORDS += (*"<>/:='\" \t\r\n&]-.1}\0\x0b\x7f\xe9", "", "]]>", "&amp;", "<!---->", "<![CDATA[x]]>")
+WORDS += (*"<>/:='\" \t\r\n&]-.1}\0\x0b\x7f\xe9", "]]>", "&amp;", "<!---->", "<![CDATA[x]]>")
 WORDS += ("<a>", "</a>", "<a/>", "<p:a/>", ' a=""', ' xmlns=""', ' xmlns:p="x"', ' xmlns:s="x"')
 WORDS += ("<?a?>", "<s:Header/>", element(CLIENT_ID, "inner"), element(CLIENT_ID, " "))
 
