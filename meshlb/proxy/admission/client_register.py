@@ -284,7 +284,7 @@ class ClientRegister:
         clients: list[Client | OwnedClient] = []
         for each in self._listeners():
             if each.name == name:
-                # A predecessor's gate does not know of a review, so C must not keep its clients.
+                # A drain makes the objects of all clients anyway.
                 clients += each if each.draining else [*each.without_idle_in_c(), *each.owned]
         return clients, self.tunnels.find(lambda terms: terms.host.name == name)
 

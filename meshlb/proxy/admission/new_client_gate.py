@@ -54,6 +54,11 @@ class NewClientGate:
         self._unchecked += change
         self.judged_at = math.inf if self._unchecked else self._reactor.now
 
+    def follow(self, guards: Guards) -> None:
+        """Let the `guards` of the listener's successor check all tunnels that still begin here."""
+        self.guards = guards
+        self.count_unchecked(1)
+
     @property
     def has_unchecked(self) -> bool:
         """Whether any connected client waits for a check by the guards."""

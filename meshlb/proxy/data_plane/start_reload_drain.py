@@ -407,6 +407,9 @@ class DataPlane:
             for each in reversed([*self.listeners])
             if each.name in listeners
         }
+        for each in self.stream_listeners:
+            if (successor := changed.get((each.name, type(each)), each)) is not each:
+                each.context.gate.follow(successor.context.gate.guards)
         for listener in changed.values():
             listener.review(*self.clients.of_listener(listener.name))
 

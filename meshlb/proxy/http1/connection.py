@@ -714,7 +714,10 @@ class Http1Connection(ReactorStream, ClientConnection):
         admission, is_asking = self._admission, self.phase is EXCHANGE
         if not guards.admit_connection(admission):
             self._keep_alive = False
-            if is_asking:
+            request = self.exchange.state.request if is_asking else None
+            may_switch = request is not None and (request.upgrade or request.method == b"CONNECT")
+            # The listener's own guards check a new tunnel, and may admit what `guards` refuse.
+            if is_asking and (guards is self._context.gate.guards or not may_switch):
                 Farewell(self._reactor, self.cut)
             else:
                 self.close()

@@ -235,14 +235,24 @@ async def test_a_response_in_progress_may_end_and_an_endless_one_is_cut(tmp_path
         await for_endless.gone()
 
 
-async def test_a_tunnel_that_was_asked_for_before_the_change_is_judged_too(tmp_path):
-    async with scripted(tmp_path, listener=TO_APP) as rig:
-        client = await rig.exchange(UPGRADE)
+@pytest.mark.parametrize("listener", ["kept", "replaced"])
+@pytest.mark.parametrize("after", [ROUTE.format("refuse = 403"), "proxy_protocol = true", ""])
+async def test_a_tunnel_that_was_asked_for_before_the_change_is_judged_too(
+    tmp_path, site, after, listener
+):
+    before = TO_APP if listener == "kept" else site.listener
+    async with scripted(tmp_path, listener=before) as rig:
+        client = await (rig.client() if listener == "kept" else site.client(rig))
+        await client.say(UPGRADE)
         backend = await rig.accept_request()
-        await change(rig, tmp_path, TO_APP, ROUTE.format("refuse = 403"))
-        await backend.say(SWITCHED)
-        await client.gone()
-        await backend.gone()
+        await change(rig, tmp_path, before, after)
+        await backend.say_in_vain(SWITCHED)
+        if after:
+            await client.gone()
+            await backend.gone()
+        else:
+            await client.head()
+            assert await goes_on(client, backend)
 
 
 # By TLS
