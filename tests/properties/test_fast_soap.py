@@ -17,7 +17,7 @@ def test_an_ordinary_envelope_is_read_in_c_and_a_damaged_one_is_not_misread(xml)
     draw = random.Random(0)
     for at in range(len(xml)):
         compare_with_c(xml[:at])
-        for word in draw.sample(WORDS, 8):
+        for word in draw.sample(("", *WORDS), 8):
             compare_with_c(xml[:at] + word.encode("latin-1") + xml[at + draw.randrange(3) :])
 
 
