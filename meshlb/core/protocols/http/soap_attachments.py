@@ -13,8 +13,8 @@ from typing import Final
 
 from meshlb.core.protocols.http.envelope import BodyReader
 
-_PARAMETER: Final = re.compile(rb';\s*+([\w-]++)\s*+=\s*+(?:"((?:[^"\\]|\\.)*+)"?|([^\s;]*+))')
-_FIELD: Final = re.compile(rb"\n([\w-]++):(.*+(?:\n[ \t].*+)*+)")
+_PARAMETER: Final = re.compile(rb';\s*+([\w-]++)\s*+=\s*+(?:"((?:[^"\\]|\\.)*)"?|([^\s;]*+))')
+_FIELD: Final = re.compile(rb"\n([\w-]++):(.*+(?:\n[ \t].*+)*)")
 _HEAD_END: Final = re.compile(rb"\n\r?\n")
 
 BOUNDARY_BYTES_MAX: Final = 256
