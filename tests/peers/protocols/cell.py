@@ -50,7 +50,11 @@ class Readings:
         with self._locks.setdefault((node, path), Lock()):
             asked_at, answer = self._latest.get((node, path), (0.0, None))
             if asked_at < called_at:
-                asked_at, (_, answer) = time.monotonic(), node.ask(path)
+                asked_at = time.monotonic()
+                try:
+                    _, answer = node.ask(path)
+                except ConnectionResetError:  # A scrape without a token is cut after ten seconds.
+                    _, answer = node.ask(path)
                 self._latest[node, path] = asked_at, answer
                 time.sleep(READING_PAUSE_S)
             return answer
