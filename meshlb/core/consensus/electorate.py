@@ -81,6 +81,13 @@ REST_S_MAX: Final = 5.0
 TURN_S: Final = 1.0
 """How much longer each further member waits for the others before it proposes the next list."""
 
+LATE_SPARES_S: Final = 10.0
+"""How long no vote is taken from a place while connected members have yet to offer a store.
+
+After each new list, the members without a vote offer none for a moment. Their places then seem to
+have fewer members, and other places too many votes.
+"""
+
 LATE_FOUNDERS_S: Final = 4.0
 """How long the first list waits for expected members that are missing.
 
@@ -153,6 +160,8 @@ class Electorate:
         """When to call `consider`."""
         self._wanted: Value | None = None
         self._wanted_since = 0.0
+        self._crowded_since = 0, 0.0
+        """The number of a list, and when a place first seemed to have too many of its votes."""
         self._few_since: float | None = None
         self._had_enough = False
         self._streams_until = 0.0
@@ -532,9 +541,16 @@ class Electorate:
         if newcomer is not None and not self._away:
             return self._following(tuple(sorted((*voters, newcomer))))
         crowded = self._crowded(voters) if len(voters) > 1 else None
-        if crowded is not None and not self._away:
+        if crowded is not None and not self._away and not self._awaits_spares(now):
             return self._following(tuple(other for other in voters if other != crowded))
         return None
+
+    def _awaits_spares(self, now: float) -> bool:
+        """Return whether connected members may be about to offer a store under this list."""
+        number, since = self._crowded_since
+        if number != self.number:
+            number, since = self._crowded_since = self.number, now
+        return len(self._stores()) <= len(self.peers) and now < since + LATE_SPARES_S
 
     def _first(self) -> NextVoters | None:
         """Return the first list, once all live members are connected and none has a list."""

@@ -86,5 +86,7 @@ def test_votes_are_spread_again_once_a_site_is_back() -> None:
     assert votes()[0] == 4
     for place in range(4, 8):
         cluster.boot(place)
-    cluster.run(30.0)
+    for _ in range(300):
+        cluster.run(0.1)
+        assert votes()[0] >= 3, "a site has lost votes that it ought to keep"
     assert votes() == [3, 3, 1]
