@@ -53,7 +53,7 @@ def test_a_finding_and_its_mute_reach_all_nodes_also_after_a_restart(start_mesh:
 
 
 def test_a_witness_that_nobody_asks_reports_its_trouble(start_mesh: StartMesh) -> None:
-    node, witness = start_mesh(size=2, tables=lambda _: "", witness="lb-2", workers=0).nodes
+    node, _, witness = start_mesh(size=3, tables=lambda _: "", witness="lb-3", workers=0).nodes
     witness.kill()  # The harness has asked this process.
     starts = witness.output().count("node started")
     witness.start()
