@@ -11,7 +11,7 @@ takes the mark back. Must not know how names are looked up.
 
 import math
 from collections.abc import Callable, Collection, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Final
 
 import structlog
@@ -246,12 +246,13 @@ class AddressChooser(EndpointChooser):
             return agreed.get(each) or self._look_up(each)
 
         for _ in range(2):  # If another pin wins, the second round follows or moves it.
-            found = self._usable(await self._await_address(key, look_up))
+            judged, ip = await self._await_address(key, look_up)
+            found = self._usable(ip)
             if found is None or found in failed:
                 found = self._choose(decision, failed)
             if found is None:
                 return None
-            proposals = _proposals(key, found.ip, look_up)
+            proposals = _proposals(key, found.ip, judged)
             if not proposals or not self._may_claim(decision):
                 break
             try:
@@ -282,14 +283,21 @@ class AddressChooser(EndpointChooser):
             return None
         return self._endpoint(ip)
 
-    async def _await_address(self, key: SessionKey, look_up: LookUp) -> str:
-        """Return the pinned address, whose pieces may be on their way; empty if it is unknown."""
+    async def _await_address(self, key: SessionKey, look_up: LookUp) -> tuple[LookUp, str]:
+        """Wait for the pinned address, whose pieces may be on their way.
+
+        Returns:
+            The pins as they were read, and the address, which is empty if it is unknown. A worker's
+            table changes at any moment, and a claim must not move a pin that has arrived since.
+        """
+        read = cache(look_up)
         with own_time.move_on_after(PIECES_S_MAX):
-            while (pin := look_up(key)) is not None:
-                if ip := pinned_address(key, pin, look_up) or self._with_code(pin):
-                    return ip
+            while (pin := read(key)) is not None:
+                if ip := pinned_address(key, pin, read) or self._with_code(pin):
+                    return read, ip
                 await trio.sleep(POLL_S)
-        return ""
+                read.cache_clear()
+        return read, ""
 
     def _with_code(self, pin: Pin) -> str:
         return next((ip for ip, each in self._endpoints.items() if each.code == pin.backend), "")

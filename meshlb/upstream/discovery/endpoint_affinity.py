@@ -146,6 +146,8 @@ class EndpointChooser:
         if not backend.spreads:
             return chosen
         pin = self._table.look_up(endpoint_key(key), self._table_now())
+        if pin is not None and (found := _pinned(backend, pin, here, failed)) is not None:
+            return found  # Another process has just made or moved the pin.
         if pin is not None and _is_news(pin) and not _knows(backend, pin):
             return chosen
         try:

@@ -74,6 +74,26 @@ async def test_a_process_that_never_got_the_address_follows_the_pin(tmp_path, dn
         await service.expect(ONE, dns=dns)
 
 
+@pytest.mark.parametrize("misses", range(1, 5))
+async def test_a_pin_that_arrives_between_two_look_ups_is_not_moved(tmp_path, misses):
+    async with pinned(tmp_path) as service:
+        table = service.rig.table
+        (key,) = (key for key, pin in table.pins.items() if pin.pool == FORWARD)
+        look_up, missing = table.look_up, iter(range(misses))
+        table.claims.clear()
+
+        def look_up_late(each, now):
+            is_late = each == key and not table.claims and next(missing, None) is not None
+            return None if is_late else look_up(each, now)
+
+        table.look_up = look_up_late
+        service.names.answers["a.test"] = [[TWO]]
+        client = await service.rig.exchange(connect(service.rig, "a.test"))
+        await client.hear(ESTABLISHED)
+        assert table.pins[key].backend == code_of(ONE)
+        await service.rig.accept(ONE, talks=False)
+
+
 async def test_a_pin_does_not_lead_to_an_address_that_is_no_longer_allowed(tmp_path):
     async with pinned(tmp_path) as service:
         await service.reload("127.0.0.0/8", LIKE_ONE)

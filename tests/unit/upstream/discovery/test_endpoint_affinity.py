@@ -204,3 +204,11 @@ async def test_three_processes_send_their_first_requests_to_three_machines(first
         endpoint = chooser.find_now(Decision(node.backend, None, None, None))
         found.add(endpoint and endpoint.ip)
     assert found == {A, B, C}
+
+
+async def test_a_session_that_another_node_has_just_moved_is_not_moved_again() -> None:
+    table = DictTable()
+    one, other = Node(table, A, B, C), Node(table, A, B, C)
+    first = await one.place(1)
+    third = await one.place(1, first, await one.place(1, first))
+    assert await other.place(1, first) == third
