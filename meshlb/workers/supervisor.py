@@ -507,10 +507,13 @@ class Supervisor:
         if pool is None:
             return
         found = pool.find(asked.backend, asked.made_at)
-        if isinstance(found, UnknownBackend):
-            await found.decided.wait()
-            found = pool.find(asked.backend, asked.made_at)
-        gone_before = asked.made_at if found is None else None
+        for _ in range(2):  # The first answer may be to an earlier question, about older pins.
+            if isinstance(found, UnknownBackend):
+                await found.decided.wait()
+                found = pool.find(asked.backend, asked.made_at)
+            if asked.made_at > self._table_now():
+                break
+        gone_before = pool.unknown.gone_before(asked.backend) if found is None else None
         slot.send(messages.BackendIdentified(asked.pool, asked.backend, gone_before))
 
     def _clock_ahead_s(self) -> float:

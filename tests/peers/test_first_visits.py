@@ -78,6 +78,27 @@ def test_cookies_of_a_lost_backend_get_the_same_new_one_at_all_nodes(
     assert total(mesh.nodes, "conflict") == 0
 
 
+def test_sessions_of_different_ages_leave_a_removed_backend_at_once(start_mesh: StartMesh) -> None:
+    mesh = start_mesh(nginx=3, size=2, workers=2)
+
+    async def backend_of(session: int) -> str:
+        async with await Connection.open(mesh.nodes[0].door) as connection:
+            return (await connection.request(fields={"X-Session": str(session)})).backend
+
+    async def backends_of(sessions: list[int]) -> list[str]:
+        return await asyncio.gather(*map(backend_of, sessions))
+
+    moving = [session for session in range(90) if asyncio.run(backend_of(session)) == "s1"]
+    lost = mesh.plan.backends[0]
+    listed = f'name = "s1"\naddress = "{lost.place.address}:{lost.port}"\n'
+    for node in mesh.nodes:
+        replace_in_file(node, ("[[pool.app.backend]]\n" + listed, ""))
+        assert meshlb(node, "reload").returncode == 0
+    first = asyncio.run(backends_of(moving))
+    assert set(first) == {"s2", "s3"}
+    assert asyncio.run(backends_of(moving)) == first
+
+
 def test_operators_explain_drain_and_unpin_a_cookie_that_has_not_come_back(
     start_mesh: StartMesh,
 ) -> None:

@@ -23,7 +23,7 @@ import structlog
 import trio
 
 from meshlb.config.schema import PoolSettings
-from meshlb.core.affinity.backend_chooser import BackendChooser, Decision
+from meshlb.core.affinity.backend_chooser import BackendChooser, Decision, pinned_at
 from meshlb.core.affinity.cookie import CookieClock
 from meshlb.core.affinity.issued_session_ids import (
     begins_event_stream,
@@ -565,10 +565,21 @@ class Connector:
         If the backend is gone, the decision gets a proposal to move the pin. If that cannot be
         found out in time, another backend serves the request, and the pin stays.
         """
+        pin = decision.pin
+        assert pin is not None
         with own_time.move_on_after(IDENTIFIED_S_MAX):
-            await unknown.decided.wait()
-        assert decision.pin is not None
-        self._chooser.apply_pin(decision, decision.pin, self._table_now())
+            while True:
+                await unknown.decided.wait()
+                self._chooser.apply_pin(decision, pin, self._table_now())
+                # The answer may only cover older pins. None covers a pin with a future date.
+                if (
+                    not isinstance(decision.backend, UnknownBackend)
+                    or decision.backend.decided.is_set()
+                    or pinned_at(pin, decision.client_cookie) > self._table_now()
+                ):
+                    break
+                unknown = decision.backend
+        self._chooser.apply_pin(decision, pin, self._table_now())
         if decision.backend is None:
             self._chooser.redirect(decision, ())
         elif isinstance(decision.backend, UnknownBackend):

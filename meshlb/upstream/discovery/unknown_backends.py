@@ -75,6 +75,10 @@ class UnknownBackends:
             self._identify(unknown)
         return unknown if made_at > unknown.gone_before else None
 
+    def gone_before(self, name: BackendName) -> float:
+        """Return up to when pins refer to a backend that `find` has just reported as gone."""
+        return self._by_name[name].gone_before
+
     def found(self, names: Iterable[BackendName]) -> None:
         """Forget these backends, which the pool has now."""
         for name in names:
