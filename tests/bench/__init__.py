@@ -26,7 +26,8 @@ run, or to Redis. `frame` says what a bench is.
   in 1 s. A pin takes 120 bytes, and the event loop never lags by more than 20 ms.
 - Redis clients: reads and writes a second 0.3; the time of an Express request with its session 1.3.
 
-These goals are missed: all of `storm`; in `https`, new connections, WebSocket messages, and
+These goals are missed: in `visits`, browsers, CONNECT and, narrowly, Socket.IO and UDP flows;
+most of `storm`; in `https`, new connections, WebSocket messages, and
 HTTP/1.1 without cookies; in `deployed`, 100,000 addresses, on Debian 12 HTTP/2 to backends, and in
 some runs compression and `ingress`; in `options`, mapped URLs and cookies, `hash_by` and SOAP; in
 `ingresses`, a new host among 3,000 and the wait of other hosts; the CPU of requests in Python; CPU,
