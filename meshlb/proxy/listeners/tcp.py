@@ -247,7 +247,7 @@ class TcpClient(ReactorStream):
             self.close()
 
     def cut(self) -> None:
-        """Disconnect the client, because a drain is over."""
+        """Disconnect the client, because the time of a drain has run out."""
         self._ended_by = EndedBy.NODE
         super().cut()
 
