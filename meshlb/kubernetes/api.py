@@ -1,4 +1,4 @@
-"""Talks to the API server of Kubernetes: lists, watches, patches and creates objects.
+"""Talks to the API server of Kubernetes: lists, watches, patches, creates and deletes objects.
 
 Owns the address and the credentials, paging, the format of a watch, and the errors. Must not know
 what any kind of object means. See https://kubernetes.io/docs/reference/using-api/api-concepts/.
@@ -161,6 +161,11 @@ class Api:
         """Merge `changes` into an object (RFC 7386)."""
         merges = {"Content-Type": "application/merge-patch+json"}
         async with self._request("PATCH", path, json=changes, headers=merges) as response:
+            await response.aread()
+
+    async def delete(self, path: str, *, uid: str) -> None:
+        """Delete an object, unless another one has taken its name."""
+        async with self._request("DELETE", path, json={"preconditions": {"uid": uid}}) as response:
             await response.aread()
 
     async def create(self, path: str, new: Object) -> None:

@@ -6,7 +6,8 @@ does not, if its readers can do without it.
 """
 
 import base64
-from collections.abc import Callable, Mapping
+import sys
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from types import MappingProxyType
 from typing import Final, NamedTuple
@@ -17,7 +18,10 @@ from meshlb.kubernetes.terminating_pods import is_terminating, serves
 from meshlb.records import dataclass
 
 SERVICE_LABEL: Final = "kubernetes.io/service-name"
+OWN_PREFIX: Final = "meshlb"
+"""The beginning of meshlb's own labels and annotations."""
 
+_STATUS_KEYS: Final = ("addresses", "status", "version")
 _CLASS_ANNOTATION: Final = "kubernetes.io/ingress.class"
 _DEFAULT_ANNOTATION: Final = "ingressclass.kubernetes.io/is-default-class"
 _SECRET_KEYS: Final = ("tls.crt", "tls.key", "auth", "ca.crt", "ca.crl")
@@ -47,17 +51,28 @@ class Kind:
     Attributes:
         reduce: returns the part of an object that a node keeps.
         query: selects the objects that can matter.
+        name: its name in manifests, such as `HTTPRoute`.
+        older_groups: where clusters with older definitions serve the same objects.
+        is_optional: a node works without it, if it is not defined or may not be read.
     """
 
     group: str
     plural: str
     reduce: Callable[[Object], Object]
     query: Mapping[str, str]
+    name: str = ""
+    older_groups: tuple[str, ...] = ()
+    is_optional: bool = False
 
-    def path(self, namespace: str) -> str:
+    def path(self, namespace: str, group: str = "") -> str:
         """Return the path of the objects in a namespace; with an empty one, of all objects."""
         within = f"/namespaces/{namespace}" if namespace else ""
-        return f"{self.group}{within}/{self.plural}"
+        return f"{group or self.group}{within}/{self.plural}"
+
+
+def without_status(kept: Object | None) -> Object | None:
+    """Return the part of an object that stays the same when its status is written."""
+    return kept and {key: value for key, value in kept.items() if key not in _STATUS_KEYS}
 
 
 def _addresses(whole: Object) -> list[str]:
@@ -94,6 +109,11 @@ def _service(whole: Object) -> Object:
     return {
         "ports": [[each.get("name", ""), each["port"]] for each in ports],
         "targets": {str(each["port"]): each.get("targetPort") for each in reversed(ports)},
+        "app_protocols": {
+            str(each["port"]): each["appProtocol"]
+            for each in reversed(ports)
+            if each.get("appProtocol")
+        },
         "external": spec.get("externalName", "") if spec.get("type") == "ExternalName" else "",
         "cluster_ip": "" if spec.get("clusterIP") == "None" else spec.get("clusterIP", ""),
         "addresses": _addresses(whole) or sorted(spec.get("externalIPs", ())),
@@ -140,12 +160,35 @@ def _config_map(whole: Object) -> Object:
     return dict(whole.get("data") or {})
 
 
+def _ca_config_map(whole: Object) -> Object:
+    # Each namespace has a copy of the cluster's CA.
+    return {"ca.crt": sys.intern((whole.get("data") or {}).get("ca.crt", ""))}
+
+
+def _namespace(whole: Object) -> Object:
+    return {"labels": whole["metadata"].get("labels") or {}}
+
+
+def _gateway_object(whole: Object) -> Object:
+    metadata = whole["metadata"]
+    annotations = metadata.get("annotations") or {}
+    return {
+        "uid": metadata["uid"],
+        "created": metadata["creationTimestamp"],
+        "generation": metadata.get("generation", 1),
+        "version": metadata.get("resourceVersion", ""),
+        "annotations": {k: v for k, v in annotations.items() if k.startswith(OWN_PREFIX)},
+        "spec": whole.get("spec") or {},
+        "status": whole.get("status") or {},
+    }
+
+
 _ALL: Final = MappingProxyType[str, str]({})
 _NETWORKING: Final = "/apis/networking.k8s.io/v1"
 
-INGRESSES: Final = Kind(_NETWORKING, "ingresses", _ingress, _ALL)
+INGRESSES: Final = Kind(_NETWORKING, "ingresses", _ingress, _ALL, "Ingress")
 INGRESS_CLASSES: Final = Kind(_NETWORKING, "ingressclasses", _ingress_class, _ALL)
-SERVICES: Final = Kind("/api/v1", "services", _service, _ALL)
+SERVICES: Final = Kind("/api/v1", "services", _service, _ALL, "Service")
 SLICES: Final = Kind("/apis/discovery.k8s.io/v1", "endpointslices", _slice, _ALL)
 SECRETS: Final = Kind(
     "/api/v1",
@@ -153,6 +196,36 @@ SECRETS: Final = Kind(
     _secret,
     {"fieldSelector": "type!=helm.sh/release.v1,type!=kubernetes.io/service-account-token"},
 )
+
+
+def _gateway_kind(name: str, plural: str, *versions: str, domain: str = "k8s.io") -> Kind:
+    group, *older = (f"/apis/gateway.networking.{domain}/{each}" for each in versions)
+    return Kind(group, plural, _gateway_object, _ALL, name, tuple(older), is_optional=True)
+
+
+GATEWAY_CLASSES: Final = _gateway_kind("GatewayClass", "gatewayclasses", "v1", "v1beta1")
+GATEWAYS: Final = _gateway_kind("Gateway", "gateways", "v1", "v1beta1")
+HTTP_ROUTES: Final = _gateway_kind("HTTPRoute", "httproutes", "v1", "v1beta1")
+GRPC_ROUTES: Final = _gateway_kind("GRPCRoute", "grpcroutes", "v1", "v1alpha2")
+REFERENCE_GRANTS: Final = _gateway_kind("ReferenceGrant", "referencegrants", "v1", "v1beta1")
+BACKEND_TLS_POLICIES: Final = _gateway_kind(
+    "BackendTLSPolicy", "backendtlspolicies", "v1", "v1alpha3"
+)
+BACKEND_TRAFFIC_POLICIES: Final = _gateway_kind(
+    "XBackendTrafficPolicy", "xbackendtrafficpolicies", "v1alpha1", domain="x-k8s.io"
+)
+NAMESPACES: Final = Kind("/api/v1", "namespaces", _namespace, _ALL, "Namespace", is_optional=True)
+CA_CONFIG_MAPS: Final = Kind(
+    "/api/v1", "configmaps", _ca_config_map, _ALL, "ConfigMap", is_optional=True
+)
+
+
+def gateway_places(namespaces: Sequence[str]) -> list[tuple[Kind, str]]:
+    """Return the collections that the Gateway API needs; no `namespaces` means all."""
+    kinds = (GATEWAYS, HTTP_ROUTES, GRPC_ROUTES, REFERENCE_GRANTS, CA_CONFIG_MAPS)
+    policies = (BACKEND_TLS_POLICIES, BACKEND_TRAFFIC_POLICIES)
+    within = [(kind, namespace) for namespace in namespaces or [""] for kind in (*kinds, *policies)]
+    return [(GATEWAY_CLASSES, ""), (NAMESPACES, ""), *within]
 
 
 @cache
