@@ -5,6 +5,7 @@ nothing, a list replaces a collection only once it is complete, and the copy is 
 can start from it. Must not know what the objects mean.
 """
 
+import math
 import random
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -20,7 +21,17 @@ import trio
 
 from meshlb.errors import StoreError
 from meshlb.kubernetes.api import WATCH_S, Api, ApiError, Object
-from meshlb.kubernetes.kinds import INGRESS_CLASSES, INGRESSES, SECRETS, Kind, Name
+from meshlb.kubernetes.kinds import (
+    BACKEND_TLS_POLICIES,
+    CA_CONFIG_MAPS,
+    GATEWAY_CLASSES,
+    GATEWAYS,
+    INGRESS_CLASSES,
+    INGRESSES,
+    SECRETS,
+    Kind,
+    Name,
+)
 from meshlb.kubernetes.saved_copy import SavedCopy
 from meshlb.records import dataclass
 
@@ -39,6 +50,14 @@ FRESH_S_MAX: Final = 3.0
 
 SAVE_EVERY_S: Final = 1.0
 """The shortest time between two saves."""
+
+LOOK_EVERY_S: Final = 10.0
+"""How often a node asks for GatewayClasses while they are not defined, or may not be read. It asks
+for other optional kinds once in `WATCH_S`, but often for this long after any kind has appeared."""
+
+UNDEFINED_S_MIN: Final = 30.0
+"""How long a kind must be undefined before its objects are dropped: an API server that is starting
+may not know it yet."""
 
 Place = tuple[Kind, str]
 """A kind of object in a namespace; the empty namespace stands for all."""
@@ -71,6 +90,9 @@ class MirroredCollection:
         tried: set once a list has succeeded or failed.
         known: set once there are objects, from a list or a saved copy, or the node does without.
         saved: its copy on the disk; None if the node has no folder for it.
+        group: the version of the API that has answered the latest list.
+        absence: the refusal because of which the node does without an optional kind.
+        undefined_at: since when an API server that is otherwise working has not known the kind.
     """
 
     kind: Kind
@@ -84,6 +106,9 @@ class MirroredCollection:
     known: trio.Event = field(default_factory=trio.Event)
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     saved: SavedCopy | None = None
+    group: str = ""
+    absence: ApiError | None = None
+    undefined_at: float | None = None
 
     def __str__(self) -> str:
         return self.kind.plural + (f" in {self.namespace}" if self.namespace else "")
@@ -91,7 +116,8 @@ class MirroredCollection:
     @property
     def file_name(self) -> str:
         """The name of its saved copy."""
-        return f"{self.kind.plural}{'_' * bool(self.namespace)}{self.namespace}.json"
+        stem = "ca-configmaps" if self.kind is CA_CONFIG_MAPS else self.kind.plural
+        return f"{stem}{'_' * bool(self.namespace)}{self.namespace}.json"
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,11 +161,34 @@ class Mirror:
         self._unsaved: set[MirroredCollection] = set()
         self._has_unsaved = trio.Event()
         self._nursery: trio.Nursery | None = None
+        self._appeared, self._appeared_at = trio.Event(), -math.inf
+        self._has_tls_policies = trio.Event()
 
     @property
     def fault(self) -> str:
         """Why some objects may be outdated; empty if all are current."""
         return summarize(each.fault for each in self._collections.values())
+
+    @property
+    def missing_rights(self) -> str:
+        """The optional kinds that the node may not read, though it sees Gateways."""
+        if not any(self.all(GATEWAYS)):
+            return ""
+        return summarize(
+            f"cannot list {each}: {each.absence}"
+            for each in self._collections.values()
+            if each.absence is not None and each.absence.status == HTTPStatus.FORBIDDEN
+        )
+
+    def is_current(self, kind: Kind, namespace: str) -> bool:
+        """Return whether a collection is being watched, so that a missing object does not exist."""
+        collection = self.covering(kind, namespace)
+        return collection is not None and bool(collection.version) and not collection.fault
+
+    def path_of(self, kind: Kind, name: Name) -> str:
+        """Return the path of an object, in the version of the API that the server has."""
+        collection = self.covering(kind, name.namespace)
+        return f"{kind.path(name.namespace, collection.group if collection else '')}/{name.name}"
 
     def covering(self, kind: Kind, namespace: str) -> MirroredCollection | None:
         """Return the collection with the objects of a namespace; None if it is not followed."""
@@ -221,6 +270,8 @@ class Mirror:
             return
         pause_s, collection.version = RETRY_S_MIN, ""
         with trio.CancelScope() as collection.scope:
+            if collection.kind is CA_CONFIG_MAPS:
+                await self._wait_for_tls_policies(collection)
             while True:
                 began_at, asked_s, pause_s_max = trio.current_time(), 0.0, RETRY_S_MAX
                 try:
@@ -231,10 +282,30 @@ class Mirror:
                 except ApiError as error:
                     is_lasting = pause_s >= RETRY_S_MAX
                     asked_s = self._take_failure(collection, error, is_lasting=is_lasting)
+                    if collection.absence is error:
+                        await self._pause_while_absent(collection.kind, asked_s)
+                        continue
                 if trio.current_time() > began_at + 2 * RETRY_S_MAX:
                     pause_s = RETRY_S_MIN
                 await trio.sleep(max(asked_s, min(pause_s, pause_s_max) * random.uniform(0.5, 1)))
                 pause_s = min(2 * pause_s, pause_s_max)
+
+    async def _wait_for_tls_policies(self, config_maps: MirroredCollection) -> None:
+        """Do without ConfigMaps until a policy may name one: a cluster has many large ones."""
+        if policies := self.covering(BACKEND_TLS_POLICIES, config_maps.namespace):
+            await policies.known.wait()
+            await policies.tried.wait()
+        if not self._has_tls_policies.is_set():
+            self._replace(config_maps, {})
+            config_maps.known.set()
+            config_maps.tried.set()
+        await self._has_tls_policies.wait()
+
+    async def _pause_while_absent(self, kind: Kind, asked_s: float) -> None:
+        await trio.sleep(max(asked_s, 2 * RETRY_S_MIN))
+        if trio.current_time() > self._appeared_at + LOOK_EVERY_S:
+            with trio.move_on_after(LOOK_EVERY_S if kind is GATEWAY_CLASSES else WATCH_S):
+                await self._appeared.wait()
 
     async def _list(self, collection: MirroredCollection) -> None:
         """Replace the objects in one step, so that no route is made from half a list."""
@@ -246,8 +317,20 @@ class Mirror:
             before = collection.objects.get(name)
             return name, before if before is not None and before == now else now
 
-        listed, version = await self.api.list(kind.path(collection.namespace), kind.query, keep)
-        collection.version = version
+        groups = (kind.group, *kind.older_groups)
+        for group in groups:
+            try:
+                path = kind.path(collection.namespace, group)
+                listed, version = await self.api.list(path, kind.query, keep)
+                break
+            except ApiError as error:
+                if error.status != HTTPStatus.NOT_FOUND or group == groups[-1]:
+                    raise
+        collection.group, collection.version, collection.undefined_at = group, version, None
+        if collection.absence is not None:  # Definitions and rights come several at a time.
+            collection.absence = None
+            self._appeared.set()
+            self._appeared, self._appeared_at = trio.Event(), trio.current_time()
         self._take_list(collection, dict(listed), asked_at)
 
     def _take_list(
@@ -263,7 +346,8 @@ class Mirror:
     async def _watch(self, collection: MirroredCollection) -> None:
         """Watch until a request fails, or ends at once as at a server that is shutting down."""
         kind, hear = collection.kind, partial(self._hear, collection)
-        path, accepted = kind.path(collection.namespace), partial(self._set_fault, collection, "")
+        path = kind.path(collection.namespace, collection.group)
+        accepted = partial(self._set_fault, collection, "")
         while True:
             earliest, version = trio.current_time() + RETRY_S_MIN, collection.version
             await self.api.watch(path, kind.query, version, hear, accepted)
@@ -282,6 +366,12 @@ class Mirror:
             collection.version = ""
         if error.status == HTTPStatus.GONE and was_watch:  # That only asks for a new list.
             return error.retry_after_s
+        if collection.kind.is_optional and not was_watch and self._is_absent(collection, error):
+            collection.absence = error
+            self._replace(collection, {})
+            collection.known.set()
+            self._set_fault(collection, "")
+            return error.retry_after_s
         if error.status in _DENIALS and self._is_optional(collection):
             collection.known.set()
             self._set_fault(collection, "")
@@ -292,6 +382,19 @@ class Mirror:
         self._set_fault(collection, f"{request if error.status else ''}{error}")
         collection.is_watch_failing = was_watch and error.status != 0
         return error.retry_after_s
+
+    def _is_absent(self, collection: MirroredCollection, error: ApiError) -> bool:
+        """Return whether a refused list means that the node does without an optional kind."""
+        now = trio.current_time()
+        if error.status != HTTPStatus.NOT_FOUND or not any(
+            self.is_current(*place) for place in self._collections
+        ):
+            collection.undefined_at = None
+        elif collection.undefined_at is None:
+            collection.undefined_at = now
+        elif now >= collection.undefined_at + UNDEFINED_S_MIN:
+            return True
+        return error.status in _DENIALS and not collection.objects
 
     def _is_optional(self, collection: MirroredCollection) -> bool:
         """Return whether a refusal is expected: a role for some namespaces cannot read classes."""
@@ -328,6 +431,8 @@ class Mirror:
             del collection.objects[name]
         else:
             collection.objects[name] = now
+        if collection.kind is BACKEND_TLS_POLICIES:
+            self._has_tls_policies.set()
         if collection.kind is not SECRETS or name in (self._used_secrets or ()):
             self._note_unsaved(collection)
         for listener in self.listeners:
@@ -400,3 +505,9 @@ class Mirror:
                 self._unsaved.discard(collection)
                 collection.heard_at = heard_at
                 collection.known.set()
+        elif (
+            collection.kind.is_optional
+            and any(each.heard_at for each in self._collections.values())
+            and not path.exists()
+        ):
+            collection.known.set()  # The process that saved the other kinds did without this one.
