@@ -13,6 +13,7 @@ from functools import partial
 from typing import NamedTuple
 
 from meshlb.config.schema import BackendSettings, PoolSettings, PoolTlsSettings
+from meshlb.config.schema.pool import PersistenceSettings
 from meshlb.config.values.kinds import ServicePort
 from meshlb.core.affinity.backend_chooser import BackendChooser
 from meshlb.core.affinity.cookie import CookieSealer
@@ -119,9 +120,10 @@ class Pool:
         self._listed = _listed(settings, self.found)
         self.backends = self._backends(before)
         self.rules = _rules(settings)
-        self.cookie_name = next((r.name for r in self.rules if r.by is KeySource.COOKIE), None)
+        sealed = next((rule for rule in self.rules if rule.by is KeySource.COOKIE), None)
+        self.cookie_name = None if sealed is None or sealed.is_in_header else sealed.name
         self._cookie_secrets = context.cookie_secrets
-        self._sealer = _sealer(name, self.cookie_name, context)
+        self._sealer = _sealer(name, sealed.name if sealed else None, context)
         self._policy: Policy = _policy(settings, before, context.find_place)
         self.chooser = self._chooser(
             context, meets_tls=meets_tls, takes_connections=takes_connections
@@ -408,6 +410,8 @@ def _rules(settings: PoolSettings) -> list[KeyRule]:
             partitioned=s.partitioned,
             domain=s.domain,
             path=s.path,
+            is_in_header=isinstance(s, PersistenceSettings) and s.is_in_header,
+            outlives_pin=isinstance(s, PersistenceSettings) and s.outlives_pin,
         )
         for s in settings.sticky
     ]

@@ -149,6 +149,13 @@ class StickySettings(Table):
         return self.name or ("MESHLB" if self.by is KeySource.COOKIE else "")
 
 
+class PersistenceSettings(StickySettings):
+    """A `cookie` rule for the Gateway API's `sessionPersistence`; see `KeyRule` for the fields."""
+
+    is_in_header: bool = False
+    outlives_pin: bool = False
+
+
 class HealthSettings(Table):
     """The health checks, which each node runs against each backend."""
 
@@ -308,6 +315,7 @@ class PoolSettings(DeclaredTable):
     """Backends that serve the same application, and how to choose one."""
 
     allows_loopback: ClassVar[bool] = True
+    refusal_status: ClassVar[int | None] = None
 
     balance: Literal["round-robin", "least-connections", "rendezvous"] = option_for(
         WITH_POOLS, default="round-robin"
@@ -433,3 +441,9 @@ class RemotePoolSettings(PoolSettings):
     """
 
     allows_loopback: ClassVar[bool] = False
+
+
+class UnresolvedPoolSettings(RemotePoolSettings):
+    """A pool without backends, which takes the share of an HTTPRoute's invalid references."""
+
+    refusal_status: ClassVar[int | None] = 500

@@ -38,6 +38,22 @@ class PoolWeights(tuple[tuple[PoolName, int], ...]):
         return " ".join(f"{pool}={BACKUP if n == BACKUP_WEIGHT else n}" for pool, n in self)
 
 
+class FixedShares(PoolWeights):
+    """The weights of a Gateway API rule: a pool without backends keeps its share, and refuses it.
+
+    No file can ask for these. They have the limits of that API, which their maker checks.
+    """
+
+    __slots__ = ()
+    __hash__ = PoolWeights.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, FixedShares) and super().__eq__(other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+
 def split_name(pools: Iterable[str]) -> str:
     """Return the name that all splits between these pools share, such as `canary+stable`."""
     return shortened("+".join(sorted(pools)))
@@ -60,6 +76,8 @@ def read_weights(raw: Any) -> PoolWeights:
 
 
 def _read_with_backups(raw: Any, directory: Path) -> PoolWeights:
+    if isinstance(raw, FixedShares):
+        return raw
     table = raw if isinstance(raw, Mapping) else {}
     weights = read_weights({pool: 0 if each == BACKUP else each for pool, each in table.items()})
     return PoolWeights((pool, BACKUP_WEIGHT if raw[pool] == BACKUP else n) for pool, n in weights)

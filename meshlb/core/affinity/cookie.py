@@ -217,6 +217,8 @@ def around_value(
 ) -> list[bytes]:
     """Return the text before, between and after the values, which is the same for all clients."""
     name = rule.name.encode()
+    if rule.is_in_header:
+        return [name + b": ", b"\r\n"]
     plain = plain_name(name)
     needs_tls = rule.same_site == "none" or plain != name  # browsers reject it otherwise
     apart = SUFFIX_SEPARATOR + pool.encode()
@@ -237,7 +239,9 @@ def _line(rule: KeyRule, name: bytes, *, secure: bool) -> bytes:
         attributes = b"; SameSite=" + rule.same_site.capitalize().encode()
     if rule.domain is not None:
         attributes += b"; Domain=" + rule.domain.encode()
-    if rule.persistent:
+    if rule.persistent and rule.outlives_pin and rule.max_age_s is not None:
+        attributes += b"; Max-Age=%d" % rule.max_age_s
+    elif rule.persistent:
         # The cookie is not sealed again at every use, but has to outlive the last use by the ttl.
         attributes += b"; Max-Age=%d" % (rule.ttl_s + rule.reseal_s)
     if secure:

@@ -101,6 +101,10 @@ class KeyRule:
     host."""
     path: str = "/"
     """The path below which browsers send a load-balancer cookie."""
+    is_in_header: bool = False
+    """Whether the value of the load-balancer cookie travels in the header field `name` instead."""
+    outlives_pin: bool = False
+    """Whether a load-balancer cookie restores its pin however long it was idle."""
     token: bytes = field(init=False, repr=False, compare=False)
     """`name` as the bytes to look for, in lower case for a header."""
     quiet_s: float = field(init=False, repr=False, compare=False)
@@ -116,7 +120,8 @@ class KeyRule:
         is_by_certificate = (self.by, self.name) == (KeySource.HEADER, CERTIFICATE_NAME)
         source = SOURCES[StickyBy.CERTIFICATE if is_by_certificate else self.by]
         object.__setattr__(self, "is_by_certificate", is_by_certificate)
-        token = (self.name if source.has_case else self.name.lower()).encode()
+        has_case = source.has_case and not self.is_in_header
+        token = (self.name if has_case else self.name.lower()).encode()
         object.__setattr__(self, "token", token)
         object.__setattr__(self, "quiet_s", self.ttl_s - touch_interval_s(self.ttl_s))
         object.__setattr__(self, "reseal_s", self.ttl_s * COOKIE_REFRESH_FRACTION)

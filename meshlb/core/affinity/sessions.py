@@ -126,7 +126,8 @@ class SessionFinder:
             return None
         for place, rule, cookie_rule in self._asked:
             if rule.by is _COOKIE:
-                if (session := self._of_cookies(rule, request.lb_cookies, now)) is None:
+                values = _in_header(rule, request) if rule.is_in_header else request.lb_cookies
+                if (session := self._of_cookies(rule, values, now)) is None:
                     continue
             elif (value := extract(rule, request, client)) is not None:
                 session = self._of_value(rule, value, now)
@@ -177,12 +178,12 @@ class SessionFinder:
     def _of_cookies(
         self, rule: KeyRule, values: Sequence[bytes], now: float
     ) -> FoundSession | None:
-        """Return the session of this pool's first load-balancer cookie, unless that is too old."""
+        """Return the session of this pool's first load-balancer cookie that is not too old."""
         for position, value in enumerate(values):
             if self._sealer is None or (cookie := self._sealer.open(value)) is None:
                 continue
             if rule.max_age_s is not None and now > cookie.made_at + rule.max_age_s:
-                return None
+                continue  # Its successor may have another name or path, and so not replace it.
             key, table = cookie.key, self._table
             moves = moves_of(table.moves, key)
             return FoundSession(rule, key, key, moves, table.look_up(key, now), 0, position, cookie)
@@ -277,7 +278,12 @@ class SessionFinder:
 
 def is_over(rule: KeyRule, cookie: LbCookie, now: float) -> bool:
     """Return whether the session of `cookie` has been idle for too long, judging by the cookie."""
-    return now > cookie.refreshed_at + rule.ttl_s + rule.reseal_s
+    return not rule.outlives_pin and now > cookie.refreshed_at + rule.ttl_s + rule.reseal_s
+
+
+def _in_header(rule: KeyRule, request: RequestHead) -> list[bytes]:
+    value = request.field(rule.token)
+    return [value] if value else []
 
 
 def _requoted(value: bytes) -> bytes:

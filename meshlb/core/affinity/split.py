@@ -99,9 +99,10 @@ class Split(Generic[V]):
     Attributes:
         name: the same for all routes with these pools.
         configured: the weights in the configuration, which may include `BACKUP_WEIGHT`.
+        is_fixed: a pool that is not open keeps its share of the requests without a session.
     """
 
-    __slots__ = ("_by_name", "_shared", "_weights", "configured", "name", "pools")
+    __slots__ = ("_by_name", "_shared", "_weights", "configured", "is_fixed", "name", "pools")
 
     def __init__(
         self,
@@ -109,10 +110,13 @@ class Split(Generic[V]):
         weights: Mapping[PoolName, int],
         pools: Mapping[PoolName, V],
         shared: Splits,
+        *,
+        is_fixed: bool = False,
     ) -> None:
         """Split between those of `pools` that `weights` name."""
         self.name = name
         self.configured = weights
+        self.is_fixed = is_fixed
         self._weights = {pool: max(0, weight) for pool, weight in weights.items()}
         self.pools = tuple(pools[pool] for pool in weights)
         self._by_name = {pool.name: pool for pool in self.pools}
@@ -144,17 +148,21 @@ class Split(Generic[V]):
     @property
     def shares(self) -> dict[PoolName, float]:
         """The part of the new sessions that each pool gets now; all 0 if none is open."""
-        weights = self.open_pools()
+        weights = self._all_pools() if self.is_fixed else self.open_pools()
         total = sum(weights.values()) or 1
         return {pool.name: weights.get(pool, 0) / total for pool in self.pools}
 
-    def draw(self, count: int, failed: Collection[V] = ()) -> list[V]:
-        """Return the pools of the next `count` new sessions.
+    def _all_pools(self) -> dict[V, int]:
+        return {pool: self.weights[pool.name] for pool in self.pools}
+
+    def draw(self, count: int, failed: Collection[V] = (), *, moves: bool = False) -> list[V]:
+        """Return the pools of the next `count` new sessions, or of a session that `moves`.
 
         If no pool is open, all with a weight take turns: each has its own way to refuse clients.
         """
         self.take_back_turns()
-        weights = self.open_pools(failed) or {pool: self.weights[pool.name] for pool in self.pools}
+        avoids_closed = not self.is_fixed or moves or failed
+        weights = (self.open_pools(failed) if avoids_closed else None) or self._all_pools()
         pools, bounds = list(weights), list(accumulate(weights.values()))
         total, turns = bounds[-1], self._shared.take_turns(self.name, count)
         return [pools[bisect(bounds, turn * _GOLDEN_RATIO % 1 * total)] for turn in turns]
@@ -217,12 +225,13 @@ class Split(Generic[V]):
             if self._keeps(session, pool, failed) or not self.open_pools(failed):
                 return pool, None
             kept = (other for known, other in others if self._keeps(known, other, failed))
-            return self._move(session, pool, next(kept, None) or self.draw(1, failed)[0])
+            successor = next(kept, None) or self.draw(1, failed, moves=True)[0]
+            return self._move(session, pool, successor)
         if left := [each for each in sessions if each[0].backend]:
             session, pool = max(left, key=lambda each: each[0].pinned_at)
             if (target := self._named_by(session.backend, failed)) is not None:
                 return target, None
-            return self._move(session, pool, self.draw(1, failed)[0])
+            return self._move(session, pool, self.draw(1, failed, moves=True)[0])
         if near is not None and (near in failed or self.loses_sessions(near)):
             near = None
         if not sessions:
@@ -302,7 +311,7 @@ def _located(
     if cookie is None or request is None:
         began_at = now if pin is None else pinned_at(pin, None)
     else:  # Cookies have whole seconds, and clients send the older one first (RFC 6265, 5.4).
-        began_at = cookie.made_at + found.position / len(request.lb_cookies)
+        began_at = cookie.made_at + found.position / (len(request.lb_cookies) or 1)
     if pin is not None:
         return PoolSession(found, began_at, pin.backend, pin.epoch, pinned_at(pin, cookie))
     if cookie is None or is_over(found.rule, cookie, now):

@@ -95,6 +95,9 @@ class BackendSearch:
         state, pool = self._state, self._state.route.pool
         if pool is None or pool in state.failed_pools or not has_failed(pool, error):
             return False
+        has_session = state.decision is not None and state.decision.client_cookie is not None
+        if split.is_fixed and not pool.backends and not has_session:
+            return False
         state.failed_pools += (pool,)
         return bool(split.open_pools(state.failed_pools))
 

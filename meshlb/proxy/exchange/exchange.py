@@ -220,7 +220,7 @@ class Exchange(ResponseReceiver):
                 admission.change_route(route, request, failed_pools=state.failed_pools)
         else:
             state.log_failure(error)
-            self.refuse(error.status)
+            self.refuse((pool.settings.refusal_status if pool else None) or error.status)
 
     def give_back(self) -> bool:
         """Forget the current request if it is only waiting for a backend. Return whether it was."""

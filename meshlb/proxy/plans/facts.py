@@ -147,6 +147,8 @@ def fact_of_rule(rule: KeyRule) -> Piece | None:
     """Return a fact that determines the key that `rule` finds; None if the head does not."""
     if rule.is_by_certificate:
         return FINGERPRINT
+    if rule.is_in_header:
+        return Piece(Fact.FIELD, rule.token)
     if rule.by in (KeySource.QUERY, KeySource.PATH) and not _is_plain_name(rule.token):
         return Piece(Fact.TARGET)
     return {

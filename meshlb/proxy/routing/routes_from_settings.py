@@ -22,7 +22,7 @@ from meshlb.config.schema.client_checks import ChecksByHost
 from meshlb.config.schema.route import UnlessSettings
 from meshlb.config.schema.sites import NO_SITES, Site, Sites
 from meshlb.config.schema.tls import SniSettings
-from meshlb.config.values.pool_weights import PoolWeights
+from meshlb.config.values.pool_weights import FixedShares, PoolWeights
 from meshlb.core.acme_schedule import ChallengeResponse
 from meshlb.core.affinity.split import Split, Splits
 from meshlb.core.affinity.table import ClosedTable
@@ -160,7 +160,13 @@ class ListenerPools:
         self.splits: dict[PoolWeights, Split[Pool]] = {
             weights: known[weights]
             if weights in known and stale.isdisjoint(weights.pools)
-            else Split(weights.name, dict(weights), pools, shared)
+            else Split(
+                weights.name,
+                dict(weights),
+                pools,
+                shared,
+                is_fixed=isinstance(weights, FixedShares),
+            )
             for weights in dict.fromkeys((*settings.splits, *self._sites.splits))
         }
 
