@@ -9,6 +9,7 @@ network namespace, which is the only place where the addresses of `POD_NETWORK` 
 
 A pod answers with its name in X-Backend, and with the request as JSON. `/login` sets JSESSIONID,
 and after an upgrade the pod returns every byte. Like a server in Go, it sends no Server field.
+By HTTP/2 it answers every request as a gRPC call, with the name of its application.
 """
 
 import asyncio
@@ -22,6 +23,9 @@ from ipaddress import ip_network
 from typing import Any
 
 import httpx
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.events import StreamEnded
 
 MACHINE = "machine-1"
 POD_NETWORK = ip_network("10.1.0.0/16")
@@ -62,9 +66,14 @@ class Pod:
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
         """Answer one request; return whether another may follow."""
         start, *lines = (await reader.readuntil(b"\r\n\r\n")).decode()[:-4].split("\r\n")
-        fields = {
-            name.lower(): value.strip() for name, value in (line.split(":", 1) for line in lines)
-        }
+        if start == "PRI * HTTP/2.0":
+            await self._answer_calls(f"{start}\r\n\r\n".encode(), reader, writer)
+            return False
+        fields: dict[str, str] = {}
+        for name, value in (line.split(":", 1) for line in lines):
+            fields[name.lower()] = ", ".join(
+                filter(None, [fields.get(name.lower()), value.strip()])
+            )
         await reader.readexactly(int(fields.get("content-length", 0)))
         if "upgrade" in fields:
             writer.write(f"{UPGRADED}X-Backend: {self._name}\r\n\r\n".encode())
@@ -84,6 +93,24 @@ class Pod:
             head.append(f"Set-Cookie: JSESSIONID={secrets.token_hex(16)}; Path=/")
         writer.write("\r\n".join([*head, "", body]).encode())
         return fields.get("connection") != "close"
+
+    async def _answer_calls(
+        self, received: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        head = {":status": "200", "content-type": "application/grpc", "x-backend": self._name}
+        message = len(self._app).to_bytes(5) + self._app.encode()
+        connection = H2Connection(H2Configuration(client_side=False))
+        connection.initiate_connection()
+        while received:
+            for event in connection.receive_data(received):
+                if isinstance(event, StreamEnded):
+                    connection.send_headers(event.stream_id, list(head.items()))
+                    connection.send_data(event.stream_id, message)
+                    connection.send_headers(
+                        event.stream_id, [("grpc-status", "0")], end_stream=True
+                    )
+            writer.write(connection.data_to_send())
+            received = await reader.read(4096)
 
 
 class Kubelet:

@@ -40,6 +40,12 @@ GROUPS = {
     "EndpointSlice": "apis/discovery.k8s.io/v1",
     "Ingress": "apis/networking.k8s.io/v1",
     "IngressClass": "apis/networking.k8s.io/v1",
+    "CustomResourceDefinition": "apis/apiextensions.k8s.io/v1",
+    **dict.fromkeys(
+        ("GatewayClass", "Gateway", "HTTPRoute", "GRPCRoute", "ReferenceGrant", "BackendTLSPolicy"),
+        "apis/gateway.networking.k8s.io/v1",
+    ),
+    "XBackendTrafficPolicy": "apis/gateway.networking.x-k8s.io/v1alpha1",
 }
 """Where the kinds are that do not belong to the core API."""
 
@@ -265,9 +271,12 @@ class Cluster:
 
 def path_of(kind: str, namespace: str = "") -> str:
     """Return the API's path for the objects of a kind, in one namespace or in all."""
-    plural = kind.lower() + ("es" if kind.endswith("s") else "s")
     within = f"/namespaces/{namespace}" if namespace else ""
-    return f"/{GROUPS.get(kind, 'api/v1')}{within}/{plural}"
+    return f"/{GROUPS.get(kind, 'api/v1')}{within}/{plural_of(kind)}"
+
+
+def plural_of(kind: str) -> str:
+    return kind.lower().replace("policy", "policie") + ("es" if kind.endswith("s") else "s")
 
 
 def _path_by_name(kind: str, name: str) -> str:
