@@ -228,6 +228,11 @@ def gateway_places(namespaces: Sequence[str]) -> list[tuple[Kind, str]]:
     return [(GATEWAY_CLASSES, ""), (NAMESPACES, ""), *within]
 
 
+GATEWAY_KINDS: Final[Mapping[str, Kind]] = MappingProxyType(
+    {kind.name: kind for kind, _ in gateway_places(())}
+)
+
+
 @cache
 def config_map_named(name: str) -> Kind:
     """Return the kind of the ConfigMaps with one name, so that a role need not allow others."""
