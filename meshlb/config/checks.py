@@ -197,10 +197,13 @@ def _kubernetes(document: Document) -> Iterator[str]:
         )
     for option in (
         *("namespaces", "allow_snippets", "shared_hosts", "default_certificate"),
-        *("config_map", "status_service", "status_addresses"),
+        *("config_map", "status_service", "status_addresses", "gateway_controller"),
     ):
         if option in table and "ingress_class" not in table:
             yield f"kubernetes.{option}: has no effect without `ingress_class`; remove it"
+    for option in ("gateway", "gateway_service", "gateway_ports", "gateways_per_namespace"):
+        if option in table and "gateway_controller" not in table:
+            yield f"kubernetes.{option}: has no effect without `gateway_controller`; remove it"
     if "status_service" in table and "status_addresses" in table:
         yield "kubernetes: has both `status_service` and `status_addresses`; expected one of them"
     if "api" in table and "token_file" not in table:

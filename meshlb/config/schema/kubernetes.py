@@ -1,7 +1,8 @@
 """The table `[kubernetes]`: the API server, and which Ingress objects a node serves."""
 
+import re
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 from pydantic import Field
 
@@ -12,7 +13,9 @@ from meshlb.config.values.kinds import (
     KUBERNETES_LABEL,
     NAME_OR_IP,
     host_text,
+    public_kind,
     public_text,
+    whole,
 )
 
 _CLASS: Final = public_text(r"[a-z0-9][a-z0-9./-]{0,252}", 'a class of Ingress, such as "nginx"')
@@ -32,6 +35,23 @@ _API: Final = host_text(
     r"https://(?:[A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.]+\])(?::[0-9]{1,5})?(?:/[!$-9A-~]{0,1023})?",
     'a URL that begins with https://, such as "https://10.0.0.1:6443"',
 )
+_CONTROLLER: Final = public_text(
+    r"[a-z0-9][a-z0-9.-]{0,126}/[A-Za-z0-9/._~-]{1,125}",
+    'a domain and a path, such as "meshlb.io/gateway"',
+)
+_GATEWAY: Final = public_text(
+    f"{KUBERNETES_LABEL}/[a-z0-9][a-z0-9.-]{{0,252}}", '"NAMESPACE/NAME", such as "meshlb/meshlb"'
+)
+
+
+def _port_range(raw: Any, _: Path) -> str:
+    found = re.fullmatch(r"([0-9]{4,5})-([0-9]{4,5})", str(raw))
+    if found is None or not 1024 <= int(found[1]) <= int(found[2]) <= 65535:
+        raise ValueError("not a range of ports")
+    return found[0]
+
+
+_PORTS: Final = public_kind('a range within 1024-65535, such as "20000-29999"', _port_range)
 
 
 class KubernetesSettings(Table):
@@ -76,6 +96,27 @@ class KubernetesSettings(Table):
 
     status_addresses: tuple[Annotated[str, NAME_OR_IP], ...] = ()
     """Addresses to write into the status of each Ingress, instead of those of `status_service`."""
+
+    gateway_controller: Annotated[str, _CONTROLLER] | None = unset("no Gateway is served")
+    """The `controllerName` of the GatewayClasses whose Gateways the node serves. Requires
+    `ingress_class`."""
+
+    gateway: Annotated[str, _GATEWAY] | None = None
+    """The Gateway that stands for the listeners with `ingress`, so that its routes have the address
+    of the Ingress objects. It may have one port for HTTP and one for HTTPS."""
+
+    gateway_service: Annotated[str, _SERVICE] | None = unset("only `gateway` is served")
+    """The Service in front of the nodes. Each other Gateway gets a copy of it in the same
+    namespace, and so an address of its own. The role must allow `get`, `create`, `patch` and
+    `delete` for Services there."""
+
+    gateway_ports: Annotated[str, _PORTS] = "20000-29999"
+    """The ports at which nodes listen for these Gateways. No other program may use them. A port
+    that becomes free is not used again for an hour."""
+
+    gateways_per_namespace: Annotated[int, whole(0, 1_000)] = 16
+    """How many Gateways of one namespace get a Service; newer ones are refused. In a cloud, each
+    Service of the type `LoadBalancer` costs money."""
 
     api: Annotated[str, _API] | None = unset("the API server of the pod's cluster")
     """The URL of the API server, for a node outside of a pod. Such a node needs a route to the

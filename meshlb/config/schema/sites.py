@@ -3,11 +3,15 @@
 Owns which site a host has. A site is the unit of change: it is never modified, so what was made
 from it stays valid for as long as the settings have the very same object. Must not know where sites
 come from.
+
+A listener serves the sites of one scope. That of the file's listeners is empty, and each port of a
+Gateway with its own address has another one.
 """
 
 from collections.abc import Iterator, Mapping
-from dataclasses import field
+from dataclasses import field, replace
 from functools import cached_property
+from itertools import chain
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -20,6 +24,10 @@ from meshlb.records import dataclass
 
 K = TypeVar("K")
 V = TypeVar("V")
+
+_SCOPE_END: Final = " "
+_NAME_CHARACTERS_MAX: Final = 253
+"""The longest name in DNS, and so the longest ending that a wildcard can have."""
 
 
 @dataclass(frozen=True)
@@ -34,6 +42,8 @@ class Site:
         named_certificates: how many of the first ones are used even if they are not valid for it.
         passthrough: the pool to which TLS is passed through, in place of `secure`.
         client_check: what its clients have to present; None: the same as the listener's others.
+        then_plain: the hosts of the same scope whose `plain` routes are tried next, if they exist.
+        then_secure: the same for `secure`.
     """
 
     plain: tuple[RouteSettings, ...] = ()
@@ -42,6 +52,8 @@ class Site:
     named_certificates: int = 0
     passthrough: PoolName | None = None
     client_check: ClientCheckSettings | None = None
+    then_plain: tuple[str, ...] = ()
+    then_secure: tuple[str, ...] = ()
 
     @property
     def _routes(self) -> tuple[RouteSettings, ...]:
@@ -98,7 +110,8 @@ class Sites:
     """All sites.
 
     Attributes:
-        hosts: the sites by their host in lower case; it may have stars, and is empty for any host.
+        hosts: the sites by their `site_key`. A host is in lower case; it may have stars, and is
+            empty or `**` for any host.
         pools: the names of all pools that they use.
         default_certificate: a file like those of a site, for clients that get no other certificate.
     """
@@ -107,6 +120,25 @@ class Sites:
     pools: frozenset[PoolName] = frozenset()
     default_certificate: Path | None = None
 
+    def in_scope(self, scope: str) -> "Sites":
+        """Return the sites of one scope, by their hosts."""
+        return self._scopes.get(scope, NO_SITES) if self._scopes or scope else self
+
+    @cached_property
+    def _scopes(self) -> Mapping[str, "Sites"]:
+        """The sites of each scope; nothing if all have the empty one."""
+        if _SCOPE_END not in "".join(self.hosts):
+            return {}
+        found: dict[str, dict[str, Site]] = {}
+        for key, site in self.hosts.items():
+            scope, host = split_key(key)
+            found.setdefault(scope, {})[host] = site
+        scopes = {"": replace(self, hosts=found.pop("", {}))}
+        for scope, hosts in found.items():
+            pools = frozenset[PoolName]().union(*(site.pools for site in hosts.values()))
+            scopes[scope] = Sites(hosts, pools)
+        return scopes
+
     def key_of(self, host: str) -> str | None:
         """Return the most specific of `hosts` that matches `host`, or None."""
         for key in (host, f"*.{host.partition('.')[2]}"):
@@ -114,12 +146,13 @@ class Sites:
                 return key
         asked = host.encode()
         matching = (key for key, pieces in self._patterns if path_patterns.matches(pieces, asked))
-        return next(matching, "" if "" in self.hosts else None)
+        broader = (key for key in (*deep_wildcards(host), "", "**") if key in self.hosts)
+        return next(chain(matching, broader), None)
 
     @cached_property
     def _patterns(self) -> list[tuple[str, list[bytes]]]:
-        """The hosts with a star that does not stand for the first label."""
-        keys = sorted(key for key in self.hosts if "*" in key and "*" in key.removeprefix("*."))
+        """The hosts with a star that does not stand for the first labels."""
+        keys = sorted(key for key in self.hosts if "*" in key and not _is_wildcard(key))
         return [(key, path_patterns.pieces_of(key.encode())) for key in keys]
 
     @cached_property
@@ -134,6 +167,29 @@ class Sites:
 
 
 NO_SITES: Final = Sites()
+
+
+def site_key(scope: str, host: str) -> str:
+    """Return the key of a site in `Sites.hosts`."""
+    return f"{scope}{_SCOPE_END}{host}" if scope else host
+
+
+def split_key(key: str) -> tuple[str, str]:
+    """Return the scope and the host of a `site_key`."""
+    scope, _, host = key.rpartition(_SCOPE_END)
+    return scope, host
+
+
+def deep_wildcards(host: str) -> Iterator[str]:
+    """Yield each host that begins with `**.` and matches `host`, the longest first."""
+    at = max(0, len(host) - _NAME_CHARACTERS_MAX - 2)
+    while (at := host.find(".", at + 1)) > 0:
+        yield f"**{host[at:]}"
+
+
+def _is_wildcard(host: str) -> bool:
+    first, _, rest = host.partition(".")
+    return host == "**" or (first in ("*", "**") and bool(rest) and "*" not in rest)
 
 
 def differing(old: Mapping[K, V], new: Mapping[K, V]) -> dict[K, V | None]:

@@ -110,11 +110,16 @@ class Gateway:
     Attributes:
         kept: the version of the object that was read.
         faults: by the type of the condition.
+        addresses: where clients reach it.
+        ports: for each port that its own Service needs, the port of the nodes; None until the
+            Service has one.
     """
 
     kept: Object
     listeners: tuple[GatewayListener, ...] = ()
     faults: Mapping[str, Fault] = field(default_factory=dict)
+    addresses: tuple[str, ...] = ()
+    ports: Mapping[int, int | None] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
