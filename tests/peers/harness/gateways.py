@@ -4,6 +4,7 @@ A name is NAMESPACE/NAME. A reference may leave out the namespace.
 """
 
 from collections.abc import Callable
+from dataclasses import replace
 
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.ingress_nodes import IngressNodes
@@ -13,6 +14,20 @@ from tests.peers.harness.workloads import metadata
 
 GROUP = "gateway.networking.k8s.io"
 CLASS = "meshlb"
+CONTROLLER = "meshlb.io/gateway"
+
+SETTINGS = f"""
+ingress_class = "nginx"
+gateway_controller = "{CONTROLLER}"
+gateway = "meshlb/meshlb"
+gateway_service = "meshlb/meshlb"
+"""
+"""The lines of `[kubernetes]` with which `IngressNodes` serve Gateways."""
+
+
+def gateway_class(name: str = CLASS) -> Object:
+    spec = {"controllerName": CONTROLLER}
+    return {"kind": "GatewayClass", "metadata": metadata(name), "spec": spec}
 
 
 def gateway(name: str, *listeners: Object, **spec: object) -> Object:
@@ -139,4 +154,7 @@ def entrances_of(nodes: IngressNodes, name: str) -> list[Entrance]:
         return bool(ports)
 
     wait_until(has_address, f"the Gateway {name} has the address of a Service")
-    return [Entrance(node.place, ports.get(80, 0), ports.get(443, 0)) for node in nodes.running]
+    return [
+        replace(each, http_port=ports.get(80, 0), https_port=ports.get(443, 0))
+        for each in nodes.entrances
+    ]

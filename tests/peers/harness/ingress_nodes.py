@@ -1,6 +1,7 @@
 """Nodes that serve the Ingress objects of a `Cluster`, with the role of our manifests."""
 
 import base64
+import itertools
 import json
 import re
 import ssl
@@ -24,16 +25,18 @@ ca_file = "{cluster.ca_file}"
 LISTENERS = """
 [[listener]]
 name = "http"
-bind = "127.0.0.1:{http_port}"
+bind = "{host}:{http_port}"
 ingress = true
 
 [[listener]]
 name = "https"
-bind = "127.0.0.1:{https_port}"
+bind = "{host}:{https_port}"
 ingress = true
 http2 = true
 tls = {{}}
 """
+
+_ADDRESSES = (f"127.0.2.{number}" for number in range(1, 255))
 
 
 class IngressNodes(Mesh):
@@ -54,6 +57,9 @@ class IngressNodes(Mesh):
         self.trust = ssl.create_default_context(cafile=cluster.authority.ca)
         """The TLS settings of a client that trusts the certificates in Secrets."""
         self._https_ports: defaultdict[str, int] = defaultdict(free_port)
+        # A Gateway has the same port at every node, so each needs an address of its own.
+        hosts = _ADDRESSES if "gateway_service" in settings else itertools.repeat("127.0.0.1")
+        self._hosts: defaultdict[str, str] = defaultdict(hosts.__next__)
 
         def tables_of(node: Node) -> str:
             token_file = node.folder / "token"
@@ -61,7 +67,7 @@ class IngressNodes(Mesh):
             token_file.write_text(cluster.new_token())
             access = ACCESS.format(cluster=cluster, token_file=token_file)
             ports = {"http_port": node.port, "https_port": self._https_ports[node.name]}
-            return f"{access}{settings}\n{tables.format(**ports)}"
+            return f"{access}{settings}\n{tables.format(host=self._hosts[node.name], **ports)}"
 
         plan = Plan(tables=tables_of, secret=new_secret(), workers=workers)
         super().__init__(cluster.folder / name, plan, places=[cluster.place] * size)
@@ -81,7 +87,7 @@ class IngressNodes(Mesh):
         return [self.entrance(node) for node in self.running]
 
     def entrance(self, node: Node) -> Entrance:
-        return Entrance(node.place, node.port, self._https_ports[node.name])
+        return Entrance(node.place, node.port, self._https_ports[node.name], self._hosts[node.name])
 
     def give_workers(self, node: Node, workers: int) -> None:
         """Change the number of one node's workers, from its next start on."""
