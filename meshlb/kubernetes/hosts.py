@@ -128,6 +128,24 @@ class HostTranslator:
                 made.notes[ingress] = list(map(str, findings))
         return made
 
+    def service_pool(
+        self, service: Name, known: Object, port: str, options: Options
+    ) -> tuple[PoolName, PoolSettings]:
+        """Return the pool for a port of a Service, for objects of any kind.
+
+        Args:
+            known: the Service; empty if it does not exist.
+
+        Raises:
+            RejectedError: the schema refuses an option, or the Service leads to the node itself.
+        """
+        node, user = (
+            _NodeSurroundings(self),
+            HostIngress(service, {}, {}, {service.name: known}, {}),
+        )
+        node.service_pool(user, service.name, port, options)
+        return node.pools[0][1:]
+
 
 class _NodeSurroundings:
     """The Services and Secrets of a node, for one host; implements `Surroundings`.
