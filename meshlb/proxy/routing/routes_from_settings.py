@@ -48,6 +48,12 @@ from meshlb.proxy.routing.route_matching import Paths, PlaceMatcher, RouteTable,
 from meshlb.text.host_port import in_brackets
 from meshlb.upstream.pool import Pool
 
+_HEALTH_CHECK = RouteSettings.model_validate({"path": "/healthz", "exact": True, "answer": {}})
+"""The route for a cloud's load balancer, at hosts without a site of their own.
+
+It comes before the site for any host, or one namespace could have all nodes taken for dead.
+"""
+
 
 class ListenerPools:
     """The pools and routes that answer the clients of one listener.
@@ -118,6 +124,7 @@ class ListenerPools:
         if old is not None and stale.isdisjoint(settings.pools):
             self._own_routes: list[Route] = old._own_routes
             self._nowhere: Route = old._nowhere
+            self._probed: list[Route] = old._probed
         else:
             self._make_own_routes(source, admin or AdminSettings())
         self._make_sites(source, before, stale, has_new_checks=has_new_checks)
@@ -184,6 +191,8 @@ class ListenerPools:
         else:
             made += _completing(made)
         self._own_routes = made
+        is_probed = settings.ingress and settings.pool is None
+        self._probed = [_route(_HEALTH_CHECK, next(numbers), source)] if is_probed else []
         self._nowhere = Route(filters=filters_of(RouteSettings(), source))
 
     def _make_sites(
@@ -234,14 +243,16 @@ class ListenerPools:
         if settings.protocol == "http":
             traced = in_order(self._nowhere.filters.find(Tracing))
             routes = [*_for_authorities(challenges, traced), *routes]
+        probed = self._probed
         if not self._by_host:
+            routes = [*routes, *probed]
             return RouteTable(routes, self._nowhere, first_wins=settings.first_route_wins)
         end = len(routes) - (settings.pool is not None)
         sites, by_host, last = self._sites, self._by_host, routes[end:]
 
         def further(host: bytes) -> Sequence[Route]:
             key = sites.key_of(host.decode("latin-1"))
-            return last if key is None else [*by_host[key], *last]
+            return [*by_host[key], *last] if key else [*probed, *by_host.get("", ()), *last]
 
         closes = bool(self._closing)
         return RouteTable(
