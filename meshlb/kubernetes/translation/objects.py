@@ -3,6 +3,7 @@
 import functools
 import re
 from collections.abc import Mapping
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -118,6 +119,17 @@ class Surroundings(Protocol):
 
     def listed_pool(self, ingress: HostIngress, pool: Options) -> str:
         """Add a pool that lists its backends, and return its name; may raise `RejectedError`."""
+
+
+def external_backends(external_name: str, port: object) -> list[Options]:
+    """Return the backend for an `externalName` that is an IP address; none for a name."""
+    try:
+        ip = ip_address(external_name.rstrip("."))
+    except ValueError:
+        return []
+    return [
+        {"name": "external", "address": f"[{ip}]:{port}" if ip.version == 6 else f"{ip}:{port}"}
+    ]
 
 
 @functools.cache

@@ -38,6 +38,7 @@ from meshlb.kubernetes.translation.objects import (
     Finding,
     HostIngress,
     RejectedError,
+    external_backends,
 )
 from meshlb.migration.ingress import clouds
 from meshlb.migration.ingress.yaml_nodes import YamlNode, documents
@@ -315,6 +316,10 @@ class _Reader:
                 number = parse_number(target or each["port"].text)
         host = f"{service}.{name.namespace}.svc.cluster.local"
         host = known.at("spec", "externalName").text if is_external else host
+        # The name in DNS leads to the address of the Service in any case.
+        options = {option: each for option, each in pool.items() if option != SERVICE_UPSTREAM}
+        if number and number < 1 << 16 and (backends := external_backends(host, number)):
+            return self.listed_pool(ingress, {**options, "backend": backends})
         source = f"dns:{host}:{number}" if number else f"srv:_{port}._tcp.{host}"
         if not fits("pool.*.discover", source):
             raise RejectedError(f"service {service}", "expected a valid name and port")
@@ -330,8 +335,6 @@ class _Reader:
         title = f"service {name}"
         is_first = service not in self.draft.pools or self.draft.pools[service].title == title
         wanted = service if is_first else f"{service}-{name.namespace}"
-        # The name in DNS leads to the address of the Service in any case.
-        options = {option: each for option, each in pool.items() if option != SERVICE_UPSTREAM}
         return self._pool(place, wanted, title, {**options, "discover": source})
 
     def listed_pool(self, ingress: HostIngress, pool: Options) -> str:
