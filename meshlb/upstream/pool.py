@@ -47,7 +47,7 @@ _serials = itertools.count()
 class PoolNeeds(NamedTuple):
     """What a pool needs of the listeners that use it; thousands of pools need the same."""
 
-    response_timeout_s: float
+    shortest_timeout_s: float
     shortest_ttl_s: float
     cookie_name: str | None
     app_cookies: tuple[bytes, ...]
@@ -130,7 +130,7 @@ class Pool:
         )
         self.connector = Connector(name, settings, context, chooser=self.chooser, tls=self.tls)
         self.needs = PoolNeeds(
-            settings.response_timeout_s,
+            min(settings.response_timeout_s, settings.stream_timeout_s or math.inf),
             min((rule.ttl_s for rule in self.rules), default=math.inf),
             self.cookie_name,
             tuple(rule.token for rule in self.rules if rule.by is KeySource.APP_COOKIE),

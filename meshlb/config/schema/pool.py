@@ -361,6 +361,13 @@ class PoolSettings(DeclaredTable):
     """How long to wait for the head of the backend's response once the request is complete. After
     that the client gets 504."""
 
+    stream_timeout_s: Annotated[float, duration("100ms", "7d")] | None = option_for(
+        HTTP, shown="the listener's `timeouts`", alias="stream_timeout"
+    )
+    """How long a backend may be silent in the middle of a response, such as an event stream. If it
+    is longer than the listener's time-outs, it also applies to silent WebSockets, and to a backend
+    that does not read a request body. A client that stops reading gets no more time."""
+
     max_connections: Annotated[int, whole(1, 1_000_000)] | None = option_for(
         HTTP + TCP, shown="no limit"
     )

@@ -15,6 +15,9 @@ from meshlb.kubernetes.translation.objects import (
     kind_of,
 )
 
+PAUSE_S: Final = 60.0
+"""How long a body may pause by default, in ingress-nginx and at a listener."""
+
 _PROTOCOLS: Final[dict[str, Options]] = {
     "HTTP": {},
     "HTTPS": {"tls": {"verify": False}},
@@ -34,11 +37,23 @@ def pool_of(asked: Annotations) -> Options:
     for name, option in _TIMEOUTS.items():
         if seconds := asked.number(name):
             pool[option] = _duration(asked, name, option, seconds)
+    pool |= _stream_timeout(asked)
     if asked.flag("service-upstream") and "sticky" in pool:
         asked.note("service-upstream", "sticky sessions need the addresses of the pods; ignored")
     elif asked.flag("service-upstream"):
         pool[SERVICE_UPSTREAM] = True
     return pool
+
+
+def _stream_timeout(asked: Annotations) -> Options:
+    """Return the longest pause in a body, which nginx limits for each direction."""
+    read_s, send_s = asked.number("proxy-read-timeout"), asked.number("proxy-send-timeout")
+    if send_s and send_s > max(read_s or 0, PAUSE_S):
+        return {"stream_timeout": _duration(asked, "proxy-send-timeout", "stream_timeout", send_s)}
+    if read_s:
+        most_s = kind_of(PoolSettings, "stream_timeout").between[1]
+        return {"stream_timeout": show_duration(min(read_s, most_s))}
+    return {}
 
 
 def _duration(asked: Annotations, name: str, option: str, seconds: int) -> str:

@@ -54,7 +54,7 @@ RECHECK_S_MAX: Final = 5.0
 
 def recheck_s_of(needs: PoolNeeds) -> float:
     """Return how often a connection is checked while it has a request at a pool with `needs`."""
-    return min(needs.response_timeout_s, needs.shortest_ttl_s / RENEWALS_PER_TTL)
+    return min(needs.shortest_timeout_s, needs.shortest_ttl_s / RENEWALS_PER_TTL)
 
 
 class ListenerContext:
@@ -221,6 +221,11 @@ class ListenerContext:
 
     # Tunnels
 
+    def tunnel_idle_s(self, pool: Pool | None) -> float:
+        """Return how long a tunnel may be silent; `pool` is that of a WebSocket."""
+        of_pool = None if pool is None else pool.settings.stream_timeout_s
+        return max(self.settings.timeouts.tunnel_idle_s, of_pool or 0.0)
+
     def tunnel(
         self,
         client: ReactorStream,
@@ -257,7 +262,7 @@ class ListenerContext:
             upstream,
             backend,
             decision,
-            idle_s=self.settings.timeouts.tunnel_idle_s,
+            idle_s=self.tunnel_idle_s(pool if is_websocket else None),
             is_websocket=is_websocket,
             host=self.clients,
             seen=CLIENT_SENT * has_sent | BACKEND_SENT * has_answered,

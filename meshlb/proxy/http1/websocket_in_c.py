@@ -73,7 +73,7 @@ class WebSocketPlan(TunnelPlan):
     ) -> None:
         pool, tunnels = route.pool, context.clients.tunnels
         assert pool is not None
-        idle_s, place = context.settings.timeouts.tunnel_idle_s, place_of(pool, backend, route.name)
+        idle_s, place = context.tunnel_idle_s(pool), place_of(pool, backend, route.name)
         terms = tunnels.terms_of(backend.whole, ttl_s, idle_s, True, context.clients, place)
         super().__init__(tunnels.owned, terms, backend, context.recorder.access_log is not None)
         self._context, self._pool_name = context, pool.name
