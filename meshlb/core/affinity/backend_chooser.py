@@ -37,7 +37,7 @@ from meshlb.core.affinity.version_pins import first_version_pin, pool_named_by
 from meshlb.core.balancing import Policy, Routable
 from meshlb.core.pins.pin import MS_PER_S, NO_BACKEND, Pin, Proposal, endpoint_key, same_pin
 from meshlb.core.protocols.http.fields import field_value
-from meshlb.core.protocols.http.request import RequestHead
+from meshlb.core.protocols.http.request import RequestHead, find_cookie
 from meshlb.model import SESSION_KEY_BYTES, BackendName, KeySource, PoolName, SessionKey
 from meshlb.records import dataclass
 from meshlb.wire.messages import Rank
@@ -187,9 +187,11 @@ class BackendChooser(Generic[B]):
             usable_backend=self._usable_backend,
             takes_connections=takes_connections,
         )
-        self._cookie_rule = next((rule for rule in rules if rule.by is _COOKIE), None)
+        self._cookie_rule = next((r for r in rules if r.by is _COOKIE and r.begins_sessions), None)
         self.rules_asked = tuple(rules_asked(rules, takes_connections=takes_connections))
-        self._always_finds_key = any(rule.by in (_COOKIE, KeySource.SOURCE_IP) for rule in rules)
+        self._always_finds_key = any(
+            r is self._cookie_rule or r.by is KeySource.SOURCE_IP for r in rules
+        )
         self._rules_given = tuple(given_by_applications(rules))
         self.learns = bool(self._rules_given)
         self.soap_names = tuple(rule.name for rule in self._rules_given if rule.by is _SOAP)
@@ -316,9 +318,9 @@ class BackendChooser(Generic[B]):
     def set_key_secret(self, key_secret: bytes) -> None:
         self._key_secret = key_secret
 
-    def hash(self, rule: KeyRule, value: bytes) -> SessionKey:
-        """Return the session key of a value that a rule found."""
-        return hash_key(self._key_secret, self._pool, rule.by, rule.name, value)
+    def hash(self, rule: KeyRule, value: bytes, pool: PoolName | None = None) -> SessionKey:
+        """Return the session key of a value that a rule found, here or in a related `pool`."""
+        return hash_key(self._key_secret, pool or self._pool, rule.by, rule.name, value)
 
     def hash_in(self, split: str, rule: KeyRule, value: bytes) -> SessionKey:
         """Return the key of a value's version pin, which all pools of `split` share."""
@@ -405,8 +407,7 @@ class BackendChooser(Generic[B]):
             decision.cookie,
             pool=self._pool,
             secure=secure,
-            is_taken=beside_others
-            or (bool(request.lb_cookies) and sealer.is_of_another_pool(request.lb_cookies[0])),
+            is_taken=beside_others or _is_name_taken(decision.rule, decision, request, sealer),
             meets_tls=self._meets_tls,
         )
 
@@ -593,7 +594,10 @@ class BackendChooser(Generic[B]):
             return self._follow_cookie(session, session.cookie, now)
         rule = session.cookie_rule or session.rule
         if session.pin is None:
-            return self._claim(rule, session.key)
+            preferred = None
+            if rule.related:  # The client may be starting in another of these pools right now.
+                preferred = self._choose(self.hash(rule, session.value, rule.related[0][0]))
+            return self._claim(rule, session.key, preferred=preferred)
         decision = self._follow(rule, session.key, session.pin, now, moves=session.moves)
         if session.cookie_rule is not None:
             self._set_cookie(decision, now)
@@ -809,6 +813,23 @@ class BackendChooser(Generic[B]):
     def first(self) -> tuple[int, bool]:
         """The precedence of the backends where new sessions start unless they are full."""
         return _first_of(b for b in self._backends.values() if b.takes_new)
+
+
+def _is_name_taken(
+    rule: KeyRule, decision: Decision[B], request: RequestHead, sealer: CookieSealer
+) -> bool:
+    """Return whether a cookie with the rule's own name might replace one of somebody else."""
+    if not request.lb_cookies:
+        return False
+    if not rule.shares_name:
+        return sealer.is_of_another_pool(request.lb_cookies[0])
+    if (value := find_cookie(request.cookies, rule.token)) is None:
+        return decision.client_cookie is not None
+    if (sent := sealer.open(value)) is None or sent.is_of_related_pool:
+        return True
+    # A cookie is often renewed at a login, when the application may be setting this name.
+    pin = decision.pin
+    return sent.key == decision.key and pin is not None and sent.backend == pin.backend
 
 
 def _first_of(candidates: Iterable[Routable]) -> tuple[int, bool]:

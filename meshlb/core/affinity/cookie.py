@@ -2,13 +2,14 @@
 
 Owns the cookie's value and its attributes. The value is sealed with AES-256-GCM, so that a client
 can neither read nor forge it. It is bound to the pool and the cookie's name, so that it opens
-nowhere else. What a node does with an opened cookie is up to
+only there and in `KeyRule.related` pools. What a node does with an opened cookie is up to
 `meshlb.core.affinity.backend_chooser`.
 
 Browsers keep one cookie per name and host, whatever the port. So if another pool of the host may
 use the same name, the cookie gets a longer one: `NAME+POOL` if another pool has `NAME`, and
 `NAME+POOL+http` without TLS, where a browser neither sends nor replaces the `NAME` that it received
-over TLS (RFC 6265bis 5.7, step 16).
+over TLS (RFC 6265bis 5.7, step 16). With `KeyRule.shares_name`, a new session gets both `NAME` and
+the longer name, so that it survives if somebody else replaces `NAME`.
 
 A value is base64url, without padding, of
 
@@ -76,6 +77,8 @@ class LbCookie:
     sealed_by_older_key: bool = False
     """Whether the secret that sealed the cookie is being replaced, so that it has to be sealed
     again."""
+    is_of_related_pool: bool = False
+    """Whether it was sealed for one of `KeyRule.related`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +108,7 @@ class CookieSealer:
         pool: PoolName,
         name: str,
         clock: CookieClock | None = None,
+        related: Sequence[tuple[PoolName, str]] = (),
     ) -> None:
         """Create a sealer.
 
@@ -112,9 +116,11 @@ class CookieSealer:
             secrets: at least one secret of 16 to 64 bytes. The first one seals, and all of them
                 open.
             clock: shared by all sealers of a process; call `forget` when it has changed.
+            related: other pools and names whose cookies it opens too.
         """
         self._clock = clock or CookieClock()
-        self._associated = b"%b\0%b" % (pool.encode(), name.encode())
+        self._associated = _associated(pool, name)
+        self._owners = ((pool, name), *(each for each in related if each != (pool, name)))
         self._opened: dict[bytes, LbCookie] = {}
         self._others: set[bytes] = set()
         self.use(secrets)
@@ -161,8 +167,8 @@ class CookieSealer:
     def open(self, value: bytes) -> LbCookie | None:
         """Return the cookie in `value`, or None.
 
-        None means that this cluster did not seal the value for this pool and name. Opening the same
-        value again costs only a look-up.
+        None means that this cluster did not seal the value for this pool and name, nor for a
+        related one. Opening the same value again costs only a look-up.
         """
         cookie = self._opened.get(value)
         if cookie is None and value not in self._others:
@@ -187,14 +193,16 @@ class CookieSealer:
         if len(nonce) < self.NONCE_BYTES:
             return None
         for key in self._keys:
-            if key.key_id == raw[:1]:
+            for place, owner in enumerate(self._owners if key.key_id == raw[:1] else ()):
                 try:
-                    plain = key.cipher.decrypt(nonce, sealed, self._associated)
+                    plain = key.cipher.decrypt(nonce, sealed, _associated(*owner))
                 except InvalidTag:
                     cache_key(self._others, value, OPENED_MAX)
                     continue
                 self._others.discard(value)
-                return _read(plain, self._clock.ahead_s, sealed_by_older_key=key.is_older)
+                return _read(
+                    plain, self._clock.ahead_s, is_older=key.is_older, is_related=place > 0
+                )
         return None
 
 
@@ -222,12 +230,12 @@ def around_value(
     plain = plain_name(name)
     needs_tls = rule.same_site == "none" or plain != name  # browsers reject it otherwise
     apart = SUFFIX_SEPARATOR + pool.encode()
-    lines = b""
+    lines, secure, needs_suffix = b"", secure or rule.secure, is_taken or rule.shares_name
     if not is_taken:
         lines = _line(rule, name, secure=secure or needs_tls)
-    elif secure:
-        lines = _line(rule, name + apart, secure=True)
-    if not secure and (is_taken or needs_tls or meets_tls):
+    if secure and needs_suffix:
+        lines += _line(rule, name + apart, secure=True)
+    if not secure and (needs_suffix or needs_tls or meets_tls):
         lines += _line(rule, plain + apart + SUFFIX_SEPARATOR + b"http", secure=False)
     return lines.split(_VALUE)
 
@@ -249,6 +257,10 @@ def _line(rule: KeyRule, name: bytes, *, secure: bool) -> bytes:
     return b"Set-Cookie: %b=%b; Path=%b; HttpOnly%b\r\n" % (name, _VALUE, path, attributes)
 
 
+def _associated(pool: PoolName, name: str) -> bytes:
+    return f"{pool}\0{name}".encode()
+
+
 def _derive(secret: bytes, *, is_older: bool) -> _SealingKey:
     """Return the key that seals cookies under a secret of the cluster, and the key's id."""
     derived = hashlib.blake2b(
@@ -257,7 +269,7 @@ def _derive(secret: bytes, *, is_older: bool) -> _SealingKey:
     return _SealingKey(derived[-1:], AESGCM(derived[:_AES_KEY_BYTES]), is_older)
 
 
-def _read(plain: bytes, ahead_s: float, *, sealed_by_older_key: bool) -> LbCookie:
+def _read(plain: bytes, ahead_s: float, *, is_older: bool, is_related: bool) -> LbCookie:
     """Return the content of a cookie, which is well-formed because this cluster sealed it."""
     key, epoch, made_at, refreshed_at = _FIXED.unpack_from(plain)
     return LbCookie(
@@ -266,5 +278,6 @@ def _read(plain: bytes, ahead_s: float, *, sealed_by_older_key: bool) -> LbCooki
         epoch=epoch,
         made_at=made_at - ahead_s,
         refreshed_at=refreshed_at - ahead_s,
-        sealed_by_older_key=sealed_by_older_key,
+        sealed_by_older_key=is_older,
+        is_of_related_pool=is_related,
     )

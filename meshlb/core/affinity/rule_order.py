@@ -21,7 +21,7 @@ def rule_without_keys(rules: Sequence[KeyRule], *, takes_connections: bool) -> K
     earlier = takewhile(lambda rule: rule.by is not KeySource.COOKIE, rules)
     if any(rule.by is KeySource.SOURCE_IP for rule in (*earlier, *later)):
         return None
-    return next((rule for rule in rules if rule.by is KeySource.COOKIE), None)
+    return next((r for r in rules if r.by is KeySource.COOKIE and r.begins_sessions), None)
 
 
 def rules_of_first_visits(

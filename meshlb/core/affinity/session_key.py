@@ -101,6 +101,15 @@ class KeyRule:
     host."""
     path: str = "/"
     """The path below which browsers send a load-balancer cookie."""
+    secure: bool = False
+    """Whether a load-balancer cookie is `Secure` even if the request has come without TLS."""
+    shares_name: bool = False
+    """Whether applications and other pools may set cookies of the same name at any time."""
+    begins_sessions: bool = True
+    """Whether a client without a load-balancer cookie gets one."""
+    related: tuple[tuple[PoolName, str], ...] = ()
+    """Pools with the same backends, each with the `name` of its rule. A client without a session in
+    this pool follows the one that it has there. New keys are balanced as in the first of them."""
     is_in_header: bool = False
     """Whether the value of the load-balancer cookie travels in the header field `name` instead."""
     outlives_pin: bool = False

@@ -24,7 +24,7 @@ from meshlb.core.balancing import Routable
 from meshlb.core.pins.pin import Pin
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.core.protocols.http.request import RequestHead, find_further_cookies
-from meshlb.model import KeySource, SessionKey
+from meshlb.model import KeySource, PoolName, SessionKey
 from meshlb.records import dataclass
 
 COOKIES_TRIED_MAX: Final = 180
@@ -78,7 +78,7 @@ class SessionFinder:
         *,
         table: StickTable,
         sealer: CookieSealer | None,
-        hash_value: Callable[[KeyRule, bytes], SessionKey],
+        hash_value: Callable[[KeyRule, bytes, PoolName | None], SessionKey],
         usable_backend: Callable[[Pin], Routable | None],
         takes_connections: bool,
     ) -> None:
@@ -171,23 +171,37 @@ class SessionFinder:
         session = self.by_rules(request, client, now)
         return session is None or session.place >= self._soap_place
 
-    def _of_value(self, rule: KeyRule, value: bytes, now: float) -> FoundSession:
-        key, table = self._hash(rule, value), self._table
-        return FoundSession(rule, value, key, moves_of(table.moves, key), table.look_up(key, now))
+    def _of_value(
+        self, rule: KeyRule, value: bytes, now: float, pool: PoolName | None = None
+    ) -> FoundSession:
+        """Return the session of a key in `pool`; by default in this one, or else a related one."""
+        key, table = self._hash(rule, value, pool), self._table
+        own = FoundSession(rule, value, key, moves_of(table.moves, key), table.look_up(key, now))
+        if own.pin is None and pool is None:
+            for related, _ in rule.related:
+                if (session := self._of_value(rule, value, now, related)).pin is not None:
+                    return session
+        return own
 
     def _of_cookies(
         self, rule: KeyRule, values: Sequence[bytes], now: float
     ) -> FoundSession | None:
-        """Return the session of this pool's first load-balancer cookie that is not too old."""
-        for position, value in enumerate(values):
+        """Return the session of this pool's first cookie that is not too old, or a related one."""
+        best, position = None, 0
+        for place, value in enumerate(values):
             if self._sealer is None or (cookie := self._sealer.open(value)) is None:
                 continue
             if rule.max_age_s is not None and now > cookie.made_at + rule.max_age_s:
                 continue  # Its successor may have another name or path, and so not replace it.
-            key, table = cookie.key, self._table
-            moves = moves_of(table.moves, key)
-            return FoundSession(rule, key, key, moves, table.look_up(key, now), 0, position, cookie)
-        return None
+            if best is None or (best.is_of_related_pool and not cookie.is_of_related_pool):
+                best, position = cookie, place
+            elif cookie is not best and _renews(cookie, best):
+                best = cookie
+        if best is None:
+            return None
+        key, table = best.key, self._table
+        moves = moves_of(table.moves, key)
+        return FoundSession(rule, key, key, moves, table.look_up(key, now), 0, position, best)
 
     def _among_cookies(
         self, first: FoundSession, further: Sequence[bytes], now: float
@@ -270,7 +284,7 @@ class SessionFinder:
     def may_have_issued_id_in(self, method: bytes, target: bytes, now: float) -> bool:
         """Do as `may_have_issued_id`, for an id in the query."""
         for rule, value in self._ids_in_query(target):
-            pin = self._table.look_up(self._hash(rule, value), now)
+            pin = self._table.look_up(self._hash(rule, value, None), now)
             if looks_issued(rule.name, method, target) if pin is None else pin.by is rule.by:
                 return True
         return False
@@ -279,6 +293,14 @@ class SessionFinder:
 def is_over(rule: KeyRule, cookie: LbCookie, now: float) -> bool:
     """Return whether the session of `cookie` has been idle for too long, judging by the cookie."""
     return not rule.outlives_pin and now > cookie.refreshed_at + rule.ttl_s + rule.reseal_s
+
+
+def _renews(new: LbCookie, old: LbCookie) -> bool:
+    """Return whether `new` is a later copy of `old`, which was set under another name."""
+    return (new.key, new.is_of_related_pool) == (old.key, old.is_of_related_pool) and (
+        (new.epoch, new.refreshed_at, not new.sealed_by_older_key)
+        >= (old.epoch, old.refreshed_at, not old.sealed_by_older_key)
+    )
 
 
 def _in_header(rule: KeyRule, request: RequestHead) -> list[bytes]:

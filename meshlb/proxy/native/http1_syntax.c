@@ -234,18 +234,23 @@ has_pool_suffix(Span key, Span name)
 }
 
 /* Returns the place of a cookie in the order of `RequestHead.lb_cookies`; -1 if it is not one of
- * them. For `names`, see `decisions.packed_names`. */
+ * them. For `names`, see `decisions.packed_names`; for `is_shared`, `request.SHARED_MARK`. */
 static int
-place_of(Span key, Span names)
+place_of(Span key, Span names, int *is_shared)
 {
     for (int place = 0; names.size; place += 2) {
         Span whole = {names.at, strlen(names.at)};
         Span plain = {whole.at + whole.size + 1, strlen(whole.at + whole.size + 1)};
-        if (equals(key, whole))
+        names = without_first(names, whole.size + plain.size + 2);
+        int has_mark = plain.size && plain.at[plain.size - 1] == '=';
+        whole.size -= has_mark;
+        plain.size -= has_mark;
+        if (equals(key, whole)) {
+            *is_shared = has_mark;
             return place;
+        }
         if (has_pool_suffix(key, whole) || has_pool_suffix(key, plain))
             return place + 1;
-        names = without_first(names, whole.size + plain.size + 2);
     }
     return -1;
 }
@@ -276,7 +281,7 @@ write_cookie(Span field, Span names, char *out, Taken *taken)
         if (sign == NULL)
             sign = pair.at + pair.size;
         Span name = without_blanks((Span){pair.at, sign - pair.at});
-        int place = place_of(name, names), is_ours = place >= 0;
+        int is_shared = 0, place = place_of(name, names, &is_shared), is_ours = place >= 0;
         if (is_ours) {
             const char *value = sign + (sign < pair.at + pair.size);
             if (taken->count == COOKIES_MAX)
@@ -288,7 +293,7 @@ write_cookie(Span field, Span names, char *out, Taken *taken)
             taken->at[at].place = place;
         }
         ours += is_ours;
-        if (!is_ours) {
+        if (!is_ours || is_shared) {
             if (others++)
                 out = APPEND(out, "; ");
             out = append(out, pair.at, pair.size);

@@ -345,6 +345,10 @@ SUFFIX_SEPARATOR: Final = b"+"
 """The separator between the name of a load-balancer cookie and its suffix, which it has if the name
 was taken."""
 
+SHARED_MARK: Final = b"="
+"""The end of a name in `drop_cookies` that the application may use too. Cookies of exactly that
+name are read and also forwarded."""
+
 _prefix = re.compile(rb"(?i)__(?:host-http|http|host|secure)-").match
 
 
@@ -382,11 +386,12 @@ def split_lb_cookies(values: list[bytes], name: bytes) -> tuple[list[bytes], lis
 
     Cookies called `name` come first, then those with a suffix. A field that contains no other
     cookie is left out. The other fields are unchanged, or have the canonical form `a=b; c=d` if a
-    cookie was removed from them.
+    cookie was removed from them. `name` may end with `SHARED_MARK`.
     """
     named: list[bytes] = []
     suffixed: list[bytes] = []
     left: list[bytes] = []
+    is_shared, name = name.endswith(SHARED_MARK), name.removesuffix(SHARED_MARK)
     plain = plain_name(name) if name.startswith(b"__") else name
     for value in values:
         if plain not in value:
@@ -399,6 +404,8 @@ def split_lb_cookies(values: list[bytes], name: bytes) -> tuple[list[bytes], lis
             key = key.strip(b" \t")
             if key == name:
                 named.append(content.strip(b" \t"))
+                if is_shared:
+                    pairs.append(pair.strip(b" \t"))
             elif may_have_suffix and key.startswith(
                 (name + SUFFIX_SEPARATOR, plain + SUFFIX_SEPARATOR)
             ):
