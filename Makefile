@@ -52,7 +52,7 @@ CHECK := $(BIN)/ruff check --quiet . && $(BIN)/ruff format --quiet --check . \
 PYTEST_ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help venv install-dependencies install-meshlb quick test test-all test-extended check fmt demo bench sim beside twins outages protocols model fuzz lock deb image dist clean
+.PHONY: help venv install-dependencies install-meshlb quick test test-all test-extended check fmt demo bench sim beside twins outages protocols model fuzz lock deb image chart dist clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
@@ -181,6 +181,10 @@ deb: ## build a package for this Debian release: dist/meshlb_*.deb
 
 image: ## build an OCI archive of the image, without Docker: dist/meshlb-image.tar
 	docker/image
+
+chart: ## generate the plain manifests, and package the Helm chart: dist/meshlb-*.tgz
+	docker/manifests
+	PATH="$(CURDIR)/build/kubernetes/bin:$$PATH" helm package docker/chart --destination dist
 
 dist: $(STAMP) ## build a wheel with the compiled part, and a source archive
 	$(BIN)/pip install --quiet --disable-pip-version-check build

@@ -1,9 +1,11 @@
-# The class that the nodes serve, in place of the one that is removed with ingress-nginx.
-
+# Generated from docker/chart by docker/manifests.
+---
 apiVersion: networking.k8s.io/v1
 kind: IngressClass
 metadata:
   name: nginx
+  labels:
+    app.kubernetes.io/name: meshlb
   annotations:
     # With "true", objects without a class are served too.
     ingressclass.kubernetes.io/is-default-class: "false"

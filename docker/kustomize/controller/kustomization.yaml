@@ -10,15 +10,17 @@
 # you enable `status_service` in node.toml.
 #
 # The image is what docker/Dockerfile builds. Name a registry that the cluster can reach:
-# images: [{ name: meshlb, newName: registry.example/meshlb, newTag: "0.2" }]
+# images: [{ name: meshlb, newName: registry.example/meshlb, newTag: "0.4.0" }]
 
-namespace: meshlb
+namespace: meshlb # node.toml names it too.
 resources:
   - access.yaml
   - nodes.yaml
   # Enable this in a cluster without ingress-nginx. Until then the class belongs to the old
   # controller, which would stop serving if `kubectl delete -k` removed it.
   # - class.yaml
+  # Enable this in a cluster that has the definitions of the Gateway API.
+  # - gateway.yaml
 
 # When node.toml changes, the pods are replaced one by one.
 configMapGenerator:

@@ -1,21 +1,50 @@
-# The nodes, and the Services by which clients and other nodes reach them.
-
+# Generated from docker/chart by docker/manifests.
+---
+apiVersion: scheduling.k8s.io/v1
+kind: PriorityClass
+metadata:
+  name: meshlb
+  labels:
+    app.kubernetes.io/name: meshlb
+value: 1000000 # Above applications, and below the classes of Kubernetes itself.
+description: All traffic enters through these pods, so they are scheduled first and evicted last.
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: meshlb
+  labels:
+    app.kubernetes.io/name: meshlb
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: { app: meshlb }
+---
 apiVersion: v1
 kind: Service
 metadata:
   name: meshlb
+  labels:
+    app.kubernetes.io/name: meshlb
 spec:
   type: LoadBalancer
-  externalTrafficPolicy: Local # Nodes see the client's address.
+  ipFamilyPolicy: PreferDualStack
+  externalTrafficPolicy: Local
   selector: { app: meshlb }
   ports:
-    - { name: http, port: 80, targetPort: http }
-    - { name: https, port: 443, targetPort: https }
+    - name: http
+      port: 80
+      targetPort: http
+    - name: https
+      port: 443
+      targetPort: https
 ---
 apiVersion: v1
 kind: Service
 metadata:
   name: meshlb-nodes
+  labels:
+    app.kubernetes.io/name: meshlb
 spec:
   clusterIP: None
   publishNotReadyAddresses: true # A node is ready once it has met the others.
@@ -24,26 +53,12 @@ spec:
     - { name: mesh, port: 7946 }
     - { name: mesh-udp, port: 7946, protocol: UDP }
 ---
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: meshlb
-spec:
-  maxUnavailable: 1 # Nodes leave one at a time, also while machines are drained.
-  selector:
-    matchLabels: { app: meshlb }
----
-apiVersion: scheduling.k8s.io/v1
-kind: PriorityClass
-metadata:
-  name: meshlb
-value: 1000000 # Above applications, and below the classes of Kubernetes itself.
-description: All traffic enters through these pods, so they are scheduled first and evicted last.
----
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: meshlb
+  labels:
+    app.kubernetes.io/name: meshlb
 spec:
   serviceName: meshlb-nodes
   replicas: 3
@@ -52,29 +67,51 @@ spec:
     matchLabels: { app: meshlb }
   template:
     metadata:
-      labels: { app: meshlb }
+      labels:
+        app: meshlb
+        app.kubernetes.io/name: meshlb
     spec:
-      terminationGracePeriodSeconds: 30 # Longer than `preStop` and `shutdown_timeout` together.
+      # This is longer than `preStop` and `shutdown_timeout` together.
+      terminationGracePeriodSeconds: 30
       serviceAccountName: meshlb
       priorityClassName: meshlb
       securityContext:
+        fsGroup: 7946
+        runAsGroup: 7946
         runAsNonRoot: true
         runAsUser: 7946
-        runAsGroup: 7946
-        fsGroup: 7946
-        seccompProfile: { type: RuntimeDefault }
+        seccompProfile:
+          type: RuntimeDefault
+      # The scheduler ignores both constraints below on machines that have no zone.
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector: { matchLabels: { app: meshlb } }
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: { matchLabels: { app: meshlb } }
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: { matchLabels: { app: meshlb } }
       containers:
         - name: meshlb
           image: meshlb
-          # There are no limits: a throttled or killed node affects every site. Raise the requests
-          # to what `kubectl top pod` shows at your peak.
           resources:
-            requests: { cpu: 500m, memory: 384Mi }
+            requests:
+              cpu: 500m
+              memory: 384Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
           env:
             - name: NODE_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
@@ -102,10 +139,6 @@ spec:
           livenessProbe:
             httpGet: { path: /healthz, port: admin }
             timeoutSeconds: 5
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: config, mountPath: /etc/meshlb }
             - { name: secret, mountPath: /run/secrets/meshlb, readOnly: true }

@@ -1,7 +1,9 @@
-"""`meshlb keygen`: prints a new cluster secret."""
+"""`meshlb keygen`: prints a new cluster secret, or stores one in Kubernetes."""
 
 import base64
 import os
+import re
+from http import HTTPStatus
 
 import click
 
@@ -9,6 +11,44 @@ from meshlb.model import CLUSTER_SECRET_BYTES
 
 
 @click.command()
-def keygen() -> None:
+@click.option(
+    "--kubernetes",
+    metavar="NAMESPACE/NAME",
+    help="In a pod: create this Secret with a secret and an admin token, unless it exists.",
+)
+def keygen(kubernetes: str | None) -> None:
     """Print a new secret for `secrets` or a `secrets_file`."""
-    click.echo(base64.b64encode(os.urandom(CLUSTER_SECRET_BYTES)))
+    secret = base64.b64encode(os.urandom(CLUSTER_SECRET_BYTES)).decode()
+    if kubernetes is None:
+        click.echo(secret)
+        return
+    if not re.fullmatch(r"[a-z0-9-]+/[a-z0-9.-]+", kubernetes):
+        problem = f"expected NAMESPACE/NAME, such as meshlb/meshlb, got {kubernetes!r}"
+        raise click.BadParameter(problem, param_hint="--kubernetes")
+    import trio
+
+    is_new = trio.run(_create, kubernetes, secret)
+    click.echo(f"Secret {kubernetes} {'created' if is_new else 'exists, and stays as it is'}")
+
+
+async def _create(where: str, secret: str) -> bool:
+    """Create the Secret NAMESPACE/NAME; return False if it exists."""
+    from meshlb.config.schema import KubernetesSettings
+    from meshlb.kubernetes.api import Api, ApiError
+
+    api = Api(KubernetesSettings())
+    if not api.url:
+        raise click.ClickException("--kubernetes works only in a pod; use `kubectl create secret`")
+    namespace, name = where.split("/")
+    keys = {"secret": secret, "token": os.urandom(CLUSTER_SECRET_BYTES).hex()}
+    new = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": keys}
+    try:
+        await api.create(f"/api/v1/namespaces/{namespace}/secrets", new)
+    except ApiError as error:
+        # A busy quota is a conflict too.
+        if error.status == HTTPStatus.CONFLICT and "already exists" in str(error):
+            return False
+        raise click.ClickException(f"cannot create the Secret {where}: {error}") from error
+    finally:
+        await api.aclose()
+    return True

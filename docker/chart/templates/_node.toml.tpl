@@ -1,0 +1,68 @@
+{{- define "meshlb.toml" -}}
+{{- $name := include "meshlb.name" . }}
+{{- $controller := .Values.controller }}
+{{- $shutdown := sub $controller.terminationGracePeriodSeconds (add $controller.preStopSeconds 10) }}
+{{- if lt $shutdown 1 }}
+{{- fail "expected controller.terminationGracePeriodSeconds to exceed controller.preStopSeconds by more than 10; raise it" }}
+{{- end -}}
+# The entry point of the image fills in ${NODE_NAME} and ${NODE_ADDRESS}.
+
+[node]
+name = "${NODE_NAME}"
+data_dir = "/var/lib/meshlb"
+shutdown_timeout = "{{ $shutdown }}s"
+{{- with $controller.extraToml.node }}{{ nindent 0 . }}{{ end }}
+
+[cluster]
+name = "ingress"
+bind = "${NODE_ADDRESS}:7946"
+join = ["dns:{{ $name }}-nodes:7946"]
+secrets_file = "/run/secrets/meshlb/secret"
+
+[admin]
+bind = "0.0.0.0:7900"
+token_file = "/run/secrets/meshlb/token"
+
+[kubernetes]
+ingress_class = {{ include "meshlb.ingressClass" . | quote }}
+config_map = {{ include "meshlb.configMap" . | quote }}
+{{- if $controller.publishService.enabled }}
+status_service = {{ $controller.publishService.pathOverride | default (print .Release.Namespace "/" $name) | quote }}
+{{- else }}
+# Enable this once the old controller is gone, or the two overwrite each other's addresses.
+# status_service = "{{ .Release.Namespace }}/{{ $name }}"
+{{- end }}
+{{- if $controller.allowSnippetAnnotations }}
+allow_snippets = true
+{{- end }}
+{{- with get $controller.extraArgs "default-ssl-certificate" }}
+default_certificate = {{ quote . }}
+{{- end }}
+{{- if .Values.gateway.enabled }}
+gateway_controller = {{ include "meshlb.controllerName" . | quote }}
+gateway = "{{ .Release.Namespace }}/{{ $name }}"
+gateway_service = "{{ .Release.Namespace }}/{{ $name }}"
+{{- end }}
+{{- with $controller.extraToml.kubernetes }}{{ nindent 0 . }}{{ end }}
+{{- range $suffix, $host := dict "" "0.0.0.0" "6" "[::]" }}
+
+[[listener]]
+name = "http{{ $suffix }}"
+bind = "{{ $host }}:8080"
+ingress = true
+{{- with $controller.extraToml.listeners }}{{ nindent 0 . }}{{ end }}
+
+[[listener]]
+name = "https{{ $suffix }}"
+bind = "{{ $host }}:8443"
+ingress = true
+http2 = true
+{{- with $controller.extraToml.listeners }}{{ nindent 0 . }}{{ end }}
+
+[listener.tls] # The certificates come from the Secrets that the objects name.
+{{- with $controller.extraToml.tls }}{{ nindent 0 . }}{{ end }}
+{{- end }}
+{{- with $controller.extraToml.tables }}
+{{ nindent 0 . }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,39 @@
+{{- $name := include "meshlb.name" . }}
+{{- $metrics := .Values.controller.metrics }}
+{{- if and $metrics.enabled $metrics.serviceMonitor.enabled }}
+---
+apiVersion: v1
+kind: Service
+{{ include "meshlb.metadata" (dict "root" . "name" (print $name "-metrics") "labels" (dict "app" (print $name "-metrics"))) }}
+spec:
+  clusterIP: None
+  selector: { app: {{ $name }} }
+  ports:
+    - { name: admin, port: 7900 }
+---
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+{{ include "meshlb.metadata" (dict "root" . "labels" $metrics.serviceMonitor.additionalLabels) }}
+spec:
+  jobLabel: app.kubernetes.io/name # The rules and the dashboard expect the job `meshlb`.
+  selector:
+    matchLabels: { app: {{ $name }}-metrics }
+  endpoints:
+    - port: admin
+      interval: {{ $metrics.serviceMonitor.scrapeInterval }}
+      authorization:
+        credentials: { name: {{ include "meshlb.secret" . | toYaml }}, key: token }
+      {{- include "meshlb.fields" (list 6 (pick $metrics.serviceMonitor "relabelings" "metricRelabelings")) }}
+{{- end }}
+{{- if and $metrics.enabled $metrics.prometheusRule.enabled }}
+{{- $groups := (.Files.Get "alerts.yml" | fromYaml).groups }}
+{{- with $metrics.prometheusRule.rules }}
+{{- $groups = append $groups (dict "name" "meshlb-custom" "rules" .) }}
+{{- end }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+{{ include "meshlb.metadata" (dict "root" . "labels" $metrics.prometheusRule.additionalLabels) }}
+spec:
+  groups: {{- toYaml $groups | nindent 4 }}
+{{- end }}

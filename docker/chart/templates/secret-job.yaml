@@ -1,0 +1,53 @@
+{{- /*
+A Job creates the Secret inside the cluster. A template could not: `helm template` cannot look up
+what exists, so each sync of Argo CD would draw another secret, and split the nodes.
+
+The Job is not a hook, so it also works with tools that know none. Kubernetes cannot change a Job,
+so its name has a hash of its content.
+*/}}
+{{- define "meshlb.job" -}}
+spec:
+  template:
+    metadata:
+      labels: {{- merge (dict "app" (print (include "meshlb.name" .) "-keygen")) .Values.commonLabels | toYaml | nindent 8 }}
+    spec:
+      restartPolicy: OnFailure
+      serviceAccountName: {{ include "meshlb.name" . }}-keygen
+      {{- include "meshlb.pod" . }}
+      {{- with .Values.controller.affinity.nodeAffinity }}
+      affinity: { nodeAffinity: {{ toJson . }} }
+      {{- end }}
+      containers:
+        - name: keygen
+          args: [meshlb, keygen, --kubernetes, {{ .Release.Namespace }}/{{ include "meshlb.secret" . }}]
+          {{- include "meshlb.container" . }}
+{{- end }}
+
+{{- if not .Values.existingSecret }}
+{{- if not (and .Values.rbac.create .Values.serviceAccount.create) }}
+{{- fail "the Job that creates the Secret needs rbac.create and serviceAccount.create; without them, set existingSecret" }}
+{{- end }}
+{{- $name := print (include "meshlb.name" .) "-keygen" }}
+{{- $job := include "meshlb.job" . }}
+apiVersion: v1
+kind: ServiceAccount
+{{ include "meshlb.metadata" (dict "root" . "name" $name) }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+{{ include "meshlb.metadata" (dict "root" . "name" $name) }}
+rules:
+  - { apiGroups: [""], resources: [secrets], verbs: [create] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+{{ include "meshlb.metadata" (dict "root" . "name" $name) }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }} }
+subjects:
+  - { kind: ServiceAccount, name: {{ $name }}, namespace: {{ toYaml .Release.Namespace }} }
+---
+apiVersion: batch/v1
+kind: Job
+{{ include "meshlb.metadata" (dict "root" . "name" (print $name "-" (sha256sum $job | trunc 8))) }}
+{{ $job }}
+{{- end }}
