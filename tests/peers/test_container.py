@@ -146,3 +146,25 @@ def health(admin: str) -> int:
         capture_output=True,
         check=False,
     ).returncode
+
+
+@pytest.mark.parametrize(
+    ("address", "ipv6", "hosts", "admin"),
+    [
+        ("10.79.46.1", "yes", ["0.0.0.0", "[::]"], "0.0.0.0"),
+        ("fd00::1", "yes", ["0.0.0.0", "[::]"], "[::]"),
+        ("10.79.46.1", "no", ["0.0.0.0"], "0.0.0.0"),
+    ],
+)
+def test_a_port_for_both_ip_families_gets_those_that_the_kernel_has(
+    tmp_path: Path, address: str, ipv6: str, hosts: list[str], admin: str
+) -> None:
+    listener = '[[listener]]\nname = "a"\nbind = "{}:80"\n[listener.tls]\n'.format
+    text = f"{listener('0.0.0.0')}{listener('[::]')}[admin]\nbind = '0.0.0.0:7900'"
+    (tmp_path / "in").write_text(text)
+    given = {"TEMPLATE": "in", "CONFIG": "out", "NODE_ADDRESS": address, "IPV6": ipv6}
+    argv = ["sh", str(DOCKER / "entrypoint.sh"), "true"]
+    subprocess.run(argv, cwd=tmp_path, env={**os.environ, **given}, check=True)
+    settings = tomllib.loads((tmp_path / "out").read_text())
+    assert [each["bind"] for each in settings["listener"]] == [f"{host}:80" for host in hosts]
+    assert settings["admin"]["bind"] == f"{admin}:7900"
