@@ -5,8 +5,9 @@ them get sessions. Implements `meshlb.upstream.discovery.pod_source.PodSource`; 
 """
 
 import time
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from ipaddress import ip_address
+from typing import NamedTuple
 
 import trio
 
@@ -16,6 +17,21 @@ from meshlb.kubernetes.kinds import SERVICE_LABEL, SERVICES, SLICES, Kind, Name
 from meshlb.kubernetes.mirror import Mirror, Place
 from meshlb.kubernetes.terminating_pods import as_backends
 from meshlb.upstream.discovery.pod_source import Pod
+
+
+class _Port(NamedTuple):
+    """A port of a Service: its name, which may be empty, and its `targetPort` if it is a number."""
+
+    name: str
+    target: int | None
+
+    def number_in(self, ports: Mapping[str, int | None]) -> int | None:
+        """Return the port of the pods in a slice; one written by hand may name it otherwise."""
+        if number := ports.get(self.name):
+            return number
+        if self.name or self.target in ports.values():
+            return self.target
+        return min(filter(None, ports.values()), default=self.target)
 
 
 class ServicePods:
@@ -68,7 +84,7 @@ class ServicePods:
     def pods(self, source: ServicePort) -> Collection[Pod]:
         """Return the pods behind a port of a Service, as far as they are known."""
         slices = self._slices.get(Name(source.namespace, source.service), {})
-        return _serving(slices.values(), self._port_name(source))
+        return _serving(slices.values(), self._port(source))
 
     def standing(self, source: ServicePort) -> tuple[float | None, str]:
         """Return how long ago the pods were known to be current, and what is wrong."""
@@ -89,52 +105,59 @@ class ServicePods:
             slices, _ = await self.mirror.api.list(path, query, SLICES.reduce)
         except ApiError:
             return None
-        return _serving(slices, self._port_name(source))
+        return _serving(slices, self._port(source))
 
-    def _port_name(self, source: ServicePort) -> str | None:
-        """Return the name that slices have for a port, which may be empty; None if it has none."""
+    def _port(self, source: ServicePort) -> _Port | None:
         service = self.mirror.get(SERVICES, Name(source.namespace, source.service))
-        return None if service is None else _port_name(service, source.port)
+        return None if service is None else _port_of(service, source.port)
 
 
 def fault_of_port(name: Name, service: Object | None, port: str) -> str:
     """Return why a port of a Service cannot lead to pods; empty if it can."""
     if service is None:
         return f"there is no Service {name}"
-    if _port_name(service, port) is not None:
+    if _port_of(service, port) is not None:
         return ""
     known = ", ".join(f"{each} {number}".strip() for each, number in service["ports"])
     return f"the Service {name} has no port {port}; it has: {known or 'none'}"
 
 
-def _port_name(service: Object, port: str) -> str | None:
-    ports, targets = service["ports"], service.get("targets", {})
-    found = [name for name, number in ports if port in (name, str(number))]
+def _port_of(service: Object, port: str) -> _Port | None:
+    targets = service.get("targets", {})
+    ports = [(name, str(number), targets.get(str(number))) for name, number in service["ports"]]
+    found = [(name, target) for name, number, target in ports if port in (name, number)]
     # ingress-nginx also accepts the port of the pods.
-    found += [name for name, number in ports if port == str(targets.get(str(number)))]
-    return next(iter(found), None)
+    found += [(name, target) for name, _, target in ports if port == str(target)]
+    return next((_Port(name, to if isinstance(to, int) else None) for name, to in found), None)
 
 
-def _serving(slices: Collection[Object], port_name: str | None) -> list[Pod]:
-    """Return the pods that serve; by IPv6 only if none has IPv4, as with DNS."""
-    for family in ("IPv4", "IPv6"):  # FQDN is deprecated.
-        found = list(_in_slices((s for s in slices if s["family"] == family), port_name))
-        if found:
-            return as_backends(
-                staying=[pod for pod, is_terminating in found if not is_terminating],
-                terminating=[pod for pod, is_terminating in found if is_terminating],
-            )
-    return []
+def _serving(slices: Collection[Object], port: _Port | None) -> list[Pod]:
+    """Return the pods that serve; one with addresses of both families is reached by IPv4."""
+    if port is None:
+        return []
+    four = [each for each in slices if each["family"] == "IPv4"]  # FQDN is deprecated.
+    six = [each for each in slices if each["family"] == "IPv6"]
+    found = list(_in_slices(four, port, left_out=()))
+    if six:
+        # An endpoint without a name may be the second address of any other one.
+        known = {"", *(endpoint["name"] for each in four for endpoint in each["endpoints"])}
+        found += list(_in_slices(six, port, left_out=known if found else ()))
+    return as_backends(
+        staying=[pod for pod, is_terminating in found if not is_terminating],
+        terminating=[pod for pod, is_terminating in found if is_terminating],
+    )
 
 
-def _in_slices(slices: Iterable[Object], port_name: str | None) -> Iterator[tuple[Pod, bool]]:
+def _in_slices(
+    slices: Iterable[Object], port: _Port, *, left_out: Collection[str]
+) -> Iterator[tuple[Pod, bool]]:
     """Yield each pod that serves, and whether it is terminating."""
     for each in slices:
-        if port := each["ports"].get(port_name):
+        if number := port.number_in(each["ports"]):
             for endpoint in each["endpoints"]:
-                if endpoint["serves"] and _is_ip(ip := endpoint["ip"]):
-                    name = endpoint["name"] or ip.replace(":", "-")
-                    yield Pod(name, ip, port), endpoint["is_ending"]
+                name, ip = endpoint["name"], endpoint["ip"]
+                if endpoint["serves"] and name not in left_out and _is_ip(ip):
+                    yield Pod(name or ip.replace(":", "-"), ip, number), endpoint["is_ending"]
 
 
 def _is_ip(text: str) -> bool:

@@ -150,3 +150,32 @@ async def test_a_pin_to_a_pod_that_the_watch_has_not_brought_moves_only_if_the_p
 def test_endpoints_keep_the_form_in_which_earlier_releases_have_saved_them() -> None:
     saved = {"name": "a", "ip": "10.0.0.97", "serves": True, "is_ending": True}
     assert SLICES.reduce(slice_of({"a": ENDING}))["endpoints"] == [saved]
+
+
+async def test_a_pod_with_only_ipv6_serves_next_to_those_with_both(scene: PodScene) -> None:
+    six = slice_of({"a": READY, "b": READY, "c": READY}, "IPv6")
+    await scene.hear(six, slice_of({"a": READY, "c": NOT_READY}))
+    addresses = [str(each.address) for each in scene.pool.backends.values()]
+    assert addresses == ["10.0.0.97:8080", "[fd00::98]:8080"]
+
+
+@pytest.mark.parametrize(
+    ("name", "target", "in_slice", "found"),
+    [
+        ("http", 3000, {"": 1}, [3000]),
+        ("http", 3000, {}, [3000]),
+        ("http", 3000, {"http": None}, [3000]),
+        ("http", "web", {"metrics": 1}, []),
+        ("", 3000, {"web": 1}, [1]),
+        ("", 3000, {"metrics": 1, "web": 3000}, [3000]),
+    ],
+)
+async def test_a_slice_written_by_hand_may_name_its_port_otherwise(
+    scene: PodScene, name: str, target: object, in_slice: dict[str, Any], found: list[int]
+) -> None:
+    kept = SERVICES.reduce({"spec": {"ports": [{"name": name, "port": 80, "targetPort": target}]}})
+    watch = scene.mirror.covering(SERVICES, "shop")
+    scene.mirror._take_list(watch, {Name("shop", "app"): kept}, time.time())
+    ports = [{"name": key, "port": number} for key, number in in_slice.items()]
+    await scene.hear({**slice_of({"a": READY}), "ports": ports})
+    assert [each.address.port for each in scene.pool.backends.values()] == found
