@@ -40,7 +40,9 @@ from meshlb.kubernetes.translation.objects import (
     HostIngress,
     Options,
     RejectedError,
+    external_backends,
 )
+from meshlb.kubernetes.translation.pools import PAUSE_S
 from meshlb.model import PoolName, UnixAddress
 from meshlb.net.dns.host_names import is_loopback
 from meshlb.records import dataclass
@@ -178,6 +180,8 @@ class _NodeSurroundings:
                 raise RejectedError(f"service {service}", "has no port of this name", port)
             target = str(known.get("targets", {}).get(number))
             number = target if target.isdecimal() and int(target) else number
+            if backends := external_backends(known["external"], number):
+                return self.listed_pool(ingress, {**pool, "backend": backends})
             source = f"dns:{known['external'].rstrip('.')}:{number}"
         settings = _pool_of({**pool, "discover": source})
         name = self._name_of(settings)
@@ -287,6 +291,8 @@ def add_pool(pools: dict[PoolName, PoolSettings], name: PoolName, pool: PoolSett
     for timeout in ("connect_timeout_s", "response_timeout_s"):
         if getattr(pool, timeout) > getattr(known, timeout):
             known = known.model_copy(update={timeout: getattr(pool, timeout)})
+    if (pool.stream_timeout_s or PAUSE_S) > (known.stream_timeout_s or PAUSE_S):
+        known = known.model_copy(update={"stream_timeout_s": pool.stream_timeout_s})
     if any(old.path != new.path for old, new in zip(known.sticky, pool.sticky, strict=False)):
         known = _for_all_paths(known)
     pools[name] = known

@@ -86,22 +86,23 @@ _ROWS: Final = {
     auth-tls-secret auth-tls-verify-client auth-tls-match-cn auth-tls-error-page
     auth-tls-pass-certificate-to-upstream auth-tls-verify-depth
     limit-rps limit-rpm limit-burst-multiplier limit-allowlist limit-whitelist proxy-body-size
-    proxy-request-buffering proxy-buffering
+    proxy-request-buffering proxy-buffering proxy-send-timeout proxy-ssl-server-name
+    affinity-mode session-cookie-secure session-cookie-change-on-failure
     upstream-vhost x-forwarded-prefix configuration-snippet server-snippet enable-opentelemetry
     enable-cors cors-allow-origin cors-allow-methods cors-allow-headers cors-expose-headers
     cors-allow-credentials cors-max-age ssl-passthrough
     canary canary-weight canary-weight-total canary-by-header canary-by-header-value
     canary-by-header-pattern canary-by-cookie affinity-canary-behavior""": Rule(Treatment.SERVED),
     """client-body-buffer-size proxy-buffer-size proxy-buffers-number proxy-busy-buffers-size
-    proxy-max-temp-file-size proxy-send-timeout proxy-next-upstream-timeout
-    proxy-next-upstream-tries proxy-ssl-server-name proxy-ssl-verify-depth
-    connection-proxy-header http2-push-preload ssl-prefer-server-ciphers enable-rewrite-log
-    auth-cache-key auth-cache-duration auth-keepalive auth-keepalive-requests
-    auth-keepalive-share-vars auth-keepalive-timeout auth-always-set-cookie
-    affinity-mode session-cookie-secure session-cookie-change-on-failure
-    preserve-trailing-slash relative-redirects disable-proxy-intercept-errors""": Rule(
-        Treatment.NOT_NEEDED
-    ),
+    proxy-max-temp-file-size proxy-next-upstream-timeout proxy-next-upstream-tries
+    proxy-ssl-verify-depth http2-push-preload ssl-prefer-server-ciphers enable-rewrite-log
+    auth-cache-duration auth-keepalive auth-keepalive-requests auth-keepalive-share-vars
+    auth-keepalive-timeout disable-proxy-intercept-errors""": Rule(Treatment.NOT_NEEDED),
+    "auth-cache-key": _noted("the login service is asked for every request"),
+    "auth-always-set-cookie": _noted("clients get the login service's cookies always", "true"),
+    "connection-proxy-header": _noted("connections to pods stay open", "keep-alive", "upgrade"),
+    "preserve-trailing-slash": _noted("redirects to HTTPS keep the whole path", "true"),
+    "relative-redirects": _noted("a redirect to a path has only that path in `Location`", "true"),
     "session-cookie-conditional-samesite-none": _noted("old browsers get `SameSite=None` too"),
     "upstream-hash-by-subset upstream-hash-by-subset-size": _noted("each key leads to one pod"),
     "default-backend": _noted("clients get 503 if the Service has no pod"),
@@ -136,6 +137,49 @@ _ROWS: Final = {
 TABLE: Final = {name: rule for names, rule in _ROWS.items() for name in names.split()}
 """All annotations that ingress-nginx knows, without their prefix."""
 
+_DETAILS: Final = {
+    "affinity": """affinity-mode session-cookie-name session-cookie-max-age session-cookie-expires
+    session-cookie-samesite session-cookie-domain session-cookie-path session-cookie-secure
+    session-cookie-change-on-failure""",
+    "auth-type": "auth-secret auth-secret-type auth-realm",
+    "auth-url": """auth-method auth-signin auth-response-headers auth-proxy-set-headers
+    auth-snippet""",
+    "auth-signin": "auth-signin-redirect-param",
+    "auth-tls-secret": """auth-tls-verify-client auth-tls-verify-depth auth-tls-match-cn
+    auth-tls-error-page auth-tls-pass-certificate-to-upstream""",
+    "backend-protocol": "proxy-ssl-verify proxy-ssl-name proxy-ssl-server-name proxy-ssl-secret",
+    "canary": "canary-weight canary-weight-total canary-by-header canary-by-cookie",
+    "canary-by-header": "canary-by-header-value canary-by-header-pattern",
+    "enable-cors": """cors-allow-origin cors-allow-methods cors-allow-headers cors-expose-headers
+    cors-allow-credentials cors-max-age""",
+    "enable-modsecurity": "modsecurity-transaction-id",
+    "limit-rps limit-rpm": "limit-burst-multiplier limit-allowlist limit-whitelist",
+    "permanent-redirect": "permanent-redirect-code",
+    "rewrite-target": "x-forwarded-prefix",
+    "temporal-redirect": "temporal-redirect-code",
+}
+_SWITCHES: Final = {name: key.split() for key, names in _DETAILS.items() for name in names.split()}
+"""The annotations that only refine others, each with those of which it needs one."""
+
+_OUTRANKED_BY: Final = {
+    "whitelist-source-range": "allowlist-source-range",
+    "limit-whitelist": "limit-allowlist",
+    "permanent-redirect": "temporal-redirect",
+    "canary-by-header-pattern": "canary-by-header-value",
+}
+
+_CHOICES: Final = {
+    "satisfy": ("all", "any"),
+    "auth-tls-verify-client": ("on", "off", "optional", "optional_no_ca"),
+    "affinity-canary-behavior": ("sticky", "legacy"),
+    "proxy-ssl-verify": ("off", "on"),
+    "proxy-ssl-server-name": ("off", "on"),
+}
+"""The values of annotations that take any other value for the first one."""
+
+AS_IN_NGINX: Final = "as in ingress-nginx"
+"""The end of a note on something that the old controller has ignored too."""
+
 
 class Annotations:
     """The annotations of one object, and what was found while reading them.
@@ -156,6 +200,19 @@ class Annotations:
                 self._own[name] = value if name.endswith("-snippet") else value.strip()
         for name, value in self._own.items():
             self._look_up(name, value)
+        for name, value in self._own.items():
+            if value.lower() not in _OFF and (why := self._why_unused(name, value)):
+                self.add(Finding(name, f"{why}, {AS_IN_NGINX}"))
+
+    def _why_unused(self, name: str, value: str) -> str:
+        """Return why an annotation has no effect; one that is switched off needs no note."""
+        if (switches := _SWITCHES.get(name)) and not any(map(self.has, switches)):
+            return f"has no effect without `{'` or `'.join(switches)}`"
+        if (other := _OUTRANKED_BY.get(name)) and self._own.get(other, value) != value:
+            return f"has no effect next to `{other}`"
+        if (choices := _CHOICES.get(name)) and value not in choices:
+            return f"expected {' or '.join(choices)}; `{choices[0]}` applies"
+        return ""
 
     def _look_up(self, name: str, value: str) -> None:
         rule = TABLE.get(name)

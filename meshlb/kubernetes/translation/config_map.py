@@ -18,13 +18,13 @@ APPLIED: Final = frozenset(
     (
         *("whitelist-source-range", "denylist-source-range", "ssl-redirect", "force-ssl-redirect"),
         *("proxy-body-size", "proxy-connect-timeout", "proxy-read-timeout", "load-balance"),
-        *("proxy-request-buffering", "proxy-buffering"),
+        *("proxy-request-buffering", "proxy-buffering", "proxy-send-timeout"),
         *("global-auth-url", "global-auth-signin", "global-auth-signin-redirect-param"),
         *("global-auth-method", "global-auth-response-headers"),
         *("block-cidrs", "http-redirect-code"),
         *("no-auth-locations", "no-tls-redirect-locations", "hide-headers"),
         *("hsts", "hsts-max-age", "hsts-include-subdomains", "hsts-preload"),
-        "enable-opentelemetry",
+        *("enable-opentelemetry", "generate-request-id"),
     )
 )
 """The keys that are applied."""
@@ -61,6 +61,12 @@ _OPTIONS: Final = {
     "worker-processes": "`node.workers`",
 }
 """The keys whose counterparts are options of the node's own file."""
+
+_ON_IN_MESHLB: Final = (
+    *("use-http2", "keep-alive", "upstream-keepalive-connections", "enable-underscores-in-headers"),
+    *("ssl-session-cache", "ssl-session-tickets", "allow-backend-server-header"),
+)
+"""The keys that ask for a change even if they are off."""
 
 _OFF: Final = ("false", "off", "0")
 
@@ -102,7 +108,7 @@ class ControllerConfig:
 
 def _finding_of(key: str, value: str) -> Finding | None:
     text = value.strip().lower()
-    if key in APPLIED or not text or (text in _OFF and key != "use-http2"):
+    if key in APPLIED or not text or (text in _OFF and key not in _ON_IN_MESHLB):
         return None
     if (key in _GUARDS and text != "get") or (key.endswith("-snippet") and may_refuse(value)):
         return Finding(key, "meshlb cannot enforce it; remove it", is_guard=True)

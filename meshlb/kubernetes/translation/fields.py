@@ -7,7 +7,6 @@ from meshlb.config.values.kinds import HeaderFields
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.objects import Options, fault_of
 
-_OF_THE_CLIENT: Final = {"X-Real-IP": "{client}", "X-Request-ID": "{request_id}"}
 _OF_THE_SCHEME: Final = ("X-Forwarded-Scheme", "X-Scheme")
 
 _NEVER_PASSED: Final = ("Proxy", "X-Original-Forwarded-For", "X-Original-Forwarded-Host")
@@ -20,13 +19,15 @@ def usual_fields(config: ControllerConfig, *, has_tls: bool, is_fronted: bool = 
     Args:
         is_fronted: a proxy in front may have used another scheme and port than the listener.
     """
-    told, removed = dict(_OF_THE_CLIENT), _NEVER_PASSED
+    told, removed = {"X-Real-IP": "{client}"}, _NEVER_PASSED
     if is_fronted and not has_tls:
         headers: Options = {"set_request": told, "remove_request": [*removed, *_OF_THE_SCHEME]}
     else:
         told |= dict.fromkeys(_OF_THE_SCHEME, "https" if has_tls else "http")
         told["X-Forwarded-Port"] = "443" if has_tls else "80"
         headers = {"set_request": told, "remove_request": [*removed]}
+    if config.flag("generate-request-id", default=True):
+        headers["default_request"] = {"X-Request-ID": "{request_id}"}
     if has_tls and config.flag("hsts", default=True):
         age = config.values.get("hsts-max-age", "")
         policy = f"max-age={age if age.isascii() and age.isdecimal() else 31536000}"

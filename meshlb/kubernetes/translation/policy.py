@@ -156,9 +156,9 @@ def _redirect(asked: Annotations) -> Options:
     for name, default, highest in _REDIRECTS:
         if url := asked.text(name):
             status = asked.number(f"{name}-code") or default
-            status = status if 300 <= status <= highest else default
-            if fault_of(RouteSettings, "redirect_status", status):
-                asked.note(f"{name}-code", f"expected 301, 302, 307 or 308; clients get {default}")
+            if status > highest or fault_of(RouteSettings, "redirect_status", status):
+                allowed = "301, 302, 307 or 308" if highest == 308 else "301, 302 or 307"
+                asked.note(f"{name}-code", f"expected {allowed}; clients get {default}")
                 status = default
             return {**redirect_to(name, url), "redirect_status": status}
     return {}

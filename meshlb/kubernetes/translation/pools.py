@@ -6,7 +6,7 @@ from meshlb.config.schema import PoolSettings
 from meshlb.config.values.kinds import show_duration
 from meshlb.core.affinity.session_key import SOURCES
 from meshlb.foreign_config.nginx.pools import rules_for
-from meshlb.kubernetes.translation.annotations import Annotations
+from meshlb.kubernetes.translation.annotations import AS_IN_NGINX, Annotations
 from meshlb.kubernetes.translation.objects import (
     SERVICE_UPSTREAM,
     Options,
@@ -73,14 +73,31 @@ def _protocol(asked: Annotations) -> Options:
     pool = _PROTOCOLS.get(name, {})
     if "tls" in pool and asked.has("proxy-ssl-secret") and not asked.unenforced:
         asked.note("proxy-ssl-secret", "meshlb shows pods no certificate")
-    if "tls" not in pool or asked.text("proxy-ssl-verify") != "on":
+    verifies = asked.text("proxy-ssl-verify") == "on"
+    if "tls" not in pool:
         return pool
+    if not verifies:
+        return {**pool, "tls": {"verify": False, **_unverified_name(asked)}}
     tls = {}
     if server_name := asked.text("proxy-ssl-name"):
         if fault := fault_of(PoolSettings, "tls.server_name", server_name):
             raise RejectedError("proxy-ssl-name", fault, server_name)
         tls["server_name"] = server_name
     return {**pool, "tls": tls}
+
+
+def _unverified_name(asked: Annotations) -> Options:
+    """Return the server name that is sent to pods whose certificates are not verified."""
+    if not (name := asked.text("proxy-ssl-name")):
+        return {}
+    if asked.text("proxy-ssl-server-name") != "on":
+        advice = f"has no effect without `proxy-ssl-server-name: on`, {AS_IN_NGINX}"
+    elif fault := fault_of(PoolSettings, "tls.server_name", name):
+        advice = f"{fault}; ignored"
+    else:
+        return {"server_name": name}
+    asked.note("proxy-ssl-name", advice)
+    return {}
 
 
 def _balance(asked: Annotations) -> Options:
@@ -90,6 +107,8 @@ def _balance(asked: Annotations) -> Options:
         pool["sticky"] = [_cookie(asked)]
     elif asked.text("affinity").lower() not in ("", "none", "false"):
         asked.note("affinity", "expected cookie; ignored")
+    if pool and asked.has("upstream-hash-by"):
+        asked.note("upstream-hash-by", f"has no effect next to `affinity`, {AS_IN_NGINX}")
     if (key := asked.text("upstream-hash-by")) and not pool:
         if key in ("$request_uri", "${request_uri}"):
             return {"balance": "rendezvous", "hash_by": "target"}

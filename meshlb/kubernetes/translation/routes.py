@@ -21,6 +21,9 @@ from meshlb.kubernetes.translation.passthrough import misdirected
 from meshlb.kubernetes.translation.policy import blocked_networks, redirect_to
 from meshlb.kubernetes.translation.server_rewrites import rewritten_locations
 
+HIDING_ROUTES_MAX: Final = 32
+"""With how many routes of a snippet each path is compared for a note, as that takes time."""
+
 _TWIN: Final = "from-to-www-redirect"
 
 
@@ -63,6 +66,7 @@ def _steps(
 ) -> Iterator[tuple[Location | None, list[RouteDraft]]]:
     """Yield each location with its routes, and between them the routes that belong to none."""
     waiting, around, rewritten = [], None, []
+    earlier: list[RouteDraft] = []
     host.first_with(snippets.SERVER)
     if server := next((each for each in served if snippets.SERVER in each.snippets), None):
         own, around = snippets.parted(server.snippets[snippets.SERVER])
@@ -70,9 +74,14 @@ def _steps(
         rewritten = [*rewritten_locations(host, server)]
     for index, location in enumerate((*rewritten, *host.locations)):
         owner, text = location.owner, location.path.text
-        ahead = [each for each in waiting if snippets.precedes(each.options, text)]
-        if ahead and index >= len(rewritten):
-            waiting = [each for each in waiting if each not in ahead]
+        if server is not None and index >= len(rewritten):
+            positions = snippets.preceding([each.options for each in waiting], location)
+            ahead = [waiting[at] for at in sorted(positions)]
+            waiting = [each for at, each in enumerate(waiting) if at not in positions]
+            earlier += ahead[: HIDING_ROUTES_MAX - len(earlier)]
+            if location.match and any(snippets.hides(each.options, text) for each in earlier):
+                advice = f"the `server-snippet` of {server.name} matches it too, and comes first"
+                owner.asked.add(Finding(f"path {text}", advice))
             yield None, ahead
         try:
             routes = _routes_at(host, location, around)
@@ -116,6 +125,9 @@ def _host_routes(host: Host, served: Sequence[HostObject]) -> Iterator[RouteDraf
         else:
             options |= {"path": "/", "exact": True, "redirect_status": 302}
             yield RouteDraft(each.name, "/", options)
+            for other in served[served.index(each) :]:
+                if other.asked.text("app-root") not in ("", root):
+                    other.asked.note("app-root", f"that of {each.name} applies to the host")
             break
 
 
@@ -158,6 +170,8 @@ def _twin(host: Host, scheme: str) -> Iterator[RouteDraft]:
     if owner and name and "*" not in name and not fault_of(RouteSettings, "host", twin):
         options = {**_to_https(host), "host": twin, "redirect": f"{scheme}://{name}"}
         yield RouteDraft(owner.name, "/", options)
+    elif owner:
+        owner.asked.note(_TWIN, "needs a host without a wildcard; ignored")
 
 
 def _close_neighbours(host: Host) -> None:

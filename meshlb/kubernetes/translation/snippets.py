@@ -16,7 +16,8 @@ from meshlb.foreign_config.draft import Draft
 from meshlb.foreign_config.nginx.syntax import Directive, Files
 from meshlb.foreign_config.source import SourceLine, UnreadableError
 from meshlb.kubernetes.translation.annotations import Annotations
-from meshlb.kubernetes.translation.drafts import services_in
+from meshlb.kubernetes.translation.drafts import Location, services_in
+from meshlb.kubernetes.translation.locations import plain_beginning, takes
 from meshlb.kubernetes.translation.objects import (
     Finding,
     HostIngress,
@@ -188,14 +189,34 @@ def parted(snippet: list[Options]) -> tuple[list[Options], list[Options]]:
     return snippet[:first], snippet[first:]
 
 
-def precedes(route: Options, path: str) -> bool:
-    """Return whether a route of a `server-snippet` is tried before a path of an object.
+def preceding(routes: Sequence[Options], location: Location) -> set[int]:
+    """Return the positions of those routes of a `server-snippet` that come before a location."""
+    found: set[int] = set()
+    for at, route in reversed(list(enumerate(routes))):
+        # No route may overtake a refusal, which may be its own guard.
+        if _precedes(route, location) or (found and "refuse" in route):
+            found.add(at)
+    return found
 
-    Of two prefixes the longer one wins, so that a snippet does not bypass the guard of a path.
-    """
-    prefix = route.get("path", "")
-    is_prefix = prefix.startswith("/") and not route.get("exact") and "refuse" not in route
-    return not is_prefix or len(prefix.rstrip("*")) >= len(path)
+
+def _precedes(route: Options, location: Location) -> bool:
+    """Return whether a route comes first. As in nginx, an exact or longer path beats a prefix."""
+    prefix, text, match = route.get("path", "").rstrip("*"), location.path.text, location.match
+    if not prefix.startswith("/") or route.get("exact"):
+        return True
+    if match.get("exact"):
+        return False
+    if "refuse" not in route:
+        return len(prefix) >= len(text)
+    # A long pattern may match much, so only its plain beginning can make an exception.
+    beginning = match["path"].partition("*")[0] if "path" in match else plain_beginning(text)
+    return bool("*" in prefix or prefix.lower().startswith(beginning.lower()))
+
+
+def hides(route: Options, path: str) -> bool:
+    """Return whether a route of a `server-snippet` is chosen by the path, and takes this one."""
+    is_by_path = "path_regex" in route or "*" not in route.get("path", "**/")[:-1]
+    return is_by_path and route.keys().isdisjoint(("also", "unless")) and takes(route, path)
 
 
 def combined(

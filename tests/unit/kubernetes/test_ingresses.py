@@ -363,7 +363,6 @@ sticky = [{ by = "query", name = "id" }]""")
     assert [route.path for route in plain.routes] == ["/metrics", None]
     assert dict(plain.headers.set_request) == {
         "x-real-ip": "hidden",
-        "X-Request-ID": "{request_id}",
         "X-Forwarded-Scheme": "http",
         "X-Scheme": "http",
         "X-Forwarded-Port": "80",

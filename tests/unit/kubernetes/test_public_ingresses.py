@@ -15,7 +15,7 @@ from meshlb.config.schema import ListenerSettings, PoolSettings, RouteSettings, 
 from meshlb.kubernetes.hosts import HostRoutes, HostTranslator, parts_of
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.secret_files import SecretFiles
-from meshlb.kubernetes.translation.annotations import PREFIXES
+from meshlb.kubernetes.translation.annotations import AS_IN_NGINX, PREFIXES
 from tests.fakes.certificates import Authority
 from tests.unit.kubernetes.translation.cluster import Named, backend
 from tests.unit.migration.importing import http_answer
@@ -23,6 +23,7 @@ from tests.unit.migration.importing import http_answer
 PATH_TYPES = {"": "Prefix", "Exact": "Exact", "Other": "ImplementationSpecific"}
 USERS = {"auth": base64.b64encode(b"user:{SHA}qUqP5cyxm6YcTAhz05Hph5gvu9M=").decode()}
 IGNORED_BY_BOTH = (
+    AS_IN_NGINX,
     "is not an annotation of ingress-nginx",
     "reads only the annotations of ingress-nginx",
     "ssl-passthrough: needs a host",

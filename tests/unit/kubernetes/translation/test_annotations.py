@@ -47,3 +47,49 @@ def test_an_object_has_a_limited_number_of_findings() -> None:
         ingress("app", "/", {"server-alias": " ".join(f"a*{n}" for n in range(2 * FINDINGS_MAX))})
     )
     assert told(made)["app"].count("server-alias") == FINDINGS_MAX
+
+
+SWITCHED_ON = {
+    "affinity": {"affinity": "cookie"},
+    "session-": {"affinity": "cookie"},
+    "cors-": {"enable-cors": "true"},
+    "limit-": {"limit-rps": "1"},
+    "auth-": {**LOGIN, "auth-signin": "https://login.test/"},
+    "proxy-ssl-": {"backend-protocol": "HTTPS", "proxy-ssl-name": "b.test"},
+    "permanent-": {"permanent-redirect": "https://b.test/"},
+    "temporal-": {"temporal-redirect": "https://b.test/"},
+    "x-forwarded-": {"rewrite-target": "/"},
+}
+"""What the annotations whose names begin so need for an effect."""
+
+DEFAULTS = {
+    *("ssl-redirect: true", "cors-allow-credentials: true"),
+    "session-cookie-change-on-failure: true",
+}
+
+
+@pytest.mark.parametrize("is_alone", [True, False])
+def test_each_value_of_each_annotation_has_an_effect_or_a_note(*, is_alone: bool) -> None:
+    silent = set()
+    for name in (n for n, rule in TABLE.items() if rule.treatment is not Treatment.NOT_NEEDED):
+        others = next((on for key, on in SWITCHED_ON.items() if name.startswith(key)), {})
+        others = {} if is_alone else others
+        without = translated(ingress("app", "/a", others))
+        for value in {"true", "on", "777", "-1", "5s", "/b", "$odd"} - {*TABLE[name].harmless}:
+            if translated(ingress("app", "/a", {**others, name: value})) == without:
+                silent.add(f"{name}: {value}")
+    assert not silent - DEFAULTS
+
+
+@pytest.mark.parametrize(
+    "says",
+    [
+        {"whitelist-source-range": "10.0.0.1", "allowlist-source-range": "10.0.0.2"},
+        {"permanent-redirect": "/b", "temporal-redirect": "/c"},
+        {"upstream-hash-by": "$remote_addr", "affinity": "cookie"},
+        {"app-root": "/other"},
+    ],
+)
+def test_an_annotation_that_another_one_outranks_gets_a_note(says: dict[str, str]) -> None:
+    made = translated(ingress("old", "/", {"app-root": "/start"}), ingress("app", "/a", says))
+    assert told(made)["app"].startswith(next(iter(says)))

@@ -14,4 +14,5 @@ def test_listeners_tell_pods_the_scheme_and_send_the_hsts_of_the_config_map() ->
     headers = headers_of(settings.listeners[0], config)
     assert {("X-Scheme", "https"), ("X-Forwarded-Port", "443")} < {*headers.set_request}
     assert headers.set_response == (("Strict-Transport-Security", "max-age=60"),)
+    assert headers.default_request == (("X-Request-ID", "{request_id}"),)
     assert "Proxy" in headers.remove_request

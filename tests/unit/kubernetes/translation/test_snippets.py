@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from meshlb.config.schema import ListenerSettings, TlsSettings
+from meshlb.kubernetes.translation.routes import HIDING_ROUTES_MAX
 from meshlb.kubernetes.translation.snippets import (
     SERVER_REWRITES_MAX,
     SNIPPET_CHARACTERS_MAX,
@@ -174,3 +175,35 @@ def test_a_login_that_needs_a_file_of_the_old_controller_lets_nobody_in(snippet,
 def test_a_login_of_a_snippet_is_rejected_next_to_one_of_an_annotation() -> None:
     with pytest.raises(RejectedError, match="only one login"):
         combined("server-snippet", [{"pool": "other", "auth": {}}], [], {"users_file": "users"})
+
+
+@pytest.mark.parametrize("paths", ["/ /a/up", "/ /a/up:Exact", "/ /:Exact /a/up /longer/path"])
+@pytest.mark.parametrize(
+    ("snippet", "answer"),
+    [
+        ("location /a { deny all; }", "app"),
+        ("location ^~ /a/ { return 403; }", "app"),
+        ("location /a { allow 10.0.0.0/8; deny all; proxy_pass http://b.test; }", "app"),
+        ("location ~ ^/a { deny all; }", "403"),
+        ("location ^~ /a { deny all; } location ~ env { proxy_pass http://b.test; }", "403"),
+        ("if ($uri ~ ^/a) { return 403; }", "403"),
+        ("if ($request_uri ~ ^/a) { return 403; }", "403"),
+    ],
+)
+def test_a_longer_path_beats_the_prefix_of_a_snippet_or_gets_a_note(paths, snippet, answer) -> None:
+    made = translated(ingress("app", paths, {"server-snippet": snippet}), allows_snippets=True)
+    assert answers(made, "/a/up", "/a/env", "/b") == [answer, "403", "app"]
+    assert ("path /a/up" in told(made).get("app", "")) == (answer != "app")
+
+
+def test_a_long_pattern_does_not_open_what_a_snippet_closes() -> None:
+    says = {"server-snippet": "location /a { deny all; }", "use-regex": "true"}
+    made = translated(ingress("app", "/(.*) /a/up/(.*)", says), allows_snippets=True)
+    assert answers(made, "/a/env", "/a/up/1") == ["403", "app"]
+
+
+def test_a_path_is_compared_with_a_limited_number_of_locations() -> None:
+    numbers = range(HIDING_ROUTES_MAX + 1)
+    snippet = "".join(f"location ~ ^/{n}$ {{ return 302 /to/{n}; }}" for n in numbers)
+    app = ingress("app", f"/{numbers[-2]} /{numbers[-1]}", {"server-snippet": snippet})
+    assert told(translated(app, allows_snippets=True))["app"].count("comes first") == 1
