@@ -33,10 +33,11 @@ MANIFESTS = REPOSITORY / "docker" / "kustomize" / "controller"
 API_PORT = 6443
 CONTROLLERS = (
     *("endpointslice", "deployment", "replicaset", "statefulset", "serviceaccount"),
-    "garbage-collector",
+    *("job", "garbage-collector"),
 )
 GROUPS = {
     "Deployment": "apis/apps/v1",
+    "StatefulSet": "apis/apps/v1",
     "EndpointSlice": "apis/discovery.k8s.io/v1",
     "Ingress": "apis/networking.k8s.io/v1",
     "IngressClass": "apis/networking.k8s.io/v1",
@@ -180,9 +181,17 @@ class Cluster:
         """Run a command that has to succeed without a warning; return its output."""
         argv = [program("kubectl"), f"--kubeconfig={self.folder}/admin.conf"]
         argv += [f"--cache-dir={self.folder}/cache", *words]
+        return self._run(argv)
+
+    def helm(self, *words: str) -> str:
+        """Run a command that has to succeed without a warning; return its output."""
+        argv = [program("helm"), f"--kubeconfig={self.folder}/admin.conf", *words]
+        return self._run(["env", f"KUBECACHEDIR={self.folder}/cache", *argv])
+
+    def _run(self, argv: list[str]) -> str:
         with self.place.entered():
             done = subprocess.run(argv, capture_output=True, text=True, timeout=PATIENCE_S)
-        assert (done.returncode, done.stderr) == (0, ""), f"kubectl {words}: {done.stderr}"
+        assert (done.returncode, done.stderr) == (0, ""), f"{argv}: {done.stderr}"
         return done.stdout
 
     def create(self, *objects: Object) -> None:
@@ -206,9 +215,9 @@ class Cluster:
     def delete(self, kind: str, name: str, **query: int) -> None:
         self._call("DELETE", _path_by_name(kind, name), params=query)
 
-    def new_token(self) -> str:
-        """Return another token for the service account of `MANIFESTS`."""
-        path = f"{_path_by_name('ServiceAccount', 'meshlb/meshlb')}/token"
+    def new_token(self, account: str = "meshlb/meshlb") -> str:
+        """Return another token for a service account, by default that of `MANIFESTS`."""
+        path = f"{_path_by_name('ServiceAccount', account)}/token"
         request = {"spec": {"expirationSeconds": 24 * 3600}}
         return str(self._call("POST", path, json=request)["status"]["token"])
 
