@@ -65,6 +65,7 @@ SWITCHED_ON = {
 DEFAULTS = {
     *("ssl-redirect: true", "cors-allow-credentials: true"),
     "session-cookie-change-on-failure: true",
+    "service-upstream: true",  # This Service has no address.
 }
 
 
@@ -78,7 +79,7 @@ def test_each_value_of_each_annotation_has_an_effect_or_a_note(*, is_alone: bool
         for value in {"true", "on", "777", "-1", "5s", "/b", "$odd"} - {*TABLE[name].harmless}:
             if translated(ingress("app", "/a", {**others, name: value})) == without:
                 silent.add(f"{name}: {value}")
-    assert not silent - DEFAULTS
+    assert not (unexpected := ", ".join(sorted(silent - DEFAULTS))), unexpected
 
 
 @pytest.mark.parametrize(

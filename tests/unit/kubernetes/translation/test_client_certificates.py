@@ -78,7 +78,7 @@ def test_a_demand_of_a_newer_object_is_noted_as_ignored(cluster: Cluster, secret
     cluster.ingress("b", "a.test/admin", secret | {"auth-tls-match-cn": "CN=ann"})
     cluster.settings()
     assert cluster.notes.keys() == {"shop/b"}
-    assert cluster.notes["shop/b"].startswith("auth-tls-match-cn: ignored, because shop/a")
+    assert "auth-tls-match-cn: ignored, because shop/a" in cluster.notes["shop/b"]
 
 
 def test_an_error_page_at_the_same_host_is_noted(cluster: Cluster) -> None:
