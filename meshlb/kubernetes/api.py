@@ -9,6 +9,7 @@ import os
 import random
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
+from datetime import UTC, datetime
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -157,11 +158,14 @@ class Api:
             accepted()
             await _read(response, EventStream().feed, hear)
 
-    async def patch(self, path: str, changes: Object) -> None:
-        """Merge `changes` into an object (RFC 7386)."""
+    async def patch(self, path: str, changes: Object) -> Object:
+        """Merge `changes` into an object (RFC 7386), and return the result.
+
+        With a `resourceVersion` among them, it fails with status 409 if the object has another.
+        """
         merges = {"Content-Type": "application/merge-patch+json"}
         async with self._request("PATCH", path, json=changes, headers=merges) as response:
-            await response.aread()
+            return dict(json.loads(await response.aread()))
 
     async def delete(self, path: str, *, uid: str) -> None:
         """Delete an object, unless another one has taken its name."""
@@ -224,6 +228,11 @@ class Api:
                 limits=httpx.Limits(max_connections=None),  # Each watch has its own.
             )
         return self._client
+
+
+def timestamp() -> str:
+    """Return the present time as objects have it."""
+    return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 async def _read(

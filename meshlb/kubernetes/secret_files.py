@@ -23,6 +23,10 @@ CERTIFICATE_BYTES_MAX: Final = 65_536
 """The largest chain with its key, over ten times the usual size: other clients wait while a
 listener reads it. The hosts of a larger one get the default certificate."""
 
+BACKEND_CA_BYTES_MAX: Final = 262_144
+"""The most CA certificates of a BackendTLSPolicy, enough for all public ones: other clients wait
+while a pool reads them. A policy with more is invalid."""
+
 _CERTIFICATE: Final = ".pem"
 _USERS: Final = ".users"
 _AUTHORITIES: Final = ".ca"
@@ -37,6 +41,8 @@ class SecretFiles:
         self._folder = folder
         self._written: dict[tuple[Name, str], tuple[Object, Path]] = {}
         """The latest file of each kind for each Secret; thousands of objects may name one."""
+        self._backend_cas: dict[Name, tuple[tuple[str, ...], Path, str]] = {}
+        """The latest CAs of each BackendTLSPolicy, with their file and their fault."""
         self._present: set[Path] | None = None
         """All files in the folder, once `keep_only` has looked."""
 
@@ -89,9 +95,32 @@ class SecretFiles:
             raise ValueError(fault) from None
         return {"client_ca": str(ca), **({} if crl is None else {"client_crl": str(crl)})}
 
+    def backend_authorities(self, policy: Name, texts: tuple[str, ...]) -> Path:
+        """Return a file with the CAs in a policy's ConfigMaps; raises the same as `certificate`."""
+        from meshlb.config.certificates.loading import Authorities
+
+        if (size_bytes := sum(map(len, texts))) > BACKEND_CA_BYTES_MAX:
+            raise ValueError(
+                f"expected at most {BACKEND_CA_BYTES_MAX >> 10} KiB of CA certificates, but found"
+                f" {size_bytes >> 10} KiB; keep only the CAs of the pods"
+            )
+        known, path, fault = self._backend_cas.get(policy, (None, Path(), ""))
+        if known != texts:
+            content = {"ca.crt": base64.b64encode("\n".join(texts).encode())}
+            path, fault = self._write(policy, content, ("ca.crt",), _AUTHORITIES), ""
+            try:
+                Authorities(path).load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+            except ValueError as error:
+                fault = str(error).replace(str(path), "`ca.crt` of caCertificateRefs")
+            self._backend_cas[policy] = texts, path, fault
+        if fault:
+            raise ValueError(fault)
+        return path
+
     def keep_only(self, used: Collection[Path]) -> None:
         """Remove the files of Secrets that have changed, or are no longer used."""
         self._written = {key: each for key, each in self._written.items() if each[1] in used}
+        self._backend_cas = {n: each for n, each in self._backend_cas.items() if each[1] in used}
         if self._present is None:
             self._present = {
                 p

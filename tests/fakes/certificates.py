@@ -86,7 +86,10 @@ class Authority:
         builder = _builder(subject or _name(name), self.subject, key, begins, ends)
         builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), True)
         builder = builder.add_extension(self._key_id, False)
-        if alternatives := [x509.DNSName(each) for each in ((name,) if names is None else names)]:
+        if alternatives := [
+            (x509.UniformResourceIdentifier if "://" in each else x509.DNSName)(each)
+            for each in ((name,) if names is None else names)
+        ]:
             builder = builder.add_extension(x509.SubjectAlternativeName(alternatives), False)
         if roles:
             builder = builder.add_extension(x509.ExtendedKeyUsage(roles), False)

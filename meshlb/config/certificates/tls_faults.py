@@ -57,6 +57,9 @@ def faults(document: Document, directory: Path, *, node_name: str) -> Iterator[s
         if isinstance(table, Mapping):
             yield from _optional_pair(place, table, directory)
             yield from _read(_authorities, (*place, "ca"), table, directory)
+            if table.get("alt_names") and table.get("verify") is False:
+                shown = paths.show(place, "alt_names")
+                yield f"{shown}: needs a verified certificate; remove `verify = false`"
             if table.get("use_request_host") and document["pool"][place[1]].get("protocol") == "h2":
                 shown = paths.show(place, "use_request_host")
                 yield f'{shown}: not for `protocol = "h2"`; set `server_name` instead'

@@ -21,6 +21,10 @@ VERIFY_DEPTH_MAX: Final = 100
 _SERVER_NAME: Final = host_text(
     rf"(?=.{{1,{DNS_NAME_BYTES_MAX}}}\Z)(?:{DNS_NAME})", 'a DNS name, such as "app.example.com"'
 )
+_ALT_NAME: Final = text(
+    rf"{DNS_PATTERN}|[A-Za-z][A-Za-z0-9+.-]*:[!-~]+",
+    'a DNS name, or a URI such as "spiffe://example.com/shop"',
+)
 _SERVER_NAMES: Final = host_text(
     rf"(?=.{{1,{DNS_NAME_BYTES_MAX}}}\Z)(?:{DNS_PATTERN})",
     'a DNS name, such as "app.example.com", or "*." and at least two labels',
@@ -220,6 +224,12 @@ class PoolTlsSettings(Table):
     """Send the `Host` that the backend gets as the server name, which its certificate must then
     match. Apache answers 421 otherwise. A connection is reused only for the same name. Probes, TCP
     listeners and requests for an IP address use `server_name`. Not for `protocol = "h2"`."""
+
+    alt_names: tuple[Annotated[str, _ALT_NAME], ...] = Field(
+        default=(), repr=False, json_schema_extra={"shown": "the server name"}
+    )
+    """DNS names or URIs, such as SPIFFE IDs, of which the backend's certificate must have one. The
+    server name is then sent, but not checked. Needs `verify`."""
 
     cert: Annotated[Path, COMMON_FILE] | None = None
     """A client certificate chain to present to backends."""

@@ -123,6 +123,22 @@ class Gateway:
 
 
 @dataclass(frozen=True, slots=True)
+class PolicyFindings:
+    """What became of a policy for a Service that a route uses.
+
+    Attributes:
+        refused, unresolved: why `Accepted` and `ResolvedRefs` are false.
+        file: the file with its CAs, which has to stay while the policy is in use.
+    """
+
+    id: ObjectId
+    kept: Object
+    refused: Fault | None = None
+    unresolved: Fault | None = None
+    file: Path | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class RuleBackends:
     """Where a rule sends its requests.
 
@@ -138,6 +154,7 @@ class RuleBackends:
     unresolved: Fault | None = None
     refused: Fault | None = None
     notes: tuple[str, ...] = ()
+    policies: tuple[PolicyFindings, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,6 +189,7 @@ class RouteFindings:
     unresolved: Fault | None = None
     partly_invalid: Fault | None = None
     notes: tuple[str, ...] = ()
+    policies: tuple[PolicyFindings, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,10 +9,10 @@ import socket
 import ssl
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from datetime import timedelta
 from functools import partial
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import trio
 
@@ -40,6 +40,8 @@ SESSIONS_MAX: Final = 4_096
 
 Beyond that all are forgotten, as backends may come and go.
 """
+
+_HOSTNAME_MISMATCH: Final = 62  # X509_V_ERR_HOSTNAME_MISMATCH
 
 T = TypeVar("T")
 
@@ -115,6 +117,8 @@ class ClientTls:
         try:
             with own_time.fail_after(left_s):
                 await _shake_hands(channel, ration)
+            if self._settings.alt_names:
+                _check_alt_names(channel, self._settings.alt_names)
         except trio.TooSlowError:
             channel.close()
             fault = f"{describe_address(address)}: no TLS handshake within {timeout_s:g} s"
@@ -205,6 +209,19 @@ async def connect(
     return await tls.connect(address, timeout_s=timeout_s, first=first, ration=ration, host=host)
 
 
+def _check_alt_names(channel: TlsChannel, wanted: Collection[str]) -> None:
+    """Fail as OpenSSL does, unless the backend's verified certificate has one of these names."""
+    hosts = {each.lower() for each in wanted if ":" not in each}
+    hosts |= {f"*.{each.partition('.')[2]}" for each in hosts if each.count(".") > 1}
+    accepted = {"DNS": hosts, "URI": {each for each in wanted if ":" in each}}
+    names: Any = (channel.tls.getpeercert() or {}).get("subjectAltName", ())
+    if not any((n.lower() if kind == "DNS" else n) in accepted.get(kind, ()) for kind, n in names):
+        error = ssl.SSLCertVerificationError()
+        error.reason, error.verify_code = "CERTIFICATE_VERIFY_FAILED", _HOSTNAME_MISMATCH
+        error.verify_message = f"it has none of the names {', '.join(wanted)}"
+        raise error
+
+
 def _is_about_name(error: OSError) -> bool:
     if isinstance(error, ssl.SSLCertVerificationError):
         return True  # An unknown name gets the default certificate, which may have any fault.
@@ -221,8 +238,8 @@ def _context(settings: PoolTlsSettings) -> tuple[ssl.SSLContext, frozenset[bytes
     context.options |= ssl.OP_NO_RENEGOTIATION
     # Python 3.11.2 sets this option itself: a truncated response would pass as complete.
     context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # OpenSSL 1.1.1 lacks it.
+    context.check_hostname = settings.verify and not settings.alt_names
     if not settings.verify:
-        context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
     elif authorities is not None:
         authorities.load(context)

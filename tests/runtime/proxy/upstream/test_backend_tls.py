@@ -167,6 +167,25 @@ async def test_a_backend_that_is_not_believed_any_more_costs_a_502(tmp_path, sit
         assert rig.plane.counters.connect_failures == 1
 
 
+@pytest.mark.parametrize(
+    ("options", "status"),
+    [
+        ({"alt_names": '["no.example", "spiffe://x/Shop"]', "server_name": '"no.example"'}, 200),
+        ({"alt_names": '["A.pods.example"]'}, 200),
+        ({"alt_names": '["spiffe://x/shop", "a.b.pods.example", "pods.example"]'}, 503),
+        ({"alt_names": '["spiffe://x/Shop"]', "ca": ""}, 503),
+    ],
+)
+async def test_alt_names_are_checked_in_place_of_the_server_name(tmp_path, site, options, status):
+    files = site.authority.sign("pod", names=(NAME, "*.pods.example", "spiffe://x/Shop"))
+    context = backend_context(files)
+    async with farm(tmp_path, site, pool=pool(site, **options), context=context) as (rig, backends):
+        if status == 200:
+            await exchange(rig, backends)
+        else:
+            assert "the peer's certificate" in rig.backend().reason
+
+
 async def test_without_verification_anybody_is_believed(tmp_path, site):
     unchecked = pool(site, ca="", server_name="", verify="false")
     async with farm(tmp_path, site, pool=unchecked) as (rig, backends):
