@@ -1,0 +1,70 @@
+"""The names of the pools that objects ask for, and which of these pools share their sessions.
+
+Cookies and session keys are bound to the name of their pool, so a name must never change between
+releases. It has the port as an object spells it. A session belongs to the pods, so each pool is
+also told the other names under which they may be reached. Must not know hosts or routes.
+"""
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from meshlb.config.schema import PoolSettings
+from meshlb.config.schema.pool import RemotePoolSettings
+from meshlb.config.schema.table import shortened
+from meshlb.kubernetes.kinds import Name
+from meshlb.model import KeySource, PoolName
+
+RELATED_MAX: Final = 32
+"""The most pools that one pool follows; it tries to open an unknown cookie for each of them.
+
+The spellings of a port and the protocols make up to 18.
+"""
+
+Related = tuple[PoolName, str]
+"""A pool, and the name in its sticky rule."""
+
+_PROTOCOLS: Final = [[*h2, *tls] for h2 in ([], ["h2"]) for tls in ([], ["tls"], ["verified"])]
+
+
+def name_of(place: Sequence[str], pool: RemotePoolSettings) -> PoolName:
+    """Return a name that depends only on where a pool leads, and on how it keeps sessions."""
+    follows = [] if pool.begins_sessions else ["follows"]
+    return _joined(*place, *_key_of(pool), *_protocol_of(pool), *follows)
+
+
+def other_names(service: Name, ports: Sequence[str], pool: PoolSettings) -> list[Related]:
+    """Return the names that a sticky pool has with these spellings of its port."""
+    rule, key = pool.sticky[0], _key_of(pool)
+    # Any other key costs a look-up for each name, whenever a session begins.
+    protocols = _PROTOCOLS if rule.by is KeySource.COOKIE else [_protocol_of(pool)]
+    return [
+        (_joined(*service, port, *key, *protocol), rule.key_name)
+        for protocol in protocols
+        for port in ports
+    ]
+
+
+def with_related(pool: PoolSettings, more: Iterable[Related]) -> PoolSettings:
+    """Return `pool`, following the sessions of these pools too."""
+    known = related_of(pool)
+    related = tuple(dict.fromkeys((*known, *more)))[:RELATED_MAX]
+    return pool if related == known else pool.model_copy(update={"related": related})
+
+
+def related_of(pool: PoolSettings) -> tuple[Related, ...]:
+    """Return the pools whose sessions `pool` follows."""
+    return pool.related if isinstance(pool, RemotePoolSettings) else ()
+
+
+def _key_of(pool: PoolSettings) -> list[str]:
+    return [rule.key_name or rule.by.value for rule in pool.sticky[:1]]
+
+
+def _protocol_of(pool: PoolSettings) -> list[str]:
+    tls = [] if pool.tls is None else ["verified" if pool.tls.verify else "tls"]
+    return ["h2"] * (pool.protocol == "h2") + tls
+
+
+def _joined(*words: str) -> PoolName:
+    return PoolName(shortened(re.sub(r"[^A-Za-z0-9._-]", "-", "_".join(words))))

@@ -1,0 +1,63 @@
+"""Gives an object without affinity that of another one which leads to the same pods.
+
+In ingress-nginx, affinity belongs to a port of a Service. All paths that lead there follow the
+cookie, but only those with the annotation set it. Must not know the names of pools.
+"""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from meshlb.kubernetes.translation.drafts import Host, HostObject, services_in
+from meshlb.kubernetes.translation.objects import SERVICE_UPSTREAM, Finding, Options, RejectedError
+
+
+def spellings_of(service: Mapping[str, Any], port: str) -> list[str]:
+    """Return all ways to name one port of a Service, beginning with its number."""
+    ports, targets = service.get("ports", ()), service.get("targets", {})
+    numbers: dict[str, str] = {}
+    for name, number in ports:
+        numbers |= dict.fromkeys(filter(None, (str(number), name)), str(number))
+    for _, number in ports:
+        if target := targets.get(str(number)):
+            numbers.setdefault(str(target), str(number))
+    return [each for each, number in numbers.items() if number == numbers.get(port)] or [port]
+
+
+def share_affinity(host: Host) -> None:
+    """Fill in `HostObject.inherited`, from the oldest object with affinity for each port."""
+    sticky: dict[tuple[str, ...], HostObject] = {}
+    others: list[HostObject] = []
+    for each in host.objects if len(host.objects) > 1 else ():
+        with suppress(RejectedError):  # It is raised again for the object's first path.
+            if each.rejected is not None or each.policy.redirect:
+                continue
+            if "sticky" in each.pool:
+                for pods in _pods_of(each).values():
+                    sticky.setdefault(pods, each)
+            elif not each.pool.keys() & {SERVICE_UPSTREAM, "hash_by"}:
+                others.append(each)
+    for each in others if sticky else ():
+        for key, pods in _pods_of(each).items():
+            if (first := sticky.get(pods)) is None:
+                continue
+            if host.surroundings.is_reviewed:
+                advice = f"has sticky sessions in {first.name}; use its pool to follow them here"
+                each.asked.add(Finding(f"service {key[0]}", advice))
+            else:
+                each.inherited[key] = _affinity_in(first.pool)
+
+
+def _pods_of(each: HostObject) -> dict[tuple[str, str], tuple[str, ...]]:
+    """Return the namespace, name and port number for each Service and port that an object names."""
+    namespace, known = each.name.namespace, each.ingress.services
+    return {
+        (name, port): (namespace, name, spellings_of(known.get(name, {}), port)[0])
+        for name, port in dict.fromkeys(services_in(each.ingress.spec))
+    }
+
+
+def _affinity_in(pool: Options) -> Options:
+    if pool["sticky"][0]["by"] == "cookie":
+        return {"sticky": pool["sticky"], "begins_sessions": False}
+    return {"sticky": pool["sticky"], "balance": pool["balance"]}
