@@ -206,6 +206,8 @@ def _of_cors(route: RouteSettings, listener: ListenerSettings) -> Mistakes:
     yield from _of_names("expose", cors.expose, has_any=True)
     if cors.credentials and ANY_ORIGIN in cors.origins:
         yield ("credentials",), 'browsers ignore it if `origins` has "*"; list the sites'
+    if cors.credentials and "**" in cors.origins:
+        yield ("origins",), '"**" lets any site read with cookies; list the sites'
     if cors.credentials and "null" in cors.origins:
         yield ("origins",), '"null" lets any site read with cookies, from a sandbox; remove it'
     if cors.credentials and "*" in cors.expose:

@@ -252,6 +252,7 @@ HEADER_ROWS = {
     "remove-response": Row(route='headers.remove_response = ["Server"]', shows=r"\A(?!.*Server:)"),
     "cors": Row(
         route='cors = { origins = ["https://*.shop.test"], methods = ["PUT"], headers = ["X-Note"],'
+        " exclusive = true,"
         ' expose = ["X-Note"], credentials = true, max_age = "1h" }',
         load=sending("Origin", "https://www.shop.test"),
         shows="Allow-Origin: https://www.shop.test",
@@ -287,7 +288,8 @@ ROUTE_ROWS = {
     "max-body": Row(route='max_body = "10MiB"', load=FORM),
     "buffers": Row(pool="buffer_requests = true\nbuffer_responses = true", load=FORM),
     "buffers-of-route": Row(route="buffer_requests = true\nbuffer_responses = true", load=FORM),
-    "retries": Row(route="retry_on = [502, 503]\nretries = 2"),
+    "retries": Row(route='retry_on = [502, 503]\nretries = 2\nretry_backoff = "10ms"'),
+    "time-limit": Row(route='timeout = "30s"\ntry_timeout = "10s"'),
     "limit-by-client": Row(route=f'limit = {{ {AMPLE}, per = "1s", burst = 1000000 }}'),
     "limit-behind-proxy": Row(listener=TRUSTING, route=f"limit = {{ {AMPLE} }}", load=FORWARDED),
     "limit-by-session": Row(route=f'limit = {{ {AMPLE}, by = "session" }}', load=MANY),
@@ -326,7 +328,7 @@ ROUTE_ROWS = {
         shows="json",
     ),
     "redirect": Row(
-        action='redirect = "https://www.{host}"\nredirect_status = 301',
+        action='redirect = "https://www.{host}"\nredirect_status = 301\nredirect_always = true',
         load=REFUSED,
         shows="Location: https://www",
     ),

@@ -10,8 +10,8 @@ from meshlb.config.values.kinds import FLAG, HEADER_NAME, duration, public_text
 ANY_ORIGIN: Final = "*"
 
 _ORIGIN: Final = public_text(
-    r"\*|null|[a-z][a-z0-9+.-]{0,31}://"
-    r"(?:(?:\*\.)?[A-Za-z0-9_.-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\])(?::[0-9]{1,5})?",
+    r"\*\*?|null|[a-z][a-z0-9+.-]{0,31}://"
+    r"(?:\*\*|(?:\*\*?\.)?[A-Za-z0-9_.-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\])(?::[0-9]{1,5})?",
     'a scheme and a host without a path, such as "https://shop.example", '
     '"https://*.shop.example" or "http://localhost:3000"; or "*"',
 )
@@ -27,12 +27,14 @@ class CorsSettings(Table):
     `Access-Control-Request-Method`. It also matches a route's `method` by that field, if this table
     allows all that it asks for. All other responses to these origins, including errors, get the
     same fields in place of the backend's. Requests from other origins are served as if there were
-    no such table.
+    no such table, unless it is `exclusive`.
     """
 
     origins: tuple[Annotated[str, _ORIGIN], ...]
-    """The sites whose pages may read the responses. `*.` matches one label. `"*"` allows all sites,
-    and clients that name none. Without it, responses get `Vary: Origin`."""
+    """The sites whose pages may read the responses. `*.` matches one label, `**.` one or more,
+    and `https://**` any host. `"*"` allows all sites, and clients that name none. Without it,
+    responses get `Vary: Origin`. `"**"` allows each site by its name, so with `credentials` every
+    site can act for your users."""
 
     methods: tuple[Annotated[str, _METHOD], ...] = ()
     """The methods that pages may use in addition to GET, HEAD and POST. `"*"` allows all."""
@@ -48,6 +50,10 @@ class CorsSettings(Table):
     """Let pages send cookies. Browsers ignore this if `origins` has `"*"`. With `false`, a
     backend can still allow cookies for these origins, unless `headers.remove_response` has
     `Access-Control-Allow-Credentials`."""
+
+    exclusive: Annotated[bool, FLAG] = False
+    """Let backends allow nothing more: the node also answers the preflights of other origins, and
+    removes the backend's CORS fields from all responses."""
 
     max_age_s: Annotated[float, duration("0s", "365d")] | None = Field(
         default=None, alias="max_age", json_schema_extra={"shown": "the browser's, 5s"}

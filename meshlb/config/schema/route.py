@@ -506,11 +506,16 @@ class RouteSettings(DeclaredTable):
     proxy in front reports it.
     """
 
-    redirect_status: Annotated[int, one_of(301, 302, 307, 308)] = action(
+    redirect_status: Annotated[int, one_of(301, 302, 303, 307, 308)] = action(
         default=308, is_detail=True, requires=("redirect",)
     )
     """The status of the redirect: 308 and 301 are permanent, 307 and 302 temporary. After 301 and
-    302, most clients repeat a POST as a GET."""
+    302, most clients repeat a POST as a GET; after 303, all do."""
+
+    redirect_always: Annotated[bool, FLAG] = action(
+        default=False, is_detail=True, requires=("redirect",)
+    )
+    """Also redirect a request that is already at the target, so that no other route gets it."""
 
     refuse: Annotated[int, one_of(*REFUSALS)] | None = action()
     """Respond with this error status, without asking a backend. Use 403 to block a path, or 503 to
@@ -555,6 +560,26 @@ class RouteSettings(DeclaredTable):
         default=1, is_detail=True, requires=("retry_on",)
     )
     """How often `retry_on` sends one request again. The client gets the last response."""
+
+    retry_backoff_s: Annotated[float, duration("0s", "1m")] = filter_(
+        default=0.0, alias="retry_backoff", is_detail=True, requires=("retry_on",)
+    )
+    """How long `retry_on` waits before it sends a request again."""
+
+    timeout_s: Annotated[float, duration("0s", "365d")] | None = filter_(
+        alias="timeout", shown="the pool's `response_timeout`", requires=("pool", "split")
+    )
+    """The time from the head of a request to the end of its response, including all retries. After
+    that the client gets 504, or a response that has begun is cut off. `"0s"` sets no limit.
+
+    It replaces the pool's `response_timeout`, and does not count against a backend's health. It
+    does not end an open WebSocket, or the wait for a login, a buffered body or a place in a queue.
+    """
+
+    try_timeout_s: Annotated[float, duration("0s", "365d")] | None = filter_(
+        alias="try_timeout", shown="none", is_detail=True, requires=("pool", "split")
+    )
+    """Like `timeout`, but it starts again each time that the request is sent to a backend."""
 
     compress: Annotated[bool, FLAG] | None = filter_(shown="the same as for the listener")
     """Overrides the listener's `compress` for this route."""

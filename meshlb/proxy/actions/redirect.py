@@ -4,7 +4,7 @@ Owns the `Location`, and that no client is redirected to the URL which it has as
 """
 
 import re
-from typing import Final, Self
+from typing import Final
 
 from meshlb.config.schema import RouteSettings
 from meshlb.core.protocols.http.placeholders import HOST, QUERY, UrlSlot, redirect_parts
@@ -49,11 +49,12 @@ class Redirect(Action):
         self._parts = redirect_parts(url.decode()) if b"{" in url else ()
 
     @classmethod
-    def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
+    def of(cls, settings: RouteSettings, source: RouteSource) -> "Redirect | None":
         if settings.redirect is None:
             return None
         place = place_in(settings) if settings.path or settings.path_regex else ANYWHERE
-        return cls(settings.redirect.encode(), settings.redirect_status, place)
+        kind = UnconditionalRedirect if settings.redirect_always else cls
+        return kind(settings.redirect.encode(), settings.redirect_status, place)
 
     def answer(self, request: RequestHead) -> OwnAnswer:
         return OwnAnswer(self.status, self.location(request))
@@ -141,6 +142,20 @@ class Redirect(Action):
 
     def explain(self) -> str:
         return f"redirects to {self.url.decode()} with {self.status}"
+
+
+class UnconditionalRedirect(Redirect):
+    """Also redirects a client to the URL which it has asked for: the option `redirect_always`."""
+
+    __slots__ = ()
+
+    takes_all = True
+
+    def leads_back(self, request: RequestHead, *, secure: bool) -> bool:
+        return False
+
+    def hindrance_facts(self) -> list[Piece]:
+        return []
 
 
 def _host_and_port(authority: bytes, scheme: bytes) -> tuple[bytes, bytes]:

@@ -33,8 +33,6 @@ class SearchingExchange(ConnectingExchange, Protocol):
 
     def await_pin(self, request: RequestHead, *, has_inquired: bool = False) -> None: ...
 
-    def refuse(self, status: int) -> None: ...
-
 
 class BackendSearch:
     """Phase 5 of one request, which ends with `find_connection` or with a refusal."""

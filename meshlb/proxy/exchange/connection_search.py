@@ -4,8 +4,11 @@ Owns which kind of connection a request needs, and whether it waits in a queue o
 not know how connections are opened or reused: the pool's `Connector` does that.
 """
 
+import math
 from copy import copy
 from typing import Protocol
+
+import trio
 
 from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.protocols.http.framing import NONE
@@ -199,15 +202,23 @@ class ConnectionSearch:
         return self._state.connector.endpoints.find_now(decision)
 
     def connect_in_task(
-        self, *, fresh: bool, waited_s: float = 0.0, turn: QueuedRequest | None = None
+        self,
+        *,
+        fresh: bool,
+        waited_s: float = 0.0,
+        turn: QueuedRequest | None = None,
+        delay_s: float = 0.0,
     ) -> None:
-        """Obtain a backend connection, however long that takes.
+        """Obtain a backend connection, for as long as the route's `timeout` allows.
 
         Args:
             fresh: use a new connection.
             waited_s, turn: see `Connector.obtain`.
+            delay_s: wait this long first.
         """
-        self._state.decision = copy(self._state.decision)  # Known sessions may share it.
+        state, limit = self._state, self._state.route.time_limit
+        ends_at = math.inf if limit is None else state.asked_at + limit.total_s
+        decision = state.decision = copy(state.decision)  # Known sessions may share it.
         if turn is not None and turn.result is ROOM:
             turn.hold_place()
 
@@ -215,10 +226,17 @@ class ConnectionSearch:
             if turn is not None:
                 turn.capacity.wake_next()
             try:
-                await self._obtain(fresh=fresh, waited_s=waited_s, turn=turn)
+                with trio.move_on_at(ends_at) as scope:
+                    if delay_s:
+                        await trio.sleep(delay_s)
+                    await self._obtain(fresh=fresh, waited_s=waited_s, turn=turn)
             finally:
                 if turn is not None:
                     turn.leave()
+            if scope.cancelled_caught and state.decision is decision and not self._exchange.closed:
+                reason = "the route's `timeout` passed before a backend was connected"
+                state.log_failure(UpstreamError(504, reason, outcome=Reason.CONNECT_TIMEOUT))
+                self._exchange.refuse(504)
 
         self._exchange.wait_in_task(AWAITING_CONNECTION, obtain)
 

@@ -254,7 +254,7 @@ class Exchange(ResponseReceiver):
         decision = state.decision
         self.learns = state.connector.learns or bool(state.route.filters.wants_retry)
         state.forwarded_at = context.reactor.now
-        if context.has_hurried_pools:
+        if context.has_hurried_pools or state.route.time_limit:
             timeouts.plan_check(self, state.forwarded_at)
         # A reload replaces the decisions, which must not learn one of the earlier settings.
         if self._decisions is context.cache.decisions and decision and state.route.pool:
@@ -482,7 +482,8 @@ class Exchange(ResponseReceiver):
         changes_address = backend.spreads and decision.key is None
         stays = decision.backend is backend and not changes_address
         self.drop_upstream(UNUSED if stays else VisitOutcome(response.status))
-        ConnectionSearch(self).connect_in_task(fresh=False)
+        delay_s = max(each.retry_delay_s() for each in state.route.filters.wants_retry)
+        ConnectionSearch(self).connect_in_task(fresh=False, delay_s=delay_s)
         return True
 
     def learn_from(self, response: ResponseHead, envelope: Envelope, upstream: Upstream) -> bool:

@@ -9,6 +9,7 @@ from meshlb.proxy.exchange.request_state import (
     RequestPhase,
     RequestState,
 )
+from meshlb.upstream.backend import Backend
 
 
 class RunningExchange(Protocol):
@@ -22,5 +23,7 @@ class RunningExchange(Protocol):
     def state(self) -> RequestState: ...
 
     def wait_in_task(self, phase: RequestPhase, work: Callable[[], Awaitable[None]]) -> None: ...
+
+    def refuse(self, status: int, *, failed: Backend | None = None) -> None: ...
 
     def abort(self) -> None: ...

@@ -57,8 +57,33 @@ def due_at(exchange: TimedExchange) -> float:
         )
     progress_at = max(connection.progress_at, upstream.progress_at, exchange.state.forwarded_at)
     if connection.owes_body() or upstream.answering or connection.backlog:
-        return progress_at + exchange.context.settings.timeouts.idle_s
+        return min(progress_at + exchange.context.settings.timeouts.idle_s, _limit_at(exchange))
+    if exchange.state.route.time_limit is not None:
+        return _limit_at(exchange)
     return progress_at + exchange.state.find_pool().settings.response_timeout_s
+
+
+def _limit_at(exchange: TimedExchange) -> float:
+    """Return when the route's `timeout` or `try_timeout` ends a request that is at a backend."""
+    state, limit = exchange.state, exchange.state.route.time_limit
+    if limit is None or exchange.upstream is None:
+        return math.inf
+    return min(state.asked_at + limit.total_s, state.forwarded_at + limit.try_s)
+
+
+def _end_at_limit(exchange: TimedExchange, upstream: Upstream) -> None:
+    """End a request without blaming its backend, which more patient routes may share."""
+    is_answering = upstream.answering
+    reason = "the request took longer than the route's `timeout` or `try_timeout`"
+    outcome = Reason.BODY_STALLED if is_answering else Reason.BACKEND_TIMEOUT
+    if exchange.connection.owes_body() and not upstream.backlog:
+        outcome = Reason.CLIENT_SLOW
+    exchange.state.log_failure(UpstreamError(504, reason, outcome=outcome), upstream.backend.name)
+    exchange.drop_upstream()
+    if is_answering:
+        exchange.connection.abort()
+    else:
+        exchange.refuse(504, failed=upstream.backend)
 
 
 def time_out(exchange: TimedExchange) -> None:
@@ -74,6 +99,8 @@ def time_out(exchange: TimedExchange) -> None:
     elif connection.backlog or exchange.state.phase is AWAITING_UPLOAD:
         exchange.state.note_failure(Reason.CLIENT_SLOW)
         connection.abort()
+    elif exchange.context.reactor.now >= _limit_at(exchange):
+        _end_at_limit(exchange, upstream)
     elif upstream.answering:
         reason = "the backend sent nothing for `timeouts.idle` in the middle of its response"
         error = UpstreamError(504, reason, outcome=Reason.BODY_STALLED)
@@ -122,7 +149,9 @@ def count_silence(
 
 
 def plan_check(exchange: TimedExchange, now: float) -> None:
-    """Have the connection checked in time for the pool's `response_timeout` and `ttl`."""
+    """Have the connection checked in time for `timeout`, `response_timeout` and `ttl`."""
+    if (limit_at := _limit_at(exchange)) < now + exchange.context.recheck_s:
+        exchange.connection.check_by(max(now, limit_at))
     pool = exchange.state.route.pool
     if pool is not None and (after_s := recheck_s_of(pool.needs)) < exchange.context.recheck_s:
         exchange.connection.check_by(now + after_s)

@@ -5,6 +5,7 @@ a request's backend, and the facts on which conditions depend. A route gets its 
 request, because a cluster may have thousands of routes that change often.
 """
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 
 from meshlb.config.schema.declarations import options_in_python
@@ -61,7 +62,8 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
         response=(*_look_at_response(pool), *draft.inspect, *draft.response),
         learning=tuple(_look_for_session(pool)),
         switching=(*_look_at_switch(pool), *draft.switch),
-        response_s=pool.settings.response_timeout_s,
+        response_s=math.inf if route.time_limit else pool.settings.response_timeout_s,
+        limit_s=route.time_limit.shortest_s if route.time_limit else math.inf,
         idle_s=context.settings.timeouts.idle_s,
         recheck_s=min(context.recheck_s, recheck_s_of(pool.needs)),
         log=log,
@@ -158,6 +160,8 @@ def _send(context: ListenerContext, route: Route) -> Iterator[Step]:
         )
         yield Step(Do.LOOK_FOR_ID, facts.template_with_ids, places)
     recheck_s = min(recheck_s_of(pool.needs) for pool in route.pools)
+    if route.time_limit is not None:
+        recheck_s = min(recheck_s, route.time_limit.shortest_s)
     if recheck_s < RECHECK_S_MAX:
         yield Step(Do.CHECK_WITHIN, recheck_s)
     if route.split is not None:

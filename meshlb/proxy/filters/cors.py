@@ -44,6 +44,8 @@ _NORMALIZED: Final = frozenset(("DELETE", "GET", "HEAD", "OPTIONS", "POST", "PUT
 
 _first_label = re.compile(rb"(?<=://)[a-z0-9_-]+(?=\.)")
 _split_origin = re.compile(r"(.+)://(.+?)(?::([0-9]+))?").fullmatch
+_is_labels = re.compile(rb"[a-z0-9_.-]+").fullmatch
+_is_site = re.compile(rb"[a-z][a-z0-9+.-]*://[a-z0-9_.:\[\]-]+").fullmatch
 _is_names = re.compile(rb"[\w!#$%&'*+.^`|~, -]+").fullmatch
 
 
@@ -51,11 +53,21 @@ class Cors(Filter):
     """The policy of one route.
 
     Attributes:
-        names: the lower-case names of the fields that it sets.
+        names: the lower-case names of the fields that it sets or removes.
         allows_all: every client gets the same fields.
     """
 
-    __slots__ = ("_headers", "_lines", "_methods", "_origins", "_wildcards", "allows_all", "names")
+    __slots__ = (
+        "_endings",
+        "_headers",
+        "_is_exclusive",
+        "_lines",
+        "_methods",
+        "_origins",
+        "_wildcards",
+        "allows_all",
+        "names",
+    )
 
     answer_fields = (b"origin",)
 
@@ -73,7 +85,10 @@ class Cors(Filter):
         origins = [origin.lower() for origin in settings.origins]
         self._origins = frozenset(each.encode() for each in (*origins, *map(_serialized, origins)))
         self.allows_all = ANY_ORIGIN in settings.origins
-        self.names = tuple(name.lower() for name in (_ALLOW_ORIGIN, *fields))
+        self._endings = [each.split(b"**") for each in self._origins if b"//**" in each]
+        self._is_exclusive = settings.exclusive
+        replaced = values if settings.exclusive else fields
+        self.names = tuple(name.lower() for name in (_ALLOW_ORIGIN, *replaced))
         self._methods = {each.encode() for each in _spellings((*_SAFELISTED, *settings.methods))}
         self._headers = {each.lower().encode() for each in settings.headers}
         self._wildcards: dict[bytes, bytes] = {}
@@ -130,7 +145,15 @@ class Cors(Filter):
             return True
         origin, known = origin.lower(), self._origins
         return b"*" not in origin and (
-            origin in known or _first_label.sub(b"*", origin, count=1) in known
+            origin in known
+            or _first_label.sub(b"*", origin, count=1) in known
+            or (b"**" in known and _is_site(origin) is not None)
+            or any(
+                origin.startswith(scheme)
+                and origin.endswith(ending)
+                and _is_labels(origin[len(scheme) :].removesuffix(ending))
+                for scheme, ending in self._endings
+            )
         )
 
     def is_preflight(self, request: RequestHead) -> bool:
@@ -138,11 +161,11 @@ class Cors(Filter):
         if request.method != b"OPTIONS" or not request.field(_REQUEST_METHOD):
             return False
         origin = _origin_of(request)
-        return bool(origin) and self._allows(origin)
+        return bool(origin) and (self._is_exclusive or self._allows(origin))
 
     def granted_method(self, request: RequestHead) -> bytes:
         """Return the method that a preflight asks for; empty unless all that it asks is allowed."""
-        if not self.is_preflight(request):
+        if not (self.is_preflight(request) and self._allows(_origin_of(request))):
             return b""
         names = (request.field(_REQUEST_HEADERS) or b"").lower().replace(b",", b" ").split()
         if b"*" not in self._headers and not self._headers.issuperset(names):
@@ -163,12 +186,13 @@ class Cors(Filter):
 
     def without_replaced(self, lines: bytes, request: RequestHead) -> bytes:
         """Return the field `lines` of a response without those that `added_to` replaces."""
-        return without_fields(lines, self.names) if self._allows(_origin_of(request)) else lines
+        replaces = self._is_exclusive or self._allows(_origin_of(request))
+        return without_fields(lines, self.names) if replaces else lines
 
     def added_to(self, lines: bytes, request: RequestHead) -> bytes:
         """Return the field `lines` of a response, with those for the origin of `request`."""
         own = self.lines_for(_origin_of(request))
-        if self._wildcards and self.is_preflight(request):
+        if self._wildcards and self.is_preflight(request) and self._allows(_origin_of(request)):
             own = self._spelled_out(own, request)
         return self.without_replaced(lines, request) + own
 

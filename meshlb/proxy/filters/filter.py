@@ -191,6 +191,10 @@ class Filter(ABC):
         """
         return False
 
+    def retry_delay_s(self) -> float:
+        """Return how long to wait after `wants_retry`."""
+        return 0.0
+
     def change_body(
         self, request: RequestHead, origin: Address, then: ChangedBody | None
     ) -> ChangedBody | None:

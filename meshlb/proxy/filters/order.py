@@ -18,6 +18,7 @@ from meshlb.proxy.filters.request_headers import RequestHeaders
 from meshlb.proxy.filters.response_headers import ResponseHeaders
 from meshlb.proxy.filters.retry import Retry
 from meshlb.proxy.filters.rewrite import Rewrite
+from meshlb.proxy.filters.time_limit import TimeLimit
 from meshlb.proxy.filters.tracing import Tracing
 from meshlb.proxy.route_parts.route_source import RouteSource
 
@@ -47,6 +48,7 @@ FILTERS: Final[tuple[type[Filter], ...]] = (
     Login,
     # Anywhere: it decides before any other filter sees the response.
     Retry,
+    TimeLimit,
     # Last, because the others need the plain body.
     Compression,
 )

@@ -18,16 +18,22 @@ class Retry(Filter):
 
     statuses: frozenset[int]
     retries_max: int
+    backoff_s: float = 0.0
 
     @classmethod
     def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
-        return cls(frozenset(settings.retry_on), settings.retries) if settings.retry_on else None
+        if not settings.retry_on:
+            return None
+        return cls(frozenset(settings.retry_on), settings.retries, settings.retry_backoff_s)
 
     def for_responder(self, responder: Responder) -> None:
         """Return None: only the route's backends are asked again."""
 
     def wants_retry(self, response: ResponseHead, retries: int) -> bool:
         return response.status in self.statuses and retries < self.retries_max
+
+    def retry_delay_s(self) -> float:
+        return self.backoff_s
 
     def plan(self, draft: PlanDraft) -> None:
         leave: tuple[Step, ...] = (Step(Do.LEAVE, Count.RESPONSE),)

@@ -21,14 +21,14 @@ flight_due_at(const Flight *flight)
 {
     if (clients_of(flight->context)->draining || clients_of(flight->context)->parking)
         return -Py_HUGE_VAL;
-    if (!is_sent(flight)) /* Claims, queues and new connections have timers of their own. */
-        return flight->asked_at + SILENT_S;
     const Plan *plan = plan_of_flight(flight);
+    if (!is_sent(flight)) /* Claims, queues and new connections have timers of their own. */
+        return flight->asked_at + Py_MIN(SILENT_S, plan->limit_s);
     double quiet_s =
         flight->is_answering || !flight->rest.is_over ? plan->idle_s : plan->response_s;
     if (is_stalled(flight) && !flight->is_answering) /* Python asks the kernel about progress. */
         quiet_s = Py_MIN(quiet_s, SILENT_S);
-    return latest_progress(flight) + quiet_s;
+    return Py_MIN(latest_progress(flight) + quiet_s, flight->asked_at + plan->limit_s);
 }
 
 /* Lets Python renew the session of `flight`, unless that can wait until `next_at`; -1 with an

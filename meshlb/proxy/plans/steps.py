@@ -160,6 +160,7 @@ class Plan:
         learning: those that find out whether that response may begin a session.
         switching: those for a 101, which Python forwards if one of them asks.
         response_s, idle_s: the pool's `response_timeout`, and the listener's `timeouts.idle`.
+        limit_s: the age at which Python takes an exchange over, for the route's `timeout`.
         recheck_s: how often an exchange that lasts is checked.
         log: the line for the access log; None: there is no log.
         obstacle: the option because of which Python carries all requests; empty: there is none.
@@ -172,6 +173,7 @@ class Plan:
     switching: tuple[Step, ...] = ()
     response_s: float = 0.0
     idle_s: float = 0.0
+    limit_s: float = float("inf")
     recheck_s: float = 0.0
     log: Template | None = None
     obstacle: str = ""

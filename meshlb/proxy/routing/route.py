@@ -24,6 +24,7 @@ from meshlb.proxy.filters.client_certificate import ClientCertificate
 from meshlb.proxy.filters.filter import Responder, Variables
 from meshlb.proxy.filters.login import Login
 from meshlb.proxy.filters.request_headers import RequestHeaders
+from meshlb.proxy.filters.time_limit import TimeLimit
 from meshlb.proxy.logins.route_login import RouteLogin
 from meshlb.proxy.plans.steps import Plan
 from meshlb.proxy.route_parts.own_answer import OwnAnswer
@@ -50,6 +51,7 @@ class Route:
         pools: all that may answer, apart from a folder in front of them.
         files: the action, if it has such a folder.
         versions: this route with each pool of its `split` as `pool`, by the pool's connector.
+        time_limit: that of its filters, which each request reads.
         is_final: takes every request for its place.
         plan: the steps for the C code; None until `fast_path.plan` has compiled them.
     """
@@ -67,6 +69,7 @@ class Route:
     pools: tuple[Pool, ...] = field(init=False)
     files: FilesFirst | None = field(init=False)
     versions: "Mapping[Connector, Route]" = field(init=False, compare=False, repr=False)
+    time_limit: TimeLimit | None = field(init=False)
     is_final: bool = field(init=False)
     plan: Plan | None = field(init=False, compare=False)
 
@@ -84,6 +87,7 @@ class Route:
         object.__setattr__(self, "pools", pools)
         object.__setattr__(self, "files", action if type(action) is FilesFirst else None)
         object.__setattr__(self, "versions", versions)
+        object.__setattr__(self, "time_limit", self.filters.find(TimeLimit))
         object.__setattr__(self, "is_final", is_final)
         object.__setattr__(self, "plan", None)
 

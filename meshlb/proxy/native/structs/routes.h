@@ -22,6 +22,7 @@ STRUCT(Paths);
     F(tuple, switching) \
     F(float, response_s) \
     F(float, idle_s) \
+    F(float, limit_s) \
     F(float, recheck_s) \
     F(tuple_or_none, log)
 STRUCT(Plan);

@@ -1,0 +1,45 @@
+"""Limits how long a request may last: the options `timeout` and `try_timeout`.
+
+Owns only the numbers. `exchange.timeouts` ends the request, and a `Plan` tells the C code when to
+leave it to Python.
+"""
+
+import math
+from typing import Self
+
+from meshlb.config.schema import RouteSettings
+from meshlb.config.values.kinds import show_duration
+from meshlb.proxy.filters.filter import Filter, Responder
+from meshlb.proxy.route_parts.plan_draft import PlanDraft
+from meshlb.proxy.route_parts.route_source import RouteSource
+from meshlb.records import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class TimeLimit(Filter):
+    """The time for a whole request, and for each try at a backend; either may be infinite."""
+
+    total_s: float
+    try_s: float
+
+    @classmethod
+    def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:
+        if settings.timeout_s is None and settings.try_timeout_s is None:
+            return None
+        return cls(settings.timeout_s or math.inf, settings.try_timeout_s or math.inf)
+
+    @property
+    def shortest_s(self) -> float:
+        """The time before which no request is ended."""
+        return min(self.total_s, self.try_s)
+
+    def for_responder(self, responder: Responder) -> None:
+        """Return None: it applies only to the route's backends."""
+
+    def plan(self, draft: PlanDraft) -> None:
+        """Add no step: the C code reads `Plan.limit_s`."""
+
+    def explain(self) -> str:
+        limits = {"a request": self.total_s, "each try": self.try_s}
+        given = [f"{what} {show_duration(s)}" for what, s in limits.items() if s < math.inf]
+        return f"gives {' and '.join(given) or 'a request unlimited time'}"
