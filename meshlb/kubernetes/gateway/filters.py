@@ -1,0 +1,181 @@
+"""Translates the `filters` of a rule into the options of routes. Must not know backends."""
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import field
+from functools import partial
+from typing import Any, Final
+from urllib.parse import quote
+
+from meshlb.config.values.kinds import OWN_HEADERS
+from meshlb.kubernetes.api import Object
+from meshlb.kubernetes.gateway.matches import Match, below
+from meshlb.kubernetes.gateway.values import (
+    UnsupportedError,
+    accepted,
+    fields_of,
+    named_values,
+    unexpected,
+)
+from meshlb.kubernetes.translation.objects import Options
+from meshlb.records import dataclass
+
+CORS_AGE_S_MAX: Final = 365 * 86_400
+"""The most that `cors.max_age` accepts. A longer one is shortened, as browsers do anyway."""
+
+_PORTS: Final = {"http": 80, "https": 443}
+_NEVER_REMOVED: Final = OWN_HEADERS - {"cookie", "set-cookie"} | {"host"}
+
+_is_host = re.compile(r"[a-z0-9.-]{1,253}").fullmatch
+_placeholder = re.compile(r"\{[a-z_][a-z0-9_]*\}|\{\}").search
+
+
+@dataclass(slots=True)
+class Filters:
+    """What the filters of a rule ask for.
+
+    Attributes:
+        options: those that depend neither on the match nor on the listener.
+        redirect: its `requestRedirect`; None: backends answer.
+        path: the new path for the redirect or the backends; None: it stays.
+        replaces_prefix: `path` replaces only the prefix of the match, and has no final slash.
+    """
+
+    options: Options = field(default_factory=dict)
+    redirect: Object | None = None
+    path: str | None = None
+    replaces_prefix: bool = False
+
+    def routes(self, match: Match, scheme: str, port: int) -> Iterator[Options]:
+        """Yield the routes for `match` at a listener, without their host and backends."""
+        places = [(match.place, self.path)]
+        if self.replaces_prefix and match.prefix is not None:
+            places = [(below(match.prefix), f"{self.path}/{{1}}")]
+            if match.prefix:
+                places.append(({"path": match.prefix, "exact": True}, self.path or "/"))
+        for place, path in places:
+            options = place | match.conditions | self.options
+            if self.redirect is not None:
+                site = _site_of(self.redirect, scheme, port)
+                options["redirect"] = f"{site}{path}{{query}}" if path else site
+            elif path:
+                options["rewrite"] = path
+            yield options
+
+
+def filters_of(entries: list[Any], where: str, *, is_grpc: bool) -> Filters:
+    """Return the translation of all `entries`, or raise `UnsupportedError`."""
+    filters, kinds = Filters(), set[str]()
+    known = [kind for kind in _READERS if not is_grpc or kind.endswith("HeaderModifier")]
+    for number, entry in enumerate(entries):
+        here, kind = f"{where}[{number}]", entry.get("type") if isinstance(entry, dict) else None
+        if kind is None or kind not in known:
+            raise unexpected(here, f"a filter that meshlb has ({', '.join(known)})", kind)
+        if kind in kinds or {*kinds, kind} >= {"RequestRedirect", "URLRewrite"}:
+            advice = f"{kind} repeats or contradicts an earlier filter; remove one of them"
+            raise UnsupportedError(here, advice, "IncompatibleFilters")
+        kinds.add(kind)
+        key, read = _READERS[kind]
+        read(filters, fields_of(entry, here, type=str, **{key: dict}).get(key), f"{here}.{key}")
+    return filters
+
+
+def _add_headers(side: str, filters: Filters, raw: object, where: str) -> None:
+    asked = fields_of(raw, where, set=list, add=list, remove=list)
+    headers = filters.options.setdefault("headers", {})
+    for action in ("set", "add"):
+        here, option = f"{where}.{action}", f"{action}_{side}"
+        for each in named_values(asked.get(action, []), here):
+            name, value = each["name"], each["value"]
+            if found := _placeholder(value):
+                raise unexpected(here, "a value without placeholders", found[0])
+            if option == "add_request" and name.lower() == "host":
+                raise UnsupportedError(here, "a request has only one `Host`; use URLRewrite")
+            headers.setdefault(option, {}).update(
+                accepted(f"headers.{option}", {name: value}, here)
+            )
+    for name in asked.get("remove", ()):
+        if accepted(f"headers.remove_{side}", name, f"{where}.remove").lower() in _NEVER_REMOVED:
+            raise UnsupportedError(where, f"`{name}` is managed by the proxy and cannot be removed")
+        headers.setdefault(f"remove_{side}", []).append(name)
+
+
+def _add_redirect(filters: Filters, raw: object, where: str) -> None:
+    asked = fields_of(raw, where, scheme=str, hostname=str, path=dict, port=int, statusCode=int)
+    if asked.get("scheme", "http") not in _PORTS:
+        raise unexpected(f"{where}.scheme", "http or https", asked["scheme"])
+    if not 0 < asked.get("port", 80) < 1 << 16:
+        raise unexpected(f"{where}.port", "a port from 1 to 65535", asked["port"])
+    _add_url(filters, asked, where)
+    status = accepted("redirect_status", asked.get("statusCode", 302), f"{where}.statusCode")
+    filters.options |= {"redirect_status": status, "redirect_always": True}
+    filters.redirect = asked
+
+
+def _site_of(redirect: Object, scheme: str, port: int) -> str:
+    """Return the beginning of the `Location`, for a listener with this scheme and port."""
+    port = redirect.get("port") or _PORTS.get(redirect.get("scheme", ""), port)
+    scheme = redirect.get("scheme", scheme)
+    site = f"{scheme}://{redirect.get('hostname', '{host}')}"
+    return site if port == _PORTS[scheme] else f"{site}:{port:d}"
+
+
+def _add_rewrite(filters: Filters, raw: object, where: str) -> None:
+    asked = fields_of(raw, where, hostname=str, path=dict)
+    _add_url(filters, asked, where)
+    if "hostname" in asked:
+        headers = filters.options.setdefault("headers", {})
+        headers.setdefault("set_request", {})["Host"] = asked["hostname"]
+
+
+def _add_url(filters: Filters, asked: Object, where: str) -> None:
+    """Check the host of a redirect or a rewrite, and add its path."""
+    if "hostname" in asked and not _is_host(asked["hostname"]):
+        raise unexpected(f"{where}.hostname", "a host name in lower case", asked["hostname"])
+    if "path" not in asked:
+        return
+    where, kind = f"{where}.path", asked["path"].get("type")
+    if kind not in ("ReplaceFullPath", "ReplacePrefixMatch"):
+        raise unexpected(where, "ReplaceFullPath or ReplacePrefixMatch", kind)
+    key = f"r{kind[1:]}"
+    text = fields_of(asked["path"], where, type=str, **{key: str}).get(key)
+    if text is None or not re.fullmatch(r"(?:/(?!/)[^?#]*)?", text):
+        raise unexpected(f"{where}.{key}", "one `/` at the beginning, and no `?` or `#`", text)
+    path = quote(text, safe="/%!$&'()*+,;=:@", errors="replace")
+    filters.replaces_prefix = kind == "ReplacePrefixMatch"
+    filters.path = path.rstrip("/") if filters.replaces_prefix else path or "/"
+    accepted("rewrite", filters.path + "/{1}" * filters.replaces_prefix, where)
+
+
+def _add_cors(filters: Filters, raw: object, where: str) -> None:
+    lists = {
+        "allowOrigins": "origins",
+        "allowMethods": "methods",
+        "allowHeaders": "headers",
+        "exposeHeaders": "expose",
+    }
+    asked = fields_of(raw, where, allowCredentials=bool, maxAge=int, **dict.fromkeys(lists, list))
+    credentials, age_s = asked.get("allowCredentials", False), asked.get("maxAge", 5)
+    cors: Options = {option: asked.get(key, []) for key, option in lists.items()}
+    cors["origins"] = [
+        each.replace("*", "**") if credentials or each != "*" else each
+        for each in map(str, cors["origins"])
+    ]
+    if credentials and "*" in cors["expose"]:
+        advice = "browsers ignore `*` together with allowCredentials; name the fields"
+        raise UnsupportedError(f"{where}.exposeHeaders", advice)
+    for key, option in lists.items():
+        for each in cors[option]:
+            accepted(f"cors.{option}", each, f"{where}.{key}")
+    cors["max_age"] = accepted("cors.max_age", f"{min(age_s, CORS_AGE_S_MAX)}s", f"{where}.maxAge")
+    filters.options["cors"] = cors | {"credentials": credentials, "exclusive": True}
+
+
+_READERS: Final[Mapping[str, tuple[str, Callable[[Filters, object, str], None]]]] = {
+    "RequestHeaderModifier": ("requestHeaderModifier", partial(_add_headers, "request")),
+    "ResponseHeaderModifier": ("responseHeaderModifier", partial(_add_headers, "response")),
+    "RequestRedirect": ("requestRedirect", _add_redirect),
+    "URLRewrite": ("urlRewrite", _add_rewrite),
+    "CORS": ("cors", _add_cors),
+}
+"""The filters that meshlb has, each with the field for its settings."""

@@ -1,0 +1,162 @@
+"""Translates the rules of an HTTPRoute or a GRPCRoute into the options of routes.
+
+A rule with anything that meshlb lacks answers 500: it is neither served without that, nor does it
+leave its requests to a broader rule. Must not know hosts, Services or other objects.
+"""
+
+import re
+from collections.abc import Iterator
+from dataclasses import field
+from typing import Any, Final
+
+from meshlb.config.schema.route import RETRIES_MAX
+from meshlb.kubernetes.api import Object
+from meshlb.kubernetes.gateway.filters import Filters, filters_of
+from meshlb.kubernetes.gateway.matches import Match, Precedence, below, match_of
+from meshlb.kubernetes.gateway.objects import Fault
+from meshlb.kubernetes.gateway.values import UnsupportedError, accepted, fields_of, unexpected
+from meshlb.kubernetes.translation.objects import Options
+from meshlb.records import dataclass
+
+FEATURES: Final = (
+    "GRPCRouteNamedRouteRule",
+    "HTTPRoute303RedirectStatusCode",
+    "HTTPRoute307RedirectStatusCode",
+    "HTTPRoute308RedirectStatusCode",
+    "HTTPRouteBackendTimeout",
+    "HTTPRouteCORS",
+    "HTTPRouteHostRewrite",
+    "HTTPRouteMethodMatching",
+    "HTTPRouteNamedRouteRule",
+    "HTTPRoutePathRedirect",
+    "HTTPRoutePathRewrite",
+    "HTTPRoutePortRedirect",
+    "HTTPRouteQueryParamMatching",
+    "HTTPRouteRequestTimeout",
+    "HTTPRouteResponseHeaderModification",
+    "HTTPRouteRetry",
+    "HTTPRouteSchemeRedirect",
+)
+"""The extended features of rules, by their names in the status of a GatewayClass."""
+
+_UNITS_MS: Final = {"h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
+_DURATION_PART: Final = r"([0-9]{1,5})(ms|h|m|s)"
+
+
+@dataclass(slots=True)
+class Rule:
+    """A rule of a route.
+
+    Attributes:
+        raw: the rule as the object has it.
+        forwarding: the options for its time-outs and retries.
+        fault: why it answers 500; None: it is served.
+    """
+
+    raw: Object
+    matches: list[Match]
+    filters: Filters = field(default_factory=Filters)
+    forwarding: Options = field(default_factory=dict)
+    fault: Fault | None = None
+
+    @property
+    def needs_backends(self) -> bool:
+        """Whether `routes` uses its `target`."""
+        return self.fault is None and self.filters.redirect is None
+
+    def routes(
+        self, target: Options, *, scheme: str, port: int
+    ) -> Iterator[tuple[Precedence, Options]]:
+        """Yield the routes without their host, for a listener that clients reach at this port.
+
+        `target` has `pool`, `split` or `refuse`.
+        """
+        filters = self.filters
+        if self.fault is not None:
+            filters, target = Filters(), {"refuse": 500}
+        elif filters.redirect is not None:
+            target = {}
+        elif "refuse" in target:
+            filters = Filters(filters.options)
+        else:
+            target = target | self.forwarding
+        for match in self.matches:
+            for options in filters.routes(match, scheme, port):
+                yield match.precedence, options | target
+
+
+def rules_of(spec: Object, *, is_grpc: bool) -> list[Rule]:
+    """Return all rules of a route, including the faulty ones."""
+    listed = spec.get("rules", [] if is_grpc else [{}])
+    return [
+        _rule_of(raw, f"rules[{number}]", is_grpc=is_grpc)
+        for number, raw in enumerate(listed if isinstance(listed, list) else [None])
+    ]
+
+
+def _rule_of(raw: Any, where: str, *, is_grpc: bool) -> Rule:
+    rule = Rule(raw if isinstance(raw, dict) else {}, [])
+    listed = rule.raw.get("matches")
+    for number, each in enumerate(listed if listed and isinstance(listed, list) else [{}]):
+        rule.matches.append(match := match_of(each, f"{where}.matches[{number}]", is_grpc=is_grpc))
+        rule.fault = rule.fault or match.fault
+    lists = dict.fromkeys(("matches", "filters", "backendRefs"), list)
+    of_http = {} if is_grpc else {"timeouts": dict, "retry": dict}
+    try:
+        fields_of(raw, where, name=str, sessionPersistence=dict, **lists, **of_http)
+        if raw.get("filters"):
+            rule.filters = filters_of(raw["filters"], f"{where}.filters", is_grpc=is_grpc)
+        if rule.filters.replaces_prefix:
+            _check_prefixes(rule.matches, f"{where}.matches")
+        for number, each in enumerate(raw.get("backendRefs", ())):
+            _check_backend(each, f"{where}.backendRefs[{number}]")
+        rule.forwarding = _timeouts(raw.get("timeouts", {}), f"{where}.timeouts")
+        if "retry" in raw:
+            rule.forwarding |= _retry(raw["retry"], f"{where}.retry")
+    except UnsupportedError as error:
+        rule.fault = rule.fault or error.fault
+    return rule
+
+
+def _check_prefixes(matches: list[Match], where: str) -> None:
+    for match in matches:
+        if match.prefix is None:
+            raise UnsupportedError(where, "ReplacePrefixMatch needs paths of the type PathPrefix")
+        for option, value in below(match.prefix).items():
+            accepted(option, value, where)
+
+
+def _check_backend(raw: object, where: str) -> None:
+    texts = dict.fromkeys(("group", "kind", "namespace", "name"), str)
+    if fields_of(raw, where, port=int, weight=int, filters=list, **texts).get("filters"):
+        advice = "meshlb has no filters for a single backend; move them to the rule"
+        raise UnsupportedError(f"{where}.filters", advice)
+
+
+def _timeouts(raw: object, where: str) -> Options:
+    options = {"request": "timeout", "backendRequest": "try_timeout"}
+    return {
+        options[key]: _duration(options[key], text, f"{where}.{key}")
+        for key, text in fields_of(raw, where, request=str, backendRequest=str).items()
+    }
+
+
+def _retry(raw: object, where: str) -> Options:
+    """Return the options for `retry`. Every route tries again if it cannot connect."""
+    asked = fields_of(raw, where, codes=list, attempts=int, backoff=str)
+    options = {
+        "retry_on": [
+            accepted("retry_on", each, f"{where}.codes") for each in asked.get("codes", ())
+        ],
+        "retries": min(asked.get("attempts", 1), RETRIES_MAX),
+        "retry_backoff": _duration("retry_backoff", asked.get("backoff", "0s"), f"{where}.backoff"),
+    }
+    return options if asked.get("codes") and asked.get("attempts", 1) > 0 else {}
+
+
+def _duration(option: str, text: str, where: str) -> str:
+    """Return a duration of GEP-2257 as the value of `option`."""
+    if not re.fullmatch(f"(?:{_DURATION_PART}){{1,4}}", text):
+        raise unexpected(where, "a duration, such as 500ms or 1m30s", text)
+    total_ms = sum(int(count) * _UNITS_MS[unit] for count, unit in re.findall(_DURATION_PART, text))
+    return accepted(option, f"{total_ms}ms" if total_ms % 1_000 else f"{total_ms // 1_000}s", where)
