@@ -349,7 +349,7 @@ def _sticky_rules(document: Document) -> Iterator[str]:
             here = (*place, index)
             yield from _sticky_name(here, rule.get("by"), rule.get("name"))
             yield from _sticky_times(here, rule)
-            for option in ("persistent", "same_site", "partitioned", "domain", "path"):
+            for option in ("persistent", "same_site", "secure", "partitioned", "domain", "path"):
                 if option in rule and rule.get("by") != "cookie":
                     yield f'{paths.show(here, option)}: only for `by = "cookie"`; remove it'
             if "domain" in rule and str(rule.get("name")).lower().startswith("__host-"):

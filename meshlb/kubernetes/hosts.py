@@ -12,10 +12,10 @@ Must not know other hosts, nor where objects come from.
 
 import base64
 import hashlib
-import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import field
 from functools import cached_property
+from itertools import islice
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -23,11 +23,11 @@ from pydantic import ValidationError
 
 from meshlb.config.schema import PoolSettings, RouteSettings
 from meshlb.config.schema.pool import RemotePoolSettings
-from meshlb.config.schema.table import shortened
 from meshlb.config.schema.tls import ClientCheckSettings
 from meshlb.config.values.kinds import ServicePort
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.kinds import Name
+from meshlb.kubernetes.pool_names import RELATED_MAX, name_of, other_names, related_of, with_related
 from meshlb.kubernetes.secret_files import SecretFiles
 from meshlb.kubernetes.translation.annotations import PREFIXES, TABLE
 from meshlb.kubernetes.translation.config_map import ControllerConfig
@@ -43,7 +43,8 @@ from meshlb.kubernetes.translation.objects import (
     external_backends,
 )
 from meshlb.kubernetes.translation.pools import PAUSE_S
-from meshlb.model import PoolName, UnixAddress
+from meshlb.kubernetes.translation.shared_affinity import spellings_of
+from meshlb.model import KeySource, PoolName, UnixAddress
 from meshlb.net.dns.host_names import is_loopback
 from meshlb.records import dataclass
 
@@ -124,6 +125,11 @@ class HostTranslator:
             if name in used and ingress not in draft.rejected:
                 add_pool(made.pools, name, pool)
                 made.wishes.setdefault(name, []).append((ingress, pool))
+        for cookies in node.cookies.values():
+            for name in cookies.keys() & made.pools.keys():
+                made.pools[name] = with_related(
+                    made.pools[name], islice(cookies.items(), RELATED_MAX)
+                )
         made.rejected = {name: str(finding) for name, finding in draft.rejected.items()}
         for ingress, findings in draft.findings.items():
             if findings and ingress not in made.rejected:
@@ -141,12 +147,7 @@ class HostTranslator:
         Raises:
             RejectedError: the schema refuses an option, or the Service leads to the node itself.
         """
-        node, user = (
-            _NodeSurroundings(self),
-            HostIngress(service, {}, {}, {service.name: known}, {}),
-        )
-        node.service_pool(user, service.name, port, options)
-        return node.pools[0][1:]
+        return _NodeSurroundings(self).pool_for(service, known, port, options)
 
 
 class _NodeSurroundings:
@@ -154,6 +155,7 @@ class _NodeSurroundings:
 
     Attributes:
         pools: those that were asked for, each with its object and its name.
+        cookies: for each Service and port number, the names of the cookies of its pools.
     """
 
     is_reviewed = False
@@ -163,6 +165,7 @@ class _NodeSurroundings:
         self.allows_snippets = translator.allows_snippets
         self.is_in_cluster = translator.is_in_cluster
         self.pools: list[tuple[Name, PoolName, PoolSettings]] = []
+        self.cookies: dict[tuple[Name, str], dict[PoolName, str]] = {}
 
     def users_file(self, ingress: HostIngress, secret: str, *, is_map: bool) -> Path:
         return self._files.users(*_own_secret(ingress, secret), is_map=is_map)
@@ -171,8 +174,18 @@ class _NodeSurroundings:
         return self._files.authorities(*_own_secret(ingress, secret))
 
     def service_pool(self, ingress: HostIngress, service: str, port: str, pool: Options) -> str:
-        source = f"k8s:{ingress.name.namespace}/{service}:{port}"
-        pool, known = dict(pool), ingress.services.get(service, {})
+        place, known = Name(ingress.name.namespace, service), ingress.services.get(service, {})
+        name, settings = self.pool_for(place, known, port, pool)
+        self.pools.append((ingress.name, name, settings))
+        if settings.sticky and (rule := settings.sticky[0]).by is KeySource.COOKIE:
+            self.cookies.setdefault((place, spellings_of(known, port)[0]), {})[name] = rule.key_name
+        return name
+
+    def pool_for(
+        self, place: Name, known: Object, port: str, options: Options
+    ) -> tuple[PoolName, PoolSettings]:
+        """See `HostTranslator.service_pool`."""
+        source, service, pool = f"k8s:{place}:{port}", place.name, dict(options)
         wants_address = pool.pop(SERVICE_UPSTREAM, False) and self.is_in_cluster
         number = next((str(n) for name, n in known.get("ports", ()) if name == port), port)
         if known.get("external"):
@@ -181,7 +194,8 @@ class _NodeSurroundings:
             target = str(known.get("targets", {}).get(number))
             number = target if target.isdecimal() and int(target) else number
             if backends := external_backends(known["external"], number):
-                return self.listed_pool(ingress, {**pool, "backend": backends})
+                settings = _pool_of({**pool, "backend": backends})
+                return self._name_of(settings), settings
             source = f"dns:{known['external'].rstrip('.')}:{number}"
         settings = _pool_of({**pool, "discover": source})
         name = self._name_of(settings)
@@ -189,8 +203,10 @@ class _NodeSurroundings:
         if wants_address and (ip := known.get("cluster_ip")) and number.isdecimal():
             address = f"[{ip}]:{number}" if ":" in ip else f"{ip}:{number}"
             settings = _pool_of({**pool, "backend": [{"name": service, "address": address}]})
-        self.pools.append((ingress.name, name, settings))
-        return name
+        if settings.sticky and isinstance(settings.discover, ServicePort):
+            related = other_names(place, spellings_of(known, port), settings)
+            return name, with_related(settings, related)
+        return name, settings
 
     def listed_pool(self, ingress: HostIngress, pool: Options) -> str:
         settings = _pool_of(pool)
@@ -198,8 +214,7 @@ class _NodeSurroundings:
         self.pools.append((ingress.name, name, settings))
         return name
 
-    def _name_of(self, pool: PoolSettings) -> PoolName:
-        """Return a name that depends only on where a pool leads, and on how it keeps sessions."""
+    def _name_of(self, pool: RemotePoolSettings) -> PoolName:
         source = pool.discover
         if isinstance(source, ServicePort):
             words = [source.namespace, source.service, source.port]
@@ -208,11 +223,7 @@ class _NodeSurroundings:
             place = str(source or [str(each.address) for each in pool.backends])
             digest = hashlib.blake2b(f"{place} {pool.tls!r}".encode(), digest_size=6).hexdigest()
             words = ["", source.name if source else pool.backends[0].address.host, digest]
-        words += [rule.key_name or rule.by.value for rule in pool.sticky[:1]]
-        words += ["h2"] * (pool.protocol == "h2")
-        if pool.tls is not None:
-            words.append("verified" if pool.tls.verify else "tls")
-        return PoolName(shortened(re.sub(r"[^A-Za-z0-9._-]", "-", "_".join(words))))
+        return name_of(words, pool)
 
     def _check_remote(self, pool: PoolSettings) -> None:
         """Reject a pool that leads to the node itself; its names may still resolve to it later."""
@@ -234,7 +245,7 @@ class _NodeSurroundings:
             raise RejectedError(subject, advice)
 
 
-def _pool_of(options: Options) -> PoolSettings:
+def _pool_of(options: Options) -> RemotePoolSettings:
     try:
         return RemotePoolSettings.model_validate(options)
     except ValidationError as error:
@@ -295,7 +306,7 @@ def add_pool(pools: dict[PoolName, PoolSettings], name: PoolName, pool: PoolSett
         known = known.model_copy(update={"stream_timeout_s": pool.stream_timeout_s})
     if any(old.path != new.path for old, new in zip(known.sticky, pool.sticky, strict=False)):
         known = _for_all_paths(known)
-    pools[name] = known
+    pools[name] = with_related(known, related_of(pool))
 
 
 def _for_all_paths(pool: PoolSettings) -> PoolSettings:

@@ -13,7 +13,7 @@ from functools import partial
 from typing import NamedTuple
 
 from meshlb.config.schema import BackendSettings, PoolSettings, PoolTlsSettings
-from meshlb.config.schema.pool import PersistenceSettings
+from meshlb.config.schema.pool import PersistenceSettings, RemotePoolSettings
 from meshlb.config.values.kinds import ServicePort
 from meshlb.core.affinity.backend_chooser import BackendChooser
 from meshlb.core.affinity.cookie import CookieSealer
@@ -123,7 +123,7 @@ class Pool:
         sealed = next((rule for rule in self.rules if rule.by is KeySource.COOKIE), None)
         self.cookie_name = None if sealed is None or sealed.is_in_header else sealed.name
         self._cookie_secrets = context.cookie_secrets
-        self._sealer = _sealer(name, sealed.name if sealed else None, context)
+        self._sealer = _sealer(name, sealed, context)
         self._policy: Policy = _policy(settings, before, context.find_place)
         self.chooser = self._chooser(
             context, meets_tls=meets_tls, takes_connections=takes_connections
@@ -399,6 +399,7 @@ def _is_same(one: BackendSettings, other: BackendSettings) -> bool:
 
 
 def _rules(settings: PoolSettings) -> list[KeyRule]:
+    remote = settings if isinstance(settings, RemotePoolSettings) else None
     return [
         KeyRule(
             by=s.by,
@@ -410,6 +411,10 @@ def _rules(settings: PoolSettings) -> list[KeyRule]:
             partitioned=s.partitioned,
             domain=s.domain,
             path=s.path,
+            secure=s.secure,
+            shares_name=remote is not None,
+            begins_sessions=remote is None or remote.begins_sessions,
+            related=() if remote is None else remote.related,
             is_in_header=isinstance(s, PersistenceSettings) and s.is_in_header,
             outlives_pin=isinstance(s, PersistenceSettings) and s.outlives_pin,
         )
@@ -417,10 +422,16 @@ def _rules(settings: PoolSettings) -> list[KeyRule]:
     ]
 
 
-def _sealer(pool: PoolName, cookie: str | None, context: PoolContext) -> CookieSealer | None:
+def _sealer(pool: PoolName, cookie: KeyRule | None, context: PoolContext) -> CookieSealer | None:
     if cookie is None:
         return None
-    return CookieSealer(context.cookie_secrets, pool=pool, name=cookie, clock=context.cookie_clock)
+    return CookieSealer(
+        context.cookie_secrets,
+        pool=pool,
+        name=cookie.name,
+        clock=context.cookie_clock,
+        related=cookie.related,
+    )
 
 
 def _policy(settings: PoolSettings, before: Pool | None, find_place: FindPlace) -> Policy:

@@ -344,6 +344,7 @@ ROUTE_ROWS = {
 POOL_ROWS = {
     "sticky-cookie-options": Row(
         sticky='{ by = "cookie", name = "LB", ttl = "1h", max_age = "1d", persistent = true,'
+        " secure = true,"
         f' same_site = "none", partitioned = true, domain = "{HOST}", path = "/" }}',
         shows="Partitioned",
     ),

@@ -36,7 +36,7 @@ from meshlb.config.values.kinds import (
 )
 from meshlb.core.affinity.session_key import CERTIFICATE_NAME
 from meshlb.core.protocols.proxy_protocol import ProxyVersion
-from meshlb.model import WEIGHT_MAX, Address, BackendName, KeySource, StickyBy
+from meshlb.model import WEIGHT_MAX, Address, BackendName, KeySource, PoolName, StickyBy
 
 BACKUPS_MAX: Final = 100
 """The highest `backup`; nobody needs more tiers."""
@@ -120,6 +120,11 @@ class StickySettings(Table):
     that complete a SAML or OpenID Connect login, but only in the cookie's first two minutes (Safari
     and Firefox: always). Choose `"none"` if users take longer to log in.
     """
+
+    secure: Annotated[bool, FLAG] = False
+    """Set the cookie's `Secure` attribute even if the request has come by plain HTTP. Use it if a
+    load balancer in front ends TLS without saying so. Clients that do use plain HTTP then have no
+    sessions. Only for `by = "cookie"`."""
 
     partitioned: Annotated[bool, FLAG] = False
     """Set the cookie's `Partitioned` attribute. Browsers that block third-party cookies then keep
@@ -448,6 +453,12 @@ class RemotePoolSettings(PoolSettings):
     """
 
     allows_loopback: ClassVar[bool] = False
+
+    begins_sessions: bool = option_for(WITH_POOLS, default=True)
+    """See `KeyRule.begins_sessions`."""
+
+    related: tuple[tuple[PoolName, str], ...] = option_for(WITH_POOLS, default=())
+    """See `KeyRule.related`."""
 
 
 class UnresolvedPoolSettings(RemotePoolSettings):

@@ -70,7 +70,8 @@ def _merge(
     for each in primaries:
         if (owner := each.owner).name not in pools:
             try:
-                pools[owner.name] = host.surroundings.service_pool(canary.ingress, *key, owner.pool)
+                options = owner.pool_at(each.path)
+                pools[owner.name] = host.surroundings.service_pool(canary.ingress, *key, options)
             except RejectedError as error:
                 return str(error)
         if pools[owner.name] != each.target["pool"]:

@@ -70,6 +70,7 @@ class HostObject:
 
     Attributes:
         snippets: the routes of its snippets, by annotation.
+        inherited: the affinity that it gets from other objects, by Service and port.
         is_unplaced: it is rejected, and not all of its paths can be closed one by one.
     """
 
@@ -80,6 +81,7 @@ class HostObject:
         self.policy = Policy()
         self.service: LoginService | None = None
         self.snippets: dict[str, list[Options]] = {}
+        self.inherited: dict[tuple[str, str] | None, Options] = {}
         self.is_unplaced = False
         self._uses_regex = asked.flag("use-regex")
 
@@ -95,6 +97,10 @@ class HostObject:
     def pool(self) -> Options:
         """The options of its pools."""
         return pool_of(self.asked)
+
+    def pool_at(self, path: IngressPath) -> Options:
+        """Return the options of the pool for one of its paths."""
+        return self.pool | self.inherited.get(service_of(path), {})
 
     @cached_property
     def guards(self) -> bool:

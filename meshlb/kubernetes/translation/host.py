@@ -29,6 +29,7 @@ from meshlb.kubernetes.translation.passthrough import add_passthrough
 from meshlb.kubernetes.translation.placement import add_locations, find_login_services
 from meshlb.kubernetes.translation.policy import blocked_networks, policy_of
 from meshlb.kubernetes.translation.routes import add_routes
+from meshlb.kubernetes.translation.shared_affinity import share_affinity
 
 PATHS_MAX: Final = 1_000
 """The most paths of one namespace at one host. Objects beyond it are rejected, newest first."""
@@ -69,6 +70,7 @@ def translate_host(
     host.has_expressions = any(
         each.wants_expression(path.text) for each in host.objects for path in each.paths
     )
+    share_affinity(host)
     add_locations(host)
     find_login_services(host)
     add_passthrough(host)

@@ -119,7 +119,7 @@ def target_of(
         if rewrites and each.rewrites(path.text):
             target = locations.rewriting(each.asked.text("rewrite-target"), match)
         if "redirect" not in target and key not in pools:
-            pools[key] = host.surroundings.service_pool(each.ingress, *key, each.pool)
+            pools[key] = host.surroundings.service_pool(each.ingress, *key, each.pool_at(path))
     except RejectedError as error:
         each.rejected = error.finding
         return {}

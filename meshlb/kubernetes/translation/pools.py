@@ -105,6 +105,7 @@ def _balance(asked: Annotations) -> Options:
     pool: Options = {}
     if asked.text("affinity") == "cookie":
         pool["sticky"] = [_cookie(asked)]
+        _note_moves(asked)
     elif asked.text("affinity").lower() not in ("", "none", "false"):
         asked.note("affinity", "expected cookie; ignored")
     if pool and asked.has("upstream-hash-by"):
@@ -123,6 +124,18 @@ def _balance(asked: Annotations) -> Options:
     elif method not in ("", "round_robin"):
         asked.note("load-balance", "expected round_robin or ewma; ignored")
     return pool
+
+
+def _note_moves(asked: Annotations) -> None:
+    """Note the values that ask for other reasons to move a session than meshlb has."""
+    if (mode := asked.text("affinity-mode")) == "balanced":
+        asked.note("affinity-mode", "new pods get only new sessions, so that nobody loses one")
+    elif mode not in ("", "persistent"):
+        asked.note("affinity-mode", "expected persistent or balanced; ignored")
+    if not asked.flag("session-cookie-change-on-failure", default=True):
+        asked.note(
+            "session-cookie-change-on-failure", "a session moves if its pod cannot be reached"
+        )
 
 
 def _is_valid_name(by: str, name: str | None) -> bool:
@@ -144,6 +157,10 @@ def _cookie(asked: Annotations) -> Options:
         if seconds := asked.number(lifetime):
             rule |= {"ttl": _duration(asked, lifetime, "sticky.*.ttl", seconds), "persistent": True}
             break
+        if seconds == 0:
+            asked.note(lifetime, "browsers would delete the cookie at once; ignored")
+    if asked.flag("session-cookie-secure"):
+        rule["secure"] = True
     if (same_site := asked.text("session-cookie-samesite").lower()) in ("lax", "strict", "none"):
         rule["same_site"] = same_site
     elif same_site:

@@ -199,7 +199,8 @@ def _with_canary(location: Location, routes: list[Options]) -> Iterator[Options]
             yield route
         else:
             canary, pool = location.canary
-            has_keys = any(rule["by"] != "cookie" for rule in location.owner.pool.get("sticky", ()))
+            rules = location.owner.pool_at(location.path).get("sticky", ())
+            has_keys = any(rule["by"] != "cookie" for rule in rules)
             yield from canary.routes(route, pool, has_keys=has_keys)
 
 

@@ -26,6 +26,7 @@ from meshlb.config.values.pool_weights import FixedShares, PoolWeights
 from meshlb.core.acme_schedule import ChallengeResponse
 from meshlb.core.affinity.split import Split, Splits
 from meshlb.core.affinity.table import ClosedTable
+from meshlb.core.protocols.http.request import SHARED_MARK
 from meshlb.core.protocols.tls.names_and_tickets import ServerNames
 from meshlb.core.rate_limits import Limit, LimitPlan, Limits
 from meshlb.model import PoolName
@@ -269,7 +270,13 @@ class ListenerPools:
         return sorted({*self.cookie_names, *of_site})
 
     def _cookie_names_of(self, pools: Iterable[PoolName]) -> list[bytes]:
-        return sorted({name.encode() for pool in pools if (name := self.every[pool].cookie_name)})
+        return sorted(
+            {
+                name.encode() + SHARED_MARK * self.every[pool].rules[0].shares_name
+                for pool in pools
+                if (name := self.every[pool].cookie_name)
+            }
+        )
 
     def passed_through(self, name: str) -> Pool | Split[Pool] | None:
         """Return the pool to which TLS is passed through for clients that ask for `name`.

@@ -135,7 +135,7 @@ _POOL: Final[Mapping[str, Entry]] = {
     ),
     **_BUFFERS,
     "sticky": {
-        **dict.fromkeys(("source", "name", "ttl_s", "max_age_s", "path"), (Do.SEND,)),
+        **dict.fromkeys(("source", "name", "ttl_s", "max_age_s", "path", "secure"), (Do.SEND,)),
         **dict.fromkeys(("persistent", "same_site", "partitioned", "domain"), (Do.SEND,)),
     },
     "backends": {
