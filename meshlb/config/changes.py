@@ -14,7 +14,8 @@ from meshlb.config import paths
 from meshlb.config.paths import Place
 from meshlb.config.redaction import redact
 from meshlb.config.schema import BackendSettings, ListenerSettings, PoolSettings, Settings, Table
-from meshlb.config.schema.sites import Site, Sites, differing, patched
+from meshlb.config.schema.listener import SCOPE_MARK
+from meshlb.config.schema.sites import Site, Sites, differing, patched, split_key
 from meshlb.config.values.kinds import ValueKind
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.model import PoolName
@@ -101,31 +102,48 @@ class SitesChange:
         hosts: the sites that are new or have changed; None for those that are gone.
         pools: the same for pools.
         site_pools: the names that have joined or left `Sites.pools`.
+        listeners: the same as `hosts` for the listeners with a scope, by their names.
     """
 
     hosts: Mapping[str, Site | None]
     pools: Mapping[PoolName, PoolSettings | None]
     site_pools: frozenset[PoolName]
     default_certificate: Path | None
+    listeners: Mapping[str, ListenerSettings | None]
 
     @classmethod
     def between(cls, old: Settings, new: Settings) -> "SitesChange | None":
         """Return the change; None if the file, or a file that it names, may have changed."""
         before, after = old.sites, new.sites
-        if old.listeners is not new.listeners or before is after:
+        listeners = differing(_listeners_of(old), _listeners_of(new))
+        if any(SCOPE_MARK not in name for name in listeners) or (before is after and not listeners):
             return None
+        if any(each.tls for each in old.listeners) != any(each.tls for each in new.listeners):
+            return None  # The cookies of all pools depend on that.
         return cls(
             differing(before.hosts, after.hosts),
             differing(old.pools, new.pools),
             before.pools ^ after.pools,
             after.default_certificate,
+            listeners,
         )
 
     def applied_to(self, old: Settings) -> Settings:
         """Return the new settings, for a process that has its own copy of the old ones."""
         hosts, names = patched(old.sites.hosts, self.hosts), old.sites.pools ^ self.site_pools
         sites = Sites(hosts, names, self.default_certificate)
+        if self.listeners:
+            listeners = tuple(patched(_listeners_of(old), self.listeners).values())
+            old = old.model_copy(update={"listeners": listeners})
         return old.with_sites(sites, patched(old.pools, self.pools))
+
+    def hosts_in(self, scope: str) -> list[str]:
+        """Return the hosts of one scope whose sites have changed."""
+        return [host for its_scope, host in map(split_key, self.hosts) if its_scope == scope]
+
+
+def _listeners_of(settings: Settings) -> dict[str, ListenerSettings]:
+    return {each.name: each for each in settings.listeners}
 
 
 def differences(old: Settings, new: Settings) -> tuple[Difference, ...]:

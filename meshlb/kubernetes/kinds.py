@@ -18,6 +18,8 @@ from meshlb.kubernetes.terminating_pods import is_terminating, serves
 from meshlb.records import dataclass
 
 SERVICE_LABEL: Final = "kubernetes.io/service-name"
+GATEWAY_ANNOTATION: Final = "meshlb.io/gateway"
+"""Names the Gateway for which a Service was made."""
 OWN_PREFIX: Final = "meshlb"
 """The beginning of meshlb's own labels and annotations."""
 
@@ -106,7 +108,10 @@ def _service(whole: Object) -> Object:
     spec = whole["spec"]
     # TCP comes first, as UDP may have a port of the same number.
     ports = sorted(spec.get("ports") or (), key=lambda each: each.get("protocol") != "TCP")
+    gateway = whole.get("metadata", {}).get("annotations", {}).get(GATEWAY_ANNOTATION)
     return {
+        **({"gateway": gateway} if gateway else {}),
+        **({"has_load_balancer": True} if spec.get("type") == "LoadBalancer" else {}),
         "ports": [[each.get("name", ""), each["port"]] for each in ports],
         "targets": {str(each["port"]): each.get("targetPort") for each in reversed(ports)},
         "app_protocols": {

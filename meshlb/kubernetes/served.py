@@ -3,9 +3,10 @@
 Owns what the objects change about listeners. Must not know how objects are translated.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
 from types import MappingProxyType
+from typing import NamedTuple
 
 import structlog
 
@@ -14,21 +15,58 @@ from meshlb.config.schema import (
     PoolSettings,
     RouteSettings,
     Settings,
+    TlsSettings,
 )
 from meshlb.config.schema.client_checks import ChecksByHost
+from meshlb.config.schema.listener import SCOPE_MARK
 from meshlb.config.schema.sites import NO_SITES, Site, Sites, patched
 from meshlb.kubernetes.gateway.objects import Gateway
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.fields import headers_of
-from meshlb.model import PoolName
+from meshlb.model import Address, PoolName
 from meshlb.records import dataclass
 
 log = structlog.get_logger()
 
 
+class GatewayPort(NamedTuple):
+    """A port at which the nodes listen for a Gateway that has its own address."""
+
+    scope: str
+    number: int
+    has_tls: bool
+
+
+def _listeners_at(port: GatewayPort, of_file: Sequence[ListenerSettings]) -> list[ListenerSettings]:
+    """Return a listener for each IP address at which the file serves Ingress objects.
+
+    It has the limits, logs and trusted proxies of the file's listener, but none of its routes or
+    certificates: these are not for whoever may write a Gateway.
+    """
+    made: dict[str, ListenerSettings] = {}
+    for model in sorted(of_file, key=lambda each: (each.tls is not None) != port.has_tls):
+        bind = Address(model.bind.host, port.number)
+        if model.ingress and not any(bind.meets(each.bind) for each in made.values()):
+            given = model.tls or TlsSettings()
+            tls = TlsSettings(min_version=given.min_version, resumption=given.resumption)
+            made[bind.host] = model.model_copy(
+                update={
+                    "name": f"{model.name}{SCOPE_MARK}{port.scope}",
+                    "bind": bind,
+                    "tls": tls if port.has_tls else None,
+                    "http2": True,
+                    "first_route_wins": True,
+                    "pool": None,
+                    "routes": (),
+                    "sni": (),
+                }
+            )
+    return list(made.values())
+
+
 class ServingListeners:
-    """Makes the listeners of the file serve as those of ingress-nginx do."""
+    """Makes the file's listeners serve as those of ingress-nginx do, and adds those of Gateways."""
 
     def __init__(self, config: ControllerConfig) -> None:
         """Use the header fields that `config` asks for."""
@@ -36,15 +74,25 @@ class ServingListeners:
         self._given: tuple[ListenerSettings, ...] = ()
         self._made: tuple[ListenerSettings, ...] = ()
         self._closed: set[str] = set()
+        self._of_ports: dict[GatewayPort, list[ListenerSettings]] = {}
 
-    def of(self, settings: Settings) -> tuple[ListenerSettings, ...]:
+    def of(
+        self, settings: Settings, gateways: Mapping[Name, Gateway]
+    ) -> tuple[ListenerSettings, ...]:
         """Return the listeners; the very same ones as before tell that only sites have changed."""
         if settings.listeners is not self._given:
-            self._given = settings.listeners
+            self._given, self._of_ports = settings.listeners, {}
             self._made = tuple(
                 self._serving(each) if each.ingress else each for each in self._given
             )
-        return self._made
+        ports = dict.fromkeys(
+            GatewayPort(each.scope, number, each.has_tls)
+            for gateway in gateways.values()
+            for each in gateway.listeners
+            if each.scope and (number := gateway.ports.get(each.port))
+        )
+        self._of_ports = {p: self._of_ports.get(p) or _listeners_at(p, self._given) for p in ports}
+        return self._made + tuple(each for made in self._of_ports.values() for each in made)
 
     def _serving(self, listener: ListenerSettings) -> ListenerSettings:
         headers = headers_of(listener, self._config)
@@ -60,7 +108,7 @@ class ServingListeners:
         for tls in (each.tls for each in settings.listeners if each.ingress):
             if tls is None or tls.client_ca is None:
                 continue
-            checks = ChecksByHost(tls, sites)
+            checks = ChecksByHost(tls, sites.in_scope(""))
             for host, check in checks.of_sites.items():
                 # A pattern also covers names that `tls.hosts` does not list.
                 if "*" in host or checks.find(host.encode()) is check:
@@ -90,5 +138,9 @@ class IngressRoutes:
         if not any(each.ingress for each in settings.listeners):
             return settings
         pools = MappingProxyType({**settings.pools, **self.pools, **settings.pools})
-        serving = settings.model_copy(update={"listeners": self.listeners.of(settings)})
-        return serving.with_sites(self.listeners.sites_for(settings, self.sites), pools)
+        serving = settings.model_copy(
+            update={"listeners": self.listeners.of(settings, self.gateways)}
+        )
+        # The very same sites would ask for a whole reload, though only a Gateway has changed.
+        sites = replace(self.sites) if self.gateways else self.sites
+        return serving.with_sites(self.listeners.sites_for(settings, sites), pools)

@@ -8,21 +8,30 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+import structlog
 import trio
 
 from meshlb.config.certificates.dates import Lifetime
 from meshlb.config.certificates.trust import TrustFact
 from meshlb.config.schema import KubernetesSettings, Settings
+from meshlb.errors import ConfigError
 from meshlb.net.garbage import keep_pauses_short
+from meshlb.proxy.listeners.listener_set import ListenerSet
 from meshlb.upstream.discovery.service_discovery import Discoverer
 
 if TYPE_CHECKING:
     from meshlb.kubernetes.controller import IngressController
+    from meshlb.kubernetes.gateway.services import GatewayServices
     from meshlb.kubernetes.mirror import Mirror
     from meshlb.kubernetes.pods import ServicePods
 
 PREPARE_S_MAX: Final = 40.0
 """How long a new process prepares before an upgrade; the old one waits for a minute."""
+
+BIND_AGAIN_S: Final = 5.0
+"""How often a node tries a Gateway's port that another program has."""
+
+log = structlog.get_logger()
 
 
 class NodeKubernetes:
@@ -42,6 +51,8 @@ class NodeKubernetes:
         self.controller: IngressController | None = None
         self._pods: ServicePods | None = None
         self._update_pods: Callable[[Collection[tuple[str, str]]], None] = lambda services: None
+        self._services: GatewayServices | None = None
+        self._unbound = ""
         self._is_needed = trio.Event()
         if self._settings.ingress_class is not None:
             from meshlb.kubernetes import controller
@@ -49,6 +60,10 @@ class NodeKubernetes:
             assert self._folder is not None, "the configuration was checked"
             mirror = self._open().mirror
             self.controller = controller.IngressController(mirror, settings, self._folder)
+            if self._settings.gateway_service is not None:
+                from meshlb.kubernetes.gateway import services
+
+                self._services = services.GatewayServices(mirror, settings)
 
     def _open(self) -> "ServicePods":
         if self._pods is None:
@@ -98,12 +113,37 @@ class NodeKubernetes:
         return [*checks.lifetimes.values(), *(fact for facts in trust for fact in facts)]
 
     async def serve(
-        self, apply: Callable[[], Awaitable[None]], is_writer: Callable[[], bool]
+        self,
+        apply: Callable[[], Awaitable[None]],
+        is_writer: Callable[[], bool],
+        listeners: ListenerSet,
     ) -> None:
         """Keep the routes current during a membership; see `IngressController.run`."""
-        if self.controller is not None:
-            keep_pauses_short()
-            await self.controller.run(apply, is_writer)
+        if (controller := self.controller) is None:
+            return
+        keep_pauses_short()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(controller.run, apply, is_writer)
+            if self._services is not None:
+                await controller.applied.wait()
+                nursery.start_soon(self._keep_binding, apply, listeners)
+                await self._services.run(
+                    lambda: controller.routes.gateways if is_writer() else None
+                )
+
+    async def _keep_binding(
+        self, apply: Callable[[], Awaitable[None]], listeners: ListenerSet
+    ) -> None:
+        """Report the ports of Gateways that cannot be bound, and try them again."""
+        while True:
+            if listeners.unbound:
+                with suppress(ConfigError):  # The controller reports it.
+                    await apply()
+            fault = next((f"listener {name}: {why}" for name, why in listeners.unbound.items()), "")
+            if fault and not self._unbound:
+                log.warning("cannot listen for a Gateway; trying again", reason=fault)
+            self._unbound = fault and f"{fault}; see `kubernetes.gateway_ports`"
+            await trio.sleep(BIND_AGAIN_S)
 
     async def wait_applied(self) -> None:
         """Wait until the node has its first routes: without them every client would get 404."""
@@ -114,6 +154,7 @@ class NodeKubernetes:
     def fault(self) -> str:
         """Why the node's pods or routes may be outdated; empty if they are not."""
         own = "" if self.controller is None else self.controller.fault
+        own = own or self._unbound or ("" if self._services is None else self._services.fault)
         return ("" if self.mirror is None else self.mirror.fault) or own
 
     @property

@@ -23,6 +23,7 @@ import trio
 from meshlb.admin.listening import AdminSocket
 from meshlb.cluster.transport.datagrams import bind_ports
 from meshlb.config import Settings, UnixPath
+from meshlb.config.schema.listener import SCOPE_MARK
 from meshlb.errors import ListenError
 from meshlb.model import Address
 from meshlb.net.fd_passing import Parcel
@@ -278,6 +279,9 @@ class _InheritedSockets:
                     found[listener.name] = self._take(sock)
                 elif any(each.type is kind for each in former):
                     found[listener.name] = self.bind(listener.bind, kind)
+        for name, sock in self._listeners.items():
+            if SCOPE_MARK in name and sock in self._untaken:  # For the listener of a Gateway.
+                found[name] = self._take(sock)
         return found
 
     def cluster(self, bind: Address) -> Sequence[socket]:

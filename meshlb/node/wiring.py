@@ -474,7 +474,12 @@ class Node:
                     nursery.start_soon(each.run)
             if self.pushing is not None:
                 nursery.start_soon(self.pushing.common.run)
-            nursery.start_soon(parts.kubernetes.serve, self.reloader.refresh, self._is_first_member)
+            nursery.start_soon(
+                parts.kubernetes.serve,
+                self.reloader.refresh,
+                self._is_first_member,
+                self.serving.plane.listeners,
+            )
             await nursery.start(self.rebalancer.run)
             nursery.start_soon(self.names.run)
             nursery.start_soon(self.redis.run)

@@ -43,6 +43,9 @@ from meshlb.model import Address, PoolName
 CONNECTIONS_MAX: Final = 1_000_000
 """The highest `max_connections`; a process cannot have more descriptors."""
 
+SCOPE_MARK: Final = "@"
+"""Precedes the scope in the name of a listener. No name in a file can have it."""
+
 
 class TimeoutSettings(Table):
     """How long a listener waits for its clients."""
@@ -351,6 +354,11 @@ class ListenerSettings(DeclaredTable):
     )
     """How many clients the listener serves at a time, across all workers. Further clients wait in
     the kernel's accept queue."""
+
+    @property
+    def scope(self) -> str:
+        """The scope of its sites; only a listener that was made for a Gateway has one."""
+        return self.name.partition(SCOPE_MARK)[2]
 
     @property
     def speaks_http(self) -> bool:

@@ -24,7 +24,7 @@ import structlog
 from meshlb.bounded import keep_newest
 from meshlb.config.schema import CertificateSettings, TlsSettings
 from meshlb.config.schema.client_checks import ChecksByHost, CheckTerms, terms_of
-from meshlb.config.schema.sites import NO_SITES, Sites
+from meshlb.config.schema.sites import NO_SITES, Sites, deep_wildcards
 from meshlb.config.schema.tls import ClientCheckSettings
 from meshlb.core.acme_schedule import NOTHING_ISSUED, IssuedCertificates
 from meshlb.core.protocols.http.forwarded import as_ip
@@ -446,6 +446,9 @@ class ServerTls:
         for host in (name, f"*.{name.partition('.')[2]}") if name else ():
             if own and host in own[0].names:
                 return own
+            if (found := self._sites.find(host, name)) is not None:
+                return [found]
+        for host in () if own else (*deep_wildcards(name), "**"):
             if (found := self._sites.find(host, name)) is not None:
                 return [found]
         if not own and self._lacks_default and (found := self._sites.default) is not None:

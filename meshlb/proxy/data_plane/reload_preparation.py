@@ -300,7 +300,7 @@ class DataPlaneFactory(PoolContext):
                 issued=self.issued,
                 before=before.get(listener.name),
                 compiled=tls_callbacks(),
-                sites=sites if listener.ingress else None,
+                sites=sites.in_scope(listener.scope) if listener.ingress else None,
             )
             for listener in listeners
             if listener.tls is not None

@@ -8,6 +8,7 @@ backends.
 import socket
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
@@ -29,6 +30,7 @@ from meshlb.counters import ProxyCounters
 from meshlb.errors import ConfigError
 from meshlb.model import Address, PoolName
 from meshlb.net.reactor import Reactor
+from meshlb.net.sockets.tcp import address_of
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.proxy.admission.client_register import ClientRegister, ListenerClients
 from meshlb.proxy.buffers.memory_and_disk_limits import BufferLimits, try_directory
@@ -268,6 +270,7 @@ class DataPlane:
                 self._watch_failover(self.pools.values())
                 for listener in self.listeners.current:
                     listener.acceptor.listen()
+                self._close_given()
                 self.accepting.set()
         finally:
             self._close()
@@ -299,18 +302,26 @@ class DataPlane:
                 await trio.to_thread.run_sync(self._factory.tracers.prepare, settings.listeners)
             forward = self._factory.forward(settings, before=forward)
             self._try_files(settings)
+        elif only.listeners:
+            added = filter(None, only.listeners.values())
+            tls = {name: each for name, each in tls.items() if name not in only.listeners}
+            tls |= await trio.to_thread.run_sync(self._factory.tls, added, {}, settings.sites)
         users = await trio.to_thread.run_sync(self._users_of, settings, only)
         pools = await self._factory.pools(settings, before=self.pools, among=among)
         sockets = find_sockets(
             settings.listeners,
             self.listeners.held_sockets,
-            bind=lambda listener, shares_port: self._role.bind(
-                listener, settings.floats(listener.bind), shares_port
-            ),
+            bind=partial(self._bind, settings),
             listening=self.accepting.is_set(),
             is_first=self._role.is_first,
             ending=self.listeners.ending_sockets,
         )
+        if sockets.unbound:
+            bound = tuple(each for each in settings.listeners if each.name in sockets.by_name)
+            settings = settings.model_copy(update={"listeners": bound})
+            only = only and replace(
+                only, listeners={**only.listeners, **dict.fromkeys(sockets.unbound)}
+            )
         limits = self.limits.plan(contested(settings.listeners))
         answering: dict[str, ListenerPools] = {}
         change = PreparedChange(
@@ -325,6 +336,17 @@ class DataPlane:
             change.close()
             raise
         return change
+
+    def _bind(self, settings: Settings, listener: ListenerSettings, shares: bool) -> socket.socket:
+        """Return a socket for a new listener; that of a Gateway may be left from an upgrade."""
+        for sock in self._given.values():
+            if listener.scope and address_of(sock) == listener.bind:
+                return sock.dup()
+        return self._role.bind(listener, settings.floats(listener.bind), shares)
+
+    def _close_given(self) -> None:
+        while self._given:
+            self._given.popitem()[1].close()
 
     def _users_of(self, settings: Settings, only: SitesChange | None) -> Mapping[Path, Users]:
         """Return the users of all routes; only a reload reads those of the file's routes again."""
@@ -369,9 +391,8 @@ class DataPlane:
         else:
             for pool in changed:
                 pool.use_secrets(cookie_secrets=made.cookie_secrets, key_secret=made.key_secret)
-            for tls in self._tls.values():
-                tls.use_sites(change.settings.sites, change.only.hosts)
-        self._users = change.users
+            self._use_sites_in_tls(change, change.only)
+        self._users, self.listeners.unbound = change.users, change.sockets.unbound
         self.listeners.place(change.settings.listeners, partial(self._set_up_listener, change))
         if change.issued is not made.issued:
             self.use_issued(made.issued)
@@ -380,6 +401,16 @@ class DataPlane:
         self._review(guards, change)
         if self.accepting.is_set():
             self._watch_failover(changed)
+
+    def _use_sites_in_tls(self, change: PreparedChange, only: SitesChange) -> None:
+        found = {}
+        for each in (each for each in change.settings.listeners if each.tls is not None):
+            is_new = each.name in only.listeners
+            tls = found[each.name] = (change.tls if is_new else self._tls)[each.name]
+            tls.use_sites(change.settings.sites.in_scope(each.scope), only.hosts_in(each.scope))
+            if is_new:
+                tls.use_secrets(self._factory.cookie_secrets)
+        self._tls = found
 
     def _guards(self) -> dict[str, tuple[object, ...]]:
         """Return the rules that decide who is admitted, by listener, to detect changes."""
@@ -514,13 +545,15 @@ class DataPlane:
                 admin=change.settings.admin,
                 splits=self.splits,
                 sites=change.settings.sites,
-                before=None if change.only is None else (before[listener.name], change.only),
+                before=None
+                if change.only is None or listener.name in change.only.listeners
+                else (before[listener.name], change.only),
                 identity_fields=identity_fields,
             )
             for listener in change.settings.listeners
         }
-        for each in made.values():
-            each.routes.secure = self._routes_by_tls
+        for listener in change.settings.listeners:
+            made[listener.name].routes.secure = partial(self._routes_by_tls, listener.scope)
         return made
 
     def _pools_of(
@@ -549,10 +582,10 @@ class DataPlane:
             sites=self._settings.sites,
             identity_fields=identity_fields_of(self._settings),
         )
-        made.routes.secure = self._routes_by_tls
+        made.routes.secure = partial(self._routes_by_tls, settings.scope)
         return made
 
-    def _routes_by_tls(self) -> list[RouteTable]:
+    def _routes_by_tls(self, scope: str) -> list[RouteTable]:
         """Return the routes to which redirects to HTTPS may lead, those at port 443 first."""
         found = [
             (listener.settings.bind.port != 443, listener.pools.routes)
@@ -560,6 +593,7 @@ class DataPlane:
             if isinstance(listener, StreamListener)
             and listener.tls is not None
             and listener.settings.protocol == "http"
+            and listener.settings.scope == scope
         ]
         return [routes for _, routes in sorted(found, key=itemgetter(0))]
 
@@ -737,8 +771,7 @@ class DataPlane:
         self._idle_reaper.stop()
         self.listeners.end_latecomers()
         self._disconnect()
-        for sock in self._given.values():
-            sock.close()
+        self._close_given()
         for backend in self._backends():
             backend.close_idle()
         self.tunnels.relays.close()

@@ -5,7 +5,7 @@ sockets at which clients may still arrive. Must not know how a listener is made,
 """
 
 import socket
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from meshlb.config.schema import ListenerSettings
 from meshlb.counters import ProxyCounters
@@ -23,12 +23,14 @@ class ListenerSet:
 
     Attributes:
         current: the listeners of the settings in force, in their order.
+        unbound: why listeners of Gateways are missing from these, by their names.
     """
 
     def __init__(self, reactor: Reactor, counters: ProxyCounters, *, accepts: bool) -> None:
         """Start without listeners. `accepts`: False if other processes accept the clients."""
         self._reactor, self._counters, self._accepts = reactor, counters, accepts
         self.current: list[Listener] = []
+        self.unbound: Mapping[str, str] = {}
         self._retired: list[Listener] = []
         self._latecomers: list[Latecomers] = []
 

@@ -58,6 +58,8 @@ class ListenerSockets:
     """The new sockets that get no clients before `begin`, each with the old ones that still do."""
     followed: frozenset[socket.socket]
     """The old sockets at whose addresses new ones listen."""
+    unbound: Mapping[str, str]
+    """Why listeners with a scope have no socket; one Gateway must not hold up all changes."""
 
     def begin(self) -> None:
         """Direct clients to the new sockets. The old ones are still open."""
@@ -102,7 +104,8 @@ def find_sockets(
     leaving = held.left(sockets.values())
     opened = [each for each in ordered if each.name not in sockets]
     former = [*leaving, *ending] if is_first else []
-    fresh, held_back = _open_all(opened, bind, former, listening=listening)
+    unbound: dict[str, str] = {}
+    fresh, held_back = _open_all(opened, bind, former, unbound, listening=listening)
     followed = frozenset(
         sock
         for sock in leaving
@@ -110,17 +113,20 @@ def find_sockets(
         and sock.type is socket.SOCK_STREAM
         and any(_are_rivals(settings, sock) for settings in opened)
     )
-    return ListenerSockets({**sockets, **fresh}, frozenset(fresh.values()), held_back, followed)
+    return ListenerSockets(
+        {**sockets, **fresh}, frozenset(fresh.values()), held_back, followed, unbound
+    )
 
 
 def _open_all(
     wanted: Iterable[ListenerSettings],
     bind: Bind,
     former: Sequence[socket.socket],
+    unbound: dict[str, str],
     *,
     listening: bool,
 ) -> tuple[dict[str, socket.socket], dict[socket.socket, Sequence[socket.socket]]]:
-    """Return new sockets by the names of their listeners, and `held_back` of `ListenerSockets`."""
+    """Return new sockets by the names of their listeners, and `held_back`; fill `unbound`."""
     fresh: dict[str, socket.socket] = {}
     held_back: dict[socket.socket, Sequence[socket.socket]] = {}
     faults: list[str] = []
@@ -129,7 +135,10 @@ def _open_all(
         try:
             sock, is_held_back = _open(settings, bind, beside, listening=listening)
         except ListenError as error:
-            faults.append(f"listener.{settings.name}.bind: {error}")
+            if settings.scope:
+                unbound[settings.name] = str(error)
+            else:
+                faults.append(f"listener.{settings.name}.bind: {error}")
             continue
         fresh[settings.name] = sock
         if is_held_back:

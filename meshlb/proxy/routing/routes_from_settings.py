@@ -103,7 +103,7 @@ class ListenerPools:
         """
         self.own = own
         self.limit = connection_limit_of(settings, limits) if limits is not None else None
-        self._sites = sites = sites if settings.ingress else NO_SITES
+        self._sites = sites = sites.in_scope(settings.scope) if settings.ingress else NO_SITES
         self._find_pools(settings, pools)
         self._login_pools, self._identity_fields = _login_pools(settings, sites), identity_fields
         self._checks = None if settings.tls is None else ChecksByHost(settings.tls, sites)
@@ -192,7 +192,7 @@ class ListenerPools:
         else:
             made += _completing(made)
         self._own_routes = made
-        is_probed = settings.ingress and settings.pool is None
+        is_probed = settings.ingress and settings.pool is None and not settings.scope
         self._probed = [_route(_HEALTH_CHECK, next(numbers), source)] if is_probed else []
         self._nowhere = Route(filters=filters_of(RouteSettings(), source))
 
@@ -209,7 +209,7 @@ class ListenerPools:
         self._by_host: dict[str, Sequence[Route]] = {}
         self._closing: set[str] = set()
         self.outdated = 0
-        changed = set(sites) if before is None else set(before[1].hosts if settings.ingress else ())
+        changed = set(before[1].hosts_in(settings.scope) if before and settings.ingress else sites)
         if before is not None:
             self._by_host, self._closing = dict(before[0]._by_host), set(before[0]._closing)
             if stale:
@@ -223,19 +223,21 @@ class ListenerPools:
                 made = [_route(each, next(numbers), source) for each in routes]
                 if not settings.pools:
                     made = _clearing(made, [id(self.every[name]) for name in sites[host].pools])
-                self._by_host[host] = list(_completed_in_order(made, numbers))
+                made = list(_completed_in_order(made, numbers))
+                if not host or "*" in host:  # They may follow those of another site.
+                    made = [replace(r, id=b"%b %b" % (host.encode(), r.id)) for r in made]
+                self._by_host[host] = made
                 if any(route.closes for route in made):
                     self._closing.add(host)
         self.has_new_guards = before is not None and before[0].passes_through and bool(changed)
         self.has_new_guards |= has_new_checks or any(
             route.action.refuses or route.login is not None or route.conditions is not None
             for host in changed
-            for route in self._by_host.get(host) or self._of_host(host)
+            for key in _keys_at(
+                settings, self._sites, host if host in sites else self._sites.key_of(host)
+            )
+            for route in self._by_host[key]
         )
-
-    def _of_host(self, host: str) -> Sequence[Route]:
-        key = self._sites.key_of(host)
-        return () if key is None else self._by_host[key]
 
     def _table(
         self, settings: ListenerSettings, challenges: Mapping[str, Sequence[ChallengeResponse]]
@@ -253,7 +255,8 @@ class ListenerPools:
 
         def further(host: bytes) -> Sequence[Route]:
             key = sites.key_of(host.decode("latin-1"))
-            return [*by_host[key], *last] if key else [*probed, *by_host.get("", ()), *last]
+            found = (route for each in _keys_at(settings, sites, key) for route in by_host[each])
+            return [*(probed if key in (None, "", "**") else ()), *found, *last]
 
         closes = bool(self._closing)
         return RouteTable(
@@ -266,7 +269,8 @@ class ListenerPools:
         Those of a site apply only to its own host: at another one, an application may use the name.
         """
         key = self._sites.key_of(host_of(authority).decode("latin-1"))
-        of_site = () if key is None else self._cookie_names_of(self._sites.hosts[key].pools)
+        sites = (self._sites.hosts[each] for each in _keys_at(self._settings, self._sites, key))
+        of_site = self._cookie_names_of(pool for site in sites for pool in site.pools)
         return sorted({*self.cookie_names, *of_site})
 
     def _cookie_names_of(self, pools: Iterable[PoolName]) -> list[bytes]:
@@ -308,9 +312,19 @@ class ListenerPools:
 
 def all_routes(listener: ListenerSettings, sites: Sites) -> tuple[RouteSettings, ...]:
     """Return the listener's own routes and those of its sites, the most specific hosts first."""
+    sites = sites.in_scope(listener.scope)
     hosts = sorted(sites.hosts, key=lambda host: (not host, "*" in host, host))
     served = (sites.hosts[host] for host in hosts if listener.ingress)
     return (*listener.routes, *(route for site in served for route in _routes_at(listener, site)))
+
+
+def _keys_at(listener: ListenerSettings, sites: Sites, key: str | None) -> list[str]:
+    """Return the key of a site, and those of the sites whose routes follow at `listener`."""
+    if key is None:
+        return []
+    site = sites.hosts[key]
+    following = site.then_plain if listener.tls is None else site.then_secure
+    return [key, *(each for each in following if each in sites.hosts)]
 
 
 def _routes_at(listener: ListenerSettings, site: Site) -> Sequence[RouteSettings]:
