@@ -433,7 +433,7 @@ NOT_MEASURED = {
         *("listener.tls.certificates", "listener.tls.acme", "listener.tls.min_version"),
         *("listener.tls.client_ca", "listener.tls.resumption"),
         *("listener.tls.client_verify", "listener.tls.client_crl"),
-        "listener.tls.client_verify_depth",
+        *("listener.tls.client_verify_depth", "pool.tls.alt_names"),
     ),
     "These need clients with certificates, as in the row `client-certificate` of `deployed`": (
         *("listener.tls.hosts", "listener.routes.require_certificate"),

@@ -118,7 +118,7 @@ VALUES: Mapping[str, tuple[Any, ...]] = {
     r".*\.auth\.path": ("/verify", "/verify?to={url}"),
     r".*\.auth\.fields": ("Remote-User", "X-Tier=Remote-User"),
     r".*\.auth\.sign_in": ("/login?to={url}",),
-    r".*\.(auth|health)\.host|.*\.(server_name|domain|names)": ("shop.test",),
+    r".*\.(auth|health)\.host|.*\.(server_name|domain|names|alt_names)": ("shop.test",),
     r".*\.host": ("shop.test", "api.shop.test", "*.shop.test", "**.test", "shop*"),
     r".*\.path": ("/", "/api", "/api/v1", "/admin", "/api/*", "*.php", "/a*", "/caf%C3%A9"),
     r".*\.strip_prefix": ("/api",),

@@ -129,6 +129,7 @@ _POOL: Final[Mapping[str, Entry]] = {
     **dict.fromkeys(("balance", "hash_by", "protocol", "max_connections"), (Do.SEND,)),
     "tls": {
         **dict.fromkeys(("ca", "verify", "server_name", "cert", "key", "min_version"), (Do.SEND,)),
+        "alt_names": (Do.SEND,),
     },
     **dict.fromkeys(
         ("proxy_protocol", "slow_start_s", "close_when_down", "close_backups"), (Do.SEND,)
