@@ -57,7 +57,7 @@ def due_at(exchange: TimedExchange) -> float:
         )
     progress_at = max(connection.progress_at, upstream.progress_at, exchange.state.forwarded_at)
     if connection.owes_body() or upstream.answering or connection.backlog:
-        return min(progress_at + exchange.context.settings.timeouts.idle_s, _limit_at(exchange))
+        return min(progress_at + _longest_pause_s(exchange, upstream), _limit_at(exchange))
     if exchange.state.route.time_limit is not None:
         return _limit_at(exchange)
     return progress_at + exchange.state.find_pool().settings.response_timeout_s
@@ -86,6 +86,22 @@ def _end_at_limit(exchange: TimedExchange, upstream: Upstream) -> None:
         exchange.refuse(504, failed=upstream.backend)
 
 
+def _longest_pause_s(exchange: TimedExchange, upstream: Upstream) -> float:
+    """Return how long a body may make no progress; only a backend gets `stream_timeout`."""
+    idle_s, state = exchange.context.settings.timeouts.idle_s, exchange.state
+    if exchange.connection.backlog or state.phase is AWAITING_UPLOAD:
+        return idle_s
+    stream_s = _stream_timeout_s(exchange) or idle_s
+    if upstream.answering:
+        return stream_s
+    return max(idle_s, stream_s) if upstream.backlog or upstream.talks_at_once else idle_s
+
+
+def _stream_timeout_s(exchange: TimedExchange) -> float | None:
+    pool = exchange.state.route.pool
+    return None if pool is None else pool.settings.stream_timeout_s
+
+
 def time_out(exchange: TimedExchange) -> None:
     """End an exchange that makes no progress; see `TimeoutSettings` for the time-outs."""
     upstream, connection = exchange.upstream, exchange.connection
@@ -102,7 +118,9 @@ def time_out(exchange: TimedExchange) -> None:
     elif exchange.context.reactor.now >= _limit_at(exchange):
         _end_at_limit(exchange, upstream)
     elif upstream.answering:
-        reason = "the backend sent nothing for `timeouts.idle` in the middle of its response"
+        has_own = _stream_timeout_s(exchange)
+        option = "stream_timeout" if has_own else "timeouts.idle"
+        reason = f"the backend sent nothing for `{option}` in the middle of its response"
         error = UpstreamError(504, reason, outcome=Reason.BODY_STALLED)
         exchange.state.log_failure(error, upstream.backend.name)
         exchange.drop_upstream(FAILED)

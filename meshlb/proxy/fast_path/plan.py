@@ -56,6 +56,7 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
     request = (*draft.admit, *draft.request, *draft.count, *_send(context, route))
     if pool is None:  # The response follows the plan of one of the split's versions.
         return Plan(conditions=conditions, request=request, log=log)
+    idle_s = context.settings.timeouts.idle_s
     return Plan(
         conditions=conditions,
         request=request,
@@ -64,7 +65,7 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
         switching=(*_look_at_switch(pool), *draft.switch),
         response_s=math.inf if route.time_limit else pool.settings.response_timeout_s,
         limit_s=route.time_limit.shortest_s if route.time_limit else math.inf,
-        idle_s=context.settings.timeouts.idle_s,
+        idle_s=min(idle_s, pool.settings.stream_timeout_s or idle_s),  # Python may wait on.
         recheck_s=min(context.recheck_s, recheck_s_of(pool.needs)),
         log=log,
     )
