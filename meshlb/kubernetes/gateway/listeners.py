@@ -155,9 +155,10 @@ class _GatewayReader:
                 return Fault("RefNotPermitted", message)
             try:
                 path = self._files.certificate(secret, self._lookup.get("Secret", secret))
-                _check_certificate(path, secret)
             except ValueError as error:
                 return Fault("InvalidCertificateRef", str(error))
+            if fault := _certificate_fault(path, secret):
+                return Fault("InvalidCertificateRef", fault)
             found[path] = secret
         return found
 
@@ -287,9 +288,8 @@ def _with_faults(listener: GatewayListener, **faults: Fault) -> GatewayListener:
 
 
 @lru_cache(_CHECKS_KEPT)
-def _check_certificate(path: Path, secret: Name) -> None:
-    """Raise `ValueError` if a file cannot be used. It is named after its content."""
+def _certificate_fault(path: Path, secret: Name) -> str:
+    """Return why a file cannot be used; empty if it can. It is named after its content."""
     checks = CertificateChecks()
     checks.add(path, secret)
-    if checks.check(1):
-        raise ValueError(checks.faults[path])
+    return checks.faults[path] if checks.check(1) else ""
