@@ -123,7 +123,8 @@ class Pool:
         sealed = next((rule for rule in self.rules if rule.by is KeySource.COOKIE), None)
         self.cookie_name = None if sealed is None or sealed.is_in_header else sealed.name
         self._cookie_secrets = context.cookie_secrets
-        self._sealer = _sealer(name, sealed, context)
+        seals_as = settings.seals_as if isinstance(settings, RemotePoolSettings) else None
+        self._sealer = _sealer(seals_as or name, sealed, context)
         self._policy: Policy = _policy(settings, before, context.find_place)
         self.chooser = self._chooser(
             context, meets_tls=meets_tls, takes_connections=takes_connections

@@ -155,7 +155,7 @@ class StickySettings(Table):
 
 
 class PersistenceSettings(StickySettings):
-    """A `cookie` rule for the Gateway API's `sessionPersistence`; see `KeyRule` for the fields."""
+    """A rule for the Gateway API's `sessionPersistence`; see `KeyRule` for the fields."""
 
     is_in_header: bool = False
     outlives_pin: bool = False
@@ -459,6 +459,9 @@ class RemotePoolSettings(PoolSettings):
 
     related: tuple[tuple[PoolName, str], ...] = option_for(WITH_POOLS, default=())
     """See `KeyRule.related`."""
+
+    seals_as: PoolName | None = option_for(WITH_POOLS, shown="its own name")
+    """The name of the pool to which its cookies are bound."""
 
 
 class UnresolvedPoolSettings(RemotePoolSettings):

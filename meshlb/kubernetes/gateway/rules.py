@@ -154,9 +154,14 @@ def _retry(raw: object, where: str) -> Options:
     return options if asked.get("codes") and asked.get("attempts", 1) > 0 else {}
 
 
-def _duration(option: str, text: str, where: str) -> str:
-    """Return a duration of GEP-2257 as the value of `option`."""
+def duration_ms(text: str, where: str) -> int:
+    """Return a duration of GEP-2257."""
     if not re.fullmatch(f"(?:{_DURATION_PART}){{1,4}}", text):
         raise unexpected(where, "a duration, such as 500ms or 1m30s", text)
-    total_ms = sum(int(count) * _UNITS_MS[unit] for count, unit in re.findall(_DURATION_PART, text))
+    return sum(int(count) * _UNITS_MS[unit] for count, unit in re.findall(_DURATION_PART, text))
+
+
+def _duration(option: str, text: str, where: str) -> str:
+    """Return a duration as the value of `option`."""
+    total_ms = duration_ms(text, where)
     return accepted(option, f"{total_ms}ms" if total_ms % 1_000 else f"{total_ms // 1_000}s", where)
