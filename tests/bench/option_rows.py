@@ -408,7 +408,9 @@ POOL_ROWS = {
     "backend-name": Row(address="one.test:${plain_#}"),
     "backend-name-several": Row(address="several.test:${plain_#}"),
     "backend-closes": Row(load=asking("/closing/{page}")),
-    "pool-timeouts": Row(pool='connect_timeout = "1s"\nresponse_timeout = "30s"'),
+    "pool-timeouts": Row(
+        pool='connect_timeout = "1s"\nresponse_timeout = "30s"\nstream_timeout = "1h"'
+    ),
     "failover": Row(pool="close_when_down = true\nclose_backups = true"),
     "slow-start": Row(pool='slow_start = "30s"'),
     "max-connections": Row(pool="max_connections = 1000"),

@@ -53,7 +53,9 @@ def _words(asked: Annotations, name: str, option: str, default: str) -> list[str
         asked.add(Finding(name, f"expected at most {WORDS_MAX} values; the others are left out"))
     valid = []
     for word in words[:WORDS_MAX]:
-        if fault := fault_of(RouteSettings, f"cors.{option}", word):
+        if "**" in word:  # It would allow more origins than in ingress-nginx.
+            asked.add(Finding(name, "expected at most one `*`; left out", word))
+        elif fault := fault_of(RouteSettings, f"cors.{option}", word):
             asked.add(Finding(name, f"{fault}; left out", word))
         else:
             valid.append(word)

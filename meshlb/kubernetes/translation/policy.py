@@ -157,7 +157,7 @@ def _redirect(asked: Annotations) -> Options:
         if url := asked.text(name):
             status = asked.number(f"{name}-code") or default
             if status > highest or fault_of(RouteSettings, "redirect_status", status):
-                allowed = "301, 302, 307 or 308" if highest == 308 else "301, 302 or 307"
+                allowed = "301 to 303, 307 or 308" if highest == 308 else "301 to 303, or 307"
                 asked.note(f"{name}-code", f"expected {allowed}; clients get {default}")
                 status = default
             return {**redirect_to(name, url), "redirect_status": status}

@@ -155,6 +155,8 @@ def _variables(name: str, ingress: HostIngress) -> Mapping[str, str]:
     for index, variable in enumerate(("service_name", "service_port")):
         if len(values := {each[index] for each in services}) == 1:
             found[variable] = values.pop()
+    if len(services) == 1:
+        found["proxy_upstream_name"] = "-".join((ingress.name.namespace, *services.pop()))
     return {variable: value for variable, value in found.items() if _is_word(value)}
 
 
@@ -163,6 +165,8 @@ def _read(name: str, text: str, scheme: str, variables: Mapping[str, str]) -> Dr
 
     if _has_include(text):
         raise UnreadableError("it may include files that only the old controller has")
+    if "proxy_pass" not in text:  # Otherwise the reader would name the stand-in for the pods.
+        text = re.sub(r"(\$\{?)proxy_host\b", r"\1proxy_upstream_name", text)
     draft, start = Draft(is_part=True), SourceLine(name, 1)
     found = Files(draft.notes).read(text, start)  # Its braces must not close the blocks around it.
     if any(each.name == "ssl_verify_client" and each.value.lower() == "on" for each in found):

@@ -152,3 +152,17 @@ async def test_a_worker_needs_only_what_has_changed(tmp_path: Path) -> None:
         change = pickle.loads(pickle.dumps(SitesChange.between(old, new)))
         assert (change.hosts, change.pools) == ({"a.test": None, **hosts.sites}, {})
         assert change.applied_to(old).sites.hosts == new.sites.hosts
+
+
+async def test_the_node_answers_health_checks_at_hosts_without_a_site(tmp_path: Path) -> None:
+    async def statuses(host: bytes) -> list[int]:
+        return [(await hosts.ask(host, path=path)).status for path in (b"/healthz", b"/other")]
+
+    async with serving(tmp_path) as hosts:
+        settings = hosts.rig.plane.settings
+        listener = settings.listeners[0].model_copy(update={"pool": None})
+        await hosts.rig.plane.apply(settings.model_copy(update={"listeners": (listener,)}))
+        assert await statuses(b"b.test") == [200, 404]
+        hosts.sites[""] = Site(plain=(RouteSettings(refuse=503),))
+        await hosts.put("a.test", refuse=403)
+        assert (await statuses(b"b.test"), await statuses(b"a.test")) == ([200, 503], [403, 403])

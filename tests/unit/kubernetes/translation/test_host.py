@@ -152,3 +152,22 @@ def test_a_host_with_many_aliases_takes_fewer_paths() -> None:
 def test_nothing_is_served_while_the_config_map_has_a_fault() -> None:
     made = translated(ingress("app", "/"), config=ControllerConfig(fault="cannot be read"))
     assert answers(made, "/") == ["503"]
+
+
+@pytest.mark.parametrize(
+    ("name", "addresses"),
+    [("192.0.2.1", ["192.0.2.1:80"]), ("fd00::1", ["[fd00::1]:80"]), ("0.0.0.0", []), ("::1", [])],
+)
+def test_an_external_name_may_be_the_address_of_another_machine(name, addresses) -> None:
+    made = translated(ingress("app", "/"), named=Named(app={"external": name, "ports": []}))
+    assert [str(pool.backends[0].address) for pool in made.pools.values()] == addresses
+
+
+@pytest.mark.parametrize(
+    ("says", "seconds"),
+    [({}, None), ({"proxy-read-timeout": "86400"}, 86_400), ({"proxy-send-timeout": "90"}, 90)],
+)
+def test_objects_that_share_a_pool_get_the_longest_pause(says, seconds) -> None:
+    (name, kept), hasty = ingress("app", "/b", says), {"proxy-read-timeout": "5"}
+    made = translated(ingress("app", "/a", hasty), (name._replace(name="b"), kept))
+    assert [pool.stream_timeout_s for pool in made.pools.values()] == [seconds]

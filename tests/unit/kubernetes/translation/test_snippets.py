@@ -207,3 +207,10 @@ def test_a_path_is_compared_with_a_limited_number_of_locations() -> None:
     snippet = "".join(f"location ~ ^/{n}$ {{ return 302 /to/{n}; }}" for n in numbers)
     app = ingress("app", f"/{numbers[-2]} /{numbers[-1]}", {"server-snippet": snippet})
     assert told(translated(app, allows_snippets=True))["app"].count("comes first") == 1
+
+
+def test_proxy_host_names_the_service_or_gets_a_note() -> None:
+    text = 'more_set_headers "To: $proxy_host";'
+    made = translated(ingress("app", "/", {"configuration-snippet": text}), allows_snippets=True)
+    assert dict(made.plain[0].headers.set_response) == {"To": "shop-app-80"}
+    assert told(translated(ingress("app", "/", {"server-snippet": text}), allows_snippets=True))

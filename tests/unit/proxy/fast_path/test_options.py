@@ -125,7 +125,7 @@ _ROUTE: Final[Mapping[str, Entry]] = {
 _POOL: Final[Mapping[str, Entry]] = {
     **dict.fromkeys(("health", "discover", "resolvers"), Without.EFFECT),
     **dict.fromkeys(("connect_timeout_s", "queue_timeout_s"), Without.TIMER),
-    "response_timeout_s": (Do.CHECK_WITHIN,),
+    **dict.fromkeys(("response_timeout_s", "stream_timeout_s"), (Do.CHECK_WITHIN,)),
     **dict.fromkeys(("balance", "hash_by", "protocol", "max_connections"), (Do.SEND,)),
     "tls": {
         **dict.fromkeys(("ca", "verify", "server_name", "cert", "key", "min_version"), (Do.SEND,)),
