@@ -11,7 +11,7 @@ import pytest
 from meshlb.config.changes import SitesChange
 from meshlb.config.schema import RouteSettings, Settings
 from meshlb.config.schema.pool import StickySettings
-from meshlb.config.schema.sites import Site, Sites
+from meshlb.config.schema.sites import Site, Sites, site_key
 from tests.runtime.proxy.messages import head
 from tests.runtime.proxy.rig import Rig, scripted
 from tests.runtime.proxy.wire import Message
@@ -166,3 +166,28 @@ async def test_the_node_answers_health_checks_at_hosts_without_a_site(tmp_path: 
         hosts.sites[""] = Site(plain=(RouteSettings(refuse=503),))
         await hosts.put("a.test", refuse=403)
         assert (await statuses(b"b.test"), await statuses(b"a.test")) == ([200, 503], [403, 403])
+
+
+async def test_routes_of_broader_sites_follow_only_where_a_site_names_them(tmp_path: Path) -> None:
+    async with serving(tmp_path) as hosts:
+        hosts.sites["x.a.test"] = Site(then_plain=("**.a.test", "**.test", "**.gone"))
+        await hosts.put("**.test", answer={"status": 201})
+        await hosts.put("**.a.test", path="/a", answer={"status": 202})
+        assert (await hosts.ask(b"x.a.test")).status == 201
+        assert (await hosts.ask(b"x.a.test", path=b"/a")).status == 202
+        assert (await hosts.ask(b"z.y.a.test", "s1")).status == 200, "from the listener's own pool"
+        await hosts.put("**.test", refuse=403)
+        assert (await hosts.ask(b"x.a.test")).status == 403
+
+
+async def test_the_listener_of_a_gateway_comes_and_goes_without_a_reload(tmp_path: Path) -> None:
+    async with serving(tmp_path) as hosts:
+        hosts.sites[site_key("shop", "a.test")] = Site(plain=(RouteSettings(refuse=403),))
+        settings, plane = await hosts.put("a.test", answer={"status": 201}), hosts.rig.plane
+        (own,), lineage = settings.listeners, plane.stream_listeners[0].pools.lineage
+        added = own.model_copy(update={"name": "web@shop"})
+        await plane.apply(settings.model_copy(update={"listeners": (own, added)}))
+        assert list(plane.addresses) == [own.name, added.name]
+        assert (await hosts.ask(b"a.test")).status == 201
+        await plane.apply(settings)
+        assert [each.pools.lineage for each in plane.stream_listeners] == [lineage]
