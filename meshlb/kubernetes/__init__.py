@@ -2,6 +2,7 @@
 
     api ─▶ mirror ─┬─▶ pods ─▶ terminating_pods  the backends of pools with `discover = "k8s:…"`
                    └─▶ ingresses ─▶ hosts        routes and pools, by `translation`
+                           ├─▶ gateway           the same for the Gateway API
                            └─▶ reports ─▶ api    the status of Ingress objects, and Events
 
 Each node has its own watches. Must not know the data plane or the cluster: `node.kubernetes`

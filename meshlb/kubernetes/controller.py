@@ -17,9 +17,11 @@ from meshlb.config.schema import KubernetesSettings, Settings
 from meshlb.config.schema.sites import differing
 from meshlb.errors import ConfigError
 from meshlb.kubernetes.api import Object
+from meshlb.kubernetes.gateway.objects import ObjectId
 from meshlb.kubernetes.hosts import HostTranslator
 from meshlb.kubernetes.ingresses import ChangedObjects, IngressFindings, IngressTranslator
 from meshlb.kubernetes.kinds import (
+    GATEWAY_KINDS,
     INGRESS_CLASSES,
     INGRESSES,
     SECRETS,
@@ -28,6 +30,8 @@ from meshlb.kubernetes.kinds import (
     Kind,
     Name,
     config_map_named,
+    gateway_places,
+    without_status,
 )
 from meshlb.kubernetes.mirror import Mirror, Place
 from meshlb.kubernetes.reports import IngressReports
@@ -57,10 +61,15 @@ def _places(settings: KubernetesSettings) -> list[Place]:
     if settings.config_map is not None:
         namespace, name = settings.config_map.split("/")
         places.append((config_map_named(name), namespace))
-    return [*places, (INGRESS_CLASSES, "")]
+    places.append((INGRESS_CLASSES, ""))
+    if settings.gateway_controller is not None:
+        places += gateway_places(settings.namespaces)
+        if settings.gateway_service is not None:
+            places.append((SERVICES, settings.gateway_service.partition("/")[0]))
+    return places
 
 
-def _without_status(kept: Object | None) -> Object | None:
+def _without_addresses(kept: Object | None) -> Object | None:
     return kept and {**kept, "addresses": None}
 
 
@@ -70,7 +79,7 @@ def _is_served(kind: Kind, kept: Object, classes: Collection[str | None]) -> boo
 
 
 class IngressController:
-    """Serves the Ingress objects of one class.
+    """Serves the Ingress objects of one class, and the Gateways of one controller name.
 
     Attributes:
         routes: the latest translation.
@@ -95,9 +104,11 @@ class IngressController:
             ),
             shares_hosts=self._settings.shared_hosts,
             default=None if default is None else Name(*default.split("/")),
+            settings=self._settings,
         )
         self.certificates = self._translator.checks
         self._noted = ChangedObjects()
+        self._noted_for_gateways: set[tuple[Kind, Name]] = set()
         self._config = ControllerConfig()
         self._secrets: frozenset[Name] | None = None
         self._reports = IngressReports(mirror, self._settings, settings.node.name)
@@ -117,11 +128,13 @@ class IngressController:
         return self._fault or self._reports.fault or self._default_fault
 
     def _note_change(self, kind: Kind, name: Name, old: Object | None, new: Object | None) -> None:
-        if kind is SERVICES and _without_status(old) != _without_status(new):
+        if GATEWAY_KINDS.get(kind.name) is kind and without_status(old) != without_status(new):
+            self._noted_for_gateways.add((kind, name))
+        elif kind is SERVICES and old != new:  # Its addresses may be those of a Gateway.
             self._noted.services.add(name)
         elif kind is SECRETS:
             self._noted.secrets.add(name)
-        elif kind is INGRESSES and _without_status(old) != _without_status(new):
+        elif kind is INGRESSES and _without_addresses(old) != _without_addresses(new):
             self._noted.ingresses.add(name)
         elif kind is INGRESS_CLASSES and name.name == self._settings.ingress_class:
             self._noted.ingresses.update(name for name, _ in self._mirror.all(INGRESSES))
@@ -155,6 +168,9 @@ class IngressController:
             take(SERVICES, name, objects.services, changed.services)
         for name in noted.secrets:
             take(SECRETS, name, objects.secrets, changed.secrets)
+        while self._noted_for_gateways:
+            kind, name = self._noted_for_gateways.pop()
+            self._translator.gateway.put(ObjectId(kind.name, name), self._mirror.get(kind, name))
 
     def _take_config(self) -> None:
         """Give the translator the controller's ConfigMap, and log what is not applied of it."""

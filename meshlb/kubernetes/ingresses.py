@@ -1,4 +1,4 @@
-"""Turns all Ingress objects of a class into sites and pools, one change at a time.
+"""Turns Ingress objects and those of the Gateway API into sites and pools, one change at a time.
 
 Owns which objects are served, their order, and which object gets a host name. Objects affect each
 other only through a host or a pool, so a change is followed from the object to its hosts, and from
@@ -8,21 +8,22 @@ applied.
 """
 
 from collections import Counter
-from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import field, replace
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import structlog
 
-from meshlb.config.schema import (
-    PoolSettings,
-    RouteSettings,
-)
-from meshlb.config.schema.sites import Site, Sites, patched
+from meshlb.config.schema import KubernetesSettings, PoolSettings, RouteSettings
+from meshlb.config.schema.sites import Site, Sites, site_key, split_key
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.certificates import CertificateChecks, IngressCertificates, candidates
-from meshlb.kubernetes.gateway.objects import GatewayFindings
+from meshlb.kubernetes.gateway import sites as gateway_sites
+from meshlb.kubernetes.gateway.attachment import ANY_HOST, host_of, hostname_of, wider_hosts
+from meshlb.kubernetes.gateway.index import GatewayIndex
+from meshlb.kubernetes.gateway.objects import Fault, GatewayFindings, ObjectId
+from meshlb.kubernetes.gateway.routes import GatewayRoute
 from meshlb.kubernetes.hosts import (
     HostIngress,
     HostRoutes,
@@ -33,20 +34,25 @@ from meshlb.kubernetes.hosts import (
 )
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.pods import fault_of_port
+from meshlb.kubernetes.relations import Relation, updated
 from meshlb.kubernetes.served import IngressRoutes, ServingListeners
 from meshlb.kubernetes.translation.annotations import FINDINGS_MAX
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.drafts import services_in
+from meshlb.kubernetes.turns import Turns
 from meshlb.model import PoolName
 from meshlb.records import dataclass
-
-K = TypeVar("K", bound=Hashable)
-V = TypeVar("V", bound=Hashable)
-T = TypeVar("T")
 
 NAMESPACE_PATHS_MAX: Final = 20_000
 """The most paths in the objects of one namespace, which take up to 500 MB with a Service each. The
 newest objects beyond that are left out."""
+
+_LEFT_OUT: Final = Fault(
+    "LimitExceeded",
+    f"expected at most {NAMESPACE_PATHS_MAX:,} paths in the objects of one namespace, but it has"
+    " more with this one; move some to another namespace",
+)
+_INGRESS: Final = "Ingress"
 
 Age = tuple[str, Name]
 """When an object was created, and its name; the oldest object has the lowest value."""
@@ -93,31 +99,6 @@ class IngressFindings:
     gateway: GatewayFindings = field(default_factory=GatewayFindings)
 
 
-class _Index(Generic[K, V]):
-    """A relation between keys and values that can be read from both sides."""
-
-    def __init__(self) -> None:
-        self.values: dict[K, Collection[V]] = {}
-        self.keys: dict[V, set[K]] = {}
-
-    def relate(self, key: K, values: Collection[V]) -> set[V]:
-        """Give `key` these values in place of its earlier ones, and return both."""
-        before = self.values.pop(key, ())
-        for value in before:
-            self.keys[value].discard(key)
-            if not self.keys[value]:
-                del self.keys[value]
-        if values:
-            self.values[key] = values
-        for value in values:
-            self.keys.setdefault(value, set()).add(key)
-        return {*before, *values}
-
-    def keys_of(self, values: Iterable[V]) -> Iterator[K]:
-        """Yield the keys that have one of `values`."""
-        return (key for value in values for key in self.keys.get(value, ()))
-
-
 class _Reading(dict[Name, Object]):
     """Stands for some objects, and records which of them are asked for."""
 
@@ -151,16 +132,34 @@ class _Host:
     """Its own site, and one for each alias; none if it has no routes."""
 
 
+@dataclass(frozen=True, slots=True)
+class _GatewayHost:
+    """The site that listeners of a Gateway have for a host.
+
+    Attributes:
+        wishes: for each pool, the routes that use it, with their ages and what they ask for.
+    """
+
+    site: Site
+    wishes: Mapping[PoolName, list[tuple[Age, ObjectId, PoolSettings]]]
+
+
 class IngressTranslator:
     """Translates the objects that have changed. Its methods block.
 
     Attributes:
         objects: all objects; whoever changes them says so in `changed`.
+        gateway: takes the objects of the Gateway API.
         checks: the certificates of the objects that are served.
     """
 
     def __init__(
-        self, hosts: HostTranslator, *, shares_hosts: bool = True, default: Name | None = None
+        self,
+        hosts: HostTranslator,
+        *,
+        shares_hosts: bool = True,
+        default: Name | None = None,
+        settings: KubernetesSettings | None = None,
     ) -> None:
         """Begin without objects; `default` is the Secret with the default certificate."""
         self._translator, self._shares_hosts, self._default = hosts, shares_hosts, default
@@ -170,21 +169,31 @@ class IngressTranslator:
             IngressFindings(),
         )
         self.checks = CertificateChecks()
+        self.gateway = GatewayIndex(settings)
+        self._gateway_hosts: dict[str, _GatewayHost] = {}
+        self._route_notes: dict[str, dict[ObjectId, str]] = {}
+        """The notes for routes whose host has Ingress objects too."""
         self._ingresses: dict[Name, _Ingress] = {}
         self._hosts: dict[str, _Host] = {}
-        self._secrets, self._services = _Index[Name, Name](), _Index[Name, Name]()
-        self._hosts_of, self._aliases = _Index[Name, str](), _Index[str, str]()
-        self._pools_of = _Index[str, PoolName]()
-        self._paths: dict[str, Counter[Name]] = {}
+        self._secrets, self._services = Relation[Name, Name](), Relation[Name, Name]()
+        self._hosts_of, self._aliases = Relation[Name, str](), Relation[str, str]()
+        self._pools_of = Relation[str, PoolName]()
+        self._paths: dict[str, Counter[ObjectId]] = {}
         """The number of paths in each object, by its namespace."""
-        self._left_out: dict[str, set[Name]] = {}
-        self._due: dict[str, dict[str, None]] = {}
-        """The hosts that have to be translated, by the namespace that has caused that."""
+        self._left_out: dict[str, set[ObjectId]] = {}
+        self._due = Turns(
+            self._read_gateways,
+            self._attach_route,
+            self._limit_routes,
+            self._translate_route,
+            self._make_others_due,
+            self._translate_host,
+        )
         self._stale_sites, self._stale_pools = set[str](), set[PoolName]()
         self._host_faults: dict[str, tuple[Mapping[Name, str], Mapping[Name, list[str]]]] = {}
         self._object_notes: dict[Name, list[str]] = {}
         """The notes about the Services and certificates that each object names."""
-        self._pool_notes: dict[PoolName, dict[Name, str]] = {}
+        self._pool_notes: dict[PoolName, dict[ObjectId, str]] = {}
         """The notes for objects that share a pool, and do not get the settings they ask for."""
         self._default_file: Path | None = None
         self._default_fault = ""
@@ -200,7 +209,9 @@ class IngressTranslator:
     @property
     def secrets(self) -> frozenset[Name]:
         """The Secrets that the objects name."""
-        return frozenset(self._secrets.keys).union(filter(None, [self._default]))
+        return frozenset(self._secrets.keys).union(
+            self.gateway.secrets, filter(None, [self._default])
+        )
 
     @property
     def default_fault(self) -> str:
@@ -214,6 +225,7 @@ class IngressTranslator:
             self.routes = replace(self.routes, listeners=ServingListeners(config))
             for host, known in self._hosts.items():
                 self._hosts[host] = replace(known, parts=())
+            for host in (*self._hosts, *self.gateway.sites_of.keys):
                 self._make_due(host, "")
 
     def translate(self, routes_max: float = float("inf")) -> None:
@@ -226,16 +238,7 @@ class IngressTranslator:
         """
         self._read_changed()
         while self._due and routes_max > 0:
-            namespace, hosts = next(iter(self._due.items()))
-            host, _ = hosts.popitem()
-            try:
-                routes_max -= self._translate_host(host)
-            except OSError:
-                hosts[host] = None
-                raise
-            del self._due[namespace]
-            if hosts:
-                self._due[namespace] = hosts
+            routes_max -= self._due.take()
         self._publish_routes()
         self.checks.check_trust(self.routes.sites)
         self._publish_findings()
@@ -252,7 +255,7 @@ class IngressTranslator:
         if self._has_leftovers and not self._due:
             used = {path for each in self._ingresses.values() for path in each.certificates.files}
             used.update(*(site.guard_files for site in self.routes.sites.special.values()))
-            used.update(filter(None, [self._default_file]))
+            used.update(self.gateway.files, filter(None, [self._default_file]))
             self._translator.files.keep_only(used)
             self.checks.keep_only(used)
             self._has_leftovers = False
@@ -265,12 +268,17 @@ class IngressTranslator:
             self._read_default(self._default)
         changed.ingresses.update(self._secrets.keys_of(changed.secrets))
         changed.ingresses.update(self._services.keys_of(changed.services))
+        for name in changed.secrets:
+            self.gateway.put(ObjectId("Secret", name), self.objects.secrets.get(name))
+        for name in changed.services:
+            self.gateway.put(ObjectId("Service", name), self.objects.services.get(name))
+        self._take_stale()
         changed.secrets.clear()
         changed.services.clear()
         for name in changed.ingresses:
-            self._count_paths(name)
+            self._count_paths(ObjectId(_INGRESS, name), _paths_in(self.objects.ingresses.get(name)))
         for namespace in {name.namespace for name in changed.ingresses}:
-            changed.ingresses.update(self._limit(namespace))
+            self._limit(namespace)
         for name in list(changed.ingresses):
             self._read_ingress(name)
             changed.ingresses.remove(name)
@@ -285,19 +293,18 @@ class IngressTranslator:
             self._default_file, self._default_fault = file, ""
             self.checks.add(file, name)
 
-    def _count_paths(self, name: Name) -> None:
-        counts = self._paths.setdefault(name.namespace, Counter())
-        if (kept := self.objects.ingresses.get(name)) is None:
+    def _count_paths(self, name: ObjectId, count: int) -> None:
+        counts = self._paths.setdefault(name.name.namespace, Counter())
+        counts[name] = count
+        if not count:
             del counts[name]
-        else:
-            rules = kept["spec"].get("rules", ())
-            counts[name] = sum(len(r.get("http", {}).get("paths", ())) or 1 for r in rules) or 1
 
-    def _limit(self, namespace: str) -> set[Name]:
-        """Leave out the objects beyond the limit; return those for which that has changed."""
-        counts, beyond, room = self._paths[namespace], set(), NAMESPACE_PATHS_MAX
+    def _limit(self, namespace: str) -> None:
+        """Leave out the objects beyond the limit; have those read for which that has changed."""
+        counts = self._paths.setdefault(namespace, Counter())
+        beyond, room = set(), NAMESPACE_PATHS_MAX
         if counts.total() > room:
-            for name in sorted(counts, key=self._age):
+            for name in sorted(counts, key=lambda each: (self._created(each), each)):
                 if counts[name] > room:
                     beyond.add(name)
                 else:
@@ -307,19 +314,28 @@ class IngressTranslator:
         before = self._left_out.pop(namespace, set())
         if beyond:
             self._left_out[namespace] = beyond
-        return before ^ beyond
+        for name in before ^ beyond:
+            if name.kind == _INGRESS:
+                self.changed.ingresses.add(name.name)
+            else:
+                self._due.add(namespace, self._translate_route, name)
 
-    def _age(self, name: Name) -> Age:
-        return self.objects.ingresses[name]["created"], name
+    def _created(self, name: ObjectId) -> str:
+        if name.kind == _INGRESS:
+            return str(self.objects.ingresses[name.name]["created"])
+        return str(self.gateway.attachments[name].kept["created"])
+
+    def _is_left_out(self, name: ObjectId) -> bool:
+        return name in self._left_out.get(name.name.namespace, ())
 
     def _read_ingress(self, name: Name) -> None:
         """Split an object into its hosts, and make those due whose part has changed."""
         kept, old, new = self.objects.ingresses.get(name), self._ingresses.get(name), None
         services, secrets = _Reading(self.objects.services), _Reading(self.objects.secrets)
-        if kept is not None and name not in self._left_out.get(name.namespace, ()):
+        if kept is not None and not self._is_left_out(ObjectId(_INGRESS, name)):
             parts = dict(parts_of(name, kept, ClusterObjects({}, services, secrets)))
             new = self._ingresses[name] = _Ingress(
-                self._age(name),
+                (kept["created"], name),
                 parts,
                 IngressCertificates.of(name, kept, self._translator.files, secrets.get),
                 _missing(parts.values()),
@@ -333,18 +349,28 @@ class IngressTranslator:
         self._note_object(name)
         self._has_leftovers |= old is not None
         for host in self._hosts_of.relate(name, () if new is None else new.parts.keys()):
-            self._make_due(host, name.namespace)
-            self._make_others_due(host, name.namespace)
+            self._note_new_objects(host, name.namespace)
 
     def _make_due(self, host: str, namespace: str) -> None:
-        self._due.setdefault(namespace, {})[host] = None
+        self._due.add(namespace, self._translate_host, host)
 
-    def _make_others_due(self, host: str, namespace: str) -> None:
+    def _note_new_objects(self, key: str, namespace: str) -> None:
+        """Make a site due whose objects have changed, and the sites that depend on them."""
+        self._make_due(key, namespace)
+        self._make_due(hostname_of(key), namespace)
+        if not self._shares_hosts and split_key(key)[1][:1] in ("", "*"):
+            self._due.add(namespace, self._make_others_due, (key, namespace))
+
+    def _make_others_due(self, cause: tuple[str, str]) -> int:
         """Have the names below a wildcard looked at again, as their owner may have changed."""
-        if host.startswith("*.") and not self._shares_hosts:
-            for other in (*self._hosts_of.keys, *self._aliases.keys):
-                if _wildcard_of(other) == host:
-                    self._make_due(other, namespace)
+        key, namespace = cause
+        scope, host = split_key(key)
+        others = (*self._hosts_of.keys, *self._aliases.keys, *self.gateway.sites_of.keys)
+        ending = host.lstrip("*")
+        for other in others:
+            if other.endswith(ending) and split_key(other)[0] == scope:
+                self._make_due(other, namespace)
+        return 1
 
     def _note_object(self, name: Name) -> None:
         self._object_notes.pop(name, None)
@@ -354,12 +380,114 @@ class IngressTranslator:
         ):
             self._object_notes[name] = notes
 
+    # From objects of the Gateway API to their hosts
+
+    def _take_stale(self) -> None:
+        namespaces, parents, rules = self.gateway.take_stale()
+        for namespace in namespaces:
+            self._due.add(namespace, self._read_gateways, namespace)
+        for name in parents:
+            self._due.add(name.name.namespace, self._attach_route, name)
+        for name in rules:
+            self._due.add(name.name.namespace, self._translate_route, name)
+
+    def _read_gateways(self, namespace: str) -> int:
+        keys = self.gateway.read_gateways(namespace, self._translator.files, self.checks)
+        for key in keys:
+            self._make_due(key, namespace)
+        self._has_leftovers = True
+        self._take_stale()
+        return 1 + len(keys)
+
+    def _attach_route(self, name: ObjectId) -> int:
+        has_changed, namespace = self.gateway.attach(name), name.name.namespace
+        new = self.gateway.attachments.get(name)
+        if has_changed:
+            self._count_paths(name, new.paths_count if new else 0)
+            self._due.add(namespace, self._limit_routes, namespace)
+            self._due.add(namespace, self._translate_route, name)
+        return max(1, len(new.parents), len(new.sites)) if new else 1
+
+    def _limit_routes(self, namespace: str) -> int:
+        self._limit(namespace)
+        self._read_changed()
+        return 1
+
+    def _translate_route(self, name: ObjectId) -> int:
+        fault, namespace = _LEFT_OUT if self._is_left_out(name) else None, name.name.namespace
+        if (old := self.gateway.routes.get(name)) and old.findings.policies:
+            self._has_leftovers = True
+        for key in self.gateway.translate(name, self._translator, fault):
+            self._note_new_objects(key, namespace)
+        new = self.gateway.routes.get(name)
+        return 1 + (new.matches_count * len(new.routes) + len(new.pools) if new else 0)
+
     # From hosts to sites and pools
 
-    def _translate_host(self, host: str) -> int:
-        """Translate a host if its objects have changed, and return the number of its routes."""
+    def _translate_host(self, key: str) -> int:
+        """Make the sites of a host from objects of both kinds; return the number of its routes."""
+        routes, owner = self.gateway.routes_at(key), self._owner_of(key)
+        count = self._translate_ingresses(key, owner)
+        count += self._translate_routes(key, owner, routes)
+        pools = {*self._hosts[key].made.pools} if key in self._hosts else set()
+        pools.update(self._gateway_hosts[key].wishes if key in self._gateway_hosts else ())
+        self._stale_pools |= self._pools_of.relate(key, pools)
+        self._stale_sites.add(hostname_of(key))
+        return count
+
+    def _translate_routes(
+        self, key: str, owner: str, routes: Mapping[ObjectId, GatewayRoute]
+    ) -> int:
+        name, host = split_key(key)
+        scope, ingresses = self.gateway.scopes.get(name), self._hosts.get(key)
+        self._gateway_hosts.pop(key, None)
+        self._route_notes.pop(key, None)
+        if scope is None:
+            self.gateway.refuse(key, {})
+            return 0
+        parts = ingresses.parts if ingresses and routes else ()
+        guard = "" if name else gateway_sites.bypassed_guard(parts, self._translator.config)
+        reasons = {each: guard or _why_foreign(host, each.name, owner) for each in routes}
+        refusals = {each: Fault("HostnameConflict", why) for each, why in reasons.items() if why}
+        refusals |= gateway_sites.conflicts(
+            key, {n: r for n, r in routes.items() if not reasons[n]}
+        )
+        self.gateway.refuse(key, refusals)
+        routes = {each: route for each, route in routes.items() if each not in refusals}
+        trusted = "", owner, scope.gateway.namespace
+        site = gateway_sites.site_of(
+            key, scope, routes, lambda wider: self._owner_of(site_key(name, wider)) in trusted
+        )
+        if site is None:
+            return 0
+        wishes: dict[PoolName, list[tuple[Age, ObjectId, PoolSettings]]] = {}
+        for each, route in routes.items():
+            for pool, wanted in route.pools:
+                wishes.setdefault(pool, []).append((self.gateway.age(each), each, wanted))
+        self._gateway_hosts[key] = _GatewayHost(site, wishes)
+        if parts:
+            note = f"{host}: the paths of the Ingress {parts[0].name} come first while it exists"
+            self._route_notes[key] = dict.fromkeys(routes, note)
+        return len(site.plain) + len(site.secure)
+
+    def _rejected_at(self, host: str, names: Sequence[Name], owner: str) -> dict[Name, str]:
+        """Return why some Ingress objects may not use a host; `names` has the oldest first."""
+        if owner or not names:
+            return {name: why for name in names if (why := _why_foreign(host, name, owner))}
+        ages = {each: self.gateway.age(each) for each in self.gateway.routes_at(host_of(host))}
+        _, first = min((self._ingresses[names[0]].age, *ages.values()))
+        rejected = {}
+        for name in (each for each in names if each.namespace != first.namespace):
+            other = next((each for each in ages if each.name.namespace != name.namespace), None)
+            if other and ages[other] < self._ingresses[name].age:
+                rejected[name] = (
+                    f"it would come before the older {other}; use an HTTPRoute, or another host"
+                )
+        return rejected
+
+    def _translate_ingresses(self, host: str, owner: str) -> int:
         names = sorted(self._hosts_of.keys.get(host, ()), key=lambda n: self._ingresses[n].age)
-        rejected = {n: why for n in names if (why := self._why_foreign(host, n.namespace))}
+        rejected = self._rejected_at(host, names, owner)
         objects = [self._ingresses[name] for name in names if name not in rejected]
         old, new = self._hosts.get(host), None
         if objects:
@@ -374,12 +502,12 @@ class IngressTranslator:
         self._host_faults.pop(host, None)
         if rejected or (new and new.made.notes):
             self._host_faults[host] = rejected, new.made.notes if new else {}
-        self._stale_pools |= self._pools_of.relate(host, new.made.pools.keys() if new else ())
         aliases = self._aliases.relate(host, new.sites.keys() - {host} if new else ())
         self._stale_sites |= {host, *aliases}
         if not self._shares_hosts and _claim(old) != _claim(new):
-            for alias in aliases & self._hosts_of.keys.keys():
-                self._make_due(alias, "")
+            for alias in aliases:
+                if alias in self._hosts_of.keys or alias in self.gateway.sites_of.keys:
+                    self._make_due(alias, "")
         return 1 + (len(new.made.plain) + len(new.made.secure) if new else 0)
 
     def _routes_of(self, host: str, parts: Sequence[HostIngress]) -> HostRoutes:
@@ -393,49 +521,68 @@ class IngressTranslator:
             reason = f"meshlb has failed to translate it, which is a bug: {error!r}"
             return HostRoutes(closed, closed, rejected={each.name: reason for each in parts})
 
-    def _why_foreign(self, host: str, namespace: str) -> str:
-        """Return why objects of `namespace` may not use `host`; empty if they may."""
+    def _owner_of(self, key: str) -> str:
+        """Return the only namespace that may use a site; empty if any may."""
         if self._shares_hosts:
             return ""
-        naming = self._hosts_of.keys_of({host, _wildcard_of(host)} if host else [host])
-        ages = [self._ingresses[name].age for name in naming]
-        ages += [self._hosts[other].age for other in self._aliases.keys_of([host])]
-        _, first = min(ages)
-        if first.namespace == namespace:
-            return ""
-        return (
-            f"{host or 'a rule without a host'} belongs to the namespace {first.namespace}, which"
-            " had it first; use another host, or set `kubernetes.shared_hosts`"
-        )
+        rivals = _rivals_of(key)
+        ages = [self._ingresses[name].age for name in self._hosts_of.keys_of(rivals)]
+        ages += map(self.gateway.age, self.gateway.sites_of.keys_of(rivals))
+        ages += [self._hosts[other].age for other in self._aliases.keys_of([key])]
+        return min(ages)[1].namespace if ages else ""
 
-    def _site_of(self, name: str) -> Site | None:
+    def _site_of(self, key: str) -> Site | None:
+        """Return the site that objects of both kinds give a host."""
+        own, other = self._ingress_site_of(key), self._gateway_hosts.get(host_of(key))
+        if other is None:
+            return own
+        if own is None or (key not in self._hosts and (other.site.plain or other.site.secure)):
+            # An alias takes no host from a route.
+            return other.site if key == host_of(key) else None
+        known = self._hosts.get(key)
+        if known is None or gateway_sites.bypassed_guard(known.parts, self._translator.config):
+            return own
+        return gateway_sites.joined(own, other.site)
+
+    def _ingress_site_of(self, name: str) -> Site | None:
         """Return the site of a host, or else that of the oldest host whose alias it is."""
         if name in self._hosts:
             return self._hosts[name].sites.get(name)
         claims = [self._hosts[host] for host in sorted(self._aliases.keys_of([name]))]
         first = min(claims, key=lambda each: each.age, default=None)
-        if first is None or self._why_foreign(name, first.age[1].namespace):
+        if first is None or _why_foreign(name, first.age[1], self._owner_of(name)):
             return None
         return first.sites[name]
 
     def _pool_of(self, name: PoolName) -> PoolSettings | None:
         """Return a pool as all hosts that use it want it; see `add_pool`."""
         merged: dict[PoolName, PoolSettings] = {}
-        hosts = self._pools_of.keys.get(name, ())
-        for host in sorted(hosts, key=lambda host: (self._hosts[host].age, host)):
-            add_pool(merged, name, self._hosts[host].made.pools[name])
+        keys = sorted(self._pools_of.keys.get(name, ()))
+        hosts = filter(None, map(self._hosts.get, keys))
+        wishes = [(host.age, host.made.pools[name]) for host in hosts if name in host.made.pools]
+        wishes += [(age, wanted) for age, _, wanted in self._wishes_of_routes(name, keys)]
+        for _, wanted in sorted(wishes, key=lambda each: each[0]):
+            add_pool(merged, name, wanted)
         return merged.get(name)
 
+    def _wishes_of_routes(
+        self, name: PoolName, keys: Iterable[str]
+    ) -> Iterator[tuple[Age, ObjectId, PoolSettings]]:
+        hosts = filter(None, map(self._gateway_hosts.get, keys))
+        return (each for host in hosts for each in host.wishes.get(name, ()))
+
     def _note_pool(self, name: PoolName, pool: PoolSettings) -> None:
-        hosts = (self._hosts[host] for host in sorted(self._pools_of.keys[name]))
-        wishes = (each for host in hosts for each in host.made.wishes[name])
+        keys = sorted(self._pools_of.keys[name])
+        wishes = [each[1:] for each in self._wishes_of_routes(name, keys)]
+        for host in filter(None, map(self._hosts.get, keys)):
+            wishes += [(ObjectId(_INGRESS, n), each) for n, each in host.made.wishes.get(name, ())]
         if notes := {n: note for n, wanted in wishes if (note := unmet_wishes(name, wanted, pool))}:
             self._pool_notes[name] = notes
 
     def _publish_routes(self) -> None:
         old = self.routes
-        hosts = _updated(old.sites.hosts, {h: self._site_of(h) for h in self._stale_sites})
-        pools = _updated(old.pools, {name: self._pool_of(name) for name in self._stale_pools})
+        hosts = updated(old.sites.hosts, {h: self._site_of(h) for h in self._stale_sites})
+        pools = updated(old.pools, {name: self._pool_of(name) for name in self._stale_pools})
         for name in self._stale_pools:
             self._pool_notes.pop(name, None)
             if name in pools:
@@ -445,6 +592,8 @@ class IngressTranslator:
         if not is_same or self._default_file != old.sites.default_certificate:
             sites = Sites(hosts, frozenset(pools), self._default_file)
             self.routes = replace(old, sites=sites, pools=pools)
+        if self.gateway.gateways != old.gateways:
+            self.routes = replace(self.routes, gateways=self.gateway.gateways)
 
     def _publish_findings(self) -> None:
         found = IngressFindings(dict(self.objects.ingresses))
@@ -453,14 +602,17 @@ class IngressTranslator:
             found.rejected.update(rejected)
             for name, notes in noted.items():
                 merged.setdefault(name, {}).update(dict.fromkeys(notes))
-        for _, of_pool in sorted(self._pool_notes.items()):
-            for name, note in of_pool.items():
-                merged.setdefault(name, {})[note] = None
-        for name in (name for names in self._left_out.values() for name in names):
-            found.rejected[name] = (
-                f"expected at most {NAMESPACE_PATHS_MAX:,} paths in the objects of one namespace,"
-                " but it has more with this one; move some to another namespace"
-            )
+        of_routes: dict[ObjectId, list[str]] = {}
+        for _, shared in (*sorted(self._pool_notes.items()), *sorted(self._route_notes.items())):
+            for each, note in shared.items():
+                if each.kind == _INGRESS:
+                    merged.setdefault(each.name, {})[note] = None
+                else:
+                    of_routes.setdefault(each, []).append(note)
+        found.gateway = self.gateway.findings(of_routes)
+        for kind, name in (each for names in self._left_out.values() for each in names):
+            if kind == _INGRESS:
+                found.rejected[name] = _LEFT_OUT.message
         # Hosts that are still due may have the faults of objects that are gone.
         found.rejected = {n: why for n, why in found.rejected.items() if n in found.objects}
         found.notes = {n: list(notes) for n, notes in merged.items() if n in found.objects}
@@ -480,19 +632,37 @@ def _missing(parts: Iterable[HostIngress]) -> list[str]:
     return list(notes)
 
 
-def _wildcard_of(host: str) -> str:
-    return f"*.{host.partition('.')[2]}"
+def _paths_in(ingress: Object | None) -> int:
+    if ingress is None:
+        return 0
+    rules = ingress["spec"].get("rules", ())
+    return sum(len(rule.get("http", {}).get("paths", ())) or 1 for rule in rules) or 1
+
+
+def _rivals_of(key: str) -> set[str]:
+    """Return the sites whose oldest object decides to which namespace this one belongs."""
+    scope, host = split_key(key)
+    if host in ("", ANY_HOST):
+        hosts = {"", ANY_HOST}
+    else:
+        hosts = {host, f"*.{host.partition('.')[2]}", *wider_hosts(host)} - {ANY_HOST}
+    return {site_key(scope, each) for each in hosts}
+
+
+def _why_foreign(host: str, name: Name, owner: str) -> str:
+    """Return why an object may not use a host of the namespace `owner`; empty if it may."""
+    if owner in ("", name.namespace):
+        return ""
+    shown = hostname_of(host) or "a rule without a host"
+    return (
+        f"{shown} belongs to the namespace {owner}, which had it first; use another host, or set"
+        " `kubernetes.shared_hosts`"
+    )
 
 
 def _claim(host: _Host | None) -> object:
     """Return what decides whether the aliases of a host keep other namespaces from these names."""
     return host and (host.age, set(host.sites))
-
-
-def _updated(old: Mapping[K, T], wanted: Mapping[K, T | None]) -> Mapping[K, T]:
-    """Return `old` with the `wanted` values, of which None removes one; equal ones stay."""
-    changes = {key: each for key, each in wanted.items() if old.get(key) != each}
-    return patched(old, changes) if changes else old
 
 
 def _sites(host: str, made: HostRoutes, objects: Sequence[_Ingress]) -> dict[str, Site]:

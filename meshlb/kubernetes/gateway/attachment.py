@@ -1,0 +1,195 @@
+"""Attaches a route to the listeners of Gateways, and finds the hosts at which it is served.
+
+Host names have the form of sites here: the API's `*.` covers any number of labels, so it is `**.`.
+Must not know rules, nor other routes.
+"""
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from meshlb.config.schema.sites import site_key
+from meshlb.kubernetes.api import Object
+from meshlb.kubernetes.gateway.objects import (
+    GROUP,
+    Fault,
+    Gateway,
+    GatewayListener,
+    Lookup,
+    ObjectId,
+    RouteParent,
+)
+from meshlb.kubernetes.kinds import Name
+from meshlb.records import dataclass
+
+ANY_HOST: Final = "**"
+
+_is_hostname: Final = re.compile(r"(?=.{1,253}$)(?:\*\.)?[a-z0-9-]+(?:\.[a-z0-9-]+)*").fullmatch
+
+
+@dataclass(frozen=True, slots=True)
+class Attachment:
+    """A route with its parents.
+
+    Attributes:
+        sites: by the key of each site, whether its clients have TLS, and the port that they use.
+    """
+
+    kept: Object
+    parents: tuple[RouteParent, ...]
+    sites: Mapping[str, Mapping[bool, int]]
+
+    @property
+    def matches_count(self) -> int:
+        """The number of its matches, which count like the paths of an Ingress."""
+        rules = self.kept["spec"].get("rules") or [{}]
+        return sum(len(rule.get("matches") or ()) or 1 for rule in rules)
+
+    @property
+    def paths_count(self) -> int:
+        """What it takes of its namespace's limit; a backend costs as much memory as a path."""
+        rules = self.kept["spec"].get("rules") or ()
+        backends = sum(len(rule.get("backendRefs") or ()) for rule in rules)
+        return max(self.matches_count, backends) * (len(self.sites) or 1) if self.parents else 0
+
+
+class Scope(NamedTuple):
+    """The listeners that serve the same sites, by whether they have TLS and by their host."""
+
+    gateway: Name
+    listeners: dict[tuple[bool, str], GatewayListener]
+
+    def listener_of(self, host: str, *, has_tls: bool) -> GatewayListener | None:
+        """Return the most specific listener for a host; no other one gets its requests."""
+        found = (self.listeners.get((has_tls, each)) for each in (host, *wider_hosts(host)))
+        return next(filter(None, found), None)
+
+
+def scopes_of(gateways: Mapping[Name, Gateway]) -> dict[str, Scope]:
+    """Return the listeners that serve, by their scope."""
+    scopes: dict[str, Scope] = {}
+    for name, gateway in gateways.items():
+        for each in gateway.listeners:
+            if each.scope is not None:
+                scope = scopes.setdefault(each.scope, Scope(name, {}))
+                scope.listeners.setdefault((each.has_tls, host_of(each.hostname)), each)
+    return scopes
+
+
+def host_of(hostname: str) -> str:
+    """Return the host of the site for a `hostname` of the API."""
+    return f"*{hostname}" if hostname.startswith("*.") else hostname or ANY_HOST
+
+
+def hostname_of(host: str) -> str:
+    """Return a host as objects spell it, which is also the site of an Ingress; see `host_of`."""
+    return "" if host == ANY_HOST else host.removeprefix("*") if host.startswith("**.") else host
+
+
+def wider_hosts(host: str) -> Iterator[str]:
+    """Yield the wildcards that cover `host`, the most specific one first."""
+    rest = host.removeprefix("**.")
+    while rest := rest.partition(".")[2]:
+        yield f"**.{rest}"
+    if host != ANY_HOST:
+        yield ANY_HOST
+
+
+def covers(wide: str, host: str) -> bool:
+    """Return whether all names of `host` are names of `wide` too."""
+    return wide == host or (wide.startswith("**") and host.endswith(wide[2:]))
+
+
+def attach(
+    route: ObjectId,
+    kept: Object,
+    lookup: Lookup,
+    gateways: Mapping[Name, Gateway],
+    scopes: Mapping[str, Scope],
+) -> Attachment:
+    """Return where a route is served; parents other than `gateways` are left out."""
+    named = kept["spec"].get("hostnames")
+    hosts = [host_of(each) for each in named if _is_hostname(each)] if named else [ANY_HOST]
+    parents: list[RouteParent] = []
+    sites: dict[str, dict[bool, int]] = {}
+    for reference in kept["spec"].get("parentRefs") or ():
+        if (reference.get("group", GROUP), reference.get("kind", "Gateway")) != (GROUP, "Gateway"):
+            continue
+        name = Name(reference.get("namespace") or route.name.namespace, reference.get("name", ""))
+        lookup.asked.add(ObjectId("Gateway", name))
+        if name not in gateways:
+            continue
+        chosen = [each for each in gateways[name].listeners if _is_named(each, reference)]
+        allowing = [each for each in chosen if _allows(each, name, route, lookup)]
+        matching = [each for each in allowing if any(_shared_hosts(each, hosts))]
+        refused = None if matching else _refusal(route, name, chosen, allowing)
+        parents.append(RouteParent(reference, name, tuple(e.name for e in matching), refused))
+        for each in matching:
+            for key in _sites_at(each, hosts, scopes):
+                sites.setdefault(key, {})[each.has_tls] = each.port
+    return Attachment(kept, tuple(parents), sites)
+
+
+def _is_named(listener: GatewayListener, reference: Object) -> bool:
+    has_name = reference.get("sectionName") in (None, listener.name)
+    return has_name and reference.get("port") in (None, listener.port)
+
+
+def _allows(listener: GatewayListener, gateway: Name, route: ObjectId, lookup: Lookup) -> bool:
+    if route.kind not in listener.kinds:
+        return False
+    source, selector = listener.namespaces.get("from", "Same"), listener.namespaces.get("selector")
+    if source == "Selector" and selector is not None:
+        namespace = lookup.get("Namespace", Name("", route.name.namespace))
+        return namespace is not None and _selects(selector, namespace["labels"])
+    return source == "All" or (source == "Same" and route.name.namespace == gateway.namespace)
+
+
+def _selects(selector: Object, labels: Mapping[str, str]) -> bool:
+    """Return whether a label selector matches; an invalid one matches nothing."""
+    for each in selector.get("matchExpressions") or ():
+        value, values = labels.get(each.get("key")), each.get("values")
+        if values:
+            results = {"In": value in values, "NotIn": value not in values}
+        else:
+            results = {"Exists": value is not None, "DoesNotExist": value is None}
+        if not results.get(each.get("operator")):
+            return False
+    return all(labels.get(key) == text for key, text in (selector.get("matchLabels") or {}).items())
+
+
+def _shared_hosts(listener: GatewayListener, hosts: Iterable[str]) -> Iterator[str]:
+    own = host_of(listener.hostname)
+    for host in hosts:
+        if covers(own, host):
+            yield host
+        elif covers(host, own):
+            yield own
+
+
+def _sites_at(
+    listener: GatewayListener, hosts: Iterable[str], scopes: Mapping[str, Scope]
+) -> Iterator[str]:
+    if listener.scope is not None:
+        for host in _shared_hosts(listener, hosts):
+            if scopes[listener.scope].listener_of(host, has_tls=listener.has_tls) is listener:
+                yield site_key(listener.scope, host)
+
+
+def _refusal(
+    route: ObjectId,
+    gateway: Name,
+    chosen: Sequence[GatewayListener],
+    allowing: Sequence[GatewayListener],
+) -> Fault:
+    if not chosen:
+        advice = "has no listener with this `sectionName` and `port`; correct or remove them"
+        return Fault("NoMatchingParent", f"the Gateway {gateway} {advice}")
+    if not allowing:
+        return Fault(
+            "NotAllowedByListeners",
+            f"the Gateway {gateway} allows no {route.kind} of the namespace"
+            f" {route.name.namespace} here; ask its owner to change `allowedRoutes`",
+        )
+    expected = ", ".join(dict.fromkeys(each.hostname or "any valid name" for each in allowing))
+    return Fault("NoMatchingListenerHostname", f"expected one of these in `hostnames`: {expected}")

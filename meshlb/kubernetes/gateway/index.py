@@ -1,0 +1,224 @@
+"""The objects of the Gateway API with their translations, and what each of these depends on.
+
+Owns which Gateways and routes a change affects, and the findings. Must not know Ingress objects,
+nor whose turn it is: `ingresses` calls each step.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+
+import structlog
+
+from meshlb.config.schema import KubernetesSettings
+from meshlb.config.schema.sites import site_key, split_key
+from meshlb.kubernetes.api import Object
+from meshlb.kubernetes.certificates import CertificateChecks
+from meshlb.kubernetes.gateway.attachment import Attachment, Scope, attach, scopes_of
+from meshlb.kubernetes.gateway.listeners import gateways_of
+from meshlb.kubernetes.gateway.objects import (
+    ROUTE_KINDS,
+    Fault,
+    Gateway,
+    GatewayFindings,
+    Lookup,
+    ObjectId,
+    RouteFindings,
+)
+from meshlb.kubernetes.gateway.routes import GatewayRoute, refused, translate_route
+from meshlb.kubernetes.hosts import HostTranslator
+from meshlb.kubernetes.kinds import Name
+from meshlb.kubernetes.relations import Relation, updated
+from meshlb.kubernetes.secret_files import SecretFiles
+
+log = structlog.get_logger()
+
+
+class GatewayIndex:
+    """Keeps the translations of Gateways and routes. Its methods block.
+
+    Attributes:
+        gateways: those of the controller's classes. It is replaced, so another thread may read it.
+        scopes: their listeners that serve.
+        attachments: where each route is to be served.
+        routes: the translations, which follow `attachments` once the limits have been checked.
+        sites_of: the keys of their sites.
+    """
+
+    def __init__(self, settings: KubernetesSettings | None) -> None:
+        """Begin without objects; without `settings`, no Gateway is served."""
+        self._settings = settings
+        self._objects: dict[tuple[str, str], dict[str, Object]] = {}
+        self.gateways: Mapping[Name, Gateway] = {}
+        self.scopes: dict[str, Scope] = {}
+        self.attachments: dict[ObjectId, Attachment] = {}
+        self.routes: dict[ObjectId, GatewayRoute] = {}
+        self.sites_of = Relation[ObjectId, str]()
+        self._read_by_gateways = Relation[str, ObjectId]()
+        self._read_by_parents = Relation[ObjectId, ObjectId]()
+        self._read_by_rules = Relation[ObjectId, ObjectId]()
+        self._stale_namespaces = set[str]()
+        self._stale_parents, self._stale_rules = set[ObjectId](), set[ObjectId]()
+        self._stale_findings = set[ObjectId]()
+        self._refusals: dict[str, Mapping[ObjectId, Fault]] = {}
+        self._notes: Mapping[ObjectId, list[str]] = {}
+        self._findings = GatewayFindings()
+
+    @property
+    def secrets(self) -> Iterator[Name]:
+        """The Secrets that Gateways name."""
+        return (name for kind, name in self._read_by_gateways.keys if kind == "Secret")
+
+    @property
+    def files(self) -> set[Path]:
+        """The files of these Secrets, and those with the CAs of policies."""
+        policies = (each for route in self.routes.values() for each in route.findings.policies)
+        return {*_certificates_of(self.gateways), *(each.file for each in policies if each.file)}
+
+    def put(self, changed: ObjectId, kept: Object | None) -> None:
+        """Take the new version of an object of any kind; None if it is gone."""
+        kind, (namespace, name) = changed
+        known = self._objects.setdefault((kind, namespace), {})
+        if kept is not None:
+            known[name] = kept
+        else:
+            known.pop(name, None)
+            if not known:
+                del self._objects[kind, namespace]
+        asked = changed, ObjectId(kind, Name(namespace, ""))
+        self._stale_namespaces.update(self._read_by_gateways.keys_of(asked))
+        self._stale_rules.update(self._read_by_rules.keys_of(asked))
+        if kind == "Gateway":
+            self._stale_namespaces.add(namespace)
+        elif kind in ROUTE_KINDS:
+            self._stale_parents.add(changed)
+        else:
+            self._stale_parents.update(self._read_by_parents.keys_of(asked))
+
+    def take_stale(self) -> tuple[set[str], set[ObjectId], set[ObjectId]]:
+        """Return what is due for `read_gateways`, for `attach` and for `translate`."""
+        stale = self._stale_namespaces, self._stale_parents, self._stale_rules
+        self._stale_namespaces, self._stale_parents, self._stale_rules = set(), set(), set()
+        return stale
+
+    def read_gateways(
+        self, namespace: str, files: SecretFiles, checks: CertificateChecks
+    ) -> set[str]:
+        """Read the Gateways of a namespace, and return the keys of the sites that this changes."""
+        lookup, new = Lookup(self._objects), {}
+        try:
+            if self._settings is not None and ("Gateway", namespace) in self._objects:
+                new = gateways_of(namespace, lookup, files, self._settings)
+        except OSError:
+            raise
+        except Exception:  # Nobody who may write a Gateway may end all nodes with it.
+            log.exception("cannot translate an object", object=f"the Gateways in {namespace}")
+        self._read_by_gateways.relate(namespace, lookup.asked)
+        for path, secret in _certificates_of(new).items():
+            checks.add(path, secret)
+        old = {name: each for name, each in self.gateways.items() if name.namespace == namespace}
+        self.gateways = updated(self.gateways, dict.fromkeys(old) | new)
+        for name in old.keys() | new.keys():
+            if name not in old or name not in new or old[name].listeners != new[name].listeners:
+                asked = [ObjectId("Gateway", name)]
+                self._stale_parents.update(self._read_by_parents.keys_of(asked))
+        was, now = scopes_of(old), scopes_of({name: self.gateways[name] for name in new})
+        others = (each for each in self.scopes.items() if each[1].gateway.namespace != namespace)
+        self.scopes = dict(others) | now
+        changed = [
+            (n, each) for n, each in (*was.items(), *now.items()) if was.get(n) != now.get(n)
+        ]
+        keys = {site_key(name, host) for name, scope in changed for _, host in scope.listeners}
+        if names := dict(changed):
+            keys.update(key for key in self.sites_of.keys if split_key(key)[0] in names)
+        return keys
+
+    def attach(self, name: ObjectId) -> bool:
+        """Attach a route to its parents, and return whether it has to be translated."""
+        kept = Lookup(self._objects).get(*name)
+        lookup, old = Lookup(self._objects), self.attachments.pop(name, None)
+        if kept is not None:
+            try:
+                self.attachments[name] = attach(name, kept, lookup, self.gateways, self.scopes)
+            except Exception:  # Other versions of the definitions may allow other forms.
+                log.exception("cannot translate an object", object=str(name))
+        self._read_by_parents.relate(name, lookup.asked)
+        return self.attachments.get(name) != old
+
+    def translate(self, name: ObjectId, hosts: HostTranslator, fault: Fault | None) -> set[str]:
+        """Translate a route, or refuse it with `fault`; return the keys of its changed sites."""
+        lookup, old, new = Lookup(self._objects), self.routes.get(name), None
+        if (attachment := self.attachments.get(name)) is None:
+            self.routes.pop(name, None)
+        else:
+            try:
+                if attachment.parents and fault is None:
+                    new = translate_route(name, attachment, lookup, hosts)
+            except OSError:
+                raise
+            except Exception as error:  # Nobody who may write a route may end all nodes with it.
+                log.exception("cannot translate an object", object=str(name))
+                reason = f"meshlb has failed to translate it, which is a bug: {error!r}"
+                fault = Fault("UnsupportedValue", reason)
+            found = RouteFindings(attachment.kept, attachment.parents)
+            new = self.routes[name] = new or GatewayRoute(refused(found, fault) if fault else found)
+        self._read_by_rules.relate(name, lookup.asked)
+        self._stale_findings.add(name)
+        return set() if new == old else self.sites_of.relate(name, new.sites.keys() if new else ())
+
+    def age(self, name: ObjectId) -> tuple[str, Name]:
+        """Return when a translated route was created, and its name."""
+        return self.routes[name].findings.kept["created"], name.name
+
+    def routes_at(self, key: str) -> dict[ObjectId, GatewayRoute]:
+        """Return the routes that ask for a site, the oldest one first."""
+        names = self.sites_of.keys.get(key, ())
+        ordered = sorted(names, key=lambda each: (self.age(each)[0], str(each.name), each.kind))
+        return {name: self.routes[name] for name in ordered}
+
+    def refuse(self, key: str, refusals: Mapping[ObjectId, Fault]) -> None:
+        """Record which routes are not served at a site, in place of the earlier ones."""
+        self._stale_findings.update(self._refusals.pop(key, ()), refusals)
+        if refusals:
+            self._refusals[key] = refusals
+
+    def findings(self, notes: Mapping[ObjectId, list[str]]) -> GatewayFindings:
+        """Return what became of all objects; `notes` are those about shared hosts and pools."""
+        old, stale, self._stale_findings = self._findings, self._stale_findings, set()
+        stale.update(n for n in (*notes, *self._notes) if notes.get(n) != self._notes.get(n))
+        self._notes = notes
+        routes = updated(old.routes, {name: self._findings_of(name) for name in stale})
+        if routes is not old.routes or self.gateways is not old.gateways:
+            attached = Counter(old.attached)
+            for name in stale:
+                attached.subtract(_listeners_of(old.routes.get(name)))
+                attached.update(_listeners_of(routes.get(name)))
+            self._findings = GatewayFindings(self.gateways, routes, +attached)
+        return self._findings
+
+    def _findings_of(self, name: ObjectId) -> RouteFindings | None:
+        """Return the findings of a route; a parent refuses it if it gets none of its hosts."""
+        if (route := self.routes.get(name)) is None:
+            return None
+        faults: dict[Name, list[Fault | None]] = {}
+        for key in route.sites:
+            if scope := self.scopes.get(split_key(key)[0]):
+                faults.setdefault(scope.gateway, []).append(self._refusals.get(key, {}).get(name))
+        whole = {gateway: listed[0] for gateway, listed in faults.items() if all(listed)}
+        partly = (e.message for g, listed in faults.items() for e in listed if e and g not in whole)
+        found = route.findings
+        parents = (replace(e, refused=e.refused or whole.get(e.gateway)) for e in found.parents)
+        notes = dict.fromkeys((*found.notes, *partly, *self._notes.get(name, ())))
+        return replace(found, parents=tuple(parents), notes=tuple(notes))
+
+
+def _listeners_of(found: RouteFindings | None) -> set[tuple[Name, str]]:
+    """Return the listeners that have accepted a route."""
+    parents = (each for each in found.parents if not each.refused) if found else ()
+    return {(each.gateway, listener) for each in parents for listener in each.listeners}
+
+
+def _certificates_of(gateways: Mapping[Name, Gateway]) -> dict[Path, Name]:
+    listeners = (each for gateway in gateways.values() for each in gateway.listeners)
+    return {path: name for each in listeners for path, name in each.certificates.items()}

@@ -1,0 +1,117 @@
+"""Turns one HTTPRoute or GRPCRoute into the settings of routes and pools, for all of its hosts.
+
+Owns that a rule which cannot be served answers 500: if it were left out, a broader rule would get
+its requests. Must not know other objects of these kinds.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import field, replace
+from typing import NamedTuple
+
+from pydantic import ValidationError
+
+from meshlb.config.schema import PoolSettings, RouteSettings
+from meshlb.kubernetes.gateway.attachment import Attachment
+from meshlb.kubernetes.gateway.backends import backends_of
+from meshlb.kubernetes.gateway.matches import Precedence
+from meshlb.kubernetes.gateway.objects import Fault, Lookup, ObjectId, RouteFindings, RuleBackends
+from meshlb.kubernetes.gateway.rules import Rule, rules_of
+from meshlb.kubernetes.hosts import HostTranslator
+from meshlb.kubernetes.translation.objects import Options
+from meshlb.model import PoolName
+from meshlb.records import dataclass
+
+
+class RankedRoute(NamedTuple):
+    """A route without a host; that with the lowest `precedence` is tried first."""
+
+    precedence: Precedence
+    settings: RouteSettings
+
+
+@dataclass(frozen=True, slots=True)
+class GatewayRoute:
+    """The translation of an object.
+
+    Attributes:
+        findings: those that do not depend on other objects at its hosts.
+        sites: see `Attachment`.
+        routes: by whether clients have TLS, and the port that they use.
+        pools: what its rules ask of each pool.
+    """
+
+    findings: RouteFindings
+    sites: Mapping[str, Mapping[bool, int]] = field(default_factory=dict)
+    routes: Mapping[tuple[bool, int], Sequence[RankedRoute]] = field(default_factory=dict)
+    pools: Sequence[tuple[PoolName, PoolSettings]] = ()
+    matches_count: int = 0
+
+
+def refused(findings: RouteFindings, fault: Fault) -> RouteFindings:
+    """Return `findings` with no parent that accepts the route."""
+    parents = tuple(replace(each, refused=each.refused or fault) for each in findings.parents)
+    return replace(findings, parents=parents, partly_invalid=None)
+
+
+def translate_route(
+    name: ObjectId, attachment: Attachment, lookup: Lookup, hosts: HostTranslator
+) -> GatewayRoute:
+    """Return the translation of a route; raises `OSError` if a file cannot be written."""
+    kept = attachment.kept
+    rules = rules_of(kept["spec"], is_grpc=name.kind == "GRPCRoute")
+    routes: dict[tuple[bool, int], list[RankedRoute]] = {
+        side: [] for sides in attachment.sites.values() for side in sides.items()
+    }
+    targets, pools, faults = [], list[tuple[PoolName, PoolSettings]](), {}
+    for index, rule in enumerate(rules):
+        backends = backends_of(name, kept, index, lookup, hosts)
+        targets.append(backends)
+        if fault := _add_rule(rule, backends, routes):
+            faults[index] = fault
+        elif rule.needs_backends:
+            pools += (each for each in backends.pools.items() if each not in pools)
+    findings = RouteFindings(
+        kept,
+        attachment.parents,
+        next(filter(None, (each.unresolved for each in targets)), None),
+        notes=tuple(dict.fromkeys(note for each in targets for note in each.notes)),
+        policies=tuple({p.id: p for each in targets for p in each.policies}.values()),
+    )
+    if faults:
+        reason = next(iter(faults.values())).reason
+        listed = "; ".join(f"{e.message} (rules[{i}] answers 500)" for i, e in faults.items())
+        if len(faults) == len(rules):
+            findings = refused(findings, Fault(reason, listed))
+        else:  # The API prescribes these first words.
+            findings = replace(findings, partly_invalid=Fault(reason, f"Dropped Rule: {listed}"))
+    return GatewayRoute(findings, attachment.sites, routes, pools, attachment.matches_count)
+
+
+def _add_rule(
+    rule: Rule, backends: RuleBackends, routes: Mapping[tuple[bool, int], list[RankedRoute]]
+) -> Fault | None:
+    """Add the routes of a rule to each of `routes`, and return why they answer 500, if they do."""
+    fault = rule.fault or backends.refused
+    try:
+        made = _routes_of(replace(rule, fault=fault), backends.target, routes)
+    except ValidationError as error:
+        advice = error.errors()[0]["msg"].removeprefix("Value error, ")
+        fault = Fault("UnsupportedValue", f"meshlb does not accept a value: {advice}")
+        made = _routes_of(replace(rule, fault=fault), {}, routes)
+    for side, route in made:
+        routes[side].append(route)
+    return fault
+
+
+def _routes_of(
+    rule: Rule, target: Options, sides: Iterable[tuple[bool, int]]
+) -> list[tuple[tuple[bool, int], RankedRoute]]:
+    """Return the routes for each side; they are the very same unless the rule redirects."""
+    made, before, routes = [], None, []
+    for has_tls, port in sides:
+        drafts = list(rule.routes(target, scheme="https" if has_tls else "http", port=port))
+        if drafts != before:
+            routes = [RankedRoute(p, RouteSettings.model_validate(each)) for p, each in drafts]
+        made += [((has_tls, port), each) for each in routes]
+        before = drafts
+    return made

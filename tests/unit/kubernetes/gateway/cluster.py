@@ -1,0 +1,95 @@
+"""A translator with objects of the Gateway API, and who then answers a request."""
+
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from meshlb.config.schema import KubernetesSettings
+from meshlb.kubernetes.api import Object
+from meshlb.kubernetes.gateway.objects import ObjectId, RouteFindings
+from meshlb.kubernetes.kinds import GATEWAY_KINDS, Name
+from tests.peers.harness import gateways
+from tests.peers.harness.gateways import gateway, gateway_class, listener, prefix, route, to
+from tests.unit.kubernetes.test_ingresses import PORT_80, Cluster, named
+
+SHARED = "meshlb/meshlb"
+"""The Gateway that stands for the file's listeners."""
+
+SETTINGS = KubernetesSettings(
+    ingress_class="nginx",
+    gateway_controller=gateways.CONTROLLER,
+    gateway=SHARED,
+    gateway_service=SHARED,
+)
+
+
+def for_all(name: str = "http", **more: object) -> Object:
+    """Return a listener that accepts the routes of all namespaces."""
+    return listener(name, allowedRoutes={"namespaces": {"from": "All"}}, **more)
+
+
+class GatewayCluster(Cluster):
+    """Each object is newer than the one before. Only changes are translated."""
+
+    def __init__(self, folder: Path, **options: Any) -> None:
+        super().__init__(folder, settings=SETTINGS, **options)
+        self.kept: dict[ObjectId, Object] = {}
+        self._times = (f"2026-01-01T{number:08}" for number in count())
+        self.put(gateway_class(), gateway(SHARED, for_all()))
+
+    def put(self, *objects: Object) -> None:
+        for whole in objects:
+            name, now = ObjectId(whole["kind"], Name.of(whole)), next(self._times)
+            made = {"uid": str(name), "creationTimestamp": now, "resourceVersion": now}
+            whole = {**whole, "metadata": {**made, "generation": 1, **whole["metadata"]}}
+            self.kept[name] = GATEWAY_KINDS[name.kind].reduce(whole)
+            self.translator.gateway.put(name, self.kept[name])
+
+    def delete(self, kind: str, name: str) -> None:
+        if kind == "Ingress":
+            self.objects.ingresses.pop(named(name), None)
+            self.translator.changed.ingresses.add(named(name))
+        else:
+            self.kept.pop(ObjectId(kind, named(name)), None)
+            self.translator.gateway.put(ObjectId(kind, named(name)), None)
+
+    def ingress(
+        self, name: str, places: str, says: dict[str, str] | None = None, **spec: Any
+    ) -> None:
+        super().ingress(name, places, says, **spec)
+        self.objects.ingresses[named(name)]["created"] = next(self._times)
+        self.translator.changed.ingresses.add(named(name))
+
+    def service(self, name: str) -> None:
+        self.objects.services[named(name)] = PORT_80
+        self.translator.changed.services.add(named(name))
+
+    def route(self, name: str, place: str = "/", parent: str = SHARED, **spec: Any) -> None:
+        """Add a route for `HOST,HOST/PATH`, and a Service of the same name."""
+        hosts, _, path = place.partition("/")
+        rule = to(named(name).name, *([prefix(f"/{path}")] if path else []))
+        self.service(name)
+        names = hosts.split(",") if hosts else []
+        self.put(route(str(named(name)), parent, rule, hostnames=names, **spec))
+
+    def answer(self, place: str, scope: str = "") -> object:
+        """Return the pool or the status for a plain request, judged by host and path alone."""
+        self.translator.translate()
+        host, _, path = place.partition("/")
+        sites = self.translator.routes.sites.in_scope(scope)
+        if (key := sites.key_of(host)) is None:
+            return 404
+        for site in filter(None, map(sites.hosts.get, (key, *sites.hosts[key].then_plain))):
+            for each in site.plain:
+                if f"/{path}".startswith(each.path or ""):
+                    return each.pool or each.refuse
+        return 404
+
+    def found(self, name: str, kind: str = "HTTPRoute") -> RouteFindings:
+        self.translator.translate()
+        return self.translator.findings.gateway.routes[ObjectId(kind, named(name))]
+
+    def reasons(self, name: str, kind: str = "HTTPRoute") -> list[str]:
+        """Return what each parent says about a route."""
+        parents = self.found(name, kind).parents
+        return [each.refused.reason if each.refused else "Accepted" for each in parents]

@@ -1,0 +1,134 @@
+"""Who gets a request at a host that several objects have, of one kind or of both."""
+
+from pathlib import Path
+
+import pytest
+
+from meshlb.kubernetes.translation.config_map import ControllerConfig
+from meshlb.kubernetes.translation.host import PATHS_MAX
+from tests.peers.harness.gateways import (
+    prefix,
+    route,
+    to,
+)
+from tests.unit.kubernetes.gateway.cluster import SHARED, GatewayCluster
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> GatewayCluster:
+    return GatewayCluster(tmp_path)
+
+
+def test_the_host_decides_before_the_path_and_the_path_before_age(cluster: GatewayCluster) -> None:
+    places = {
+        "any": "/",
+        "wide": "*.test/a/b/c",
+        "w": "*.test/w",
+        "old": "a.test/a",
+        "new": "a.test/a",
+        "long": "a.test/a/b",
+    }
+    for name, place in places.items():
+        cluster.route(name, place)
+    answers = [cluster.answer(f"a.test{path}") for path in ("/a", "/a/b/c", "/w", "/")]
+    assert answers == ["shop_old_80", "shop_long_80", "shop_w_80", "shop_any_80"]
+
+
+def test_a_faulty_rule_leaves_no_requests_to_a_broader_one(cluster: GatewayCluster) -> None:
+    guarded = to("a", prefix("/admin"), filters=[{"type": "ExtensionRef"}])
+    cluster.route("a")
+    cluster.put(route("shop/b", SHARED, guarded))
+    assert (cluster.answer("a.test/admin"), cluster.answer("a.test/")) == (500, "shop_a_80")
+    assert cluster.reasons("b") != ["Accepted"]
+    cluster.put(route("shop/b", SHARED, guarded, to("a")))
+    assert cluster.reasons("b") == ["Accepted"]
+    assert "Dropped Rule" in str(cluster.found("b").partly_invalid)
+
+
+def test_the_older_kind_of_route_gets_a_host(cluster: GatewayCluster) -> None:
+    cluster.route("a", "a.test/a")
+    cluster.route("b", "a.test/", kind="GRPCRoute")
+    assert cluster.reasons("b", "GRPCRoute") == ["HostnameConflict"]
+    cluster.delete("HTTPRoute", "a")
+    assert cluster.reasons("b", "GRPCRoute") == ["Accepted"]
+
+
+def test_a_route_gets_the_paths_of_an_ingress_only_once_that_is_gone(
+    cluster: GatewayCluster,
+) -> None:
+    cluster.ingress("a", "a.test/admin", {"enable-modsecurity": "true"})
+    cluster.route("b", "a.test/admin/deep")
+    cluster.route("c", "a.test/")
+    assert (cluster.answer("a.test/admin/deep"), cluster.answer("a.test/")) == (503, "shop_c_80")
+    assert "shop/a come first" in cluster.found("b").notes[0]
+    cluster.delete("Ingress", "a")
+    assert cluster.answer("a.test/admin/deep") == "shop_b_80"
+    assert not cluster.found("b").notes
+
+
+@pytest.mark.parametrize("guard", ["auth-tls-secret", "server-snippet", "ssl-passthrough"])
+def test_no_route_is_served_at_a_host_that_an_ingress_guards(
+    cluster: GatewayCluster, guard: str
+) -> None:
+    cluster.ingress("a", "a.test/a", {guard: "true"})
+    cluster.route("b", "a.test/b")
+    cluster.route("any")
+    assert cluster.answer("a.test/b") == 404
+    assert cluster.reasons("b") == ["HostnameConflict"]
+
+
+@pytest.mark.parametrize(
+    "keys", [None, {"block-cidrs": "10.0.0.0/8"}, {"global-auth-url": "http://l.test"}]
+)
+def test_no_route_bypasses_a_guard_of_the_config_map(cluster: GatewayCluster, keys) -> None:
+    cluster.route("a", "a.test/")
+    assert cluster.answer("a.test/") == "shop_a_80"
+    cluster.translator.use_config(ControllerConfig.of(keys))
+    assert cluster.answer("a.test/") == 404
+    assert "ConfigMap" in str(cluster.found("a").parents)
+
+
+@pytest.mark.parametrize(
+    ("place", "places", "says"),
+    [
+        ("a.test/", "a.test/", {}),
+        ("a.test/", "a.test/x", {"auth-tls-secret": "none"}),
+        ("a.test/", "a.test/", {"ssl-passthrough": "true"}),
+        ("a.test/", "e.test/", {"server-alias": "a.test"}),
+        ("a.test/", "*.test/ /", {}),
+        ("*.test/", "*.test/x", {}),
+        ("/", "/", {}),
+        ("/", "/x", {"auth-tls-secret": "none"}),
+    ],
+)
+def test_a_newer_ingress_of_another_namespace_takes_nothing_from_a_route(
+    cluster: GatewayCluster, place, places, says
+) -> None:
+    cluster.route("a", place)
+    cluster.ingress("evil/e", places, says)
+    assert cluster.answer("a.test/") == "shop_a_80"
+
+
+@pytest.mark.parametrize("first", ["x.a.test", "*.a.test"])
+@pytest.mark.parametrize("kind", ["ingress", "route"])
+def test_without_shared_hosts_a_name_stays_with_its_first_namespace(
+    tmp_path: Path, kind: str, first: str
+) -> None:
+    cluster = GatewayCluster(tmp_path, shares_hosts=False)
+    getattr(cluster, kind)("app", f"{first}/app")
+    for number, host in enumerate(("x.a.test", "*.a.test", "*.test", "")):
+        cluster.route(f"evil/r{number}", f"{host}/login")
+    cluster.ingress("evil/i", "x.a.test/login")
+    assert (cluster.answer("x.a.test/app"), cluster.answer("x.a.test/login")) == (
+        "shop_app_80",
+        404,
+    )
+    assert cluster.reasons("evil/r0") == ["HostnameConflict"]
+
+
+def test_the_limit_at_a_host_applies_to_each_namespace(cluster: GatewayCluster) -> None:
+    cluster.put(route("shop/big", SHARED, to("a", *[prefix("/p")] * PATHS_MAX)))
+    cluster.route("late")
+    cluster.route("other/a")
+    assert cluster.reasons("big") + cluster.reasons("late") == ["Accepted", "LimitExceeded"]
+    assert cluster.answer("a.test/") == "other_a_80"
