@@ -31,7 +31,7 @@ from meshlb.kubernetes.pool_names import RELATED_MAX, name_of, other_names, rela
 from meshlb.kubernetes.secret_files import SecretFiles
 from meshlb.kubernetes.translation.annotations import PREFIXES, TABLE
 from meshlb.kubernetes.translation.config_map import ControllerConfig
-from meshlb.kubernetes.translation.drafts import HostDraft, services_in
+from meshlb.kubernetes.translation.drafts import HostDraft, services_in, spellings_of
 from meshlb.kubernetes.translation.host import translate_host
 from meshlb.kubernetes.translation.objects import (
     OTHER_TLS,
@@ -43,7 +43,6 @@ from meshlb.kubernetes.translation.objects import (
     external_backends,
 )
 from meshlb.kubernetes.translation.pools import PAUSE_S
-from meshlb.kubernetes.translation.shared_affinity import spellings_of
 from meshlb.model import KeySource, PoolName, UnixAddress
 from meshlb.net.dns.host_names import is_loopback
 from meshlb.records import dataclass

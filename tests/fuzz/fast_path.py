@@ -12,6 +12,7 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from meshlb.core.affinity.cookie import without_replacing
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.protocols.http.fields import find_head_end, find_response_end
 from meshlb.core.protocols.http.framing import BodyKind, ChunkedReader
@@ -38,9 +39,9 @@ write_block = hook("write_block")
 
 AT_S = 1_766_275_200
 
-COOKIE_LINE = b"Set-Cookie: LB=0123-abc; Path=/\r\n"
+COOKIE_LINE = b"Set-Cookie: LB=0123-abc; Path=/\r\nSet-Cookie: LB+app=0123-abc\r\n"
 
-COOKIES = (b"LB", b"__Host-B")
+COOKIES = (b"LB", b"__Host-B", b"c=")
 
 ADDRESS = b"192.0.2.7"
 SESSION_FACTS = [
@@ -88,6 +89,7 @@ WORDS = (
         " HTTP/1.1",
         "Host: a",
         "Cookie: ",
+        "\r\nset-cookie: LB=b",
         "LB=",
         "LB+x=",
         "B+x=",
@@ -217,7 +219,8 @@ def check_response(chunk: bytes, cut: int = 0, *, is_head: bool = False) -> bool
     assert forward == b"%b\r\n%b" % (head, body)
     assert last[0] == b"%bConnection: close\r\n\r\n%b" % (head, body)
     first = read_response(pieces, is_head, False, AT_S, COOKIE_LINE)
-    added = COOKIE_LINE + response.guard() + head.removeprefix(response.line + response.forward)
+    added = without_replacing(COOKIE_LINE, response.forward) + response.guard()
+    added += head.removeprefix(response.line + response.forward)
     assert first is not None
     assert first[0] == b"%b%b%b\r\n%b" % (response.line, response.forward, added, body)
     fields = [(b":status", b"%d" % status), *field_list(head.removeprefix(response.line))]

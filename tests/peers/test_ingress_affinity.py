@@ -48,7 +48,7 @@ ATTRIBUTES = {
     "regex": ({"use-regex": "true"}, {"path": "/"}),
     "path": ({"use-regex": "true", "session-cookie-path": "/a"}, {"path": "/a"}),
 }
-"""For each site, whose cookie has its name, the annotations and the attributes that they give."""
+"""For each site, the annotations and the attributes that they give."""
 
 
 def at(host: str, name: str, where: str, says: dict[str, str], to: Object) -> Object:
@@ -69,14 +69,14 @@ def apps(shared_cluster: Cluster) -> dict[str, App]:
             site(f"shop/{name}", "app", first), at(name, "b", "/b", second, backend("app", port))
         )
     for name, (says, _) in ATTRIBUTES.items():
-        create(at(name, "a", "/a", named(name) | says, backend("app")))
+        create(at(name, "a", "/a", named(f"lb-{name}") | says, backend("app")))
     canary = {"canary": "true", "canary-weight": "50"}
     create(
         site("shop/two", "app", {**STICKY, "session-cookie-secure": "false"}, tls=True),
         at("two", "b", "/b", STICKY, backend("next")),
         site("shop/java", "app", named("JSESSIONID")),
         site("shop/split", "app", STICKY),
-        at("split", "b", "/b", {}, backend("app")),
+        at("split", "b", "/b", {}, backend("app", "http")),
         at("split", "canary", "/", canary, backend("next")),
         site("shop/scaled", "next", {**STICKY, "server-alias": "alias.shop.test"}),
         site("shop/edited", "app", named("before")),
@@ -139,7 +139,7 @@ def users_of(nodes: IngressNodes, name: str) -> dict[Browser, str]:
 @pytest.mark.parametrize("name", ATTRIBUTES)
 def test_every_cookie_has_the_attributes_that_annotations_ask_for(nodes, name: str) -> None:
     cookies, wanted = cookies_in(Browser(nodes, name).get("/a")), ATTRIBUTES[name][1]
-    assert name in cookies
+    assert f"lb-{name}" in cookies
     for cookie in cookies.values():
         assert {key: cookie[key] for key in wanted} == wanted
 
@@ -170,8 +170,11 @@ def test_a_page_that_calls_two_services_at_once_keeps_both_pods(nodes: IngressNo
 
 
 def test_the_application_may_use_the_name_of_the_cookie(nodes: IngressNodes) -> None:
-    for user, pod in users_of(nodes, "java").items():
-        session = cookies_in(user.get("/login"))["JSESSIONID"].value
+    for earlier in ([], ["/"]) * 3:
+        user = Browser(nodes, "java")
+        (pod,) = set(user.pods(*earlier, "/login"))
+        session = user.jar["JSESSIONID"]
+        assert len(session) == 32, "expected the cookie of the pod"
         for response in user.together("/", "/", "/"):
             assert (response.backend, cookies_in(response)) == (pod, {})
             assert json.loads(response.body)["fields"]["cookie"] == f"JSESSIONID={session}"

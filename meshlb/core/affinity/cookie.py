@@ -240,6 +240,16 @@ def around_value(
     return lines.split(_VALUE)
 
 
+def without_replacing(own: bytes, lines: bytes) -> bytes:
+    """Return `own` Set-Cookie lines without the first of two, if the backend's `lines` set it."""
+    first, _, rest = own.partition(b"\r\n")
+    if rest and (name := first[len(b"Set-Cookie: ") : first.find(b"=") + 1]) in lines:
+        fields = (line.partition(b":") for line in lines.split(b"\r\n"))
+        if any(k.lower() == b"set-cookie" and v.lstrip().startswith(name) for k, _, v in fields):
+            return rest
+    return own
+
+
 def _line(rule: KeyRule, name: bytes, *, secure: bool) -> bytes:
     """Return a Set-Cookie line with `_VALUE` in place of the value."""
     path, attributes = rule.path.encode(), b""

@@ -4,6 +4,7 @@ The steps of `host` share these. Must not know the steps.
 """
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import field
 from functools import cached_property
 from typing import Any, Final, NamedTuple
@@ -20,6 +21,7 @@ from meshlb.kubernetes.translation.objects import (
     Finding,
     HostIngress,
     Options,
+    RejectedError,
     Surroundings,
     may_refuse,
 )
@@ -135,8 +137,12 @@ class Location:
 
     @property
     def service(self) -> object:
-        """The namespace, name and port of its Service."""
-        return self.owner.name.namespace, service_of(self.path)
+        """The namespace, name and port of its Service; with sessions, however that is spelt."""
+        owner, key = self.owner, service_of(self.path)
+        with suppress(RejectedError):  # An object that only redirects needs no valid pool.
+            if key is not None and "sticky" in owner.pool_at(self.path):
+                key = key[0], spellings_of(owner.ingress.services.get(key[0], {}), key[1])[0]
+        return owner.name.namespace, key
 
 
 @dataclass(slots=True)
@@ -186,6 +192,18 @@ def service_of(path: IngressPath) -> tuple[str, str] | None:
     port = service.get("port", {})
     name = service.get("name")
     return (name, str(port.get("number") or port.get("name", ""))) if name else None
+
+
+def spellings_of(service: Mapping[str, Any], port: str) -> list[str]:
+    """Return all ways to name one port of a Service, beginning with its number."""
+    ports, targets = service.get("ports", ()), service.get("targets", {})
+    numbers: dict[str, str] = {}
+    for name, number in ports:
+        numbers |= dict.fromkeys(filter(None, (str(number), name)), str(number))
+    for _, number in ports:
+        if target := targets.get(str(number)):
+            numbers.setdefault(str(target), str(number))
+    return [each for each, number in numbers.items() if number == numbers.get(port)] or [port]
 
 
 def services_in(spec: Mapping[str, Any]) -> Iterator[tuple[str, str]]:

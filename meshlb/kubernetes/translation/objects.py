@@ -41,6 +41,7 @@ class HostIngress:
         services: the Services that it names, by their names, as far as they exist.
         secrets: the Secrets that it names, by their names; None for those that do not exist.
         fault: why the object is rejected as a whole; empty if it is not.
+        affinity: the options for pools that objects of other hosts ask for, by Service and port.
     """
 
     name: Name
@@ -49,6 +50,7 @@ class HostIngress:
     services: Mapping[str, Mapping[str, Any]]
     secrets: Mapping[str, Mapping[str, Any] | None]
     fault: str = ""
+    affinity: Mapping[tuple[str, str], Options] | None = None
 
 
 class Finding(NamedTuple):

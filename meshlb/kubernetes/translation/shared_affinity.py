@@ -4,31 +4,17 @@ In ingress-nginx, affinity belongs to a port of a Service. All paths that lead t
 cookie, but only those with the annotation set it. Must not know the names of pools.
 """
 
-from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
 
-from meshlb.kubernetes.translation.drafts import Host, HostObject, services_in
+from meshlb.kubernetes.translation.drafts import Host, HostObject, services_in, spellings_of
 from meshlb.kubernetes.translation.objects import SERVICE_UPSTREAM, Finding, Options, RejectedError
-
-
-def spellings_of(service: Mapping[str, Any], port: str) -> list[str]:
-    """Return all ways to name one port of a Service, beginning with its number."""
-    ports, targets = service.get("ports", ()), service.get("targets", {})
-    numbers: dict[str, str] = {}
-    for name, number in ports:
-        numbers |= dict.fromkeys(filter(None, (str(number), name)), str(number))
-    for _, number in ports:
-        if target := targets.get(str(number)):
-            numbers.setdefault(str(target), str(number))
-    return [each for each, number in numbers.items() if number == numbers.get(port)] or [port]
 
 
 def share_affinity(host: Host) -> None:
     """Fill in `HostObject.inherited`, from the oldest object with affinity for each port."""
     sticky: dict[tuple[str, ...], HostObject] = {}
     others: list[HostObject] = []
-    for each in host.objects if len(host.objects) > 1 else ():
+    for each in host.objects if len(host.objects) > 1 or host.objects[0].ingress.affinity else ():
         with suppress(RejectedError):  # It is raised again for the object's first path.
             if each.rejected is not None or each.policy.redirect:
                 continue
@@ -37,6 +23,7 @@ def share_affinity(host: Host) -> None:
                     sticky.setdefault(pods, each)
             elif not each.pool.keys() & {SERVICE_UPSTREAM, "hash_by"}:
                 others.append(each)
+                each.inherited.update((each.ingress.affinity or {}).items())
     for each in others if sticky else ():
         for key, pods in _pods_of(each).items():
             if (first := sticky.get(pods)) is None:
@@ -45,7 +32,7 @@ def share_affinity(host: Host) -> None:
                 advice = f"has sticky sessions in {first.name}; use its pool to follow them here"
                 each.asked.add(Finding(f"service {key[0]}", advice))
             else:
-                each.inherited[key] = _affinity_in(first.pool)
+                each.inherited[key] = affinity_in(first.pool)
 
 
 def _pods_of(each: HostObject) -> dict[tuple[str, str], tuple[str, ...]]:
@@ -57,7 +44,8 @@ def _pods_of(each: HostObject) -> dict[tuple[str, str], tuple[str, ...]]:
     }
 
 
-def _affinity_in(pool: Options) -> Options:
+def affinity_in(pool: Options) -> Options:
+    """Return the options with which another pool follows the sessions of a sticky `pool`."""
     if pool["sticky"][0]["by"] == "cookie":
         return {"sticky": pool["sticky"], "begins_sessions": False}
     return {"sticky": pool["sticky"], "balance": pool["balance"]}

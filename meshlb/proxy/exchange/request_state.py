@@ -13,6 +13,7 @@ from types import MappingProxyType
 from typing import Final
 
 from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.cookie import without_replacing
 from meshlb.core.affinity.split import Split
 from meshlb.core.connection_line import ConnectionLine
 from meshlb.core.protocols.http.envelope import Envelope
@@ -362,7 +363,7 @@ class RequestState:
                 chooser = self.find_pool().chooser
                 self.decision = decision = chooser.refreshed(decision, self._context.table_now)
             if decision.cookie is not None:
-                cookies = self.cookie_lines() + cookies
+                cookies = without_replacing(self.cookie_lines(), response.forward) + cookies
         if cookies:
             added += cookies + response.guard(added)
         if not response.is_dated:

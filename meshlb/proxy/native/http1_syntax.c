@@ -638,6 +638,17 @@ static_assert(ENDING_ROOM >= sizeof(NO_CACHE_LINE "Date: Thu, 01 Jan 1970 00:00:
                                                   "Connection: close\r\n\r\n10000\r\n\r\n"),
               "the lines that end a head must fit, with the framing of a chunk");
 
+/* Does as `cookie.without_replacing`, for the `value` of one of the backend's Set-Cookie fields. */
+static Span
+without_replacing(Span own, Span value)
+{
+    const char *end = memchr(own.at, '\n', own.size), *sign = memchr(own.at, '=', own.size);
+    if (end == NULL || sign == NULL || end + 1 == own.at + own.size)
+        return own;
+    Span name = without_first((Span){own.at, sign + 1 - own.at}, sizeof("Set-Cookie: ") - 1);
+    return begins_with(value, name) ? without_first(own, end + 1 - own.at) : own;
+}
+
 /* Writes `cookie_lines` behind the field `lines` of a response, with the line that keeps caches
  * from giving the cookie to others where one is needed; see `ResponseHead.guard`. */
 static char *
@@ -646,6 +657,8 @@ write_cookie_lines(char *to, Span lines, Span cookie_lines)
     int may_be_stored = 0, is_private = 0;
     Field field;
     while (next_field(&lines, &field)) {
+        if (NAMED(field.name, "set-cookie"))
+            cookie_lines = without_replacing(cookie_lines, without_blanks(field.value));
         if (NAMED(field.name, "expires") || NAMED(field.name, "last-modified"))
             may_be_stored = 1;
         if (!NAMED(field.name, "cache-control"))

@@ -1,0 +1,90 @@
+"""The affinity of Ingress objects that reaches beyond their own hosts.
+
+As in ingress-nginx, a cookie with a domain is followed at all hosts of that domain, and
+`upstream-hash-by` by all newer objects with the same port of the Service.
+`translation.shared_affinity` applies it. Must not know routes or pools.
+"""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from meshlb.kubernetes.api import Object
+from meshlb.kubernetes.hosts import ANNOTATIONS_MAX
+from meshlb.kubernetes.kinds import Name
+from meshlb.kubernetes.translation.annotations import PREFIXES, Annotations
+from meshlb.kubernetes.translation.drafts import services_in, spellings_of
+from meshlb.kubernetes.translation.objects import HostIngress, Options, RejectedError
+from meshlb.kubernetes.translation.pools import pool_of
+from meshlb.kubernetes.translation.shared_affinity import affinity_in
+
+_KEYS: Final = [
+    p + name for p in PREFIXES for name in ("session-cookie-domain", "upstream-hash-by")
+]
+
+
+class _Affinity(NamedTuple):
+    age: tuple[str, Name]
+    options: Options
+
+    def applies_to(self, host: str, age: tuple[str, Name]) -> bool:
+        rule = self.options["sticky"][0]
+        if rule["by"] != "cookie":
+            return self.age < age
+        return "domain" in rule and f".{host}".endswith(f".{rule['domain'].lower()}")
+
+
+class ServiceAffinities:
+    """For each port of a Service, as it is spelt, the oldest object with such affinity."""
+
+    def __init__(self) -> None:
+        """Begin without objects."""
+        self._ports_of: dict[Name, set[tuple[Name, str]]] = {}
+        self._all: dict[tuple[Name, str], dict[Name, _Affinity]] = {}
+        self._oldest: dict[tuple[Name, str], _Affinity] = {}
+
+    def update(self, changed: Iterable[Name], ingresses: Mapping[Name, Object]) -> set[Name]:
+        """Read the `changed` objects, and return the Services whose affinity is now different."""
+        touched: set[tuple[Name, str]] = set()
+        for name in changed:
+            for port in self._ports_of.pop(name, ()):
+                del self._all[port][name]
+                touched.add(port)
+            if (kept := ingresses.get(name)) is not None and (options := _asked_by(kept)):
+                ports = {(Name(name.namespace, s), p) for s, p in services_in(kept["spec"])}
+                self._ports_of[name] = ports
+                touched |= ports
+                for port in ports:
+                    self._all.setdefault(port, {})[name] = _Affinity(
+                        (kept["created"], name), options
+                    )
+        before = {port: self._oldest.pop(port, None) for port in touched}
+        for port in touched:
+            if self._all[port]:
+                self._oldest[port] = min(self._all[port].values())
+            else:
+                del self._all[port]
+        return {port[0] for port in touched if self._oldest.get(port) != before[port]}
+
+    def added_to(self, host: str, part: HostIngress, created: str) -> HostIngress:
+        """Return the part of an object with the affinity that its Services have at `host`."""
+        found: dict[tuple[str, str], Options] = {}
+        for name, port in set(services_in(part.spec)) if self._oldest else ():
+            service = Name(part.name.namespace, name)
+            ports = spellings_of(part.services.get(name, {}), port)
+            for each in sorted(filter(None, (self._oldest.get((service, p)) for p in ports))):
+                if each.applies_to(host, (created, part.name)):
+                    found.setdefault((name, port), each.options)
+        return replace(part, affinity=found) if found else part
+
+
+def _asked_by(kept: Object) -> Options:
+    annotations = kept["annotations"]
+    if len(annotations) > ANNOTATIONS_MAX or annotations.keys().isdisjoint(_KEYS):
+        return {}
+    asked = Annotations(annotations, {})
+    try:
+        pool = pool_of(asked)
+    except RejectedError:
+        return {}
+    return affinity_in(pool) if "sticky" in pool and not asked.flag("canary") else {}
