@@ -286,7 +286,7 @@ class Supervisor:
         """Apply the settings of the member's data plane in all workers, or only this change."""
         if not self.slots:
             return
-        pools, (names, fds) = self._running.pools, self._sockets()
+        pools, (names, fds) = self._running.pools, self._sockets(change)
         if change is None:
             settings = self._settings()
             self._contents = contents_of(settings)
@@ -475,10 +475,14 @@ class Supervisor:
         """The listeners of workers; the member has those for UDP, as a flow needs one process."""
         return tuple(each for each in self._running.settings.listeners if each.protocol != "udp")
 
-    def _sockets(self) -> tuple[tuple[str, ...], list[int]]:
-        """Return the names of the workers' listeners, and the sockets of these."""
+    def _sockets(self, change: SitesChange | None = None) -> tuple[tuple[str, ...], list[int]]:
+        """Return the names of the workers' listeners, and the sockets of these.
+
+        With a `change`, those of Gateways that stay are left out: there may be hundreds.
+        """
         held = self._running.sockets
-        names = tuple([each.name for each in self._streams if each.name in held])
+        sent = (e for e in self._streams if not (change and e.scope) or e.name in change.listeners)
+        names = tuple([each.name for each in sent if each.name in held])
         return names, [held[name].fileno() for name in names]
 
     def _settings(self) -> Settings:

@@ -20,6 +20,7 @@ import trio
 
 from meshlb.config.changes import SitesChange
 from meshlb.config.schema import BackendSettings, ListenerSettings, RouteSettings, Settings
+from meshlb.config.schema.sites import split_key
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.core.acme_schedule import IssuedCertificates
 from meshlb.core.affinity.split import Split, SplitOverride, Splits
@@ -487,6 +488,8 @@ class DataPlane:
         self, change: PreparedChange, settings: ListenerSettings, listener: Listener | None
     ) -> Listener:
         """Return the listener for `settings` after `change`: `listener`, or else a new one."""
+        if listener is not None and settings.name not in change.answering:
+            return listener
         sock, pools = change.sockets.by_name[settings.name], change.answering[settings.name]
         if listener is None:
             listener = self._make_listener(settings, sock, pools)
@@ -527,12 +530,23 @@ class DataPlane:
     def _answering_by(
         self, change: PreparedChange, before: Mapping[str, ListenerPools]
     ) -> dict[str, ListenerPools]:
-        """Return the pools and routes of each listener after `change`. Runs in a thread."""
+        """Return the pools and routes of the listeners that `change` concerns. Runs in a thread."""
 
         def make_own(route: RouteSettings, pages: tuple[ErrorPages, ...]) -> Pool:
             return trio.from_thread.run_sync(self._make_own, route, pages)
 
         identity_fields = identity_fields_of(change.settings)
+        listeners = change.settings.listeners
+        if change.only is not None and identity_fields == identity_fields_of(self._settings):
+            # Hundreds of Gateways must not make each change of a route slow.
+            only, scopes = change.only, {"", *(split_key(key)[0] for key in change.only.hosts)}
+            listeners = tuple(
+                each
+                for each in listeners
+                if each.scope in scopes
+                or each.name in only.listeners
+                or before[each.name].every.keys() & only.pools.keys()
+            )
         made = {
             listener.name: ListenerPools(
                 listener,
@@ -550,9 +564,9 @@ class DataPlane:
                 else (before[listener.name], change.only),
                 identity_fields=identity_fields,
             )
-            for listener in change.settings.listeners
+            for listener in listeners
         }
-        for listener in change.settings.listeners:
+        for listener in listeners:
             made[listener.name].routes.secure = partial(self._routes_by_tls, listener.scope)
         return made
 
