@@ -15,7 +15,7 @@ metadata:
   name: nginx-test
   annotations:
     nginx.ingress.kubernetes.io/affinity: "cookie"
-    nginx.ingress.kubernetes.io/affinity-mode: "persistent"
+    nginx.ingress.kubernetes.io/affinity-mode: "persistent" # redundant
     nginx.ingress.kubernetes.io/session-cookie-name: "route"
     nginx.ingress.kubernetes.io/session-cookie-expires: "172800" # redundant
     nginx.ingress.kubernetes.io/session-cookie-max-age: "172800" # redundant
