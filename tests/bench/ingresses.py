@@ -1,6 +1,6 @@
 """Three nodes and three instances of Traefik serve the same Ingress objects of a real API server.
 
-    --parts sessions,scaling,websockets,outage,hosts,cost,neighbours,conformance
+    --parts sessions,scaling,websockets,outage,hosts,cost,routes,neighbours,conformance
     --proxies meshlb,traefik
     --sessions N --drain-s S --changes N --away-s S --objects N --trials N --workers N
 
@@ -19,6 +19,8 @@ hosts: the time from the request that creates an Ingress until all instances ser
 Ingress has a Service of its own, and with TLS a Secret. Only one of the proxies runs at a time.
 cost: the CPU time of one instance with all its processes, from its start until it has nothing left
 to do, and for each new Ingress. Each has a Service, an EndpointSlice and a Secret of its own.
+routes: the same without TLS for meshlb alone, with Ingress objects and then with HTTPRoutes. Each
+request has a new connection.
 neighbours: one namespace applies the largest objects that the API server accepts, and many. The
 wait of another host's request is the CPU time that the instance uses meanwhile, so that other
 programs on the machine do not count.
@@ -35,7 +37,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
-from itertools import count, product
+from itertools import count, pairwise, product
 from pathlib import Path
 
 import pytest
@@ -43,10 +45,12 @@ from rich.console import Console
 from rich.table import Table
 
 from tests.bench.frame import chosen
-from tests.bench.heavy_objects import addresses_of, heavy_objects, own_site
+from tests.bench.heavy_objects import addresses_of, heavy_objects, own_site, served_by
+from tests.peers.harness import gateways
 from tests.peers.harness.child import PATIENCE_S, PYTHON, REPOSITORY, Child, wait_until
+from tests.peers.harness.gateway_definitions import define_gateway_api
 from tests.peers.harness.ingress_nodes import IngressNodes
-from tests.peers.harness.kubernetes import Cluster, path_of, program
+from tests.peers.harness.kubernetes import Cluster, Object, path_of, program
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.visitors import (
     STICKINESS,
@@ -75,6 +79,7 @@ PARTS = (
     "outage",
     "hosts",
     "cost",
+    "routes",
     "neighbours",
     "conformance",
 )
@@ -91,6 +96,7 @@ SETTLE_S = 8.0
 LOOK_S = 0.02
 """The pause between two requests for a host that is not served yet."""
 
+REQUESTS = 3_000
 WEBSOCKETS = 24
 FEW_OBJECTS = 10
 HEAVY = ("heavy", "heavy-2")
@@ -451,6 +457,51 @@ def measure_cost(stage: Stage, sizes: Sequence[int], trials: int) -> None:
     stage.clear("cost")
 
 
+def compare_kinds(stage: Stage, size: int, trials: int, workers: int) -> None:
+    cluster, names = stage.cluster, [f"kinds/web{number}" for number in range(size + trials)]
+    for proxy in stage.proxies:
+        proxy.kill()
+    define_gateway_api(cluster)
+    listener = gateways.listener(allowedRoutes={"namespaces": {"from": "All"}})
+    cluster.create(
+        namespace("kinds"), gateways.gateway_class(), gateways.gateway("meshlb/meshlb", listener)
+    )
+    pods = addresses_of(App(cluster, "kinds/app"))
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(lambda name: cluster.create(*served_by(name, pods)), names))
+    for kind in ("Ingress", "HTTPRoute"):
+        with ThreadPoolExecutor(4) as threads:
+            list(threads.map(cluster.create, [site_of_kind(kind, name) for name in names[:size]]))
+        settings = f'{gateways.SETTINGS}status_addresses = ["192.0.2.1"]'
+        nodes = IngressNodes(cluster, kind, settings=settings, size=1, workers=workers)
+        (node,) = nodes.nodes
+        node.start()
+        nodes.wait_for(200, host_of(names[0]))
+        results = {"a start": f"{cpu_s(node):.1f} s"}
+        used_s = [cpu_until_idle_s(node)]
+        results["a start, and writing each status"] = f"{used_s[0]:.1f} s"
+        for name in names[size:]:
+            cluster.create(site_of_kind(kind, name))
+            nodes.wait_for(200, host_of(name))
+            used_s.append(cpu_until_idle_s(node))
+        results["a new object"] = f"{statistics.median(b - a for a, b in pairwise(used_s)):.3f} s"
+        for number in range(REQUESTS):
+            assert nodes.statuses(host_of(names[number % FEW_OBJECTS])) == {200}
+        results["a request"] = f"{(cpu_s(node) - used_s[-1]) / REQUESTS * 1e6:.0f} µs"
+        for row, result in results.items():
+            stage.note(f"{size:,} objects of the kind {kind}: CPU of {row}", "", "meshlb", result)
+        nodes.kill()
+        with ThreadPoolExecutor(4) as threads:
+            list(threads.map(cluster.delete, [kind] * len(names), names))
+
+
+def site_of_kind(kind: str, name: str) -> Object:
+    own = name.partition("/")[2]
+    if kind == "Ingress":
+        return site(name, own)
+    return gateways.route(name, "meshlb/meshlb", gateways.to(own), hostnames=[host_of(name)])
+
+
 def longest_wait_s(
     stage: Stage, instance: Child, entrance: Entrance, host: str, is_done: Callable[[], bool]
 ) -> float:
@@ -526,6 +577,8 @@ def bench(
                 add_hosts(stage, size, trials, tls=tls)
         if "cost" in wanted:
             measure_cost(stage, (objects // 10, objects, 3 * objects), trials)
+        if "routes" in wanted and "meshlb" in makers:
+            compare_kinds(stage, 3 * objects, trials, workers)
         if "neighbours" in wanted:
             measure_neighbours(stage, objects)
     if "conformance" in wanted and "meshlb" in makers:

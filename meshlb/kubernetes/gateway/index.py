@@ -61,6 +61,7 @@ class GatewayIndex:
         self._stale_namespaces = set[str]()
         self._stale_parents, self._stale_rules = set[ObjectId](), set[ObjectId]()
         self._stale_findings = set[ObjectId]()
+        self._oldest: dict[str, tuple[str, Name]] = {}
         self._refusals: dict[str, Mapping[ObjectId, Fault]] = {}
         self._notes: Mapping[ObjectId, list[str]] = {}
         self._findings = GatewayFindings()
@@ -165,11 +166,20 @@ class GatewayIndex:
             new = self.routes[name] = new or GatewayRoute(refused(found, fault) if fault else found)
         self._read_by_rules.relate(name, lookup.asked)
         self._stale_findings.add(name)
-        return set() if new == old else self.sites_of.relate(name, new.sites.keys() if new else ())
+        keys = set() if new == old else self.sites_of.relate(name, new.sites.keys() if new else ())
+        for key in keys:
+            self._oldest.pop(key, None)
+        return keys
 
     def age(self, name: ObjectId) -> tuple[str, Name]:
         """Return when a translated route was created, and its name."""
         return self.routes[name].findings.kept["created"], name.name
+
+    def oldest_at(self, key: str) -> tuple[str, Name] | None:
+        """Return the lowest `age` at a site. It is cached, as each host below a wildcard asks."""
+        if key not in self._oldest and key in self.sites_of.keys:
+            self._oldest[key] = min(map(self.age, self.sites_of.keys[key]))
+        return self._oldest.get(key)
 
     def routes_at(self, key: str) -> dict[ObjectId, GatewayRoute]:
         """Return the routes that ask for a site, the oldest one first."""
@@ -202,7 +212,7 @@ class GatewayIndex:
         if (route := self.routes.get(name)) is None:
             return None
         faults: dict[Name, list[Fault | None]] = {}
-        for key in route.sites:
+        for key in sorted(route.sites):
             if scope := self.scopes.get(split_key(key)[0]):
                 faults.setdefault(scope.gateway, []).append(self._refusals.get(key, {}).get(name))
         whole = {gateway: listed[0] for gateway, listed in faults.items() if all(listed)}

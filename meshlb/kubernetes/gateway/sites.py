@@ -42,9 +42,11 @@ def conflicts(key: str, routes: Mapping[ObjectId, GatewayRoute]) -> dict[ObjectI
     shown = hostname_of(host) or "any host"
     oldest: dict[bool, ObjectId] = {}
     for name, route in routes.items():
-        first = (oldest.get(has_tls, name) for has_tls in route.sites[key])
+        # A route without `hostnames` must not shut out the other kind for all namespaces.
+        claimed = route.sites[key] if route.findings.kept["spec"].get("hostnames") else {}
+        first = (oldest.get(has_tls, name) for has_tls in claimed)
         other = next((each for each in first if each.kind != name.kind), None)
-        if other is not None and host != ANY_HOST:
+        if other is not None:
             advice = f"{other} is older, and has {shown}; use another host, or the same kind"
             found[name] = Fault("HostnameConflict", advice)
         elif counts[name.name.namespace] + route.matches_count > PATHS_MAX:
@@ -55,7 +57,7 @@ def conflicts(key: str, routes: Mapping[ObjectId, GatewayRoute]) -> dict[ObjectI
             )
         else:
             counts[name.name.namespace] += route.matches_count
-            oldest = dict.fromkeys(route.sites[key], name) | oldest
+            oldest = dict.fromkeys(claimed, name) | oldest
     return found
 
 
