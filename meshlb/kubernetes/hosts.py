@@ -5,7 +5,7 @@ result, and when people who write an Ingress are not the operators of the nodes:
 
 - The schema reads every value, and an object is **rejected** if it refuses one.
 - An object can name nothing of the node's own: no file, neither its admin API nor its loopback.
-- A pool is named after its Service, so that no other object can change the name.
+- A pool is named after its Service, so that no other object can move its sessions.
 
 Must not know other hosts, nor where objects come from.
 """

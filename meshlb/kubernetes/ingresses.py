@@ -36,6 +36,7 @@ from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.pods import fault_of_port
 from meshlb.kubernetes.relations import Relation, updated
 from meshlb.kubernetes.served import IngressRoutes, ServingListeners
+from meshlb.kubernetes.service_affinity import ServiceAffinities
 from meshlb.kubernetes.translation.annotations import FINDINGS_MAX
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.drafts import services_in
@@ -173,6 +174,7 @@ class IngressTranslator:
         self._gateway_hosts: dict[str, _GatewayHost] = {}
         self._route_notes: dict[str, dict[ObjectId, str]] = {}
         """The notes for routes whose host has Ingress objects too."""
+        self._affinities = ServiceAffinities()
         self._ingresses: dict[Name, _Ingress] = {}
         self._hosts: dict[str, _Host] = {}
         self._secrets, self._services = Relation[Name, Name](), Relation[Name, Name]()
@@ -266,6 +268,8 @@ class IngressTranslator:
         changed = self.changed
         if self._default in changed.secrets:
             self._read_default(self._default)
+        sticky = self._affinities.update(changed.ingresses, self.objects.ingresses)
+        changed.ingresses.update(self._services.keys_of(sticky))
         changed.ingresses.update(self._secrets.keys_of(changed.secrets))
         changed.ingresses.update(self._services.keys_of(changed.services))
         for name in changed.secrets:
@@ -333,7 +337,10 @@ class IngressTranslator:
         kept, old, new = self.objects.ingresses.get(name), self._ingresses.get(name), None
         services, secrets = _Reading(self.objects.services), _Reading(self.objects.secrets)
         if kept is not None and not self._is_left_out(ObjectId(_INGRESS, name)):
-            parts = dict(parts_of(name, kept, ClusterObjects({}, services, secrets)))
+            parts = {
+                host: self._affinities.added_to(host, part, kept["created"])
+                for host, part in parts_of(name, kept, ClusterObjects({}, services, secrets))
+            }
             new = self._ingresses[name] = _Ingress(
                 (kept["created"], name),
                 parts,

@@ -128,11 +128,11 @@ def test_the_oldest_object_gets_a_path_and_the_other_one_a_note(cluster: Cluster
     assert cluster.notes == {"a/new": "path /: z/old already has this path; left out"}
 
 
-def test_no_other_object_changes_the_name_of_a_pool(cluster: Cluster) -> None:
+def test_a_pool_is_named_after_its_service_key_and_protocol(cluster: Cluster) -> None:
     cluster.ingress("other/first", "first.test/", COOKIE)
     cluster.ingress("plain", "plain.test/")
-    cluster.ingress("by-user", "user.test/", {"upstream-hash-by": "$http_x_user"})
     cluster.ingress("rpc", "rpc.test/", {"backend-protocol": "GRPCS"})
+    cluster.ingress("by-user", "user.test/", {"upstream-hash-by": "$http_x_user"})
     cluster.ingress("pages", "a.test/", COOKIE)
     cluster.ingress("sockets", "a.test/ws", {**COOKIE, "proxy-read-timeout": "3600"})
     pools = cluster.settings().pools

@@ -1,0 +1,82 @@
+"""Pools with the same backends, whose cookie has a name that others may use too."""
+
+import os
+import re
+from dataclasses import replace
+
+from meshlb.core.affinity.backend_chooser import BackendChooser
+from meshlb.core.affinity.cookie import CookieSealer
+from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.balancing import policy_named
+from meshlb.core.protocols.http.request import RequestParser
+from meshlb.model import PoolName
+from tests.unit.core.affinity.test_backend_chooser import (
+    COOKIE,
+    HEADER,
+    NOW,
+    SECRET,
+    Backend,
+    World,
+)
+
+RELATED = ((PoolName("a"), "LB"), (PoolName("b"), "LB"))
+SHARED = replace(COOKIE, name="LB", shares_name=True, related=RELATED)
+DUE = NOW + SHARED.reseal_s + 1
+
+
+def chooser_of(world: World, pool: str, rule: KeyRule) -> BackendChooser[Backend]:
+    return BackendChooser(
+        PoolName(pool),
+        rules=[rule],
+        backends=world.backends,
+        policy=policy_named("rendezvous"),
+        table=world.table,
+        sealer=CookieSealer([SECRET], pool=PoolName(pool), name=rule.name, related=rule.related),
+        key_secret=SECRET,
+        draw=os.urandom,
+    )
+
+
+class Browser:
+    def __init__(self) -> None:
+        self.world, self.jar, self.keys = World(), dict[bytes, bytes](), set[object]()
+
+    def visit(self, pool: str, now: float = NOW, rule: KeyRule = SHARED) -> list[bytes]:
+        """Return the names of the cookies that are set."""
+        cookies = b"; ".join(map(b"=".join, self.jar.items()))
+        head = b"GET / HTTP/1.1\r\nHost: a\r\nCookie: %b\r\n\r\n" % cookies
+        request = RequestParser(drop_cookies=[b"LB=", b"X="]).parse(head)
+        chooser = chooser_of(self.world, pool, rule)
+        decision = chooser.route(request, b"", now)
+        given = dict(
+            re.findall(rb": (\S+?)=(\S+);", chooser.cookie_lines(decision, request, secure=True))
+        )
+        self.jar |= given
+        self.keys.add(decision.key)
+        return list(given)
+
+
+def test_each_pool_renews_a_shared_session_once_under_its_own_name() -> None:
+    user = Browser()
+    assert [user.visit(pool) for pool in "ab"] == [[b"LB", b"LB+a"], []]
+    assert [user.visit(pool, DUE) for pool in "baba"] == [[b"LB+b"], [b"LB+a"], [], []]
+    assert len(user.keys) == 1
+
+
+def test_an_unrelated_pool_begins_its_own_session() -> None:
+    user, unrelated = Browser(), replace(SHARED, related=())
+    user.visit("a")
+    assert user.visit("c", rule=unrelated) == [b"LB+c"]
+    assert user.visit("d", rule=replace(unrelated, name="X")) == [b"X", b"X+d"]
+    assert len(user.keys) == 3
+
+
+def test_a_key_that_begins_in_two_pools_at_once_gets_one_backend() -> None:
+    world = World()
+    pools = [chooser_of(world, pool, replace(HEADER, related=RELATED)) for pool in "ab"]
+    for user in range(20):
+        request = world.parser.parse(b"GET / HTTP/1.1\r\nHost: a\r\nX-Key: %d\r\n\r\n" % user)
+        first, second = (each.route(request, b"", NOW).proposal for each in pools)
+        assert first is not None
+        assert second is not None
+        assert first.backend == second.backend

@@ -1,0 +1,48 @@
+"""Affinity that objects get from those of other hosts."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.unit.kubernetes.test_ingresses import COOKIE, Cluster, named
+
+DOMAIN = {**COOKIE, "session-cookie-domain": "shop.test"}
+BY_USER = {"upstream-hash-by": "$arg_user"}
+
+
+def pools_at(cluster: Cluster, host: str) -> set[str]:
+    return set(cluster.translator.routes.sites.hosts[host].pools)
+
+
+@pytest.mark.parametrize(
+    ("says", "name", "host", "pool"),
+    [
+        (DOMAIN, "api", "api.shop.test", "shop_app_80_route_follows"),
+        (DOMAIN, "api", "myshop.test", "shop_app_80"),
+        (DOMAIN, "other/api", "api.shop.test", "other_app_80"),
+        (COOKIE, "api", "api.shop.test", "shop_app_80"),
+        (BY_USER, "api", "api.test", "shop_app_80_user"),
+        ({**BY_USER, "canary": "true"}, "api", "api.test", "shop_app_80"),
+    ],
+)
+def test_another_host_follows_the_keys_that_reach_it(
+    tmp_path: Path, says, name, host, pool
+) -> None:
+    cluster = Cluster(tmp_path)
+    cluster.ingress("web", "www.shop.test", says)
+    cluster.ingress(name, host)
+    cluster.settings()
+    assert pools_at(cluster, host) == {pool}
+
+    del cluster.objects.ingresses[named("web")]
+    cluster.translator.changed.ingresses.add(named("web"))
+    cluster.translator.translate()
+    assert pools_at(cluster, host) == {f"{named(name).namespace}_app_80"}
+
+
+def test_an_older_host_is_not_hashed_because_of_a_newer_one(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path)
+    cluster.ingress("api", "api.test")
+    cluster.ingress("web", "www.shop.test", BY_USER)
+    cluster.settings()
+    assert pools_at(cluster, "api.test") == {"shop_app_80"}
