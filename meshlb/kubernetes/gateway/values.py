@@ -50,6 +50,8 @@ def named_values(
     for entry in entries:
         if not fields_of(entry, where, name=str, value=str, **types).keys() >= {"name", "value"}:
             raise UnsupportedError(where, "expected a name and a value in each entry")
+        if not entry["name"].isprintable():
+            raise unexpected(where, "a printable name", entry["name"])
         if (name := entry["name"] if heeds_case else entry["name"].lower()) not in names:
             names.add(name)
             yield entry
