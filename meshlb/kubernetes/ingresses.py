@@ -23,7 +23,6 @@ from meshlb.kubernetes.gateway import sites as gateway_sites
 from meshlb.kubernetes.gateway.attachment import ANY_HOST, host_of, hostname_of, wider_hosts
 from meshlb.kubernetes.gateway.index import GatewayIndex
 from meshlb.kubernetes.gateway.objects import Fault, GatewayFindings, ObjectId
-from meshlb.kubernetes.gateway.routes import GatewayRoute
 from meshlb.kubernetes.hosts import (
     HostIngress,
     HostRoutes,
@@ -364,7 +363,6 @@ class IngressTranslator:
     def _note_new_objects(self, key: str, namespace: str) -> None:
         """Make a site due whose objects have changed, and the sites that depend on them."""
         self._make_due(key, namespace)
-        self._make_due(hostname_of(key), namespace)
         if not self._shares_hosts and split_key(key)[1][:1] in ("", "*"):
             self._due.add(namespace, self._make_others_due, (key, namespace))
 
@@ -433,20 +431,20 @@ class IngressTranslator:
 
     def _translate_host(self, key: str) -> int:
         """Make the sites of a host from objects of both kinds; return the number of its routes."""
-        routes, owner = self.gateway.routes_at(key), self._owner_of(key)
-        count = self._translate_ingresses(key, owner)
-        count += self._translate_routes(key, owner, routes)
-        pools = {*self._hosts[key].made.pools} if key in self._hosts else set()
-        pools.update(self._gateway_hosts[key].wishes if key in self._gateway_hosts else ())
-        self._stale_pools |= self._pools_of.relate(key, pools)
-        self._stale_sites.add(hostname_of(key))
+        # Each kind has its own spelling of a wildcard, and so its own site.
+        of_ingresses, of_routes = hostname_of(key), host_of(key)
+        count = self._translate_ingresses(of_ingresses, self._owner_of(of_ingresses))
+        count += self._translate_routes(of_routes, self._owner_of(of_routes))
+        for each in {of_ingresses, of_routes}:
+            pools = {*self._hosts[each].made.pools} if each in self._hosts else set()
+            pools.update(self._gateway_hosts[each].wishes if each in self._gateway_hosts else ())
+            self._stale_pools |= self._pools_of.relate(each, pools)
+            self._stale_sites.add(each)
         return count
 
-    def _translate_routes(
-        self, key: str, owner: str, routes: Mapping[ObjectId, GatewayRoute]
-    ) -> int:
-        name, host = split_key(key)
-        scope, ingresses = self.gateway.scopes.get(name), self._hosts.get(key)
+    def _translate_routes(self, key: str, owner: str) -> int:
+        (name, host), routes = split_key(key), self.gateway.routes_at(key)
+        scope, ingresses = self.gateway.scopes.get(name), self._hosts.get(hostname_of(key))
         self._gateway_hosts.pop(key, None)
         self._route_notes.pop(key, None)
         if scope is None:
@@ -473,7 +471,7 @@ class IngressTranslator:
                 wishes.setdefault(pool, []).append((self.gateway.age(each), each, wanted))
         self._gateway_hosts[key] = _GatewayHost(site, wishes)
         if parts:
-            note = f"{host}: the paths of the Ingress {parts[0].name} come first while it exists"
+            note = f"the paths of the Ingress {parts[0].name} come first at a host that both have"
             self._route_notes[key] = dict.fromkeys(routes, note)
         return len(site.plain) + len(site.secure)
 
@@ -513,7 +511,7 @@ class IngressTranslator:
         self._stale_sites |= {host, *aliases}
         if not self._shares_hosts and _claim(old) != _claim(new):
             for alias in aliases:
-                if alias in self._hosts_of.keys or alias in self.gateway.sites_of.keys:
+                if alias in self._hosts_of.keys or host_of(alias) in self.gateway.sites_of.keys:
                     self._make_due(alias, "")
         return 1 + (len(new.made.plain) + len(new.made.secure) if new else 0)
 
@@ -534,7 +532,7 @@ class IngressTranslator:
             return ""
         rivals = _rivals_of(key)
         ages = [self._ingresses[name].age for name in self._hosts_of.keys_of(rivals)]
-        ages += map(self.gateway.age, self.gateway.sites_of.keys_of(rivals))
+        ages += filter(None, map(self.gateway.oldest_at, rivals))
         ages += [self._hosts[other].age for other in self._aliases.keys_of([key])]
         return min(ages)[1].namespace if ages else ""
 

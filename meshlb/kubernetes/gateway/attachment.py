@@ -33,24 +33,24 @@ class Attachment:
 
     Attributes:
         sites: by the key of each site, whether its clients have TLS, and the port that they use.
+        matches_count: what it takes of the limit at each host; see `_weight_of`.
+        paths_count: what it takes of the limit of its namespace.
     """
 
     kept: Object
     parents: tuple[RouteParent, ...]
     sites: Mapping[str, Mapping[bool, int]]
+    matches_count: int
+    paths_count: int
 
-    @property
-    def matches_count(self) -> int:
-        """The number of its matches, which count like the paths of an Ingress."""
-        rules = self.kept["spec"].get("rules") or [{}]
-        return sum(len(rule.get("matches") or ()) or 1 for rule in rules)
 
-    @property
-    def paths_count(self) -> int:
-        """What it takes of its namespace's limit; a backend costs as much memory as a path."""
-        rules = self.kept["spec"].get("rules") or ()
-        backends = sum(len(rule.get("backendRefs") or ()) for rule in rules)
-        return max(self.matches_count, backends) * (len(self.sites) or 1) if self.parents else 0
+def _weight_of(match: Object) -> int:
+    """Return how often a match counts: once more for each expression that has to be compiled."""
+    places = (match.get(key) for key in ("path", "method"))
+    has_expression = any(
+        isinstance(e, dict) and e.get("type") == "RegularExpression" for e in places
+    )
+    return 1 + has_expression + sum(len(match.get(key) or ()) for key in ("headers", "queryParams"))
 
 
 class Scope(NamedTuple):
@@ -127,7 +127,11 @@ def attach(
         for each in matching:
             for key in _sites_at(each, hosts, scopes):
                 sites.setdefault(key, {})[each.has_tls] = each.port
-    return Attachment(kept, tuple(parents), sites)
+    rules = (kept["spec"].get("rules") or [{}]) if parents else ()
+    matches = sum(_weight_of(each) for rule in rules for each in rule.get("matches") or [{}])
+    # A backend costs about as much memory as a path.
+    paths = max(matches, sum(len(rule.get("backendRefs") or ()) for rule in rules))
+    return Attachment(kept, tuple(parents), sites, matches, paths * (len(sites) or 1))
 
 
 def _is_named(listener: GatewayListener, reference: Object) -> bool:

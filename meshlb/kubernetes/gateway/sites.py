@@ -76,15 +76,29 @@ def site_of(
     host = split_key(key)[1]
     if not routes and scope.listeners.keys().isdisjoint([(False, host), (True, host)]):
         return None
-    secure = scope.listener_of(host, has_tls=True)
-    files = tuple(secure.certificates)[:CANDIDATES_MAX] if secure else ()
+    listener = scope.listener_of(host, has_tls=True)
+    files = tuple(listener.certificates)[:CANDIDATES_MAX] if listener else ()
+    plain, secure = _in_order(key, routes)
+
+    def following(own: Iterable[RouteSettings], *, has_tls: bool) -> tuple[str, ...]:
+        # Even routes that no request reaches cost time, and they may be another namespace's.
+        if any(map(_takes_all, own)):
+            return ()
+        return tuple(filter(may_follow, _wildcards_for(host, scope, has_tls=has_tls)))
+
     return Site(
-        *_in_order(key, routes),
+        plain,
+        secure,
         files,
         len(files),
-        then_plain=tuple(filter(may_follow, _wildcards_for(host, scope, has_tls=False))),
-        then_secure=tuple(filter(may_follow, _wildcards_for(host, scope, has_tls=True))),
+        then_plain=following(plain, has_tls=False),
+        then_secure=following(secure, has_tls=True),
     )
+
+
+def _takes_all(route: RouteSettings) -> bool:
+    is_narrow = route.exact or route.method or route.header_regex or route.query_regex
+    return route.path == "/" and not is_narrow
 
 
 def _in_order(

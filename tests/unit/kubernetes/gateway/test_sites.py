@@ -7,6 +7,8 @@ import pytest
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.host import PATHS_MAX
 from tests.peers.harness.gateways import (
+    exact,
+    pairs,
     prefix,
     route,
     to,
@@ -132,3 +134,34 @@ def test_the_limit_at_a_host_applies_to_each_namespace(cluster: GatewayCluster) 
     cluster.route("other/a")
     assert cluster.reasons("big") + cluster.reasons("late") == ["Accepted", "LimitExceeded"]
     assert cluster.answer("a.test/") == "other_a_80"
+
+
+@pytest.mark.parametrize(
+    "match", [{"path": {"type": "RegularExpression", "value": "/a+"}}, {"headers": pairs(a="b")}]
+)
+def test_expressions_count_towards_the_limit_at_a_host(cluster: GatewayCluster, match) -> None:
+    cluster.put(route("shop/big", SHARED, to("a", *[match] * (PATHS_MAX // 2 + 1))))
+    assert cluster.reasons("big") == ["LimitExceeded"]
+
+
+@pytest.mark.parametrize(
+    "match",
+    [{}, exact("/"), {"method": "GET"}, {"headers": pairs(a="b")}, {"queryParams": pairs(a="b")}],
+)
+def test_wildcards_follow_a_host_only_if_its_routes_leave_requests(
+    cluster: GatewayCluster, match
+) -> None:
+    cluster.put(route("shop/a", SHARED, to("a", match), hostnames=["a.test"]))
+    cluster.translator.translate()
+    assert bool(cluster.translator.routes.sites.hosts["a.test"].then_plain) == bool(match)
+
+
+@pytest.mark.parametrize("host", ["", "*.test"])
+def test_a_route_for_a_wildcard_follows_an_ingress_for_it(
+    cluster: GatewayCluster, host: str
+) -> None:
+    cluster.route("a", f"{host}/")
+    assert not cluster.found("a").notes
+    cluster.ingress("i", f"{host}/i")
+    assert (cluster.answer("a.test/i"), cluster.answer("a.test/")) == ("shop_app_80", "shop_a_80")
+    assert "shop/i come first" in cluster.found("a").notes[0]
