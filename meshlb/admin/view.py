@@ -247,6 +247,16 @@ class NextProcess:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class GatewayApiView:
+    """How many Gateways and routes are served, and the faults of objects, by kind and name."""
+
+    gateways: int
+    routes: int
+    rejected: Mapping[str, str]
+    notes: Mapping[str, tuple[str, ...]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class KubernetesView:
     """The connection to Kubernetes, and what became of the Ingress objects, by their names."""
 
@@ -257,6 +267,8 @@ class KubernetesView:
     """The number of objects that are served; None if the node has no `ingress_class`."""
     rejected: Mapping[str, str] = field(default_factory=dict)
     notes: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    gateway_api: GatewayApiView | None = None
+    """The objects of the Gateway API; None if the node has none."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -18,6 +18,7 @@ from meshlb.config.schema.sites import differing
 from meshlb.errors import ConfigError
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.gateway.objects import ObjectId
+from meshlb.kubernetes.gateway.summary import GatewaySummary
 from meshlb.kubernetes.hosts import HostTranslator
 from meshlb.kubernetes.ingresses import ChangedObjects, IngressFindings, IngressTranslator
 from meshlb.kubernetes.kinds import (
@@ -84,6 +85,7 @@ class IngressController:
     Attributes:
         routes: the latest translation.
         findings: what became of the objects in it.
+        gateway_summary: the same in short, for the objects of the Gateway API.
         certificates: what is known about the certificates in it.
         applied: set once the node has routes for the objects.
     """
@@ -113,6 +115,7 @@ class IngressController:
         self._secrets: frozenset[Name] | None = None
         self._reports = IngressReports(mirror, self._settings, settings.node.name)
         self.routes, self.findings = self._translator.routes, self._translator.findings
+        self.gateway_summary = GatewaySummary()
         self.applied, self._changed = trio.Event(), trio.Event()
         self._fault = self._default_fault = ""
         mirror.listeners.append(self._note_change)
@@ -202,6 +205,10 @@ class IngressController:
     def _take_findings(self) -> None:
         if (findings := self._translator.findings) is not self.findings:
             self._log(findings)
+            if findings.gateway is not self.findings.gateway:
+                summary = GatewaySummary.of(findings.gateway)
+                summary.log_changes(self.gateway_summary)
+                self.gateway_summary = summary
             self.findings = findings
         fault = self._translator.default_fault
         fault = fault and f"kubernetes.default_certificate: {fault}"
@@ -232,6 +239,7 @@ class IngressController:
                     await trio.sleep(RETRY_S)
                     continue
                 in_force, self._fault = self.routes, ""
+                self._reports.in_force = self.findings.gateway
                 self.applied.set()
                 if self._translator.is_behind:
                     await pause_after_step(began_at)

@@ -1,4 +1,4 @@
-"""Tells Kubernetes what became of Ingress objects: their status, and Events about their faults.
+"""Tells Kubernetes what became of objects: their status, and Events about their faults.
 
 Owns what is written, and how often. Writing twice does no harm, as the status is the same at all
 nodes and an Event is named after its content; so the nodes need no lock to choose the one that
@@ -10,20 +10,24 @@ one object, or a webhook that hangs for one namespace, holds up no other.
 
 import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from datetime import UTC, datetime
 from http import HTTPStatus
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 import structlog
 import trio
 
 from meshlb.config.schema import KubernetesSettings
 from meshlb.core.protocols.http.forwarded import as_ip
-from meshlb.kubernetes.api import ApiError, Object
+from meshlb.kubernetes.api import ApiError, Object, timestamp
+from meshlb.kubernetes.gateway.objects import ROUTE_KINDS, GatewayFindings, ObjectId
+from meshlb.kubernetes.gateway.status_updates import StatusUpdates
+from meshlb.kubernetes.gateway.summary import GatewaySummary
 from meshlb.kubernetes.ingresses import IngressFindings
-from meshlb.kubernetes.kinds import INGRESSES, SERVICES, Name
+from meshlb.kubernetes.kinds import GATEWAY_KINDS, INGRESSES, SERVICES, Name
 from meshlb.kubernetes.mirror import Mirror, summarize
 from meshlb.records import dataclass
+
+K = TypeVar("K")
 
 MESSAGE_BYTES_MAX: Final = 1_000
 """The longest message of an Event; newer parts of the API accept 1 KiB."""
@@ -48,11 +52,22 @@ log = structlog.get_logger()
 
 
 class Write(NamedTuple):
-    """Something to be written about an Ingress: the Event of this name, or else these addresses."""
+    """Something to be written about an object: the Event of this name, or else its status.
 
-    ingress: Name
+    Attributes:
+        addresses: the status of an Ingress.
+        digest: stands for the status of any other kind, so that a new one is a first attempt.
+    """
+
+    about: ObjectId
     event: str = ""
     addresses: tuple[str, ...] = ()
+    digest: int = 0
+
+    @property
+    def namespace(self) -> str:
+        """The namespace in whose queue it waits."""
+        return self.about.name.namespace
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,12 +84,18 @@ class Attempt:
 
 
 class IngressReports:
-    """Writes to the API server."""
+    """Writes to the API server.
+
+    Attributes:
+        in_force: the findings of the routes that clients get, so that no status runs ahead of them.
+    """
 
     def __init__(self, mirror: Mirror, settings: KubernetesSettings, node: str) -> None:
         """Write nothing yet; Events name `node` as their source."""
         self._mirror, self._settings, self._node = mirror, settings, node
         self._findings: IngressFindings | None = None
+        self.in_force = GatewayFindings()
+        self._statuses = StatusUpdates(mirror, settings)
         self._events: Mapping[Write, Object] = {}
         self._sent: set[Write] = set()
         self._due: set[Write] = set()
@@ -100,7 +121,9 @@ class IngressReports:
         self._busy.clear()
         async with trio.open_nursery() as nursery:
             while True:
-                for namespace, writes in self._next_round(findings()).items():
+                if (found := findings()) is not None:
+                    await self._statuses.compare(self.in_force)
+                for namespace, writes in self._next_round(found).items():
                     self._busy.add(namespace)
                     nursery.start_soon(self._write_all, namespace, writes)
                 await trio.sleep(REPORT_EVERY_S)
@@ -115,23 +138,25 @@ class IngressReports:
         attempts = self._attempts = {
             each: attempt for each, attempt in self._attempts.items() if each in self._due
         }
-        now, idle = trio.current_time(), [w for w in due if w.ingress.namespace not in self._busy]
+        now, idle = trio.current_time(), [w for w in due if w.namespace not in self._busy]
         repeats = [each for each in idle if each in attempts and attempts[each].repeat_at <= now]
         repeats.sort(key=lambda each: attempts[each].repeat_at)
         del repeats[REPEATS_MAX * (1 + self._recovered) :]
         self._recovered = 0
         queues: dict[str, list[Write]] = {}
         for each in [*(each for each in idle if each not in attempts), *repeats]:
-            queues.setdefault(each.ingress.namespace, []).append(each)
+            queues.setdefault(each.namespace, []).append(each)
         return queues
 
     def _outdated(self, findings: IngressFindings) -> Iterator[Write]:
+        statuses = (Write(about, digest=each) for about, each in self._statuses.outdated.items())
+        yield from sorted(statuses, key=lambda each: each.about.kind in ROUTE_KINDS)
         yield from (each for each in self._events if each not in self._sent)
         addresses = self._addresses()
         for name in findings.objects if addresses else ():
             kept = self._mirror.get(INGRESSES, name)
             if kept is not None and kept["addresses"] != addresses:
-                yield Write(name, addresses=tuple(addresses))
+                yield Write(ObjectId(INGRESSES.name, name), addresses=tuple(addresses))
 
     async def _write_all(self, namespace: str, writes: Sequence[Write]) -> None:
         for each in writes:
@@ -147,9 +172,9 @@ class IngressReports:
         try:
             await self._send(write)
         except ApiError as error:
-            if not _is_settled(write, error):
+            if not _is_harmless(write, error):
                 part = "an Event" if write.event else "the status"
-                fault = f"cannot write {part} of the Ingress {write.ingress}: {error}"
+                fault = f"cannot write {part} of the {write.about}: {error}"
             if error.retry_after_s or error.status in _OF_THE_SERVER:
                 until = trio.current_time() + (error.retry_after_s or REPORT_EVERY_S)
                 self._paused_until = max(self._paused_until, until)
@@ -162,9 +187,11 @@ class IngressReports:
         self._attempts[write] = Attempt(fault, pause_s, trio.current_time() + pause_s)
 
     async def _send(self, write: Write) -> None:
-        api, (namespace, name) = self._mirror.api, write.ingress
+        api, (namespace, name) = self._mirror.api, write.about.name
         if write.event:
             await api.create(f"/api/v1/namespaces/{namespace}/events", self._events[write])
+        elif write.about.kind != INGRESSES.name:
+            await self._statuses.write(write.about)
         else:
             listed = [{"ip" if as_ip(each) else "hostname": each} for each in write.addresses]
             status = {"status": {"loadBalancer": {"ingress": listed}}}
@@ -179,17 +206,16 @@ class IngressReports:
         return [] if service is None else list(service["addresses"])
 
     def _events_of(self, findings: IngressFindings) -> Iterator[tuple[Write, Object]]:
-        now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        told = [(name, "Rejected", reason) for name, reason in findings.rejected.items()]
-        told += [(name, "PartlyApplied", "; ".join(each)) for name, each in findings.notes.items()]
-        for name, reason, message in told:
-            uid = findings.objects[name]["uid"]
+        now = timestamp()
+        for about, uid, reason, message in _faults_in(findings):
+            name = about.name
             digest = hashlib.blake2b(f"{uid} {message}".encode(), digest_size=8).hexdigest()
             own = Name(name.namespace, f"{name.name[:200].rstrip('.-')}.{digest}")
-            about = {"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "uid": uid}
+            version = GATEWAY_KINDS.get(about.kind, INGRESSES).group.removeprefix("/apis/")
+            involved = {"apiVersion": version, "kind": about.kind, "uid": uid}
             event = {
                 "metadata": own._asdict(),
-                "involvedObject": {**about, **name._asdict()},
+                "involvedObject": {**involved, **name._asdict()},
                 "type": "Warning",
                 "reason": reason,
                 "message": message.encode()[:MESSAGE_BYTES_MAX].decode(errors="ignore"),
@@ -198,10 +224,24 @@ class IngressReports:
                 "lastTimestamp": now,
                 "count": 1,
             }
-            yield Write(name, own.name), event
+            yield Write(about, own.name), event
 
 
-def _is_settled(write: Write, error: ApiError) -> bool:
-    """Return whether a write is needless: its object is going away, or the Event exists."""
+def _faults_in(findings: IngressFindings) -> Iterator[tuple[ObjectId, str, str, str]]:
+    """Yield the object, its uid, the reason and the message for each Event."""
+    for name, reason, message in _told(findings.rejected, findings.notes):
+        yield ObjectId(INGRESSES.name, name), findings.objects[name]["uid"], reason, message
+    summary = GatewaySummary.of(findings.gateway)
+    for about, reason, message in _told(summary.rejected, summary.notes):
+        yield about, summary.uids[about], reason, message
+
+
+def _told(rejected: Mapping[K, str], notes: Mapping[K, list[str]]) -> Iterator[tuple[K, str, str]]:
+    yield from ((key, "Rejected", reason) for key, reason in rejected.items())
+    yield from ((key, "PartlyApplied", "; ".join(each)) for key, each in notes.items())
+
+
+def _is_harmless(write: Write, error: ApiError) -> bool:
+    """Return whether the object is going away or has a newer version, or the Event exists."""
     is_gone = error.status == HTTPStatus.NOT_FOUND or "NamespaceTerminating" in error.causes
-    return is_gone or (error.status == HTTPStatus.CONFLICT and bool(write.event))
+    return is_gone or (error.status == HTTPStatus.CONFLICT and not write.addresses)

@@ -155,12 +155,19 @@ class NodeKubernetes:
         """Why the node's pods or routes may be outdated; empty if they are not."""
         own = "" if self.controller is None else self.controller.fault
         own = own or self._unbound or ("" if self._services is None else self._services.fault)
-        return ("" if self.mirror is None else self.mirror.fault) or own
+        return (
+            "" if self.mirror is None else self.mirror.fault or self.mirror.missing_rights
+        ) or own
 
     @property
     def rejected_count(self) -> int:
         """The number of Ingress objects that are not served."""
         return 0 if self.controller is None else len(self.controller.findings.rejected)
+
+    @property
+    def gateway_rejected_count(self) -> int:
+        """The number of objects of the Gateway API that are not served."""
+        return 0 if self.controller is None else len(self.controller.gateway_summary.rejected)
 
     @property
     def lacks(self) -> str:

@@ -45,3 +45,5 @@ def of_discovery(status: Fields) -> Iterator[Finding]:
             yield Finding(WARNING, "outdated", text, kubernetes["reason"])
         for name, reason in kubernetes["rejected"].items():
             yield Finding(WARNING, "rejected", f"Ingress {name} is rejected", reason)
+        for name, reason in (kubernetes.get("gateway_api") or {}).get("rejected", {}).items():
+            yield Finding(WARNING, "rejected", f"{name} is rejected", reason)

@@ -126,19 +126,23 @@ def _discovery(pools: dict[str, Any]) -> dict[str, str]:
 
 
 def _kubernetes(known: dict[str, Any] | None) -> dict[str, str]:
-    """Describe the connection to Kubernetes, and the Ingress objects that are not wholly served."""
+    """Describe the connection to Kubernetes, and the objects that are not wholly served."""
     if known is None:
         return {}
     served = (
         "" if known["ingresses"] is None else f"; Ingress objects served: {known['ingresses']:,}"
     )
     state = f"may be outdated: {known['reason']}" if known["reason"] else f"watching {known['api']}"
+    told = {f"Ingress {name}": fault for name, fault in _faults_of_objects(known).items()}
+    if api := known.get("gateway_api"):
+        served += f"; Gateways: {api['gateways']:,}; their routes: {api['routes']:,}"
+        told |= _faults_of_objects(api)
+    return {"Kubernetes": state + served, **dict(sorted(told.items()))}
+
+
+def _faults_of_objects(known: dict[str, Any]) -> dict[str, str]:
     told = {name: f"partly applied: {'; '.join(each)}" for name, each in known["notes"].items()}
-    told |= {name: f"rejected: {reason}" for name, reason in known["rejected"].items()}
-    return {
-        "Kubernetes": state + served,
-        **{f"Ingress {name}": told[name] for name in sorted(told)},
-    }
+    return told | {name: f"rejected: {reason}" for name, reason in known["rejected"].items()}
 
 
 def _certificates(certificates: Iterable[dict[str, Any]]) -> dict[str, str]:

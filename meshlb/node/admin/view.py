@@ -34,6 +34,7 @@ from meshlb.admin.view import (
     Explanation,
     FindingView,
     FloatingAddressView,
+    GatewayApiView,
     HealedPartitionView,
     KernelRelayView,
     KubernetesView,
@@ -327,13 +328,20 @@ class LiveNode:
             return None
         if own.controller is None:
             return KubernetesView(api=own.mirror.api.url, reason=own.fault)
-        found = own.controller.findings
+        found, summary = own.controller.findings, own.controller.gateway_summary
+        gateway_api = GatewayApiView(
+            gateways=summary.gateways,
+            routes=summary.routes,
+            rejected={str(about): reason for about, reason in summary.rejected.items()},
+            notes={str(about): tuple(notes) for about, notes in summary.notes.items()},
+        )
         return KubernetesView(
             api=own.mirror.api.url,
             reason=own.fault,
             ingresses=len(found.objects) - len(found.rejected),
             rejected={str(name): reason for name, reason in found.rejected.items()},
             notes={str(name): tuple(notes) for name, notes in found.notes.items()},
+            gateway_api=gateway_api if found.gateway.gateways else None,
         )
 
     def _store(self) -> StoreView:

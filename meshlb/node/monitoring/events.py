@@ -148,6 +148,7 @@ SUBJECTS: Final = {
     "member": "member",
     "configuration": "configuration",
     "Ingress": "configuration",
+    "Gateway": "configuration",
 }
 """The subject of any other event, by the first of these words that is in its text."""
 

@@ -44,6 +44,7 @@ gauge meshlb_config_pushed_in_force: 0 if the node's configuration differs from 
   pushed last; otherwise 1.
 gauge meshlb_kubernetes_current: 0 while pods or routes from Kubernetes may be outdated, for
   instance because the API server is away; otherwise 1.
+gauge meshlb_gateway_objects_rejected: Gateways, their routes and policies that are not served.
 gauge meshlb_ingresses_rejected: Ingress objects that are not served; `meshlb status` says why.
 gauge meshlb_limit_reached{limit, where}: 1 for each limit that the node has reached. The log and
   `meshlb status` report these too.
@@ -326,6 +327,7 @@ def _of_program(node: "Node") -> dict[str, Numbers]:
         "meshlb_config_reload_successful": node.reloader.last_failure is None,
         "meshlb_config_pushed_in_force": node.pushing is None or node.pushing.is_in_force,
         "meshlb_kubernetes_current": not node.parts.kubernetes.fault,
+        "meshlb_gateway_objects_rejected": node.parts.kubernetes.gateway_rejected_count,
         "meshlb_ingresses_rejected": node.parts.kubernetes.rejected_count,
         "meshlb_upgrade_successful": node.parts.upgrader.failed_at is None,
         "meshlb_rebalance_state": {

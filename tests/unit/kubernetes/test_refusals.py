@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from itertools import pairwise
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -23,6 +22,7 @@ from meshlb.kubernetes.api import (
     Api,
     ApiError,
 )
+from meshlb.kubernetes.ingresses import IngressFindings
 from meshlb.kubernetes.kinds import INGRESS_CLASSES, INGRESSES, Name
 from meshlb.kubernetes.mirror import FAULTS_SHOWN_MAX, Mirror, Place, summarize
 from meshlb.kubernetes.reports import REPEAT_S_MAX, REPEATS_MAX, REQUESTS_MAX, IngressReports
@@ -113,7 +113,7 @@ async def reporting(server: Server) -> AsyncIterator[IngressReports]:
     async with mirrored(server, [(INGRESSES, "")]) as mirror, trio.open_nursery() as nursery:
         await mirror.wait_for([(INGRESSES, "")])
         objects = dict(mirror.all(INGRESSES))
-        findings: Any = SimpleNamespace(
+        findings = IngressFindings(
             objects=objects, rejected=dict.fromkeys(objects, "ü" * 2_000), notes={}
         )
         reports = IngressReports(mirror, server.settings, "node")

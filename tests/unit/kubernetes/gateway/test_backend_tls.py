@@ -1,0 +1,77 @@
+"""Which BackendTLSPolicy applies to a port, and what an invalid one does."""
+
+from pathlib import Path
+
+import pytest
+
+from meshlb.kubernetes.gateway.backend_tls import BackendTls, backend_tls
+from meshlb.kubernetes.gateway.objects import Lookup
+from meshlb.kubernetes.kinds import Name
+from meshlb.kubernetes.secret_files import BACKEND_CA_BYTES_MAX, SecretFiles
+from tests.fakes.certificates import Authority
+
+
+def cas(*names: str, kind: str = "ConfigMap") -> dict:
+    return {"caCertificateRefs": [{"group": "", "kind": kind, "name": each} for each in names]}
+
+
+def policy(created: str, section: str = "", **validation: object) -> dict:
+    target = {"group": "", "kind": "Service", "name": "app", "sectionName": section}
+    validation = {"hostname": f"of-{created}.test", **cas("good"), **validation}
+    return {"created": created, "spec": {"targetRefs": [target], "validation": validation}}
+
+
+def translate(folder: Path, port: int = 443, **policies: dict) -> BackendTls:
+    ca = Authority(folder).ca.read_text()
+    texts = {"good": ca, "junk": "ü", "empty": "", "large": ca + "\n" * BACKEND_CA_BYTES_MAX}
+    objects = {
+        ("Service", "shop"): {"app": {"ports": [["web", 443], ["admin", 444]]}},
+        ("ConfigMap", "shop"): {name: {"ca.crt": text} for name, text in texts.items()},
+        ("BackendTLSPolicy", "shop"): policies,
+        ("BackendTLSPolicy", "other"): {"foreign": policy("0")},
+    }
+    return backend_tls(Name("shop", "app"), port, Lookup(objects), SecretFiles(folder / "files"))
+
+
+def refusals(found: BackendTls) -> dict[str, str]:
+    return {each.id.name.name: each.refused.reason for each in found.policies if each.refused}
+
+
+def test_a_policy_for_another_port_or_namespace_has_no_effect(tmp_path: Path) -> None:
+    assert translate(tmp_path, a=policy("1", "admin")) == BackendTls()
+
+
+@pytest.mark.parametrize(("port", "name"), [(443, "of-3.test"), (444, "of-1.test")])
+def test_the_policy_for_the_port_applies_or_else_the_oldest(tmp_path: Path, port, name) -> None:
+    found = translate(
+        tmp_path, port, a=policy("2"), b=policy("1"), c=policy("3", "web"), d=policy("0", "typo")
+    )
+    assert found.options["server_name"] == name
+    assert refusals(found) == {"a": "Conflicted", "d": "TargetNotFound"}
+
+
+@pytest.mark.parametrize(
+    ("validation", "unresolved"),
+    [
+        *((cas(each), "InvalidCACertificateRef") for each in ("none", "junk", "empty", "large")),
+        (cas("good", kind="Secret"), "InvalidKind"),
+        (cas(), None),
+        ({**cas(), "wellKnownCACertificates": "Mozilla"}, None),
+        ({"wellKnownCACertificates": "System"}, None),
+        ({"hostname": ""}, None),
+        ({"subjectAltNames": [{"type": "Email"}]}, None),
+        ({"pinnedKey": "of a later version"}, None),
+    ],
+)
+def test_an_invalid_policy_closes_the_port(tmp_path: Path, validation, unresolved) -> None:
+    found = translate(tmp_path, a=policy("1", "web", **validation), b=policy("2"))
+    assert (found.options, "BackendTLSPolicy shop/a is invalid" in found.fault) == (None, True)
+    assert refusals(found) == {"a": "NoValidCACertificate" if unresolved else "Invalid"}
+    assert getattr(found.policies[0].unresolved, "reason", None) == unresolved
+    assert str(tmp_path) not in found.fault
+
+
+def test_the_remaining_config_map_is_used_if_one_is_missing(tmp_path: Path) -> None:
+    found = translate(tmp_path, a=policy("1", **cas("none", "good")))
+    assert "BEGIN CERTIFICATE" in Path(found.options["ca"]).read_text()
+    assert "shop/none" in found.policies[0].unresolved.message

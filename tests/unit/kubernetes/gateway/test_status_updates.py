@@ -1,0 +1,247 @@
+"""Reading and writing objects of the Gateway API at a server that changes; the time is virtual."""
+
+import json
+import math
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import httpx
+import pytest
+import trio
+
+from meshlb.kubernetes.api import WATCH_S
+from meshlb.kubernetes.gateway.objects import (
+    Fault,
+    GatewayFindings,
+    ObjectId,
+    RouteFindings,
+    RouteParent,
+)
+from meshlb.kubernetes.gateway.status import ENTRIES_MAX, MESSAGE_CHARACTERS_MAX
+from meshlb.kubernetes.ingresses import IngressFindings
+from meshlb.kubernetes.kinds import CA_CONFIG_MAPS, HTTP_ROUTES, INGRESSES, Name, gateway_places
+from meshlb.kubernetes.mirror import LOOK_EVERY_S, UNDEFINED_S_MIN, Mirror
+from meshlb.kubernetes.reports import IngressReports
+from tests.unit.kubernetes.test_refusals import Server, is_ready, refusal
+
+OWN, NAME = "meshlb.io/gateway", Name("shop", "app")
+PLACES = [(INGRESSES, ""), *gateway_places(())]
+FOREIGN = {"controllerName": "other.test/x", "parentRef": {"name": "theirs"}, "conditions": []}
+
+
+class GatewayServer(Server):
+    """Has at most one object of each kind, and refuses the URLs that contain a key of `refused`."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder)
+        self.settings = self.settings.model_copy(update={"gateway_controller": OWN})
+        self.folder, self.answer = folder, self._answer
+        self.objects, self.refused, self.watches = {}, {}, {}
+        self.admit = lambda status: status
+        self.findings = IngressFindings()
+        self.put("httproutes")
+
+    def put(self, plural: str, generation: int = 1, **parts: dict) -> dict:
+        old = self.objects.get(plural, {"metadata": {"resourceVersion": "0"}, "status": {}})
+        version = str(int(old["metadata"]["resourceVersion"]) + 1)
+        metadata = {"uid": "1", "creationTimestamp": "2026", "generation": generation}
+        metadata |= {**NAME._asdict(), "resourceVersion": version}
+        new = self.objects[plural] = {**old, "metadata": metadata, **parts}
+        if plural in self.watches:
+            line = json.dumps({"type": "MODIFIED", "object": new}) + "\n"
+            self.watches[plural].send_nowait(line.encode())
+        return new
+
+    async def _answer(self, request: httpx.Request) -> httpx.Response | None:
+        for part, code in self.refused.items():
+            if part in str(request.url):
+                return refusal(code)
+        plural = request.url.path.removesuffix("/app/status").rpartition("/")[2]
+        if request.method == "PATCH":
+            patch = json.loads(request.content)
+            if (status := self.admit(patch["status"])) is None:
+                return refusal(422)
+            old = self.objects[plural]
+            if not patch.get("metadata", {}).items() <= old["metadata"].items():
+                return refusal(409)
+            new = self.put(plural, old["metadata"]["generation"], status=old["status"] | status)
+            return httpx.Response(200, json=new)
+        if "watch" in request.url.params:
+            self.watches[plural], lines = trio.open_memory_channel(math.inf)
+            return httpx.Response(200, content=lines)
+        items = [self.objects[plural]] if plural in self.objects else []
+        return httpx.Response(200, json={"metadata": {"resourceVersion": "1"}, "items": items})
+
+    @property
+    def parents(self) -> list[dict]:
+        return self.objects["httproutes"]["status"].get("parents", [])
+
+    async def translate(self, mirror: Mirror, **faults: Fault) -> None:
+        """Report the route as accepted, and wait for the writes."""
+        await trio.sleep(1)
+        parent = RouteParent({"name": "ours"}, Name("shop", "ours"))
+        route = RouteFindings(mirror.get(HTTP_ROUTES, NAME), (parent, parent), **faults)
+        found = GatewayFindings(routes={ObjectId("HTTPRoute", NAME): route})
+        self.findings, self.reports.in_force = IngressFindings(gateway=found), found
+        await trio.sleep(40)
+
+    @asynccontextmanager
+    async def node(self, *, saves: bool = False) -> AsyncIterator[Mirror]:
+        mirror = Mirror(self, self.folder / "copy" if saves else None)
+        reports = self.reports = IngressReports(mirror, self.settings, "node")
+        mirror.follow(PLACES)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(mirror.run)
+            nursery.start_soon(reports.run, lambda: self.findings)
+            yield mirror
+            assert reports.fault == ""
+            nursery.cancel_scope.cancel()
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> GatewayServer:
+    return GatewayServer(tmp_path)
+
+
+@pytest.mark.parametrize("code", [403, 404])
+async def test_a_node_does_without_the_gateway_api_until_it_appears(
+    autojump_clock, server, code: int
+) -> None:
+    server.refused = {"/gateway.": code}
+    async with server.node() as mirror:
+        assert await is_ready(mirror, PLACES)
+        await trio.sleep(WATCH_S + 1)
+        assert (mirror.fault, mirror.missing_rights) == ("", "")
+        assert len(server.times("/v1/httproutes")) == 2
+        server.refused = {}
+        await trio.sleep(LOOK_EVERY_S + 1)
+        assert mirror.get(HTTP_ROUTES, NAME)
+
+
+async def test_a_missing_right_is_named_if_there_are_gateways(autojump_clock, server) -> None:
+    server.put("gateways")
+    server.refused = {"referencegrants": 403, "grpcroutes": 404}
+    async with server.node() as mirror:
+        assert await is_ready(mirror, PLACES)
+        assert mirror.missing_rights.startswith("cannot list referencegrants")
+        assert "grpcroutes" not in mirror.missing_rights
+
+
+@pytest.mark.parametrize(
+    ("refused", "stays"),
+    [({"httproutes": 403}, True), ({"": 404}, True), ({"httproutes": 404}, False)],
+)
+async def test_objects_go_only_with_their_definition(
+    autojump_clock, server, refused, stays: bool
+) -> None:
+    async with server.node() as mirror:
+        await trio.sleep(1)
+        server.refused = refused
+        for each in server.watches.values():
+            each.close()
+        await trio.sleep(UNDEFINED_S_MIN - 1)
+        assert mirror.get(HTTP_ROUTES, NAME)
+        await trio.sleep(UNDEFINED_S_MIN)
+        assert (bool(mirror.get(HTTP_ROUTES, NAME)), bool(mirror.fault)) == (stays, stays)
+
+
+async def test_only_a_node_that_did_without_a_kind_starts_while_its_list_fails(
+    autojump_clock, server
+) -> None:
+    server.refused = {"httproutes": 500}
+    async with server.node() as mirror:
+        assert not await is_ready(mirror, PLACES)
+    for server.refused in ({"/gateway.": 404}, {"": 500}):
+        async with server.node(saves=True) as mirror:
+            assert await is_ready(mirror, PLACES)
+
+
+async def test_config_maps_are_read_once_there_is_a_tls_policy(autojump_clock, server) -> None:
+    server.put("configmaps", data={"ca.crt": "kept", "other": "not kept"})
+    async with server.node() as mirror:
+        await trio.sleep(1)
+        assert not server.times("configmaps")
+        server.put("backendtlspolicies")
+        await trio.sleep(1)
+        assert mirror.get(CA_CONFIG_MAPS, NAME) == {"ca.crt": "kept"}
+
+
+async def test_a_status_is_written_once_also_in_an_older_version_of_the_api(
+    autojump_clock, server
+) -> None:
+    server.refused = {"gateway.networking.k8s.io/v1/": 404}
+    for _ in range(2):
+        async with server.node() as mirror:
+            await server.translate(mirror)
+    assert (len(server.parents), len(server.times("/status"))) == (1, 1)
+
+
+async def test_an_entry_that_another_controller_adds_during_a_write_stays(
+    autojump_clock, server
+) -> None:
+    def admit(status: dict) -> dict:
+        if not server.parents:
+            server.put("httproutes", status={"parents": [FOREIGN]})
+        return status
+
+    server.admit = admit
+    async with server.node() as mirror:
+        await server.translate(mirror)
+    assert [each["controllerName"] for each in server.parents] == ["other.test/x", OWN]
+
+
+async def test_a_full_list_of_parents_is_left_alone(autojump_clock, server) -> None:
+    server.put("httproutes", status={"parents": [FOREIGN] * ENTRIES_MAX["parents"]})
+    async with server.node() as mirror:
+        await server.translate(mirror)
+    assert not server.times("/status")
+
+
+async def test_conditions_follow_the_translation_and_keep_their_time(
+    autojump_clock, server
+) -> None:
+    fault = Fault("UnsupportedValue", "x" * 99_999)
+    async with server.node() as mirror:
+        await server.translate(mirror, unresolved=fault, partly_invalid=fault)
+        conditions = server.parents[0]["conditions"]
+        assert len(conditions[2]["message"]) == MESSAGE_CHARACTERS_MAX
+        conditions.append({"type": "other.test/Seen", "observedGeneration": 1})
+        for each in conditions:
+            each["lastTransitionTime"] = "old"
+        server.put("httproutes", generation=2)
+        await trio.sleep(5)
+        assert len(server.times("/status")) == 1
+        await server.translate(mirror)
+    assert [
+        (each["type"], each["observedGeneration"], each["lastTransitionTime"] == "old")
+        for each in server.parents[0]["conditions"]
+    ] == [("Accepted", 2, True), ("ResolvedRefs", 2, False), ("other.test/Seen", 1, True)]
+
+
+@pytest.mark.parametrize(
+    ("controller", "admit", "writes"),
+    [
+        (OWN, lambda status: status | {"supportedFeatures": None}, 1),
+        (OWN, lambda status: None if status["supportedFeatures"] else status, 2),
+        ("other.test/x", None, 0),
+    ],
+)
+async def test_a_server_that_drops_or_refuses_features_causes_no_loop(
+    autojump_clock, server, controller, admit, writes
+) -> None:
+    server.put("gatewayclasses", spec={"controllerName": controller})
+    server.admit = admit
+    async with server.node():
+        await trio.sleep(100)
+    assert len(server.times("/status")) == writes
+    assert ("conditions" in server.objects["gatewayclasses"]["status"]) == bool(writes)
+
+
+async def test_writes_slow_down_if_somebody_keeps_undoing_them(autojump_clock, server) -> None:
+    async with server.node() as mirror:
+        await server.translate(mirror)
+        for _ in range(400):
+            server.put("httproutes", status={"parents": ["of another form"]})
+            await trio.sleep(0.3)
+    assert 3 < len(server.times("/status")) < 12
