@@ -121,6 +121,8 @@ UNMIRRORED = {
     "meshlb/proxy/exchange/expect_continue.py": "tests/runtime/proxy/exchange/test_unasked_body.py",
     "meshlb/proxy/exchange/interface.py": "only declares a protocol",
     "meshlb/proxy/filters/retry.py": "tests/runtime/proxy/exchange/test_retry_on.py",
+    "meshlb/proxy/filters/time_limit.py": "tests/runtime/proxy/exchange/test_time_limit.py",
+    "meshlb/kubernetes/gateway/matches.py": "tests/runtime/kubernetes/test_rules.py",
     "meshlb/proxy/exchange/begun_in_c.py": "only declares what the fast path hands to Python",
     "meshlb/proxy/exchange/claims_in_c.py": "tests/runtime/proxy/fast_path/test_sessions_in_c.py",
     "meshlb/upstream/upgrade.py": "tests/runtime/proxy/upstream/test_backend_handoff.py",

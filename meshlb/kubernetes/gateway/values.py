@@ -37,7 +37,7 @@ def fields_of(raw: object, where: str, /, **types: type) -> Object:
     for name, value in raw.items():
         if name not in types:
             raise UnsupportedError(f"{where}.{name}", "meshlb does not support it; remove it")
-        if not isinstance(value, types[name]):
+        if type(value) is not types[name]:
             raise unexpected(f"{where}.{name}", f"the type {types[name].__name__}", value)
     return raw
 

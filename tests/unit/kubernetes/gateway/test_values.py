@@ -6,6 +6,7 @@ from meshlb.config.schema import RouteSettings
 from meshlb.config.schema.route import RETRIES_MAX
 from meshlb.kubernetes.gateway.filters import CORS_AGE_S_MAX
 from meshlb.kubernetes.gateway.rules import rules_of
+from meshlb.kubernetes.gateway.values import unexpected
 
 VALUES = [{"type": "RegularExpression", "name": "a", "value": "b"}, {"name": "c", "value": "d"}]
 URL = {"hostname": "a", "path": {"type": "ReplacePrefixMatch", "replacePrefixMatch": "/b"}}
@@ -59,6 +60,10 @@ def damaged(value):
     elif isinstance(value, list):
         for at, part in enumerate(value):
             yield from ([*value[:at], each, *value[at + 1 :]] for each in damaged(part))
+
+
+def test_a_long_value_is_shortened_in_a_message():
+    assert len(unexpected("path", "a path", "a" * 4096).fault.message) < 200
 
 
 def test_times_are_converted_and_excessive_numbers_are_lowered():
