@@ -58,6 +58,8 @@ class PoolSession(NamedTuple):
     """The backend in its pin or cookie; empty if the session has not begun, or has expired."""
     epoch: int = 0
     pinned_at: float = 0.0
+    overdue_s: float = 0.0
+    """How long ago it would have ended, if its cookie did not outlive its pin."""
 
 
 class SplitOverride(NamedTuple):
@@ -316,7 +318,9 @@ def _located(
         return PoolSession(found, began_at, pin.backend, pin.epoch, pinned_at(pin, cookie))
     if cookie is None or is_over(found.rule, cookie, now):
         return PoolSession(found, began_at)
-    return PoolSession(found, began_at, cookie.backend, cookie.epoch, cookie.refreshed_at)
+    sealed_at = cookie.refreshed_at
+    overdue_s = max(0.0, now - sealed_at - found.rule.ttl_s - found.rule.reseal_s)
+    return PoolSession(found, began_at, cookie.backend, cookie.epoch, sealed_at, overdue_s)
 
 
 def _yield_to_ids(sessions: Sequence[tuple[PoolSession, V]]) -> bool:
@@ -331,7 +335,7 @@ def _precedence(found: tuple[PoolSession, Version]) -> tuple[object, ...]:
     """
     session, is_shared = found[0], found[1].chooser.has_other_routes
     rank = session.found.place, 0 if session.found.cookie else session.found.position
-    return rank, is_shared, session.began_at if is_shared else -session.began_at
+    return rank, session.overdue_s, is_shared, session.began_at if is_shared else -session.began_at
 
 
 def _begun(sessions: Sequence[tuple[PoolSession, V]]) -> list[tuple[PoolSession, V]]:

@@ -1,7 +1,7 @@
 """Which pool of a split gets a request, at nodes that share a stick table; no I/O at all."""
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 
 import pytest
@@ -335,3 +335,19 @@ def test_a_rule_before_the_cookie_outranks_an_issued_id_in_a_split_as_in_a_pool(
     for proposal in canary.chooser.learn(b"", canary.backend, NOW, {"sid": b"7"}):
         cluster.agree(proposal)
     assert node.visit(Client("a", "/?EIO=4&sid=7")) == "stable"
+
+
+def test_a_cookie_that_outlives_its_pin_keeps_the_version_that_was_used_last() -> None:
+    cluster, client = Cluster(), Client("anna")
+    node = Node(cluster, (replace(COOKIE, outlives_pin=True),))
+    for pool in node.pools.values():
+        pool.chooser.has_other_routes = True
+    assert node.weigh(stable=1, canary=0).visit(client) == "stable"
+    cluster.now += 10 * COOKIE.ttl_s
+    assert node.weigh(stable=0, canary=1).visit(client) == "stable"
+    cluster.now += 5
+    node.set_up("stable", False)
+    assert node.visit(client) == "canary"
+    node.set_up("stable", True)
+    cluster.now += 10 * COOKIE.ttl_s
+    assert node.weigh(stable=1, canary=0).visit(client) == "canary"
