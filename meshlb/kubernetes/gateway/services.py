@@ -125,9 +125,9 @@ class GatewayServices:
         try:
             while True:
                 wanted, pause_s = gateways(), 0.0
-                needs = wanted and {n: (g.kept["uid"], g.ports) for n, g in wanted.items()}
+                needs = {n: (g.kept["uid"], g.ports) for n, g in (wanted or {}).items()}
                 if wanted is None:
-                    self.fault = ""
+                    self.fault, self._due_at = "", 0.0
                 elif needs != seen or trio.current_time() >= self._due_at:
                     pause_s = await self._try_round(wanted)
                 seen = needs
