@@ -220,6 +220,7 @@ class _NodeSurroundings:
         else:
             self._check_remote(pool)
             place = str(source or [str(each.address) for each in pool.backends])
+            place = " ".join([place, *(pool.tls.alt_names if pool.tls else ())])
             digest = hashlib.blake2b(f"{place} {pool.tls!r}".encode(), digest_size=6).hexdigest()
             words = ["", source.name if source else pool.backends[0].address.host, digest]
         return name_of(words, pool)

@@ -12,6 +12,7 @@ import weakref
 from collections.abc import Callable, Collection
 from datetime import timedelta
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import trio
@@ -46,6 +47,15 @@ _HOSTNAME_MISMATCH: Final = 62  # X509_V_ERR_HOSTNAME_MISMATCH
 T = TypeVar("T")
 
 
+class _BackendContext(ssl.SSLContext):
+    """A context with the digests of the CA certificates in its `ca`."""
+
+    authorities: frozenset[bytes] = frozenset()
+
+
+_contexts = weakref.WeakValueDictionary[object, _BackendContext]()
+
+
 class ServerNameError(Exception):
     """A backend has no certificate for a name that a client has chosen, which is not its fault."""
 
@@ -71,13 +81,12 @@ class ClientTls:
             ConfigError: one of the files cannot be used.
         """
         self._settings = settings
+        self._needs_http2 = protocol == "h2"
         try:
-            self.context, self.authorities = _context(settings)
+            self.context = _shared_context(settings, is_http2=self._needs_http2)
         except (OSError, ValueError) as error:
             raise ConfigError([f"pool {pool}: tls: {error}"]) from error
-        self._needs_http2 = protocol == "h2"
-        if self._needs_http2:
-            self.context.set_alpn_protocols([protocol])
+        self.authorities = self.context.authorities
         self.ageing: dict[Address, tuple[float, float]] = {}
         self._sessions: dict[tuple[Address, str], tuple[ssl.SSLSession, float]] = {}
         self._latest: weakref.WeakValueDictionary[tuple[Address, str], TlsChannel] = (
@@ -116,9 +125,7 @@ class ClientTls:
             raise
         try:
             with own_time.fail_after(left_s):
-                await _shake_hands(channel, ration)
-            if self._settings.alt_names:
-                _check_alt_names(channel, self._settings.alt_names)
+                await _shake_hands(channel, ration, self._settings.alt_names)
         except trio.TooSlowError:
             channel.close()
             fault = f"{describe_address(address)}: no TLS handshake within {timeout_s:g} s"
@@ -228,12 +235,37 @@ def _is_about_name(error: OSError) -> bool:
     return "UNRECOGNIZED_NAME" in (getattr(error, "reason", None) or "")
 
 
-def _context(settings: PoolTlsSettings) -> tuple[ssl.SSLContext, frozenset[bytes]]:
-    """Return a context for `settings`, and the digests of the CA certificates in its `ca`."""
+def _shared_context(settings: PoolTlsSettings, *, is_http2: bool) -> _BackendContext:
+    """Return the context of another pool with the same CAs, or else a new one.
+
+    Clients wait while CAs are parsed, and one BackendTLSPolicy can apply to hundreds of pools.
+    """
+    if settings.cert is not None or (cas := _version_of_cas(settings)) is None:
+        return _context(settings, is_http2=is_http2)
+    key = cas, settings.verify, bool(settings.alt_names), settings.min_version, is_http2
+    if (context := _contexts.get(key)) is None:
+        context = _contexts[key] = _context(settings, is_http2=is_http2)
+    return context
+
+
+def _version_of_cas(settings: PoolTlsSettings) -> object:
+    """Return a value that changes with the CAs; None if they cannot be read."""
+    try:
+        if settings.ca is not None:
+            return settings.ca.read_bytes() if settings.ca.is_file() else None
+        system = ssl.get_default_verify_paths()
+        return tuple((p, Path(p).stat().st_ctime_ns) for p in (system.cafile, system.capath) if p)
+    except OSError:
+        return None
+
+
+def _context(settings: PoolTlsSettings, *, is_http2: bool) -> _BackendContext:
     from meshlb.config.certificates.loading import Authorities, load_certificate
 
     authorities = None if settings.ca is None else Authorities(settings.ca)
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context = _BackendContext(ssl.PROTOCOL_TLS_CLIENT)
+    if is_http2:
+        context.set_alpn_protocols(["h2"])
     context.minimum_version = TLS_VERSIONS[settings.min_version]
     context.options |= ssl.OP_NO_RENEGOTIATION
     # Python 3.11.2 sets this option itself: a truncated response would pass as complete.
@@ -247,14 +279,17 @@ def _context(settings: PoolTlsSettings) -> tuple[ssl.SSLContext, frozenset[bytes
         context.load_default_certs()
     if settings.cert is not None:
         load_certificate(context, settings.cert, settings.key)
-    return context, frozenset() if authorities is None else authorities.digests
+    context.authorities = frozenset() if authorities is None else authorities.digests
+    return context
 
 
 async def _in_turn(ration: Ration | None, step: Callable[[], T]) -> T:
     return step() if ration is None else await ration.run(step, Stage.BEGUN)
 
 
-async def _shake_hands(channel: TlsChannel, ration: Ration | None) -> None:
+async def _shake_hands(
+    channel: TlsChannel, ration: Ration | None, alt_names: Collection[str]
+) -> None:
     while True:
         try:
             await _in_turn(ration, channel.do_handshake)
@@ -263,4 +298,6 @@ async def _shake_hands(channel: TlsChannel, ration: Ration | None) -> None:
         except ssl.SSLWantWriteError:
             await trio.lowlevel.wait_writable(channel)
         else:
-            return
+            break
+    if alt_names:
+        _check_alt_names(channel, alt_names)

@@ -9,6 +9,8 @@ import pytest
 import trio
 
 from meshlb.config.loader import load
+from meshlb.config.schema import PoolTlsSettings
+from meshlb.net.tls.to_backends import ClientTls
 from tests.fakes.certificates import Files
 from tests.runtime.proxy.http2_end import Http2End
 from tests.runtime.proxy.messages import get, head, ok
@@ -184,6 +186,20 @@ async def test_alt_names_are_checked_in_place_of_the_server_name(tmp_path, site,
             await exchange(rig, backends)
         else:
             assert "the peer's certificate" in rig.backend().reason
+
+
+def test_pools_share_a_context_only_while_they_verify_alike(site):
+    def context(protocol: str = "http/1.1", **options: object) -> ssl.SSLContext:
+        settings = PoolTlsSettings.model_construct(**{"ca": site.authority.ca, **options})
+        return ClientTls(settings, pool="app", protocol=protocol).context
+
+    first = context()
+    assert context(server_name="other.example") is first
+    others = {"protocol": "h2", "verify": False, "alt_names": (NAME,), "min_version": "1.3"}
+    assert all(context(**{name: value}) is not first for name, value in others.items())
+    assert first not in (context(ca=None), context(cert=site.files.cert, key=site.files.key))
+    site.authority.ca.write_text(site.authority.ca.read_text() * 2)
+    assert context() is not first
 
 
 async def test_without_verification_anybody_is_believed(tmp_path, site):

@@ -9,6 +9,7 @@ from meshlb.kubernetes.gateway.objects import Lookup
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.secret_files import BACKEND_CA_BYTES_MAX, SecretFiles
 from tests.fakes.certificates import Authority
+from tests.unit.kubernetes.gateway.cluster import GatewayCluster
 
 
 def cas(*names: str, kind: str = "ConfigMap") -> dict:
@@ -75,3 +76,31 @@ def test_the_remaining_config_map_is_used_if_one_is_missing(tmp_path: Path) -> N
     found = translate(tmp_path, a=policy("1", **cas("none", "good")))
     assert "BEGIN CERTIFICATE" in Path(found.options["ca"]).read_text()
     assert "shop/none" in found.policies[0].unresolved.message
+
+
+def add_route_with_policy(cluster: GatewayCluster, namespace: str) -> None:
+    names = [{"type": "URI", "uri": f"spiffe://{namespace}"}]
+    asked = policy("1", **cas(), wellKnownCACertificates="System", subjectAltNames=names)
+    cluster.put({"kind": "BackendTLSPolicy", "metadata": Name(namespace, "app")._asdict(), **asked})
+    cluster.route(f"{namespace}/app", f"{namespace}.test/")
+
+
+def test_an_older_ingress_does_not_replace_the_policy_of_a_route(tmp_path: Path) -> None:
+    cluster = GatewayCluster(tmp_path)
+    says = {"backend-protocol": "HTTPS", "proxy-ssl-verify": "on", "proxy-ssl-name": "old.test"}
+    cluster.ingress("shop/app", "old.test/", says)
+    add_route_with_policy(cluster, "shop")
+    for host, server_name in (("old.test", "old.test"), ("shop.test", "of-1.test")):
+        pool = cluster.answer(host)
+        assert cluster.translator.routes.pools[pool].tls.server_name == server_name
+
+
+def test_namespaces_keep_their_own_policies_for_one_external_name(tmp_path: Path) -> None:
+    cluster = GatewayCluster(tmp_path)
+    for namespace in "ab":
+        add_route_with_policy(cluster, namespace)
+        name, services = Name(namespace, "app"), cluster.objects.services
+        services[name] = {**services[name], "external": "api.example"}
+    for namespace in "ab":
+        pool = cluster.answer(f"{namespace}.test")
+        assert cluster.translator.routes.pools[pool].tls.alt_names == (f"spiffe://{namespace}",)
