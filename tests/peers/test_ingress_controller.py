@@ -1,109 +1,114 @@
-"""What `kubectl apply -k docker/kustomize/controller` makes, in a real API server.
+"""The plain manifests and the Helm chart in a real API server, with real nodes in their pods."""
 
-The test stands in for the kubelet: it starts the image's entry point for each pod that the
-StatefulSet has made, with the pod's ConfigMap, Secret and service account where a pod has them.
-"""
-
-import base64
 import re
 import ssl
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
-import pytest
+import yaml
 
 from meshlb.kubernetes.kinds import config_map_named
+from tests.peers.harness import gateways
 from tests.peers.harness.backends import require
-from tests.peers.harness.child import PYTHON, REPOSITORY, Child, wait_until
-from tests.peers.harness.kubernetes import API_PORT, MANIFESTS, Cluster, Object
-from tests.peers.harness.names import Hosts
-from tests.peers.harness.recipes import put
-from tests.peers.harness.visitors import Entrance, Visitors, create_sticky_sites
-from tests.peers.harness.workloads import App, addresses_in_status, host_of, site, tls_secret
+from tests.peers.harness.child import REPOSITORY, wait_until
+from tests.peers.harness.controller_pods import ControllerPods, secret_of
+from tests.peers.harness.gateway_definitions import define_gateway_api
+from tests.peers.harness.history import RELEASES, extract
+from tests.peers.harness.kubernetes import MANIFESTS, Cluster
+from tests.peers.harness.visitors import Entrance, Visitor, Visitors, create_sticky_sites
+from tests.peers.harness.workloads import (
+    App,
+    addresses_in_status,
+    host_of,
+    metadata,
+    namespace,
+    site,
+    tls_secret,
+)
 
-ADDRESSES = {f"meshlb-{number}": f"127.0.0.{number + 1}" for number in range(3)}
+CHART = str(REPOSITORY / "docker/chart")
 
-ACCOUNT = "system:serviceaccount:meshlb:meshlb"
+READ = ("list", "watch")
+INGRESS_RIGHTS = {
+    *((verb, kind) for verb in READ for kind in ("ingresses", "ingressclasses", "endpointslices")),
+    *((verb, kind) for verb in READ for kind in ("services", "secrets", "configmaps")),
+    *(("patch", "ingresses/status"), ("create", "events")),
+}
 
-WITH_OWN_RUN = ("unshare", "--mount", "sh", "-c", 'mount --bind "$0" /run && exec "$@"')
 
+def rights(cluster: Cluster, account: str, within: str) -> set[tuple[str, str]]:
+    """Return what the service account NAMESPACE:NAME may do in a namespace, and others may not."""
 
-def test_the_nodes_may_read_what_they_need_and_write_only_status_and_events(
-    cluster: Cluster,
-) -> None:
-    def rights(user: str) -> set[tuple[str, str, str]]:
+    def of(user: str) -> set[tuple[str, str]]:
         review = cluster.request(
             "POST",
             "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews",
-            json={"spec": {"namespace": "meshlb"}},
-            headers={"Impersonate-User": user},
+            json={"spec": {"namespace": within}},
+            headers={"Impersonate-User": f"system:serviceaccount:{user}"},
         )
+        rules = review.json()["status"]["resourceRules"]
         return {
-            (verb, group, resource)
-            for rule in review.json()["status"]["resourceRules"]
-            for verb in rule["verbs"]
-            for group in rule["apiGroups"]
-            for resource in rule["resources"]
+            (verb, kind) for rule in rules for verb in rule["verbs"] for kind in rule["resources"]
         }
 
-    read = [
-        *(("networking.k8s.io", "ingresses"), ("networking.k8s.io", "ingressclasses")),
-        *(("discovery.k8s.io", "endpointslices"), ("", "services"), ("", "secrets")),
-        ("", "configmaps"),
-    ]
-    assert rights(ACCOUNT) - rights("system:serviceaccount:meshlb:default") == {
-        *((verb, *kind) for verb in ("list", "watch") for kind in read),
-        ("patch", "networking.k8s.io", "ingresses/status"),
-        ("create", "", "events"),
+    return of(account) - of("default:default")
+
+
+def create_restricted_namespace(cluster: Cluster, name: str) -> None:
+    labels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
+    cluster.create({"kind": "Namespace", "metadata": metadata(name, labels=labels)})
+
+
+def test_the_nodes_may_write_only_status_events_and_services_of_their_own_namespace(
+    cluster: Cluster,
+) -> None:
+    with_status = ["gatewayclasses", "gateways", "httproutes", "grpcroutes"]
+    with_status += ["backendtlspolicies", "xbackendtrafficpolicies"]
+    anywhere = rights(cluster, "meshlb:meshlb", "default")
+    assert anywhere == INGRESS_RIGHTS | {
+        *(
+            (verb, kind)
+            for verb in READ
+            for kind in (*with_status, "referencegrants", "namespaces")
+        ),
+        *(("patch", f"{kind}/status") for kind in with_status),
+        ("get", "gateways"),
+    }
+    assert rights(cluster, "meshlb:meshlb", "meshlb") - anywhere == {
+        (verb, "services") for verb in ("get", "create", "patch", "delete")
     }
 
 
-def test_the_role_allows_one_config_map_and_the_class_is_valid(cluster: Cluster) -> None:
-    def status_of_list(query: Mapping[str, str]) -> int:
-        path, user = "/api/v1/namespaces/ingress-nginx/configmaps", {"Impersonate-User": ACCOUNT}
-        return cluster.request("GET", path, params=query, headers=user).status_code
-
-    assert status_of_list(config_map_named("ingress-nginx-controller").query) == 200
-    assert status_of_list(config_map_named("another").query) == status_of_list({}) == 403
-    cluster.kubectl("apply", "--dry-run=server", "--server-side", "-f", f"{MANIFESTS}/class.yaml")
-
-
-def test_the_pods_form_a_cluster_and_serve_the_ingress_objects_that_exist(
-    cluster: Cluster, tmp_path: Path
+def test_the_pods_of_the_plain_manifests_serve_the_ingress_objects_that_exist(
+    cluster: Cluster,
 ) -> None:
     app = App(cluster, "default/app", replicas=3)
     create_sticky_sites(app)
     cluster.create(tls_secret("default/secure", cluster.authority))
     cluster.create(site("default/secure", "app", tls=True))
     create_secret_as_documented(cluster)
-    wait_until(lambda: len(cluster.items("Pod", "meshlb")) == 3, "the pods are admitted")
-    pods = cluster.items("Pod", "meshlb")
-    assert {(pod["spec"]["priority"], pod["status"]["qosClass"]) for pod in pods} == {
-        (1_000_000, "Burstable")
-    }
     app.wait_settled()
+    pods = ControllerPods(cluster, "meshlb/meshlb")
+    pods.roll_out()
+    assert {
+        (each.pod["spec"]["priority"], each.pod["status"]["qosClass"])
+        for each in pods.containers.values()
+    } == {(1_000_000, "Burstable")}
 
-    hosts = Hosts(tmp_path, "meshlb-nodes", list(ADDRESSES.values()))
-    containers = [container_of(cluster, pod, tmp_path) for pod in pods]
-    for container in containers:
-        hosts.show(container)
-        container.start()
-    for pod, container in zip(pods, containers, strict=True):
-        wait_until(lambda p=pod, c=container: not c.is_running or is_ready(cluster, p), "is ready")
-        assert container.is_running, container.output()
-
-    entrances = [entrance_of(cluster, pod) for pod in pods]
+    entrances = pods.entrances()
     trust = ssl.create_default_context(cafile=cluster.authority.ca)
-    assert [each.status(host_of("default/secure"), tls=trust) for each in entrances] == [200] * 3
+    both = entrances + pods.entrances(ipv6=True)
+    assert [each.status(host_of("default/secure"), tls=trust) for each in both] == [200] * 6
     visitors = Visitors(app, entrances, 6)
     visitors.come_back_everywhere(entrances)
     assert visitors.lost == {}
     assert visitors.pods() == app.staying()
     # The old controller still owns the status.
     assert addresses_in_status(cluster, "default/secure") == []
-    assert {each["verb"] for each in cluster.audit()} <= {"list", "watch"}
-    assert [container.terminate() for container in containers] == [0] * 3
+    own = [each for each in cluster.audit() if each["user"]["username"].endswith(":meshlb:meshlb")]
+    assert {each["verb"] for each in own} == set(READ)
+    pods.stop()
 
 
 def create_secret_as_documented(cluster: Cluster) -> None:
@@ -115,69 +120,100 @@ def create_secret_as_documented(cluster: Cluster) -> None:
     cluster.kubectl(*words.split())
 
 
-def container_of(cluster: Cluster, pod: Object, root: Path) -> Child:
-    """Return what runs in a pod. It has its own /run, and shares the network with the others."""
-    name, spec = pod["metadata"]["name"], pod["spec"]
-    folder = root / name
-    (container,) = spec["containers"]
-    volumes = {each["name"]: each for each in spec["volumes"]}
-    for mount in container["volumeMounts"]:
-        write(folder / mount["mountPath"][1:], files_of(cluster, volumes[mount["name"]]))
-    assert spec["serviceAccountName"] == ACCOUNT.rpartition(":")[2]
-    account = {"token": cluster.new_token(), "ca.crt": cluster.ca_file.read_text()}
-    write(folder / "run/secrets/kubernetes.io/serviceaccount", account | {"namespace": "meshlb"})
-    template = folder / "etc/meshlb/node.toml"
-    places = {"0.0.0.0:": "${NODE_ADDRESS}:", "/var/lib/meshlb": folder / "var/lib/meshlb"}
-    template.write_text(put(template.read_text(), places))
+def test_the_plain_manifests_and_those_of_the_last_release_apply_over_each_other(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    folder = str(MANIFESTS.relative_to(REPOSITORY))
+    released = extract(RELEASES["0.3.2"], tmp_path, folder) / folder
+    before = cluster.get("StatefulSet", "meshlb/meshlb")["spec"]
+    for each in (released, MANIFESTS):
+        assert "statefulset.apps/meshlb configured" in cluster.kubectl("apply", "-k", str(each))
+    assert cluster.get("StatefulSet", "meshlb/meshlb")["spec"] == before
 
-    fields = {"metadata.name": name, "status.podIP": ADDRESSES[name]}
-    env = {
-        each["name"]: each.get("value") or fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
-        for each in container["env"]
+
+def test_helm_installs_upgrades_and_rolls_back_without_moving_a_session(cluster: Cluster) -> None:
+    define_gateway_api(cluster)
+    create_restricted_namespace(cluster, "edge")
+    cluster.create(namespace("shop"))
+    app = App(cluster, "shop/app", replicas=3)
+    create_sticky_sites(app)
+    app.wait_settled()
+    pods = ControllerPods(cluster, "edge/edge-meshlb")
+    release = ("edge", "--namespace=edge")
+
+    cluster.helm("install", *release, CHART)
+    assert "created" in pods.run_job()
+    secret = secret_of(cluster, "edge/edge-meshlb")
+    pods.roll_out()
+    visitors = Visitors(app, pods.entrances(), 6)
+    visitors.sessions += sessions_of_a_route(cluster, pods.entrances())
+    assert visitors.pods() == app.staying()
+
+    def replace_all_pods(*command: str) -> None:
+        before = set(pods.containers)
+        cluster.helm(*command)
+        assert "exists" in pods.run_job()
+        pods.roll_out(lambda: visitors.come_back_everywhere(pods.entrances()))
+        assert before.isdisjoint(pods.containers)
+        assert (visitors.lost, visitors.failures) == ({}, [])
+
+    changes = "controller.image.tag=next,controller.allowSnippetAnnotations=true"
+    replace_all_pods("upgrade", *release, CHART, "--set", changes)
+    replace_all_pods("rollback", *release)
+
+    cluster.create(gateways.gateway("shop/own", gatewayClassName="edge-meshlb"))
+    wait_until(lambda: len(cluster.items("Service", "edge")) == 3, "the Gateway has a Service")
+    cluster.helm("uninstall", *release)
+    for kind in ("Pod", "Service", "Gateway"):
+        gateways.eventually(lambda k=kind: cluster.items(k, "edge"), [], f"each {kind} is gone")
+    pods.stop()
+    assert rights(cluster, "edge:edge-meshlb", "edge") == set()
+    assert secret_of(cluster, "edge/edge-meshlb") == secret
+
+
+def sessions_of_a_route(cluster: Cluster, entrances: list[Entrance]) -> list[Visitor]:
+    """Attach a sticky HTTPRoute to the chart's Gateway, and begin sessions there."""
+    host, rule = "route.example", gateways.to("app", sessionPersistence={"type": "Cookie"})
+    cluster.create(gateways.route("shop/app", "edge/edge-meshlb", rule, hostnames=[host]))
+    gateways.eventually(lambda: {each.status(host) for each in entrances}, {200}, "it is served")
+    gateways.wait_for_status(cluster, "HTTPRoute", "shop/app", Accepted=True)
+    sessions = [Visitor("route", host, -number) for number in range(1, 7)]
+    for visitor in sessions:
+        visitor.pod = visitor.visit(entrances[0])
+    return sessions
+
+
+def test_rendered_objects_can_be_applied_again_and_keep_the_secret(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    """Argo CD works this way. These values also give the least rights, and the other objects."""
+    create_restricted_namespace(cluster, "argo")
+    controller = {
+        "service": {"type": "NodePort", "nodePorts": {"http": 30080}},
+        "persistence": {"enabled": True},
+        "minAvailable": "50%",
+        "ingressClassResource": {"enabled": True, "name": "argo"},
+        "config": {"hsts-max-age": 31536000, "hsts": True},
     }
-    env |= {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": str(API_PORT)}
-    if subprocess.run([*WITH_OWN_RUN, str(folder / "run"), "true"]).returncode != 0:
-        pytest.skip("no process can have a /run of its own")
-    argv = [*WITH_OWN_RUN, str(folder / "run"), "sh", str(REPOSITORY / "docker/entrypoint.sh")]
-    argv += [PYTHON, "-m", "meshlb", "run", "/run/meshlb/node.toml"]
-    return Child(name, argv, folder / "log", env | {"TEMPLATE": str(template)}, place=cluster.place)
+    values, objects = tmp_path / "values.yaml", tmp_path / "objects.yaml"
 
+    def sync(tag: str) -> dict[str, str]:
+        wanted = controller | {"image": {"tag": tag}}
+        values.write_text(yaml.safe_dump({"controller": wanted, "gateway": {"enabled": False}}))
+        objects.write_text(cluster.helm("template", "argo", CHART, "-nargo", f"--values={values}"))
+        cluster.kubectl("apply", "-f", str(objects))
+        ControllerPods(cluster, "argo/argo-meshlb").run_job()
+        return secret_of(cluster, "argo/argo-meshlb")
 
-def files_of(cluster: Cluster, volume: Object) -> dict[str, str]:
-    if "configMap" in volume:
-        return dict(cluster.get("ConfigMap", f"meshlb/{volume['configMap']['name']}")["data"])
-    if "secret" in volume:
-        data = cluster.get("Secret", f"meshlb/{volume['secret']['secretName']}")["data"]
-        return {name: base64.b64decode(value).decode() for name, value in data.items()}
-    assert "emptyDir" in volume, f"expected a volume that needs no storage class, got {volume}"
-    return {}
+    def status_of_list(query: Mapping[str, str]) -> int:
+        user = {"Impersonate-User": "system:serviceaccount:argo:argo-meshlb"}
+        path = "/api/v1/namespaces/argo/configmaps"
+        return cluster.request("GET", path, params=query, headers=user).status_code
 
-
-def write(folder: Path, files: dict[str, str]) -> None:
-    folder.mkdir(parents=True)
-    for name, text in files.items():
-        (folder / name).touch(mode=0o640)
-        (folder / name).write_text(text)
-
-
-def port_of(pod: Object, name: str) -> int:
-    (container,) = pod["spec"]["containers"]
-    (port,) = [each["containerPort"] for each in container["ports"] if each["name"] == name]
-    return int(port)
-
-
-def is_ready(cluster: Cluster, pod: Object) -> bool:
-    """Return the result of the pod's readiness probe."""
-    probe = pod["spec"]["containers"][0]["readinessProbe"]["httpGet"]
-    address = ADDRESSES[pod["metadata"]["name"]]
-    admin = Entrance(cluster.place, port_of(pod, probe["port"]), 0, address)
-    return admin.status(address, probe["path"]) == 200
-
-
-def entrance_of(cluster: Cluster, pod: Object) -> Entrance:
-    """Return where the ports 80 and 443 of the load balancer lead in this pod."""
-    spec = cluster.get("Service", "meshlb/meshlb")["spec"]
-    assert spec["type"] == "LoadBalancer"
-    assert spec["selector"].items() <= pod["metadata"]["labels"].items()
-    ports = {each["port"]: port_of(pod, each["targetPort"]) for each in spec["ports"]}
-    return Entrance(cluster.place, ports[80], ports[443], ADDRESSES[pod["metadata"]["name"]])
+    assert sync("first") == sync("second")
+    keys = cluster.get("ConfigMap", "argo/argo-meshlb-controller")["data"]
+    assert keys == {"hsts-max-age": "31536000", "hsts": "true"}
+    assert rights(cluster, "argo:argo-meshlb", "argo") == INGRESS_RIGHTS
+    assert rights(cluster, "argo:argo-meshlb-keygen", "argo") == {("create", "secrets")}
+    assert status_of_list(config_map_named("argo-meshlb-controller").query) == 200
+    assert status_of_list(config_map_named("another").query) == status_of_list({}) == 403

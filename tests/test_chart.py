@@ -1,0 +1,176 @@
+"""What the Helm chart renders; tests/peers/test_ingress_controller.py installs it."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from meshlb.config.loader import parse
+from tests.peers.harness.child import REPOSITORY
+from tests.peers.harness.kubernetes import PROGRAMS, Object, program
+
+CHART = REPOSITORY / "docker/chart"
+
+OWN_TEXTS = """
+commonLabels: { a: own-1 }
+imagePullSecrets: [{ name: own-2 }]
+existingSecret: own-3
+fullnameOverride: own-4
+serviceAccount: { name: own-5, annotations: { a: own-6 } }
+gateway:
+  annotations: { a: own-7 }
+  certificateRefs: [{ name: own-8 }]
+  allowedRoutes: { kinds: [{ kind: own-9 }] }
+controller:
+  image: { repository: own-10, tag: own-11 }
+  topologySpreadConstraints: [{ topologyKey: own-12 }]
+  nodeSelector: { a: own-13 }
+  tolerations: [{ key: own-14 }]
+  affinity: { nodeAffinity: { a: own-15 } }
+  priorityClassName: own-16
+  persistence: { enabled: true, storageClassName: own-17, size: own-18 }
+  ingressClass: own-19
+  existingConfigMap: old/own-20
+  service:
+    annotations: { a: own-21 }
+    labels: { b: own-22 }
+    clusterIP: own-23
+    externalIPs: [own-24]
+    loadBalancerClass: own-25
+    loadBalancerIP: own-26
+    loadBalancerSourceRanges: [own-27]
+  metrics:
+    serviceMonitor:
+      enabled: true
+      additionalLabels: { b: own-28 }
+      relabelings: [{ action: own-29 }]
+      metricRelabelings: [{ action: own-30 }]
+    prometheusRule: { enabled: true, additionalLabels: { b: own-31 }, rules: [{ alert: own-32 }] }
+  annotations: { a: own-33 }
+  labels: { b: own-34 }
+  podAnnotations: { a: own-35 }
+  podLabels: { b: own-36 }
+  extraEnvs: [{ name: own-37 }]
+  extraVolumes: [{ name: own-38 }]
+  extraVolumeMounts: [{ name: own-39 }]
+  publishService: { enabled: true, pathOverride: edge/own-40 }
+  extraArgs: { default-ssl-certificate: edge/own-41 }
+"""
+
+
+def template(values: str) -> subprocess.CompletedProcess[str]:
+    argv = [program("helm"), "template", "meshlb", str(CHART), "--namespace=edge", "--values=-"]
+    argv += ["--api-versions=gateway.networking.k8s.io/v1"]
+    return subprocess.run(argv, input=values, capture_output=True, text=True)
+
+
+def render(values: str) -> dict[str, Object]:
+    """Return the objects by kind and name."""
+    done = template(values)
+    assert (done.returncode, done.stderr) == (0, "")
+    objects = filter(None, yaml.safe_load_all(done.stdout))
+    return {f"{each['kind']} {each['metadata']['name']}": each for each in objects}
+
+
+def test_the_generated_files_are_up_to_date(tmp_path: Path) -> None:
+    program("helm")
+    shutil.copytree(REPOSITORY / "docker", tmp_path / "docker")
+    for name in ("docs", "meshlb"):
+        (tmp_path / name).symlink_to(REPOSITORY / name)
+    env = os.environ | {"PATH": f"{PROGRAMS}:{os.environ['PATH']}"}
+    subprocess.run([tmp_path / "docker/manifests"], env=env, check=True)
+    done = subprocess.run(["diff", "-ru", REPOSITORY / "docker", tmp_path / "docker"])
+    assert done.returncode == 0, "run docker/manifests"
+
+
+def test_helm_finds_no_fault_in_the_chart() -> None:
+    subprocess.run([program("helm"), "lint", "--strict", CHART], check=True)
+
+
+def test_the_chart_renders_the_same_each_time_and_has_no_secret() -> None:
+    objects = render("")
+    assert objects == render("")
+    assert "Secret" not in {each["kind"] for each in objects.values()}
+
+
+def test_each_text_in_the_values_reaches_the_objects() -> None:
+    objects = render(OWN_TEXTS)
+    found = set(re.findall(r"own-\d+", json.dumps(objects)))
+    assert found == set(re.findall(r"own-\d+", OWN_TEXTS))
+    assert not {"Job", "PriorityClass"} & {each["kind"] for each in objects.values()}
+    (spread,) = objects["StatefulSet own-4"]["spec"]["template"]["spec"][
+        "topologySpreadConstraints"
+    ]
+    assert spread["labelSelector"] == objects["StatefulSet own-4"]["spec"]["selector"]
+
+
+def test_a_change_of_the_file_replaces_the_pods_and_one_of_the_config_map_does_not() -> None:
+    def pod(values: str) -> Any:
+        return render(values)["StatefulSet meshlb"]["spec"]["template"]
+
+    usual = pod("")
+    assert pod("controller: { allowSnippetAnnotations: true }") != usual
+    assert pod("controller: { replicaCount: 5, config: { hsts: false } }") == usual
+
+
+def test_further_lines_give_a_valid_file(tmp_path: Path) -> None:
+    lines = {
+        "node": "workers = 2",
+        "kubernetes": "shared_hosts = false\n",
+        "listeners": 'trusted_proxies = ["10.0.0.0/8"]\nproxy_protocol = true',
+        "tls": 'min_version = "1.3"',
+        "tables": '[pool.own]\ndiscover = "k8s:shop/app:http"',
+    }
+    values = json.dumps({"controller": {"extraToml": lines, "terminationGracePeriodSeconds": 300}})
+    text = render(values)["ConfigMap meshlb"]["data"]["node.toml"]
+    file = tomllib.loads(text)
+    assert (file["node"]["workers"], file["node"]["shutdown_timeout"]) == (2, "280s")
+    assert (file["kubernetes"]["shared_hosts"], list(file["pool"])) == (False, ["own"])
+    assert [each["proxy_protocol"] for each in file["listener"]] == [True] * 4
+    assert [each.get("tls") for each in file["listener"]] == [None, {"min_version": "1.3"}] * 2
+    for name in ("secret", "token"):
+        (tmp_path / name).write_text("A" * 43 + "=")
+    text = text.replace("${NODE_NAME}", "a").replace("${NODE_ADDRESS}", "127.0.0.1")
+    parse(text.replace("/run/secrets/meshlb/", ""), directory=tmp_path)
+
+
+def test_the_monitor_leads_to_the_admin_port_and_the_rules_are_those_of_the_manual() -> None:
+    metrics = {each: {"enabled": True} for each in ("serviceMonitor", "prometheusRule")}
+    objects = render(json.dumps({"controller": {"metrics": metrics}}))
+    monitor = objects["ServiceMonitor meshlb"]["spec"]
+    (service,) = [
+        each
+        for each in objects.values()
+        if monitor["selector"]["matchLabels"].items() <= each["metadata"]["labels"].items()
+    ]
+    (endpoint,) = monitor["endpoints"]
+    assert service["spec"]["ports"] == [{"name": endpoint["port"], "port": 7900}]
+    assert service["spec"]["selector"] == objects["Service meshlb"]["spec"]["selector"]
+    assert service["metadata"]["labels"][monitor["jobLabel"]] == "meshlb"
+    assert endpoint["authorization"]["credentials"] == {"name": "meshlb", "key": "token"}
+    alerts = yaml.safe_load((REPOSITORY / "docs/monitoring/alerts.yml").read_text())
+    assert objects["PrometheusRule meshlb"]["spec"] == alerts
+
+
+@pytest.mark.parametrize(
+    ("values", "words"),
+    [
+        ("controller: { hostNetwork: true }", "hostNetwork"),
+        ("controller: { service: { type: Balancer } }", "LoadBalancer"),
+        ("controller: { config: { a: b }, existingConfigMap: a/b }", "remove one"),
+        ("controller: { preStopSeconds: 20 }", "raise it"),
+        ("rbac: { create: false }", "set existingSecret"),
+        (f"fullnameOverride: {'a' * 46}", "up to 45"),
+    ],
+)
+def test_values_that_cannot_work_are_refused(values: str, words: str) -> None:
+    done = template(values)
+    assert done.returncode != 0
+    assert words in done.stderr
