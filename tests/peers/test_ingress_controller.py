@@ -73,10 +73,9 @@ def test_the_nodes_may_write_only_status_events_and_services_of_their_own_namesp
             for kind in (*with_status, "referencegrants", "namespaces")
         ),
         *(("patch", f"{kind}/status") for kind in with_status),
-        ("get", "gateways"),
     }
     assert rights(cluster, "meshlb:meshlb", "meshlb") - anywhere == {
-        (verb, "services") for verb in ("get", "create", "patch", "delete")
+        (verb, "services") for verb in ("create", "patch", "delete")
     }
 
 

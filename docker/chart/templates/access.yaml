@@ -29,8 +29,6 @@ rules:
   - apiGroups: [gateway.networking.k8s.io]
     resources: [gatewayclasses, gateways, httproutes, grpcroutes, referencegrants, backendtlspolicies]
     verbs: [list, watch]
-  # A node makes sure that a Gateway is gone before it deletes its Service.
-  - { apiGroups: [gateway.networking.k8s.io], resources: [gateways], verbs: [get] }
   - apiGroups: [gateway.networking.k8s.io]
     resources:
       - gatewayclasses/status
@@ -62,7 +60,7 @@ kind: Role
 {{ include "meshlb.metadata" (dict "root" .) }}
 rules:
   # Each further Gateway gets a Service in the nodes' own namespace.
-  - { apiGroups: [""], resources: [services], verbs: [get, create, patch, delete] }
+  - { apiGroups: [""], resources: [services], verbs: [create, patch, delete] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
