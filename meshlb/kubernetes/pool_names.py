@@ -18,14 +18,13 @@ from meshlb.model import KeySource, PoolName
 RELATED_MAX: Final = 32
 """The most pools that one pool follows; it tries to open an unknown cookie for each of them.
 
-The spellings of a port and the protocols make up to 24.
+The spellings of a port and the protocols make up to 18.
 """
 
 Related = tuple[PoolName, str]
 """A pool, and the name in its sticky rule."""
 
-_TLS: Final[Sequence[list[str]]] = ([], ["tls"], ["verified"], ["tls-policy"])
-_PROTOCOLS: Final = [[*h2, *tls] for h2 in ([], ["h2"]) for tls in _TLS]
+_PROTOCOLS: Final = [[*h2, *tls] for h2 in ([], ["h2"]) for tls in ([], ["tls"], ["verified"])]
 
 
 def name_of(place: Sequence[str], pool: RemotePoolSettings) -> PoolName:
@@ -64,9 +63,6 @@ def _key_of(pool: PoolSettings) -> list[str]:
 
 def _protocol_of(pool: PoolSettings) -> list[str]:
     tls = [] if pool.tls is None else ["verified" if pool.tls.verify else "tls"]
-    # Only a BackendTLSPolicy sets this. It must not share a pool with an Ingress, whose CAs differ.
-    if pool.tls is not None and "alt_names" in pool.tls.model_fields_set:
-        tls = ["tls-policy"]
     return ["h2"] * (pool.protocol == "h2") + tls
 
 

@@ -15,7 +15,7 @@ def test_a_pool_follows_each_spelling_and_protocol_of_its_port_and_nothing_else(
         f"shop_app_{port}_MESHLB{protocol}{tls}"
         for port in ("80", "http", "8080")
         for protocol in ("", "_h2")
-        for tls in ("", "_tls", "_verified", "_tls-policy")
+        for tls in ("", "_tls", "_verified")
     }
 
 
