@@ -26,6 +26,7 @@ from meshlb.kubernetes.gateway.objects import (
     ObjectId,
     RouteFindings,
 )
+from meshlb.kubernetes.gateway.policies import POLICY_KINDS, services_of
 from meshlb.kubernetes.gateway.routes import GatewayRoute, refused, translate_route
 from meshlb.kubernetes.hosts import HostTranslator
 from meshlb.kubernetes.kinds import Name
@@ -79,6 +80,14 @@ class GatewayIndex:
 
     def put(self, changed: ObjectId, kept: Object | None) -> None:
         """Take the new version of an object of any kind; None if it is gone."""
+        kind, name = changed
+        if kind in POLICY_KINDS:
+            services = services_of(name, kept)
+            for each in services | services_of(name, Lookup(self._objects).get(kind, name)):
+                self._put(ObjectId(kind, Name(each, name.name)), kept if each in services else None)
+        self._put(changed, kept)
+
+    def _put(self, changed: ObjectId, kept: Object | None) -> None:
         kind, (namespace, name) = changed
         known = self._objects.setdefault((kind, namespace), {})
         if kept is not None:

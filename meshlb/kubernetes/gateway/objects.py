@@ -41,7 +41,8 @@ class Lookup:
     """Reads objects for one translation, which is repeated when one of them changes or appears.
 
     Attributes:
-        objects: by their kind and namespace, and then by their name.
+        objects: by their kind and namespace, and then by their name. A policy is also listed
+            under `NAMESPACE/SERVICE`, so that it affects only the routes of its Services.
         asked: what has been read; an empty name stands for all of a kind in a namespace.
     """
 

@@ -1,17 +1,31 @@
 """Finds the policies that are attached to a Service (GEP-713). Must not know what they ask for."""
 
+from typing import Final
+
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.gateway.objects import Fault, Lookup, ObjectId, PolicyFindings
 from meshlb.kubernetes.kinds import Name
 
+POLICY_KINDS: Final = ("BackendTLSPolicy", "XBackendTrafficPolicy")
+
+
+def services_of(policy: Name, kept: Object | None) -> set[str]:
+    """Return the names under which a `Lookup` has a policy, in addition to its namespace."""
+    return {f"{policy.namespace}/{each.get('name')}" for each in _targets(kept)} if kept else set()
+
+
+def _targets(kept: Object) -> list[Object]:
+    listed = kept["spec"].get("targetRefs") if isinstance(kept["spec"], dict) else None
+    return [each for each in listed if isinstance(each, dict)] if isinstance(listed, list) else []
+
 
 def policies_for(kind: str, service: Name, lookup: Lookup) -> list[tuple[ObjectId, Object, str]]:
     """Return each policy for a Service with its `sectionName`, the oldest first."""
-    policies = lookup.all(kind, service.namespace)
+    policies = lookup.all(kind, str(service))
     found = {
         (kept["created"], name, target.get("sectionName") or "")
         for name, kept in policies.items()
-        for target in kept["spec"].get("targetRefs") or ()
+        for target in _targets(kept)
         if target.get("name") == service.name
         and (target.get("group") or "", target.get("kind")) == ("", "Service")
     }

@@ -17,12 +17,12 @@ from meshlb.kubernetes.api import ApiError, Object, timestamp
 from meshlb.kubernetes.gateway import status
 from meshlb.kubernetes.gateway.listeners import class_fault
 from meshlb.kubernetes.gateway.objects import ROUTE_KINDS, GatewayFindings, ObjectId
+from meshlb.kubernetes.gateway.policies import POLICY_KINDS
 from meshlb.kubernetes.gateway.summary import PolicyUses, policies_in
 from meshlb.kubernetes.kinds import GATEWAY_CLASSES, GATEWAY_KINDS, Kind, Name
 from meshlb.kubernetes.mirror import Mirror
 
-_POLICY_KINDS: Final = ("BackendTLSPolicy", "XBackendTrafficPolicy")
-_WITH_STATUS: Final = ("GatewayClass", "Gateway", *ROUTE_KINDS, *_POLICY_KINDS)
+_WITH_STATUS: Final = ("GatewayClass", "Gateway", *ROUTE_KINDS, *POLICY_KINDS)
 
 
 class _Update(NamedTuple):
@@ -138,7 +138,7 @@ class StatusUpdates:
             if gateway is None or not is_latest(gateway.kept):
                 return None
             return status.of_gateway(about.name, gateway, self._findings.attached)
-        if about.kind in _POLICY_KINDS:
+        if about.kind in POLICY_KINDS:
             uses = self._policies.get(about, {})
             return status.of_policy(uses) if all(is_latest(u.kept) for u in uses.values()) else None
         route = self._findings.routes.get(about)

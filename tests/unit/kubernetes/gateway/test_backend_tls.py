@@ -6,6 +6,7 @@ import pytest
 
 from meshlb.kubernetes.gateway.backend_tls import BackendTls, backend_tls
 from meshlb.kubernetes.gateway.objects import Lookup
+from meshlb.kubernetes.gateway.policies import services_of
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.secret_files import BACKEND_CA_BYTES_MAX, SecretFiles
 from tests.fakes.certificates import Authority
@@ -28,8 +29,8 @@ def translate(folder: Path, port: int = 443, **policies: dict) -> BackendTls:
     objects = {
         ("Service", "shop"): {"app": {"ports": [["web", 443], ["admin", 444]]}},
         ("ConfigMap", "shop"): {name: {"ca.crt": text} for name, text in texts.items()},
-        ("BackendTLSPolicy", "shop"): policies,
-        ("BackendTLSPolicy", "other"): {"foreign": policy("0")},
+        ("BackendTLSPolicy", "shop/app"): policies,
+        ("BackendTLSPolicy", "other/app"): {"foreign": policy("0")},
     }
     return backend_tls(Name("shop", "app"), port, Lookup(objects), SecretFiles(folder / "files"))
 
@@ -104,3 +105,24 @@ def test_namespaces_keep_their_own_policies_for_one_external_name(tmp_path: Path
     for namespace in "ab":
         pool = cluster.answer(f"{namespace}.test")
         assert cluster.translator.routes.pools[pool].tls.alt_names == (f"spiffe://{namespace}",)
+
+
+def test_a_policy_follows_its_target_and_leaves_other_routes_alone(tmp_path: Path) -> None:
+    cluster = GatewayCluster(tmp_path)
+    add_route_with_policy(cluster, "shop")
+    cluster.route("shop/next", "next.test/")
+    cluster.route("shop/other", "other.test/")
+    assert cluster.answer("shop.test").startswith("shop_app_80_verified")
+    before, invalid = dict(cluster.translator.gateway.routes), policy("2")
+    invalid["spec"]["targetRefs"][0]["name"] = "next"
+    cluster.put({"kind": "BackendTLSPolicy", "metadata": Name("shop", "app")._asdict(), **invalid})
+    assert (cluster.answer("shop.test"), cluster.answer("next.test")) == ("shop_app_80", 500)
+    routes = cluster.translator.gateway.routes
+    assert [each.name.name for each in routes if routes[each] is before[each]] == ["other"]
+    cluster.delete("BackendTLSPolicy", "shop/app")
+    assert cluster.answer("next.test") == "shop_next_80"
+
+
+@pytest.mark.parametrize("spec", ["text", {}, {"targetRefs": 1}, {"targetRefs": [None]}])
+def test_a_policy_of_another_form_has_no_targets(spec: object) -> None:
+    assert services_of(Name("shop", "odd"), {"spec": spec}) == set()

@@ -45,10 +45,12 @@ OBJECTS = {
     },
     ("Service", "bank"): {"open": service(), "closed": service()},
     ("ReferenceGrant", "bank"): {"grant": {"spec": GRANT}},
-    ("XBackendTrafficPolicy", "shop"): {
+    ("XBackendTrafficPolicy", "shop/kept"): {
         "budget": policy("kept", "0", retryConstraint={}),
         "first": policy("kept", "1", sessionPersistence={"sessionName": "first"}),
         "second": policy("kept", "2", sessionPersistence={"sessionName": "second"}),
+    },
+    ("XBackendTrafficPolicy", "shop/other"): {
         "third": policy("other", "3", sessionPersistence={"sessionName": "third"}),
     },
 }
