@@ -107,7 +107,7 @@ class KubernetesSettings(Table):
 
     gateway_service: Annotated[str, _SERVICE] | None = unset("only `gateway` is served")
     """The Service in front of the nodes. Each other Gateway gets a copy of it in the same
-    namespace, and so an address of its own. The role must allow `get`, `create`, `patch` and
+    namespace, and so an address of its own. The role must allow `create`, `patch` and
     `delete` for Services there."""
 
     gateway_ports: Annotated[str, _PORTS] = "20000-29999"
