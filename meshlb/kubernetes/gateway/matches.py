@@ -54,7 +54,7 @@ class Match:
 
     @property
     def precedence(self) -> Precedence:
-        """By the path, then the method, the number of header fields, and that of parameters."""
+        """The rank by path, then by method, and by the numbers of fields and parameters."""
         options = "method", "header_regex", "query_regex"
         return (*self.rank, *[-len(self.conditions.get(each, ())) for each in options])
 
