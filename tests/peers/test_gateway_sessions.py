@@ -246,7 +246,7 @@ def test_invalid_and_empty_services_refuse_their_shares(nodes: IngressNodes) -> 
         sessions = site.sessions(80)
         assert shares(sessions) == pytest.approx({"500": 20, "503": 20, "old": 40}, abs=6)
     wait_for_status(nodes.cluster, site.kind, site.name, ResolvedRefs="False/BackendNotFound")
-    assert "shop_unresolved" in str(nodes.nodes[0].status()["splits"])
+    assert "shop_empty_80" in nodes.nodes[0].status()["unserved_pools"]
     site.write(weighted(old=0) | sticky)
     eventually(lambda: shares(site.sessions(12)), {"500": 12}, "no session begins")
     assert moved([each for each in sessions if each[1].startswith("old")]) == []

@@ -111,7 +111,7 @@ def sticky_rules(raw: object, where: str) -> StickyRules:
         raise unexpected(f"{where}.type", "Cookie or Header", carrier)
     if (other := "header" if carrier == "Cookie" else "cookie") in asked:
         raise UnsupportedError(f"{where}.{other}", f"does not fit the type {carrier}; remove it")
-    own: Object = {}
+    own: Options = {}
     for part, names in _PARTS.items():
         own |= fields_of(asked.get(part, {}), f"{where}.{part}", **dict.fromkeys(names, str))
     name, times = own.get("name") or asked.get("sessionName", ""), _times(asked, where)

@@ -39,7 +39,7 @@ def _closed_pools(split: Split[Pool], *, is_changed: bool) -> Iterator[str]:
     for pool in split.pools:
         if pool in able or not split.weights[pool.name]:
             continue
-        if not split.open_pools():
+        if split.is_fixed or not split.open_pools():
             yield (
                 f"new clients of split {split.name} get 503 from pool {pool.name}:"
                 f" {_why_closed(pool)}" + (f", or run `meshlb split {weights}`" if able else "")

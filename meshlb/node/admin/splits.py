@@ -94,6 +94,7 @@ def covered_pools(plane: DataPlane) -> set[PoolName]:
     if not closed:
         return closed
     needed = {pool.name for split in splits if not split.open_pools() for pool in split.pools}
+    needed.update(name for s in splits if s.is_fixed for name, share in s.weights.items() if share)
     needed.update(*(listener.unsplit_pools for listener in plane.settings.listeners))
     needed.update(*(site.unsplit_pools for site in plane.settings.sites.hosts.values()))
     return closed - needed
