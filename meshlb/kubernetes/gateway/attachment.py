@@ -44,13 +44,23 @@ class Attachment:
     paths_count: int
 
 
+CHARACTERS_PER_MATCH: Final = 64
+"""An expression counts again for so many characters: the time to compile it grows with them."""
+
+
 def _weight_of(match: Object) -> int:
     """Return how often a match counts: once more for each expression that has to be compiled."""
-    places = (match.get(key) for key in ("path", "method"))
-    has_expression = any(
-        isinstance(e, dict) and e.get("type") == "RegularExpression" for e in places
-    )
-    return 1 + has_expression + sum(len(match.get(key) or ()) for key in ("headers", "queryParams"))
+    compiled = [each for key in ("headers", "queryParams") for each in match.get(key) or ()]
+    for place in (match.get("path"), match.get("method")):
+        if isinstance(place, dict) and (
+            place.get("type") == "RegularExpression"
+            or "*" in str(place.get("value"))
+            or (place.get("method") and not place.get("service"))
+        ):
+            compiled.append(place)
+    keys = "value", "service", "method"
+    texts = (str(each.get(key)) for each in compiled if isinstance(each, dict) for key in keys)
+    return 1 + len(compiled) + sum(len(text) // CHARACTERS_PER_MATCH for text in texts)
 
 
 class Scope(NamedTuple):

@@ -165,3 +165,8 @@ def test_a_route_for_a_wildcard_follows_an_ingress_for_it(
     cluster.ingress("i", f"{host}/i")
     assert (cluster.answer("a.test/i"), cluster.answer("a.test/")) == ("shop_app_80", "shop_a_80")
     assert "shop/i come first" in cluster.found("a").notes[0]
+
+
+def test_long_expressions_count_by_their_length(cluster: GatewayCluster) -> None:
+    cluster.put(route("shop/big", SHARED, to("a", *[{"headers": pairs(a="b" * 2_000)}] * 32)))
+    assert cluster.reasons("big") == ["LimitExceeded"]
