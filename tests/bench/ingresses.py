@@ -491,8 +491,9 @@ def compare_kinds(stage: Stage, size: int, trials: int, workers: int) -> None:
         for row, result in results.items():
             stage.note(f"{size:,} objects of the kind {kind}: CPU of {row}", "", "meshlb", result)
         nodes.kill()
-        with ThreadPoolExecutor(4) as threads:
-            list(threads.map(cluster.delete, [kind] * len(names), names))
+        if kind == "Ingress":  # One request for all of them may time out.
+            with ThreadPoolExecutor(4) as threads:
+                list(threads.map(cluster.delete, [kind] * len(names), names))
 
 
 def site_of_kind(kind: str, name: str) -> Object:

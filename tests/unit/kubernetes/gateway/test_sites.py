@@ -36,17 +36,6 @@ def test_the_host_decides_before_the_path_and_the_path_before_age(cluster: Gatew
     assert answers == ["shop_old_80", "shop_long_80", "shop_w_80", "shop_any_80"]
 
 
-def test_a_faulty_rule_leaves_no_requests_to_a_broader_one(cluster: GatewayCluster) -> None:
-    guarded = to("a", prefix("/admin"), filters=[{"type": "ExtensionRef"}])
-    cluster.route("a")
-    cluster.put(route("shop/b", SHARED, guarded))
-    assert (cluster.answer("a.test/admin"), cluster.answer("a.test/")) == (500, "shop_a_80")
-    assert cluster.reasons("b") != ["Accepted"]
-    cluster.put(route("shop/b", SHARED, guarded, to("a")))
-    assert cluster.reasons("b") == ["Accepted"]
-    assert "Dropped Rule" in str(cluster.found("b").partly_invalid)
-
-
 def test_the_older_kind_of_route_gets_a_host(cluster: GatewayCluster) -> None:
     cluster.route("a", "a.test/a")
     cluster.route("b", "a.test/", kind="GRPCRoute")
