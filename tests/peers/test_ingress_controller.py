@@ -9,13 +9,13 @@ from pathlib import Path
 import yaml
 
 from meshlb.kubernetes.kinds import config_map_named
-from tests.peers.harness import gateways
+from tests.peers.harness import gateways, rpc_calls
 from tests.peers.harness.backends import require
 from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.controller_pods import ControllerPods, secret_of
 from tests.peers.harness.gateway_definitions import define_gateway_api
 from tests.peers.harness.history import RELEASES, extract
-from tests.peers.harness.kubernetes import MANIFESTS, Cluster
+from tests.peers.harness.kubernetes import MANIFESTS, Cluster, Object
 from tests.peers.harness.visitors import Entrance, Visitor, Visitors, create_sticky_sites
 from tests.peers.harness.workloads import (
     App,
@@ -147,6 +147,10 @@ def test_helm_installs_upgrades_and_rolls_back_without_moving_a_session(cluster:
     visitors = Visitors(app, pods.entrances(), 6)
     visitors.sessions += sessions_of_a_route(cluster, pods.entrances())
     assert visitors.pods() == app.staying()
+    rpc: Object = {"kind": "GRPCRoute", "hostnames": ["rpc.example"]}
+    cluster.create(gateways.route("shop/rpc", "edge/edge-meshlb", gateways.to("app"), **rpc))
+    calls: list[rpc_calls.Call] = [("rpc.example", "/shop.Cart/Get", {})]
+    gateways.eventually(lambda: rpc_calls.call(pods.entrances()[0], calls), ["app"], "gRPC works")
 
     def replace_all_pods(*command: str) -> None:
         before = set(pods.containers)

@@ -50,6 +50,9 @@ gateway_service = "{{ .Release.Namespace }}/{{ $name }}"
 name = "http{{ $suffix }}"
 bind = "{{ $host }}:8080"
 ingress = true
+{{- if $.Values.gateway.enabled }}
+http2 = true # GRPCRoutes need it.
+{{- end }}
 {{- with $controller.extraToml.listeners }}{{ nindent 0 . }}{{ end }}
 
 [[listener]]

@@ -14,7 +14,7 @@ from meshlb.model import CLUSTER_SECRET_BYTES
 @click.option(
     "--kubernetes",
     metavar="NAMESPACE/NAME",
-    help="In a pod: create this Secret with a secret and an admin token, unless it exists.",
+    help="Store it with an admin token in this Secret, unless that exists. Works only in a pod.",
 )
 def keygen(kubernetes: str | None) -> None:
     """Print a new secret for `secrets` or a `secrets_file`."""
