@@ -17,11 +17,13 @@ from meshlb.config.schema import KubernetesSettings, Settings
 from meshlb.config.schema.sites import differing
 from meshlb.errors import ConfigError
 from meshlb.kubernetes.api import Object
+from meshlb.kubernetes.gateway.backend_tls import unlisted_in
 from meshlb.kubernetes.gateway.objects import ObjectId
 from meshlb.kubernetes.gateway.summary import GatewaySummary
 from meshlb.kubernetes.hosts import HostTranslator
 from meshlb.kubernetes.ingresses import ChangedObjects, IngressFindings, IngressTranslator
 from meshlb.kubernetes.kinds import (
+    BACKEND_TLS_POLICIES,
     GATEWAY_KINDS,
     INGRESS_CLASSES,
     INGRESSES,
@@ -111,6 +113,7 @@ class IngressController:
         self.certificates = self._translator.checks
         self._noted = ChangedObjects()
         self._noted_for_gateways: set[tuple[Kind, Name]] = set()
+        self._unlisted_policies: set[str] = set()
         self._config = ControllerConfig()
         self._secrets: frozenset[Name] | None = None
         self._reports = IngressReports(mirror, self._settings, settings.node.name)
@@ -119,6 +122,7 @@ class IngressController:
         self.applied, self._changed = trio.Event(), trio.Event()
         self._fault = self._default_fault = ""
         mirror.listeners.append(self._note_change)
+        mirror.on_unlisted = self._note_unlisted
         places = _places(self._settings)
         if (service := self._settings.status_service) is not None:
             places.append((SERVICES, service.partition("/")[0]))
@@ -144,6 +148,17 @@ class IngressController:
         elif str(name) != self._settings.config_map or kind is not config_map_named(name.name):
             return
         self._changed.set()
+
+    def _note_unlisted(self) -> None:
+        if self._mirror.unlisted(BACKEND_TLS_POLICIES) != self._unlisted_policies:
+            self._changed.set()
+
+    def _take_unlisted(self) -> None:
+        """Tell the translator in which namespaces a BackendTLSPolicy may exist unseen."""
+        unlisted = self._mirror.unlisted(BACKEND_TLS_POLICIES)
+        for each in unlisted ^ self._unlisted_policies:
+            self._translator.gateway.put(unlisted_in(each), {} if each in unlisted else None)
+        self._unlisted_policies = unlisted
 
     def _take_changes(self) -> None:
         """Give the translator the objects that have changed; its thread is not running."""
@@ -194,6 +209,7 @@ class IngressController:
         """
         await self._mirror.wait_for(_places(self._settings))
         self._take_changes()
+        self._take_unlisted()
         self._take_config()
         await trio.to_thread.run_sync(self._translator.translate, routes_max)
         self.routes = self._translator.routes

@@ -52,8 +52,9 @@ SAVE_EVERY_S: Final = 1.0
 """The shortest time between two saves."""
 
 LOOK_EVERY_S: Final = 10.0
-"""How often a node asks for GatewayClasses while they are not defined, or may not be read. It asks
-for other optional kinds once in `WATCH_S`, but often for this long after any kind has appeared."""
+"""How often a node asks for GatewayClasses while they are not defined, or may not be read, and for
+BackendTLSPolicies once it sees a Gateway. It asks for other optional kinds once in `WATCH_S`, but
+often for this long after any kind has appeared."""
 
 UNDEFINED_S_MIN: Final = 30.0
 """How long a kind must be undefined before its objects are dropped: an API server that is starting
@@ -83,7 +84,7 @@ class MirroredCollection:
 
     Attributes:
         heard_at: when the objects were last known to be current, in seconds of the wall clock; None
-            if they have never been listed.
+            if they have never been listed, nor found to be undefined.
         fault: why the latest request has failed; empty if it has not.
         version: where the next watch begins; empty if a list has to come first.
         is_watch_failing: the fault is that of a watch, so a list does not end it.
@@ -148,6 +149,7 @@ class Mirror:
 
     Attributes:
         listeners: called for each object that is added, changed or removed.
+        on_unlisted: called when the result of `unlisted` may have changed.
         lasting: the collections that are followed for as long as the node runs.
     """
 
@@ -155,6 +157,7 @@ class Mirror:
         """Follow nothing yet; copies are saved in `folder`, if there is one."""
         self.api, self._folder = api, folder
         self.listeners: list[Listener] = []
+        self.on_unlisted: Callable[[], None] = lambda: None
         self.lasting: set[Place] = set()
         self._collections: dict[Place, MirroredCollection] = {}
         self._used_secrets: Collection[Name] | None = None
@@ -184,6 +187,11 @@ class Mirror:
         """Return whether a collection is being watched, so that a missing object does not exist."""
         collection = self.covering(kind, namespace)
         return collection is not None and bool(collection.version) and not collection.fault
+
+    def unlisted(self, kind: Kind) -> set[str]:
+        """Return the namespaces whose objects of a kind are unknown; "" stands for all."""
+        collections = (each for each in self._collections.values() if each.kind is kind)
+        return {each.namespace for each in collections if each.heard_at is None}
 
     def path_of(self, kind: Kind, name: Name) -> str:
         """Return the path of an object, in the version of the API that the server has."""
@@ -304,7 +312,9 @@ class Mirror:
     async def _pause_while_absent(self, kind: Kind, asked_s: float) -> None:
         await trio.sleep(max(asked_s, 2 * RETRY_S_MIN))
         if trio.current_time() > self._appeared_at + LOOK_EVERY_S:
-            with trio.move_on_after(LOOK_EVERY_S if kind is GATEWAY_CLASSES else WATCH_S):
+            is_needed = kind is BACKEND_TLS_POLICIES and any(self.all(GATEWAYS))
+            pause_s = LOOK_EVERY_S if kind is GATEWAY_CLASSES or is_needed else WATCH_S
+            with trio.move_on_after(pause_s):
                 await self._appeared.wait()
 
     async def _list(self, collection: MirroredCollection) -> None:
@@ -331,17 +341,26 @@ class Mirror:
             collection.absence = None
             self._appeared.set()
             self._appeared, self._appeared_at = trio.Event(), trio.current_time()
+            for each in self._collections.values() if kind is GATEWAY_CLASSES else ():
+                if each.absence is not None:  # It may have appeared too.
+                    self._set_heard_at(each, None)
         self._take_list(collection, dict(listed), asked_at)
 
     def _take_list(
         self, collection: MirroredCollection, listed: Mapping[Name, Object], asked_at: float
     ) -> None:
         self._replace(collection, listed)
-        collection.heard_at = asked_at
+        self._set_heard_at(collection, asked_at)
         collection.known.set()
         self._note_unsaved(collection)
         if not collection.is_watch_failing:
             self._set_fault(collection, "")
+
+    def _set_heard_at(self, collection: MirroredCollection, heard_at: float | None) -> None:
+        before, collection.heard_at = collection.heard_at, heard_at
+        if (before is None) != (heard_at is None):
+            self._note_unsaved(collection)
+            self.on_unlisted()
 
     async def _watch(self, collection: MirroredCollection) -> None:
         """Watch until a request fails, or ends at once as at a server that is shutting down."""
@@ -368,6 +387,8 @@ class Mirror:
             return error.retry_after_s
         if collection.kind.is_optional and not was_watch and self._is_absent(collection, error):
             collection.absence = error
+            if error.status == HTTPStatus.NOT_FOUND and collection.kind is BACKEND_TLS_POLICIES:
+                self._set_heard_at(collection, time.time())  # Without a definition there are none.
             self._replace(collection, {})
             collection.known.set()
             self._set_fault(collection, "")

@@ -1,7 +1,8 @@
 """Translates BackendTLSPolicy (GEP-1897) into the `tls` of a pool.
 
-Owns which policy applies to a port of a Service. If that policy is invalid, the port gets no
-requests: neither plain text nor a weaker policy takes its place. Must not know routes.
+Owns which policy applies to a port of a Service. If that policy is invalid, or policies cannot be
+listed, the port gets no requests: neither plain text nor a weaker policy takes its place. Must not
+know routes.
 """
 
 from pathlib import Path
@@ -37,12 +38,22 @@ class BackendTls:
     policies: tuple[PolicyFindings, ...] = ()
 
 
+def unlisted_in(namespace: str) -> ObjectId:
+    """Return what a `Lookup` has while the policies of a namespace are unknown; "" means all."""
+    return ObjectId("Unlisted", Name(namespace, _KIND))
+
+
 def backend_tls(service: Name, port: int, lookup: Lookup, files: SecretFiles) -> BackendTls:
     """Return the effect of the policies for a port. One that names the port takes precedence.
 
     Raises:
         OSError: the file for the CAs cannot be written.
     """
+    if any(lookup.get(*unlisted_in(each)) is not None for each in ("", service.namespace)):
+        return BackendTls(
+            fault=f"cannot tell whether the Service {service} needs TLS; check that the role of"
+            " meshlb allows `list` and `watch` for backendtlspolicies"
+        )
     ports = (lookup.get("Service", service) or {}).get("ports", ())
     port_name = next((name for name, number in ports if number == port), "")
     by_section: dict[str, BackendTls] = {}
