@@ -5,11 +5,13 @@ handshake. Must not know what is sent on a connection.
 """
 
 import math
+import os
 import socket
 import ssl
 import time
 import weakref
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -244,7 +246,9 @@ def _shared_context(settings: PoolTlsSettings, *, is_http2: bool) -> _BackendCon
         return _context(settings, is_http2=is_http2)
     key = cas, settings.verify, bool(settings.alt_names), settings.min_version, is_http2
     if (context := _contexts.get(key)) is None:
-        context = _contexts[key] = _context(settings, is_http2=is_http2)
+        context = _context(settings, is_http2=is_http2)
+        if _version_of_cas(settings) == cas:  # A file may have been replaced meanwhile.
+            _contexts[key] = context
     return context
 
 
@@ -253,10 +257,21 @@ def _version_of_cas(settings: PoolTlsSettings) -> object:
     try:
         if settings.ca is not None:
             return settings.ca.read_bytes() if settings.ca.is_file() else None
-        system = ssl.get_default_verify_paths()
-        return tuple((p, Path(p).stat().st_ctime_ns) for p in (system.cafile, system.capath) if p)
+        files = _files_of_system_cas() if settings.verify else ()
+        return frozenset((each.st_ino, each.st_size, each.st_ctime_ns) for each in files)
     except OSError:
         return None
+
+
+def _files_of_system_cas() -> Iterator[os.stat_result]:
+    """Yield the files that OpenSSL may read; a context never forgets a CA that it has read."""
+    system = ssl.get_default_verify_paths()
+    if system.cafile:
+        yield Path(system.cafile).stat()
+    for folder in os.environ.get(system.openssl_capath_env, system.openssl_capath).split(":"):
+        with suppress(FileNotFoundError), os.scandir(folder) as entries:
+            # OpenSSL looks only for names such as `5ed36f99.0`.
+            yield from (e.stat() for e in entries if e.name[-1].isdigit() and e.is_file())
 
 
 def _context(settings: PoolTlsSettings, *, is_http2: bool) -> _BackendContext:

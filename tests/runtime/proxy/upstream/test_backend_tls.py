@@ -202,6 +202,18 @@ def test_pools_share_a_context_only_while_they_verify_alike(site):
     assert context() is not first
 
 
+@pytest.mark.parametrize("other_folders", ["", "/nowhere:"])
+def test_a_replaced_ca_of_the_system_ends_the_sharing(tmp_path, site, monkeypatch, other_folders):
+    (folder := tmp_path / "system").mkdir()
+    (folder / "12345678.0").symlink_to(site.authority.ca)
+    monkeypatch.setenv("SSL_CERT_DIR", f"{other_folders}{folder}")
+    monkeypatch.setenv("SSL_CERT_FILE", "/nowhere")
+    first = ClientTls(PoolTlsSettings(), pool="app").context
+    assert ClientTls(PoolTlsSettings(), pool="other").context is first
+    site.authority.ca.write_text("")
+    assert ClientTls(PoolTlsSettings(), pool="app").context is not first
+
+
 async def test_without_verification_anybody_is_believed(tmp_path, site):
     unchecked = pool(site, ca="", server_name="", verify="false")
     async with farm(tmp_path, site, pool=unchecked) as (rig, backends):
