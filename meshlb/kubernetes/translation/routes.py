@@ -72,6 +72,7 @@ def _steps(
         own, around = snippets.parted(server.snippets[snippets.SERVER])
         waiting = [RouteDraft(server.name, "/", each) for each in own]
         rewritten = [*rewritten_locations(host, server)]
+    by_patterns = server is not None and _opens_by_patterns(host, server)
     for index, location in enumerate((*rewritten, *host.locations)):
         owner, text = location.owner, location.path.text
         if server is not None and index >= len(rewritten):
@@ -79,10 +80,11 @@ def _steps(
             ahead = [waiting[at] for at in sorted(positions)]
             waiting = [each for at, each in enumerate(waiting) if at not in positions]
             earlier += ahead[: HIDING_ROUTES_MAX - len(earlier)]
-            if location.match and any(snippets.hides(each.options, text) for each in earlier):
+            kept = [*_kept_refusals(server, waiting, location, by_patterns=by_patterns)]
+            if kept or (location.match and any(snippets.hides(e.options, text) for e in earlier)):
                 advice = f"the `server-snippet` of {server.name} matches it too, and comes first"
                 owner.asked.add(Finding(f"path {text}", advice))
-            yield None, ahead
+            yield None, ahead + kept
         try:
             routes = _routes_at(host, location, around)
         except RejectedError as error:
@@ -92,6 +94,33 @@ def _steps(
     yield None, waiting
     if unplaced := next((each for each in host.objects if each.is_unplaced), None):
         yield None, [RouteDraft(unplaced.name, "/", CLOSED)]
+
+
+def _kept_refusals(
+    server: HostObject, waiting: Sequence[RouteDraft], location: Location, *, by_patterns: bool
+) -> Iterator[RouteDraft]:
+    """Yield the `waiting` refusals of a snippet from which a longer path makes no exception.
+
+    Only the snippet's own namespace can open what it has closed.
+    """
+    is_own = location.owner.name.namespace == server.name.namespace
+    if is_own and (by_patterns or "path_regex" not in location.match):
+        return
+    for each in waiting:
+        if "refuse" in each.options and snippets.overlaps(each.options, location):
+            yield each._replace(options=snippets.with_condition(each.options, location.match))
+
+
+def _opens_by_patterns(host: Host, server: HostObject) -> bool:
+    """Return whether paths that are regular expressions can beat the prefixes of a snippet.
+
+    They match more than plain paths, so it is not enough that another namespace asks for them.
+    nginx does not try them below a prefix with `^~`.
+    """
+    own = (each for each in host.objects if each.name.namespace == server.name.namespace)
+    return "^~" not in server.asked.text(snippets.SERVER) and any(
+        each.wants_expression(path.text) for each in own for path in each.paths
+    )
 
 
 def _to_https(host: Host) -> Options:

@@ -9,7 +9,9 @@ import tomllib
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import takewhile
 from pathlib import Path
+from posixpath import normpath
 from typing import Final
+from urllib.parse import unquote
 
 from meshlb.foreign_config import toml_text
 from meshlb.foreign_config.draft import Draft
@@ -120,7 +122,7 @@ def _routes_for(
             if options.get("pool", _PODS) != _PODS:
                 options["pool"] = surroundings.listed_pool(ingress, pools[options["pool"]])
         if "host_regex" in route:  # The object gives the route its host.
-            route |= _with_condition(route, {"host_regex": route["host_regex"]})
+            route |= with_condition(route, {"host_regex": route["host_regex"]})
             del route["host_regex"]
     return list(routes)
 
@@ -204,7 +206,7 @@ def preceding(routes: Sequence[Options], location: Location) -> set[int]:
 
 
 def _precedes(route: Options, location: Location) -> bool:
-    """Return whether a route comes first. As in nginx, an exact or longer path beats a prefix."""
+    """Return whether a route comes first. An exact or longer path beats a prefix, as in nginx."""
     prefix, text, match = route.get("path", "").rstrip("*"), location.path.text, location.match
     if not prefix.startswith("/") or route.get("exact"):
         return True
@@ -215,6 +217,14 @@ def _precedes(route: Options, location: Location) -> bool:
     # A long pattern may match much, so only its plain beginning can make an exception.
     beginning = match["path"].partition("*")[0] if "path" in match else plain_beginning(text)
     return bool("*" in prefix or prefix.lower().startswith(beginning.lower()))
+
+
+def overlaps(route: Options, location: Location) -> bool:
+    """Return whether the prefix of a route and a location may match the same path."""
+    path, prefix = normpath(unquote(location.path.text)).lower(), unquote(route["path"]).lower()
+    return path.startswith(prefix.partition("*")[0]) or (
+        not location.match.get("exact") and prefix.startswith(path)
+    )
 
 
 def hides(route: Options, path: str) -> bool:
@@ -250,7 +260,7 @@ def within(match: Options, route: Options) -> Options | None:
     if not match or route.keys().isdisjoint(_PATH_OPTIONS):
         return {**match, **route}
     if "path_regex" in route and not ("path_regex" in match and "rewrite" in route):
-        return _with_condition(route, match)  # Its groups are those of the snippet.
+        return with_condition(route, match)  # Its groups are those of the snippet.
     text, own = route.get("path", ""), match.get("path", "*")
     if "*" not in own and not match.get("exact") and text.startswith("/"):
         if f"{text}/".startswith(f"{own}/"):
@@ -260,7 +270,8 @@ def within(match: Options, route: Options) -> Options | None:
     raise RejectedError(LOCATION, "has a condition on the path, which only works for the path /")
 
 
-def _with_condition(route: Options, condition: Options) -> Options:
+def with_condition(route: Options, condition: Options) -> Options:
+    """Return `route` for only those requests that also meet `condition`."""
     return {**route, "also": [*route.get("also", ()), condition]}
 
 

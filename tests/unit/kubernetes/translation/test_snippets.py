@@ -214,3 +214,20 @@ def test_proxy_host_names_the_service_or_gets_a_note() -> None:
     made = translated(ingress("app", "/", {"configuration-snippet": text}), allows_snippets=True)
     assert dict(made.plain[0].headers.set_response) == {"To": "shop-app-80"}
     assert told(translated(ingress("app", "/", {"server-snippet": text}), allows_snippets=True))
+
+
+@pytest.mark.parametrize("path", ["/a/env", "/a/env:Exact", "/%61/env", "/x/../a/env"])
+def test_another_namespace_makes_no_exception_from_a_refusal(path: str) -> None:
+    app = ingress("app", "/ /a/up", {"server-snippet": "location /a { deny all; }"})
+    made = translated(app, ingress("other/new", f"{path} /blog"), allows_snippets=True)
+    assert answers(made, "/a/env", "/a/up", "/blog") == ["403", "app", "new"]
+    assert told(made)["new"].count("comes first") == 1
+
+
+@pytest.mark.parametrize(("prefix", "namespace"), [("/a", "other"), ("^~ /a", "shop")])
+def test_a_neighbour_with_patterns_does_not_widen_an_exception(prefix: str, namespace: str) -> None:
+    app = ingress("app", "/ /a/up:Exact", {"server-snippet": f"location {prefix} {{ deny all; }}"})
+    neighbour = ingress(f"{namespace}/new", "/blog", {"use-regex": "true"})
+    made = translated(app, neighbour, allows_snippets=True)
+    assert answers(made, "/a/upload", "/b") == ["403", "app"]
+    assert "comes first" in told(made)["app"]
