@@ -115,6 +115,7 @@ class IngressController:
         self._noted_for_gateways: set[tuple[Kind, Name]] = set()
         self._unlisted_policies: set[str] = set()
         self._config = ControllerConfig()
+        self._file_pools = frozenset(settings.pools)
         self._secrets: frozenset[Name] | None = None
         self._reports = IngressReports(mirror, self._settings, settings.node.name)
         self.routes, self.findings = self._translator.routes, self._translator.findings
@@ -133,6 +134,13 @@ class IngressController:
     def fault(self) -> str:
         """Why the routes, or the reports about them, may be outdated; empty if they are not."""
         return self._fault or self._reports.fault or self._default_fault
+
+    def complete(self, settings: Settings) -> Settings:
+        """Return the `settings` of the file with `routes`, and follow a change of its pools."""
+        if (names := frozenset(settings.pools)) != self._file_pools:
+            self._file_pools = names
+            self._changed.set()
+        return self.routes.add_to(settings)
 
     def _note_change(self, kind: Kind, name: Name, old: Object | None, new: Object | None) -> None:
         if GATEWAY_KINDS.get(kind.name) is kind and without_status(old) != without_status(new):
@@ -211,6 +219,7 @@ class IngressController:
         self._take_changes()
         self._take_unlisted()
         self._take_config()
+        self._translator.use_file_pools(self._file_pools)
         await trio.to_thread.run_sync(self._translator.translate, routes_max)
         self.routes = self._translator.routes
         self._take_findings()

@@ -93,6 +93,7 @@ class HostTranslator:
     Attributes:
         own_ports: ports at which this node trusts clients on its own machine.
         is_in_cluster: the node can reach the addresses of Services.
+        file_pools: the pools in the node's file, which replace those of the same names.
     """
 
     files: SecretFiles
@@ -100,6 +101,7 @@ class HostTranslator:
     own_ports: Collection[int] = ()
     config: ControllerConfig = field(default_factory=ControllerConfig)
     is_in_cluster: bool = True
+    file_pools: frozenset[PoolName] = frozenset()
 
     def translate(self, host: str, objects: Sequence[HostIngress]) -> HostRoutes:
         """Return the routes of a host, from its objects with the oldest one first.
@@ -163,6 +165,7 @@ class _NodeSurroundings:
         self._files, self._own_ports = translator.files, translator.own_ports
         self.allows_snippets = translator.allows_snippets
         self.is_in_cluster = translator.is_in_cluster
+        self._file_pools = translator.file_pools
         self.pools: list[tuple[Name, PoolName, PoolSettings]] = []
         self.cookies: dict[tuple[Name, str], dict[PoolName, str]] = {}
 
@@ -179,6 +182,15 @@ class _NodeSurroundings:
         if settings.sticky and (rule := settings.sticky[0]).by is KeySource.COOKIE:
             self.cookies.setdefault((place, spellings_of(known, port)[0]), {})[name] = rule.key_name
         return name
+
+    def is_replaced(self, ingress: HostIngress, service: str, port: str, pool: Options) -> bool:
+        if not self._file_pools:
+            return False
+        place, known = Name(ingress.name.namespace, service), ingress.services.get(service, {})
+        try:
+            return self.pool_for(place, known, port, pool)[0] in self._file_pools
+        except RejectedError:  # `service_pool` raises it again.
+            return False
 
     def pool_for(
         self, place: Name, known: Object, port: str, options: Options

@@ -224,10 +224,19 @@ class IngressTranslator:
         if config != self._translator.config:
             self._translator = replace(self._translator, config=config)
             self.routes = replace(self.routes, listeners=ServingListeners(config))
-            for host, known in self._hosts.items():
-                self._hosts[host] = replace(known, parts=())
-            for host in (*self._hosts, *self.gateway.sites_of.keys):
-                self._make_due(host, "")
+            self._make_all_due()
+
+    def use_file_pools(self, names: frozenset[PoolName]) -> None:
+        """Have all hosts translated again, if the node's file has other pools than before."""
+        if names != self._translator.file_pools:
+            self._translator = replace(self._translator, file_pools=names)
+            self._make_all_due()
+
+    def _make_all_due(self) -> None:
+        for host, known in self._hosts.items():
+            self._hosts[host] = replace(known, parts=())
+        for host in (*self._hosts, *self.gateway.sites_of.keys):
+            self._make_due(host, "")
 
     def translate(self, routes_max: float = float("inf")) -> None:
         """Bring `routes` and `findings` up to date, or about `routes_max` routes nearer to that.

@@ -102,7 +102,7 @@ class NodeKubernetes:
 
     def complete(self, settings: Settings) -> Settings:
         """Return the settings of the file together with those of the Ingress objects."""
-        return settings if self.controller is None else self.controller.routes.add_to(settings)
+        return settings if self.controller is None else self.controller.complete(settings)
 
     def lifetimes(self) -> Collection[Lifetime | TrustFact]:
         """Return when the certificates, CAs and revocation lists of Secrets expire."""

@@ -119,6 +119,9 @@ class Surroundings(Protocol):
     def service_pool(self, ingress: HostIngress, service: str, port: str, pool: Options) -> str:
         """Add a pool for a port of a Service, and return its name; may raise `RejectedError`."""
 
+    def is_replaced(self, ingress: HostIngress, service: str, port: str, pool: Options) -> bool:
+        """Return whether a pool in the node's file takes the place of this `service_pool`."""
+
     def listed_pool(self, ingress: HostIngress, pool: Options) -> str:
         """Add a pool that lists its backends, and return its name; may raise `RejectedError`."""
 

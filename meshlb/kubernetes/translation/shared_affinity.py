@@ -1,6 +1,6 @@
 """Gives an object without affinity that of another one which leads to the same pods.
 
-In ingress-nginx, affinity belongs to a port of a Service. All paths that lead there follow the
+Affinity belongs to a port of a Service in ingress-nginx. All paths that lead there follow the
 cookie, but only those with the annotation set it. Must not know the names of pools.
 """
 
@@ -33,6 +33,17 @@ def share_affinity(host: Host) -> None:
                 each.asked.add(Finding(f"service {key[0]}", advice))
             else:
                 each.inherited[key] = affinity_in(first.pool)
+    for each in others:
+        _keep_replaced_pools(host, each)
+
+
+def _keep_replaced_pools(host: Host, each: HostObject) -> None:
+    """Take back inherited affinity that would lead an object away from its pool in the file."""
+    for key in [*filter(None, each.inherited)]:
+        if host.surroundings.is_replaced(each.ingress, *key, each.pool):
+            del each.inherited[key]
+            advice = "its pool is in the nodes' file, so it follows no other object's affinity"
+            each.asked.add(Finding(f"service {key[0]}", advice))
 
 
 def _pods_of(each: HostObject) -> dict[tuple[str, str], tuple[str, ...]]:

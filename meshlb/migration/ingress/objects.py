@@ -337,6 +337,9 @@ class _Reader:
         wanted = service if is_first else f"{service}-{name.namespace}"
         return self._pool(place, wanted, title, {**options, "discover": source})
 
+    def is_replaced(self, ingress: HostIngress, service: str, port: str, pool: Options) -> bool:
+        return False
+
     def listed_pool(self, ingress: HostIngress, pool: Options) -> str:
         addresses = [each["address"] for each in pool["backend"]]
         if any(map(_is_near, addresses)):

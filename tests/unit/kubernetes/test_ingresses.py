@@ -14,6 +14,7 @@ from meshlb.kubernetes.hosts import HostTranslator
 from meshlb.kubernetes.ingresses import FINDINGS_MAX, IngressTranslator
 from meshlb.kubernetes.kinds import INGRESSES, SECRETS, SERVICES, Name
 from meshlb.kubernetes.secret_files import SecretFiles
+from meshlb.model import PoolName
 from meshlb.proxy.routing.routes_from_settings import all_routes
 from tests.fakes.certificates import Authority
 from tests.unit.migration.importing import http_answer
@@ -444,3 +445,13 @@ def test_a_long_value_of_a_secret_is_not_kept_as_a_password(blanks: int, is_kept
     hashed = b"{SHA}" + base64.b64encode(bytes(20)) + b" " * blanks
     whole = {"metadata": {}, "data": {"ann": base64.b64encode(hashed).decode()}}
     assert ("users" in SECRETS.reduce(whole)) == is_kept
+
+
+@pytest.mark.parametrize("says", [COOKIE, {"upstream-hash-by": "$remote_addr"}])
+def test_an_object_keeps_its_pool_in_the_file_next_to_a_sticky_one(cluster: Cluster, says) -> None:
+    cluster.ingress("sticky", "a.test/", says)
+    cluster.ingress("plain", "a.test/b")
+    assert "a.test/b shop_app_80" not in cluster.table()
+    cluster.translator.use_file_pools(frozenset([PoolName("shop_app_80")]))
+    assert "a.test/b shop_app_80" in cluster.table()
+    assert "follows no other" in cluster.notes["shop/plain"]
