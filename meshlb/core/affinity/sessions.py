@@ -188,7 +188,7 @@ class SessionFinder:
     ) -> FoundSession | None:
         """Return the session of this pool's first cookie that is not too old, or a related one."""
         best, position = None, 0
-        for place, value in enumerate(values):
+        for place, value in enumerate(values[:COOKIES_TRIED_MAX] if rule.related else values):
             if self._sealer is None or (cookie := self._sealer.open(value)) is None:
                 continue
             if rule.max_age_s is not None and now > cookie.made_at + rule.max_age_s:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from meshlb.core.affinity.backend_chooser import BackendChooser
 from meshlb.core.affinity.cookie import CookieSealer
 from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.sessions import COOKIES_TRIED_MAX
 from meshlb.core.balancing import policy_named
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.model import PoolName
@@ -80,3 +81,12 @@ def test_a_key_that_begins_in_two_pools_at_once_gets_one_backend() -> None:
         assert first is not None
         assert second is not None
         assert first.backend == second.backend
+
+
+def test_a_limited_number_of_cookies_is_tried_for_all_related_pools() -> None:
+    for others, sessions in ((COOKIES_TRIED_MAX - 1, 1), (COOKIES_TRIED_MAX, 2)):
+        user = Browser()
+        user.visit("a")
+        user.jar = {b"LB+%d" % n: b"x" for n in range(others)} | {b"LB+a": user.jar[b"LB+a"]}
+        user.visit("a")
+        assert len(user.keys) == sessions
