@@ -306,6 +306,7 @@ ROUTE_ROWS = {
     "auth": Row(
         route='auth = { pool = "login", path = "/verify", fields = ["X-Note=Remote-User"],'
         ' host = "login.test", sign_in = "/start?rd={path}", timeout = "30s",'
+        " cookies_on_errors = false,"
         ' method = "POST" }',
         more='[[pool.login.backend]]\nname = "login"\naddress = "127.0.0.1:$plain_1"',
         shows="note=ann",

@@ -5,7 +5,14 @@ from typing import Annotated, Final
 from pydantic import Field
 
 from meshlb.config.schema.table import LABEL, Table, unset
-from meshlb.config.values.kinds import HEADER_NAME, OWN_HEADERS, duration, host_text, public_text
+from meshlb.config.values.kinds import (
+    FLAG,
+    HEADER_NAME,
+    OWN_HEADERS,
+    duration,
+    host_text,
+    public_text,
+)
 from meshlb.core.protocols.http.placeholders import IN_SIGN_IN
 from meshlb.model import PoolName
 
@@ -77,6 +84,10 @@ class AuthSettings(Table):
     `{url}` for the whole URL, both percent-encoded. `{scheme}`, `{host}` and `{method}` are those
     of the request, and `{target}` is its path and query as they were sent, except that they cannot
     override a parameter of this address. As a parameter's value, use `{path}` or `{url}`."""
+
+    cookies_on_errors: Annotated[bool, FLAG] = True
+    """Whether a client that the service has admitted gets its cookies even if the request then
+    fails with a status of 400 or more. With `false`, such a client may miss a renewed login."""
 
     timeout_s: Annotated[float, duration("100ms", "5m")] = Field(default=10.0, alias="timeout")
     """How long to wait for the service's response. After that the client gets 503."""

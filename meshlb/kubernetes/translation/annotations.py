@@ -87,7 +87,7 @@ _ROWS: Final = {
     auth-tls-pass-certificate-to-upstream auth-tls-verify-depth
     limit-rps limit-rpm limit-burst-multiplier limit-allowlist limit-whitelist proxy-body-size
     proxy-request-buffering proxy-buffering proxy-send-timeout proxy-ssl-server-name
-    affinity-mode session-cookie-secure session-cookie-change-on-failure
+    affinity-mode session-cookie-secure session-cookie-change-on-failure auth-always-set-cookie
     upstream-vhost x-forwarded-prefix configuration-snippet server-snippet enable-opentelemetry
     enable-cors cors-allow-origin cors-allow-methods cors-allow-headers cors-expose-headers
     cors-allow-credentials cors-max-age ssl-passthrough
@@ -99,7 +99,6 @@ _ROWS: Final = {
     auth-cache-duration auth-keepalive auth-keepalive-requests auth-keepalive-share-vars
     auth-keepalive-timeout disable-proxy-intercept-errors""": Rule(Treatment.NOT_NEEDED),
     "auth-cache-key": _noted("the login service is asked for every request"),
-    "auth-always-set-cookie": _noted("clients get the login service's cookies always", "true"),
     "connection-proxy-header": _noted("connections to pods stay open", "keep-alive", "upgrade"),
     "preserve-trailing-slash": _noted("redirects to HTTPS keep the whole path", "true"),
     "relative-redirects": _noted("a redirect to a path has only that path in `Location`", "true"),
@@ -143,7 +142,7 @@ _DETAILS: Final = {
     session-cookie-change-on-failure""",
     "auth-type": "auth-secret auth-secret-type auth-realm",
     "auth-url": """auth-method auth-signin auth-response-headers auth-proxy-set-headers
-    auth-snippet""",
+    auth-snippet auth-always-set-cookie""",
     "auth-signin": "auth-signin-redirect-param",
     "auth-tls-secret": """auth-tls-verify-client auth-tls-verify-depth auth-tls-match-cn
     auth-tls-error-page auth-tls-pass-certificate-to-upstream""",

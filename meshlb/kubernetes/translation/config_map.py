@@ -20,7 +20,7 @@ APPLIED: Final = frozenset(
         *("proxy-body-size", "proxy-connect-timeout", "proxy-read-timeout", "load-balance"),
         *("proxy-request-buffering", "proxy-buffering", "proxy-send-timeout"),
         *("global-auth-url", "global-auth-signin", "global-auth-signin-redirect-param"),
-        *("global-auth-method", "global-auth-response-headers"),
+        *("global-auth-method", "global-auth-response-headers", "global-auth-always-set-cookie"),
         *("block-cidrs", "http-redirect-code"),
         *("no-auth-locations", "no-tls-redirect-locations", "hide-headers"),
         *("hsts", "hsts-max-age", "hsts-include-subdomains", "hsts-preload"),

@@ -101,6 +101,12 @@ def login_service(host: str, asked: Annotations, config: ControllerConfig) -> Lo
         asked.add(Finding("auth-url", advice, url, is_guard=True))
         return None
     options: Options = {"path": path}
+    if not (
+        asked.flag("auth-always-set-cookie")
+        if asked.has("auth-url")
+        else config.flag("global-auth-always-set-cookie", default=False)
+    ):
+        options["cookies_on_errors"] = False
     if method.upper() not in ("", "GET"):
         if fault := fault_of(RouteSettings, "auth.method", method):
             asked.add(Finding("auth-method", fault, method, is_guard=True))

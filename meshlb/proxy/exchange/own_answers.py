@@ -25,7 +25,7 @@ def answer(
     Args:
         failed: the backend in whose place this node responds.
     """
-    status, added = own.status, state.known_variables.response_lines
+    status, added = own.status, state.known_variables.lines_for(own.status)
     say = state.route.render(own, state.request, state.variables, added)
     said = say(close=False) if context.recorder.measures_answers else b""
     state.finish_at_once(status, failed=failed, said=said)

@@ -352,6 +352,7 @@ class RequestState:
         `body` is the first part of its body.
         """
         decision, added, cookies = self.decision, b"", self.known_variables.response_lines
+        cookies = cookies and self.known_variables.lines_for(response.status)
         editing = self.route.filters.edit_response
         if editing and self.request is not None and sender is not None:
             edited = FilteredResponse(response, body, sender.backend.address)

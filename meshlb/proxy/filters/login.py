@@ -127,6 +127,7 @@ def _apply(decision: LoginDecision, state: FilteredRequest) -> OwnAnswer | None:
         user=decision.user.encode(),
         request_lines=decision.request_lines,
         response_lines=decision.response_lines,
+        adds_to_errors=decision.adds_to_errors,
     )
     if isinstance(decision.error, UpstreamError):
         state.note_failure(Reason.LOGIN_UNAVAILABLE)

@@ -174,6 +174,7 @@ class ServiceLogin:
                 b"%b: %b\r\n" % (n.encode(), value) for n, value in granted if value
             ),
             response_lines=response_lines,
+            adds_to_errors=settings.cookies_on_errors,
         )
 
     def _note(self, response: ResponseHead) -> None:

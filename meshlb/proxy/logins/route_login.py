@@ -34,6 +34,7 @@ class LoginDecision:
         user: the user's name; empty if it is not known.
         request_lines: additional field lines for the backend, each with its CRLF.
         response_lines: additional field lines for the client's response, whatever its source.
+        adds_to_errors: whether errors get these lines too.
     """
 
     status: int = 0
@@ -42,6 +43,7 @@ class LoginDecision:
     user: str = ANONYMOUS
     request_lines: bytes = b""
     response_lines: bytes = b""
+    adds_to_errors: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -59,6 +59,7 @@ class RequestVariables:
         client, host, request_id, user: the values of the placeholders.
         request_lines: lines that a login adds to the request, each with its CRLF.
         response_lines: lines that a login adds to the response.
+        adds_to_errors: whether it adds them to errors too.
     """
 
     client: bytes
@@ -67,6 +68,11 @@ class RequestVariables:
     user: bytes = b""
     request_lines: bytes = b""
     response_lines: bytes = b""
+    adds_to_errors: bool = True
+
+    def lines_for(self, status: int) -> bytes:
+        """Return the lines that the login adds to a response with this status."""
+        return self.response_lines if self.adds_to_errors or status < 400 else b""
 
 
 NO_VARIABLES: Final = RequestVariables(b"", b"", b"")

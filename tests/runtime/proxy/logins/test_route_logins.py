@@ -611,3 +611,16 @@ async def test_a_service_that_refuses_every_stream_lets_nobody_in(tmp_path):
             assert (await client.message()).status == 503
         assert "refused" in str([line.get("reason") for line in logs]).lower(), logs
         await rig.origins["s1"].nobody()
+
+
+@pytest.mark.parametrize(
+    ("option", "status", "is_set"),
+    [("true", 404, True), ("false", 404, False), ("false", 302, True)],
+)
+async def test_the_cookies_of_the_service_can_be_kept_from_errors(tmp_path, option, status, is_set):
+    async with asking(tmp_path, f", cookies_on_errors = {option}") as rig:
+        client, service, _ = await asked(rig, get(b"/app"))
+        await service.say(LETS_IN)
+        backend = await rig.accept_request()
+        await backend.say(head(b"HTTP/1.1 %d X" % status, b"Content-Length: 0"))
+        assert ("set-cookie" in await client.message()) == is_set
