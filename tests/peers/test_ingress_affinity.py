@@ -163,6 +163,17 @@ def test_an_object_without_affinity_begins_no_session(nodes: IngressNodes) -> No
     assert user.jar == {}
 
 
+def test_a_foreign_cookie_at_such_an_object_needs_no_python(nodes: IngressNodes) -> None:
+    def in_python() -> float:
+        return nodes.nodes[0].metric("meshlb_python_requests_total", reason="new_pin")
+
+    user, before = Browser(nodes, "bare"), in_python()
+    user.jar = {"route": "foreign"}
+    assert len(set(user.pods(*["/b"] * USERS))) > 1
+    assert user.jar == {"route": "foreign"}
+    assert in_python() < before + USERS
+
+
 def test_a_page_that_calls_two_services_at_once_keeps_both_pods(nodes: IngressNodes) -> None:
     for user in (Browser(nodes, "two") for _ in range(3)):
         first = [each.backend for each in user.together("/", "/b")]

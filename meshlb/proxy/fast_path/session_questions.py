@@ -5,7 +5,7 @@ can wait for it in C, so none is repeated if Python carries the exchange after a
 """
 
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from meshlb.bounded import Memo
 from meshlb.core.affinity.backend_chooser import Decision
@@ -85,11 +85,12 @@ def which_session(
     key: bytes | None,
     has_id: bool,
     is_last: bool,
-) -> KnownSession | None:
+) -> KnownSession | Literal[False] | None:
     """Return the decision on a request with a session key, and remember it under `key` if it lasts.
 
     If the key is new, the decision has `Count.PINS_CLAIMED`, and `claim_for_request` comes next.
     Return None if the session has to move, or if the cluster has to be asked about an id.
+    Return False if the request has only cookies of other pools, and is to get no session.
 
     Args:
         elements: see `Fact.SOAP_ELEMENTS`.
@@ -109,6 +110,9 @@ def which_session(
         return None
     decision = pool.chooser.follow(request, client, now, may_begin=split is None)
     if decision is None:
+        only_follows = split is None and not any(rule.begins_sessions for rule in pool.rules)
+        if only_follows and not has_id and pool.chooser.sessions.find(request, client, now) is None:
+            return False
         return None
     if (proposal := decision.proposal) is not None:
         proposed = pool.backends[proposal.backend]
