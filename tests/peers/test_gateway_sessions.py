@@ -182,6 +182,11 @@ def test_a_header_keeps_the_pod(nodes: IngressNodes, kind: str) -> None:
     ((client, pod),) = site.sessions(1)
     assert (list(client.fields), client.cookies) == (["x-session"], {})
     assert client.pods(50) == {pod}
+    assert ("cache-control", "private") not in client.received
+    for new in (Client(site, turn=n) for n in range(8)):
+        new.visit()
+        assert new.fields
+        assert ("cache-control", "private") in new.received
     own_value = {Client(site, fields={"x-session": "anna"}, turn=n).visit() for n in range(8)}
     assert len(own_value) == 1
 

@@ -226,7 +226,8 @@ def around_value(
     """Return the text before, between and after the values, which is the same for all clients."""
     name = rule.name.encode()
     if rule.is_in_header:
-        return [name + b": ", b"\r\n"]
+        # A shared cache would give the field, and so the session, to all of its users.
+        return [name + b": ", b"\r\nCache-Control: private\r\n"]
     plain = plain_name(name)
     needs_tls = rule.same_site == "none" or plain != name  # browsers reject it otherwise
     apart = SUFFIX_SEPARATOR + pool.encode()
@@ -243,7 +244,11 @@ def around_value(
 def without_replacing(own: bytes, lines: bytes) -> bytes:
     """Return `own` Set-Cookie lines without the first of two, if the backend's `lines` set it."""
     first, _, rest = own.partition(b"\r\n")
-    if rest and (name := first[len(b"Set-Cookie: ") : first.find(b"=") + 1]) in lines:
+    if (
+        rest
+        and b"=" in first
+        and (name := first[len(b"Set-Cookie: ") : first.find(b"=") + 1]) in lines
+    ):
         fields = (line.partition(b":") for line in lines.split(b"\r\n"))
         if any(k.lower() == b"set-cookie" and v.lstrip().startswith(name) for k, _, v in fields):
             return rest

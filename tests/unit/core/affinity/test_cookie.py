@@ -12,6 +12,7 @@ from meshlb.core.affinity.cookie import (
     LbCookie,
     around_value,
     set_cookie_lines,
+    without_replacing,
 )
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.model import BackendName, KeySource, PoolName, SessionKey
@@ -241,3 +242,8 @@ def test_the_lines_of_the_oldest_of_too_many_pools_are_forgotten():
     ]
     assert around_value(rule, "p1", False, False, False) is made[1]
     assert around_value(rule, "p0", False, False, False) is not made[0]
+
+
+def test_a_session_in_a_header_field_stays_if_the_backend_sets_a_cookie() -> None:
+    own = b"x-session: sealed\r\nCache-Control: private\r\n"
+    assert without_replacing(own, b"Set-Cookie: cart=1\r\n") == own
