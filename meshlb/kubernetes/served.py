@@ -6,7 +6,7 @@ Owns what the objects change about listeners. Must not know how objects are tran
 from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import structlog
 
@@ -27,30 +27,42 @@ from meshlb.kubernetes.translation.fields import headers_of
 from meshlb.model import Address, PoolName
 from meshlb.records import dataclass
 
+_WITHOUT_CERTIFICATES: Final = {"cert": None, "key": None, "certificates": (), "acme": None}
+
 log = structlog.get_logger()
 
 
 class GatewayPort(NamedTuple):
-    """A port at which the nodes listen for a Gateway that has its own address."""
+    """A port at which the nodes listen for a Gateway that has its own address.
+
+    Attributes:
+        public: the port of the Gateway's Service that leads to it.
+    """
 
     scope: str
     number: int
+    public: int
     has_tls: bool
 
 
-def _listeners_at(port: GatewayPort, of_file: Sequence[ListenerSettings]) -> list[ListenerSettings]:
+def _listeners_at(
+    port: GatewayPort, of_file: Sequence[ListenerSettings], config: ControllerConfig
+) -> list[ListenerSettings]:
     """Return a listener for each IP address at which the file serves Ingress objects.
 
-    It has the limits, logs and trusted proxies of the file's listener, but none of its routes or
-    certificates: these are not for whoever may write a Gateway.
+    It admits the same clients as the file's listener, and has its limits and logs. It has none of
+    its routes, pools or certificates: these are not for whoever may write a Gateway.
     """
+    config = replace(config, values={**config.values, "hsts": "false"})
     made: dict[str, ListenerSettings] = {}
     for model in sorted(of_file, key=lambda each: (each.tls is not None) != port.has_tls):
         bind = Address(model.bind.host, port.number)
         if model.ingress and not any(bind.meets(each.bind) for each in made.values()):
             given = model.tls or TlsSettings()
-            tls = TlsSettings(min_version=given.min_version, resumption=given.resumption)
-            made[bind.host] = model.model_copy(
+            tls = given.model_copy(update=_WITHOUT_CERTIFICATES)
+            # The file has no plain listener here, so one would bypass the check of certificates.
+            is_closed = not port.has_tls and any(each.client_ca for each in (tls, *tls.hosts))
+            listener = model.model_copy(
                 update={
                     "name": f"{model.name}{SCOPE_MARK}{port.scope}",
                     "bind": bind,
@@ -58,10 +70,13 @@ def _listeners_at(port: GatewayPort, of_file: Sequence[ListenerSettings]) -> lis
                     "http2": True,
                     "first_route_wins": True,
                     "pool": None,
-                    "routes": (),
+                    "split": None,
+                    "routes": (RouteSettings.model_construct(refuse=403),) if is_closed else (),
                     "sni": (),
                 }
             )
+            headers = headers_of(listener, config, public_port=port.public)
+            made[bind.host] = listener.model_copy(update={"headers": headers})
     return list(made.values())
 
 
@@ -86,12 +101,14 @@ class ServingListeners:
                 self._serving(each) if each.ingress else each for each in self._given
             )
         ports = dict.fromkeys(
-            GatewayPort(each.scope, number, each.has_tls)
+            GatewayPort(each.scope, number, each.port, each.has_tls)
             for gateway in gateways.values()
             for each in gateway.listeners
             if each.scope and (number := gateway.ports.get(each.port))
         )
-        self._of_ports = {p: self._of_ports.get(p) or _listeners_at(p, self._given) for p in ports}
+        self._of_ports = {
+            p: self._of_ports.get(p) or _listeners_at(p, self._given, self._config) for p in ports
+        }
         return self._made + tuple(each for made in self._of_ports.values() for each in made)
 
     def _serving(self, listener: ListenerSettings) -> ListenerSettings:

@@ -74,7 +74,8 @@ def test_a_gateway_has_only_its_own_routes_and_takes_its_service_with_it(nodes) 
 def test_a_service_follows_its_model_and_keeps_its_ports_without_the_class(nodes) -> None:
     cluster, entrances = nodes.cluster, served(nodes, "kept")
     before = service_of(cluster, "kept")["spec"]
-    given = {"cloud.test/internal": "true", "metallb.io/loadBalancerIPs": "10.0.0.1"}
+    guards = {f"cloud.test/{key}": "on" for key in ("internal", "lb-firewall-id", "lb-acl-status")}
+    given = guards | {"cloud.test/lb-id": "1", "metallb.io/loadBalancerIPs": "10.0.0.1"}
     cluster.patch("Service", "meshlb/meshlb", {"metadata": {"annotations": given}})
     cluster.delete("GatewayClass", gateways.CLASS)
     wait_until(lambda: len(nodes.nodes[0].ask("/v1/listeners")[1]["listeners"]) == 2, "it is gone")
@@ -84,7 +85,7 @@ def test_a_service_follows_its_model_and_keeps_its_ports_without_the_class(nodes
     eventually(lambda: len(service_of(cluster, "kept")["spec"]["ports"]), 3, "it has a new port")
     after = service_of(cluster, "kept")
     assert after["spec"] | {"ports": after["spec"]["ports"][:2]} == before
-    assert after["metadata"]["annotations"].keys() & given == {"cloud.test/internal"}
+    assert after["metadata"]["annotations"].keys() & given == guards.keys()
     eventually(lambda: statuses(nodes, entrances), {200}, "it is served again")
 
 

@@ -220,6 +220,9 @@ def _lack_of_address(settings: KubernetesSettings, *, has_room: bool) -> Fault |
     """Return why a Gateway cannot get a Service of its own."""
     if settings.gateway_service is None:
         return Fault("Invalid", "a Gateway with its own address needs `kubernetes.gateway_service`")
+    if not settings.gateways_per_namespace:
+        advice = "raise `kubernetes.gateways_per_namespace`, or the chart's `gateway.perNamespace`"
+        return Fault("Invalid", f"Gateways with their own addresses are switched off; {advice}")
     if has_room:
         return None
     return Fault(

@@ -53,6 +53,11 @@ _NOT_COPIED: Final = re.compile(
 )
 """The annotations that name one address or load balancer, or the tool that owns a Service."""
 
+_RESTRICTING: Final = re.compile(
+    r"[-./](?:acl|firewall|security-groups?|allowed|source|subnet|network|vpc|vswitch)-[a-z]+$"
+)
+"""The annotations that are copied all the same, as they say who can reach a load balancer."""
+
 log = structlog.get_logger()
 
 
@@ -258,7 +263,11 @@ def _targets(service: Object) -> dict[int, int]:
 def _copy_of(model: Object, owner: Name, gateway: Gateway, ports: Mapping[int, int]) -> Object:
     """Return a Gateway's Service. Its annotations may be what keeps a load balancer internal."""
     given, uid = model["metadata"], gateway.kept["uid"]
-    copied = {k: v for k, v in given.get("annotations", {}).items() if not _NOT_COPIED.search(k)}
+    copied = {
+        k: v
+        for k, v in given.get("annotations", {}).items()
+        if _RESTRICTING.search(k) or not _NOT_COPIED.search(k)
+    }
     return {
         "metadata": {
             **service_name(Name.of(model), owner, uid)._asdict(),

@@ -40,11 +40,15 @@ def usual_fields(config: ControllerConfig, *, has_tls: bool, is_fronted: bool = 
     return headers
 
 
-def headers_of(listener: ListenerSettings, config: ControllerConfig) -> HeaderSettings:
+def headers_of(
+    listener: ListenerSettings, config: ControllerConfig, *, public_port: int | None = None
+) -> HeaderSettings:
     """Return the listener's `headers`, and the fields of ingress-nginx that these do not name."""
     own = listener.headers
     is_fronted = bool(listener.trusted_proxies or listener.proxy_protocol)
     usual = usual_fields(config, has_tls=listener.tls is not None, is_fronted=is_fronted)
+    if public_port and "X-Forwarded-Port" in usual["set_request"]:
+        usual["set_request"]["X-Forwarded-Port"] = str(public_port)
     usual["default_response"] = {"Server": "meshlb"}
     changes: Options = {}
     for side in ("request", "response"):

@@ -1,7 +1,7 @@
 """The listeners that Gateways add to those of the file."""
 
 from meshlb.config.changes import SitesChange
-from meshlb.config.schema import Settings
+from meshlb.config.schema import ListenerSettings, Settings
 from meshlb.kubernetes.gateway.objects import Gateway, GatewayListener
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.served import IngressRoutes, ServingListeners
@@ -24,3 +24,30 @@ def test_a_gateway_listens_in_both_families_with_the_limits_but_not_the_routes_o
     assert binds == {"http@shop": "0.0.0.0:20000", "http6@shop": "[::]:20000"}
     assert {(each.max_connections, each.pool, each.routes) for each in added} == {(7, None, ())}
     assert SitesChange.between(served, routes.add_to(settings)).listeners == {}
+
+
+def made_from(options: dict, *, has_tls: bool) -> ListenerSettings:
+    """Return the listener for port 444 of a Gateway, if the file's only one has `options`."""
+    model = {"name": "only", "bind": "0.0.0.0:8443", "ingress": True, **options}
+    settings = Settings.model_validate({"listener": [model]})
+    listener = GatewayListener("web", 444, has_tls=has_tls, scope="shop")
+    gateways = {Name("a", "b"): Gateway({}, (listener,), ports={444: 20_000})}
+    return ServingListeners(ControllerConfig()).of(settings, gateways)[-1]
+
+
+def test_a_gateway_does_not_bypass_the_files_check_of_client_certificates():
+    options = {"tls": {"client_ca": "/ca.pem", "cert": "/own.pem", "key": "/own.key"}}
+    secure = made_from(options, has_tls=True)
+    assert (str(secure.tls.client_ca), secure.tls.pairs, secure.routes) == ("/ca.pem", (), ())
+    assert [each.refuse for each in made_from(options, has_tls=False).routes] == [403]
+
+
+def test_a_gateway_does_not_lead_to_the_pools_of_the_files_split():
+    assert not made_from({"split": {"old": 1, "new": 1}}, has_tls=False).pools
+
+
+def test_clients_of_a_gateway_cannot_forge_the_fields_that_pods_trust():
+    headers = made_from({}, has_tls=True).headers
+    told = {"X-Real-IP": "{client}", "X-Forwarded-Port": "444", "X-Scheme": "https"}
+    assert told.items() <= dict(headers.set_request).items()
+    assert not headers.set_response
