@@ -9,8 +9,8 @@ from meshlb.kubernetes.translation.objects import Options, fault_of
 
 _OF_THE_SCHEME: Final = ("X-Forwarded-Scheme", "X-Scheme")
 
-_NEVER_PASSED: Final = ("Proxy", "X-Original-Forwarded-For", "X-Original-Forwarded-Host")
-"""The request fields that pods never get as a client has sent them."""
+_ORIGINAL: Final = {"X-Original-Forwarded-For": "{client}", "X-Original-Forwarded-Host": "{host}"}
+"""The fields in which ingress-nginx repeats what a proxy in front has said, or any client."""
 
 
 def usual_fields(config: ControllerConfig, *, has_tls: bool, is_fronted: bool = False) -> Options:
@@ -19,7 +19,11 @@ def usual_fields(config: ControllerConfig, *, has_tls: bool, is_fronted: bool = 
     Args:
         is_fronted: a proxy in front may have used another scheme and port than the listener.
     """
-    told, removed = {"X-Real-IP": "{client}"}, _NEVER_PASSED
+    told, removed = {"X-Real-IP": "{client}"}, ["Proxy"]
+    if is_fronted:  # Applications behind a cloud's load balancer look for their clients there.
+        told |= _ORIGINAL
+    else:
+        removed += _ORIGINAL
     if is_fronted and not has_tls:
         headers: Options = {"set_request": told, "remove_request": [*removed, *_OF_THE_SCHEME]}
     else:

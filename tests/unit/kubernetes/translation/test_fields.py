@@ -4,7 +4,7 @@ from pathlib import Path
 
 from meshlb.config import parse
 from meshlb.kubernetes.translation.config_map import ControllerConfig
-from meshlb.kubernetes.translation.fields import headers_of
+from meshlb.kubernetes.translation.fields import headers_of, usual_fields
 
 
 def test_listeners_tell_pods_the_scheme_and_send_the_hsts_of_the_config_map() -> None:
@@ -16,3 +16,9 @@ def test_listeners_tell_pods_the_scheme_and_send_the_hsts_of_the_config_map() ->
     assert headers.set_response == (("Strict-Transport-Security", "max-age=60"),)
     assert headers.default_request == (("X-Request-ID", "{request_id}"),)
     assert "Proxy" in headers.remove_request
+
+
+def test_pods_get_the_original_client_only_from_behind_a_trusted_proxy() -> None:
+    name, config = "X-Original-Forwarded-For", ControllerConfig()
+    assert name in usual_fields(config, has_tls=False)["remove_request"]
+    assert usual_fields(config, has_tls=False, is_fronted=True)["set_request"][name] == "{client}"
