@@ -25,7 +25,8 @@ _MARKS: Final[Mapping[bytes, Template]] = {
 """The pieces for each field of `RequestVariables`. No configured text has such a random mark, no
 page escapes it, and it is as long as a request id."""
 
-_VARIABLES: Final = RequestVariables(*_MARKS)
+_ADDRESS, _HOST, _REQUEST_ID, _USER = _MARKS
+_VARIABLES: Final = RequestVariables(_ADDRESS, _HOST, _REQUEST_ID, _USER)
 _LOCATION: Final = new_request_id()
 
 _split_at_marks = re.compile(b"(%b)" % b"|".join([*_MARKS, _LOCATION])).split
