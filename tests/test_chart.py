@@ -174,3 +174,8 @@ def test_values_that_cannot_work_are_refused(values: str, words: str) -> None:
     done = template(values)
     assert done.returncode != 0
     assert words in done.stderr
+
+
+def test_tenants_get_load_balancers_only_if_the_values_allow_it() -> None:
+    for values, count in (("", 0), ("gateway: { perNamespace: 3 }", 3)):
+        assert f"gateways_per_namespace = {count} " in template(values).stdout

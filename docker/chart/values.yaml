@@ -135,6 +135,9 @@ gateway:
     namespaces: { from: All }
   # With certificates, such as `[{ name: wildcard }]`, the Gateway also has a listener for HTTPS.
   certificateRefs: []
+  # How many further Gateways each namespace may have. Each gets a copy of `controller.service`,
+  # which may be a paid load balancer, and which the logins and networks in the ConfigMap do not guard.
+  perNamespace: 0
 
 rbac:
   create: true

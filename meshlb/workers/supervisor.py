@@ -478,7 +478,7 @@ class Supervisor:
     def _sockets(self, change: SitesChange | None = None) -> tuple[tuple[str, ...], list[int]]:
         """Return the names of the workers' listeners, and the sockets of these.
 
-        With a `change`, those of Gateways that stay are left out: there may be hundreds.
+        A `change` leaves out the listeners of Gateways that stay: there may be hundreds.
         """
         held = self._running.sockets
         sent = (e for e in self._streams if not (change and e.scope) or e.name in change.listeners)

@@ -42,6 +42,7 @@ default_certificate = {{ quote . }}
 gateway_controller = {{ include "meshlb.controllerName" . | quote }}
 gateway = "{{ .Release.Namespace }}/{{ $name }}"
 gateway_service = "{{ .Release.Namespace }}/{{ $name }}"
+gateways_per_namespace = {{ int .Values.gateway.perNamespace }} # Each further Gateway may be a paid load balancer.
 {{- end }}
 {{- with $controller.extraToml.kubernetes }}{{ nindent 0 . }}{{ end }}
 {{- range $suffix, $host := dict "" "0.0.0.0" "6" "[::]" }}

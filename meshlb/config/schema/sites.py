@@ -4,7 +4,7 @@ Owns which site a host has. A site is the unit of change: it is never modified, 
 from it stays valid for as long as the settings have the very same object. Must not know where sites
 come from.
 
-A listener serves the sites of one scope. That of the file's listeners is empty, and each port of a
+A listener serves the sites of one scope. The file's listeners have the empty one. Each port of a
 Gateway with its own address has another one.
 """
 
