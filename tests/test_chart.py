@@ -176,6 +176,6 @@ def test_values_that_cannot_work_are_refused(values: str, words: str) -> None:
     assert words in done.stderr
 
 
-def test_tenants_get_load_balancers_only_if_the_values_allow_it() -> None:
-    for values, count in (("", 0), ("gateway: { perNamespace: 3 }", 3)):
+def test_the_values_can_forbid_further_gateways() -> None:
+    for values, count in (("", 16), ("gateway: { perNamespace: 0 }", 0)):
         assert f"gateways_per_namespace = {count} " in template(values).stdout

@@ -137,7 +137,7 @@ gateway:
   certificateRefs: []
   # How many further Gateways each namespace may have. Each gets a copy of `controller.service`,
   # which may be a paid load balancer, and which the logins and networks in the ConfigMap do not guard.
-  perNamespace: 0
+  perNamespace: 16
 
 rbac:
   create: true

@@ -140,7 +140,7 @@ def test_helm_installs_upgrades_and_rolls_back_without_moving_a_session(cluster:
     pods = ControllerPods(cluster, "edge/edge-meshlb")
     release = ("edge", "--namespace=edge")
 
-    cluster.helm("install", *release, CHART, "--set", "gateway.perNamespace=1")
+    cluster.helm("install", *release, CHART)
     assert "created" in pods.run_job()
     secret = secret_of(cluster, "edge/edge-meshlb")
     pods.roll_out()
