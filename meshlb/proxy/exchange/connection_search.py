@@ -135,7 +135,10 @@ class ConnectionSearch:
         decision, request = state.decision, state.request
         assert decision is not None
         assert request is not None
-        if turn.result is ROOM:
+        if self._context.reactor.now >= self._ends_at():
+            turn.capacity.wake_next()
+            self._refuse_as_late(Reason.QUEUE_TIMEOUT)
+        elif turn.result is ROOM:
             self._connect(decision, request, turn)
         elif turn.result is ELSEWHERE:
             state.decision = decision = copy(decision)  # Known sessions may share it.
@@ -216,8 +219,7 @@ class ConnectionSearch:
             waited_s, turn: see `Connector.obtain`.
             delay_s: wait this long first.
         """
-        state, limit = self._state, self._state.route.time_limit
-        ends_at = math.inf if limit is None else state.asked_at + limit.total_s
+        state, ends_at = self._state, self._ends_at()
         decision = state.decision = copy(state.decision)  # Known sessions may share it.
         if turn is not None and turn.result is ROOM:
             turn.hold_place()
@@ -234,11 +236,19 @@ class ConnectionSearch:
                 if turn is not None:
                     turn.leave()
             if scope.cancelled_caught and state.decision is decision and not self._exchange.closed:
-                reason = "the route's `timeout` passed before a backend was connected"
-                state.log_failure(UpstreamError(504, reason, outcome=Reason.CONNECT_TIMEOUT))
-                self._exchange.refuse(504)
+                self._refuse_as_late(Reason.CONNECT_TIMEOUT)
 
         self._exchange.wait_in_task(AWAITING_CONNECTION, obtain)
+
+    def _ends_at(self) -> float:
+        """Return when the route's `timeout` passes."""
+        limit = self._state.route.time_limit
+        return math.inf if limit is None else self._state.asked_at + limit.total_s
+
+    def _refuse_as_late(self, outcome: Reason) -> None:
+        reason = "the route's `timeout` passed before a backend was connected"
+        self._state.log_failure(UpstreamError(504, reason, outcome=outcome))
+        self._exchange.refuse(504)
 
     async def _obtain(self, *, fresh: bool, waited_s: float, turn: QueuedRequest | None) -> None:
         if not await self._exchange.may_connect():

@@ -325,7 +325,7 @@ class Exchange(ResponseReceiver):
         self.context.recorder.resumed += 1
         self.method = request.method
         self.takes_chunks = request.minor == 1
-        state.forwarded_at = begun.asked_at
+        state.forwarded_at = begun.asked_at + begun.pin_s + begun.queue_s
         state.connector, self._decisions = session.connector, None
         if begun.response is None and begun.kept_body:
             state.retries = Retries()
