@@ -62,12 +62,21 @@ class HeaderEdits:
     Attributes:
         removed: the lower-case names of the fields that are removed first.
         constant: the lines that every message gets.
+        appended: the lower-case names in `constant` that follow a message's fields of that name.
         varying_lines: the lines with placeholders, which are every second of their parts.
         certified_lines: the same for lines that only clients with a certificate get.
         defaults: the same for lines that are added only if their lower-case name is missing.
     """
 
-    __slots__ = ("_edited", "certified_lines", "constant", "defaults", "removed", "varying_lines")
+    __slots__ = (
+        "_edited",
+        "appended",
+        "certified_lines",
+        "constant",
+        "defaults",
+        "removed",
+        "varying_lines",
+    )
 
     def __init__(
         self,
@@ -100,6 +109,8 @@ class HeaderEdits:
                 self.certified_lines.append(parts)
             else:
                 self.varying_lines.append(parts)
+        constant_names = _names_in(self.constant, bytes.lower)
+        self.appended = tuple(sorted(constant_names - {b"", *self.removed, *_FRAMING}))
 
     def at(self, status: int) -> "HeaderEdits":
         """Return the changes for a response with this status."""
@@ -138,9 +149,11 @@ class HeaderEdits:
         known = self._edited.get(response.head)
         if known is not None and known[0] is response:
             return known[1]
+        earlier, kept = b"", without_fields(response.forward, self.removed)
+        if self.appended and (others := without_fields(kept, self.appended)) != kept:
+            earlier, kept = _only_fields(kept, self.appended), others
         # The framing is at the end, where nothing changes it.
-        forward = self.constant + without_fields(response.forward, self.removed)
-        edited = response.carrying(forward)
+        edited = response.carrying(earlier + self.constant + kept)
         self._edited.keep(response.head, (response, edited))
         return edited
 
@@ -198,6 +211,11 @@ def _written(parts: Sequence[str], variables: RequestVariables) -> bytes:
 
 def _names_in(lines: bytes, fold: Callable[[bytes], bytes]) -> set[bytes]:
     return {fold(line.partition(b":")[0]) for line in lines.split(b"\r\n")}
+
+
+def _only_fields(lines: bytes, names: Sequence[bytes]) -> bytes:
+    each_line = lines.splitlines(keepends=True)
+    return b"".join([line for line in each_line if line.partition(b":")[0].lower() in names])
 
 
 def edits_of(

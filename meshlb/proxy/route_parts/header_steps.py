@@ -51,6 +51,8 @@ def header_steps(edits: HeaderEdits | None, *, is_request: bool) -> Iterator[Ste
         return
     if edits.removed:
         yield Step(Do.REMOVE, tuple(edits.removed))
+    if edits.appended and not is_request:
+        yield Step(Do.ASK_IF_FIELD, edits.appended)
     if edits.constant:
         yield Step(Do.ADD if is_request else Do.PREPEND, template(edits.constant))
     if varying:

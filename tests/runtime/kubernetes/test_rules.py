@@ -165,10 +165,14 @@ async def test_fields_are_set_added_and_removed_in_both_directions(tmp_path):
     fields = b"A: 1", b"B: 1", b"C: 1"
     async with serving(tmp_path, {"filters": filters}) as rig:
         client, pod = await rig.exchange(get(b"/", *fields)), await rig.accept()
-        request = await pod.message()
-        await pod.say(ok(b"", *fields))
-        for message in (request, await client.message()):
-            assert [sorted(message.all(name)) for name in "abc"] == [[b'{"x":1}'], [b"1", b"2"], []]
+        messages = []
+        for _ in range(3):  # The C code carries the later ones.
+            messages.append(await pod.message())
+            await pod.say(ok(b"", *fields))
+            messages.append(await client.message())
+            await client.say(get(b"/", *fields))
+        for message in messages:
+            assert [message.all(name) for name in "abc"] == [[b'{"x":1}'], [b"1", b"2"], []]
 
 
 @pytest.mark.parametrize(

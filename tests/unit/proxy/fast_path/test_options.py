@@ -43,7 +43,7 @@ _HEADERS: Final[Mapping[str, Entry]] = {
     "default_request": (Do.ADD_IF_MISSING,),
     "remove_request": (Do.REMOVE,),
     "set_response": (Do.REMOVE, Do.PREPEND, Do.ADD),
-    "add_response": (Do.PREPEND, Do.ADD),
+    "add_response": (Do.ASK_IF_FIELD, Do.PREPEND, Do.ADD),
     "default_response": (Do.ADD_IF_MISSING,),
     "remove_response": (Do.REMOVE,),
     "set_on_status": (Do.BY_STATUS,),
