@@ -45,7 +45,7 @@ class Attachment:
 
 
 CHARACTERS_PER_MATCH: Final = 64
-"""An expression counts again for so many characters: the time to compile it grows with them."""
+"""An expression counts again for each piece of this length, as long ones compile slowly."""
 
 
 def _weight_of(match: Object) -> int:
