@@ -1,4 +1,4 @@
-"""`docs/upgrade-state.toml` says of each piece of a node's state what an upgrade does with it."""
+"""`tests/upgrade-state.toml` says of each piece of a node's state what an upgrade does with it."""
 
 import ast
 import inspect
@@ -11,7 +11,7 @@ import pytest
 
 from meshlb.node.upgrade.handoff import NodeState
 
-LIST = tomllib.loads((Path(__file__).parents[1] / "docs" / "upgrade-state.toml").read_text())
+LIST = tomllib.loads((Path(__file__).parent / "upgrade-state.toml").read_text())
 FATES = ("handed_over", "stored", "rebuilt", "lost")
 
 
@@ -34,7 +34,7 @@ def test_each_attribute_has_exactly_one_fate_in_an_upgrade(name: str) -> None:
     listed = Counter(each for key in table for each in table[key])
     unlisted = sorted(attributes_of(name) - listed.keys())
     assert unlisted == [], (
-        f"say in docs/upgrade-state.toml what an upgrade does with these of {name}"
+        f"say in tests/upgrade-state.toml what an upgrade does with these of {name}"
     )
     assert listed == Counter(attributes_of(name))
 
@@ -45,5 +45,5 @@ def test_each_part_has_its_own_table() -> None:
 
 
 def test_the_list_names_each_field_of_the_state_that_is_handed_over() -> None:
-    text = (Path(__file__).parents[1] / "docs" / "upgrade-state.toml").read_text()
+    text = (Path(__file__).parent / "upgrade-state.toml").read_text()
     assert [field for field in NodeState._fields if f"NodeState.{field}" not in text] == []

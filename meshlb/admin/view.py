@@ -1,7 +1,7 @@
 """The schema of the admin API's responses: the fields of these classes are the fields of the JSON.
 
 Must not know where a node gets the values from. The meaning of each field is documented once, for
-users of the API and for us: docs/steering.md, "Admin API". A test makes sure that no field is
+users of the API and for us: docs/admin-api.md. A test makes sure that no field is
 missing there.
 """
 

@@ -27,7 +27,7 @@ HEAD = """\
 A node reads one TOML file: `meshlb run CONFIG`. `meshlb check CONFIG` reports all errors in a file
 at once, each with its line and the allowed values. It opens no port, so you can run it while the
 node is running. A key that is not listed here is an error.
-[Editors](operating.md#editors-and-shells) can complete and explain the options.
+[Editors](reloading.md#editors) can complete and explain the options.
 
 Durations need a unit: `ms`, `s`, `m`, `h` or `d`. So do sizes: `B`, `KiB`, `MiB` or `GiB`.
 Relative paths start at the directory of the file. A host name may be in any alphabet:
@@ -51,13 +51,37 @@ address = "127.0.0.1:9001"
 """
 
 
-def render(*, repeats_tables: bool = False) -> str:
+def render(*, for_terminal: bool = False) -> str:
     """Return the whole document.
 
-    A table that occurs in several places is described at the first, and linked at the others. With
-    `repeats_tables`, it is described at each.
+    A table that occurs in several places is described at the first, and linked at the others. Each
+    option's heading has its whole path, so that no two have the same anchor.
+
+    A terminal has no links. So `for_terminal` describes such a table at each place, leaves out the
+    contents, and gives options their short names.
     """
-    return HEAD + "".join(_table(Settings, "", None if repeats_tables else {}, ""))
+    tables = "".join(_table(Settings, "", None if for_terminal else {}, ""))
+    return HEAD + ("" if for_terminal else _contents(tables)) + tables
+
+
+def _contents(tables: str) -> str:
+    """Return a row of links for each table in the text `tables`: to it, and to its options."""
+    rows = ["\n## Contents\n\n| table | options |\n|---|---|\n"]
+    for chapter in tables.split("\n## "):
+        title = chapter.partition("\n")[0]
+        options = ", ".join(
+            f"[`{path.rpartition('.')[2]}`](#{_anchor(path)})"
+            for path in re.findall(r"^### `(.+)`$", chapter, re.MULTILINE)
+        )
+        if title:
+            rows.append(f"| [{title}](#{_anchor(title)}) | {options} |\n")
+        elif options:
+            rows.append(f"| before all tables | {options} |\n")
+    return "".join(rows)
+
+
+def _anchor(title: str) -> str:
+    return re.sub(r"\W", "", title).lower()
 
 
 def _table(
@@ -73,15 +97,15 @@ def _table(
         title = (f"[[{header}]]" if header.startswith("*") else f"[{header}]").replace("*", "")
         yield f"\n## `{title}`\n\n"
         if titles is not None and (first := titles.setdefault(table, title)) != title:
-            anchor = re.sub(r"\W", "", first).lower()
-            yield f"This table has the same options as [`{first}`](#{anchor}).\n{declared}"
+            yield f"This table has the same options as [`{first}`](#{_anchor(first)}).\n{declared}"
             return
         yield f"{prose(table.__doc__)}\n{declared}"
     docstrings = docstrings_of(table)
+    prefix = f"{header.removeprefix('*')}." if header and titles is not None else ""
     for name, field in table.model_fields.items():
         key = paths.toml_key(name, field)
         if isinstance(paths.option(field), ValueKind):
-            yield from _option(key, field, docstrings[name])
+            yield from _option(prefix + key, field, docstrings[name])
         else:
             inner.append((key, field))
     for key, field in inner:

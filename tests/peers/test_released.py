@@ -122,7 +122,9 @@ def options_of_files(folder: Path) -> dict[tuple[str, str], tuple[str, str]]:
                 "".join(re.findall(rf"^- {word}: (.*)", option, re.MULTILINE))
                 for word in ("Allowed", "Default")
             )
-            found[table.partition("\n")[0], option.partition("\n")[0]] = allowed, default
+            # Releases up to 0.3.2 have no path before the option's name.
+            name = re.sub(r"[\w.]+\.", "", option.partition("\n")[0])
+            found[table.partition("\n")[0], name] = allowed, default
     return found
 
 

@@ -67,8 +67,8 @@ def test_a_reload_that_changes_responses_is_reported_with_its_seed_and_step(tmp_
 
 
 def test_the_manual_names_the_allowed_differences_and_no_others() -> None:
-    manual = (REPOSITORY / "docs" / "operating.md").read_text()
-    section = manual.partition("### What an upgrade changes")[2].partition("\n#")[0]
+    manual = (REPOSITORY / "docs" / "upgrading.md").read_text()
+    section = manual.partition("## What an upgrade changes")[2].partition("\n#")[0]
     named = re.findall(r"^- (.*)", section, re.MULTILINE)
     assert len(named) == len(ALLOWED)
     assert [

@@ -17,7 +17,7 @@ from meshlb.wire.topics import Topic
 
 
 class BackendResults(NamedTuple):
-    """The counts of one backend at one node; docs/steering.md, "Admin API", explains them."""
+    """The counts of one backend at one node; docs/admin-api.md explains them."""
 
     served: int = 0
     failed: int = 0

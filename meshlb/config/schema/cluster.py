@@ -35,7 +35,7 @@ class ClusterTlsSettings(Table):
 
     cert: Annotated[Path, FILE_PATH]
     """This node's certificate with any intermediate certificates, in [any usual
-    format](operating.md#certificate-files). The node uses it both as a server and as a client, so
+    format](tls.md#certificate-files). The node uses it both as a server and as a client, so
     an extended key usage, if present, must include `serverAuth` and `clientAuth`."""
 
     key: Annotated[Path, FILE_PATH]
@@ -51,7 +51,7 @@ class ClusterTlsSettings(Table):
 
 
 class RebalanceSettings(Table):
-    """How WebSockets are [spread over the nodes again](operating.md#rebalance)."""
+    """How WebSockets are [spread over the nodes again](rebalancing.md)."""
 
     auto: Annotated[bool, FLAG] = False
     """Rebalance automatically after a node has joined, returned or become ready. A rebalance that
@@ -103,7 +103,7 @@ class ClusterSettings(Table):
     addresses: tuple[Annotated[IpInterface, INTERFACE_ADDRESS], ...] = ()
     """The floating addresses, which your DNS records point to. Use the same list on all nodes. They
     are spread evenly, and each is held by exactly one live node of the majority (clusters of two
-    nodes have [their own rule](operating.md#floating-addresses)). When a node dies, hangs or is cut
+    nodes have [their own rule](failover.md#floating-addresses)). When a node dies, hangs or is cut
     off, other nodes take over its addresses after about three seconds. A node needs an interface in
     the address's network, and the capabilities `CAP_NET_ADMIN` and `CAP_NET_RAW`. Listeners that
     are bound to a wildcard serve these addresses."""

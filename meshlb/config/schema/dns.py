@@ -10,7 +10,7 @@ from meshlb.model import Address
 
 
 class DnsSettings(Table):
-    """The built-in [name server](operating.md#answer-dns). Without this table it is off.
+    """The built-in [name server](failover.md#answer-dns). Without this table it is off.
 
     Answers contain the addresses of the nodes that are ready. A node is removed from them at once
     when it drains or its process dies, and after a second or two when it hangs or is cut off. A

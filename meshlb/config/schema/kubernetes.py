@@ -62,9 +62,9 @@ class KubernetesSettings(Table):
     """
 
     ingress_class: Annotated[str, _CLASS] | None = unset("no Ingress is served")
-    """The class of the Ingress objects that listeners with [`ingress`](#ingress) serve. Objects
-    without a class are served too if the IngressClass of this name is the cluster's default.
-    Requires `node.data_dir`."""
+    """The class of the Ingress objects that listeners with [`ingress`](#listeneringress) serve.
+    Objects without a class are served too if the IngressClass of this name is the cluster's
+    default. Requires `node.data_dir`."""
 
     namespaces: tuple[Annotated[str, _NAMESPACE], ...] = Field(
         default=(), json_schema_extra={"shown": "all"}

@@ -70,7 +70,7 @@ class NodeSettings(Table):
     they survive an upgrade, but after a restart only the other nodes still hold them."""
 
     on_unusable_store: Literal["stop", "empty"] = "stop"
-    """What to do if [files in `data_dir` are damaged](operating.md#damaged-files), or its pins or
+    """What to do if [files in `data_dir` are damaged](disks.md#damaged-files), or its pins or
     values belong to another cluster. `"stop"` exits with an error that says what to do. `"empty"`
     renames the files to end in `.unusable`, logs that, and starts without them. Choose `"empty"` in
     a cluster, where the other nodes still hold their content."""
@@ -112,14 +112,14 @@ class NodeSettings(Table):
     linger_timeout_s: Annotated[float, duration("0s", "365d")] = Field(
         default=86_400.0, alias="linger_timeout"
     )
-    """How long after an [upgrade](operating.md#upgrade) the earlier process may keep connections
+    """How long after an [upgrade](upgrading.md) the earlier process may keep connections
     that cannot move, such as those with TLS. Then it ends them as in a shutdown. A reload also
     applies to processes that are already waiting."""
 
     own_file: Annotated[Path, FILE_PATH] | None = None
     """A second file for the options that differ between nodes, such as `node.name`, `cluster.bind`
     and `admin.bind`. The main file can then be the same on all nodes and be
-    [pushed](operating.md#one-file-for-all-nodes). The second file overrides the main file option by
+    [pushed](reloading.md#one-file-for-all-nodes). The second file overrides the main file option by
     option. Listeners and backends are matched by name; any other list is replaced as a whole.
     Relative paths in both files start at the directory of the main file."""
 

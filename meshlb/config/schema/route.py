@@ -120,7 +120,7 @@ class HeaderSettings(Table):
     is the `X-Request-ID` from a trusted proxy, or else a new ID. `{user}` is the user who logged in
     through the route's `users_file`.
 
-    These [describe the client's certificate](security.md#client-certificates): `{cert_verify}`,
+    These [describe the client's certificate](tls.md#client-certificates): `{cert_verify}`,
     `{cert_subject}`, `{cert_issuer}`, `{cert_common_name}`, `{cert_serial}`, `{cert_names}`,
     `{cert_fingerprint}`, `{cert_sha1}`, `{cert_pem}` and `{cert_base64}`. All routes to the same
     pool remove such a field from what clients send.
@@ -380,7 +380,7 @@ class RouteSettings(DeclaredTable):
     """Like `query`, but with regular expressions, as for `header_regex`."""
 
     certificate: Annotated[HeaderFields, CERTIFICATE_VALUES] = condition(default=NO_HEADERS)
-    """Match only clients whose certificate has [these texts](security.md#client-certificates), such
+    """Match only clients whose certificate has [these texts](tls.md#client-certificates), such
     as `{ common_name = "agent-*" }`. Values are matched as for `header`. `{ verify = "NONE" }`
     matches the clients without a certificate, and no other text does."""
 
@@ -445,8 +445,8 @@ class RouteSettings(DeclaredTable):
     status_page: Annotated[bool | str, flag(or_word=METRICS)] = action(
         default=False, in_python=True
     )
-    """Serve the node's [dashboard](steering.md#admin-api), read-only. With `"metrics"`, serve [its
-    metrics](monitoring/metrics.md) for Prometheus instead. The route must restrict access with
+    """Serve the node's [dashboard](monitoring/dashboard.md), read-only. With `"metrics"`, serve
+    [its metrics](monitoring/metrics.md) for Prometheus instead. The route must restrict access with
     `users_file`, `auth` or `from`."""
 
     strip_prefix: Annotated[str, _PATH] | None = filter_(requires=TARGETS)

@@ -115,7 +115,7 @@ class CertificateSettings(Table):
     """
 
     cert: Annotated[Path, COMMON_FILE]
-    """The certificate with its chain, in [any usual format](operating.md#certificate-files)."""
+    """The certificate with its chain, in [any usual format](tls.md#certificate-files)."""
 
     key: Annotated[Path, COMMON_FILE]
     """The private key, without a passphrase."""
@@ -165,7 +165,7 @@ class TlsSettings(ClientCheckSettings):
 
     cert: Annotated[Path, COMMON_FILE] | None = None
     """The default certificate with its chain, in [any usual
-    format](operating.md#certificate-files). Clients get it if they send no server name, or one that
+    format](tls.md#certificate-files). Clients get it if they send no server name, or one that
     no certificate has. A reload (SIGHUP) reads the files again, and keeps the old certificates if
     the new ones are unusable."""
 
@@ -188,8 +188,8 @@ class TlsSettings(ClientCheckSettings):
     resumption: Annotated[bool, FLAG] = True
     """Let clients resume a TLS session at any node of the cluster, which is cheaper than a full
     handshake. The keys for session tickets are derived from the cluster's secrets and change every
-    hour. With `false` every connection needs a full handshake. See [security](security.md#tls) for
-    the trade-off."""
+    hour. With `false` every connection needs a full handshake. See
+    [TLS](tls.md#versions-and-resumption) for the trade-off."""
 
     @property
     def pairs(self) -> tuple[CertificateSettings, ...]:

@@ -56,4 +56,4 @@ class TracingSettings(Table):
     `"none"` if a trusted proxy passes on the `traceparent` of its clients unchanged."""
 
     by_default: Annotated[bool, FLAG] = True
-    """Whether routes are traced unless they set [`trace`](#trace)."""
+    """Whether routes are traced unless they set [`trace`](#listenerroutestrace)."""

@@ -3,7 +3,7 @@
 Owns the outer form of requests and responses; `meshlb.node.admin.view` provides the content. Must
 not know the server (`meshlb.admin.serve`) nor who may ask (`meshlb.admin.guard`).
 
-docs/steering.md, "Admin API", describes the API for its users.
+docs/admin-api.md describes the API for its users.
 """
 
 import dataclasses

@@ -40,7 +40,7 @@ PARENTS = {Forward: "parents"}
 
 ROWS = (
     Row("[access log](monitoring/requests.md#connections-and-tunnels)", checks.access_log),
-    Row("[`from`, `not_from`](configuration.md#from)", checks.addresses),
+    Row("[`from`, `not_from`](configuration.md#listenerfrom)", checks.addresses),
     Row(
         "[rate limit](guarantees.md#limits)",
         checks.rate_limit,
@@ -48,10 +48,10 @@ ROWS = (
         | dict.fromkeys((Tcp, Passthrough, Redis), "connections"),
         apart=COLUMNS,  # Members that are late with their answers would halve the limit.
     ),
-    Row("[`pins`, `explain`](steering.md#commands)", checks.pins, reasons=NO_BACKENDS),
+    Row("[`pins`, `explain`](steering.md)", checks.pins, reasons=NO_BACKENDS),
     Row("[`drill`](drills.md)", checks.drill, apart=COLUMNS[:-1]),
     Row(
-        "[`rebalance`](operating.md#rebalance)",
+        "[`rebalance`](rebalancing.md)",
         checks.rebalance,
         dict.fromkeys((Tcp, Passthrough, Forward, Redis), "on request"),
         {

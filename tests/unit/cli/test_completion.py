@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-MANUAL = Path(__file__).parents[3] / "docs/operating.md"
+MANUAL = Path(__file__).parents[3] / "docs/installing.md"
 
 COMPLETE = """
 function=$(complete -p meshlb | sed 's/.*-F //; s/ .*//')

@@ -25,5 +25,5 @@ def test_code_in_a_docstring_stays_code() -> None:
 
 def test_a_table_that_stands_in_two_places_is_described_once() -> None:
     document = reference.render()
-    assert document.count("### `set_request`") == 1
+    assert document.count(".set_request`\n") == 1
     assert "options as [`[listener.routes.headers]`](#listenerroutesheaders)" in document

@@ -84,7 +84,7 @@ def test_goaccess_counts_a_websocket_and_a_tcp_connection_once_each(tmp_path):
 def test_the_manuals_recipe_counts_a_websocket_once(tmp_path):
     log = tmp_path / "access.log"
     log.write_bytes(access_line.as_json(LINE) + as_json(END, "web", LINE.at))
-    manual = (Path(__file__).parents[4] / "docs/operating.md").read_text()
+    manual = (Path(__file__).parents[4] / "docs/monitoring/requests.md").read_text()
     (recipe,) = re.findall(r"(?m)^jq .*access\.log.*uniq -c$", manual)
     command = ["sh", "-c", recipe.replace("/var/log/meshlb", str(tmp_path))]
     rows = subprocess.check_output(command, text=True).splitlines()
