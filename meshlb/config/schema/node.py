@@ -61,7 +61,7 @@ class NodeSettings(Table):
 
     zone: Annotated[str, LABEL] | None = None
     """The site where the node runs, such as `"east"`. The node prefers backends in the [same
-    zone](stickiness.md#zones-and-backups) for new sessions. Set it in the `own_file`. A change
+    zone](backends.md#zones-and-backups) for new sessions. Set it in the `own_file`. A change
     needs an upgrade or a restart."""
 
     data_dir: Annotated[Path, FILE_PATH] | None = None

@@ -290,7 +290,7 @@ class BackendSettings(Table):
 
     weight: Annotated[int, whole(1, WEIGHT_MAX)] = 1
     """The backend's share of the new sessions, relative to the other backends of the pool.
-    [`meshlb weight`](stickiness.md#weights-and-slow-start) overrides it."""
+    [`meshlb weight`](backends.md#weights-and-slow-start) overrides it."""
 
     zone: Annotated[str, LABEL] | None = unset("local to all nodes")
     """The site where the backend runs, such as `"east"`. Nodes with the same `node.zone` prefer it
@@ -340,7 +340,7 @@ class PoolSettings(DeclaredTable):
     )
     """How long it takes until a backend that is new, up again or back from `meshlb drain` gets its
     full share of the new sessions. The share grows evenly, with every `balance`, and existing
-    sessions stay where they are. See [slow start](stickiness.md#weights-and-slow-start)."""
+    sessions stay where they are. See [slow start](backends.md#weights-and-slow-start)."""
 
     protocol: Literal["http/1.1", "h2"] = option_for(HTTP, default="http/1.1")
     """The HTTP version to use with the backends, by its ALPN name. Clients may use HTTP/1.1 either
@@ -432,7 +432,7 @@ class PoolSettings(DeclaredTable):
     name is resolved again when its TTL expires, at most once a second and at least once a minute.
     With `"k8s:shop/app:http"`, each [pod of that Service](kubernetes.md#pods) is one.
     Listed backends are used as well, and override discovered ones of the same name. See [backends
-    that come and go](stickiness.md#backends-that-come-and-go) for how they are named and what
+    that come and go](backends.md#backends-that-come-and-go) for how they are named and what
     happens to their sessions."""
 
     resolvers: tuple[Annotated[Address, ip_port()], ...] = option_for(

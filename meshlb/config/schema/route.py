@@ -414,7 +414,7 @@ class RouteSettings(DeclaredTable):
     weight `"backup"` is 0 for as long as another pool can take new sessions.
 
     `meshlb split` changes the weights on all nodes. See [versions of an
-    application](stickiness.md#versions-of-an-application).
+    application](deploying.md#versions-of-an-application).
     """
 
     files: Annotated[Path, FILE_PATH] | None = action()

@@ -60,7 +60,7 @@ ROWS = (
         },
     ),
     Row(
-        "[splits](stickiness.md#versions-of-an-application)",
+        "[splits](deploying.md#versions-of-an-application)",
         checks.splits,
         reasons=NO_BACKENDS
         | {Forward: "The client names its destination, so there is no version to choose."},
@@ -68,12 +68,12 @@ ROWS = (
     Row("[drain of a backend](deploying.md#draining)", checks.backend_drain, PARENTS, NO_BACKENDS),
     Row("[drain of a node](operating.md#drain)", checks.node_drain, apart=COLUMNS),
     Row(
-        "[slow start](stickiness.md#weights-and-slow-start)",
+        "[slow start](backends.md#weights-and-slow-start)",
         checks.slow_start,
         PARENTS,
         NO_BACKENDS,
     ),
-    Row("[backups](stickiness.md#zones-and-backups)", checks.backups, PARENTS, NO_BACKENDS),
+    Row("[backups](backends.md#zones-and-backups)", checks.backups, PARENTS, NO_BACKENDS),
     Row("waiting for a backend that restarts", checks.restart, PARENTS, NO_BACKENDS),
     Row("[metrics](monitoring/metrics.md)", checks.metrics, apart=(Redis,)),
     Row("[findings](monitoring/outages.md)", checks.findings, apart=(Redis,)),
