@@ -131,6 +131,21 @@ fmt: $(STAMP) ## format the code, and fix what ruff can
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
+# Only this installation needs a network. The generator has an environment of its own, so that
+# `make test` does not wait for it.
+build/docs/venv/.installed: docs/site/requirements.lock
+	"$(PYTHON)" -m venv --clear $(@D)
+	$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile --requirement $<
+	touch $@
+
+# All pages are read each time, because a change to one page can break the links of another.
+.PHONY: docs
+docs: build/docs/venv/.installed ## build the manual as a site with search; a broken link is an error
+	rm -rf build/docs/site
+	$(<D)/bin/sphinx-build --quiet --fail-on-warning --fresh-env --jobs auto \
+		--conf-dir docs/site --doctree-dir build/docs/doctrees . build/docs/site
+	@echo "Open build/docs/site/index.html in a browser"
+
 demo: $(RUNTIME_STAMP) ## run three nodes and three backends, with a live view
 	@seconds="$(DEMO_SECONDS)"; \
 	if [ -z "$$seconds" ] && [ ! -t 1 ]; then seconds=30; fi; \

@@ -63,8 +63,9 @@ def test_ci_runs_the_readmes_commands_with_the_open_files_of_a_login(tmp_path: P
         ".ci/debian": '[ "$1" = run ] || exit 0; export AS=$3; shift 3; exec "$@"',
     }
     assert run(tmp_path, "run", stand_ins).returncode == 0
-    first = (tmp_path / "targets").read_text().splitlines()[:4]
-    assert first == ["root demo 1024", "root test 1024", "tests demo 1024", "tests test 1024"]
+    first = (tmp_path / "targets").read_text().splitlines()[:5]
+    assert first[:3] == ["root demo 1024", "root test 1024", "root docs 1024"]
+    assert first[3:] == ["tests demo 1024", "tests test 1024"]
 
 
 @pytest.mark.parametrize("tasks", ["run", "make|run"])

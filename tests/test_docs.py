@@ -204,7 +204,7 @@ def test_every_page_and_section_that_a_module_names_is_there() -> None:
     for module in sorted((TESTS.parent / "meshlb").rglob("*.py")):
         for name, sections in CITED.findall(module.read_text(encoding="utf-8")):
             page = TESTS.parent / name
-            there = anchors(page) if page.is_file() else set()
+            there = set(anchors(page)) if page.is_file() else set()
             cited = re.findall(r"\"(.+?)\"", sections)
             if not there or {each.lower().replace(" ", "-") for each in cited} - there:
                 lost.append(f"{module.name}: {name}{sections}")
@@ -339,11 +339,12 @@ LINK = re.compile(r"\]\(([^)#\s]*)(?:#([^)\s]+))?\)")
 
 
 @functools.cache
-def anchors(page: Path) -> set[str]:
+def anchors(page: Path) -> list[str]:
     """What the headings of a page are called in links."""
-    headings = re.findall(r"^#+ (.+)$", page.read_text(encoding="utf-8"), re.MULTILINE)
+    text = re.sub(r"```.*?```", "", page.read_text(encoding="utf-8"), flags=re.DOTALL)
+    headings = re.findall(r"^#+ (.+)$", text, re.MULTILINE)
     words = [re.sub(r"[^\w\- ]", "", heading.lower()) for heading in headings]
-    return {word.replace(" ", "-") for word in words}
+    return [word.replace(" ", "-") for word in words]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=str)
@@ -356,6 +357,41 @@ def test_every_link_of_a_page_leads_somewhere(page: Path) -> None:
         to = path.parent / target if target else path
         if not to.exists() or (anchor and anchor not in anchors(to)):
             lost.append(f"{target}#{anchor}")
+    assert lost == []
+
+
+MANUAL = sorted([*DOCS.glob("*.md"), *DOCS.glob("monitoring/*.md")])
+
+
+def test_no_two_headings_of_a_page_have_the_same_anchor() -> None:
+    repeated = {
+        f"{page.name}#{anchor}"
+        for page in MANUAL
+        for anchor in anchors(page)
+        if anchors(page).count(anchor) > 1
+    }
+    assert sorted(repeated) == [], "a link would lead to the first of them"
+
+
+def test_the_index_leads_to_every_page_of_the_manual() -> None:
+    index = DOCS / "README.md"
+    listed = {DOCS / target for target, _ in LINK.findall(index.read_text(encoding="utf-8"))}
+    missing = set(MANUAL) - listed - {index, DOCS / "upgrading-from-0.1.md"}
+    assert sorted(page.name for page in missing) == [], "give them a row in docs/README.md"
+
+
+def test_every_page_that_the_alerts_or_the_packages_name_is_there() -> None:
+    files = [*DOCS.glob("monitoring/*.yml"), *(TESTS.parent / "docker").rglob("*")]
+    named = {
+        (TESTS.parent / page, anchor)
+        for file in files
+        if file.is_file()
+        for page, anchor in re.findall(
+            r"\b(docs/[\w/.-]+\.md)(?:#([\w-]+))?", file.read_text("utf-8", errors="replace")
+        )
+    }
+    assert named
+    lost = [(to, at) for to, at in named if not to.is_file() or (at and at not in anchors(to))]
     assert lost == []
 
 
