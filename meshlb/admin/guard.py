@@ -8,18 +8,20 @@ A browser on the operator's machine reaches loopback too, and sends requests the
 page. So a request that another origin caused is refused. Without a token, a request is also refused
 if its Host field is a name rather than an address, as in DNS rebinding.
 
-Must not know what the API does.
+Must not know what the API does, nor which role a route needs.
 """
 
 import hmac
 import ipaddress
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 from starlette.datastructures import Headers
 from starlette.responses import JSONResponse
-from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from meshlb.config.admin_tokens import AdminRole, AdminToken
 from meshlb.text.host_port import split_port
 
 OPEN_PATHS: Final = frozenset({"/healthz", "/readyz", "/", "/v1/invitation"})
@@ -28,6 +30,13 @@ token, and a response that is encrypted for an invited node."""
 
 OPEN_HERE: Final = OPEN_PATHS | {"/metrics"}
 """Paths that are open to every user of the machine if no token is configured."""
+
+_TOKEN: Final = "meshlb.token"
+
+
+def token_of(scope: Scope) -> AdminToken | None:
+    """Return the token with which a request was admitted; None if it needed none."""
+    return scope.get(_TOKEN)
 
 
 def error_response(
@@ -47,7 +56,12 @@ class Guard:
     """Wraps an ASGI application, for one connection."""
 
     def __init__(
-        self, app: ASGIApp, *, token: Callable[[], str | None], is_owners: Callable[[], bool]
+        self,
+        app: ASGIApp,
+        *,
+        token: Callable[[], str | None],
+        is_owners: Callable[[], bool],
+        named_tokens: Callable[[], Sequence[AdminToken]] = tuple,
     ) -> None:
         """Guard `app` on a new connection.
 
@@ -56,36 +70,58 @@ class Guard:
             token: returns the required token; called for each request, so that a new token also
                 applies to open connections; None: `is_owners` decides.
             is_owners: returns whether root or the node's own user is at the other end.
+            named_tokens: returns the tokens that are accepted in addition to `token`.
         """
         self._app = app
         self._current_token = token
+        self._named_tokens = named_tokens
         self._is_owners = is_owners
         self._was_owners = False
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass the request on, or refuse it."""
         if scope["type"] == "http":
-            refusal = self._refusal(scope["method"], scope["path"], Headers(scope=scope))
+            path, headers = scope["path"], Headers(scope=scope)
+            token = None if path in OPEN_PATHS else self._token_in(headers)
+            refusal = self._refusal(scope["method"], path, headers, token)
             if refusal is not None:
                 await refusal(scope, receive, send)
                 return
+            if token is not None:
+                scope[_TOKEN] = token
+                receive = partial(self._receive_unless_revoked, receive, headers, token)
         await self._app(scope, receive, send)
 
-    def _refusal(self, method: str, path: str, headers: Headers) -> JSONResponse | None:
+    def _token_in(self, headers: Headers) -> AdminToken | None:
+        secret, given = self._current_token(), headers.get("authorization", "")
+        if secret is None:
+            return None
+        known = (*self._named_tokens(), AdminToken("", AdminRole.EVERYTHING, secret))
+        return next((each for each in known if _is_bearer(given, each.secret)), None)
+
+    async def _receive_unless_revoked(
+        self, receive: Receive, headers: Headers, token: AdminToken
+    ) -> Message:
+        """Return more of a request, or end it, so that a delayed body cannot outlive its token."""
+        message = await receive()
+        return message if self._token_in(headers) == token else {"type": "http.disconnect"}
+
+    def _refusal(
+        self, method: str, path: str, headers: Headers, token: AdminToken | None
+    ) -> JSONResponse | None:
         if headers.get("sec-fetch-site", "none") not in ("none", "same-origin"):
             return error_response(403, "cross_origin", "cross-origin requests are not allowed")
         origin = headers.get("origin")
         if origin is not None and origin.partition("://")[2] != headers.get("host"):
             return error_response(403, "cross_origin", "cross-origin requests are not allowed")
-        token = self._current_token()
-        if token is None:
+        if self._current_token() is None:
             return self._refusal_here(path, headers, is_change=method not in ("GET", "HEAD"))
-        if path not in OPEN_PATHS and not _is_bearer(headers.get("authorization", ""), token):
+        if path not in OPEN_PATHS and token is None:
             message = "a bearer token is required; pass it to commands with --token-file"
             if "authorization" in headers:
                 message = (
-                    "wrong token: it differs from the one that the node read from"
-                    " admin.token_file; if that file has changed since, send the node a SIGHUP"
+                    "wrong token: it differs from those that the node read from admin.token_file"
+                    " and admin.tokens; if a file has changed since, send the node a SIGHUP"
                 )
             return error_response(401, "unauthorized", message, {"WWW-Authenticate": "Bearer"})
         return None

@@ -5,7 +5,7 @@ strangers may hold for how long; `listening` owns the socket. Must not know the 
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import Final, cast
@@ -26,6 +26,7 @@ from meshlb.admin.guard import OPEN_HERE, OPEN_PATHS, Guard
 from meshlb.admin.listening import AdminSocket, open_own
 from meshlb.admin.local_users import is_owners
 from meshlb.config import AdminSettings
+from meshlb.config.admin_tokens import AdminToken
 from meshlb.logs.throttle import LogThrottle
 from meshlb.net import own_time
 from meshlb.net.sockets.strangers import Strangers
@@ -100,6 +101,7 @@ async def serve(
     *,
     door: AdminSocket,
     token: Callable[[], str | None],
+    named_tokens: Callable[[], Sequence[AdminToken]] = tuple,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve `app` at `door`, which the caller owns, until cancelled; for `token` see `Guard`."""
@@ -111,7 +113,12 @@ async def serve(
     async def converse(stream: trio.SocketStream) -> None:
         CONNECTION.set(stream.socket)
         connection = _AdminConnection(stream, app, strangers, token)
-        guarded = Guard(connection.answer, token=token, is_owners=partial(is_owners, stream.socket))
+        guarded = Guard(
+            connection.answer,
+            token=token,
+            named_tokens=named_tokens,
+            is_owners=partial(is_owners, stream.socket),
+        )
         wrapped = ASGIWrapper(cast("ASGIFramework", guarded))
         # It detects on its own whether a stream uses TLS.
         plain = cast("trio.SSLStream[trio.SocketStream]", stream)

@@ -241,6 +241,7 @@ def exposed_secrets(settings: Settings, file: Path) -> Iterator[str]:
 def _secret_files(settings: Settings, file: Path) -> Iterator[Path]:
     if settings.admin.token_file is not None:
         yield settings.admin.token_file
+    yield from (each.token_file for each in settings.admin.tokens)
     if settings.kubernetes is not None and settings.kubernetes.token_file is not None:
         yield settings.kubernetes.token_file
     clients = settings.redis_clients

@@ -15,6 +15,7 @@ from meshlb.config.paths import Place
 from meshlb.config.redaction import redact
 from meshlb.config.schema import BackendSettings, ListenerSettings, PoolSettings, Settings, Table
 from meshlb.config.schema.listener import SCOPE_MARK
+from meshlb.config.schema.node import AdminTokenSettings
 from meshlb.config.schema.sites import Site, Sites, differing, patched, split_key
 from meshlb.config.values.kinds import ValueKind
 from meshlb.config.values.pool_weights import PoolWeights
@@ -41,6 +42,7 @@ CHANGEABLE: Final[tuple[Place, ...]] = (
     ("dns", "ttl"),
     *product(("redis", "pubsub"), ("from", "not_from", "limit")),
     *product(("redis", "pubsub"), ("access_log", "access_log_format", "access_log_only")),
+    ("admin", "tokens"),
     ("webhook",),
     ("listener",),
     ("pool",),
@@ -59,7 +61,7 @@ OWN: Final[tuple[Place, ...]] = (
 )
 """The options that always differ between the nodes of a cluster."""
 
-NAMED: Final = (ListenerSettings, BackendSettings)
+NAMED: Final = (ListenerSettings, BackendSettings, AdminTokenSettings)
 """Tables in lists that have a name of their own."""
 
 

@@ -79,7 +79,7 @@ def _pools_have_backends(document: Document) -> Iterator[str]:
 
 
 def _names_are_unique(document: Document) -> Iterator[str]:
-    for pattern in ("listener", "pool.*.backend"):
+    for pattern in ("listener", "pool.*.backend", "admin.tokens"):
         for place, items in paths.find(document, pattern):
             seen: dict[str, int] = {}
             for index, item in enumerate(_list(items)):
@@ -440,6 +440,12 @@ def _open_addresses_are_guarded(document: Document) -> Iterator[str]:
             yield f'{name}.{option}: required, because `bind` = "{address}" {why}'
 
 
+def _admin_tokens(document: Document) -> Iterator[str]:
+    admin = _keys(document.get("admin"))
+    if admin.get("tokens") and "token_file" not in admin:
+        yield "admin.token_file: required together with `tokens`"
+
+
 def _redis_has_one_table(document: Document) -> Iterator[str]:
     if "redis" in document and "pubsub" in document:
         yield "pubsub: cannot be combined with [redis]; move its options there, and remove [pubsub]"
@@ -710,6 +716,7 @@ CHECKS: Final[tuple[Callable[[Document], Iterator[str]], ...]] = (
     _cluster_can_be_reached,
     _webhook_has_one_url,
     _open_addresses_are_guarded,
+    _admin_tokens,
     _something_listens,
     _names_are_unique,
     _redis_has_one_table,

@@ -279,6 +279,7 @@ def _read_named_files(document: dict[str, Any], directory: Path) -> Iterator[str
                     reader(directory / raw)
                 except ValueError as error:
                     yield f"{paths.show(place)}: {error}"
+    yield from _repeated_tokens(document, directory)
     for place, raw in paths.find(document, "cluster.secrets_file"):
         if isinstance(raw, str) and "secrets" not in document["cluster"]:
             try:
@@ -290,8 +291,23 @@ def _read_named_files(document: dict[str, Any], directory: Path) -> Iterator[str
             yield f"{paths.show(place)}: {directory / raw} is not a directory"
 
 
+def _repeated_tokens(document: dict[str, Any], directory: Path) -> Iterator[str]:
+    """Find admin tokens that are equal, so that a node could not tell their holders apart."""
+    seen: dict[str, str] = {}
+    for pattern in ("admin.token_file", "admin.tokens.*.token_file"):
+        for place, raw in paths.find(document, pattern):
+            here = paths.show(place)
+            try:
+                first = seen.setdefault(read_token(directory / raw), here)
+            except (ValueError, TypeError):
+                continue  # Other checks report this.
+            if first != here:
+                yield f"{here}: has the same token as {first}; `meshlb keygen` prints a new one"
+
+
 READERS: Final[Mapping[str, Callable[[Path], object]]] = {
     "admin.token_file": read_token,
+    "admin.tokens.*.token_file": read_token,
     "kubernetes.token_file": read_token,
     "redis.password_file": read_token,
     "pubsub.password_file": read_token,

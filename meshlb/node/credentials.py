@@ -8,6 +8,7 @@ from dataclasses import field
 from typing import Self
 
 from meshlb.config import Settings
+from meshlb.config.admin_tokens import AdminToken
 from meshlb.config.loader import read_token
 from meshlb.records import dataclass
 
@@ -20,6 +21,8 @@ class NodeSecrets:
     """The token of the admin API; None if it requires none."""
     redis_password: str | None = field(default=None, repr=False)
     """The password for Redis clients; None if they need none."""
+    named_tokens: tuple[AdminToken, ...] = ()
+    """The further tokens of the admin API."""
 
     @classmethod
     def read(cls, settings: Settings) -> Self:
@@ -30,4 +33,8 @@ class NodeSecrets:
         """
         clients = settings.redis_clients
         files = settings.admin.token_file, None if clients is None else clients.password_file
-        return cls(*(None if file is None else read_token(file) for file in files))
+        token, password = (None if file is None else read_token(file) for file in files)
+        named = (
+            AdminToken(it.name, it.role, read_token(it.token_file)) for it in settings.admin.tokens
+        )
+        return cls(token, password, named_tokens=tuple(named))

@@ -3,6 +3,7 @@
 const PATIENCE_MS = 10000;
 const TOKEN = "meshlb-token";
 const isReader = document.body.classList.contains("reader");
+let maySteer = false;
 
 class Unauthorized extends Error {}
 class Refused extends Error {}
@@ -21,5 +22,6 @@ async function ask(path, query = {}, options = {}) {
   if (body === null) throw new Error(`the response is not from a meshlb node (status ${response.status})`);
   if (response.status === 401) throw new Unauthorized(token ? body.error.message : "");
   if (!response.ok) throw new Refused(body.error.message);
+  maySteer = !isReader && response.headers.get("Meshlb-Role") !== "read";
   return body;
 }

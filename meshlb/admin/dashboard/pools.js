@@ -81,7 +81,7 @@ function backendRows(pool, backend, isMinimum) {
       requests && (errors ? toned("error", number(errors)) : "0"),
       backend.median_s !== null && `${latency(backend.median_s)} / ${latency(backend.p95_s)}`,
       number(backend.pins),
-      !isReader && orderButton(pool, backend),
+      maySteer && orderButton(pool, backend),
     ]),
     why && noteRow(BACKEND_COLUMNS, isFailing || backend.state === "down" ? "error" : "", why),
   ];

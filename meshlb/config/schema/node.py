@@ -6,11 +6,14 @@ from typing import Annotated, Final, Literal
 
 from pydantic import Field
 
+from meshlb.config.admin_tokens import AdminRole
 from meshlb.config.schema.table import LABEL, Table, unset
 from meshlb.config.values.kinds import (
+    COMMON_FILE,
     FILE_PATH,
     IP_PORT_OR_UNIX,
     UnixPath,
+    choice,
     duration,
     size,
     whole,
@@ -127,6 +130,19 @@ class NodeSettings(Table):
     """The room for buffered bodies."""
 
 
+class AdminTokenSettings(Table):
+    """A further token of the admin API, with [a name and a role](admin-api.md#tokens-and-roles)."""
+
+    name: Annotated[str, LABEL]
+    """The name under which events list the orders that were given with this token."""
+
+    role: Annotated[AdminRole, choice(AdminRole, AdminRole)]
+    """The rights of the token."""
+
+    token_file: Annotated[Path, COMMON_FILE]
+    """A file with the token, which must differ from all others."""
+
+
 class AdminSettings(Table):
     """The admin API, the metrics and the dashboard."""
 
@@ -135,4 +151,7 @@ class AdminSettings(Table):
 
     token_file: Annotated[Path, FILE_PATH] | None = None
     """A file with the token that clients must send as `Authorization: Bearer TOKEN`. Required
-    unless `bind` is a loopback address or a Unix socket."""
+    unless `bind` is a loopback address or a Unix socket. This token may do everything."""
+
+    tokens: tuple[AdminTokenSettings, ...] = ()
+    """Further tokens. They require `token_file`."""

@@ -30,8 +30,10 @@ from starlette.routing import Route
 from meshlb.admin import dashboard
 from meshlb.admin.callers import caller
 from meshlb.admin.exposition import exposition, make_registry
-from meshlb.admin.guard import error_response
+from meshlb.admin.guard import error_response, token_of
 from meshlb.admin.view import AdminError, unknown_backend, unknown_pool
+from meshlb.config.admin_tokens import AdminRole
+from meshlb.config.redaction import redact
 from meshlb.config.values.kinds import SECRET
 from meshlb.core.affinity.address_pins import FORWARD
 from meshlb.core.common_file import FILE_BYTES_MAX
@@ -51,6 +53,7 @@ from meshlb.net.sockets.tcp import is_ip
 from meshlb.node.admin.changes import CHANGES, Change
 from meshlb.node.admin.confirming import ChangeQuestion
 from meshlb.node.admin.consequences import EVERYTHING
+from meshlb.node.admin.roles import check_role
 from meshlb.node.admin.view import LiveNode
 from meshlb.proxy.actions.status_page import READER
 from meshlb.text.digits import whole_number
@@ -150,15 +153,24 @@ def build_app(node: LiveNode) -> Starlette:
 
 def _route(node: LiveNode, path: str, handler: Handler, *methods: str) -> Route:
     async def logged(node: LiveNode, request: Request) -> Response:
-        by = caller()
+        token = token_of(request.scope)
+        by = f"token {token.name} ({caller()})" if token and token.name else caller()
         response = await handler(node, request)
         node.orders.note(path, request, by)
         return response
 
-    async def endpoint(request: Request) -> Response:
+    async def answer(request: Request) -> Response:
         if request.method != "GET":
             return await _confirmed(CHANGES.get(path, Change()), logged, node, request)
         return await _while_wanted(request, partial(handler, node, request))
+
+    async def endpoint(request: Request) -> Response:
+        if (token := token_of(request.scope)) is None:
+            return await answer(request)
+        check_role(token, request.method, path)
+        response = await answer(request)
+        response.headers["Meshlb-Role"] = token.role
+        return response
 
     return Route(path, endpoint, methods=list(methods) or ["GET"], name=handler.__name__)
 
@@ -320,9 +332,18 @@ async def _routes(node: LiveNode, request: Request) -> Response:
     if client and not is_ip(client):
         raise _bad_request("`client` must be an IP address")
     try:
-        return await _json({"routes": node.routes(url, client)})
+        routes = node.routes(url, client)
     except ValueError as error:
         raise _bad_request(f"`url`: {error}") from None
+    token = token_of(request.scope)
+    if token is None or token.role is AdminRole.EVERYTHING:
+        return await _json({"routes": routes})
+    # A redirect behind a login may have a secret in its query.
+    redacted = [
+        dataclasses.replace(each, location=redact(each.location), action=redact(each.action))
+        for each in routes
+    ]
+    return await _json({"routes": redacted})
 
 
 async def _set_state(node: LiveNode, request: Request) -> Response:

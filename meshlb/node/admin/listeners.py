@@ -9,6 +9,7 @@ from types import MappingProxyType
 from typing import Final
 
 from meshlb.admin.view import ClientsView, ConfiguredRouteView, ListenerView
+from meshlb.config.redaction import redact
 from meshlb.config.schema import ListenerSettings, RouteSettings
 from meshlb.config.schema.declarations import keys_in_use
 from meshlb.config.schema.route import CONDITIONS, FILTERS, METRICS
@@ -75,7 +76,7 @@ def _routes(listener: ListenerSettings) -> Iterator[tuple[str, str, str, RouteSe
 
 def _target(route: RouteSettings) -> str:
     if route.redirect is not None:
-        return f"redirect to {route.redirect}"
+        return f"redirect to {redact(route.redirect)}"
     if route.refuse is not None:
         return f"refusal with {route.refuse}"
     if route.answer is not None:

@@ -78,6 +78,7 @@ async def serve_operators(node: Node, ready: "Callable[[LiveNode], None] | None"
                 build_app(view),
                 door=door,
                 token=lambda: node.reloader.credentials.admin_token,
+                named_tokens=lambda: node.reloader.credentials.named_tokens,
             )
         )
         if ready is not None:
