@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import Final, cast
+from typing import TYPE_CHECKING, Final, cast
 
 import structlog
 import trio
@@ -22,7 +22,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from meshlb.admin.callers import CONNECTION
 from meshlb.admin.earlier_witness import replace_api_if_needed
-from meshlb.admin.guard import OPEN_HERE, OPEN_PATHS, Guard
+from meshlb.admin.guard import OPEN_HERE, OPEN_PATHS, Guard, error_response
 from meshlb.admin.listening import AdminSocket, open_own
 from meshlb.admin.local_users import is_owners
 from meshlb.config import AdminSettings
@@ -30,6 +30,9 @@ from meshlb.config.admin_tokens import AdminToken
 from meshlb.logs.throttle import LogThrottle
 from meshlb.net import own_time
 from meshlb.net.sockets.strangers import Strangers
+
+if TYPE_CHECKING:
+    from meshlb.admin.tls import AdminTls, TlsStream
 
 STRANGERS_MAX: Final = 512
 """The most connections without an operator's request in progress; a further one replaces the one
@@ -65,8 +68,32 @@ class _AdminConnection:
     ) -> None:
         self._stream, self._app, self._strangers, self._token = stream, app, strangers, token
         self._operator_requests = 0
+        self._secure: TlsStream | None = None
         self.scope = own_time.move_on_after(STRANGER_S)
         self._renew()
+
+    async def open(self, tls: "AdminTls | None") -> "TlsStream | trio.SocketStream | None":
+        """Return the stream that carries HTTP; None if the client's handshake has failed."""
+        if tls is not None:
+            try:
+                self._secure = await tls.accept(self._stream.socket)
+            except (OSError, trio.ClosedResourceError):
+                return None
+        return self._secure or self._stream
+
+    def behind(self, tls: "Callable[[], AdminTls | None]", app: ASGIApp) -> ASGIApp:
+        """Return an application that passes on the requests which the `tls` in force allows."""
+
+        async def checked(scope: Scope, receive: Receive, send: Send) -> None:
+            if scope["type"] == "http":
+                scope["scheme"] = "https" if self._secure else "http"
+                rules, stream = tls(), self._secure or self._stream
+                if rules is not None and (refusal := rules.refusal(stream, scope["path"])):
+                    response = error_response(403, *refusal, {"Connection": "close"})
+                    return await response(scope, receive, send)
+            return await app(scope, receive, send)
+
+        return checked
 
     async def answer(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer a request that the `Guard` has allowed."""
@@ -92,13 +119,14 @@ class _AdminConnection:
         """End the connection at once; cancelling is not enough, as Hypercorn shields its writes."""
         self._strangers.discard(self.close)
         self.scope.cancel()
-        self._stream.socket.close()
+        (self._secure or self._stream.socket).close()
 
 
 async def serve(
     settings: AdminSettings,
     app: Starlette,
     *,
+    tls: "Callable[[], AdminTls | None]" = lambda: None,
     door: AdminSocket,
     token: Callable[[], str | None],
     named_tokens: Callable[[], Sequence[AdminToken]] = tuple,
@@ -119,12 +147,13 @@ async def serve(
             named_tokens=named_tokens,
             is_owners=partial(is_owners, stream.socket),
         )
-        wrapped = ASGIWrapper(cast("ASGIFramework", guarded))
-        # It detects on its own whether a stream uses TLS.
-        plain = cast("trio.SSLStream[trio.SocketStream]", stream)
+        wrapped = ASGIWrapper(cast("ASGIFramework", connection.behind(tls, guarded)))
         try:
             with connection.scope:
-                await TCPServer(wrapped, config, context, ConnectionState({}), plain)
+                if (opened := await connection.open(tls())) is not None:
+                    # In spite of its annotation, Hypercorn takes any stream that has a socket.
+                    http = cast("trio.SSLStream[trio.SocketStream]", opened)
+                    await TCPServer(wrapped, config, context, ConnectionState({}), http)
         except Exception:  # Hypercorn raises on some malformed requests.
             if throttle.due(trio.current_time(), "admin"):
                 log.exception("internal error on a connection; closing it", kind="admin")

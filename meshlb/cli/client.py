@@ -12,7 +12,8 @@ import ssl
 import stat
 from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException, HTTPSConnection, IncompleteRead
-from typing import Any, Final, Self
+from pathlib import Path
+from typing import Any, Final, NamedTuple, Self
 from urllib.parse import quote, unquote, urlencode, urlsplit
 
 import certifi
@@ -41,6 +42,33 @@ class ApiResponse(dict[str, object]):
 
     def __missing__(self, name: str) -> object:
         raise NodeRefusedError(f"not a meshlb admin API: its response has no `{name}`")
+
+
+class ClientTls(NamedTuple):
+    """The files for an admin API with TLS; without `ca`, the public CAs are trusted."""
+
+    ca: Path | None = None
+    cert: Path | None = None
+    key: Path | None = None
+
+    def context(self) -> ssl.SSLContext:
+        """Read the files; raise `CommandUsageError` if one of them cannot be used."""
+        if self.ca is None:
+            context = ssl.create_default_context()
+            context.load_verify_locations(certifi.where())
+        else:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        if self.ca or self.cert:
+            from meshlb.config.certificates.loading import Authorities, load_certificate  # Slow.
+
+            try:
+                if self.ca is not None:
+                    Authorities(self.ca).load(context)
+                if self.cert is not None:
+                    load_certificate(context, self.cert, self.key)
+            except ValueError as error:
+                raise CommandUsageError(str(error)) from None
+        return context
 
 
 class _UnixConnection(HTTPConnection):
@@ -79,13 +107,21 @@ class AdminClient:
     Several threads may use it at once.
     """
 
-    def __init__(self, address: str, *, token: str | None, for_programs: bool = False) -> None:
+    def __init__(
+        self,
+        address: str,
+        *,
+        token: str | None,
+        for_programs: bool = False,
+        tls: ClientTls | None = None,
+    ) -> None:
         """Check the address and the token, without connecting.
 
         Args:
             address: see the class.
             token: the admin token; None if the node needs none.
             for_programs: return responses unchanged, instead of escaping them for a terminal.
+            tls: the files for `https://`, which they make the default scheme.
 
         Raises:
             CommandUsageError: `address` or `token` is malformed.
@@ -95,7 +131,10 @@ class AdminClient:
         self._socket_path = ""
         self.is_change_incomplete = False
         self._warned: set[str] = set()
-        url = address if "://" in address else f"http://{address}"
+        self.tls = tls or ClientTls()
+        self._context: ssl.SSLContext | None = None
+        scheme = "https" if any(self.tls) else "http"
+        url = address if "://" in address else f"{scheme}://{address}"
         if address.startswith("unix:"):
             self._socket_path = address.removeprefix("unix:")
             if not _is_socket(self._socket_path):
@@ -137,10 +176,11 @@ class AdminClient:
             host = in_brackets(here)
         elif _is_loopback(host) and not _is_loopback(here):
             return None
-        return None if port == "0" else self._at(f"http://{host}:{port}")
+        scheme = "https" if self._is_secure else "http"
+        return None if port == "0" else self._at(f"{scheme}://{host}:{port}")
 
     def _at(self, place: str) -> Self:
-        return type(self)(place, token=self._token, for_programs=self._for_programs)
+        return type(self)(place, token=self._token, for_programs=self._for_programs, tls=self.tls)
 
     def ask(self, path: str, **params: str) -> Any:
         """GET `path`."""
@@ -205,7 +245,7 @@ class AdminClient:
         try:
             with closing(self._connection(timeout_s)) as connection:
                 connection.connect()
-                with suppress(BrokenPipeError, ConnectionResetError):
+                with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
                     # A node that refuses a long body answers, and closes, before reading it all.
                     connection.request(method, target, content, fields)
                 response = connection.getresponse()
@@ -213,6 +253,8 @@ class AdminClient:
         except TimeoutError:
             raise NodeRefusedError(f"{self.address}: no answer within {timeout_s:g} s") from None
         except (OSError, UnicodeError) as error:
+            if isinstance(error, ssl.SSLError) and (fault := _tls_fault(error)):
+                raise NodeRefusedError(f"{self.address}: {fault}") from None
             reason = (isinstance(error, OSError) and error.strerror) or str(error)
             raise NodeUnreachableError(f"{self.address}: cannot be reached: {reason}") from None
         except IncompleteRead:
@@ -227,9 +269,28 @@ class AdminClient:
             is_usual = f"{self._host}:{self._port}" == own_socket.USUAL
             kind = _UsualConnection if is_usual else HTTPConnection
             return kind(self._host, self._port or 80, timeout=timeout_s)
-        context = ssl.create_default_context()
-        context.load_verify_locations(certifi.where())
+        context = self._context = self._context or self.tls.context()
         return HTTPSConnection(self._host, self._port or 443, timeout=timeout_s, context=context)
+
+
+def _tls_fault(error: ssl.SSLError) -> str | None:
+    """Return what went wrong in a handshake, and what to do; None if the connection was lost."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        remedy = "name the node's CA with --admin-ca"
+        if "mismatch" in error.verify_message:
+            remedy = "use a name that it has, or add this one to admin.tls.names"
+        elif "expired" in error.verify_message or "not yet" in error.verify_message:
+            remedy = "renew it; on the node's machine, http:// still works"
+        return f"its certificate is not trusted: {error.verify_message.rstrip('.')}; {remedy}"
+    reason = (error.reason or "").lower().replace("_", " ")
+    if "alert" in reason:
+        return (
+            f"it refused the TLS handshake: {reason.partition('alert ')[2]}; give a valid client"
+            " certificate with --admin-cert and --admin-key"
+        )
+    if reason in ("wrong version number", "record layer failure"):
+        return "it does not use TLS; use http://, or give the node an [admin.tls]"
+    return None
 
 
 def _is_loopback(host: str) -> bool:

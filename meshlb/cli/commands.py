@@ -23,6 +23,7 @@ MODULES: Final = (
     ("proxy", ("proxy",)),
     ("demo", ("demo",)),
     ("setup.keygen", ("keygen",)),
+    ("setup.authority", ("make-ca",)),
     ("setup.joining", ("init", "invite", "join")),
     ("inspect.read_commands", ("status", "members", "pools", "pins", "explain", "heals")),
     ("inspect.health", ("events",)),
@@ -77,7 +78,7 @@ class Commands(CommandGroup):
         for module, names in MODULES:
             if cmd_name in names:
                 # A function cannot be called `import`, so it is `import_`.
-                function = cmd_name + "_" * iskeyword(cmd_name)
+                function = cmd_name.replace("-", "_") + "_" * iskeyword(cmd_name)
                 found = getattr(import_module(f"meshlb.cli.{module}"), function)
                 assert isinstance(found, click.Command)
                 return found

@@ -11,7 +11,7 @@ import click
 from click.core import ParameterSource
 
 from meshlb.admin import own_socket
-from meshlb.cli.client import AdminClient
+from meshlb.cli.client import AdminClient, ClientTls
 from meshlb.cli.exit_codes import CommandUsageError, IncompleteChangeError, NodeUnreachableError
 from meshlb.cli.own_node import NAMED_IN, stated
 from meshlb.cli.setup.new_node import next_step
@@ -91,6 +91,17 @@ def token_in(file: Path) -> str:
     return token
 
 
+def _tls_option(name: str, meaning: str) -> Callable[[Callable[..., R]], Callable[..., R]]:
+    return click.option(
+        f"--admin-{name}",
+        metavar="PATH",
+        envvar=f"MESHLB_ADMIN_{name.upper()}",
+        show_envvar=True,
+        type=click.Path(readable=False, path_type=Path),
+        help=meaning,
+    )
+
+
 def _with_admin_options(function: Callable[..., R], *, are_several: bool) -> Callable[..., R]:
     @click.option(
         "--admin",
@@ -100,7 +111,7 @@ def _with_admin_options(function: Callable[..., R], *, are_several: bool) -> Cal
         envvar="MESHLB_ADMIN",
         show_envvar=True,
         multiple=are_several,
-        help="The node's admin API: http://HOST:PORT or unix:/PATH."
+        help="The node's admin API: http://HOST:PORT, https://HOST:PORT or unix:/PATH."
         + (" Repeat it for each node." if are_several else ""),
     )
     @click.option(
@@ -111,11 +122,19 @@ def _with_admin_options(function: Callable[..., R], *, are_several: bool) -> Cal
         type=click.Path(exists=True, dir_okay=False, path_type=Path),
         help="The file with the admin token, if the node requires one.",
     )
+    @_tls_option("ca", "The CA of the admin API's certificate. Default: the public CAs.")
+    @_tls_option("cert", "A client certificate, if the admin API requires one.")
+    @_tls_option("key", "The key of that certificate, unless it is in the same file.")
     @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
     @functools.wraps(function)
     def wrapper(*args: Any, admin: Any, token_file: Path | None, **kwargs: Any) -> R:
         token = None if token_file is None else token_in(token_file)
-        client = functools.partial(AdminClient, token=token, for_programs=kwargs["as_json"])
+        tls = ClientTls(*(kwargs.pop(f"admin_{name}") for name in ClientTls._fields))
+        if tls.key and not tls.cert:
+            raise CommandUsageError("--admin-key needs --admin-cert")
+        client = functools.partial(
+            AdminClient, token=token, tls=tls, for_programs=kwargs["as_json"]
+        )
         if are_several:
             kwargs["clients"] = [client(url) for url in admin]
         else:

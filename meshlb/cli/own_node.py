@@ -14,6 +14,8 @@ FILE: Final = "/etc/meshlb/environment"
 
 PLACES: Final = ("MESHLB_ADMIN", "MESHLB_TOKEN_FILE")
 
+CA: Final = "MESHLB_ADMIN_CA"
+
 NAMED_IN: Final = "meshlb.named_in"
 """The key under which the `meta` of a command's context has the result of `find_own_node`."""
 
@@ -26,7 +28,8 @@ def find_own_node(file: str = FILE) -> Path | None:
     """
     if any(name in os.environ for name in PLACES):
         return None
-    os.environ.update(stated(file))
+    for name, value in stated(file).items():
+        os.environ.setdefault(name, value)
     return Path(file)
 
 
@@ -37,4 +40,4 @@ def stated(file: str = FILE) -> dict[str, str]:
             named = [line.decode(errors="replace").strip().partition("=") for line in lines]
     except OSError:
         return {}  # The file is missing, or this user may not read it.
-    return {name: value.strip("\"'") for name, _, value in named if name in PLACES}
+    return {name: value.strip("\"'") for name, _, value in named if name in (*PLACES, CA)}

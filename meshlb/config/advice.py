@@ -247,6 +247,8 @@ def _secret_files(settings: Settings, file: Path) -> Iterator[Path]:
     clients = settings.redis_clients
     if clients is not None and clients.password_file is not None:
         yield clients.password_file
+    for port in filter(None, (settings.admin.tls, getattr(clients, "tls", None))):
+        yield from filter(None, (port.key, port.issuer_file))
     if (cluster := settings.cluster) is not None:
         own = settings.node.own_file
         is_in_own = own is not None and b"secrets" in own.read_bytes()

@@ -43,6 +43,7 @@ CHANGEABLE: Final[tuple[Place, ...]] = (
     *product(("redis", "pubsub"), ("from", "not_from", "limit")),
     *product(("redis", "pubsub"), ("access_log", "access_log_format", "access_log_only")),
     ("admin", "tokens"),
+    *product(("admin", "redis", "pubsub"), ("tls",)),
     ("webhook",),
     ("listener",),
     ("pool",),

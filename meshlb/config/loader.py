@@ -26,7 +26,16 @@ from meshlb.errors import ConfigError
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.text.saved_files import text_of
 
-TLS: Final = ("cluster.tls", "listener.*.tls", "listener.*.sni", "pool.*.tls", "kubernetes.ca_file")
+TLS: Final = (
+    "admin.tls",
+    "redis.tls",
+    "pubsub.tls",
+    "cluster.tls",
+    "listener.*.tls",
+    "listener.*.sni",
+    "pool.*.tls",
+    "kubernetes.ca_file",
+)
 """The tables and options that `tls_faults` checks."""
 
 OpenFile = Callable[[Path], BinaryIO]

@@ -5,12 +5,15 @@ takes effect with a reload or a push, and at no other moment.
 """
 
 from dataclasses import field
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 from meshlb.config import Settings
 from meshlb.config.admin_tokens import AdminToken
 from meshlb.config.loader import read_token
 from meshlb.records import dataclass
+
+if TYPE_CHECKING:
+    from meshlb.admin.tls import AdminTls
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +26,8 @@ class NodeSecrets:
     """The password for Redis clients; None if they need none."""
     named_tokens: tuple[AdminToken, ...] = ()
     """The further tokens of the admin API."""
+    admin_tls: "AdminTls | None" = field(default=None, repr=False)
+    """The certificate of the admin API, and its demands on clients; None if it has no TLS."""
 
     @classmethod
     def read(cls, settings: Settings) -> Self:
@@ -37,4 +42,12 @@ class NodeSecrets:
         named = (
             AdminToken(it.name, it.role, read_token(it.token_file)) for it in settings.admin.tokens
         )
-        return cls(token, password, named_tokens=tuple(named))
+        return cls(token, password, named_tokens=tuple(named), admin_tls=_admin_tls(settings))
+
+
+def _admin_tls(settings: Settings) -> "AdminTls | None":
+    if settings.admin.tls is None:
+        return None
+    from meshlb.admin.tls import AdminTls  # Slow to import, and many nodes never need it.
+
+    return AdminTls.read(settings)

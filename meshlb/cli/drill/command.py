@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from meshlb.cli.client import AdminClient, show_json
+from meshlb.cli.client import AdminClient, ClientTls, show_json
 from meshlb.cli.drill.traffic_flags import SESSIONS_MAX, shell_command, traffic_flags
 from meshlb.cli.exit_codes import NodeRefusedError, echo
 from meshlb.cli.inspect import show
@@ -143,7 +143,7 @@ def drill(clients: Sequence[AdminClient], as_json: bool, **options: Any) -> None
 def _run_file(clients: Sequence[AdminClient], options: dict[str, Any], *, as_json: bool) -> bool:
     """Run the drills of a file, and return whether all have passed."""
     from meshlb.cli.drill.documents import Documents
-    from meshlb.cli.drill.drill_file import read
+    from meshlb.cli.drill.drill_file import ADMIN_KEYS, read
     from meshlb.cli.drill.installation import InstallationDrill
     from meshlb.cli.drill.report import installation_lines
 
@@ -154,15 +154,18 @@ def _run_file(clients: Sequence[AdminClient], options: dict[str, Any], *, as_jso
     if file.faults and (options["fault"] or options["repair"]):
         raise click.UsageError(f"{path} has its own faults: leave out --fault and --repair")
     common = {**options, **file.common, "scenario": "watch", "backend": ""}
-    admins, token_file = (common.pop(name, ctx.params[name]) for name in ("admin", "token_file"))
+    admins, token_file, *tls_files = (common.pop(name, ctx.params[name]) for name in ADMIN_KEYS)
     documents = Documents(common.pop("html"), common.pop("junit"), admins=admins)
     title = common.pop("title") or path.name
     run = InstallationDrill(file, common, title)
     documents.reserve(run.report())
     try:
-        if file.common.keys() & {"admin", "token_file"}:
+        if file.common.keys() & set(ADMIN_KEYS):
             token = None if token_file is None else token_in(token_file)
-            clients = [AdminClient(each, token=token, for_programs=as_json) for each in admins]
+            tls = ClientTls(*tls_files)
+            clients = [
+                AdminClient(each, token=token, tls=tls, for_programs=as_json) for each in admins
+            ]
         report = run.run(clients, documents)
     except click.ClickException as error:
         documents.write(run.report(error.format_message()))

@@ -20,7 +20,8 @@ from meshlb.files.foreign_paths import open_to_run
 from meshlb.records import dataclass
 from meshlb.text.saved_files import text_of
 
-WHOLE_KEYS: Final = frozenset({"title", "admin", "token_file", "report", "junit"})
+ADMIN_KEYS: Final = ("admin", "token_file", "admin_ca", "admin_cert", "admin_key")
+WHOLE_KEYS: Final = frozenset({"title", *ADMIN_KEYS, "report", "junit"})
 TIMING_KEYS: Final = frozenset({"hold", "seconds", "command_timeout"})
 LIMIT_KEYS: Final = frozenset({"max_gap", "max_errors"})
 FAULT_KEYS: Final = TIMING_KEYS | LIMIT_KEYS | {"command", "repair", *STATES}

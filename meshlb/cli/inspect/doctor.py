@@ -23,7 +23,7 @@ import click
 from click.core import ParameterSource
 
 from meshlb import __version__
-from meshlb.cli.client import AdminClient
+from meshlb.cli.client import AdminClient, ClientTls
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo, print_error
 from meshlb.cli.options import DEFAULT_ADMIN, admin_options
 from meshlb.cli.run import CONFIG, homeless_addresses
@@ -67,13 +67,13 @@ def of_node(function: Callable[..., R]) -> Callable[..., R]:
             raise CommandUsageError(f"{config}: there is no such file; {here}")
         source_of = click.get_current_context().get_parameter_source
         if {source_of("admin"), source_of("token_file")} == {ParameterSource.DEFAULT}:
-            client = _client_for(config) or client
+            client = _client_for(config, client.tls) or client
         return function(*args, client=client, config=config, **kwargs)
 
     return wrapper
 
 
-def _client_for(config: Path) -> AdminClient | None:
+def _client_for(config: Path, tls: ClientTls) -> AdminClient | None:
     """Return a client for the node with this configuration; None if it cannot be reached so."""
     try:
         admin = load(config, guarded=True).admin
@@ -85,7 +85,11 @@ def _client_for(config: Path) -> AdminClient | None:
             token = read_token(admin.token_file, partial(open_to_read, named_in=config))
         except ValueError as error:
             print_error(f"warning: asking the node without a token: {error}")
-    return AdminClient(DEFAULT_ADMIN, token=token).moved_to(str(admin.bind))
+    if admin.tls is not None and admin.tls.client_ca is None:
+        tls = tls._replace(ca=tls.ca or admin.tls.issuer_file)
+    # Without the files for TLS, it relies on the plain HTTP that a node offers its own machine.
+    url = "https://127.0.0.1" if admin.tls is not None and any(tls) else DEFAULT_ADMIN
+    return AdminClient(url, token=token, tls=tls).moved_to(str(admin.bind))
 
 
 @click.command()

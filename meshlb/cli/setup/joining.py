@@ -24,6 +24,7 @@ import click
 from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
 from meshlb.cli.options import secret_argument
+from meshlb.cli.setup.authority import CA, ISSUER, authority_files
 from meshlb.cli.setup.new_node import (
     CONFIG,
     HOME,
@@ -60,7 +61,16 @@ secrets_file = "secret"
 
 [admin]
 token_file = "token"
+{tls}
+"""
 
+TLS: Final = f'tls = {{ issuer_file = "{ISSUER}" }}    # clients trust {CA}\n'
+
+REDIS: Final = """\
+[redis]
+bind = "{wildcard}:6379"
+password_file = "redis-password"
+{tls}
 """
 
 OWN: Final = """\
@@ -131,6 +141,12 @@ address_option = click.option(
 @click.option(
     "--health", metavar="PATH", help="A path that returns 200 while a backend is healthy."
 )
+@click.option(
+    "--tls",
+    is_flag=True,
+    help="Encrypt the admin API and the Redis port, with a CA that is made for this cluster.",
+)
+@click.option("--redis", is_flag=True, help="Serve Redis clients at port 6379, with a password.")
 def init(
     folder: Path,
     address: str | None,
@@ -138,6 +154,9 @@ def init(
     port: int,
     backends: Sequence[str],
     health: str | None,
+    *,
+    tls: bool,
+    redis: bool,
 ) -> None:
     """Set up the first node of a cluster on this machine.
 
@@ -153,12 +172,17 @@ def init(
         *(("backend", ("pool", "app", "backend", 0, "address"), each) for each in backends),
     ):
         _check_option(option, place, given)
-    own = _own(address)
+    own, tls_line = _own(address), TLS if tls else ""
+    wildcard = "[::]" if ":" in own else "0.0.0.0"
     text = (
         LINK
         + FIRST.format(
-            data_dir="/var/lib/meshlb" if folder == HOME else "data", name=name, address=own
+            data_dir="/var/lib/meshlb" if folder == HOME else "data",
+            name=name,
+            address=own,
+            tls=tls_line,
         )
+        + (REDIS.format(wildcard=wildcard, tls=tls_line) if redis else "")
         + listener_and_pool(
             f"0.0.0.0:{port}",
             backends,
@@ -168,16 +192,19 @@ def init(
     files = {
         "secret": (0o640, _secret(folder / "secret")),
         "token": (0o640, _secret(folder / "token")),
-        "environment": (
-            0o644,
-            f"MESHLB_ADMIN=http://{own}:{ADMIN_PORT}\nMESHLB_TOKEN_FILE={folder}/token\n".encode(),
-        ),
+        "environment": (0o644, _environment(folder, own, has_tls=tls).encode()),
         # Writable for the folder's group, so that the node can save a pushed file.
         CONFIG: (0o664, text.encode()),
         "own.toml": (0o644, OWN.format(address=own).encode()),
     }
+    if tls:
+        files |= authority_files(folder)
+    if redis:
+        files["redis-password"] = 0o640, _secret(folder / "redis-password", is_for_urls=True)
     with new_node(folder, files) as settings:
         token = _token(folder / CONFIG, settings)
+    if tls:
+        echo(f"Clients such as Prometheus need the CA in {folder / CA}.", err=True)
     click.echo("On the next machine:\n")
     click.echo(f"    meshlb join {token}\n")
     click.echo(
@@ -186,6 +213,13 @@ def init(
         " same token on any small third machine.",
         err=True,
     )
+
+
+def _environment(folder: Path, own: str, *, has_tls: bool) -> str:
+    """Return the variables with which commands reach the node."""
+    url = f"{'https' if has_tls else 'http'}://{own}:{ADMIN_PORT}"
+    text = f"MESHLB_ADMIN={url}\nMESHLB_TOKEN_FILE={folder}/token\n"
+    return f"{text}MESHLB_ADMIN_CA={folder / CA}\n" if has_tls else text
 
 
 @click.command()
@@ -229,8 +263,6 @@ def join(folder: Path, address: str | None, token: str, *, witness: bool) -> Non
     With --witness the node only votes, so that a cluster of two nodes survives the loss of one. Any
     small machine will do for that.
     """
-    from meshlb.config.common_files import place_of
-    from meshlb.config.loader import read_token
     from meshlb.node.admin.invitations import InvitationError, JoinToken, open_sealed
 
     refuse_second(folder)
@@ -256,28 +288,20 @@ def join(folder: Path, address: str | None, token: str, *, witness: bool) -> Non
             data = text.encode()
         content[CONFIG if name == files.config else name] = mode, data
     with new_node(folder, content) as settings:
-        secret = settings.admin.token_file
-        # The member has chosen that path, and gets no token but the one that it has sent.
-        sent = {folder / name for name in content}
-        told = read_token(secret) if secret and place_of(str(secret), folder) in sent else None
-        known = AdminClient(invitation.members[0], token=told)
         _refuse_duplicate_name(
-            known, settings.node.name, own, will_start=is_service(folder / CONFIG)
+            files, settings.node.name, own, will_start=is_service(folder / CONFIG)
         )
     echo(f"this machine is a node of {invitation.cluster}; `meshlb members` lists the members")
 
 
-def _refuse_duplicate_name(member: AdminClient, name: str, own: str, *, will_start: bool) -> None:
+def _refuse_duplicate_name(
+    files: "InvitationFiles", name: str, own: str, *, will_start: bool
+) -> None:
     """Refuse a name that a live member already has, as that member would reject this node."""
-    try:
-        listed = member.ask("/v1/members")["members"]
-    except NodeRefusedError:
-        return  # The node reports a duplicate name itself, once it runs.
-    for each in listed:
-        host = each["address"].rpartition(":")[0]
-        if each["name"] == name and each["state"] == "alive" and host != own:
+    for member, address in files.members:
+        if member == name and address.rpartition(":")[0] != own:
             told = (
-                f"{each['address']} is already called {name}: give this machine a different name"
+                f"{address} is already called {name}: give this machine a different name"
                 " (`hostnamectl hostname NAME`)"
             )
             if will_start:
@@ -444,10 +468,11 @@ def _request_files(members: Sequence[str], until: int) -> bytes:
     raise refusal
 
 
-def _secret(path: Path) -> bytes:
+def _secret(path: Path, *, is_for_urls: bool = False) -> bytes:
     """Return the content of `path`, or a new secret if there is no such file."""
     if not os.path.exists(path):
-        return base64.b64encode(os.urandom(CLUSTER_SECRET_BYTES)) + b"\n"
+        secret = os.urandom(CLUSTER_SECRET_BYTES)
+        return (secret.hex().encode() if is_for_urls else base64.b64encode(secret)) + b"\n"
     try:
         with open_to_read(path) as file:
             return file.read()

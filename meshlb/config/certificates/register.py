@@ -31,6 +31,7 @@ class Content(Enum):
 
 CONTENTS: Final[Mapping[str, Content | None]] = {
     "cert": Content.CHAIN,
+    "issuer_file": Content.AUTHORITIES,
     "ca": Content.AUTHORITIES,
     "ca_file": Content.AUTHORITIES,
     "client_ca": Content.AUTHORITIES,
@@ -87,6 +88,8 @@ def files_in(table: Table) -> Iterator[ExpiringFile]:
 def files_of(settings: Settings) -> list[ExpiringFile]:
     """Return all files that a node with `settings` loads, including those of its environment."""
     found = list(files_in(settings))
+    if settings.admin.tls is not None:
+        found += files_in(settings.admin.tls)
     if (cluster := settings.cluster) is not None and cluster.tls is not None:
         found.append(ExpiringFile(Content.AUTHORITIES, cluster.tls.cert))  # Members need them all.
     if (kubernetes := settings.kubernetes) is not None:

@@ -14,6 +14,7 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from meshlb.config import paths
+from meshlb.config.certificates.issuer import Issuer
 from meshlb.config.certificates.loading import (
     Authorities,
     Certificates,
@@ -50,6 +51,10 @@ def faults(document: Document, directory: Path, *, node_name: str) -> Iterator[s
     for place, listener in paths.find(document, "listener.*"):
         if isinstance(listener, Mapping):
             yield from _listener(place, listener, directory)
+    for name in ("admin", "redis", "pubsub"):
+        for place, table in paths.find(document, f"{name}.tls"):
+            if isinstance(table, Mapping):
+                yield from _own_port(place, table, directory)
     yield from _acme(document, directory)
     yield from _names_are_unique(document)
     yield from _pools_are_known(document)
@@ -131,6 +136,19 @@ def _listener(place: Place, listener: Mapping[str, Any], directory: Path) -> Ite
     for below, host in paths.find(tls, "hosts.*"):
         if isinstance(host, Mapping):
             yield from _client_check((*place, *below), host, directory)
+
+
+def _own_port(place: Place, table: Mapping[str, Any], directory: Path) -> Iterator[str]:
+    if ("issuer_file" in table) == bool(table.keys() & {"cert", "key"}):
+        yield (
+            f"{paths.show(place)}: expected either `cert` and `key`, or `issuer_file`, which"
+            " `meshlb make-ca` writes"
+        )
+    if "names" in table and "issuer_file" not in table:
+        yield f"{paths.show(place, 'names')}: requires `issuer_file`; set that, or remove this"
+    yield from _read(Issuer, (*place, "issuer_file"), table, directory)
+    yield from _optional_pair(place, table, directory)
+    yield from _client_check(place, table, directory)
 
 
 def _client_check(place: Place, table: Mapping[str, Any], directory: Path) -> Iterator[str]:

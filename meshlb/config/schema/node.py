@@ -8,6 +8,7 @@ from pydantic import Field
 
 from meshlb.config.admin_tokens import AdminRole
 from meshlb.config.schema.table import LABEL, Table, unset
+from meshlb.config.schema.tls import PortTlsSettings
 from meshlb.config.values.kinds import (
     COMMON_FILE,
     FILE_PATH,
@@ -148,6 +149,9 @@ class AdminSettings(Table):
 
     bind: Annotated[Address | UnixPath, IP_PORT_OR_UNIX] = ADMIN_ADDRESS
     """The address on which the admin API listens. Port 0 picks a free port."""
+
+    tls: PortTlsSettings | None = None
+    """TLS for the admin API."""
 
     token_file: Annotated[Path, FILE_PATH] | None = None
     """A file with the token that clients must send as `Authorization: Bearer TOKEN`. Required

@@ -9,7 +9,15 @@ from pydantic import Field
 
 from meshlb.config.schema.declarations import HTTP, option_for
 from meshlb.config.schema.table import LABEL, Table, unset
-from meshlb.config.values.kinds import COMMON_FILE, FLAG, NAME_OR_IP, host_text, text, whole
+from meshlb.config.values.kinds import (
+    COMMON_FILE,
+    FILE_PATH,
+    FLAG,
+    NAME_OR_IP,
+    host_text,
+    text,
+    whole,
+)
 from meshlb.config.values.pool_weights import POOL_WEIGHTS, PoolWeights
 from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.core.protocols.tls.names_and_tickets import DNS_NAME, DNS_NAME_BYTES_MAX, DNS_PATTERN
@@ -198,6 +206,32 @@ class TlsSettings(ClientCheckSettings):
             return self.certificates
         own = CertificateSettings.model_construct(cert=self.cert, key=self.key)
         return (own, *self.certificates)
+
+
+class PortTlsSettings(ClientCheckSettings):
+    """TLS for this port. It needs `issuer_file`, or else `cert` and `key`."""
+
+    issuer_file: Annotated[Path, COMMON_FILE] | None = None
+    """A file with a CA certificate and its key, as `meshlb init --tls` and `meshlb make-ca` write
+    it. Each node signs its own certificate with it, which needs no renewal."""
+
+    names: tuple[Annotated[str, NAME_OR_IP], ...] = ()
+    """Further DNS names and IP addresses for the certificate from `issuer_file`. It always has the
+    node's name, the host name, loopback, and the addresses in `bind`, `cluster.bind`,
+    `cluster.advertise` and `cluster.addresses`."""
+
+    cert: Annotated[Path, FILE_PATH] | None = None
+    """This node's certificate with its chain. A push does not copy it to other nodes."""
+
+    key: Annotated[Path, FILE_PATH] | None = None
+    """The private key, without a passphrase."""
+
+    min_version: Literal["1.2", "1.3"] = "1.2"
+    """The lowest TLS version to accept."""
+
+    allow_plain: Annotated[bool, FLAG] = False
+    """Also serve clients without TLS, which then need no certificate either. Set it only while you
+    move the clients of a running cluster to TLS."""
 
 
 class PoolTlsSettings(Table):

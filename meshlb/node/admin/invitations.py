@@ -43,6 +43,7 @@ OWN: Final = (
     "cluster.secrets_file",
     "cluster.tls.cert",
     "cluster.tls.key",
+    *(f"{port}.tls.{file}" for port in ("admin", "redis", "pubsub") for file in ("cert", "key")),
 )
 """Options that name files of an individual node; the new node starts with copies of them."""
 
@@ -93,6 +94,8 @@ class InvitationFiles(NamedTuple):
     """The name of the configuration file."""
     content: Mapping[str, tuple[int, bytes]]
     """The mode and the content of each file by name, the configuration included."""
+    members: tuple[tuple[str, str], ...] = ()
+    """The names and addresses of the live members; releases up to 0.3.2 send none."""
 
 
 _TOKEN: Final = PayloadCodec(JoinToken)
@@ -154,7 +157,7 @@ def open_sealed(sealed: bytes, key: bytes) -> InvitationFiles:
     """
     try:
         plain = AESGCM(key).decrypt(sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:], _PURPOSE)
-        own, config, content = _FILES.unpack(plain)
+        own, config, content, members = _FILES.unpack(plain)
     except (InvalidTag, ValueError):
         raise InvitationError(
             "the cluster's secrets differ from those that this token was made with"
@@ -162,7 +165,7 @@ def open_sealed(sealed: bytes, key: bytes) -> InvitationFiles:
     here = Path("/folder")
     places = {name: place_of(name, here) for name in content}
     inside = {name: str(path.relative_to(here)) for name, path in places.items() if path}
-    return InvitationFiles(own, config, {inside[name]: content[name] for name in inside})
+    return InvitationFiles(own, config, {inside[name]: content[name] for name in inside}, members)
 
 
 def invite(cluster: str, secret: bytes, members: Sequence[str], now: float) -> JoinToken:

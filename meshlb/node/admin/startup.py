@@ -76,6 +76,7 @@ async def serve_operators(node: Node, ready: "Callable[[LiveNode], None] | None"
                 serve,
                 node.settings.admin,
                 build_app(view),
+                tls=lambda: node.reloader.credentials.admin_tls,
                 door=door,
                 token=lambda: node.reloader.credentials.admin_token,
                 named_tokens=lambda: node.reloader.credentials.named_tokens,

@@ -829,6 +829,8 @@ class LiveNode:
             files = files_beside(config, self._mesh.membership.me.address.host)
         except OSError as error:
             raise AdminError(500, "unreadable", f"{config.parent}: {error.strerror}") from None
+        alive = [(each.name, each.address) for each in self.members() if each.state == "alive"]
+        files = files._replace(members=tuple(alive))
         return seal(files, key_of(keys.keyring.secrets[0], cluster.name, until))
 
     async def set_drained(self, drained: bool) -> None:

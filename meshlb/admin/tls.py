@@ -1,0 +1,176 @@
+"""TLS for the admin API.
+
+The port serves both TLS and plain HTTP, which differ in their first byte. So a reload can switch
+TLS on, and probes need no certificate. Owns the handshake, and the rule for what a client may do
+without one. Must not know tokens, nor the content of the API.
+"""
+
+import ipaddress
+import select
+import socket
+from contextlib import suppress
+from typing import Final, Self
+
+import structlog
+import trio
+
+from meshlb.admin.local_users import is_owners
+from meshlb.config import Settings
+from meshlb.config.schema.tls import PortTlsSettings
+from meshlb.logs.throttle import LogThrottle
+from meshlb.net.tls.channel import TlsChannel, handshake_fault, openssl_of_python, was_broken_off
+from meshlb.net.tls.own_ports import port_tls
+from meshlb.net.tls.to_clients import ServerTls, TlsProof, late_refusal, proof_of
+
+PLAIN_PATHS: Final = frozenset({"/healthz", "/readyz", "/v1/invitation"})
+"""Paths that need no TLS: those of probes, and a response that has its own encryption."""
+
+LOG_EVERY_S: Final = 60.0
+"""The time between two log lines about failed handshakes, which anybody can cause."""
+
+_HANDSHAKE_RECORD: Final = b"\x16"
+
+log = structlog.get_logger()
+
+
+class TlsStream:
+    """A `TlsChannel` with the methods of a stream that Hypercorn uses.
+
+    Attributes:
+        socket: the same connection, for its addresses.
+        proof: the result of the handshake.
+    """
+
+    def __init__(self, sock: trio.socket.SocketType, server: ServerTls) -> None:
+        self._server = server  # It owns callbacks of the channel, and a reload replaces it.
+        self._channel: TlsChannel = server.wrap(sock.dup().detach())
+        self.socket = sock
+        self.proof: TlsProof | None = None
+
+    async def shake_hands(self) -> None:
+        """Complete the handshake, or raise `OSError`."""
+        while awaited := self._channel.shake_hands():
+            if awaited == select.EPOLLIN:
+                await trio.lowlevel.wait_readable(self._channel)
+            else:
+                await trio.lowlevel.wait_writable(self._channel)
+        if openssl_of_python() is None and (refusal := late_refusal(self._channel.tls)):
+            raise ConnectionAbortedError(refusal[1])
+        self.proof = proof_of(self._channel)
+
+    async def receive_some(self, size_bytes: int) -> bytes:
+        """Return the next bytes of the client; none at the end."""
+        await trio.lowlevel.checkpoint()
+        while True:
+            try:
+                return self._channel.recv(size_bytes)
+            except BlockingIOError:
+                await trio.lowlevel.wait_readable(self._channel)
+            except OSError as error:
+                raise trio.BrokenResourceError from error
+
+    async def send_all(self, chunk: bytes) -> None:
+        """Return once the kernel has taken all of `chunk`."""
+        rest = memoryview(chunk)
+        while rest:
+            await trio.lowlevel.checkpoint()
+            if self._channel.fileno() < 0:
+                raise trio.ClosedResourceError
+            try:
+                rest = rest[self._channel.send(rest) :]
+            except BlockingIOError:
+                await trio.lowlevel.wait_writable(self._channel)
+            except OSError as error:
+                raise trio.BrokenResourceError from error
+
+    async def aclose(self) -> None:
+        """Do as `close`."""
+        self.close()
+        await trio.lowlevel.checkpoint()
+
+    def close(self) -> None:
+        """Close the connection, and wake the tasks that wait for it."""
+        if self._channel.fileno() >= 0:
+            trio.lowlevel.notify_closing(self._channel)
+            self._channel.close()
+        self.socket.close()
+
+
+class AdminTls:
+    """The table `admin.tls`, with its files as they were when it was read."""
+
+    def __init__(self, table: PortTlsSettings, server: ServerTls) -> None:
+        self._allows_plain, self._server = table.allow_plain, server
+        self._throttle = LogThrottle(LOG_EVERY_S)
+
+    @classmethod
+    def read(cls, settings: Settings) -> Self:
+        """Read the files; raise `ValueError` if one of them cannot be used."""
+        admin = settings.admin
+        assert admin.tls is not None
+        return cls(admin.tls, port_tls(settings, admin.tls, name="admin", bind=admin.bind))
+
+    async def accept(self, sock: trio.socket.SocketType) -> TlsStream | None:
+        """Complete the handshake of a new client; return None if it begins with plain text.
+
+        Raises:
+            OSError: the handshake has failed.
+        """
+        if await sock.recv(1, socket.MSG_PEEK) != _HANDSHAKE_RECORD:
+            return None
+        client = "" if sock.family == socket.AF_UNIX else sock.getpeername()[0]
+        stream = TlsStream(sock, self._server)
+        try:
+            await stream.shake_hands()
+        except OSError as error:
+            if not was_broken_off(error) and self._throttle.due(trio.current_time(), "admin"):
+                reason = handshake_fault(error)
+                log.info("TLS handshake at the admin API failed", client=client, reason=reason)
+            await _wait_for_end(sock)
+            raise
+        finally:
+            if stream.proof is None:
+                stream.close()
+        return stream
+
+    def refusal(self, stream: TlsStream | trio.SocketStream, path: str) -> tuple[str, str] | None:
+        """Return the code and the message with which a request is refused; None if it is not.
+
+        The connection may have begun under earlier settings.
+        """
+        if path in PLAIN_PATHS:
+            return None
+        if isinstance(stream, TlsStream):
+            if self._server.accepts(stream.proof):
+                return None
+            return "tls_refused", (
+                "admin.tls no longer admits this connection; connect again with a valid certificate"
+            )
+        if self._allows_plain:
+            return None
+        # These bytes cross no network. Status pages and the image's health check rely on that.
+        if _is_local(stream.socket) and (self._server.accepts(None) or is_owners(stream.socket)):
+            return None
+        return "tls_required", (
+            "this admin API requires TLS: use https://, and pass its CA to commands with"
+            " --admin-ca. If this request had a token, that was sent in clear text"
+        )
+
+
+async def _wait_for_end(sock: trio.socket.SocketType) -> None:
+    """Discard what a refused client sends: closing now would reset it before it reads the alert."""
+    with suppress(OSError):
+        sock.shutdown(socket.SHUT_WR)
+        while await sock.recv(16_384):
+            pass
+
+
+def _is_local(sock: trio.socket.SocketType) -> bool:
+    """Return whether the client is on this machine."""
+    if sock.family == socket.AF_UNIX:
+        return True
+    try:
+        client, own = sock.getpeername()[0], sock.getsockname()[0]
+    except OSError:
+        return False
+    return bool(client == own) or ipaddress.ip_address(client).is_loopback

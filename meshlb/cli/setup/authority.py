@@ -1,0 +1,79 @@
+"""The command `make-ca`, and the files of the CA that `meshlb init --tls` also writes."""
+
+import os
+from pathlib import Path
+from typing import Final
+
+import click
+
+from meshlb.cli.exit_codes import NodeRefusedError, echo
+from meshlb.cli.setup.new_node import CONFIG, HOME
+from meshlb.files.foreign_paths import open_to_read
+
+ISSUER: Final = "issuer.pem"
+CA: Final = "ca.pem"
+
+
+def authority_files(folder: Path) -> dict[str, tuple[int, bytes]]:
+    """Return the mode and the content of both files; an issuer that `folder` has is kept."""
+    from cryptography.hazmat.primitives.serialization import Encoding
+
+    from meshlb.config.certificates.formats import certificates_in
+    from meshlb.config.certificates.issuer import new_authority
+
+    path = folder / ISSUER
+    try:
+        with open_to_read(path) as file:
+            issuer = file.read()
+        found = certificates_in(path, issuer)
+        public = b"".join(each.parsed.public_bytes(Encoding.PEM) for each in found)
+    except FileNotFoundError:
+        made = new_authority()
+        issuer, public = made.chain + made.key, made.chain
+    except OSError as error:
+        raise NodeRefusedError(f"{path}: {error.strerror or error}; nothing was written") from None
+    except ValueError as error:
+        raise NodeRefusedError(f"{error}; nothing was written") from None
+    return {ISSUER: (0o640, issuer), CA: (0o644, public)}
+
+
+@click.command("make-ca")
+@click.option(
+    "--folder",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    default=HOME,
+    show_default=True,
+    help="The folder with the node's configuration files.",
+)
+def make_ca(folder: Path) -> None:
+    """Make a CA for TLS at the admin API and the Redis port.
+
+    Writes issuer.pem, which is secret and for the option `issuer_file`, and ca.pem, which is for
+    clients. If the folder has an issuer.pem, only its ca.pem is written.
+    """
+    from meshlb.config.drafts import NewFile, drafts
+
+    folder = folder.absolute()
+    files = authority_files(folder)
+    try:
+        if os.path.lexists(folder / CA):
+            with open_to_read(folder / CA) as file:
+                if file.read() != files[CA][1]:
+                    raise NodeRefusedError(
+                        f"{folder / CA} is of another CA; nothing was written. Move it away, or"
+                        " choose another --folder"
+                    )
+        about = folder.stat()
+        owner = (about.st_uid, about.st_gid) if os.geteuid() == 0 else None
+        new = {
+            folder / name: NewFile(content, mode, owner)
+            for name, (mode, content) in files.items()
+            if not os.path.lexists(folder / name)
+        }
+        with drafts(folder / CONFIG, new) as made:
+            made.commit()
+    except OSError as error:
+        reason = f"{error.filename or folder}: {error.strerror or error}"
+        raise NodeRefusedError(f"{reason}; nothing was written") from None
+    echo(f"{folder / ISSUER}: keep it secret, and name it in `issuer_file`")
+    echo(f"{folder / CA}: give it to clients")

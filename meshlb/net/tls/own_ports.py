@@ -1,0 +1,58 @@
+"""TLS at a node's own ports, the admin API and the Redis port, by the code of the listeners.
+
+Owns the names in the certificate that a node signs for itself. Must not know the protocols.
+"""
+
+import re
+import socket
+import time
+from contextlib import ExitStack
+
+from meshlb.config import Settings, UnixPath
+from meshlb.config.certificates.issuer import Issuer
+from meshlb.config.schema.tls import PortTlsSettings, TlsSettings
+from meshlb.core.protocols.http.forwarded import as_ip
+from meshlb.core.protocols.tls.names_and_tickets import DNS_NAME
+from meshlb.errors import ConfigError
+from meshlb.model import Address
+from meshlb.net.tls.made_certificates import alternative_names, as_file
+from meshlb.net.tls.to_clients import ServerTls
+
+
+def port_tls(
+    settings: Settings, table: PortTlsSettings, *, name: str, bind: Address | UnixPath
+) -> ServerTls:
+    """Read the files of `table`, which is the `tls` of the table `name`.
+
+    Raises:
+        ValueError: one of the files cannot be used.
+    """
+    options = {key: value for key, value in vars(table).items() if key in TlsSettings.model_fields}
+    try:
+        with ExitStack() as files:
+            if table.issuer_file is not None:
+                names = dict.fromkeys([*table.names, *_own_names(settings, bind)])
+                pair = Issuer(table.issuer_file).issue(alternative_names(names))
+                options["cert"] = options["key"] = files.enter_context(as_file(pair))
+            tls = TlsSettings.model_construct(**options, resumption=False)
+            return ServerTls(tls, listener=name, protocols=(), secrets=(), now=time.time)
+    except (ConfigError, OSError) as error:
+        raise ValueError(f"{name}.tls: {error.__cause__ or error}") from error
+
+
+def _own_names(settings: Settings, bind: Address | UnixPath) -> list[str]:
+    """Return the names and addresses of this node, as far as its configuration has them."""
+    hosts = [settings.node.name, socket.gethostname(), "localhost", "127.0.0.1", "::1"]
+    hosts += settings.client_addresses
+    if isinstance(bind, Address):
+        hosts.append(bind.host)
+    if (cluster := settings.cluster) is not None:
+        hosts += [cluster.bind.host, (cluster.advertise or cluster.bind).host]
+        hosts += [str(each.ip) for each in cluster.addresses]
+    return [host.lower() for host in hosts if _fits_certificate(host)]
+
+
+def _fits_certificate(host: str) -> bool:
+    if (ip := as_ip(host)) is not None:
+        return not ip.is_unspecified
+    return host.isascii() and re.fullmatch(DNS_NAME, host) is not None
