@@ -168,6 +168,7 @@ def test_the_monitor_leads_to_the_admin_port_and_the_rules_are_those_of_the_manu
         ("controller: { preStopSeconds: 20 }", "raise it"),
         ("rbac: { create: false }", "set existingSecret"),
         (f"fullnameOverride: {'a' * 46}", "up to 45"),
+        ("fullnameOverride: 'no'", "reads as text"),
     ],
 )
 def test_values_that_cannot_work_are_refused(values: str, words: str) -> None:

@@ -5,6 +5,9 @@
 {{- if not (regexMatch "^[a-z]([a-z0-9-]{0,43}[a-z0-9])?$" $name) }}
 {{- fail (printf "expected a name of up to 45 lower-case letters, digits and dashes that begins with a letter, got %q; set fullnameOverride" $name) }}
 {{- end }}
+{{- if ne (toYaml $name) $name }}
+{{- fail (printf "expected a name that YAML reads as text, got %q; set another fullnameOverride" $name) }}
+{{- end }}
 {{- $name }}
 {{- end }}
 
