@@ -381,7 +381,7 @@ class IngressTranslator:
         scope, host = split_key(key)
         others = (*self._hosts_of.keys, *self._aliases.keys, *self.gateway.sites_of.keys)
         ending = host.lstrip("*")
-        for other in others:
+        for other in (*others, *self._gateway_hosts):
             if other.endswith(ending) and split_key(other)[0] == scope:
                 self._make_due(other, namespace)
         return 1
@@ -461,17 +461,25 @@ class IngressTranslator:
             return 0
         parts = ingresses.parts if ingresses and routes else ()
         guard = "" if name else gateway_sites.bypassed_guard(parts, self._translator.config)
-        reasons = {each: guard or _why_foreign(host, each.name, owner) for each in routes}
+        unserved = gateway_sites.unserved_guards(self._kept_out(hostname_of(key)) if routes else ())
+        reasons = {
+            each: guard or _why_foreign(host, each.name, owner) or unserved.get(each.name.namespace)
+            for each in routes
+        }
         refusals = {each: Fault("HostnameConflict", why) for each, why in reasons.items() if why}
         refusals |= gateway_sites.conflicts(
             key, {n: r for n, r in routes.items() if not reasons[n]}
         )
         self.gateway.refuse(key, refusals)
         routes = {each: route for each, route in routes.items() if each not in refusals}
-        trusted = "", owner, scope.gateway.namespace
-        site = gateway_sites.site_of(
-            key, scope, routes, lambda wider: self._owner_of(site_key(name, wider)) in trusted
-        )
+        trusted = owner, scope.gateway.namespace
+
+        def may_follow(wider: str) -> bool:
+            there = site_key(name, wider)
+            has_routes = there in self.gateway.sites_of.keys
+            return self._shares_hosts or (has_routes and self._owner_of(there) in trusted)
+
+        site = gateway_sites.site_of(key, scope, routes, may_follow)
         if site is None:
             return 0
         wishes: dict[PoolName, list[tuple[Age, ObjectId, PoolSettings]]] = {}
@@ -484,10 +492,18 @@ class IngressTranslator:
             self._route_notes[key] = dict.fromkeys(routes, note)
         return len(site.plain) + len(site.secure)
 
+    def _kept_out(self, host: str) -> list[HostIngress]:
+        """Return the Ingress objects that may not use a host, and so do not close their paths."""
+        served = {each.name for each in self._hosts[host].parts} if host in self._hosts else ()
+        names = sorted(self._hosts_of.keys.get(host, ()))
+        return [self._ingresses[name].parts[host] for name in names if name not in served]
+
     def _rejected_at(self, host: str, names: Sequence[Name], owner: str) -> dict[Name, str]:
         """Return why some Ingress objects may not use a host; `names` has the oldest first."""
         if owner or not names:
             return {name: why for name in names if (why := _why_foreign(host, name, owner))}
+        if gateway_sites.bypassed_guard((), self._translator.config):
+            return {}  # No route is served.
         ages = {each: self.gateway.age(each) for each in self.gateway.routes_at(host_of(host))}
         _, first = min((self._ingresses[names[0]].age, *ages.values()))
         rejected = {}
@@ -521,7 +537,7 @@ class IngressTranslator:
         if not self._shares_hosts and _claim(old) != _claim(new):
             for alias in aliases:
                 if alias in self._hosts_of.keys or host_of(alias) in self.gateway.sites_of.keys:
-                    self._make_due(alias, "")
+                    self._note_new_objects(alias, "")
         return 1 + (len(new.made.plain) + len(new.made.secure) if new else 0)
 
     def _routes_of(self, host: str, parts: Sequence[HostIngress]) -> HostRoutes:
@@ -542,7 +558,7 @@ class IngressTranslator:
         rivals = _rivals_of(key)
         ages = [self._ingresses[name].age for name in self._hosts_of.keys_of(rivals)]
         ages += filter(None, map(self.gateway.oldest_at, rivals))
-        ages += [self._hosts[other].age for other in self._aliases.keys_of([key])]
+        ages += [self._hosts[other].age for other in self._aliases.keys_of([hostname_of(key)])]
         return min(ages)[1].namespace if ages else ""
 
     def _site_of(self, key: str) -> Site | None:

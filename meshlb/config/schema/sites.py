@@ -149,6 +149,18 @@ class Sites:
         broader = (key for key in (*deep_wildcards(host), "", "**") if key in self.hosts)
         return next(chain(matching, broader), None)
 
+    def tried_at(self, key: str | None, *, has_tls: bool) -> Iterator[str]:
+        """Yield a result of `key_of`, and then the hosts whose routes are tried after its own."""
+        if key is None:
+            return
+        yield key
+        for wide in self.hosts[key].then_secure if has_tls else self.hosts[key].then_plain:
+            if (site := self.hosts.get(wide)) and (site.plain or site.secure):
+                # Ingress objects spell the same wildcard otherwise, and may guard these routes.
+                if (of_ingresses := "" if wide == "**" else wide[1:]) in self.hosts:
+                    yield of_ingresses
+                yield wide
+
     @cached_property
     def _patterns(self) -> list[tuple[str, list[bytes]]]:
         """The hosts with a star that does not stand for the first labels."""

@@ -47,6 +47,14 @@ class Attachment:
 CHARACTERS_PER_MATCH: Final = 64
 """An expression counts again for each piece of this length, as long ones compile slowly."""
 
+FILTER_CHARACTERS_PER_MATCH: Final = 1_024
+"""A match counts again for so many characters of its rule's filters, of which it gets a copy."""
+
+
+def _weight_of_rule(rule: Object) -> int:
+    of_filters = len(str(rule.get("filters"))) // FILTER_CHARACTERS_PER_MATCH
+    return sum(_weight_of(each) + of_filters for each in rule.get("matches") or [{}])
+
 
 def _weight_of(match: Object) -> int:
     """Return how often a match counts: once more for each expression that has to be compiled."""
@@ -138,7 +146,7 @@ def attach(
             for key in _sites_at(each, hosts, scopes):
                 sites.setdefault(key, {})[each.has_tls] = each.port
     rules = (kept["spec"].get("rules") or [{}]) if parents else ()
-    matches = sum(_weight_of(each) for rule in rules for each in rule.get("matches") or [{}])
+    matches = sum(map(_weight_of_rule, rules))
     # A backend costs about as much memory as a path.
     paths = max(matches, sum(len(rule.get("backendRefs") or ()) for rule in rules))
     return Attachment(kept, tuple(parents), sites, matches, paths * (len(sites) or 1))

@@ -146,7 +146,8 @@ def _add_call(match: Match, raw: object, where: str) -> None:
         raise unexpected(where, "names of letters, digits, `_` and `.`", f"{service}/{method}")
     elif method:
         match.place = {"path": accepted("path", f"/{service}/{method}", where), "exact": True}
-    match.rank = -len(service), -len(method)
+    if service or method:  # A match for all calls must not outrank the paths of HTTPRoutes.
+        match.rank = -len(service), -len(method)
 
 
 def _add_values(match: Match, option: str, entries: list[Any], where: str) -> None:

@@ -24,6 +24,7 @@ from meshlb.kubernetes.gateway.objects import Fault, ObjectId
 from meshlb.kubernetes.gateway.routes import GatewayRoute
 from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.config_map import ControllerConfig
+from meshlb.kubernetes.translation.drafts import HostObject
 from meshlb.kubernetes.translation.host import PATHS_MAX
 from meshlb.kubernetes.translation.objects import HostIngress
 
@@ -139,6 +140,17 @@ def bypassed_guard(ingresses: Iterable[HostIngress], config: ControllerConfig) -
         if key or asked.flag(key := "ssl-passthrough"):
             return f"`{key}` of the Ingress {each.name} applies to the whole host; use another one"
     return ""
+
+
+def unserved_guards(rejected: Iterable[HostIngress]) -> dict[str, str]:
+    """Return why the routes of some namespaces may not stand in for their Ingress objects."""
+    objects = (HostObject(each, Annotations(each.annotations, {}), None) for each in rejected)
+    return {
+        each.name.namespace: f"it would bypass the guard of the Ingress {each.name}, which is"
+        " rejected; use another host, or delete that Ingress"
+        for each in objects
+        if each.guards or each.guards_host
+    }
 
 
 def joined(of_ingresses: Site, of_routes: Site) -> Site:

@@ -320,11 +320,7 @@ def all_routes(listener: ListenerSettings, sites: Sites) -> tuple[RouteSettings,
 
 def _keys_at(listener: ListenerSettings, sites: Sites, key: str | None) -> list[str]:
     """Return the key of a site, and those of the sites whose routes follow at `listener`."""
-    if key is None:
-        return []
-    site = sites.hosts[key]
-    following = site.then_plain if listener.tls is None else site.then_secure
-    return [key, *(each for each in following if each in sites.hosts)]
+    return list(sites.tried_at(key, has_tls=listener.tls is not None))
 
 
 def _routes_at(listener: ListenerSettings, site: Site) -> Sequence[RouteSettings]:

@@ -4,7 +4,9 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from meshlb.config.schema import KubernetesSettings
+import re2
+
+from meshlb.config.schema import KubernetesSettings, RouteSettings
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.gateway.objects import ObjectId, RouteFindings
 from meshlb.kubernetes.kinds import GATEWAY_KINDS, Name
@@ -74,16 +76,19 @@ class GatewayCluster(Cluster):
 
     def answer(self, place: str, scope: str = "") -> object:
         """Return the pool or the status for a plain request, judged by host and path alone."""
+        taken = self.route_for(place, scope)
+        return 404 if taken is None else taken.pool or taken.refuse
+
+    def route_for(self, place: str, scope: str = "") -> RouteSettings | None:
         self.translator.translate()
         host, _, path = place.partition("/")
         sites = self.translator.routes.sites.in_scope(scope)
-        if (key := sites.key_of(host)) is None:
-            return 404
-        for site in filter(None, map(sites.hosts.get, (key, *sites.hosts[key].then_plain))):
-            for each in site.plain:
-                if f"/{path}".startswith(each.path or ""):
-                    return each.pool or each.refuse
-        return 404
+        for key in sites.tried_at(sites.key_of(host), has_tls=False):
+            for each in sites.hosts[key].plain:
+                beginning = re2.escape((each.path or "").rstrip("*"))
+                if re2.match(each.path_regex or beginning, f"/{path}"):
+                    return each
+        return None
 
     def found(self, name: str, kind: str = "HTTPRoute") -> RouteFindings:
         self.translator.translate()

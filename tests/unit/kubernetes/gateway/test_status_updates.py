@@ -245,3 +245,22 @@ async def test_writes_slow_down_if_somebody_keeps_undoing_them(autojump_clock, s
             server.put("httproutes", status={"parents": ["of another form"]})
             await trio.sleep(0.3)
     assert 3 < len(server.times("/status")) < 12
+
+
+@pytest.mark.parametrize("refused", ["httproutes", "grpcroutes"])
+async def test_a_refused_status_blocks_no_other(autojump_clock, server, refused: str) -> None:
+    server.put("grpcroutes")
+    server.refused = {f"{refused}/app/status": 403}
+    async with server.node() as mirror:
+        await trio.sleep(1)
+        parent = RouteParent({"name": "ours"}, Name("shop", "ours"))
+        route = RouteFindings(mirror.get(HTTP_ROUTES, NAME), (parent,))
+        routes = {ObjectId(kind, NAME): route for kind in ("HTTPRoute", "GRPCRoute")}
+        found = server.reports.in_force = GatewayFindings(routes=routes)
+        server.findings = IngressFindings(gateway=found)
+        await trio.sleep(40)
+        assert [plural for plural, each in server.objects.items() if not each["status"]] == [
+            refused
+        ]
+        server.refused = {}
+        await trio.sleep(300)
