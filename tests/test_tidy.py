@@ -111,7 +111,6 @@ UNMIRRORED = {
     "meshlb/redis/clients/gate.py": "tests/peers/test_redis_gate.py",
     "meshlb/tunnel/surplus_closing.py": "tests/runtime/proxy/tunnels/test_surplus_closing.py",
     "meshlb/cluster/options.py": "only declares settings",
-    "meshlb/kubernetes/controller.py": "tests/peers, with a real API server",
     "meshlb/node/kubernetes.py": "tests/peers, with a real API server",
     "meshlb/net/connection_rate.py": "tests/unit/proxy/filters/test_rate_limit.py",
     "meshlb/upstream/health/closed_port.py": "tests/runtime/proxy/listeners/test_udp_flow.py",
