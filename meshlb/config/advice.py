@@ -16,6 +16,7 @@ from meshlb.config import ineffective_values, paths
 from meshlb.config.certificates import register
 from meshlb.config.certificates.dates import Lifetime
 from meshlb.config.certificates.trust import trust_warnings
+from meshlb.config.faults.origins import with_file
 from meshlb.config.schema import ClusterSettings, Settings
 from meshlb.config.values.log_destinations import looks_foreign
 from meshlb.core.destinations import ANY
@@ -31,6 +32,12 @@ _THIS_MACHINE: Final = {"0.0.0.0": ("127.0.0.1", "localhost"), "::": ("::1", "lo
 
 def warnings(settings: Settings) -> Iterator[str]:
     """Yield a line for each setting that has less effect, or a worse one, than it seems."""
+    origins, unmatched = settings.inclusion
+    yield from (f'include: "{pattern}" matches no file' for pattern in unmatched)
+    yield from (with_file(line, origins) for line in _of_merged_files(settings))
+
+
+def _of_merged_files(settings: Settings) -> Iterator[str]:
     if settings.cluster is not None:
         yield from _other_families(settings.cluster)
     yield from _no_stickiness(settings)

@@ -23,6 +23,7 @@ from meshlb.model import PoolName
 from meshlb.records import dataclass
 
 CHANGEABLE: Final[tuple[Place, ...]] = (
+    ("include",),
     ("node", "shutdown_timeout"),
     ("node", "linger_timeout"),
     ("node", "own_file"),

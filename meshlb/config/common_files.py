@@ -29,9 +29,9 @@ class _Option(NamedTuple):
     """Whether its tables have names."""
 
 
-def named_in(document: Mapping[str, Any]) -> list[str]:
-    """Return the files that a document names, each once; malformed values are ignored."""
-    return list(dict.fromkeys(_named(Settings, document)))
+def named_in(*documents: Mapping[str, Any]) -> list[str]:
+    """Return the files that the documents name, each once; malformed values are ignored."""
+    return list(dict.fromkeys(name for each in documents for name in _named(Settings, each)))
 
 
 def _named(table: type[Table], document: object) -> Iterator[str]:

@@ -21,6 +21,9 @@ DRAFT: Final = f".{os.urandom(4).hex()}{NEW}"
 """The ending of all drafts' names, and that of this process's drafts: a draft that a killed process
 has left is not one of this process."""
 
+GONE: Final = f".gone{DRAFT}"
+"""The ending of an empty draft, which says that its file will be set aside."""
+
 JOURNAL: Final = ".meshlb-files"
 """The ending of the journal's name; it lists which drafts are about to replace which files."""
 
@@ -49,6 +52,15 @@ class NewFile(NamedTuple):
         return cls(content, about.st_mode & 0o7777, (about.st_uid, about.st_gid))
 
 
+class SetAside(NamedTuple):
+    """A new name for a file in its folder. A link is renamed itself, and its target stays."""
+
+    to: Path
+
+
+FileChange = NewFile | SetAside
+
+
 class DraftPath(PosixPath):
     """A path that is read as its draft, while there is one.
 
@@ -64,16 +76,27 @@ class DraftPath(PosixPath):
         return draft if os.path.lexists(draft) else place
 
 
+def names_in_folder(folder: Path) -> set[str]:
+    """Return the names in a folder, or raise `OSError`; for a `DraftPath`, its future names."""
+    names = set(os.listdir(folder))
+    if not isinstance(folder, DraftPath):
+        return names
+    marks = {name for name in names if name.endswith(GONE)}
+    new = {name[1:].removesuffix(DRAFT) for name in names - marks if name.endswith(DRAFT)}
+    return (names | new) - {name[1:].removesuffix(GONE) for name in marks}
+
+
 class Drafts:
     """The drafts of some files; see `drafts`."""
 
-    def __init__(self, first: Path, files: Mapping[Path, NewFile]) -> None:
+    def __init__(self, first: Path, files: Mapping[Path, FileChange]) -> None:
         """Write nothing yet."""
         self._first, self._files = first.absolute(), files
         self._folders: list[Path] = []
         """Folders that were created for them, the innermost last."""
         self._places: dict[str, str] = {}
         """The file that each draft replaces. Links are followed only once, as they may change."""
+        self._set_aside: dict[str, str] = {}
 
     def __bool__(self) -> bool:
         """Return whether there are any."""
@@ -87,7 +110,11 @@ class Drafts:
         """
         for path, new in self._files.items():
             try:
-                self._make_folder(path.parent)
+                if isinstance(new, SetAside):
+                    self._set_aside[str(path)] = str(new.to)
+                    write_new(Path(_beside(str(path), GONE)), NewFile(b""))
+                    continue
+                self._make_folder(path.parent, new.owner)
                 place = target_to_write(path)
                 draft = Path(_beside(place, DRAFT))
                 self._places[str(draft)] = place
@@ -98,11 +125,19 @@ class Drafts:
                 error.filename = str(path)
                 raise
 
-    def _make_folder(self, folder: Path) -> None:
+    def _make_folder(self, folder: Path, owner: tuple[int, int] | None) -> None:
         if self._first.parent in folder.parents and not folder.exists():
-            self._make_folder(folder.parent)
+            self._make_folder(folder.parent, owner)
             folder.mkdir(mode=FOLDER_MODE)
             self._folders.append(folder)
+            if owner is not None:  # Root creates it for a node, which has to write pushes there.
+                descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+                try:
+                    if not os.listdir(descriptor):  # Otherwise somebody has exchanged it.
+                        os.fchown(descriptor, *owner)
+                        os.fchmod(descriptor, os.fstat(descriptor).st_mode | FOLDER_MODE)
+                finally:
+                    os.close(descriptor)
 
     def commit(self) -> None:
         """Replace the files with their drafts.
@@ -110,7 +145,7 @@ class Drafts:
         Raises:
             OSError: this has failed; nothing has changed, or `recover` has to be called.
         """
-        places = self._places
+        places = self._places | self._set_aside
         if len(places) > 1:
             journal = _beside(target_to_write(self._first), JOURNAL)
             draft = _beside(journal, DRAFT)
@@ -123,7 +158,7 @@ class Drafts:
         """Remove the remaining drafts; if some have replaced their files, let the others follow."""
         with suppress(OSError):
             recover(self._first)
-        for draft in self._places:
+        for draft in (*self._places, *(_beside(each, GONE) for each in self._set_aside)):
             with suppress(OSError):
                 os.unlink(draft)
         for folder in reversed(self._folders):

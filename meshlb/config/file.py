@@ -10,7 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from meshlb.config.drafts import DraftPath, NewFile, drafts, recover, write_new
+from meshlb.config.drafts import JOURNAL, DraftPath, NewFile, drafts, recover, write_new
+from meshlb.config.includes import read_shared
 from meshlb.config.loader import load, read_content
 from meshlb.config.schema import Settings
 from meshlb.core.common_file import digest_of
@@ -25,18 +26,29 @@ class ConfigFile:
 
     Attributes:
         path: the path of the file, which may be a symbolic link.
-        digest: the digest of the content in force; the file may have changed since.
+        digest: the digest of the content in force, with the included files that a push carries;
+            the files may have changed since.
     """
 
     def __init__(self, path: Path) -> None:
         """Read nothing yet."""
         self.path = path
         self.digest = self._read = b""
+        self._pending = path.absolute().parent / f".{path.name}.next{JOURNAL}"
 
     def recover(self) -> None:
         """Complete an interrupted change of files, as far as this process may."""
         with suppress(OSError):
             recover(self.path)
+            self.replace(self._pending.read_bytes())
+
+    def pending(self, content: bytes) -> dict[Path, NewFile]:
+        """Return a file to commit together with included files, before `replace(content)`.
+
+        With it, `recover` makes up for that call. Otherwise a power cut could leave files that do
+        not fit together. The file itself cannot be among the drafts, as it may be a mount.
+        """
+        return {} if self.has(content) else {self._pending: NewFile(content, 0o600)}
 
     def load(self, content: bytes | None = None, *, has_drafts: bool = False) -> Settings:
         """Return the settings in the file, or in `content` as if that were in it.
@@ -51,18 +63,26 @@ class ConfigFile:
                 content = read_content(self.path.absolute())
             except ValueError as error:
                 raise ConfigError([str(error)]) from None
-        settings = load(DraftPath(self.path) if has_drafts else self.path, content)
-        self._read = digest_of(content)
+        path = DraftPath(self.path) if has_drafts else self.path
+        digest = _digest(content, path)  # First, so that an edit meanwhile is seen as a change.
+        settings = load(path, content)
+        self._read = digest
         return settings
 
     def came_into_force(self) -> None:
         """Record that the node now uses the settings that were loaded last."""
         self.digest = self._read
 
+    def has(self, content: bytes) -> bool:
+        """Return whether the file has this content now."""
+        with suppress(ValueError):
+            return read_content(self.path) == content
+        return False
+
     def digest_now(self) -> bytes:
         """Return the digest of the file's current content; empty if it cannot be read."""
         with suppress(ValueError):
-            return digest_of(read_content(self.path))
+            return _digest(read_content(self.path), self.path)
         return b""
 
     @property
@@ -94,6 +114,9 @@ class ConfigFile:
                 file.truncate()
                 file.flush()
                 os.fsync(descriptor)
+        finally:
+            with suppress(OSError):
+                self._pending.unlink()
 
     def back_up(self, number: int, other_folder: Path) -> Path:
         """Copy the file, which push `number` replaces, to a name next to it or in `other_folder`.
@@ -109,6 +132,13 @@ class ConfigFile:
             beside = copy_of(other_folder / self.path.name, number)
             write_new(beside, NewFile(content, mode))
         return beside
+
+
+def _digest(content: bytes, path: Path) -> bytes:
+    """Return the digest of the file at `path` with `content`; empty if a part is unreadable."""
+    with suppress(ValueError):
+        return digest_of(content, read_shared(content, path.absolute().parent, read_content))
+    return b""
 
 
 def copy_of(path: Path, number: int) -> Path:

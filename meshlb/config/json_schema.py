@@ -33,7 +33,7 @@ def render() -> str:
         **_table(Settings, tables),
         "if": {"required": ["node"], "properties": {"node": {"required": ["own_file"]}}},
         "then": _required(Settings, is_merged=True),
-        "else": _required(Settings, is_merged=False),
+        "else": _required_without_own_file(),
         "definitions": tables,
     }
     return json.dumps(schema, indent=2, ensure_ascii=False) + "\n"
@@ -87,6 +87,18 @@ def _required(table: type[Table], *, is_merged: bool, is_named: bool = False) ->
             if inner := _required(kind, is_merged=merges, is_named=key in NAMED):
                 within[key] = _collected(field, inner)
     return {key: part for key, part in (("required", required), ("properties", within)) if part}
+
+
+def _required_without_own_file() -> Schema:
+    """Return the schema that demands all required options, except `bind` in an included file."""
+    listener = {"propertyNames": {"enum": ["name", "routes"]}, "required": ["routes"]}
+    is_included = {
+        "propertyNames": {"enum": ["listener", "pool"]},
+        "properties": {"listener": {"items": listener}},
+    }
+    included = _required(Settings, is_merged=False)
+    included["properties"]["listener"]["items"]["required"] = ["name"]
+    return {"if": is_included, "then": included, "else": _required(Settings, is_merged=False)}
 
 
 def _collected(field: FieldInfo, schema: Schema) -> Schema:

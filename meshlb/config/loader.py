@@ -15,10 +15,12 @@ from typing import Any, BinaryIO, Final
 
 from pydantic import ValidationError
 
-from meshlb.config import checks, paths
-from meshlb.config.faults import wording
+from meshlb.config import checks, includes, paths
+from meshlb.config.faults import origins, wording
+from meshlb.config.includes import IncludedFile
 from meshlb.config.own_file import OwnFile, lay_over
-from meshlb.config.schema import Settings
+from meshlb.config.schema import Inclusion, Settings
+from meshlb.config.values.include_patterns import matches, patterns_in
 from meshlb.config.values.kinds import SECRET
 from meshlb.core.common_file import FILE_BYTES_MAX
 from meshlb.core.password_hashes import fault_of
@@ -74,13 +76,18 @@ def load(
     except ValueError as error:
         raise ConfigError([str(error)]) from None
     document, own = _document(text), None
+    included = _include(document, path.parent, open_own, main=path.name)
+    files = list(included.values())
     try:
         own = _lay_own_file(document, path.parent, open_own)
-        return _settings(document, path.parent, also)
+        _refuse_to_drop_routes(own, files)
+        settings = _settings(document, path.parent, also)
     except ConfigError as error:
-        from meshlb.config.faults.lines import with_lines
-
-        raise ConfigError(with_lines(error.faults, text, own)) from None
+        raise ConfigError(origins.with_files_and_lines(error.faults, text, own, files)) from None
+    if not settings.include:
+        return settings
+    unmatched = tuple(each for each in settings.include if not includes.among(included, [each]))
+    return settings.with_inclusion(Inclusion(origins.origins_of(files), unmatched))
 
 
 def parse(text: str, *, directory: Path) -> Settings:
@@ -90,12 +97,13 @@ def parse(text: str, *, directory: Path) -> Settings:
         ConfigError: the text has faults; the error has a line for each.
     """
     document = _document(text)
+    _include(document, directory, _open)
     _lay_own_file(document, directory, _open)
     return _settings(document, directory)
 
 
 def stated_in(path: Path, *, guarded: bool = False) -> dict[str, Any]:
-    """Return the merged content of the file at `path` and the node's own file, unchecked.
+    """Return the file at `path`, merged with included files and the node's own file, unchecked.
 
     Raises:
         ConfigError: one of them cannot be read.
@@ -105,12 +113,13 @@ def stated_in(path: Path, *, guarded: bool = False) -> dict[str, Any]:
         document = _document(_read(path, open_file))
     except ValueError as error:
         raise ConfigError([str(error)]) from None
+    _include(document, path.absolute().parent, open_own)
     _lay_own_file(document, path.absolute().parent, open_own)
     return document
 
 
 def _openers(path: Path, *, guarded: bool) -> tuple[OpenFile, OpenFile]:
-    """Return how to open the configuration at `path`, and how to open the `own_file` in it."""
+    """Return how to open the configuration at `path`, and the files that are merged into it."""
     return (open_to_read, partial(open_to_read, named_in=path)) if guarded else (_open, _open)
 
 
@@ -121,6 +130,49 @@ def _document(text: str) -> dict[str, Any]:
         from meshlb.config.faults.corrections import explain_syntax  # Needed only for a fault.
 
         raise ConfigError([explain_syntax(error, text)]) from None
+
+
+def _include(
+    document: dict[str, Any], directory: Path, open_file: OpenFile, *, main: str = ""
+) -> dict[str, IncludedFile]:
+    """Add the files that `document`, from the file `main`, includes; return them by their names.
+
+    Raises:
+        ConfigError: some cannot be added. Further checks would only report what is missing then.
+    """
+    patterns = patterns_in(document)
+    for other in (main, *(str(name) for _, name in paths.find(document, "node.own_file"))):
+        spellings = os.path.relpath(str(directory / other), directory), str(directory / other)
+        if any(matches(each, name) for each in patterns for name in spellings):
+            raise ConfigError([f"include: must not match {other}; use a separate folder"])
+    try:
+        names = includes.find(patterns, directory)
+    except ValueError as error:
+        raise ConfigError([f"include: {error}"]) from None
+    merger, read = includes.Merger(document), partial(read_content, open_file=open_file)
+    files, faults = dict[str, IncludedFile](), list[str]()
+    for name in names:
+        path = directory / name
+        try:
+            files[name] = file = IncludedFile(
+                path, text_of(path, includes.read_file(path, read)), {}
+            )
+            faults += origins.in_file(file, merger.add(file, _document(file.text)))
+        except ConfigError as error:
+            faults += [f"{path}, {fault}" for fault in error.faults]
+        except ValueError as error:
+            faults.append(f"include: {error}")
+    if faults:
+        raise ConfigError(faults)
+    return files
+
+
+def _refuse_to_drop_routes(own: OwnFile | None, files: list[IncludedFile]) -> None:
+    """Raise `ConfigError` if the node's own file replaces a list with included routes."""
+    for place, (path, _) in origins.origins_of(files).items():
+        if own is not None and (routes := place.rpartition("[")[0]) in own.origins:
+            remedy = "move these routes to a file that is included by an absolute path"
+            raise ConfigError([f"{routes}: would replace the routes of {path}; {remedy}"])
 
 
 def _lay_own_file(document: dict[str, Any], directory: Path, open_file: OpenFile) -> OwnFile | None:
@@ -141,6 +193,8 @@ def _lay_own_file(document: dict[str, Any], directory: Path, open_file: OpenFile
     own = OwnFile(path, text, lay_over(document, stated))
     if "node.own_file" in own.origins:
         raise ConfigError([f"{path}: sets `own_file`, which only the common file may do"])
+    if "include" in stated:
+        raise ConfigError([f"{path}: sets `include`, which only the common file may do"])
     return own
 
 

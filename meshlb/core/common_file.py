@@ -13,7 +13,7 @@ Spec: protocol/spec/broadcast.md, B19 to B21.
 
 import hashlib
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import fields, replace
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
@@ -71,8 +71,9 @@ class PushedFile(NamedTuple):
         by: str,
         asked: NodeName,
         beside: Mapping[str, AttachedFile] = MappingProxyType({}),
+        included: Iterable[str] = (),
     ) -> "PushedFile":
-        """Compress `content`, and the files attached to it.
+        """Compress `content`, and the files attached to it, of which some may be `included`.
 
         Raises:
             ValueError: they are too large.
@@ -87,7 +88,8 @@ class PushedFile(NamedTuple):
                 f"the file has {len(content):,} bytes{among}, {len(packed):,} when compressed; the"
                 f" limits are {FILE_BYTES_MAX:,} and {PACKED_BYTES_MAX:,}"
             )
-        return cls(ident, packed, digest_of(content), by, asked)
+        parts = {name: beside[name].content for name in included}
+        return cls(ident, packed, digest_of(content, parts), by, asked)
 
     @property
     def content(self) -> bytes:
@@ -104,9 +106,15 @@ class PushedFile(NamedTuple):
         return {name: AttachedFile(*each) for name, each in msgpack.unpackb(others).items()}
 
 
-def digest_of(content: bytes) -> bytes:
-    """Return the digest that identifies a file; `sha256sum` prints the same one in hexadecimal."""
-    return hashlib.sha256(content).digest()
+def digest_of(content: bytes, included: Mapping[str, bytes] = MappingProxyType({})) -> bytes:
+    """Return the digest that identifies a file together with those that it includes.
+
+    If there are none, `sha256sum` prints the same one in hexadecimal.
+    """
+    digest = hashlib.sha256(content)
+    for name in sorted(included):
+        digest.update(b"\0" + name.encode() + b"\0" + hashlib.sha256(included[name]).digest())
+    return digest.digest()
 
 
 @dataclass(frozen=True, slots=True)

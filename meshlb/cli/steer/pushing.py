@@ -7,7 +7,6 @@ import base64
 import getpass
 import socket
 import threading
-import tomllib
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -43,7 +42,7 @@ POLL_S: Final = 2.0
     "--without-files",
     "is_alone",
     is_flag=True,
-    help="Send only FILE: each node uses its own certificates and other files.",
+    help="Send only FILE and its `include`: each node uses its own certificates and other files.",
 )
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True))
 def push(
@@ -56,16 +55,18 @@ def push(
 ) -> None:
     """Apply the configuration FILE on all nodes, or on none.
 
-    The certificates, keys, user lists and pages that FILE names are sent with it, if they are in
-    its folder or below. Every node checks everything first. If one refuses, none applies it, and
-    each error is listed with the name of its node. A node that is away applies it when it comes
-    back. Settings that differ from node to node belong in each node's `own_file`.
+    The included files, certificates, keys, user lists and pages that FILE names are sent with it,
+    if they are in its folder or below. Every node checks everything first. If one refuses, none
+    applies it, and each error is listed with the name of its node. A node that is away applies it
+    when it comes back. Settings that differ from node to node belong in each node's `own_file`.
 
     `-` reads FILE from standard input.
     """
     content = _content_of(file)
-    is_alone = is_alone or file == "-" or not Path(file).is_file()  # It has no folder.
-    beside = {} if is_alone else _files_of(content, Path(file))
+    has_folder = file != "-" and Path(file).is_file()
+    beside = _included_by(content, Path(file) if has_folder else None)
+    if has_folder and not is_alone:
+        beside |= _files_of([content, *beside.values()], Path(file))
     body: object = content
     if beside:
         _refuse_to_leave_out(client, beside)
@@ -96,20 +97,46 @@ def _content_of(file: str) -> bytes:
     return content
 
 
-def _files_of(content: bytes, file: Path) -> dict[str, bytes]:
+def _included_by(content: bytes, file: Path | None) -> dict[str, bytes]:
+    """Return the included files to send; warn of those that each node has to have itself."""
+    from meshlb.config import includes
+    from meshlb.config.loader import read_content
+    from meshlb.config.values.include_patterns import is_shared, patterns_in
+
+    patterns = patterns_in(includes.document_of(content))
+    if own := [each for each in patterns if not is_shared(each)]:
+        echo(
+            f"not sent, because the path is absolute or leaves the folder: {', '.join(own)}; each"
+            " node includes its own files",
+            err=True,
+        )
+    if own == patterns:
+        return {}
+    if file is None:
+        raise CommandUsageError(
+            "a configuration with `include` cannot come from a pipe: name its file; nothing was"
+            " pushed"
+        )
+    try:
+        return includes.read_shared(
+            content, file.absolute().parent, lambda path: read_content(path, open_to_read)
+        )
+    except ValueError as error:
+        raise CommandUsageError(f"include: {error}; nothing was pushed") from None
+
+
+def _files_of(contents: list[bytes], file: Path) -> dict[str, bytes]:
     """Return the files to send with a configuration; warn of named files that are missing."""
     from meshlb.config.common_files import beside, named_in
-    from meshlb.text.saved_files import text_of
+    from meshlb.config.includes import document_of
 
+    documents, found = [document_of(each) for each in contents], dict[str, bytes]()
     try:
-        document = tomllib.loads(text_of(file, content))
-    except ValueError:
-        return {}  # The node says what is wrong with it, in better words.
-    try:
-        found = beside(document, file.absolute().parent)
+        for document in documents:
+            found |= beside(document, file.absolute().parent)
     except ValueError as error:
         raise CommandUsageError(f"{error}; nothing was pushed") from None
-    if others := [name for name in named_in(document) if name not in found]:
+    if others := [name for name in named_in(*documents) if name not in found]:
         echo(
             f"not sent, because not found next to {file}: {', '.join(others)}; each node uses its"
             " own copy",

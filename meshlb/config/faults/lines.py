@@ -34,7 +34,7 @@ def with_lines(faults: list[str], text: str, own: OwnFile | None = None) -> list
     `text` also gets the name of that file, and comes last.
     """
     if own is not None:
-        in_own = [fault for fault in faults if own.place_of(_place_of(fault)) is not None]
+        in_own = [fault for fault in faults if own.place_of(place_of(fault)) is not None]
         return [
             *with_lines([fault for fault in faults if fault not in in_own], text),
             *_in_own_file(in_own, own),
@@ -49,12 +49,12 @@ def _in_own_file(faults: list[str], own: OwnFile) -> list[str]:
     """Do the same for faults of the node's own file, with their places in that file."""
     stated = []
     for fault in faults:
-        shown = _place_of(fault)
+        shown = place_of(fault)
         stated.append(f"{own.place_of(shown)}{fault[len(shown) :]}")
     return [f"{own.path}, {fault}" for fault in with_lines(stated, own.text)]
 
 
-def _place_of(fault: str) -> str:
+def place_of(fault: str) -> str:
     """Return the place that a fault begins with, in its displayed form, or an empty string."""
     found = _SHOWN_PLACE.match(fault)
     return "" if found is None else found[0]
@@ -62,7 +62,7 @@ def _place_of(fault: str) -> str:
 
 def _line_of(fault: str, known: dict[str, int]) -> int:
     """Return the line of the place that the fault begins with; 0 if the text does not have it."""
-    shown = _place_of(fault)
+    shown = place_of(fault)
     while shown and shown not in known:
         shown = LAST_PART.sub("", shown)
     return known.get(shown, 0)

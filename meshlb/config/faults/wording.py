@@ -149,6 +149,8 @@ def _correction(place: Place, given: Any) -> str:
 
 def _unknown(place: Place) -> str:
     """Return the line for an unknown key, without its value: that might be a misspelt secret."""
+    if place[-1] == "include":
+        return f"{paths.show(place)}: move `include` to the top of the main file, above all tables"
     table = paths.at(Settings, place[:-1]) if len(place) > 1 else Settings
     known = paths.known_keys(table)
     near = nearest(str(place[-1]), known)

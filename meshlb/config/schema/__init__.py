@@ -9,7 +9,7 @@ of the settings (see `config.values.error_pages`).
 
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 from pydantic import AfterValidator, Field, PrivateAttr
 
@@ -37,6 +37,7 @@ from meshlb.config.schema.tls import (
 )
 from meshlb.config.schema.tracing import TracingSettings
 from meshlb.config.schema.webhook import WebhookSettings
+from meshlb.config.values.include_patterns import INCLUDE_PATTERN
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.model import Address, PoolName
 
@@ -72,8 +73,22 @@ Pools = Annotated[
 ]
 
 
+class Inclusion(NamedTuple):
+    """The result of `include`, for warnings."""
+
+    origins: Mapping[str, tuple[str, str]]
+    """The files and places of routes and pools; see `faults.origins`."""
+    unmatched: tuple[str, ...]
+    """The patterns that match no file."""
+
+
 class Settings(Table):
     """The whole file."""
+
+    include: tuple[Annotated[str, INCLUDE_PATTERN], ...] = ()
+    """Further files with routes and pools, so that [each team or tool can have its
+    own](reloading.md#several-files). Write it above the first table. A file that is named without
+    `*` must exist."""
 
     node: NodeSettings = Field(default_factory=NodeSettings)
     cluster: ClusterSettings | None = None
@@ -86,6 +101,18 @@ class Settings(Table):
     redis: RedisSettings | None = None
     pubsub: PubsubSettings | None = None
     _sites: Sites | None = PrivateAttr(default=None)
+    _inclusion: Inclusion | None = PrivateAttr(default=None)
+
+    @property
+    def inclusion(self) -> Inclusion:
+        """The result of `include`."""
+        return self._inclusion or Inclusion({}, ())
+
+    def with_inclusion(self, inclusion: Inclusion) -> "Settings":
+        """Return these settings with `inclusion`."""
+        changed = self.model_copy()
+        changed._inclusion = inclusion
+        return changed
 
     @property
     def sites(self) -> Sites:

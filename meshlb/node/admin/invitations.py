@@ -19,11 +19,12 @@ from typing import Final, NamedTuple
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from meshlb.config import paths
+from meshlb.config import includes, paths
 from meshlb.config.common_files import named_in, place_of
 from meshlb.config.drafts import LEFT_OVER
 from meshlb.config.file import COPY
 from meshlb.config.loader import stated_in
+from meshlb.config.values.include_patterns import patterns_in
 from meshlb.errors import ConfigError
 from meshlb.wire.topics import PayloadCodec
 
@@ -133,8 +134,12 @@ def _is_wanted(path: Path) -> bool:
 def _named(config: Path) -> Iterator[Path]:
     """Yield the files that a configuration names in its directory and below."""
     try:
+        # Also if one of them is broken: the new node must fail, and not start without routes.
+        patterns = patterns_in(includes.document_of(config.read_bytes()))
+        places = [place_of(name, config.parent) for name in includes.find(patterns, config.parent)]
+        yield from (path for path in places if path is not None and path.is_file())
         document = stated_in(config)
-    except ConfigError:
+    except (ConfigError, ValueError):
         return  # The file was broken after its node had read it.
     own = [name for pattern in OWN for _, name in paths.find(document, pattern)]
     for name in (*filter(lambda each: isinstance(each, str), own), *named_in(document)):

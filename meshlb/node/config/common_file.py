@@ -23,7 +23,7 @@ from trio.to_thread import run_sync as in_thread
 from meshlb.bounded import cache_key, keep_newest
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.values.replicated_values import OWN_KEYS, ReplicatedValues
-from meshlb.config.drafts import DraftPath, Drafts, NewFile
+from meshlb.config.drafts import DraftPath, Drafts, FileChange
 from meshlb.config.file import ConfigFile, why_not_written
 from meshlb.config.loader import load
 from meshlb.core import common_file
@@ -32,6 +32,7 @@ from meshlb.core.consensus.value import Value
 from meshlb.errors import ConfigError, NoMajorityError, StoreError, ValuesError
 from meshlb.model import NodeName
 from meshlb.node.config.pushed_files import brought, missed
+from meshlb.node.config.pushed_includes import changes_for, edited_since
 from meshlb.node.config.reloading import Reloader
 from meshlb.store.files import ClusterFile
 from meshlb.wire.seal import ClusterLabel
@@ -352,7 +353,7 @@ class CommonFile:
     async def _put_in_force(
         self,
         file: PushedFile,
-        new: Mapping[Path, NewFile],
+        new: Mapping[Path, FileChange],
         decided: Callable[[], Awaitable[AgreedFile | None]],
         *,
         is_for_upgrade: bool,
@@ -375,7 +376,7 @@ class CommonFile:
         self._warn_if_waiting(file)
 
     @asynccontextmanager
-    async def _drafted(self, new: Mapping[Path, NewFile]) -> AsyncIterator[Drafts]:
+    async def _drafted(self, new: Mapping[Path, FileChange]) -> AsyncIterator[Drafts]:
         """Provide drafts of these files while the context lasts.
 
         Raises:
@@ -408,11 +409,15 @@ class CommonFile:
 
     async def _brought(
         self, agreed: AgreedFile, file: PushedFile, *, is_forced: bool
-    ) -> Mapping[Path, NewFile]:
+    ) -> Mapping[Path, FileChange]:
         former, number = {} if agreed.file is None else agreed.file.beside, agreed.number + 1
-        return await in_thread(
+        named = await in_thread(
             partial(brought, self.file.path, file, number, former=former, is_forced=is_forced)
         )
+        included = await in_thread(
+            partial(changes_for, self.file, file, number, former=agreed.file, is_forced=is_forced)
+        )
+        return {**named, **included}
 
     def _refuse_to_overwrite_edits(
         self, agreed: AgreedFile, file: PushedFile, *, is_forced: bool
@@ -424,8 +429,9 @@ class CommonFile:
         if agreed.number > 0 and not is_known and not is_forced:
             raise ConfigError(
                 [
-                    f"{self.file.path} was edited on that node after push {agreed.number}; --force"
+                    f"{path} was edited on that node after push {agreed.number}; --force"
                     " replaces it and keeps a copy next to it"
+                    for path in edited_since(self.file.path, agreed.file)
                 ]
             )
 
@@ -475,7 +481,8 @@ class CommonFile:
 
         try:
             path, number = self.file.path, agreed.number
-            new = await in_thread(missed, path, file, number)
+            included = partial(changes_for, self.file, file, number, former=None, is_forced=True)
+            new = {**await in_thread(missed, path, file, number), **await in_thread(included)}
             if self.file.digest == file.digest and not new:
                 await self._write(agreed, Drafts(path, new))
                 self._faults = ()
@@ -500,9 +507,7 @@ class CommonFile:
     async def _write(self, agreed: AgreedFile, drafts: Drafts) -> None:
         """Write the file and its attachments to disk; the node uses them even if that fails."""
         try:
-            if drafts:
-                await in_thread(drafts.commit)
-            await in_thread(self._replace, agreed)
+            await in_thread(self._replace, agreed, drafts)
         except (OSError, StoreError) as error:
             _log.error(
                 "cannot write the pushed configuration; fix the cause and run `meshlb push` again",
@@ -516,19 +521,23 @@ class CommonFile:
             self._faults = (TO_UPGRADE,)
             self._broadcast_running()
 
-    def _replace(self, agreed: AgreedFile) -> None:
+    def _replace(self, agreed: AgreedFile, drafts: Drafts) -> None:
         file = agreed.file
         assert file is not None
         digest = self.file.digest_now()
-        if digest != file.digest:
-            if not self._is_known(agreed, digest, None):
-                copy = self.file.back_up(agreed.number, self._folder)
-                _log.warning(
-                    "the configuration file did not come from a push; saved a copy before"
-                    " overwriting it",
-                    copy=str(copy),
-                )
+        is_same = self.file.has(file.content)  # Included files may still differ.
+        if not is_same and not self._is_known(agreed, digest, None):
+            copy = self.file.back_up(agreed.number, self._folder)
+            _log.warning(
+                "the configuration file did not come from a push; saved a copy before"
+                " overwriting it",
+                copy=str(copy),
+            )
+        if drafts:
+            drafts.commit()
+        if not is_same:
             self.file.replace(file.content)
+        if digest != file.digest:
             _log.info(
                 "wrote to disk the configuration with this serial number, pushed by this user",
                 number=agreed.number,

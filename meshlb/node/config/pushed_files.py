@@ -9,9 +9,10 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from meshlb.config import includes
 from meshlb.config.certificates.loading import names_in
 from meshlb.config.common_files import place_of
-from meshlb.config.drafts import NewFile
+from meshlb.config.drafts import LEFT_OVER, NewFile
 from meshlb.config.file import copy_of
 from meshlb.config.loader import read_content
 from meshlb.core.common_file import AttachedFile, PushedFile
@@ -88,17 +89,20 @@ def missed(config: Path, file: PushedFile, number: int) -> dict[Path, NewFile]:
 
 def _differing(config: Path, file: PushedFile) -> Iterator[_DifferingFile]:
     folder = config.absolute().parent
+    included = set(includes.among(file.beside, includes.shared_patterns(file.content)))
     for name, (content, since_ms) in file.beside.items():
         path = place_of(name, folder)
         if path is None:
             raise ConfigError(
                 [f"{name} is not in {folder}: a push writes files only to that folder or below it"]
             )
+        if path.name.endswith(LEFT_OVER):
+            raise ConfigError([f"{name}: this ending is reserved for meshlb; rename the file"])
         try:
             here = read_content(path) if path.exists() else None
         except ValueError as error:
             raise ConfigError([str(error)]) from None
-        if here != content:
+        if here != content and name not in included:  # See `pushed_includes` for these.
             yield _DifferingFile(name, path, content, since_ms, here)
 
 

@@ -11,11 +11,10 @@ Decision: docs/adr/0039-the-nodes-agree-on-one-file.md.
 import contextlib
 import math
 import secrets
-import tomllib
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from types import MappingProxyType
-from typing import Final
+from typing import Any, Final
 
 import structlog
 import trio
@@ -24,7 +23,7 @@ from meshlb.admin.view import AdminError, PushView
 from meshlb.cluster.membership.member_changes import why_minority
 from meshlb.cluster.membership.tags import Tag
 from meshlb.cluster.mesh import Mesh
-from meshlb.config import paths
+from meshlb.config import includes, paths
 from meshlb.config.common_files import named_in
 from meshlb.core import common_file
 from meshlb.core.common_file import AgreedFile, AttachedFile, PushedFile
@@ -129,14 +128,19 @@ class ConfigPusher:
         self._refuse_to_leave_out(beside)
         name = self.common.name
         try:
-            text = text_of(Path("the file"), content)
-            ident, files = secrets.token_bytes(IDENT_BYTES), await self._with_kept(text, beside)
+            text_of(Path("the file"), content)  # Refuses a wrong encoding.
+            included, documents = await trio.to_thread.run_sync(_parts_of, content, beside)
+            named = named_in(*documents)
+            ident, files = secrets.token_bytes(IDENT_BYTES), await self._with_kept(named, beside)
             file = await trio.to_thread.run_sync(
-                lambda: PushedFile.of(ident, content, by=by, asked=name, beside=files)
+                lambda: PushedFile.of(
+                    ident, content, by=by, asked=name, beside=files, included=included
+                )
             )
             await self.common.check(file, is_forced=is_forced)
-            self._refuse_unknown_rules(tomllib.loads(text))
-            if strange := beside.keys() - {*named_in(tomllib.loads(text))}:
+            for document in documents:
+                self._refuse_unknown_rules(document)
+            if strange := beside.keys() - {*named, *included}:
                 raise ValueError(
                     f"the configuration does not refer to {', '.join(sorted(strange))}"
                 )
@@ -164,8 +168,10 @@ class ConfigPusher:
         )
         return await self._follow(agreed)
 
-    async def _with_kept(self, text: str, beside: Mapping[str, bytes]) -> dict[str, AttachedFile]:
-        """Return the pushed files, and those of earlier pushes that `text` still names.
+    async def _with_kept(
+        self, named: list[str], beside: Mapping[str, bytes]
+    ) -> dict[str, AttachedFile]:
+        """Return the pushed files, and those of earlier pushes that are still `named`.
 
         Members that were away need the earlier ones too.
         """
@@ -173,9 +179,7 @@ class ConfigPusher:
         former = {} if agreed.file is None else agreed.file.beside
         files = {name: AttachedFile(content, now_ms) for name, content in beside.items()}
         if not self._lacking():
-            with contextlib.suppress(tomllib.TOMLDecodeError):
-                named = named_in(tomllib.loads(text))
-                files |= {name: former[name] for name in named if name in former.keys() - beside}
+            files |= {name: former[name] for name in named if name in former.keys() - beside}
         same = {name for name in files.keys() & former if files[name][0] == former[name][0]}
         return files | {name: former[name] for name in same}
 
@@ -238,6 +242,12 @@ class ConfigPusher:
             f"{name}: runs {self._release_of(name)}, which does not support `meshlb push`; upgrade"
             " it first"
         )
+
+    def _explained(self, name: NodeName, fault: str) -> str:
+        """Return a member's fault, with its cause if that is a release up to 0.3.2."""
+        if ": include: unknown key" in fault:
+            return f"runs {self._release_of(name)}, which has no `include`: upgrade it first"
+        return fault
 
     def _release_of(self, name: NodeName) -> str:
         version = self._programs.of(name)  # A member that has just joined has not reported it yet.
@@ -311,7 +321,7 @@ class ConfigPusher:
             answers = {name: self._answers.get((name, boot)) for name, boot in lives.items()}
             self.waiting_for = _not_done(answers)
             faults = [
-                f"{name}: {fault}"
+                f"{name}: {self._explained(name, fault)}"
                 for name, answer in sorted(answers.items())
                 for fault in (() if answer is None else answer.faults)
             ]
@@ -429,6 +439,15 @@ class ConfigPusher:
             if each.digest == agreed.file.digest and each.number >= agreed.number
         }
         return tuple(sorted(self._live().keys() - alike))
+
+
+def _parts_of(
+    content: bytes, beside: Mapping[str, bytes]
+) -> tuple[list[str], list[dict[str, Any]]]:
+    """Return which files of a push are included, and the documents of these and the main file."""
+    included = includes.among(beside, includes.shared_patterns(content))
+    contents = content, *(beside[name] for name in included)
+    return included, [includes.document_of(each) for each in contents]
 
 
 def _counts(file: PushedFile, agreed: AgreedFile) -> bool:

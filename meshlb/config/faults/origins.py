@@ -1,0 +1,70 @@
+"""Makes faults and warnings name the included file that they are about, and the place in it.
+
+The checks only know the merged document, in which routes have other numbers than in their files.
+"""
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from meshlb.config.includes import IncludedFile
+from meshlb.config.own_file import OwnFile
+
+_ROUTE: Final = r"listener\[\d+\]\.routes\[\d+\]"
+_SUBJECT: Final = re.compile(rf'{_ROUTE}|pool\.(?:"[^"]*"|[\w-]+)|')
+"""The route or the pool with which a line begins, if any."""
+
+Origins = Mapping[str, tuple[str, str]]
+"""The file and the place of each included route and pool, by its place in the merged document."""
+
+
+def origins_of(files: Iterable[IncludedFile]) -> Origins:
+    """Return the origins of all that `files` have added."""
+    return {
+        merged: (str(file.path), place) for file in files for merged, place in file.origins.items()
+    }
+
+
+def with_file(line: str, origins: Origins) -> str:
+    """Return a warning with the name of its file in front, if that is an included one."""
+    file, moved = _relocate(line, origins)
+    return f"{file}, {moved}" if file else moved
+
+
+def with_files_and_lines(
+    faults: list[str], text: str, own: OwnFile | None, files: Sequence[IncludedFile]
+) -> list[str]:
+    """Add its line to each fault, and its file unless that is the main file, `text`."""
+    from meshlb.config.faults.lines import place_of, with_lines  # Needed only for a fault.
+
+    origins, by_file = origins_of(files), dict[str, list[str]]()
+    for fault in faults:
+        is_own = own is not None and own.place_of(place_of(fault)) is not None
+        name, moved = ("", fault) if is_own else _relocate(fault, origins)
+        by_file.setdefault(name, []).append(moved)
+    located = with_lines(by_file.get("", []), text, own)
+    for file in files:
+        located += in_file(file, by_file.get(str(file.path), []))
+    return located
+
+
+def in_file(file: IncludedFile, faults: list[str]) -> list[str]:
+    """Add the name and the line to faults that begin with a place in `file`."""
+    if not faults:
+        return []
+    from meshlb.config.faults.lines import with_lines
+
+    return [f"{file.path}, {fault}" for fault in with_lines(faults, file.text)]
+
+
+def _relocate(line: str, origins: Origins) -> tuple[str, str]:
+    """Return the included file that a line is about, or "", and the line with its places."""
+    subject = _SUBJECT.match(line)
+    assert subject is not None
+    file, place = origins.get(subject[0], ("", subject[0]))
+
+    def other_route(match: re.Match[str]) -> str:
+        its_file, its_place = origins.get(match[0], ("", match[0]))
+        return its_place if its_file == file else f"{its_place} of {its_file or 'the main file'}"
+
+    return file, place + re.sub(_ROUTE, other_route, line[subject.end() :])

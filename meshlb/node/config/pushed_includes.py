@@ -1,0 +1,81 @@
+"""Makes the included files of a node the same as those of a push.
+
+They are parts of one configuration, so unlike certificates they never stay as a node has them. A
+file that the push lacks is set aside, as it would otherwise still be included.
+"""
+
+import os
+from pathlib import Path
+
+from meshlb.config import includes
+from meshlb.config.drafts import FileChange, NewFile, SetAside
+from meshlb.config.file import ConfigFile, copy_of
+from meshlb.config.loader import read_content
+from meshlb.core.common_file import PushedFile
+from meshlb.errors import ConfigError
+from meshlb.node.config.pushed_files import MODE
+
+
+def included_in(file: PushedFile | None) -> dict[str, bytes]:
+    """Return the included files that came with a push."""
+    if file is None:
+        return {}
+    attached = file.beside
+    names = includes.among(attached, includes.shared_patterns(file.content))
+    return {name: attached[name].content for name in names}
+
+
+def changes_for(
+    config: ConfigFile, file: PushedFile, number: int, *, former: PushedFile | None, is_forced: bool
+) -> dict[Path, FileChange]:
+    """Return the changes on this node's disk for push `number`, with copies of lost content.
+
+    Raises:
+        ConfigError: a file cannot be read, or is probably missing from the push by mistake.
+    """
+    folder, patterns = config.path.absolute().parent, includes.shared_patterns(file.content)
+    pushed, before = included_in(file), included_in(former)
+    if unsent := [each for each in patterns if "*" not in each and each not in pushed]:
+        raise ConfigError([f"include: {name} was not sent with the push" for name in unsent])
+    changes: dict[Path, FileChange] = {}
+    try:
+        surplus = [name for name in includes.find(patterns, folder) if name not in pushed]
+        for name, content in pushed.items():
+            changes |= _written(folder / name, content, before.get(name), number)
+        changes |= {folder / name: SetAside(copy_of(folder / name, number)) for name in surplus}
+        if changes:
+            changes |= config.pending(file.content)
+    except (OSError, ValueError) as error:
+        raise ConfigError([str(error)]) from None
+    # A pattern loses all its files if somebody pushes a copy of the main file from another folder.
+    emptied = includes.among(
+        surplus, [one for one in patterns if not includes.among(pushed, [one])]
+    )
+    doubtful = [name for name in surplus if name in emptied or name not in before]
+    if doubtful and not is_forced:
+        remedy = "add it to the folder that you push; --force removes it and keeps a copy"
+        raise ConfigError([f"{folder / name} is not in the push: {remedy}" for name in doubtful])
+    return changes
+
+
+def _written(path: Path, content: bytes, before: bytes | None, number: int) -> dict[Path, NewFile]:
+    if not os.path.exists(path):
+        return {path: NewFile(content, MODE)}
+    here, mode = includes.read_file(path, read_content), path.stat().st_mode & 0o777
+    if here == content:
+        return {}
+    copy = {} if here == before else {copy_of(path, number): NewFile(here, mode)}
+    return {path: NewFile(content, mode), **copy}
+
+
+def edited_since(config: Path, file: PushedFile | None) -> list[Path]:
+    """Return the files that were edited, added or removed on this node since `file` was pushed."""
+    if file is None:
+        return [config]
+    try:
+        edited = [] if read_content(config) == file.content else [config]
+        here = includes.read_shared(file.content, config.parent, read_content)
+    except ValueError:
+        return [config]
+    names = {name for name, _ in here.items() ^ included_in(file).items()}
+    return [*edited, *(config.parent / name for name in sorted(names))] or [config]

@@ -1,0 +1,50 @@
+"""Real nodes push, reload and upgrade with included files, at first next to one of 0.3.2."""
+
+from pathlib import Path
+
+import httpx
+
+from tests.peers.conftest import StartBackends
+from tests.peers.harness.child import wait_until
+from tests.peers.harness.commands import meshlb
+from tests.peers.harness.history import RELEASES, compiled
+from tests.peers.test_pushing import Cluster
+from tests.unit.config.test_includes import team, write
+
+
+def test_included_routes_reach_all_nodes_or_none(
+    start_backends: StartBackends, tmp_path: Path
+) -> None:
+    backends = start_backends("plain", 1)
+    cluster = Cluster(tmp_path, backends, old=compiled(RELEASES["0.3.2"]))
+    first, _, third = cluster.nodes
+    main = 'include = ["conf.d/*.toml"]\n' + cluster.text("s1")
+    login = team("a", backends[0].port).replace("path", 'users_file = "conf.d/users"\npath')
+    write(tmp_path, a=login, b=team("b", backends[0].port))
+    (tmp_path / "conf.d/users").write_text("nobody:!")
+
+    def asks_for_login() -> list[bool]:
+        urls = [f"http://{node.place.address}:{node.port}/a" for node in cluster.nodes]
+        return [httpx.get(url, trust_env=False).status_code == 401 for url in urls]
+
+    assert "which has no `include`: upgrade it first" in cluster.refused(main)
+    assert asks_for_login() == [False] * 3
+    third.terminate()
+    pushed = cluster.push(main)
+    assert pushed.stdout.startswith("push 1: applied by lb-1, lb-2"), pushed.stderr
+    third.cwd = first.cwd
+    cluster.mesh.start_again([third])
+    wait_until(lambda: all(asks_for_login()), "all nodes have the route")
+
+    (tmp_path / "conf.d/a.toml").unlink()
+    pushed = cluster.push(main, "--without-files")
+    assert pushed.stdout == "push 2: applied by lb-1, lb-2, lb-3\n", pushed.stderr
+    assert asks_for_login() == [False] * 3
+
+    write(first.folder, main, a=login, c="[admin]")
+    assert "conf.d/c.toml, line 1: admin" in meshlb(first, "reload").stderr
+    assert asks_for_login() == [False] * 3
+    (first.folder / "conf.d/c.toml").unlink()
+    assert "pool.a: added" in meshlb(first, "reload").stdout
+    assert meshlb(first, "upgrade").returncode == 0
+    assert asks_for_login() == [True, False, False]

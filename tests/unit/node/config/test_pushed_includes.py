@@ -1,0 +1,98 @@
+"""After a push, all members include the same files."""
+
+import os
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from meshlb.admin.view import AdminError
+from tests.unit.config.test_includes import MAIN, team
+from tests.unit.node.config import test_pushing
+from tests.unit.node.config.test_pushing import NAMES, Cluster, Member
+
+clock, cluster = test_pushing.clock, test_pushing.cluster
+
+
+async def push(cluster: Cluster, teams: str, main: str = MAIN, **options: bool) -> str:
+    """Push a file for each letter in `teams`; return why that was refused."""
+    files = {f"conf.d/{name}.toml": team(name).encode() for name in teams}
+    try:
+        await cluster.members[NAMES[0]].push(main.encode(), beside=files, **options)
+    except AdminError as error:
+        return "\n".join((str(error), *error.faults))
+    return ""
+
+
+def files_of(member: Member) -> list[str]:
+    return sorted(os.listdir(member.file.path.parent / "conf.d"))
+
+
+async def test_files_come_and_go_on_all_members_or_none(clock: MockClock, cluster: Cluster) -> None:
+    first, _, third = members = cluster.members.values()
+    assert await push(cluster, "ab") == ""
+    third.refusal = ["a port is taken"]
+    assert "a port is taken" in await push(cluster, "ac")
+    await trio.sleep(2)
+    assert [files_of(each) for each in members] == [["a.toml", "b.toml"]] * 3
+    third.refusal = []
+    assert await push(cluster, "ac") == ""
+    assert [files_of(each) for each in members] == [
+        ["a.toml", "b.toml.before-push-2", "c.toml"]
+    ] * 3
+    assert first.pushing.differing() == {}
+    assert "the file of an earlier push" in await push(cluster, "ab")
+    assert await push(cluster, "ab", is_forced=True) == ""
+    assert [*third.file.load().pools] == ["app", "a", "b"]
+
+
+async def test_the_main_file_alone_removes_no_routes(clock: MockClock, cluster: Cluster) -> None:
+    await push(cluster, "a")
+    assert "conf.d/a.toml is not in the push" in await push(cluster, "")
+    assert "conf.d/a.toml was not sent" in await push(cluster, "", MAIN.replace("*", "a"))
+    assert await push(cluster, "", is_forced=True) == ""
+
+
+async def test_changes_by_hand_are_shown_and_need_force(clock: MockClock, cluster: Cluster) -> None:
+    first, second, third = cluster.members.values()
+    await push(cluster, "a")
+    (second.file.path.parent / "conf.d/a.toml").write_text(team("a", 1))
+    target = third.file.path.with_name("available.toml")
+    target.write_text(team("x"))
+    (target.parent / "conf.d/x.toml").symlink_to(target)
+    third.file.load()
+    third.common.file_changed()
+    assert [*first.pushing.differing()] == ["lb-3"]
+    told = await push(cluster, "ab")
+    assert "lb-2/conf.d/a.toml was edited" in told
+    assert "lb-3/conf.d/x.toml was edited" in told
+    assert await push(cluster, "ab", is_forced=True) == ""
+    assert files_of(second) == ["a.toml", "a.toml.before-push-2", "b.toml"]
+    assert files_of(third) == ["a.toml", "b.toml", "x.toml.before-push-2"]
+    assert target.exists()
+    assert first.pushing.differing() == {}
+
+
+async def test_a_member_that_was_away_drops_removed_files(
+    clock: MockClock, cluster: Cluster
+) -> None:
+    third = cluster.members[NAMES[2]]
+    await push(cluster, "ab")
+    third.is_deaf = third.is_cut_off = True
+    cluster.live.remove(third.name)
+    await push(cluster, "a")
+    await push(cluster, "ac")
+    third.is_deaf = third.is_cut_off = False
+    third.common.wake()
+    await trio.sleep(3)
+    assert files_of(third) == ["a.toml", "b.toml.before-push-3", "c.toml"]
+    assert third.pushing.is_in_force
+
+
+async def test_a_push_cannot_bring_the_notes_of_a_push(clock: MockClock, cluster: Cluster) -> None:
+    first = cluster.members[NAMES[0]]
+    (note,) = first.file.pending(b"")
+    text = team("a").replace("path", f'users_file = "{note.name}"\npath')
+    with pytest.raises(AdminError) as caught:
+        await first.push(MAIN.encode(), beside={"conf.d/a.toml": text.encode(), note.name: b"a:!"})
+    assert "is reserved" in caught.value.faults[0]
