@@ -52,7 +52,7 @@ CHECK := $(BIN)/ruff check --quiet . && $(BIN)/ruff format --quiet --check . \
 PYTEST_ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help venv install-dependencies install-meshlb quick test test-all test-extended check fmt demo bench sim beside twins outages protocols model fuzz lock deb image chart dist clean
+.PHONY: help venv install-dependencies install-meshlb quick test test-all test-extended check fmt demo bench sim beside twins outages protocols model fuzz lock deb image chart archive dist clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
@@ -201,9 +201,12 @@ chart: ## generate the plain manifests, and package the Helm chart: dist/meshlb-
 	docker/manifests
 	PATH="$(CURDIR)/build/kubernetes/bin:$$PATH" helm package docker/chart --destination dist
 
-dist: $(STAMP) ## build a wheel with the compiled part, and a source archive
-	$(BIN)/pip install --quiet --disable-pip-version-check build
-	MESHLB_NATIVE=1 $(BIN)/python -m build --outdir dist .
+archive: ## build the archive that brings its own Python: dist/meshlb-*-linux-*.tar.gz
+	PYTHON="$(PYTHON)" docker/wheels archive
+	PYTHON="$(PYTHON)" docker/archive/build
+
+dist: ## build all that people install, with checksums: package, image, chart, wheels, archive
+	PYTHON="$(PYTHON)" docker/packages
 
 clean: ## remove what make and the tests made
 	rm -rf $(VENV) *.egg-info meshlb/proxy/*.so build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis \

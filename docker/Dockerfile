@@ -15,6 +15,7 @@ WORKDIR /build
 COPY requirements-dev.lock pyproject.toml setup.py README.md LICENSE CHANGELOG.md ./
 COPY meshlb ./meshlb
 COPY docs/meshlb.service ./docs/
+COPY docker/components.py ./docker/
 COPY docker/debian ./docker/debian
 RUN docker/debian/build
 
@@ -29,8 +30,11 @@ RUN groupadd --system --gid 7946 meshlb \
     && useradd --system --uid 7946 --gid meshlb --no-create-home --shell /usr/sbin/nologin meshlb \
     && install --directory --owner meshlb --group root --mode 0770 /var/lib/meshlb /run/meshlb
 RUN --mount=type=bind,from=package,source=/build/dist,target=/tmp/dist \
+    --mount=type=bind,source=docker,target=/tmp/docker \
     { [ -x /usr/bin/python3 ] || apt-get update; } \
     && apt-get install --yes --no-install-recommends ca-certificates /tmp/dist/meshlb*.deb \
+    && python3 -B /tmp/docker/components.py --debian /usr/lib/meshlb/lib/python3*/site-packages \
+        > /usr/share/meshlb/image.cdx.json \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt /var/log/apt /var/log/dpkg.log
 COPY docker/entrypoint.sh /usr/local/bin/entrypoint
 ENV PYTHONUNBUFFERED=1 MESHLB_ADMIN=http://localhost:7900

@@ -44,6 +44,18 @@ sys.exit(status if status >= 0 else 128 - status)
 """The launcher's text. It reports the process id of the program, or an errno with a minus sign."""
 
 
+def upgrade_command() -> list[str]:
+    """Return the command that starts the installed release with this process's arguments.
+
+    pip and dpkg replace a program in place. The archive gives each release a Python of its own,
+    with a link to the command of whichever release is current.
+    """
+    try:
+        return [os.readlink(os.path.join(sys.prefix, "upgrade-to")), *sys.argv[1:]]
+    except OSError:
+        return [sys.executable, *sys.orig_argv[1:]]
+
+
 def small_program(role: str, *words: str) -> list[str]:
     """Return the command that runs the text in the variable `PROGRAM` with the arguments `words`.
 

@@ -32,7 +32,6 @@ docs/adr/0053-connections-that-cannot-move-stay.md.
 import contextlib
 import os
 import socket
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -52,7 +51,7 @@ from meshlb.node.supervision import sd_notify
 from meshlb.node.supervision.signals import Supervision
 from meshlb.node.upgrade.container import ends_its_container
 from meshlb.node.upgrade.handoff import NodeState
-from meshlb.node.upgrade.new_program import NewProgram
+from meshlb.node.upgrade.new_program import NewProgram, upgrade_command
 from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
 from meshlb.store.directory import StoreDirectory
 from meshlb.workers.upgrade import earlier_line
@@ -120,7 +119,7 @@ class Upgrader:
 
     def __init__(self, argv: Sequence[str] | None = None) -> None:
         """Store the command for the new program; the default is that of this process."""
-        self._argv = list(argv or [sys.executable, *sys.orig_argv[1:]])
+        self._argv = list(argv or upgrade_command())
         self._is_container = ends_its_container()
         self._starting = False
         self.successor: Successor | None = None
