@@ -1,0 +1,111 @@
+"""The archive that `make archive` has built: its installer, and upgrades from one to the next."""
+
+import asyncio
+import hashlib
+import json
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.peers.harness import backends
+from tests.peers.harness.child import REPOSITORY
+from tests.peers.harness.live import live, more
+from tests.peers.harness.machine import Machine
+from tests.peers.harness.network import Network
+
+NEXT_ARCHIVE = """
+cd /srv/archive/program
+echo "$1" > VERSION
+cd lib/python3*/site-packages/meshlb
+sed -i "s/^NEXT_RELEASE = .*/NEXT_RELEASE = '$1'/" version.py
+echo "$2" > node/__init__.py
+cd /srv/archive/program
+find . -type f -exec sha256sum {} + > ../SHA256SUMS
+"""
+"""Gives the unpacked archive the version $1, and the statement $2, which only a node runs."""
+
+
+@pytest.fixture(scope="module")
+def archive() -> Path:
+    found = list(REPOSITORY.glob("dist/meshlb-*-linux-*.tar.gz"))
+    if not found:
+        pytest.skip("there is no archive: run `make archive`")
+    return max(found, key=lambda path: path.stat().st_mtime)
+
+
+@pytest.fixture
+def unpacked(archive: Path, tmp_path: Path) -> Iterator[Path]:
+    folder = tmp_path / "large" / "the archive"
+    folder.mkdir(parents=True)
+    subprocess.run(["tar", "-xf", archive, "--strip-components=1", "-C", folder], check=True)
+    yield folder
+    shutil.rmtree(folder.parent)
+
+
+def run(*argv: str | Path) -> subprocess.CompletedProcess[str]:
+    """Run a command in the environment of an appliance that has a Python of its own."""
+    environment = {"PATH": "/usr/bin:/bin", "PYTHONHOME": "/opt/another-python"}
+    return subprocess.run(argv, env=environment, capture_output=True, text=True)
+
+
+def test_the_installer_changes_nothing_unless_the_archive_and_the_place_are_good(
+    unpacked: Path,
+) -> None:
+    install, prefix = unpacked / "install", unpacked.parent / "prefix"
+    assert run(install, "--prefix", prefix, "--version").stdout.endswith(", compiled\n")
+    release = (prefix / "current").resolve()
+
+    listed = json.loads((release / "meshlb.cdx.json").read_text())["components"]
+    names = {each["name"] for each in listed}
+    assert {"python", "openssl", "libstdcxx", "trio", "zstandard"} <= names
+    assert not {"pip", "readline", "tk"} & names
+    assert "PYTHON SOFTWARE FOUNDATION LICENSE" in (release / "LICENSES.txt").read_text()
+
+    with (unpacked / "SHA256SUMS").open("a") as sums:
+        sums.write(f"{hashlib.sha256().hexdigest()}  ./lost.py\n")
+    for place, reason in [
+        (prefix, "damaged or incomplete"),
+        (unpacked.parent, "not from an archive"),
+        (unpacked, "without spaces"),
+        ("relative", "an absolute path"),
+    ]:
+        refused = run(install, "--prefix", place)
+        assert refused.returncode == 1
+        assert reason in refused.stderr
+    assert list((prefix / "releases").iterdir()) == [(prefix / "current").resolve()] == [release]
+
+
+def test_two_commands_make_a_node_whose_clients_outlast_good_and_broken_archives(
+    archive: Path, tmp_path: Path
+) -> None:
+    with Network() as network:
+        machine = Machine("lb-1", network.host(), tmp_path / "lb-1")
+        machine.boot()
+        address = machine.host.address
+        origin = backends.python_backend("mirror", "s1", tmp_path, "--host", address)
+        origin.place = machine.host
+        backends.start([origin])
+        machine.put(archive, "/srv/meshlb.tar.gz")
+        machine.says("sh", "-ec", "cd /srv; tar xf meshlb.tar.gz; mv meshlb-*/ archive")
+        machine.says("/srv/archive/install", "init", f"--backend={address}:{origin.port}")
+
+        def install(version: str, statement: str = "", *, status: int = 0) -> None:
+            machine.says("sh", "-ec", NEXT_ARCHIVE, "sh", version, statement)
+            machine.says("/srv/archive/install", status=status)
+
+        async def scenario() -> None:
+            async with live((address, 80), newcomers=True, sockets=10) as going:
+                first = machine.says("readlink", "/opt/meshlb/current")
+                await asyncio.to_thread(install, "9.1", "import of_no_package", status=1)
+                assert machine.says("readlink", "/opt/meshlb/current") == first
+                await asyncio.to_thread(install, "9.20.30")
+                assert machine.says("readlink", "/opt/meshlb/previous") == first
+                await more(going, ["s1"])
+
+        with network.host().entered():
+            asyncio.run(scenario())
+        assert "9.20.30" in machine.says("/usr/local/bin/meshlb", "status")
+        assert len(machine.says("ls", "/opt/meshlb/releases").split()) == 2
