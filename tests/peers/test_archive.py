@@ -21,7 +21,8 @@ cd /srv/archive/program
 echo "$1" > VERSION
 cd lib/python3*/site-packages/meshlb
 sed -i "s/^NEXT_RELEASE = .*/NEXT_RELEASE = '$1'/" version.py
-echo "$2" > node/__init__.py
+sed -i /of_no_package/d node/__init__.py
+echo "$2" >> node/__init__.py
 cd /srv/archive/program
 find . -type f -exec sha256sum {} + > ../SHA256SUMS
 """
