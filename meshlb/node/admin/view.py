@@ -815,7 +815,10 @@ class LiveNode:
         self.node.leave()
 
     def invitation(self, until: int) -> bytes:
-        """Return the node's files, encrypted for holders of a token valid until `until`."""
+        """Return the node's files, encrypted for holders of a token valid until `until`.
+
+        Call it in a thread.
+        """
         cluster, keys = self.node.settings.cluster, self._mesh.keys
         if cluster is None or keys is None:
             raise AdminError(
@@ -829,7 +832,8 @@ class LiveNode:
             files = files_beside(config, self._mesh.membership.me.address.host)
         except OSError as error:
             raise AdminError(500, "unreadable", f"{config.parent}: {error.strerror}") from None
-        alive = [(each.name, each.address) for each in self.members() if each.state == "alive"]
+        members = trio.from_thread.run_sync(self.members)
+        alive = [(each.name, each.address) for each in members if each.state == "alive"]
         files = files._replace(members=tuple(alive))
         return seal(files, key_of(keys.keyring.secrets[0], cluster.name, until))
 
