@@ -48,7 +48,7 @@ CHARACTERS_PER_MATCH: Final = 64
 """An expression counts again for each piece of this length, as long ones compile slowly."""
 
 FILTER_CHARACTERS_PER_MATCH: Final = 1_024
-"""A match counts again for so many characters of its rule's filters, of which it gets a copy."""
+"""Each match gets a copy of its rule's filters, and counts again per this many characters."""
 
 
 def _weight_of_rule(rule: Object) -> int:

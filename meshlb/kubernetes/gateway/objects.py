@@ -30,7 +30,7 @@ class ObjectId(NamedTuple):
 
 
 class Fault(NamedTuple):
-    """Why a condition in an object's status is not met; `reason` is one word of the API."""
+    """Why a condition in an object's status is not met; `reason` is a code of the API."""
 
     reason: str
     message: str
