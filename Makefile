@@ -134,7 +134,7 @@ fmt: $(STAMP) ## format the code, and fix what ruff can
 # Only this installation needs a network. The generator has an environment of its own, so that
 # `make test` does not wait for it.
 build/docs/venv/.installed: docs/site/requirements.lock
-	"$(PYTHON)" -m venv --clear $(@D)
+	test -x $(@D)/bin/pip || "$(PYTHON)" -m venv --clear $(@D)
 	$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile --requirement $<
 	touch $@
 
