@@ -22,6 +22,7 @@ import structlog
 import trio
 
 from meshlb.config.changes import SitesChange
+from meshlb.config.kept_files import contents_of
 from meshlb.config.schema import BackendSettings, ListenerSettings, Settings
 from meshlb.core.acme_schedule import NOTHING_ISSUED
 from meshlb.core.affinity.table import StickTable
@@ -38,7 +39,6 @@ from meshlb.upstream.pool import Among, Pool, pools_among
 from meshlb.wire.messages import Payload
 from meshlb.workers import control, messages
 from meshlb.workers.health import HealthFeed, obey
-from meshlb.workers.named_files import contents_of
 from meshlb.workers.scoreboard import BACKENDS_MAX, BackendPlaces, Scoreboard
 from meshlb.workers.worker_process import Standby
 from meshlb.workers.worker_slot import TICK_S, WorkerSlot

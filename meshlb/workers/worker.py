@@ -32,6 +32,7 @@ import structlog
 import trio
 
 from meshlb.config.changes import SitesChange
+from meshlb.config.kept_files import with_contents
 from meshlb.config.schema import BackendSettings, ListenerSettings
 from meshlb.core.clock.ticks import next_tick
 from meshlb.counters import WorkerCounters
@@ -55,7 +56,6 @@ from meshlb.upstream.pool import Pool
 from meshlb.workers import control, messages
 from meshlb.workers.channel import Channel
 from meshlb.workers.health import ReportedHealth
-from meshlb.workers.named_files import NamedFiles
 from meshlb.workers.scoreboard import AcceptShare, Scoreboard
 from meshlb.workers.table import WorkerTable
 from meshlb.workers.upgrade.earlier_process import EarlierProcess, pause
@@ -116,7 +116,6 @@ class Worker:
         self._scoreboard = Scoreboard(scoreboard_fd)
         self._given = dict(zip(setup.listeners, map(_socket_of, fds), strict=True))
         self._places = setup.places
-        self._files = NamedFiles()
         self._counters = WorkerCounters()
         self._table = self._open_table(setup.directory, setup.clock_ahead_s)
         self._reactor = Reactor()
@@ -127,7 +126,7 @@ class Worker:
             clients=self._clients,
         )
         self._plane = DataPlane(
-            self._files.as_kept(*pickle.loads(setup.settings)),
+            with_contents(*pickle.loads(setup.settings)),
             self._table,
             reactor=self._reactor,
             table_now=self._now,
@@ -196,7 +195,6 @@ class Worker:
         if self._reader is not None:
             self._reader.close()
         self._scoreboard.close()
-        self._files.close()
         for sock in self._given.values():
             sock.close()
 
@@ -317,10 +315,8 @@ class Worker:
             self._replace_places(sent.pools, change.places)
             await self._plane.apply(sent.applied_to(self._plane.settings))
         else:
-            self._places, files = change.places, NamedFiles()
-            await self._plane.apply(files.as_kept(*sent))
-            self._files.close()
-            self._files = files
+            self._places = change.places
+            await self._plane.apply(with_contents(*sent))
         self._apply_states(change.backends)
         for sock in self._take_given().values():
             sock.close()  # The data plane already had it.

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.config import Settings, parse
-from meshlb.workers.named_files import NamedFiles, contents_of
+from meshlb.config.kept_files import contents_of, with_contents
 from tests.fakes.certificates import Authority
 
 HASH = "$5$meshlb$wC6P1pNCUR735aOiyztetcqZ1ztD91WPnNUlGVsxv19"
@@ -39,12 +39,6 @@ def named(settings: Settings) -> list[Path | None]:
     return [listener.routes[0].users_file, listener.tls.cert, listener.tls.key, pool.tls.ca]
 
 
-def test_unchanged_files_are_read_from_their_own_paths(settings: Settings) -> None:
-    files = NamedFiles()
-    settings = settings.model_copy(update={"pools": dict(settings.pools)})
-    assert files.as_kept(*pickle.loads(pickle.dumps((settings, contents_of(settings))))) == settings
-
-
 def test_changed_or_deleted_files_are_read_from_the_kept_contents(settings: Settings) -> None:
     contents = contents_of(settings)
     before = [path and path.read_bytes() for path in named(settings)]
@@ -52,8 +46,6 @@ def test_changed_or_deleted_files_are_read_from_the_kept_contents(settings: Sett
     for path in contents:
         path.unlink()
     next(iter(contents)).write_text("others")
-    files = NamedFiles()
-    now = named(files.as_kept(settings, contents))
-    assert [path and path.read_bytes() for path in now] == before
-    files.close()
-    assert not any(path and path.exists() for path in now[1:])
+    kept = pickle.loads(pickle.dumps(with_contents(settings, contents)))
+    assert [path and path.read_bytes() for path in named(kept)] == before
+    assert kept == settings
