@@ -5,44 +5,58 @@ command ends.
 """
 
 import functools
+import sys
 from difflib import get_close_matches
 from importlib import import_module
-from keyword import iskeyword
 from typing import Any, Final, NoReturn
 
 import click
 
-from meshlb import __version__
 from meshlb.cli import exit_codes, own_node
-from meshlb.native import is_compiled
+from meshlb.cli.about import version_line
 
-MODULES: Final = (
-    ("run", ("run", "check")),
-    ("setup.reference", ("options",)),
-    ("setup.importing", ("import",)),
-    ("proxy", ("proxy",)),
-    ("demo", ("demo",)),
-    ("setup.keygen", ("keygen",)),
-    ("setup.authority", ("make-ca",)),
-    ("setup.joining", ("init", "invite", "join")),
-    ("inspect.read_commands", ("status", "members", "pools", "pins", "explain", "heals")),
-    ("inspect.health", ("events",)),
-    ("inspect.top", ("top",)),
-    ("drill.command", ("drill",)),
-    ("steer.change_commands", ("unpin",)),
-    ("steer.backend_states", ("drain", "ready", "maintenance")),
-    ("steer.weights", ("weight",)),
-    ("steer.muting", ("mute", "unmute")),
-    ("steer.webhook", ("webhook",)),
-    ("steer.splitting", ("split",)),
-    ("rollout.command", ("rollout",)),
-    ("steer.rebalancing", ("rebalance",)),
-    ("steer.keys", ("keys",)),
-    ("inspect.doctor", ("doctor", "report")),
-    ("steer.pushing", ("push",)),
-    ("steer.change_commands", ("reload", "upgrade", "forget", "leave")),
-)
-"""All commands by their modules, in the order of the help."""
+SECTIONS: Final = {
+    "Try and run": (("demo", ("demo",)), ("proxy", ("proxy",)), ("run", ("run",))),
+    "Set up a cluster": (
+        ("setup.joining", ("init", "invite", "join")),
+        ("setup.keygen", ("keygen",)),
+        ("setup.authority", ("make-ca",)),
+    ),
+    "Configure": (
+        ("setup.reference", ("options",)),
+        ("setup.importing", ("import",)),
+        ("run", ("check",)),
+        ("steer.change_commands", ("reload",)),
+        ("steer.pushing", ("push",)),
+    ),
+    "Inspect": (
+        ("inspect.read_commands", ("status", "members", "pools", "pins", "explain", "heals")),
+        ("inspect.health", ("events",)),
+        ("inspect.top", ("top",)),
+    ),
+    "Steer traffic": (
+        ("steer.backend_states", ("drain", "ready", "maintenance")),
+        ("steer.weights", ("weight",)),
+        ("steer.splitting", ("split",)),
+        ("rollout.command", ("rollout",)),
+        ("steer.rebalancing", ("rebalance",)),
+        ("steer.change_commands", ("unpin",)),
+    ),
+    "Maintain nodes": (
+        ("steer.change_commands", ("upgrade", "leave", "forget")),
+        ("steer.keys", ("keys",)),
+    ),
+    "Find and report faults": (
+        ("inspect.doctor", ("doctor", "report")),
+        ("drill.command", ("drill",)),
+        ("steer.muting", ("mute", "unmute")),
+        ("steer.webhook", ("webhook",)),
+    ),
+    "Help": (("about", ("help", "version")),),
+}
+"""All commands by their modules, under the headings of the help."""
+
+MODULES: Final = tuple(row for rows in SECTIONS.values() for row in rows)
 
 
 class CommandGroup(click.Group):
@@ -73,12 +87,25 @@ class Commands(CommandGroup):
         """Return the commands grouped by family, not alphabetically."""
         return [name for _, names in MODULES for name in names]
 
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands under their headings, each with its whole first sentence."""
+        width = max(map(len, self.list_commands(ctx)))
+        for heading, modules in SECTIONS.items():
+            rows = [
+                (name.ljust(width), command.get_short_help_str(limit=sys.maxsize))
+                for _, names in modules
+                for name in names
+                if (command := self.get_command(ctx, name)) is not None
+            ]
+            with formatter.section(heading):
+                formatter.write_dl(rows)
+
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Import the module of this command, and return the command."""
         for module, names in MODULES:
             if cmd_name in names:
-                # A function cannot be called `import`, so it is `import_`.
-                function = cmd_name.replace("-", "_") + "_" * iskeyword(cmd_name)
+                # Python has its own use for these names.
+                function = cmd_name.replace("-", "_") + "_" * (cmd_name in ("import", "help"))
                 found = getattr(import_module(f"meshlb.cli.{module}"), function)
                 assert isinstance(found, click.Command)
                 return found
@@ -91,9 +118,7 @@ class Commands(CommandGroup):
 
 
 @click.group(cls=Commands, context_settings={"help_option_names": ["-h", "--help"]})
-@click.version_option(
-    f"{__version__}, compiled" if is_compiled() else __version__, prog_name="meshlb"
-)
+@click.version_option(version_line(), message="%(version)s")
 def main() -> None:
     """A sticky-session proxy whose nodes agree, peer to peer, on every pin."""
     click.get_current_context().meta[own_node.NAMED_IN] = own_node.find_own_node()

@@ -97,7 +97,7 @@ def prove(python: str, plan: Plan, folder: Path) -> None:
     node.run_by(python)
     key, manual = outputs(["keygen"], ["--help"], python=python)
     assert len(key) == len(new_secret()) + 1
-    assert "Commands:" in manual
+    assert "Inspect:" in manual
     mesh.start()
     first = asyncio.run(fetch(node.port))
     assert first.cookie is not None

@@ -45,6 +45,8 @@ def test_every_command_is_found_under_its_name() -> None:
         ["status", "--nonsense"],
         ["status", "--token-file", "/nowhere"],
         ["nonsense"],
+        ["help", "nonsense"],
+        ["help", "keys", "nonsense"],
         ["drain"],
         ["pins", "--limit", "0"],
         ["run"],
@@ -58,7 +60,7 @@ def test_wrong_usage_is_exit_2_and_one_line(invoke: Invoke, arguments: list[str]
     one_line(result)
 
 
-@pytest.mark.parametrize(("words", "shown"), [([], "Commands:"), (["keys"], "install")])
+@pytest.mark.parametrize(("words", "shown"), [([], "Inspect:"), (["keys"], "install")])
 def test_without_a_command_a_family_shows_its_help(
     invoke: Invoke, words: list[str], shown: str
 ) -> None:
@@ -70,9 +72,16 @@ def test_without_a_command_a_family_shows_its_help(
 def test_the_help_lists_the_commands_by_family(invoke: Invoke) -> None:
     result = invoke("--help")
     assert result.exit_code == 0
-    listed = [line.split()[0] for line in result.stdout.partition("Commands:\n")[2].splitlines()]
-    assert listed[:5] == ["run", "check", "options", "import", "proxy"]
-    assert listed[-1] == "leave"
+    assert "\n\nSteer traffic:\n  drain " in result.stdout
+    for name in main.list_commands(click.Context(main)):
+        assert result.stdout.count(f"\n  {name} ") == 1
+
+
+@pytest.mark.parametrize("words", ["help", "help drain", "help keys use", "help drill", "version"])
+def test_help_and_version_print_the_same_as_their_options(invoke: Invoke, words: str) -> None:
+    command, *names = words.split()
+    result = invoke(command, *names)
+    assert (result.exit_code, result.stdout) == (0, invoke(*names, f"--{command}").stdout)
 
 
 def test_a_closed_output_pipe_causes_no_traceback() -> None:
