@@ -137,6 +137,7 @@ def test_further_lines_give_a_valid_file(tmp_path: Path) -> None:
     assert [each.get("tls") for each in file["listener"]] == [None, {"min_version": "1.3"}] * 2
     for name in ("secret", "token"):
         (tmp_path / name).write_text("A" * 43 + "=")
+    (tmp_path / "read-token").write_text("another")
     text = text.replace("${NODE_NAME}", "a").replace("${NODE_ADDRESS}", "127.0.0.1")
     parse(text.replace("/run/secrets/meshlb/", ""), directory=tmp_path)
 
@@ -154,7 +155,9 @@ def test_the_monitor_leads_to_the_admin_port_and_the_rules_are_those_of_the_manu
     assert service["spec"]["ports"] == [{"name": endpoint["port"], "port": 7900}]
     assert service["spec"]["selector"] == objects["Service meshlb"]["spec"]["selector"]
     assert service["metadata"]["labels"][monitor["jobLabel"]] == "meshlb"
-    assert endpoint["authorization"]["credentials"] == {"name": "meshlb", "key": "token"}
+    assert endpoint["authorization"]["credentials"] == {"name": "meshlb", "key": "read-token"}
+    (text,) = objects["ConfigMap meshlb"]["data"].values()
+    assert 'role = "read", token_file = "/run/secrets/meshlb/read-token"' in text
     alerts = yaml.safe_load((REPOSITORY / "docs/monitoring/alerts.yml").read_text())
     assert objects["PrometheusRule meshlb"]["spec"] == alerts
 

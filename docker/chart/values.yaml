@@ -7,6 +7,7 @@ commonLabels: {}
 imagePullSecrets: []
 
 # A Secret of yours with the keys `secret` (see `meshlb keygen`) and `token` (for the admin API).
+# With a ServiceMonitor, it also needs a different token in the key `read-token`.
 # By default a Job creates one if it is missing. Nothing changes or removes that Secret afterwards.
 existingSecret: ""
 
@@ -93,7 +94,7 @@ controller:
     targetPorts: { http: http, https: https }
     nodePorts: { http: "", https: "" }
 
-  # Objects for the Prometheus Operator. Prometheus gets the token of the admin API.
+  # Objects for the Prometheus Operator. Prometheus gets a token that can only read.
   metrics:
     enabled: true # With `false`, neither object is made.
     serviceMonitor:

@@ -22,6 +22,9 @@ secrets_file = "/run/secrets/meshlb/secret"
 [admin]
 bind = "0.0.0.0:7900"
 token_file = "/run/secrets/meshlb/token"
+{{- if and $controller.metrics.enabled $controller.metrics.serviceMonitor.enabled }}
+tokens = [{ name = "prometheus", role = "read", token_file = "/run/secrets/meshlb/read-token" }]
+{{- end }}
 
 [kubernetes]
 ingress_class = {{ include "meshlb.ingressClass" . | quote }}

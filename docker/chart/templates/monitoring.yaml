@@ -22,7 +22,7 @@ spec:
     - port: admin
       interval: {{ $metrics.serviceMonitor.scrapeInterval }}
       authorization:
-        credentials: { name: {{ include "meshlb.secret" . | toYaml }}, key: token }
+        credentials: { name: {{ include "meshlb.secret" . | toYaml }}, key: read-token }
       {{- include "meshlb.fields" (list 6 (pick $metrics.serviceMonitor "relabelings" "metricRelabelings")) }}
 {{- end }}
 {{- if and $metrics.enabled $metrics.prometheusRule.enabled }}

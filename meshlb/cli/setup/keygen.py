@@ -14,10 +14,10 @@ from meshlb.model import CLUSTER_SECRET_BYTES
 @click.option(
     "--kubernetes",
     metavar="NAMESPACE/NAME",
-    help="Store it with an admin token in this Secret, unless that exists. Works only in a pod.",
+    help="Store it with admin tokens in this Secret, unless that exists. Works only in a pod.",
 )
 def keygen(kubernetes: str | None) -> None:
-    """Print a new secret for `secrets` or a `secrets_file`."""
+    """Print a new secret for a cluster, or an admin token."""
     secret = base64.b64encode(os.urandom(CLUSTER_SECRET_BYTES)).decode()
     if kubernetes is None:
         click.echo(secret)
@@ -40,7 +40,8 @@ async def _create(where: str, secret: str) -> bool:
     if not api.url:
         raise click.ClickException("--kubernetes works only in a pod; use `kubectl create secret`")
     namespace, name = where.split("/")
-    keys = {"secret": secret, "token": os.urandom(CLUSTER_SECRET_BYTES).hex()}
+    tokens = {key: os.urandom(CLUSTER_SECRET_BYTES).hex() for key in ("token", "read-token")}
+    keys = {"secret": secret, **tokens}
     new = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": keys}
     try:
         await api.create(f"/api/v1/namespaces/{namespace}/secrets", new)
