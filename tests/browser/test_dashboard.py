@@ -57,7 +57,9 @@ def port() -> int:
 @pytest.fixture
 def node(tmp_path: Path, port: int) -> Iterator[Child]:
     (tmp_path / "token").write_text(TOKEN)
-    (tmp_path / "node.toml").write_text(SETTINGS.format(port=port))
+    (tmp_path / "reader").write_text("only-look")
+    reader = '[[admin.tokens]]\nname = "support"\nrole = "read"\ntoken_file = "reader"\n'
+    (tmp_path / "node.toml").write_text(SETTINGS.format(port=port) + reader)
     argv = [PYTHON, "-m", "meshlb", "run", str(tmp_path / "node.toml")]
     child = Child("lb-1", argv, tmp_path / "lb-1.log")
     child.start()
@@ -155,6 +157,10 @@ def test_without_its_token_the_dashboard_says_where_it_is_and_shows_nothing_else
         page.evaluate("sessionStorage.setItem('meshlb-token', 'that of yesterday')")
         page.wait_for(f"{VISIBLE}.includes('wrong token')")
         assert "Members" not in page.evaluate(VISIBLE)
+
+        give_token(page, "only-look")
+        page.wait_for(f"{VISIBLE}.includes('Members')")
+        assert page.evaluate("document.querySelectorAll('button.order').length") == 0
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "paused"])
