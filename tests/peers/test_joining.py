@@ -80,6 +80,10 @@ def test_further_machines_join_by_what_the_first_one_prints(machines):
     for machine in (second, third):
         machine.begins("join", found[1])
     wait_until(lambda: {each.members() for each in machines} == {3}, "all three see each other")
+    own = first.folder / "own.toml"
+    own.write_text(own.read_text().replace('"lb-1"', "'lb-1'"))  # `join` then keeps that name.
+    twin = third.says("join", found[1], "--folder", str(third.folder.with_name("twin")))
+    assert "is already called lb-1" in twin.stderr
     again = third.says("join", found[1], "--folder", str(third.folder))
     assert again.returncode == 1
     assert "this machine has a node" in again.stderr
