@@ -165,6 +165,8 @@ class PushView:
     """Members that have the file, but only use it after `meshlb upgrade`."""
     away: tuple[str, ...]
     """Members that are gone: they get the file when they come back."""
+    removed: tuple[str, ...] = ()
+    """The included files of the previous push that this one lacks."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,7 +7,7 @@ import httpx
 from tests.peers.conftest import StartBackends
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.history import RELEASES, compiled
+from tests.peers.harness.history import RELEASES, extract
 from tests.peers.test_pushing import Cluster
 from tests.unit.config.test_includes import team, write
 
@@ -16,7 +16,9 @@ def test_included_routes_reach_all_nodes_or_none(
     start_backends: StartBackends, tmp_path: Path
 ) -> None:
     backends = start_backends("plain", 1)
-    cluster = Cluster(tmp_path, backends, old=compiled(RELEASES["0.3.2"]))
+    cluster = Cluster(
+        tmp_path, backends, old=extract(RELEASES["0.3.2"], tmp_path / "old", "meshlb")
+    )
     first, _, third = cluster.nodes
     main = 'include = ["conf.d/*.toml"]\n' + cluster.text("s1")
     login = team("a", backends[0].port).replace("path", 'users_file = "conf.d/users"\npath')
@@ -38,7 +40,9 @@ def test_included_routes_reach_all_nodes_or_none(
 
     (tmp_path / "conf.d/a.toml").unlink()
     pushed = cluster.push(main, "--without-files")
-    assert pushed.stdout == "push 2: applied by lb-1, lb-2, lb-3\n", pushed.stderr
+    assert (
+        pushed.stdout == "push 2: applied by lb-1, lb-2, lb-3; no longer included: conf.d/a.toml\n"
+    ), pushed.stderr
     assert asks_for_login() == [False] * 3
 
     write(first.folder, main, a=login, c="[admin]")

@@ -166,6 +166,8 @@ def _summary(answer: Mapping[str, Any]) -> str:
         )
     if answer["away"]:
         told += f"; {', '.join(answer['away'])} will apply it on returning"
+    if answer.get("removed"):
+        told += f"; no longer included: {', '.join(answer['removed'])}"
     return told
 
 

@@ -31,6 +31,7 @@ from meshlb.core.membership.members import Member
 from meshlb.errors import ConfigError, StoreError, ValuesError
 from meshlb.model import BootId, MemberState, NodeName, StickyBy
 from meshlb.node.config.common_file import TO_UPGRADE, CommonFile, FileVote, ProposalReply
+from meshlb.node.config.pushed_includes import included_in
 from meshlb.text.saved_files import text_of
 from meshlb.wire.versions import Feature
 
@@ -153,7 +154,7 @@ class ConfigPusher:
             raise _cut_off(str(error)) from None
         self._answers.clear()
         self._ident = file.ident
-        await self._propose(file, is_forced=is_forced)
+        former = await self._propose(file, is_forced=is_forced)
         try:
             await self._hear_all()
         except BaseException:
@@ -166,7 +167,8 @@ class ConfigPusher:
             number=agreed.number,
             by=by,
         )
-        return await self._follow(agreed)
+        removed = (await trio.to_thread.run_sync(included_in, former)).keys() - included
+        return await self._follow(agreed, tuple(sorted(removed)))
 
     async def _with_kept(
         self, named: list[str], beside: Mapping[str, bytes]
@@ -253,8 +255,8 @@ class ConfigPusher:
         version = self._programs.of(name)  # A member that has just joined has not reported it yet.
         return f"meshlb {version}" if version else "an earlier release of meshlb"
 
-    async def _propose(self, file: PushedFile, *, is_forced: bool) -> None:
-        """Propose the file to all members, unless another push is under way."""
+    async def _propose(self, file: PushedFile, *, is_forced: bool) -> PushedFile | None:
+        """Propose the file, unless another push is under way; return the file in force."""
         now_ms = self.common.now_ms()
         until_ms = now_ms + round(1_000 * (TRIAL_S_MAX + DECIDE_S_MAX))
         seen = AgreedFile()
@@ -284,6 +286,7 @@ class ConfigPusher:
                 f"this is the file of an earlier push; {agreed.file.by} replaced it with push"
                 f" {agreed.number}. Use --force to go back to it",
             )
+        return agreed.file
 
     async def _drop(self, file: PushedFile) -> None:
         """Withdraw the proposal; if that fails, members discard the file after a timeout."""
@@ -373,7 +376,7 @@ class ConfigPusher:
                 raise _refused(["a member timed out waiting for this push; push again"])
             return agreed
 
-    async def _follow(self, agreed: AgreedFile) -> PushView:
+    async def _follow(self, agreed: AgreedFile, removed: tuple[str, ...]) -> PushView:
         """Wait until every member has applied the file, for a limited time."""
         with trio.move_on_after(FOLLOW_S_MAX):
             while True:
@@ -390,6 +393,7 @@ class ConfigPusher:
             taken_by=tuple(sorted(self._live().keys() - {*outdated})),
             waiting_for=tuple(name for name in outdated if name not in to_upgrade),
             to_upgrade=to_upgrade,
+            removed=removed,
             away=tuple(sorted(m.name for m in self._mesh.proxies() if m.state is MemberState.DEAD)),
         )
 
