@@ -28,6 +28,7 @@ CHANGEABLE: Final[tuple[Place, ...]] = (
     ("node", "linger_timeout"),
     ("node", "own_file"),
     ("node", "buffers"),
+    ("node", "watch_certificates"),
     ("cluster", "join"),
     ("cluster", "size"),
     ("cluster", "rebalance"),

@@ -46,6 +46,7 @@ from meshlb.node.addresses.delegated_names import DelegatedNames
 from meshlb.node.addresses.floating_addresses import client_ports, floating_addresses
 from meshlb.node.backend_usage import BackendUsage
 from meshlb.node.config.acquired_dates import AcquiredDates
+from meshlb.node.config.certificate_watch import CertificateWatch
 from meshlb.node.config.reloading import Reloader, ReloadFailure
 from meshlb.node.config.warnings import advise, watch_dates
 from meshlb.node.findings.verdict import ClusterVerdict
@@ -207,6 +208,7 @@ class Node:
         self.lost_clients = LostClients(self.mesh, self.addresses, ports)
         self._may_listen, self._leaving, self._ends = trio.Event(), trio.Event(), trio.Event()
         self.reloader = self._new_reloader()
+        self.certificate_watch = CertificateWatch(self.reloader)
         self.names = self._new_names()
         self.earlier_outcomes = parts.state.port_outcomes or {}
         self.pushing = self._new_pushing(values)
@@ -241,6 +243,7 @@ class Node:
         )
         reloader.on_change, reloader.loaded_at = self._follow_settings, self.parts.loaded_at
         reloader.succeeded, reloader.failed = self.parts.state.reloads
+        reloader.on_credentials = self._follow_credentials
         reloader.last_failure = self.parts.reload_failure
         return reloader
 
@@ -329,9 +332,12 @@ class Node:
     def _follow_settings(self, settings: Settings) -> None:
         """Apply the settings that a reload has brought to the other parts."""
         self.certificates.use(settings)
-        self.redis.use(settings.redis_clients, self.reloader.credentials.redis_password)
+        self.certificate_watch.follow_reload()
         if self.pushing is not None:
             self.pushing.common.file_changed()
+
+    def _follow_credentials(self, settings: Settings) -> None:
+        self.redis.use(settings.redis_clients, self.reloader.credentials.redis_password)
 
     def _new_redis_service(self) -> RedisService:
         shared = None if self.values is None else self.values.shared
@@ -465,6 +471,7 @@ class Node:
             nursery.start_soon(keep_events, parts.directory.path)
             nursery.start_soon(keep_temporary, self.parts.directory)
             nursery.start_soon(watch_dates, lambda: self.reloader.dates)
+            nursery.start_soon(self.certificate_watch.run)
             cluster = self.settings.cluster
             if cluster is not None:
                 for part in (self.programs, self.zones, self.wall_clocks, self.addresses):

@@ -53,6 +53,7 @@ FIRST: Final = """\
 [node]
 own_file = "own.toml"    # settings that differ from node to node
 data_dir = "{data_dir}"    # sessions are saved here, and survive a restart
+watch_certificates = true    # renewed certificate files are used without a reload
 
 [cluster]
 name = "{name}"
@@ -89,6 +90,7 @@ WITNESS: Final = """\
 
 [node]
 data_dir = "{data_dir}"
+watch_certificates = true
 
 [cluster]
 witness = true

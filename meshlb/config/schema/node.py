@@ -12,6 +12,7 @@ from meshlb.config.schema.tls import PortTlsSettings
 from meshlb.config.values.kinds import (
     COMMON_FILE,
     FILE_PATH,
+    FLAG,
     IP_PORT_OR_UNIX,
     UnixPath,
     choice,
@@ -89,6 +90,11 @@ class NodeSettings(Table):
     `"second"` syncs once a second, as for pins. Crashes of nodes still lose nothing. If most voters
     lose power at once, the last second of writes is lost, and the stores of these nodes may be too.
     """
+
+    watch_certificates: Annotated[bool, FLAG] = False
+    """Use certificates, keys, CAs and revocation lists [as soon as their files are
+    replaced](tls.md#renew-a-certificate), without a reload. Leave it off if you stage such files
+    for a later reload. `meshlb init` switches it on."""
 
     workers: Annotated[int | Literal["auto"], whole(0, 256, or_word="auto")] = 0
     """The number of processes that serve clients, in addition to the main process, which takes part

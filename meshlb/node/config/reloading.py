@@ -7,7 +7,8 @@ whole, so that a node never applies half of a file.
 """
 
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from pathlib import Path
 
 import structlog
 import trio
@@ -18,6 +19,7 @@ from meshlb.config import Settings
 from meshlb.config.certificates.dates import Lifetime, utc_now
 from meshlb.config.certificates.trust import TrustFact
 from meshlb.config.changes import Difference, differences
+from meshlb.config.kept_files import kept_if_watched, with_contents
 from meshlb.errors import ConfigError, ListenError
 from meshlb.node.config.warnings import CertificateDates, advise
 from meshlb.node.credentials import NodeSecrets
@@ -58,6 +60,7 @@ class Reloader:
         overrides_met: a line for each earlier override that applies in place of a backend or a
             weight that the last reload has brought.
         on_change: called with new settings once they are in force.
+        on_credentials: the same, but also called when only certificate files have changed.
         succeeded: the number of successful reloads.
         failed: the number of failed reloads.
     """
@@ -104,6 +107,7 @@ class Reloader:
         self.last_failure: ReloadFailure | None = None
         self.overrides_met: tuple[str, ...] = ()
         self.on_change: Callable[[Settings], None] = lambda settings: None
+        self.on_credentials: Callable[[Settings], None] = lambda settings: None
         self.succeeded = self.failed = 0
 
     @property
@@ -182,6 +186,37 @@ class Reloader:
             self._commit(change)
             await self._serving.caught_up(change.among)
 
+    async def use_files(self, basis: Settings, contents: Mapping[Path, bytes]) -> bool:
+        """Apply the settings `basis` again, with new `contents` of some of their files.
+
+        Returns:
+            False if nothing was done, because other settings are in force or the node is leaving.
+
+        Raises:
+            ConfigError: the contents cannot be applied; nothing has changed.
+        """
+
+        def load() -> Settings:
+            # The very same listeners would tell the data plane that only sites have changed.
+            listeners = tuple(each.model_copy() for each in basis.listeners)
+            return with_contents(basis.model_copy(update={"listeners": listeners}), contents)
+
+        await self._may_begin.wait()
+        async with self._turn:
+            plane = self._serving.plane
+            if self.settings is not basis or plane.draining:
+                return False
+            settings, cluster, credentials, _ = await trio.to_thread.run_sync(self._read, load)
+            change = await plane.prepare(self._complete(settings))
+            if self._serving.is_paused:
+                change.close()
+                return False
+            self._commit(change)
+            self._adopt(settings, cluster, credentials)
+            await self._serving.caught_up()
+            await self._read_dates()
+            return True
+
     def _commit(self, change: PreparedChange) -> tuple[str, ...]:
         """Apply a change; return a line for each override that applies in place of it."""
         backends = self._serving.backends(change.among)
@@ -246,21 +281,30 @@ class Reloader:
             return ()
         # From here on nothing awaits and nothing fails.
         self.overrides_met = self._commit(change)
-        if cluster is not None:
-            self._mesh.reconfigure(cluster)
-        self.settings, self.loaded_at, self.last_failure = settings, time.time(), None
-        self.credentials = credentials
+        self._adopt(settings, cluster, credentials)
+        self.loaded_at, self.last_failure = time.time(), None
         self.succeeded += 1
         self.on_change(settings)
         await self._serving.caught_up()
         changes = [*map(str, found), *self.overrides_met]
         log.info("configuration reloaded", changes=changes)
         advise(settings)
+        await self._read_dates()
+        return found
+
+    def _adopt(
+        self, settings: Settings, cluster: ClusterOptions | None, credentials: NodeSecrets
+    ) -> None:
+        if cluster is not None:
+            self._mesh.reconfigure(cluster)
+        self.settings, self.credentials = settings, credentials
+        self.on_credentials(settings)
+
+    async def _read_dates(self) -> None:
         self.dates = await trio.to_thread.run_sync(
-            CertificateDates, settings, self._site_lifetimes, self.dates
+            CertificateDates, self.settings, self._site_lifetimes, self.dates
         )
         self.dates.warn(utc_now())
-        return found
 
     def _refuse_if_leaving(self) -> None:
         if self._serving.plane.draining:
@@ -275,7 +319,7 @@ class Reloader:
 
         This runs in a thread, as it takes a while with thousands of backends.
         """
-        settings = load()
+        settings = kept_if_watched(load())
         cluster = settings.cluster
         options = None if cluster is None else ClusterOptions.of(cluster)
         try:

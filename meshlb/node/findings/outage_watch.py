@@ -23,6 +23,7 @@ STEP_S: Final = 2.0
 
 CHANGES: Final = (
     "configuration reloaded",
+    "replaced certificate files applied",
     "upgrade: the new program is there",
     "applied ",
     "discovery changed",

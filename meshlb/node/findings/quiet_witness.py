@@ -36,5 +36,6 @@ def _has_trouble(node: "Node") -> bool:
         or node.parts.upgrader.failed_at
         or any(each.warning(now) for each in dates.lifetimes)
         or dates.of_trust(now)
+        or node.certificate_watch.warnings
         or any(each.is_near(1.0) for each in measure([node.parts.directory.path], []))
     )

@@ -105,6 +105,12 @@ WORDINGS: Final = {
     "configuration reloaded": Wording(
         "configuration", "The configuration was reloaded; changes: {changes}"
     ),
+    "replaced certificate files applied": Wording(
+        "configuration", "Replaced certificate files are now in use: {files}"
+    ),
+    "replaced certificate file refused; keeping the previous one": Wording(
+        "configuration", "The changed file {file} was refused: {reason}"
+    ),
     "reload failed; nothing was changed": Wording("configuration", "A reload failed: {faults}"),
     "the cluster accepted a configuration pushed by this user, under this serial number": Wording(
         "configuration", "The cluster accepted push {number} by {by}"

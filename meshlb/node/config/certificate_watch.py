@@ -1,0 +1,193 @@
+"""Picks up certificates, CAs and revocation lists whose files are replaced.
+
+Owns when files are looked at and tried. It polls, which works through any chain of links and on any
+file system, and does so in a thread, as a file server may hang. Must not know which contents are
+acceptable: see `config.certificates.replacements`.
+"""
+
+import math
+import stat
+from collections.abc import Iterable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import structlog
+import trio
+
+from meshlb.config import Settings
+from meshlb.config.certificates.dates import utc_now
+from meshlb.config.certificates.trust import TrustWarning
+from meshlb.config.kept_files import OF_TLS, KeptPath, tables_of
+from meshlb.core.clock.ticks import next_tick
+from meshlb.errors import ConfigError
+from meshlb.node.config.reloading import Reloader
+
+LOOK_EVERY_S: Final = 2.0
+"""The time between two looks at the files. A file is read once two looks find it unchanged."""
+
+RETRY_EVERY_S: Final = 30.0
+"""How often a refused file is tried again: its validity may have begun since."""
+
+log = structlog.get_logger()
+
+_in_thread = partial(trio.to_thread.run_sync, abandon_on_cancel=True)
+
+
+class _FileVersion(NamedTuple):
+    """What a look at a file has found."""
+
+    inode: tuple[int, ...] = ()
+    written: tuple[int, ...] = ()
+    changed_ns: int = 0
+    fault: str = ""
+
+
+class CertificateWatch:
+    """Watches the files of the settings in force, if these have `node.watch_certificates`."""
+
+    def __init__(self, reloader: Reloader) -> None:
+        self._reloader = reloader
+        self._reloaded = trio.Event()
+        self._settings: Settings | None = None
+        self._in_use: dict[Path, bytes | None] = {}
+        self._versions: dict[Path, _FileVersion] = {}
+        self._renamed: set[Path] = set()
+        self._unread: set[Path] = set()
+        self._refused: dict[Path, str] = {}
+        self._reported: dict[Path, str] = {}
+        self._retry_at = math.inf
+
+    @property
+    def warnings(self) -> list[TrustWarning]:
+        """The files that have changed, but are not used."""
+        what = "changed file {} was refused, and its previous content stays in use"
+        return [
+            TrustWarning(path, what.format(path.name), reason, is_error=False)
+            for path, reason in sorted(self._reported.items())
+        ]
+
+    def follow_reload(self) -> None:
+        """Start again, because a reload has read all files."""
+        self._versions, self._refused, self._reported = {}, {}, {}
+        self._reloaded.set()
+
+    async def run(self) -> None:
+        """Watch until cancelled; without any file, only a reload wakes the task."""
+        while True:
+            self._reloaded = trio.Event()
+            try:
+                has_files = self._reloader.settings.node.watch_certificates and await self._look()
+            except RuntimeError:
+                has_files = True  # No thread can be started right now.
+            look_at = next_tick(trio.current_time() + LOOK_EVERY_S / 2, LOOK_EVERY_S)
+            with trio.move_on_at(look_at if has_files else math.inf):
+                await self._reloaded.wait()
+
+    async def _look(self) -> bool:
+        """Try the files that have changed and come to rest; return whether any are watched."""
+        if (settings := self._reloader.settings) is not self._settings:
+            self._in_use = await _in_thread(_watched, settings)
+            self._settings = settings
+            self._unread.intersection_update(self._in_use)
+        changing = self._note(await _in_thread(_versions_of, self._in_use))
+        self._unread |= changing
+        is_due = self._unread - changing or trio.current_time() >= self._retry_at
+        if is_due and not self._reloaded.is_set():
+            await self._try(settings, self._unread.union(self._refused) - changing)
+        return bool(self._in_use)
+
+    def _note(self, versions: dict[Path, _FileVersion]) -> set[Path]:
+        """Return the files that have changed since the last look, and note in which way."""
+        changing = {path for path, now in versions.items() if now != self._versions.get(path)}
+        for path in changing:
+            before, now = self._versions.get(path, _FileVersion()), versions[path]
+            if before.inode and before.inode != now.inode:
+                self._renamed.add(path)
+            elif before.written != now.written:
+                self._renamed.discard(path)
+        self._versions = versions
+        return changing
+
+    async def _try(self, settings: Settings, files: set[Path]) -> None:
+        versions = {path: self._versions[path] for path in files}
+        accepted, refused = await _in_thread(self._judge, settings, versions)
+        if accepted:
+            try:
+                if not await self._reloader.use_files(settings, accepted):
+                    return
+                log.info("replaced certificate files applied", files=sorted(map(str, accepted)))
+            except ConfigError as error:
+                refused |= dict.fromkeys(accepted, "; ".join(error.faults))
+        if not self._reloaded.is_set():
+            self._unread -= files
+            self._report(files, refused)
+
+    def _judge(
+        self, settings: Settings, versions: Mapping[Path, _FileVersion]
+    ) -> tuple[dict[Path, bytes], dict[Path, str]]:
+        """Return the new contents that can be used, and why the others cannot. Runs in a thread."""
+        from meshlb.config.certificates.loading import LISTS_BYTES_MAX
+
+        contents: dict[Path, bytes] = {}
+        unreadable = {path: each.fault for path, each in versions.items() if each.fault}
+        for path in versions.keys() - unreadable.keys():
+            try:
+                with open(path, "rb") as file:  # A `KeptPath` would open its old content.
+                    content = file.read(LISTS_BYTES_MAX + 1)
+            except OSError as error:
+                unreadable[path] = error.strerror or str(error)
+                continue
+            if content != self._in_use[path] and _version_of(path) == versions[path]:
+                contents[path] = content
+        if not contents:
+            return {}, unreadable
+        from meshlb.config.certificates.replacements import Replacements
+
+        replacements = Replacements(contents, renamed=self._renamed, now=utc_now())
+        replacements.judge(settings)
+        return replacements.accepted, replacements.refused | unreadable
+
+    def _report(self, tried: set[Path], refused: Mapping[Path, str]) -> None:
+        """Report files that are refused twice; the first time, a key may await its certificate."""
+        for path in tried - refused.keys():
+            self._refused.pop(path, None)
+            self._reported.pop(path, None)
+        for path, fault in refused.items():
+            reason = fault.removeprefix(f"{path}: ")
+            if path not in self._refused:
+                self._unread.add(path)
+            elif self._reported.get(path) != reason:
+                self._reported[path] = reason
+                log.warning(
+                    "replaced certificate file refused; keeping the previous one",
+                    file=str(path),
+                    reason=reason,
+                )
+            self._refused[path] = reason
+        self._retry_at = trio.current_time() + RETRY_EVERY_S if self._refused else math.inf
+
+
+def _watched(settings: Settings) -> dict[Path, bytes | None]:
+    """Return the contents in use, by the paths that lead to the disk."""
+    return {
+        Path(str(path)): path.content
+        for table in tables_of(settings)
+        for option, path in vars(table).items()
+        if option in OF_TLS and isinstance(path, KeptPath)
+    }
+
+
+def _versions_of(files: Iterable[Path]) -> dict[Path, _FileVersion]:
+    return {path: _version_of(path) for path in files}
+
+
+def _version_of(path: Path) -> _FileVersion:
+    try:
+        found = path.stat()
+    except OSError as error:
+        return _FileVersion(fault=error.strerror or str(error))
+    if not stat.S_ISREG(found.st_mode):
+        return _FileVersion(fault="not a regular file")
+    inode, written = (found.st_dev, found.st_ino), (found.st_size, found.st_mtime_ns)
+    return _FileVersion(inode, written, found.st_ctime_ns)

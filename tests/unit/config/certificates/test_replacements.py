@@ -1,0 +1,116 @@
+"""Which replaced files a node uses without a reload."""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cryptography.x509.oid import ExtendedKeyUsageOID
+
+from meshlb.config import parse
+from meshlb.config.certificates.dates import utc_now
+from meshlb.config.certificates.replacements import Replacements
+from meshlb.config.kept_files import kept_if_watched
+from tests.fakes.certificates import DAY, Authority
+
+CONFIG = """
+node = { name = "lb", watch_certificates = true }
+[cluster]
+name = "shop"
+bind = "127.0.0.1:7946"
+secrets = ["q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA="]
+tls = { cert = "lb.pem", key = "lb.key", ca = "one.pem" }
+[[listener]]
+name = "web"
+bind = "127.0.0.1:443"
+routes = [{ redirect = "https://example.com/" }]
+tls = { cert = "cert", key = "key", client_ca = "cas", client_crl = "crl" }
+"""
+Contents = dict[str, bytes]
+
+
+class Site:
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.one, self.two = Authority(folder, "one"), Authority(folder, "two")
+        self.middle = Authority(folder, "middle", issuer=self.one)
+        self.first = self.one.ca.read_bytes()
+        self.files = self.pair() | self.lists() | {"cas": self.first + self.two.ca.read_bytes()}
+        for name, content in self.files.items():
+            (folder / name).write_bytes(content)
+        self.one.sign("lb")
+        self.settings = kept_if_watched(parse(CONFIG, directory=folder))
+
+    def pair(self, *, has_chain: bool = True, **options: Any) -> Contents:
+        files = self.middle.sign("www.shop.example", **options)
+        chain = files.cert.read_bytes() + self.middle.ca.read_bytes() * has_chain
+        return {"cert": chain, "key": files.key.read_bytes()}
+
+    def member(self, authority: Authority, *names: str) -> Contents:
+        files = authority.sign("lb", names=names)
+        return {"lb.pem": files.cert.read_bytes(), "lb.key": files.key.read_bytes()}
+
+    def lists(self, signer: Authority | None = None, **options: Any) -> Contents:
+        return {"crl": self.one.revoking() + (signer or self.two).revoking(**options)}
+
+    def faults(self, contents: Contents, *, is_renamed: bool) -> str:
+        files = {self.folder / name: each for name, each in contents.items()}
+        judged = Replacements(files, renamed=files if is_renamed else (), now=utc_now())
+        judged.judge(self.settings)
+        assert files.keys() == (judged.refused or judged.accepted).keys()
+        return " ".join(judged.refused.values())
+
+
+@pytest.mark.parametrize(
+    ("make", "fault"),
+    [
+        (lambda s: s.pair(), ""),
+        (lambda s: s.pair(names=("*.shop.example",)), ""),
+        (lambda s: s.lists(ends=2 * DAY), ""),
+        (lambda s: {"cas": s.first, "crl": s.one.revoking()}, ""),
+        (lambda s: s.member(s.one, "lb"), ""),
+        (lambda s: s.member(s.two, "lb") | {"one.pem": s.files["cas"]}, ""),
+        (lambda s: {"key": s.pair()["key"]}, "is not the key"),
+        (lambda s: {"cert": s.pair()["cert"]}, "is not the key"),
+        (lambda s: s.pair(ends=-DAY / 2), "expired"),
+        (lambda s: s.pair(begins=DAY), "not valid before"),
+        (lambda s: s.pair(has_chain=False), "lacks an intermediate"),
+        (lambda s: s.pair(names=("other.example",)), "none of the names"),
+        (lambda s: s.pair(roles=(ExtendedKeyUsageOID.CLIENT_AUTH,)), "serverAuth"),
+        (lambda s: {"cas": s.first + b"-----BEGIN CERT"}, "cut short"),
+        (lambda s: {"cas": s.pair(has_chain=False)["cert"]}, "no CA certificate"),
+        (lambda s: {"cas": Authority(s.folder, "new").ca.read_bytes()}, "list of the CA CN=new"),
+        (lambda s: {"crl": s.one.revoking()}, "list of the CA CN=two"),
+        (lambda s: s.lists(ends=-DAY / 2), "list of the CA CN=two"),
+        (lambda s: s.lists(begins=DAY / 2), "list of the CA CN=two"),
+        (lambda s: s.lists(Authority(s.folder, "two")), "list of the CA CN=two"),
+        (lambda s: s.lists(begins=-2 * DAY), "older than"),
+        (lambda s: s.member(s.one, "other"), "none of the names"),
+        (lambda s: s.member(s.two, "lb"), 'lb.pem": was not issued by any CA'),
+        (lambda s: {"one.pem": s.two.ca.read_bytes()}, "was not issued by any CA"),
+    ],
+)
+def test_a_file_is_refused_only_if_it_would_do_harm(
+    tmp_path: Path, make: Callable[[Site], Contents], fault: str
+) -> None:
+    site = Site(tmp_path)
+    found = site.faults(make(site), is_renamed=True)
+    assert fault in found if fault else not found
+
+
+@pytest.mark.parametrize("name", ["cert", "key", "cas", "crl"])
+def test_a_file_that_is_written_in_place_is_refused_until_it_is_whole(
+    tmp_path: Path, name: str
+) -> None:
+    site = Site(tmp_path)
+    content = site.files[name]
+    for size in range(content.rindex(b"-----END")):
+        if size % 50 == 0 or b"-" in content[size - 3 : size + 3]:
+            assert site.faults({name: content[:size]}, is_renamed=False), size
+    assert not site.faults({name: content.strip()}, is_renamed=False)
+
+
+def test_a_ca_may_be_renewed_in_place_with_its_key(tmp_path: Path) -> None:
+    site = Site(tmp_path)
+    renewed = Authority(tmp_path, "two", key=site.two.key).ca.read_bytes()
+    assert not site.faults({"cas": site.first + renewed}, is_renamed=False)
