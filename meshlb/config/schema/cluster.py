@@ -29,7 +29,7 @@ class ClusterTlsSettings(Table):
 
     Either all members have this table or none has. The connections then use TLS 1.3. The cluster's
     secrets are still required: they encrypt datagrams and cookies, and a connection needs both a
-    secret and a certificate. The files are read at the start and at each reload. When a certificate
+    secret and a certificate. [Renew](tls.md#renew-a-certificate) it in time: when a certificate
     expires, open connections stay up, but new ones fail.
     """
 

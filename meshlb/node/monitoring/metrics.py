@@ -82,7 +82,7 @@ counter meshlb_tls_handshakes{listener, kind}: TLS handshakes completed with cli
 counter meshlb_tls_handshakes_failed{listener, reason}: Failed TLS handshakes with clients,
   including ClientHellos that could not be read for passthrough.
 gauge meshlb_certificate_expiry_timestamp_seconds{path}: Expiry of each certificate that this node
-  presents to clients, members or backends, in Unix time, as read at the start or the last reload.
+  presents to clients, members or backends, in Unix time. It follows the certificate in use.
 gauge meshlb_acme_certificate_expiry_timestamp_seconds{name}: Expiry of the ACME certificate for a
   name, in Unix time; 0 while there is none.
 gauge meshlb_acme_next_order_timestamp_seconds{name}: When the ACME certificate for a name will next
