@@ -59,7 +59,7 @@ def node(tmp_path: Path, port: int) -> Iterator[Child]:
     (tmp_path / "token").write_text(TOKEN)
     (tmp_path / "reader").write_text("only-look")
     reader = '[[admin.tokens]]\nname = "support"\nrole = "read"\ntoken_file = "reader"\n'
-    (tmp_path / "node.toml").write_text(SETTINGS.format(port=port) + reader)
+    (tmp_path / "node.toml").write_text(reader + SETTINGS.format(port=port))
     argv = [PYTHON, "-m", "meshlb", "run", str(tmp_path / "node.toml")]
     child = Child("lb-1", argv, tmp_path / "lb-1.log")
     child.start()
