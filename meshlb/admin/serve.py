@@ -68,6 +68,8 @@ class _AdminConnection:
     ) -> None:
         self._stream, self._app, self._strangers, self._token = stream, app, strangers, token
         self._operator_requests = 0
+        self._places: list[Callable[[], None]] = [self.close]
+        """Its entries among the strangers, one for each descriptor; TLS takes a second one."""
         self._secure: TlsStream | None = None
         self.scope = own_time.move_on_after(STRANGER_S)
         self._renew()
@@ -75,6 +77,8 @@ class _AdminConnection:
     async def open(self, tls: "AdminTls | None") -> "TlsStream | trio.SocketStream | None":
         """Return the stream that carries HTTP; None if the client's handshake has failed."""
         if tls is not None:
+            self._places.append(partial(self.close))
+            self._renew()
             try:
                 self._secure = await tls.accept(self._stream.socket)
             except (OSError, trio.ClosedResourceError):
@@ -108,16 +112,21 @@ class _AdminConnection:
             self._renew()
 
     def _renew(self) -> None:
+        self._leave_strangers()
         if self._operator_requests:
             self.scope.deadline = math.inf
-            self._strangers.discard(self.close)
         elif not self.scope.cancel_called:
             self.scope.deadline = own_time.current_time() + STRANGER_S
-            self._strangers.add(self.close)
+            for place in self._places:
+                self._strangers.add(place)
+
+    def _leave_strangers(self) -> None:
+        for place in self._places:
+            self._strangers.discard(place)
 
     def close(self) -> None:
         """End the connection at once; cancelling is not enough, as Hypercorn shields its writes."""
-        self._strangers.discard(self.close)
+        self._leave_strangers()
         self.scope.cancel()
         (self._secure or self._stream.socket).close()
 

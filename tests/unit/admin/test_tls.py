@@ -1,0 +1,42 @@
+"""The limit on unfinished handshakes; `tests/peers/test_admin_tls.py` has the real clients."""
+
+import os
+import socket
+import ssl
+from contextlib import ExitStack, closing
+from functools import partial
+from pathlib import Path
+
+import httpx
+import trio
+
+from meshlb.admin.listening import AdminSocket
+from meshlb.admin.serve import STRANGERS_MAX, serve
+from meshlb.admin.tls import AdminTls
+from meshlb.config import load
+from meshlb.model import Address
+from meshlb.net.descriptors import left_to_strangers
+from meshlb.node.admin.api import build_app
+from tests.fakes.node import FakeNode
+from tests.unit.cli.setup.test_authority import NODE, make
+
+
+async def test_stalled_handshakes_hold_few_descriptors_and_keep_nobody_out(tmp_path: Path) -> None:
+    make(tmp_path)
+    (tmp_path / "node.toml").write_text(f'{NODE}admin.tls.issuer_file = "issuer.pem"')
+    settings, limit = load(tmp_path / "node.toml"), min(STRANGERS_MAX, left_to_strangers())
+    tls, trust = AdminTls.read(settings), ssl.create_default_context(cafile=tmp_path / "ca.pem")
+    with closing(AdminSocket(Address("127.0.0.1", 0))) as door, ExitStack() as stalled:
+        server = partial(serve, door=door, token=lambda: None, tls=lambda: tls)
+        async with trio.open_nursery() as nursery:
+            await nursery.start(server, settings.admin, build_app(FakeNode()))
+            before = len(os.listdir("/proc/self/fd"))
+            for _ in range(limit):
+                client = stalled.enter_context(trio.socket.socket(socket.AF_INET))
+                await client.connect(door.sock.getsockname())
+                await client.send(b"\x16")
+            async with httpx.AsyncClient(verify=trust, timeout=60, trust_env=False) as operator:
+                assert (await operator.get(f"https://{door.place}/v1/status")).status_code == 200
+            held = len(os.listdir("/proc/self/fd")) - before - limit
+            nursery.cancel_scope.cancel()
+    assert held <= limit
