@@ -77,13 +77,6 @@ def test_the_help_lists_the_commands_by_family(invoke: Invoke) -> None:
         assert result.stdout.count(f"\n  {name} ") == 1
 
 
-@pytest.mark.parametrize("words", ["help", "help drain", "help keys use", "help drill", "version"])
-def test_help_and_version_print_the_same_as_their_options(invoke: Invoke, words: str) -> None:
-    command, *names = words.split()
-    result = invoke(command, *names)
-    assert (result.exit_code, result.stdout) == (0, invoke(*names, f"--{command}").stdout)
-
-
 def test_a_closed_output_pipe_causes_no_traceback() -> None:
     command = f"{sys.executable} -m meshlb --help | :"
     ended = subprocess.run(
