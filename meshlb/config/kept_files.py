@@ -36,7 +36,7 @@ class KeptPath(PosixPath):
 
     content: bytes | None = None
 
-    def open(self, mode: str = "r", *args: Any, **options: Any) -> Any:  # type: ignore[override]  # it has overloads
+    def open(self, mode: str = "r", *args: Any, **options: Any) -> Any:
         """Open the content, if it is to be read as bytes."""
         if self.content is None or mode != "rb":
             return super().open(mode, *args, **options)
