@@ -461,7 +461,7 @@ class RedisCounters:
     refused: int = 0
     """Clients refused because of their limit, `CLIENTS_MAX`, or for lack of a descriptor."""
     denied: Counter[Reason] = field(default_factory=Counter)
-    """Clients that `from`, `not_from` or `limit` have refused."""
+    """Clients that `from`, `not_from`, `limit` or `tls` have refused."""
     rebalanced: int = 0
     """Clients that were disconnected so that they spread over the nodes."""
     logins_refused: int = 0

@@ -6,9 +6,7 @@ without one. Must not know tokens, nor the content of the API.
 """
 
 import ipaddress
-import select
 import socket
-from contextlib import suppress
 from typing import Final, Self
 
 import structlog
@@ -18,9 +16,10 @@ from meshlb.admin.local_users import is_owners
 from meshlb.config import Settings
 from meshlb.config.schema.tls import PortTlsSettings
 from meshlb.logs.throttle import LogThrottle
-from meshlb.net.tls.channel import TlsChannel, handshake_fault, openssl_of_python, was_broken_off
+from meshlb.net.tls.channel import handshake_fault, was_broken_off
 from meshlb.net.tls.own_ports import port_tls
-from meshlb.net.tls.to_clients import ServerTls, TlsProof, late_refusal, proof_of
+from meshlb.net.tls.port_stream import HANDSHAKE_RECORD, PortStream, wait_for_end
+from meshlb.net.tls.to_clients import ServerTls
 
 PLAIN_PATHS: Final = frozenset({"/healthz", "/readyz", "/v1/invitation"})
 """Paths that need no TLS: those of probes, and a response that has its own encryption."""
@@ -28,71 +27,23 @@ PLAIN_PATHS: Final = frozenset({"/healthz", "/readyz", "/v1/invitation"})
 LOG_EVERY_S: Final = 60.0
 """The time between two log lines about failed handshakes, which anybody can cause."""
 
-_HANDSHAKE_RECORD: Final = b"\x16"
-
 log = structlog.get_logger()
 
 
-class TlsStream:
-    """A `TlsChannel` with the methods of a stream that Hypercorn uses.
+class TlsStream(PortStream):
+    """The TLS connection of a client, as Hypercorn uses it.
 
     Attributes:
         socket: the same connection, for its addresses.
-        proof: the result of the handshake.
     """
 
     def __init__(self, sock: trio.socket.SocketType, server: ServerTls) -> None:
-        self._server = server  # It owns callbacks of the channel, and a reload replaces it.
-        self._channel: TlsChannel = server.wrap(sock.dup().detach())
+        super().__init__(sock, server)
         self.socket = sock
-        self.proof: TlsProof | None = None
-
-    async def shake_hands(self) -> None:
-        """Complete the handshake, or raise `OSError`."""
-        while awaited := self._channel.shake_hands():
-            if awaited == select.EPOLLIN:
-                await trio.lowlevel.wait_readable(self._channel)
-            else:
-                await trio.lowlevel.wait_writable(self._channel)
-        if openssl_of_python() is None and (refusal := late_refusal(self._channel.tls)):
-            raise ConnectionAbortedError(refusal[1])
-        self.proof = proof_of(self._channel)
-
-    async def receive_some(self, size_bytes: int) -> bytes:
-        """Return the next bytes of the client; none at the end."""
-        await trio.lowlevel.checkpoint()
-        while True:
-            try:
-                return self._channel.recv(size_bytes)
-            except BlockingIOError:
-                await trio.lowlevel.wait_readable(self._channel)
-            except OSError as error:
-                raise trio.BrokenResourceError from error
-
-    async def send_all(self, chunk: bytes) -> None:
-        """Return once the kernel has taken all of `chunk`."""
-        rest = memoryview(chunk)
-        while rest:
-            await trio.lowlevel.checkpoint()
-            if self._channel.fileno() < 0:
-                raise trio.ClosedResourceError
-            try:
-                rest = rest[self._channel.send(rest) :]
-            except BlockingIOError:
-                await trio.lowlevel.wait_writable(self._channel)
-            except OSError as error:
-                raise trio.BrokenResourceError from error
-
-    async def aclose(self) -> None:
-        """Do as `close`."""
-        self.close()
-        await trio.lowlevel.checkpoint()
 
     def close(self) -> None:
         """Close the connection, and wake the tasks that wait for it."""
-        if self._channel.fileno() >= 0:
-            trio.lowlevel.notify_closing(self._channel)
-            self._channel.close()
+        super().close()
         self.socket.close()
 
 
@@ -116,7 +67,7 @@ class AdminTls:
         Raises:
             OSError: the handshake has failed.
         """
-        if await sock.recv(1, socket.MSG_PEEK) != _HANDSHAKE_RECORD:
+        if await sock.recv(1, socket.MSG_PEEK) != HANDSHAKE_RECORD:
             return None
         client = "" if sock.family == socket.AF_UNIX else sock.getpeername()[0]
         stream = TlsStream(sock, self._server)
@@ -126,7 +77,7 @@ class AdminTls:
             if not was_broken_off(error) and self._throttle.due(trio.current_time(), "admin"):
                 reason = handshake_fault(error)
                 log.info("TLS handshake at the admin API failed", client=client, reason=reason)
-            await _wait_for_end(sock)
+            await wait_for_end(sock)
             raise
         finally:
             if stream.proof is None:
@@ -155,14 +106,6 @@ class AdminTls:
             "this admin API requires TLS: use https://, and pass its CA to commands with"
             " --admin-ca. If this request had a token, that was sent in clear text"
         )
-
-
-async def _wait_for_end(sock: trio.socket.SocketType) -> None:
-    """Discard what a refused client sends: closing now would reset it before it reads the alert."""
-    with suppress(OSError):
-        sock.shutdown(socket.SHUT_WR)
-        while await sock.recv(16_384):
-            pass
 
 
 def _is_local(sock: trio.socket.SocketType) -> bool:

@@ -254,7 +254,7 @@ def _secret_files(settings: Settings, file: Path) -> Iterator[Path]:
     clients = settings.redis_clients
     if clients is not None and clients.password_file is not None:
         yield clients.password_file
-    for port in filter(None, (settings.admin.tls, getattr(clients, "tls", None))):
+    for port in filter(None, (settings.admin.tls, clients.tls if clients else None)):
         yield from filter(None, (port.key, port.issuer_file))
     if (cluster := settings.cluster) is not None:
         own = settings.node.own_file

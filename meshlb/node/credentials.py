@@ -14,6 +14,7 @@ from meshlb.records import dataclass
 
 if TYPE_CHECKING:
     from meshlb.admin.tls import AdminTls
+    from meshlb.redis.clients.tls import RedisTls
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +29,8 @@ class NodeSecrets:
     """The further tokens of the admin API."""
     admin_tls: "AdminTls | None" = field(default=None, repr=False)
     """The certificate of the admin API, and its demands on clients; None if it has no TLS."""
+    redis_tls: "RedisTls | None" = field(default=None, repr=False)
+    """The same for the Redis port."""
 
     @classmethod
     def read(cls, settings: Settings) -> Self:
@@ -42,7 +45,13 @@ class NodeSecrets:
         named = (
             AdminToken(it.name, it.role, read_token(it.token_file)) for it in settings.admin.tokens
         )
-        return cls(token, password, named_tokens=tuple(named), admin_tls=_admin_tls(settings))
+        return cls(
+            token,
+            password,
+            named_tokens=tuple(named),
+            admin_tls=_admin_tls(settings),
+            redis_tls=_redis_tls(settings),
+        )
 
 
 def _admin_tls(settings: Settings) -> "AdminTls | None":
@@ -51,3 +60,11 @@ def _admin_tls(settings: Settings) -> "AdminTls | None":
     from meshlb.admin.tls import AdminTls  # Slow to import, and many nodes never need it.
 
     return AdminTls.read(settings)
+
+
+def _redis_tls(settings: Settings) -> "RedisTls | None":
+    if settings.redis_clients is None or settings.redis_clients.tls is None:
+        return None
+    from meshlb.redis.clients.tls import RedisTls
+
+    return RedisTls.read(settings)

@@ -14,12 +14,11 @@ import trio
 from meshlb.admin.view import PubsubView
 from meshlb.cluster.mesh import Mesh
 from meshlb.config import PubsubSettings
-from meshlb.config.loader import read_token
 from meshlb.core.consensus.value import SharedValues
 from meshlb.counters import PubsubCounters
-from meshlb.errors import ListenError
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_of
+from meshlb.node.credentials import NodeSecrets
 from meshlb.node.redis_gate import RedisGate
 from meshlb.outcomes import Reason
 
@@ -54,8 +53,7 @@ class RedisService:
     ) -> None:
         """Subscribe to the broadcasts and peers of `mesh`; `values` is None to store none.
 
-        Raises:
-            ListenError: the password cannot be read.
+        Call `use` before `open`: it brings the password, TLS and the address rules.
         """
         self.ports: Sequence[socket] = ()
         self.counters = PubsubCounters()
@@ -69,10 +67,8 @@ class RedisService:
         self._may_begin = trio.Event()
         self._hub = hub = Hub(mesh.best_effort.post)
         self.counters = hub.counters
-        password = _password(settings)
         self._gate = gate
-        gate.apply(settings)
-        self._server = RedisServer(hub, values, reactor=reactor, password=password, gate=gate)
+        self._server = RedisServer(hub, values, reactor=reactor, password=None, gate=gate)
         mesh.broadcasts.handle(PUBLICATIONS, hub.hear_publication)
         mesh.broadcasts.handle(SUBSCRIPTIONS, hub.hear_subscriptions)
         mesh.best_effort.watch(opened=hub.opened, closed=hub.closed)
@@ -96,12 +92,13 @@ class RedisService:
                     setattr(self.counters, name, count)
         self._may_begin.set()
 
-    def use(self, settings: PubsubSettings | None, password: str | None) -> None:
-        """Apply the settings and the password of a reload, also to connected clients."""
+    def use(self, settings: PubsubSettings | None, secrets: NodeSecrets) -> None:
+        """Apply the settings and the secrets, also to connected clients."""
         if self._server is not None and settings is not None:
             self._gate.apply(settings)
             self._server.review_addresses()
-            self._server.use_password(password)
+            self._server.use_password(secrets.redis_password)
+            self._server.use_tls(secrets.redis_tls)
 
     async def rest(
         self, abilities: Collection[str], *, timeout_s: float
@@ -171,7 +168,7 @@ class RedisService:
 
     @property
     def denied(self) -> Counter[Reason]:
-        """The clients that `from`, `not_from` or `limit` have refused."""
+        """The clients that `from`, `not_from`, `limit` or `tls` have refused."""
         return Counter() if self._server is None else self._server.counters.denied
 
     @property
@@ -206,12 +203,3 @@ class RedisService:
         return PubsubView(
             address=self._address, clients=self.clients, subscriptions=self.subscriptions
         )
-
-
-def _password(settings: PubsubSettings) -> str | None:
-    if settings.password_file is None:
-        return None
-    try:
-        return read_token(settings.password_file)
-    except ValueError as error:
-        raise ListenError(str(error)) from error

@@ -208,6 +208,7 @@ class Node:
         self.lost_clients = LostClients(self.mesh, self.addresses, ports)
         self._may_listen, self._leaving, self._ends = trio.Event(), trio.Event(), trio.Event()
         self.reloader = self._new_reloader()
+        self._follow_credentials(settings)
         self.certificate_watch = CertificateWatch(self.reloader)
         self.names = self._new_names()
         self.earlier_outcomes = parts.state.port_outcomes or {}
@@ -337,7 +338,7 @@ class Node:
             self.pushing.common.file_changed()
 
     def _follow_credentials(self, settings: Settings) -> None:
-        self.redis.use(settings.redis_clients, self.reloader.credentials.redis_password)
+        self.redis.use(settings.redis_clients, self.reloader.credentials)
 
     def _new_redis_service(self) -> RedisService:
         shared = None if self.values is None else self.values.shared

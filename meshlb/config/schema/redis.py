@@ -7,6 +7,7 @@ from pydantic import Field
 
 from meshlb.config.schema.listener import ConnectionLimitSettings
 from meshlb.config.schema.table import Table
+from meshlb.config.schema.tls import PortTlsSettings
 from meshlb.config.schema.tracing import LogFilterSettings
 from meshlb.config.values.kinds import COMMON_FILE, FLAG, NetworkList, ip_port, size
 from meshlb.config.values.log_destinations import LOG_DESTINATION, LogDestination
@@ -18,12 +19,15 @@ class PubsubSettings(Table):
     """The former name of `[redis]`. It offers only [publish and subscribe](pubsub.md)."""
 
     bind: Annotated[Address, ip_port(0)]
-    """The address on which the node accepts Redis clients. Their traffic is not encrypted, so
-    choose loopback or a private network. Port 0 picks a free port."""
+    """The address on which the node accepts Redis clients. Without `tls`, choose loopback or a
+    private network. Port 0 picks a free port."""
 
     password_file: Annotated[Path, COMMON_FILE] | None = None
     """A file with the password that clients must send with `AUTH`. Required unless `bind` is a
     loopback address."""
+
+    tls: PortTlsSettings | None = None
+    """Require TLS, so that clients connect with `rediss://`."""
 
     from_: NetworkList = Field(default=(), alias="from")
     """Accept only clients from these networks and addresses. Others get an error and are

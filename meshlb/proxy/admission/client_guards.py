@@ -31,9 +31,9 @@ from meshlb.core.protocols.tls.client_identity import first_certificate
 from meshlb.errors import DownstreamError, UpstreamError
 from meshlb.net.reactor import Reactor
 from meshlb.net.stream import SocketChannel
+from meshlb.net.tls.recheck_at_expiry import RecheckAtExpiry
 from meshlb.net.tls.to_clients import ServerTls, TlsProof, proof_of
 from meshlb.net.tls.verification import Verification
-from meshlb.proxy.admission.recheck_at_expiry import RecheckAtExpiry
 from meshlb.proxy.logins.password_check import PasswordCheck
 from meshlb.proxy.logins.route_login import Proof
 from meshlb.proxy.logs.failure_log import FailureLog

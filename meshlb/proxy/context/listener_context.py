@@ -22,11 +22,11 @@ from meshlb.native import is_compiled
 from meshlb.net.dns.host_names import ResolvedAddress
 from meshlb.net.reactor import Reactor
 from meshlb.net.stream import ReactorStream
+from meshlb.net.tls.recheck_at_expiry import RecheckAtExpiry
 from meshlb.proxy.admission.client_guards import Admission
 from meshlb.proxy.admission.client_register import ListenerClients
 from meshlb.proxy.admission.new_client_gate import NewClientGate
 from meshlb.proxy.admission.overload_queue import OverloadQueue
-from meshlb.proxy.admission.recheck_at_expiry import RecheckAtExpiry
 from meshlb.proxy.buffers.memory_and_disk_limits import BufferLimits
 from meshlb.proxy.context.head_parsers import HeadParsers
 from meshlb.proxy.context.pins_during_upgrade import PinsDuringUpgrade

@@ -22,7 +22,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Sequence
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import trio
 
@@ -31,14 +31,14 @@ from meshlb.core.connection_line import ConnectionLine, EndedBy
 from meshlb.core.consensus.value import ASKER
 from meshlb.counters import RedisCounters
 from meshlb.errors import Cause, ValuesError
-from meshlb.net.reactor import Reactor, end_failed
+from meshlb.net.reactor import READ, Reactor, end_failed
 from meshlb.net.sockets.strangers import Strangers
 from meshlb.net.sockets.tcp import local_host, write_some
 from meshlb.outcomes import Reason
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.clients.draining import ClientDeparture, ClientExit
 from meshlb.redis.clients.gate import PROTOCOL
-from meshlb.redis.clients.liveness import ClientLiveness, StallDetector
+from meshlb.redis.clients.liveness import ClientLiveness, StallDetector, TlsClientLiveness
 from meshlb.redis.clients.locks import LOCKING, Locks
 from meshlb.redis.clients.pipeline import PendingReply, Pipeline, Work
 from meshlb.redis.commands.answering import answer, call_of, plan_of
@@ -75,6 +75,9 @@ from meshlb.redis.upgrade.client_handover import (
     restore,
     state_of,
 )
+
+if TYPE_CHECKING:
+    from meshlb.redis.clients.tls import RedisTlsStream
 
 OUTBOX_BYTES_MAX: Final = 32 * 1024 * 1024
 """How much may be queued for a subscriber, as with Redis.
@@ -153,11 +156,12 @@ class Connection:
         has_said_all: the client has all replies, and was told that the connection ends; it need not
             be told if another process takes over.
         parked: the connection for another process to take over; None if it has ended.
+        tls: the stream if it is encrypted; such a connection cannot move to another process.
     """
 
     def __init__(
         self,
-        stream: trio.SocketStream,
+        stream: "trio.SocketStream | RedisTlsStream",
         hub: Hub,
         keyspace: Keyspace | None,
         *,
@@ -171,7 +175,7 @@ class Connection:
     ) -> None:
         self._stream, self._hub, self._reactor = stream, hub, reactor
         self._counters, self._strangers = counters, strangers
-        self._asker, self._descriptor = ClientLiveness(stream.socket, pulse), stream.socket.fileno()
+        self._prepare_socket(pulse)
         self._client = ClientState(
             hub,
             keyspace,
@@ -202,6 +206,21 @@ class Connection:
         self._authenticated_by = 0.0
         """Time by which the client has to give the password."""
         self._prepare_requests()
+
+    def _prepare_socket(self, pulse: StallDetector) -> None:
+        """Set up what differs between a plain stream and one with TLS."""
+        stream = self._stream
+        self.tls: RedisTlsStream | None = None
+        self._sock: trio.socket.SocketType | socket.socket
+        if isinstance(stream, trio.SocketStream):
+            self._sock, self._asker = stream.socket, ClientLiveness(stream.socket, pulse)
+        else:
+            self.tls, self._sock = stream, stream.channel
+            self._asker = TlsClientLiveness(
+                stream.channel, pulse, self._has_tls_ended, stream.began_at
+            )
+        self._descriptor = self._sock.fileno()
+        self._is_to_take_unread = False
 
     def _prepare_requests(self) -> None:
         """Set up what the reactor and the task share to read requests and answer them in order."""
@@ -303,16 +322,23 @@ class Connection:
         self._strangers.discard(self._scope.cancel)
         with trio.CancelScope(shield=True):  # This takes a turn for every few hundred names.
             await self._client.unsubscribe_all()
-        await trio.aclose_forcefully(self._stream)
+            await self._stream.aclose()
 
     async def _until_gone(self) -> None:
         """Wait until the client disconnects or has to go, during a blocking command."""
-        sock = self._stream.socket
+        stream = self._stream
         with trio.CancelScope() as self._waiting:
             if self._client.has_to_go:
                 return
-            while await sock.recv(1, socket.MSG_PEEK):  # noqa: ASYNC110  # It has sent more.
-                await trio.sleep(PEEK_S)
+            if isinstance(stream, trio.SocketStream):
+                while await stream.socket.recv(1, socket.MSG_PEEK):  # noqa: ASYNC110  # It sent more.
+                    await trio.sleep(PEEK_S)
+                return
+            while not stream.has_ended():
+                with trio.move_on_after(PEEK_S):  # `ClientLiveness` may read the end first.
+                    if not stream.may_read_ahead:
+                        await trio.sleep_forever()
+                    await trio.lowlevel.wait_readable(stream.channel)
 
     # Disconnecting the client: see `draining` -----------------------------------------------
 
@@ -366,13 +392,16 @@ class Connection:
 
     def _to_move(self, way: ClientExit) -> bytes | None:
         """Return what has arrived of the next request; None if the client cannot move with it."""
+        if self.tls is not None:
+            return None
         begun = self._reader.begun(STATE_BYTES_MAX)
         return begun if begun is not None and can_move(self._client, way, begun) else None
 
     def ask_to_go(self, way: ClientExit) -> ClientDeparture:
         """Start to disconnect the client, and end the wait of its blocking command."""
         if self._departure is None:
-            self._departure = ClientDeparture(self._asker.silent_s(), way)
+            possible = way if self.tls is None else min(way, ClientExit.BACK)
+            self._departure = ClientDeparture(self._asker.silent_s(), possible)
             self._client.has_to_go = True
             self._waiting.cancel()
             if self._has_heard_all:
@@ -444,7 +473,7 @@ class Connection:
             return
         self.has_said_all = True
         with contextlib.suppress(OSError):  # Immediately, before it sends more.
-            self._stream.socket.shutdown(socket.SHUT_WR)
+            self._sock.shutdown(socket.SHUT_WR)
         self._hand_over(self._leave)
 
     # Requests that need a task -----------------------------------------------------------
@@ -520,6 +549,28 @@ class Connection:
         if not (self._is_watched or (self._departure and self._has_heard_all)):
             self._is_watched = True
             self._reactor.register(self._descriptor, self.on_event)
+            self._take_unread_soon()
+
+    def _has_tls_ended(self) -> bool:
+        assert self.tls is not None
+        has_ended = self.tls.has_ended()
+        self._take_unread_soon()
+        return has_ended
+
+    def _take_unread_soon(self) -> None:
+        """Have `on_event` called for what TLS has read ahead, which the reactor cannot see."""
+        if self.tls is not None and self.tls.has_unread and not self._is_to_take_unread:
+            self._is_to_take_unread = True
+            self._reactor.call_after_batch(self._take_unread)
+
+    def _take_unread(self) -> None:
+        self._is_to_take_unread = False
+        try:
+            if self._is_watched:
+                self.on_event(READ)
+                self._take_unread_soon()
+        except Exception:
+            end_failed(self)
 
     def _unwatch(self) -> None:
         if self._is_watched:
@@ -558,7 +609,7 @@ class Connection:
             return False
         size_bytes = READ_BYTES if self._client.is_authenticated else UNAUTHENTICATED_READ_BYTES
         try:
-            chunk = os.read(self._descriptor, size_bytes)
+            chunk = os.read(self._descriptor, size_bytes) if self.tls is None else self.tls.read()
         except (BlockingIOError, InterruptedError):
             return False
         except OSError:
@@ -823,7 +874,10 @@ class Connection:
     def _send_now(self, encoded: bytes) -> None:
         """Write what the kernel accepts immediately, if nothing else is queued; queue the rest."""
         if encoded and not self._outbox_bytes:
-            sent_bytes = write_some(self._descriptor, encoded)
+            if self.tls is None:
+                sent_bytes = write_some(self._descriptor, encoded)
+            else:
+                sent_bytes = self.tls.write_some(encoded)
             self._sent_bytes += sent_bytes
             encoded = encoded[sent_bytes:]
         if encoded:

@@ -15,6 +15,7 @@ REFUSALS: Final = {
     Reason.CONNECTION_LIMIT: "ERR max number of clients reached",
     Reason.ADDRESS_DENIED: "ERR connections from this address are not allowed",
     Reason.RATE_LIMIT: "ERR too many new connections from this address; try again later",
+    Reason.NOT_TLS: "ERR this port requires TLS; use rediss://, or redis-cli --tls",
 }
 """The error that a client gets before it is disconnected."""
 

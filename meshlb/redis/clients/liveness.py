@@ -18,7 +18,7 @@ import struct
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from socket import IPPROTO_TCP, TCP_INFO, TCP_KEEPIDLE
+from socket import IPPROTO_TCP, TCP_INFO, TCP_KEEPIDLE, socket
 from typing import Final, NamedTuple
 from weakref import WeakSet
 
@@ -78,7 +78,7 @@ class SocketSigns(NamedTuple):
     """How long ago the client sent any packet: data, an acknowledgement, or a FIN."""
 
 
-def signs_of(sock: trio.socket.SocketType) -> SocketSigns:
+def signs_of(sock: trio.socket.SocketType | socket) -> SocketSigns:
     """Read the signs of a connection from the kernel."""
     state, data_ms, packet_ms = _TCP_INFO.unpack(
         sock.getsockopt(IPPROTO_TCP, TCP_INFO, _TCP_INFO.size)
@@ -98,7 +98,7 @@ def has_given_up(signs: SocketSigns) -> bool:
 class ClientLiveness:
     """Tells whether one client still waits for the reply to its last request."""
 
-    def __init__(self, sock: trio.socket.SocketType, pulse: "StallDetector") -> None:
+    def __init__(self, sock: trio.socket.SocketType | socket, pulse: "StallDetector") -> None:
         self._sock, self._pulse = sock, pulse
         self._has_given_up: bool | None = None
         """The result when the client was first found to have closed its side.
@@ -107,13 +107,16 @@ class ClientLiveness:
         """
         pulse.add(self)
 
+    def _signs(self) -> SocketSigns:
+        return signs_of(self._sock)
+
     def is_waiting(self) -> bool:
         """Return whether the client's request may still be executed."""
         self._pulse.beat()
         try:
-            signs = signs_of(self._sock)
+            signs = self._signs()
             while (is_too_late := self._pulse.is_too_late(signs)) and self._pulse.await_answers():
-                signs = signs_of(self._sock)
+                signs = self._signs()
         except OSError:  # The connection was closed in the meantime.
             return self._has_given_up is False
         if signs.state != _ESTABLISHED and self._has_given_up is None:
@@ -142,12 +145,33 @@ class ClientLiveness:
     def can_hear(self) -> bool:
         """Return whether a reply that is sent now may reach the client."""
         try:
-            signs = signs_of(self._sock)
+            signs = self._signs()
         except OSError:
             return False
         if signs.state == _CLOSE_WAIT:
             return not has_given_up(signs)
         return signs.state == _ESTABLISHED
+
+
+class TlsClientLiveness(ClientLiveness):
+    """The same for a client with TLS, whose close_notify looks like a request to the kernel.
+
+    Once the client has closed, its last request is therefore taken to be as old as its connection.
+    """
+
+    def __init__(
+        self, sock: socket, pulse: "StallDetector", has_ended: Callable[[], bool], began_at: float
+    ) -> None:
+        super().__init__(sock, pulse)
+        self._has_ended, self._began_at = has_ended, began_at
+
+    def _signs(self) -> SocketSigns:
+        has_ended, signs = self._has_ended(), super()._signs()
+        if signs.state == _ESTABLISHED and not has_ended:
+            return signs
+        state = _CLOSE_WAIT if signs.state == _ESTABLISHED else signs.state
+        closed_s = min(signs.data_s, signs.packet_s)  # Data alone may not renew `packet_s`.
+        return SocketSigns(state, trio.current_time() - self._began_at, closed_s)
 
 
 def _since_boot() -> float:

@@ -10,8 +10,9 @@ import hashlib
 import math
 import socket
 from collections.abc import Collection, Iterable
+from functools import partial
 from operator import attrgetter
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 import trio
@@ -23,6 +24,7 @@ from meshlb.net.descriptors import left_to_clients
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.strangers import Strangers
 from meshlb.net.sockets.tcp import keep_alive
+from meshlb.net.tls.recheck_at_expiry import RecheckAtExpiry
 from meshlb.outcomes import Reason
 from meshlb.redis.clients.connection import Connection
 from meshlb.redis.clients.draining import ClientExit
@@ -35,6 +37,9 @@ from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.transactions.multi_key_commit import Commits
 from meshlb.redis.upgrade.client_handover import ParkedClient
 
+if TYPE_CHECKING:
+    from meshlb.redis.clients.tls import RedisTls, RedisTlsStream
+
 CLIENTS_MAX: Final = 10_000
 """Redis' default limit, provided that the process has enough file descriptors.
 
@@ -42,9 +47,10 @@ Further clients are refused.
 """
 
 STRANGERS_MAX: Final = 4_096
-"""The most clients that have yet to give the password; a further one replaces the oldest.
+"""The most clients that have yet to finish their TLS handshake or to give the password.
 
-A pool of connections may open all of them before it logs in on any.
+A further one replaces the oldest. A pool of connections may open all of them before it logs in on
+any.
 """
 
 BACKLOG_CONNECTIONS: Final = 128
@@ -63,6 +69,9 @@ HELD_UP_S_MAX: Final = 0.2
 
 Then that one is disconnected.
 """
+
+HANDSHAKES_S_MAX: Final = 0.5
+"""How long an upgrade or a drain waits for the TLS handshakes that have begun."""
 
 POLL_HELD_UP_S: Final = 0.01
 """How often to check for such clients."""
@@ -127,6 +136,10 @@ class RedisServer:
         self.counters = RedisCounters()
         self._pulse = StallDetector()
         self._strangers = Strangers(STRANGERS_MAX)
+        self._tls: RedisTls | None = None
+        self._handshakes = 0
+        self._expiries = RecheckAtExpiry(reactor)
+        self._expiries.review = self._review_certificates
 
     async def run(
         self,
@@ -176,6 +189,7 @@ class RedisServer:
             way = ClientExit.ALONG_SUBSCRIBED if subscribed else ClientExit.ALONG
         await self._cut_held_up(way, after_s=timeout_s)  # All others are served meanwhile.
         self._accepting.cancel()
+        await self._wait_for_handshakes(timeout_s)
         async with trio.open_nursery() as nursery:
             if way >= ClientExit.ALONG:
                 nursery.start_soon(self._keep_cutting_held_up, way)
@@ -189,6 +203,15 @@ class RedisServer:
         for each in parked:
             each.state[PASSWORD] = self._password_digest
         return parked
+
+    async def _wait_for_handshakes(self, timeout_s: float) -> None:
+        """Let the clients that were accepted in time get as far as their first command."""
+        if self._tls is not None:
+            with trio.move_on_after(min(HANDSHAKES_S_MAX, timeout_s * PATIENCE_FRACTION_MAX)):
+                while True:
+                    await trio.sleep(POLL_CLIENTS_S)
+                    if not self._handshakes:
+                        return
 
     async def _cut_held_up(self, way: ClientExit, *, after_s: float) -> None:
         """Wait for the clients that are held up now, and disconnect those that stay so."""
@@ -228,7 +251,10 @@ class RedisServer:
                 while True:  # Clients that have connected in time are still served.
                     self._clients.start_soon(self._serve, listening.accept()[0])
         listening.close()
-        await self.send_away(ClientExit.ELSEWHERE, timeout_s=timeout_s)
+        ends_at = trio.current_time() + timeout_s
+        await self._wait_for_handshakes(timeout_s)
+        left_s = max(POLL_CLIENTS_S, ends_at - trio.current_time())
+        await self.send_away(ClientExit.ELSEWHERE, timeout_s=left_s)
 
     async def send_away(
         self,
@@ -307,6 +333,33 @@ class RedisServer:
             )
             self._clients.start_soon(self._dismiss, frozenset(self._connections))
 
+    def use_tls(self, tls: "RedisTls | None") -> None:
+        """Use these settings from now on, and disconnect the clients that they would not admit.
+
+        Clients without TLS may first finish what is under way, as after a change of the password.
+        """
+        self._tls = tls
+        self._review_certificates()
+        if self._clients is not None and not self._scope.cancel_called and not self._admits(None):
+            plain = frozenset(each for each in self._connections if each.tls is None)
+            self._clients.start_soon(self._dismiss, plain)
+
+    def _review_certificates(self) -> None:
+        for each in self._connections:
+            if each.tls is not None and not self._admits(each.tls, is_review=True):
+                each.cut()
+
+    def _admits(self, stream: "RedisTlsStream | None", *, is_review: bool = False) -> bool:
+        """Return whether the TLS settings admit a client now; None stands for one without TLS."""
+        if self._tls is None:
+            return True
+        if stream is None:
+            return self._tls.allows_plain
+        note = self._expiries.note_review if is_review else self._expiries.note
+        return self._tls.server.accepts(
+            stream.proof, lambda found: None if found.error else note(found.until)
+        )
+
     def review_addresses(self) -> None:
         """Disconnect the clients whose addresses are no longer allowed, whatever is under way."""
         for each in self._connections:
@@ -356,14 +409,38 @@ class RedisServer:
         self.counters.denied[reason] += 1
         return reason
 
-    def _may_go_on(self, address: str, state: dict[str, Any]) -> bool:
-        """Return whether the address and password of another process's client are still good."""
+    def _may_go_on(self, connection: Connection, state: dict[str, Any]) -> bool:
+        """Return whether a client is still admitted, after a handshake or in another process."""
         given = None if self._password is None else state.get(PASSWORD)
-        return given in (None, self._password_digest) and self._has_place_for(address)
+        is_allowed = self._has_place_for(connection.address) and self._admits(connection.tls)
+        return is_allowed and given in (None, self._password_digest)
 
     def _log(self, line: ConnectionLine) -> None:
         if self._gate is not None:
             self._gate.log(line)
+
+    def _note_refusal(self, address: str, reason: Reason) -> None:
+        self.counters.denied[reason] += 1
+        self._log(ConnectionLine(PROTOCOL, address, EndedBy.NODE, failure=reason))
+
+    async def _open(
+        self, plain: trio.SocketStream, address: str
+    ) -> "trio.SocketStream | RedisTlsStream | None":
+        """Return the stream of a new client after its handshake, if any; None if it is refused."""
+        if self._tls is None:
+            return plain
+        stream, refused = None, partial(self._note_refusal, address)
+        with trio.CancelScope() as scope:
+            self._handshakes += 1
+            self._strangers.add(scope.cancel)
+            try:
+                stream = await self._tls.accept(plain, self._reactor.ration, refused)
+            finally:
+                self._handshakes -= 1
+                self._strangers.discard(scope.cancel)
+                if stream is not plain:
+                    plain.socket.close()
+        return stream
 
     async def _serve_stream(
         self, stream: trio.SocketStream, state: dict[str, Any] | None = None
@@ -372,15 +449,19 @@ class RedisServer:
         if reason := self._refusal(address, stream.socket.fileno(), is_new=state is None):
             self._log(ConnectionLine(PROTOCOL, address, EndedBy.NODE, failure=reason))
             with contextlib.suppress(trio.BrokenResourceError):
-                await stream.send_all(resp.error(REFUSALS[reason]))
+                if self._admits(None):  # A refused client is not worth a handshake.
+                    await stream.send_all(resp.error(REFUSALS[reason]))
             await trio.aclose_forcefully(stream)
             return
         self.counters.clients += 1
         if state is None or "number" not in state:
             self.counters.connections += 1
+        number = self.counters.connections
         try:
+            if (opened := await self._open(stream, address) if state is None else stream) is None:
+                return
             connection = Connection(
-                stream,
+                opened,
                 self._hub,
                 self.keyspace,
                 reactor=self._reactor,
@@ -388,29 +469,33 @@ class RedisServer:
                 pulse=self._pulse,
                 strangers=self._strangers,
                 address=address,
-                number=self.counters.connections,
+                number=number,
                 password=self._password,
             )
-            if state is not None:
-                connection.restore_tally(state)
-                if not self._may_go_on(address, state):
-                    self._log(connection.log_line()._replace(failure=None, error=None))
-                    await connection.close()
-                    return
-                connection.restore(state)
-            self._connections.add(connection)
-            try:
-                if state is not None:  # Subscribers are restored before any client publishes.
-                    await trio.lowlevel.cancel_shielded_checkpoint()
-                await connection.run()
-            finally:
-                if connection.parked is None:
-                    self._connections.remove(connection)
-                    self._log(connection.log_line())
+            await self._run_connection(connection, state)
         except Exception:
             log.exception("internal error on a connection; closing it", kind="pubsub")
         finally:
             self.counters.clients -= 1
+
+    async def _run_connection(self, connection: Connection, state: dict[str, Any] | None) -> None:
+        if state is not None:
+            connection.restore_tally(state)
+        if not self._may_go_on(connection, state or {}):
+            self._log(connection.log_line()._replace(failure=None, error=None))
+            await connection.close()
+            return
+        if state is not None:
+            connection.restore(state)
+        self._connections.add(connection)
+        try:
+            if state is not None:  # Subscribers are restored before any client publishes.
+                await trio.lowlevel.cancel_shielded_checkpoint()
+            await connection.run()
+        finally:
+            if connection.parked is None:
+                self._connections.remove(connection)
+                self._log(connection.log_line())
 
 
 def _address_of(stream: trio.SocketStream) -> str:

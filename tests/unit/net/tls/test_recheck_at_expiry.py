@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 from typing import Any
 
-from meshlb.proxy.admission.recheck_at_expiry import REVIEWS_PER_S_MAX, RecheckAtExpiry
+from meshlb.net.tls.recheck_at_expiry import REVIEWS_PER_S_MAX, RecheckAtExpiry
 
 
 def test_the_next_check_waits_the_longer_the_more_clients_were_checked() -> None:
