@@ -267,6 +267,8 @@ def _secret_files(settings: Settings, file: Path) -> Iterator[Path]:
             yield from (pair.key for pair in listener.tls.pairs)
             if listener.tls.acme is not None and listener.tls.acme.account_key_file is not None:
                 yield listener.tls.acme.account_key_file
+            if listener.tls.acme and listener.tls.acme.dns and listener.tls.acme.dns.key_file:
+                yield listener.tls.acme.dns.key_file
         if listener.parent_credentials_file is not None:
             yield listener.parent_credentials_file
         yield from (each.credentials_file for each in listener.parents if each.credentials_file)

@@ -27,6 +27,7 @@ CHANGEABLE: Final[tuple[Place, ...]] = (
     ("node", "shutdown_timeout"),
     ("node", "linger_timeout"),
     ("node", "own_file"),
+    ("node", "dns_command"),
     ("node", "buffers"),
     ("node", "watch_certificates"),
     ("cluster", "join"),

@@ -15,7 +15,7 @@ from typing import Any, BinaryIO, Final
 
 from pydantic import ValidationError
 
-from meshlb.config import checks, includes, paths
+from meshlb.config import checks, dns_command, includes, paths
 from meshlb.config.faults import origins, wording
 from meshlb.config.includes import IncludedFile
 from meshlb.config.own_file import OwnFile, lay_over
@@ -177,6 +177,7 @@ def _refuse_to_drop_routes(own: OwnFile | None, files: list[IncludedFile]) -> No
 
 def _lay_own_file(document: dict[str, Any], directory: Path, open_file: OpenFile) -> OwnFile | None:
     """Merge the file that `document` names for the node's own settings into it, if there is one."""
+    dns_command.refuse_in_common(document)
     node = document.get("node")
     named = node.get("own_file") if isinstance(node, dict) else None
     if not isinstance(named, str):
@@ -204,6 +205,7 @@ def _settings(
     for name in ("node", "admin"):
         document.setdefault(name, {})
     found = list(checks.faults(document))
+    found += dns_command.faults(document, directory)
     found += _read_named_files(document, directory)
     if also is not None:
         found += also(document, directory)

@@ -1,7 +1,8 @@
 """Reads DNS questions, and writes the answers.
 
 Each delegated name is a zone of its own, with addresses, a SOA record and NS records at its top and
-nothing below. So questions for other types get an empty answer, and names below do not exist.
+nothing below, apart from the TXT records of ACME challenges. So questions for other types get an
+empty answer, and other names below do not exist.
 Everything else is refused. A message that is not a question gets no answer, so two servers never
 answer each other.
 
@@ -14,7 +15,7 @@ RFC 1035, RFC 2308 (empty answers), RFC 6891 (EDNS), RFC 8020 (names that do not
 
 import enum
 import struct
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -51,6 +52,9 @@ for a flood. If there are more, answers have different ones."""
 
 NS_TTL_S: Final = 3_600
 """The TTL of NS records, which only change with the configuration."""
+
+TXT_TTL_S: Final = 1
+"""The TTL of TXT records, which change with each attempt at an order."""
 
 TCP_BYTES_MAX: Final = 65_535
 """The longest message over TCP, where its length has two bytes."""
@@ -159,9 +163,23 @@ def read(wire: bytes) -> DnsQuestion:
 class Zones:
     """The delegated names, and their records."""
 
-    def __init__(self, names: Iterable[str], nameservers: Sequence[str], *, ttl_s: int) -> None:
+    def __init__(
+        self,
+        names: Iterable[str],
+        nameservers: Sequence[str],
+        *,
+        ttl_s: int,
+        texts: Mapping[str, Sequence[str]] | None = None,
+    ) -> None:
+        """Serve `names`; `texts` has TXT records by their names, which exist even without any."""
         self.ttl_s = ttl_s
+        self.texts = {dns.name.from_text(name): each for name, each in (texts or {}).items()}
         self._names = {dns.name.from_text(name) for name in names}
+        self._existing = {
+            dns.name.Name(name.labels[start:])
+            for name in (*self._names, *self.texts)
+            for start in range(len(name))
+        }
         self._depths = sorted({len(name) for name in self._names}, reverse=True)
         """The numbers of labels that delegated names have, the largest first."""
         self._nameservers = tuple(f"{name}." for name in nameservers)
@@ -175,9 +193,9 @@ class Zones:
                     return top
         return None
 
-    def has_below(self, name: dns.name.Name) -> bool:
-        """Return whether a delegated name is below `name`, which then exists without a record."""
-        return any(other != name and other.is_subdomain(name) for other in self._names)
+    def exists(self, name: dns.name.Name) -> bool:
+        """Return whether `name`, or a name below it, can have records."""
+        return name in self._existing
 
     def soa(self, top: dns.name.Name) -> dns.rrset.RRset:
         """Return the SOA record, which tells how long clients may remember an empty answer."""
@@ -258,10 +276,14 @@ def _fill(
     if top is None or not is_known:
         reply.set_rcode(dns.rcode.REFUSED)
         return DnsOutcome.REFUSED
+    if question.kind == RdataType.TXT and (texts := zones.texts.get(question.name)):
+        reply.flags |= dns.flags.AA
+        reply.answer = [_records(question.name, RdataType.TXT, TXT_TTL_S, texts)]
+        return DnsOutcome.ANSWERED
     if question.name != top:
         reply.flags |= dns.flags.AA
         reply.authority = [zones.soa(top)]
-        if zones.has_below(question.name):
+        if zones.exists(question.name):
             return DnsOutcome.NO_DATA
         reply.set_rcode(dns.rcode.NXDOMAIN)
         return DnsOutcome.NO_NAME

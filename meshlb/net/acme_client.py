@@ -80,6 +80,12 @@ _REMEDIES: Final = {
 }
 """What an operator can do about a problem with a name, by its kind, other than remove the name."""
 
+_DNS_REMEDIES: Final = _REMEDIES | dict.fromkeys(
+    ("connection", "dns", "incorrectResponse", "unauthorized"),
+    "check the NS or CNAME records that lead the authority to `_acme-challenge`",
+)
+"""The same after a DNS challenge."""
+
 _ABOUT_NAMES: Final = {
     *_REMEDIES,
     *("compound", "dnssec", "malformed", "rateLimited", "serverInternal", "tls"),
@@ -285,7 +291,7 @@ class AuthorityClient:
                 authorization = self._ask(url).json()
                 if authorization["status"] != "pending":
                     continue
-                name = authorization["identifier"]["value"].lower()
+                name = _ordered_name(authorization)
                 offered = {each["type"]: each for each in authorization["challenges"]}
                 if kind not in offered:
                     raise AuthorityError(
@@ -303,13 +309,16 @@ class AuthorityClient:
 
     def refusal(self, order: Order) -> tuple[AuthorityError, Sequence[str]]:
         """Return why an order has failed, and the names that the authority has not judged yet."""
-        faults, undecided = dict[str, str](), []
+        faults, undecided, remedies = dict[str, str](), [], _REMEDIES
         kinds = {str(order.problem.get("type", ""))}
         with self._judging():
             for url in order.authorizations:
                 authorization = self._ask(url).json()
-                name, status = authorization["identifier"]["value"].lower(), authorization["status"]
-                problems = [each.get("error") for each in authorization.get("challenges", ())]
+                name, status = _ordered_name(authorization), authorization["status"]
+                offered = authorization.get("challenges", ())
+                problems = [each.get("error") for each in offered]
+                if any(each.get("error") and each.get("type") == "dns-01" for each in offered):
+                    remedies = _DNS_REMEDIES
                 if status == "pending":
                     undecided.append(name)
                 elif status != "valid":
@@ -320,7 +329,7 @@ class AuthorityClient:
         if order.problem and not faults:
             reason = told(order.problem)
         blamed = faults or blamed_by(order.problem, order.names)
-        told_all = _with_remedy(reason, kinds)
+        told_all = _with_remedy(reason, kinds, remedies)
         return AuthorityError(told_all, ends_order=True, blamed=[*blamed]), undecided
 
     def answer(self, question: DomainChallenge) -> None:
@@ -474,7 +483,7 @@ def blamed_by(problem: Mapping[str, Any], names: Sequence[str]) -> Collection[st
             said.add(str(identifier.get("value")).lower())
     if not said:
         text = re.sub(r"https?://\S+", " ", str(problem.get("detail") or "").lower())
-        said = set(re.findall(r"[\w.:-]*\w", text))
+        said = set(re.findall(r"(?:\*\.)?[\w.:-]*\w", text))
     domains = tuple(f".{each}" for each in said if "." in each)
     return [name for name in names if name in said] or [
         name for name in names if name.endswith(domains)
@@ -489,14 +498,20 @@ def _kind(problem: messages.Error) -> str:
     return str(problem.typ).removeprefix(messages.ERROR_PREFIX)
 
 
-def _with_remedy(reason: str, kinds: Collection[str]) -> str:
+def _with_remedy(reason: str, kinds: Collection[str], known: Mapping[str, str] = _REMEDIES) -> str:
     """Return `reason`, followed by what an operator can do about it."""
     kinds = {kind.removeprefix(messages.ERROR_PREFIX) for kind in kinds if kind}
     if kinds <= {"rateLimited", "serverInternal"}:
         return reason  # Only time helps, and the next attempt is automatic.
-    remedies = [*dict.fromkeys(filter(None, map(_REMEDIES.get, sorted(kinds))))]
+    remedies = [*dict.fromkeys(filter(None, map(known.get, sorted(kinds))))]
     remedies.append("remove the name from `names`")
     return f"{reason[:REASON_CHARACTERS_MAX]}; to fix it: {', or '.join(remedies)}"
+
+
+def _ordered_name(authorization: Mapping[str, Any]) -> str:
+    """Return the name as it was ordered: an authorization omits `*.` (RFC 8555 7.1.4)."""
+    name: str = authorization["identifier"]["value"].lower()
+    return f"*.{name.removeprefix('*.')}" if authorization.get("wildcard") else name
 
 
 def _order(url: str, said: Mapping[str, Any]) -> Order:

@@ -376,6 +376,7 @@ class Node:
             self.mesh,
             self.parts.listening.dns,
             floating=self.addresses,
+            texts=self.certificates.text_records,
             why_closed=lambda: why_closed(self.mesh, self.serving),
             lacks=self.lacks,
         )

@@ -288,7 +288,7 @@ def join(folder: Path, address: str | None, token: str, *, witness: bool) -> Non
         if name in changed:
             text = adapt_own_file(data.decode(), in_brackets(files.own), own, socket.gethostname())
             data = text.encode()
-        content[CONFIG if name == files.config else name] = mode, data
+        content[CONFIG if name == files.config else name] = mode, _without_command(name, data)
     with new_node(folder, content) as settings:
         _refuse_duplicate_name(
             files, settings.node.name, own, will_start=is_service(folder / CONFIG)
@@ -365,6 +365,19 @@ def _with_own_lines(files: "InvitationFiles") -> str:
     except (ValueError, AttributeError):
         return files.config  # It has become invalid since its node read it.
     return named if named in files.content else files.config
+
+
+def _without_command(name: str, content: bytes) -> bytes:
+    """Return a member's file without `node.dns_command`, which only this machine may set."""
+    from meshlb.config.dns_command import OPTION, without_command
+
+    try:
+        kept = without_command(name, content)
+    except ValueError as error:
+        raise NodeRefusedError(str(error)) from None
+    if kept != content:
+        echo(f"`{OPTION}` was not copied; set it in {name} if this node should order certificates")
+    return kept
 
 
 def adapt_own_file(text: str, before: str, own: str, name: str) -> str:

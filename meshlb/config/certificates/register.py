@@ -40,6 +40,7 @@ CONTENTS: Final[Mapping[str, Content | None]] = {
     "parent_credentials_file": Content.TOKEN,
     "credentials_file": Content.TOKEN,
     **dict.fromkeys(("account_key_file", "key", "password_file", "secrets_file", "users_file")),
+    **dict.fromkeys(("dns_command", "key_file")),
     **dict.fromkeys(("authorization_file", "url_file"), Content.TOKEN),
     **dict.fromkeys(("access_log", "data_dir", "directory", "files", "own_file")),
 }

@@ -14,6 +14,7 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from meshlb.config import paths
+from meshlb.config.certificates import dns_challenge
 from meshlb.config.certificates.issuer import Issuer
 from meshlb.config.certificates.loading import (
     Authorities,
@@ -174,7 +175,8 @@ def _acme(document: Document, directory: Path) -> Iterator[str]:
         if isinstance(names, list) and not 1 <= len(names) <= ACME_NAMES_MAX:
             yield f"{shown}.names: expected 1 to {ACME_NAMES_MAX} names, but found {len(names)}"
         usual = "http-01" if _serves_plain_http(document, at=":80") else "tls-alpn-01"
-        challenge = acme.get("challenge", usual)
+        challenge = "dns-01" if "dns" in acme else acme.get("challenge", usual)
+        yield from dns_challenge.faults(document, acme, shown, directory)
         tls = document["listener"][place[1]]["tls"]
         is_required = "client_ca" in tls and tls.get("client_verify") != "optional"
         if challenge == "tls-alpn-01" and is_required:

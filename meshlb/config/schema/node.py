@@ -133,6 +133,10 @@ class NodeSettings(Table):
     option. Listeners and backends are matched by name; any other list is replaced as a whole.
     Relative paths in both files start at the directory of the main file."""
 
+    dns_command: Annotated[Path, FILE_PATH] | None = None
+    """The program that [publishes the records of DNS challenges](tls.md#by-a-command). It is only
+    allowed in the `own_file`, and must be outside the directory of the main file."""
+
     buffers: BufferSettings = Field(default_factory=BufferSettings)
     """The room for buffered bodies."""
 

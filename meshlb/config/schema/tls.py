@@ -7,6 +7,7 @@ from typing import Annotated, Final, Literal
 
 from pydantic import Field
 
+from meshlb.config.schema.acme_dns import ORDERED_NAME, AcmeDnsSettings
 from meshlb.config.schema.declarations import HTTP, option_for
 from meshlb.config.schema.table import LABEL, Table, unset
 from meshlb.config.values.kinds import (
@@ -49,8 +50,6 @@ _KEY_ID: Final = text(r"[ -~]{1,200}", "printable ASCII characters")
 
 IDENT_BYTES: Final = 16
 
-CHALLENGES: Final = ("http-01", "tls-alpn-01")
-
 
 class AcmeSettings(Table):
     """Certificates that the cluster obtains and renews automatically from an ACME CA.
@@ -60,11 +59,11 @@ class AcmeSettings(Table):
     Use the same table on all nodes.
     """
 
-    names: tuple[Annotated[str, NAME_OR_IP], ...]
+    names: tuple[Annotated[str, ORDERED_NAME], ...]
     """The DNS names and IP addresses to obtain certificates for, at most 100. The names share one
     certificate, and the addresses another. A name that does not resolve to these nodes does not
-    hold up the others: it is left out and retried automatically. Wildcards (`*.`) are not
-    supported, because CAs require a DNS challenge for them."""
+    hold up the others: it is left out and retried automatically. A wildcard (`*.`) needs `dns`,
+    and covers one label, but not the domain itself."""
 
     directory: Annotated[str, _DIRECTORY] = LETS_ENCRYPT
     """The URL of the CA's ACME directory. Use the CA's staging environment for experiments."""
@@ -75,10 +74,11 @@ class AcmeSettings(Table):
     contact: Annotated[str, _CONTACT] | None = None
     """An e-mail address at which the CA can reach you."""
 
-    challenge: Literal["http-01", "tls-alpn-01"] | None = Field(
+    challenge: Literal["http-01", "tls-alpn-01", "dns-01"] | None = Field(
         default=None,
         json_schema_extra={
-            "shown": '`"http-01"` with a plain HTTP listener on port 80, else `"tls-alpn-01"`',
+            "shown": '`"dns-01"` with `dns`, else `"http-01"` with a plain HTTP listener on'
+            ' port 80, else `"tls-alpn-01"`',
         },
     )
     """How the CA verifies that you control the names. With `"http-01"` it connects to port 80,
@@ -97,6 +97,9 @@ class AcmeSettings(Table):
 
     account_key_file: Annotated[Path, COMMON_FILE] | None = None
     """A file with the HMAC key that belongs to `account_id`, in base64url."""
+
+    dns: AcmeDnsSettings | None = None
+    """How the records of the DNS challenge are published."""
 
     @property
     def hosts(self) -> tuple[str, ...]:

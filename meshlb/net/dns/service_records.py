@@ -150,6 +150,27 @@ async def find_host(host: str, servers: Sequence[Address]) -> str:
     return await _address_of(_resolver(servers), name) or ""
 
 
+async def find_name_servers(host: str, servers: Sequence[Address]) -> list[Address]:
+    """Return an address of each authoritative name server of the zone that contains `host`.
+
+    Raises:
+        NameServerError: there are none, or `servers` do not answer.
+    """
+    resolver, name = _resolver(servers), dns.name.from_text(host)
+    while name != dns.name.root:
+        try:
+            records = (await _ask(resolver, name, dns.rdatatype.NS)).rrset
+        except _UnknownNameError:
+            records = None
+        if records is not None and records.name == name:  # A CNAME leads to another zone.
+            found = [await _address_of(resolver, each.target) for each in records]
+            if any(found):
+                return [Address(ip, 53) for ip in found if ip]
+            break
+        name = name.parent()
+    raise NameServerError("the zone has no name server with an address")
+
+
 class _NameServer(dns.nameserver.Do53Nameserver):
     """Sends queries with EDNS, for longer answers, and without it to servers that do not know it.
 

@@ -4,7 +4,7 @@ Owns when `meshlb.node.acme.orders` is imported: as soon as a listener has `acme
 that comes with a reload. In a node without such a listener, this module does nothing.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -76,6 +76,10 @@ class NodeCertificates:
     def known(self) -> Sequence[tuple[tuple[str, ...], Issuance]]:
         """Return the names of each certificate, and what is known of it."""
         return () if self.issuing is None else self.issuing.known()
+
+    def text_records(self) -> Mapping[str, Sequence[str]]:
+        """Return the TXT records with which this node's name server answers challenges."""
+        return {} if self.issuing is None else self.issuing.text_records
 
     def use_secrets(self) -> None:
         """Re-encrypt the local copies after the node's secrets have changed."""

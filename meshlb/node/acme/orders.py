@@ -31,6 +31,7 @@ import trio
 from meshlb.cluster.transport.broadcasts import Receipt
 from meshlb.cluster.values.replicated_values import OWN_KEYS
 from meshlb.config import Settings
+from meshlb.config.certificates.dns_challenge import record_name, record_text
 from meshlb.config.loader import read_token
 from meshlb.config.schema import AcmeSettings
 from meshlb.core import acme_schedule
@@ -51,7 +52,9 @@ from meshlb.wire.seal import Keyring
 from meshlb.wire.topics import Topic
 
 if TYPE_CHECKING:
+    from meshlb.config.schema.acme_dns import AcmeDnsSettings
     from meshlb.net.acme_client import AuthorityClient, Order
+    from meshlb.node.acme.dns_records import DnsRecords
 
 
 class ExpectedChallenge(NamedTuple):
@@ -79,6 +82,10 @@ too, and the authority may send its challenge to any of them."""
 
 ARRANGE_EVERY_S: Final = 10.0
 """How often a node reads the value in any case: it may have missed a change."""
+
+DEFER_S: Final = 2 * ARRANGE_EVERY_S
+"""How long a node without a `dns_command` leaves an order to those with one. Then it tries, so that
+the failure is reported."""
 
 AGAIN_S: Final = 2.0
 """The pause after the value could not be read or changed."""
@@ -139,6 +146,11 @@ class WantedCertificate:
         return self.acme.ident_of(self.hosts)
 
     @property
+    def dns(self) -> "AcmeDnsSettings | None":
+        """The settings of the DNS challenge, if that is the one to answer."""
+        return self.acme.dns if self.challenge == "dns-01" else None
+
+    @property
     def key(self) -> bytes:
         """The key of the value that all nodes share."""
         return CERTIFICATE_KEYS + self.ident
@@ -159,7 +171,10 @@ def wanted_by(settings: Settings) -> dict[bytes, WantedCertificate]:
     usual = "http-01" if is_asked_by_http else "tls-alpn-01"
     tables = [listener.tls.acme for listener in settings.listeners if listener.tls is not None]
     return {
-        acme.ident: WantedCertificate(acme, acme.challenge or usual, acme.hosts)
+        # A running 0.3.1 may import this module late, and its settings have no `dns`.
+        acme.ident: WantedCertificate(
+            acme, "dns-01" if getattr(acme, "dns", None) else acme.challenge or usual, acme.hosts
+        )
         for acme in tables
         if acme is not None
     }
@@ -171,6 +186,7 @@ class CertificateIssuer:
     Attributes:
         tables: the certificates that the configuration asks for, by `ident`.
         wanted: all certificates that follow from `tables` after splitting, by `ident`.
+        text_records: the responses to challenges that this node's name server gives, by DNS name.
     """
 
     def __init__(
@@ -211,6 +227,9 @@ class CertificateIssuer:
         self._under_way: set[str] = set()
         self._asked: dict[bytes, tuple[str, ...]] = {}
         """The names whose challenges the other members answer, by certificate."""
+        self._deferred_at: dict[bytes, float] = {}
+        """When this node began to leave a certificate to others; see `DEFER_S`."""
+        self.text_records: dict[str, list[str]] = {}
         self._shown = acme_schedule.NOTHING_ISSUED
         self._is_rearranged = trio.Event()
         self._new_keyring: Keyring | None = None
@@ -228,6 +247,7 @@ class CertificateIssuer:
         Failed orders are retried soon: the cause may have been fixed.
         """
         before, self.tables = self.wanted, wanted_by(settings)
+        self._node = settings.node
         self._arrange()
         self._unsure = {*self.wanted}
         for ident in before.keys() & self.wanted.keys():
@@ -249,6 +269,7 @@ class CertificateIssuer:
                 self._is_rearranged = trio.Event()
                 for ident in [*tended.keys() - self.wanted.keys()]:
                     tended.pop(ident).cancel()
+                    self._deferred_at.pop(ident, None)
                 for ident in self.wanted.keys() - tended.keys():
                     tended[ident] = trio.CancelScope()
                     nursery.start_soon(self._tend, ident, tended[ident])
@@ -317,12 +338,30 @@ class CertificateIssuer:
     def _show(self) -> None:
         """Give the listeners the certificates and challenge responses, if these have changed."""
         pairs = {ident: self._pairs(table) for ident, table in self.tables.items()}
+        answers = self._answers()
+        self.text_records = self._text_records(answers)
+        asked = {name for table in self.tables.values() if not table.dns for name in table.hosts}
         issued = IssuedCertificates(
-            {ident: each for ident, each in pairs.items() if each}, self._answers()
+            {ident: each for ident, each in pairs.items() if each},
+            {name: each for name, each in answers.items() if name in asked},
         )
         if issued != self._shown:
             self._shown = issued
             self._show_all(issued)
+
+    def _text_records(
+        self, answers: Mapping[str, tuple[ChallengeResponse, ...]]
+    ) -> dict[str, list[str]]:
+        """Return the TXT records to serve; a domain and its wildcard share one name."""
+        records: dict[str, list[str]] = {}
+        for table in self.tables.values():
+            if table.dns is not None and table.dns.by == "nodes":
+                for host in table.hosts:
+                    texts = records.setdefault(record_name(host, table.dns.alias), [])
+                    texts += [
+                        record_text(one.digest) for one in answers.get(host, ()) if one.digest
+                    ]
+        return records
 
     def _pairs(self, table: WantedCertificate) -> tuple[CertificatePair, ...]:
         """Return all certificates for the names of a table."""
@@ -447,9 +486,12 @@ class CertificateIssuer:
             now_ms = self._values.clock_ms()
             step = acme_schedule.next_step(known, self._name, now_ms)
             if step.task is IssuanceTask.WAIT:
+                self._deferred_at.pop(wanted.ident, None)
                 return (step.at_ms - now_ms) / SECOND_MS
             if (early_s := self._may_deal_at - trio.current_time()) > 0:
                 return early_s
+            if self._leaves_to_others(wanted):
+                return AGAIN_S
             names = {*acme_schedule.shares(wanted.hosts, known)[0]}
             if self._under_way & names:  # One name with two challenges has two valid responses.
                 return AGAIN_S
@@ -464,6 +506,13 @@ class CertificateIssuer:
                 "cannot read or update the cluster's ACME certificates; retrying", reason=str(error)
             )
             return AGAIN_S
+
+    def _leaves_to_others(self, wanted: WantedCertificate) -> bool:
+        """Return whether this node lacks the program, and another node may still step in."""
+        if wanted.dns is None or wanted.dns.by != "command" or self._node.dns_command is not None:
+            return False
+        now = trio.current_time()
+        return now < self._deferred_at.setdefault(wanted.ident, now) + DEFER_S
 
     async def _begin_task(self, wanted: WantedCertificate, task: IssuanceTask) -> bool:
         """Contact the authority unless another node is doing so; return whether this node did."""
@@ -494,6 +543,8 @@ class CertificateIssuer:
             else:
                 await self._ask_for_renewal(wanted, known)
         except AuthorityError as error:
+            if error.ends_order or known.failures + 1 >= acme_schedule.PERSISTENT_FAILURES:
+                await self._remove_records(wanted)
             await self._note_failure(wanted, error)
         except (ValuesError, StoreError):
             raise
@@ -547,13 +598,16 @@ class CertificateIssuer:
             end_at = trio.current_time() + ORDER_S_MAX
             while order.status not in ("valid", "invalid"):
                 if order.status == "pending":
+                    begun_at = trio.current_time()
                     await self._prove(client, wanted, order)
+                    end_at += trio.current_time() - begun_at  # DNS has its own time limits.
                 elif order.status == "ready":
                     await _in_thread(partial(client.finalize, order, known.order_key))
                 order = await self._poll_order(client, order, end_at)
             if order.status == "invalid":
                 raise await self._refusal(client, order)
             chain = await _in_thread(partial(client.download, order))
+            await self._remove_records(wanted)
             await self._fetch(wanted, order, CertificatePair(chain, known.order_key))
         finally:
             client.close()
@@ -574,6 +628,7 @@ class CertificateIssuer:
                         "resuming a certificate order", names=order.names, status=order.status
                     )
                     return order, known
+            await self._remove_records(wanted)
         from meshlb.net.tls.made_certificates import new_key
 
         key, names = new_key(), acme_schedule.shares(wanted.hosts, known)[0]
@@ -629,19 +684,45 @@ class CertificateIssuer:
             return
         thumbprint = client.thumbprint
         digests = {question.name: question.digest for question in questions}
+        if wanted.dns is not None:
+            if not digests.keys() <= {*wanted.hosts}:  # They would reach the user's program.
+                reason = "the authority asks for proof of a name that was not ordered"
+                raise AuthorityError(reason, ends_order=True)
+            # The authority may still be checking records of the node that began the order.
+            digests = self._published(wanted) | digests
         await self._note(
             wanted, lambda now, _: replace(now, thumbprint=thumbprint, digests=digests)
         )
         # A release up to 0.2.0.dev0 reads only this value.
-        if (table := self._table_of(wanted)) != wanted:
+        if wanted.dns is None and (table := self._table_of(wanted)) != wanted:
             await self._change(
                 table, lambda now, _: replace(now, digests={**now.digests, **digests})
             )
         self._asked[wanted.ident] = tuple(digests)
         await self._wake_others(wanted, thumbprint, digests)
+        if (records := self._records(wanted)) is not None:
+            await records.publish(digests)
         await trio.sleep(SETTLE_S)
         for question in questions:
             await _in_thread(partial(client.answer, question))
+
+    def _records(self, wanted: WantedCertificate) -> "DnsRecords | None":
+        """Return the access to other name servers; None if the nodes answer the challenge."""
+        if wanted.dns is None or wanted.dns.by == "nodes":
+            return None
+        from meshlb.node.acme.dns_records import DnsRecords
+
+        return DnsRecords(wanted.dns, self._node.dns_command)
+
+    def _published(self, wanted: WantedCertificate) -> dict[str, bytes]:
+        """Return the responses that any node has given in the order under way."""
+        digests = self._known[wanted.ident].digests
+        return {name: digests[name] for name in wanted.hosts if digests.get(name)}
+
+    async def _remove_records(self, wanted: WantedCertificate) -> None:
+        """Remove the order's DNS records, while the value still tells the next node of them."""
+        if (records := self._records(wanted)) is not None:
+            await records.remove(self._published(wanted))
 
     async def _fetch(
         self, wanted: WantedCertificate, order: "Order", pair: CertificatePair

@@ -50,6 +50,7 @@ class DelegatedNames:
         floating: FloatingAddresses,
         why_closed: Callable[[], str],
         lacks: Callable[[], str],
+        texts: Callable[[], Mapping[str, Sequence[str]]] = dict,
     ) -> None:
         """Store the dependencies, and create the name server if the settings have one.
 
@@ -60,6 +61,7 @@ class DelegatedNames:
             floating: the floating addresses.
             why_closed: returns why this node accepts no clients; empty if it does.
             lacks: returns why clients should prefer other nodes; empty if there is no reason.
+            texts: returns the TXT records by name, in a new mapping after each change.
         """
         self.outcomes: Mapping[str, int] = {}
         if settings().dns is None:
@@ -71,7 +73,7 @@ class DelegatedNames:
         self._settings, self._mesh, self._sockets = settings, mesh, sockets
         self._floating, self._why_closed, self._lacks = floating, why_closed, lacks
         self._is_leaving = False
-        self._new_zones = Zones
+        self._new_zones, self._texts, self._known_texts = Zones, texts, texts()
         self._made_of: DnsSettings | None = None
         self._server = NameServer(
             lambda wire, by_tcp, is_too_much: answer(
@@ -90,9 +92,12 @@ class DelegatedNames:
 
     def _zones(self) -> "Zones":
         """Return the names configured by the settings in force."""
-        if self._made_of is not self._dns:
+        if self._made_of is not self._dns or self._known_texts != self._texts():
             self._made_of = dns = self._dns
-            self._known_zones = self._new_zones(dns.names, dns.nameservers, ttl_s=int(dns.ttl_s))
+            self._known_texts = self._texts()
+            self._known_zones = self._new_zones(
+                dns.names, dns.nameservers, ttl_s=int(dns.ttl_s), texts=self._known_texts
+            )
         return self._known_zones
 
     # Answers to queries ------------------------------------------------------------------

@@ -23,6 +23,8 @@ from trio.to_thread import run_sync as in_thread
 from meshlb.bounded import cache_key, keep_newest
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.values.replicated_values import OWN_KEYS, ReplicatedValues
+from meshlb.config import Settings
+from meshlb.config.dns_command import check_push
 from meshlb.config.drafts import DraftPath, Drafts, FileChange
 from meshlb.config.file import ConfigFile, why_not_written
 from meshlb.config.loader import load
@@ -371,7 +373,11 @@ class CommonFile:
                     await self._write(agreed, drafts)
                 return agreed is not None
 
-            load = partial(self.file.load, file.content, has_drafts=bool(new))
+            def load() -> Settings:
+                settings = self.file.load(file.content, has_drafts=bool(new))
+                check_push(self._reloader.settings, settings, self.file.path, new)
+                return settings
+
             await self._reloader.try_out(load, may_begin, is_for_upgrade=is_for_upgrade)
         self._warn_if_waiting(file)
 

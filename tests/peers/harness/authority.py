@@ -35,13 +35,17 @@ class RoundRobin(NameServer):
 class Pebble(Child):
     """The authority; it looks names up at `names` and finds every one at one of `addresses`.
 
+    With `dns_port` it asks the name server at that port instead.
+
     Attributes:
         directory: its URL.
         ca: who vouches for that URL.
         http_port, tls_port: where it asks.
     """
 
-    def __init__(self, folder: Path, addresses: Sequence[str], **environment: str) -> None:
+    def __init__(
+        self, folder: Path, addresses: Sequence[str], dns_port: int = 0, /, **environment: str
+    ) -> None:
         require("pebble")
         folder.mkdir(parents=True, exist_ok=True)
         self.names = RoundRobin(addresses)
@@ -60,7 +64,7 @@ class Pebble(Child):
             "tlsPort": self.tls_port,
         }
         argv = [tool("pebble"), "-config", str(self._config)]
-        argv += ["-dnsserver", f"127.0.0.1:{self.names.port}"]
+        argv += ["-dnsserver", f"127.0.0.1:{dns_port or self.names.port}"]
         faults = {
             "PEBBLE_WFE_NONCEREJECT": str(NONCES_REFUSED_PERCENT),
             "PEBBLE_VA_ALWAYS_VALID": "0",

@@ -56,7 +56,7 @@ class Member:
         (folder / "node.toml").write_text(MINIMAL)
         self.name, self.cluster = name, cluster
         self.file = ConfigFile(folder / "node.toml")
-        self.file.load()
+        self.settings = self.file.load()
         self.file.came_into_force()
         self.is_cut_off = self.is_deaf = False
         self.refusal: list[str] = []

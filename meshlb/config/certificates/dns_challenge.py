@@ -1,0 +1,121 @@
+"""The settings of the DNS-01 challenge: where its records go, the TSIG key, and their faults.
+
+Must not know DNS messages.
+"""
+
+import re
+from base64 import urlsafe_b64encode
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from meshlb.config import paths
+from meshlb.config.loader import read_content
+from meshlb.config.values.kinds import DELEGATED_NAME, DNS_NAME
+from meshlb.core.protocols.http.forwarded import as_ip
+from meshlb.text.saved_files import text_of
+
+ALGORITHMS: Final = ("hmac-sha256", "hmac-sha384", "hmac-sha512", "hmac-sha224", "hmac-sha1")
+"""The algorithms of TSIG keys; RFC 8945 forbids MD5."""
+
+_words = re.compile(r'"([^"\n]*)"|(?:#|//)[^\n]*|/\*.*?(?:\*/|\Z)|([^\s{};"]+)', re.DOTALL).findall
+_is_base64 = re.compile(r"(?:[A-Za-z0-9+/]{4})*[A-Za-z0-9+/]{2,4}={0,2}").fullmatch
+
+
+class TsigKey(NamedTuple):
+    """A key that signs DNS updates (RFC 8945); the secret is in base64."""
+
+    name: str
+    algorithm: str
+    secret: str
+
+
+def record_name(host: str, alias: str | None) -> str:
+    """Return the name of the TXT record that proves control of `host` (RFC 8555 8.4)."""
+    return alias or f"_acme-challenge.{host.removeprefix('*.')}"
+
+
+def record_text(digest: bytes) -> str:
+    """Return the text of that record, from the digest of the key authorization."""
+    return urlsafe_b64encode(digest).decode().rstrip("=")
+
+
+def read_tsig_key(path: Path) -> TsigKey:
+    """Return the key in a file that BIND's `tsig-keygen` has written.
+
+    Raises:
+        ValueError: the file cannot be read, or has other content, which the message never quotes.
+    """
+    found = _words(text_of(path, read_content(path)))
+    match [quoted or bare for quoted, bare in found if quoted or bare]:
+        case ["key", name, "algorithm", algorithm, "secret", secret] | [
+            "key",
+            name,
+            "secret",
+            secret,
+            "algorithm",
+            algorithm,
+        ] if DNS_NAME.fullmatch(name):
+            secret = secret.replace(" ", "")
+        case _:
+            raise ValueError(
+                f"{path}: expected one key as `tsig-keygen` writes it:"
+                ' key "NAME" { algorithm hmac-sha256; secret "BASE64"; };'
+            )
+    if algorithm.lower() not in ALGORITHMS:
+        raise ValueError(f"{path}: expected one of the algorithms {', '.join(ALGORITHMS)}")
+    if len(secret) % 4 or not _is_base64(secret):
+        raise ValueError(f"{path}: expected a secret in base64")
+    return TsigKey(name, algorithm.lower(), secret)
+
+
+def faults(
+    document: Mapping[str, Any], acme: Mapping[str, Any], shown: str, directory: Path
+) -> Iterator[str]:
+    """Yield the faults that concern DNS-01 in the table `acme`, whose place is `shown`."""
+    names, dns = [*paths.texts(acme.get("names"))], acme.get("dns")
+    if dns is None:
+        remedy = 'add `dns = { by = "nodes" }`, or with "rfc2136" or "command"'
+        if acme.get("challenge") == "dns-01":
+            yield f'{shown}.challenge = "dns-01": requires the table `dns`; {remedy}'
+        elif any(name.startswith("*.") for name in names):
+            yield f"{shown}.names: a wildcard requires the DNS challenge; {remedy}"
+    if not isinstance(dns, Mapping):
+        return
+    if acme.get("challenge", "dns-01") != "dns-01":
+        yield f'{shown}.challenge: expected "dns-01" with the table `dns`; remove one of them'
+    for name in names:
+        if as_ip(name) is not None:
+            yield f"{shown}.names: DNS cannot prove control of the address {name}; remove it"
+    by = dns.get("by")
+    for option in ("server", "key_file"):
+        if by == "rfc2136" and option not in dns:
+            yield f'{shown}.dns.{option}: required with `by = "rfc2136"`'
+        elif by in ("nodes", "command") and option in dns:
+            yield f'{shown}.dns.{option}: has no effect without `by = "rfc2136"`; remove it'
+    if by == "rfc2136" and isinstance(dns.get("key_file"), str):
+        try:
+            read_tsig_key(directory / dns["key_file"])
+        except ValueError as error:
+            yield f"{shown}.dns.key_file: {error}"
+    if by == "nodes":
+        for option in sorted(dns.keys() & {"nameservers", "propagation_timeout"}):
+            yield f'{shown}.dns.{option}: has no effect with `by = "nodes"`; remove it'
+        zones = _normalised([raw for _, raw in paths.find(document, "dns.names")])
+        hosts = _normalised([name.removeprefix("*.") for name in names])
+        for record in _normalised(dns.get("alias")) or [record_name(h, None) for h in hosts]:
+            if not any(f".{record}".endswith(f".{zone}") for zone in zones):
+                yield (
+                    f'{shown}.dns: the nodes do not answer for "{record}"; add it to `names` in'
+                    " [dns], and delegate it to them"
+                )
+
+
+def _normalised(raw: object) -> list[str]:
+    """Return the names in a value as DNS spells them; the schema reports those that are invalid."""
+    found: dict[str, None] = {}
+    for name in paths.texts(raw):
+        with suppress(ValueError):
+            found[DELEGATED_NAME.read(name, Path())] = None
+    return [*found]

@@ -1,0 +1,107 @@
+"""Keeps `node.dns_command`, the only option that runs a program, under the machine's control.
+
+Owns the rules by which neither a push nor an invitation can name the program or alter it. Must not
+know how it is run: see `meshlb.node.acme.dns_records`.
+"""
+
+import os
+import re
+import tomllib
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from meshlb.config import paths
+from meshlb.config.drafts import LEFT_OVER
+from meshlb.config.schema import Settings
+from meshlb.errors import ConfigError
+from meshlb.text.saved_files import text_of
+
+OPTION: Final = "node.dns_command"
+
+_line = re.compile(r"(?m)^[ \t]*(?:node\.)?dns_command[ \t]*=.*\n?")
+
+
+def refuse_in_common(document: Mapping[str, Any]) -> None:
+    """Raise `ConfigError` if a document names the program before its `own_file` is merged in."""
+    if any(paths.find(document, OPTION)):
+        raise ConfigError(
+            [
+                f"{OPTION}: only allowed in the file that `node.own_file` names, because a push"
+                " must never run a program; move it there"
+            ]
+        )
+
+
+def faults(document: Mapping[str, Any], directory: Path) -> Iterator[str]:
+    """Yield a fault if the program is in a place to which pushes write."""
+    for _, raw in paths.find(document, OPTION):
+        if not isinstance(raw, str) or "\0" in raw:
+            continue  # The schema refuses it.
+        if _real(directory / raw).is_relative_to(_real(directory)):
+            yield (
+                f"{OPTION}: expected a program outside of {directory}, where a push could replace"
+                " it; move it to a folder such as /usr/local/bin"
+            )
+
+
+def check_push(before: Settings, after: Settings, config: Path, written: Iterable[Path]) -> None:
+    """Raise `ConfigError` if a push would change which program runs, or what it does.
+
+    A push can name another `own_file`, bring files, and direct access logs into files.
+    """
+    program = before.node.dns_command
+    if str(after.node.dns_command) != str(program):
+        raise ConfigError(
+            [
+                f"{OPTION}: a push cannot set, change or remove it; edit that node's `own_file`,"
+                " run `meshlb reload` there, and push again"
+            ]
+        )
+    logs = {*_access_logs(before), *_access_logs(after)}
+    deciding = {_real(each) for each in (config, after.node.own_file) if each is not None}
+    for path in sorted({*logs, *map(_real, written)}):
+        is_program = program is not None and path == _real(program)
+        # The journal of drafts could have any file renamed to the `own_file`.
+        if is_program or path in logs & deciding or path.name.endswith(LEFT_OVER):
+            raise ConfigError(
+                [f"{path}: writing to this file could alter `{OPTION}`; name another file"]
+            )
+
+
+def without_command(name: str, content: bytes) -> bytes:
+    """Return a file of an invitation without the line that names the program.
+
+    Raises:
+        ValueError: the option is not on a line of its own.
+    """
+    try:
+        text = text_of(Path(name), content)
+    except ValueError:
+        return content
+    if not _names_command(text):
+        return content
+    text = _line.sub("", text)
+    if _names_command(text):
+        raise ValueError(
+            f"{name}: `{OPTION}` is never copied from a member; put it on a line of its own there,"
+            " so that it can be left out"
+        )
+    return text.encode()
+
+
+def _names_command(text: str) -> bool:
+    try:
+        return any(paths.find(tomllib.loads(text), OPTION))
+    except tomllib.TOMLDecodeError:
+        return False
+
+
+def _access_logs(settings: Settings) -> Iterator[Path]:
+    for table in (*settings.listeners, settings.redis_clients):
+        if table is not None and isinstance(table.access_log, Path):
+            yield _real(table.access_log)
+
+
+def _real(path: Path) -> Path:
+    return Path(os.path.realpath(str(path)))  # A `DraftPath` itself would lead to its draft.

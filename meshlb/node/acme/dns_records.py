@@ -1,0 +1,158 @@
+"""Publishes the responses to DNS-01 challenges at other name servers, and removes them again.
+
+Owns the call of the user's program, and the wait until the name servers have the records. Must not
+know the order (`meshlb.node.acme.orders`). Imported when it is first needed.
+"""
+
+import os
+import signal
+import subprocess
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import structlog
+import trio
+
+from meshlb.config.certificates.dns_challenge import read_tsig_key, record_name, record_text
+from meshlb.config.schema.acme_dns import AcmeDnsSettings
+from meshlb.errors import AuthorityError, NameServerError
+from meshlb.model import Address
+from meshlb.net.dns.service_records import find_name_servers
+from meshlb.net.dns.text_records import texts_at, update
+
+COMMAND_S_MAX: Final = 300.0
+"""How long the program may run, which may wait for its provider. Then it is killed."""
+
+OUTPUT_BYTES_MAX: Final = 200
+"""How much of the end of the program's standard error is reported, so that it fits a finding."""
+
+OUTPUT_S_MAX: Final = 1.0
+"""How long to read after the program has ended: a daemon that it started may hold the pipe."""
+
+POLL_S: Final = 2.0
+"""The pause between two queries to a name server that lacks a record."""
+
+_NODES_OWN: Final = ("MESHLB_", "NOTIFY_SOCKET", "LISTEN_", "WATCHDOG_")
+"""The prefixes of the environment variables that the program does not get."""
+
+_log = structlog.get_logger("meshlb.certificates")
+
+
+class DnsRecords:
+    """The records of one `acme` table; each `digests` has the responses by certificate name."""
+
+    def __init__(self, settings: AcmeDnsSettings, program: Path | None) -> None:
+        self._settings, self._program = settings, program
+
+    async def publish(self, digests: Mapping[str, bytes]) -> None:
+        """Add the records, and wait a limited time until the name servers have them.
+
+        Raises:
+            AuthorityError: some cannot be added; it blames their names.
+        """
+        if faults := await self._change_all(digests, adds=True):
+            raise AuthorityError(
+                "; ".join(dict.fromkeys(faults.values())),
+                was_reached=len(faults) < len(digests),  # Only then are names separated.
+                ends_order=True,
+                blamed=[*faults],
+            )
+        await self._wait_for(digests)
+
+    async def remove(self, digests: Mapping[str, bytes]) -> None:
+        """Remove the records; one that remains does no harm, and is only logged."""
+        if faults := await self._change_all(digests, adds=False):
+            _log.warning(
+                "cannot remove the DNS records of an ACME challenge",
+                names=[*faults],
+                reason=next(iter(faults.values())),
+            )
+
+    async def _change_all(self, digests: Mapping[str, bytes], *, adds: bool) -> dict[str, str]:
+        """Change one record after the other, and return the faults by certificate name."""
+        faults = {}
+        for host, digest in digests.items():
+            name = record_name(host, self._settings.alias)
+            try:
+                await self._change(name, record_text(digest), adds=adds)
+            except (NameServerError, ValueError, OSError) as error:
+                faults[host] = f"cannot update {name}: {error}"
+            except trio.TooSlowError:  # The remaining names would take as long.
+                slow = self._settings.server or self._program
+                return dict.fromkeys(digests, f"cannot update {name}: {slow} timed out")
+        return faults
+
+    async def _change(self, name: str, text: str, *, adds: bool) -> None:
+        server, key_file = self._settings.server, self._settings.key_file
+        if server is not None and key_file is not None:
+            key = await trio.to_thread.run_sync(read_tsig_key, key_file, abandon_on_cancel=True)
+            await update(server, key, name, text, adds=adds)
+        elif self._program is not None:
+            await _run([str(self._program), "present" if adds else "cleanup", f"{name}.", text])
+        else:
+            raise NameServerError("set `node.dns_command` in the `own_file` of a running node")
+
+    async def _wait_for(self, digests: Mapping[str, bytes]) -> None:
+        """Wait for all name servers, or the whole time if this node cannot see them."""
+        name = waiting_for = ""
+        with trio.move_on_after(self._settings.propagation_timeout_s):
+            for host, digest in digests.items():
+                name, waiting_for = record_name(host, self._settings.alias), "NS records"
+                for server in await self._servers_of(name):
+                    waiting_for = str(server)
+                    while record_text(digest) not in await texts_at(server, name):  # noqa: ASYNC110 - DNS can only be polled
+                        await trio.sleep(POLL_S)
+            return
+        _log.warning(
+            "the DNS record of an ACME challenge is not visible yet; ordering anyway",
+            name=name,
+            waiting_for=waiting_for,
+        )
+
+    async def _servers_of(self, name: str) -> Sequence[Address]:
+        while True:
+            with suppress(NameServerError):
+                return self._settings.nameservers or await find_name_servers(name, ())
+            await trio.sleep(POLL_S)
+
+
+async def _run(argv: Sequence[str]) -> None:
+    """Run the user's program; if it is interrupted, kill it together with its children.
+
+    Raises:
+        OSError, NameServerError, trio.TooSlowError: it cannot be started, fails, or hangs.
+    """
+    process = await trio.lowlevel.open_process(
+        argv,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
+        cwd="/",
+        env={name: value for name, value in os.environ.items() if not name.startswith(_NODES_OWN)},
+        start_new_session=True,
+    )
+    output = bytearray()
+
+    async def read() -> None:
+        assert process.stderr is not None
+        async with process.stderr:
+            async for more in process.stderr:
+                output[:] = (output + more)[-OUTPUT_BYTES_MAX:]
+
+    try:
+        with trio.fail_after(COMMAND_S_MAX):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(read)
+                await process.wait()
+                nursery.cancel_scope.deadline = trio.current_time() + OUTPUT_S_MAX
+    finally:
+        if process.returncode is None:
+            with suppress(OSError):
+                os.killpg(process.pid, signal.SIGKILL)
+            with trio.CancelScope(deadline=trio.current_time() + OUTPUT_S_MAX, shield=True):
+                await process.wait()
+    if process.returncode:
+        said = " ".join(output.decode(errors="replace").split()) or "no message"
+        raise NameServerError(f"{argv[0]} ended with status {process.returncode}: {said}")
