@@ -229,10 +229,10 @@ def commands(group: click.Group, before: str = "meshlb") -> Iterator[tuple[str, 
 
 
 def test_the_page_on_steering_has_every_command_and_option_and_no_other() -> None:
-    rows = dict(re.findall(r"^\| `(meshlb [a-z]+(?: [a-z]+)?)[^`]*` \| (.*) \|$", STEERING, re.M))
+    rows = dict(re.findall(r"^\| `(meshlb [a-z-]+(?: [a-z]+)?)[^`]*` \| (.*) \|$", STEERING, re.M))
     known = dict(commands(main))
     assert rows.keys() == known.keys()
-    of_all = {"--admin", "--token-file", "--json"}
+    of_all = {"--admin", "--admin-ca", "--admin-cert", "--admin-key", "--token-file", "--json"}
     for name, command in known.items():
         options = {
             option
