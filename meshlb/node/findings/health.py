@@ -56,7 +56,10 @@ class Health:
                 for each in self._node.reloader.dates.lifetimes
                 if (warning := each.warning(today)) is not None
             ],
-            trust=self._node.reloader.dates.of_trust(today) + self._node.certificate_watch.warnings,
+            trust=[
+                *self._node.reloader.dates.of_trust(today),
+                *self._node.certificate_watch.warnings,
+            ],
             outlook=self._outlook(status),
             outages=outages,
             tls_files=self._watch.tls_files,

@@ -20,6 +20,7 @@ def test_findings_include_certificate_files_that_have_expired_or_soon_will() -> 
         serving=SimpleNamespace(
             plane=SimpleNamespace(pools={}, tracers=SimpleNamespace(failure=""))
         ),
+        certificate_watch=SimpleNamespace(warnings=[]),
         reloader=SimpleNamespace(
             settings=SimpleNamespace(listeners=()),
             dates=SimpleNamespace(lifetimes=lifetimes, of_trust=lambda now: [lists]),
