@@ -32,8 +32,9 @@ _THIS_MACHINE: Final = {"0.0.0.0": ("127.0.0.1", "localhost"), "::": ("::1", "lo
 
 def warnings(settings: Settings) -> Iterator[str]:
     """Yield a line for each setting that has less effect, or a worse one, than it seems."""
-    origins, unmatched = settings.inclusion
+    origins, unmatched, empty = settings.inclusion
     yield from (f'include: "{pattern}" matches no file' for pattern in unmatched)
+    yield from (f"include: {name} has no routes or pools" for name in empty)
     yield from (with_file(line, origins) for line in _of_merged_files(settings))
 
 

@@ -87,7 +87,8 @@ def load(
     if not settings.include:
         return settings
     unmatched = tuple(each for each in settings.include if not includes.among(included, [each]))
-    return settings.with_inclusion(Inclusion(origins.origins_of(files), unmatched))
+    empty = tuple(name for name, file in included.items() if not file.origins)
+    return settings.with_inclusion(Inclusion(origins.origins_of(files), unmatched, empty))
 
 
 def parse(text: str, *, directory: Path) -> Settings:

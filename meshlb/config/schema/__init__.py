@@ -80,6 +80,8 @@ class Inclusion(NamedTuple):
     """The files and places of routes and pools; see `faults.origins`."""
     unmatched: tuple[str, ...]
     """The patterns that match no file."""
+    empty: tuple[str, ...]
+    """The files that add nothing, as a tool may leave them when it fails."""
 
 
 class Settings(Table):
@@ -106,7 +108,7 @@ class Settings(Table):
     @property
     def inclusion(self) -> Inclusion:
         """The result of `include`."""
-        return self._inclusion or Inclusion({}, ())
+        return self._inclusion or Inclusion({}, (), ())
 
     def with_inclusion(self, inclusion: Inclusion) -> "Settings":
         """Return these settings with `inclusion`."""

@@ -132,8 +132,9 @@ def test_the_own_file_overrides_included_pools_but_drops_no_routes(tmp_path: Pat
 
 def test_warnings_name_their_file_and_patterns_without_files(tmp_path: Path) -> None:
     assert 'include: "conf.d/*.toml" matches no file' in advice.warnings(load(write(tmp_path)))
-    warnings = "\n".join(advice.warnings(load(write(tmp_path, a=team("a", 8080)))))
+    warnings = "\n".join(advice.warnings(load(write(tmp_path, a=team("a", 8080), b=""))))
     assert f"{tmp_path}/conf.d/a.toml, pool.a" in warnings
+    assert "include: conf.d/b.toml has no routes or pools" in warnings
     assert "no file" not in warnings
 
 
