@@ -56,7 +56,7 @@ def test_the_installer_changes_nothing_unless_the_archive_and_the_place_are_good
     unpacked: Path,
 ) -> None:
     install, prefix = unpacked / "install", unpacked.parent / "prefix"
-    assert run(install, "--prefix", prefix, "--version").stdout.endswith(", compiled\n")
+    assert ", compiled" in run(install, "--prefix", prefix).stderr
     release = (prefix / "current").resolve()
 
     listed = json.loads((release / "meshlb.cdx.json").read_text())["components"]
