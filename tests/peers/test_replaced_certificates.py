@@ -93,6 +93,8 @@ def test_replaced_files_are_used_but_bad_and_staged_ones_are_not(tmp_path: Path)
         pool='tls = { ca = "../pool-ca", server_name = "localhost" }',
         own={"lb-1": "watch_certificates = true"},
         workers=0,
+        redis_port=(redis_port := free_port()),
+        redis=OWN_PORT,
     )
     mesh = Mesh(tmp_path, plan, size=2)
     node, unwatched = mesh.nodes
@@ -131,6 +133,7 @@ def test_replaced_files_are_used_but_bad_and_staged_ones_are_not(tmp_path: Path)
     rename_onto(cas, main.ca.read_bytes())
     wait_until(lambda: not refused(node), "the findings end")
     assert presents(node.admin_port, next_own, ann)
+    assert presents(redis_port, next_own, ann)
     assert [admits(node, each) for each in (ann, bob)] == [True, False]
     assert presents(unwatched.port, first, ann)
     assert len(alive(unwatched)) == 2
