@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from meshlb.config.drafts import JOURNAL, DraftPath, NewFile, drafts, recover, write_new
-from meshlb.config.includes import read_shared
+from meshlb.config.includes import read_shared, shared_patterns
 from meshlb.config.loader import load, read_content
 from meshlb.config.schema import Settings
 from meshlb.core.common_file import digest_of
@@ -48,7 +48,9 @@ class ConfigFile:
         With it, `recover` makes up for that call. Otherwise a power cut could leave files that do
         not fit together. The file itself cannot be among the drafts, as it may be a mount.
         """
-        return {} if self.has(content) else {self._pending: NewFile(content, 0o600)}
+        if self.has(content) or not shared_patterns(content):
+            return {}
+        return {self._pending: NewFile(content, 0o600)}
 
     def load(self, content: bytes | None = None, *, has_drafts: bool = False) -> Settings:
         """Return the settings in the file, or in `content` as if that were in it.

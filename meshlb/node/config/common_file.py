@@ -365,7 +365,8 @@ class CommonFile:
         Raises:
             ConfigError: this node cannot apply the file; nothing has changed.
         """
-        async with self._drafted(new) as drafts:
+        pending = await in_thread(self.file.pending, file.content) if new else {}
+        async with self._drafted({**pending, **new}) as drafts:
 
             async def may_begin() -> bool:
                 agreed = await decided()
@@ -421,7 +422,9 @@ class CommonFile:
             partial(brought, self.file.path, file, number, former=former, is_forced=is_forced)
         )
         included = await in_thread(
-            partial(changes_for, self.file, file, number, former=agreed.file, is_forced=is_forced)
+            partial(
+                changes_for, self.file.path, file, number, former=agreed.file, is_forced=is_forced
+            )
         )
         return {**named, **included}
 
@@ -487,7 +490,7 @@ class CommonFile:
 
         try:
             path, number = self.file.path, agreed.number
-            included = partial(changes_for, self.file, file, number, former=None, is_forced=True)
+            included = partial(changes_for, path, file, number, former=None, is_forced=True)
             new = {**await in_thread(missed, path, file, number), **await in_thread(included)}
             if self.file.digest == file.digest and not new:
                 await self._write(agreed, Drafts(path, new))

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from meshlb.config import includes
 from meshlb.config.certificates.loading import names_in
 from meshlb.config.common_files import place_of
-from meshlb.config.drafts import LEFT_OVER, NewFile
+from meshlb.config.drafts import NewFile
 from meshlb.config.file import copy_of
 from meshlb.config.loader import read_content
 from meshlb.core.common_file import AttachedFile, PushedFile
@@ -96,8 +96,6 @@ def _differing(config: Path, file: PushedFile) -> Iterator[_DifferingFile]:
             raise ConfigError(
                 [f"{name} is not in {folder}: a push writes files only to that folder or below it"]
             )
-        if path.name.endswith(LEFT_OVER):
-            raise ConfigError([f"{name}: this ending is reserved for meshlb; rename the file"])
         try:
             here = read_content(path) if path.exists() else None
         except ValueError as error:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from meshlb.config import includes
 from meshlb.config.drafts import FileChange, NewFile, SetAside
-from meshlb.config.file import ConfigFile, copy_of
+from meshlb.config.file import copy_of
 from meshlb.config.loader import read_content
 from meshlb.core.common_file import PushedFile
 from meshlb.errors import ConfigError
@@ -26,14 +26,14 @@ def included_in(file: PushedFile | None) -> dict[str, bytes]:
 
 
 def changes_for(
-    config: ConfigFile, file: PushedFile, number: int, *, former: PushedFile | None, is_forced: bool
+    config: Path, file: PushedFile, number: int, *, former: PushedFile | None, is_forced: bool
 ) -> dict[Path, FileChange]:
     """Return the changes on this node's disk for push `number`, with copies of lost content.
 
     Raises:
         ConfigError: a file cannot be read, or is probably missing from the push by mistake.
     """
-    folder, patterns = config.path.absolute().parent, includes.shared_patterns(file.content)
+    folder, patterns = config.absolute().parent, includes.shared_patterns(file.content)
     pushed, before = included_in(file), included_in(former)
     if unsent := [each for each in patterns if "*" not in each and each not in pushed]:
         raise ConfigError([f"include: {name} was not sent with the push" for name in unsent])
@@ -43,8 +43,6 @@ def changes_for(
         for name, content in pushed.items():
             changes |= _written(folder / name, content, before.get(name), number)
         changes |= {folder / name: SetAside(copy_of(folder / name, number)) for name in surplus}
-        if changes:
-            changes |= config.pending(file.content)
     except (OSError, ValueError) as error:
         raise ConfigError([str(error)]) from None
     # A pattern loses all its files if somebody pushes a copy of the main file from another folder.

@@ -91,8 +91,8 @@ async def test_a_member_that_was_away_drops_removed_files(
 
 async def test_a_push_cannot_bring_the_notes_of_a_push(clock: MockClock, cluster: Cluster) -> None:
     first = cluster.members[NAMES[0]]
-    (note,) = first.file.pending(b"")
+    (note,) = first.file.pending(MAIN.encode())
     text = team("a").replace("path", f'users_file = "{note.name}"\npath')
     with pytest.raises(AdminError) as caught:
         await first.push(MAIN.encode(), beside={"conf.d/a.toml": text.encode(), note.name: b"a:!"})
-    assert "is reserved" in caught.value.faults[0]
+    assert "name another file" in caught.value.faults[0]
