@@ -191,18 +191,7 @@ def init(
             pool_lines=[f"health = {{ path = {json.dumps(health)} }}"] if health else [],
         )
     )
-    files = {
-        "secret": (0o640, _secret(folder / "secret")),
-        "token": (0o640, _secret(folder / "token")),
-        "environment": (0o644, _environment(folder, own, has_tls=tls).encode()),
-        # Writable for the folder's group, so that the node can save a pushed file.
-        CONFIG: (0o664, text.encode()),
-        "own.toml": (0o644, OWN.format(address=own).encode()),
-    }
-    if tls:
-        files |= authority_files(folder)
-    if redis:
-        files["redis-password"] = 0o640, _secret(folder / "redis-password", is_for_urls=True)
+    files = _first_files(folder, text, own, tls=tls, redis=redis)
     with new_node(folder, files) as settings:
         token = _token(folder / CONFIG, settings)
     if tls:
@@ -215,6 +204,25 @@ def init(
         " same token on any small third machine.",
         err=True,
     )
+
+
+def _first_files(
+    folder: Path, text: str, own: str, *, tls: bool, redis: bool
+) -> dict[str, tuple[int, bytes]]:
+    """Return the mode and the content of each file of a node with the configuration `text`."""
+    files = {
+        "secret": (0o640, _secret(folder / "secret")),
+        "token": (0o640, _secret(folder / "token")),
+        "environment": (0o644, _environment(folder, own, has_tls=tls).encode()),
+        # Writable for the folder's group, so that the node can save a pushed file.
+        CONFIG: (0o664, text.encode()),
+        "own.toml": (0o644, OWN.format(address=own).encode()),
+    }
+    if tls:
+        files |= authority_files(folder)
+    if redis:
+        files["redis-password"] = 0o640, _secret(folder / "redis-password", is_for_urls=True)
+    return files
 
 
 def _environment(folder: Path, own: str, *, has_tls: bool) -> str:
