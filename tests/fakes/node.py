@@ -406,7 +406,7 @@ class FakeNode:
             ),
             parts=SimpleNamespace(
                 upgrader=SimpleNamespace(failed_at=None),
-                kubernetes=SimpleNamespace(fault="", rejected_count=0),
+                kubernetes=SimpleNamespace(fault="", rejected_count=0, gateway_rejected_count=0),
             ),
             store=SimpleNamespace(
                 counts=lambda: {(POOL, "s1"): 1}, degraded=None, unwritten=0, forgotten=0
