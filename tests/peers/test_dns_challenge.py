@@ -75,7 +75,7 @@ def test_three_nodes_order_a_wildcard_once_with_their_own_name_server(
         dns += 'nameservers = ["ns.shop.test"]\n'
         return dns + listener(node) + acme(pebble, NAMES, 'by = "nodes"')
 
-    mesh = start_mesh(tables=tables, workers=1)
+    mesh = start_mesh(tables=tables)
     wait_served(mesh, pebble, "shop.test", "any.shop.test")
     assert pebble.output().count("Added order") == 1
     wait_until(
@@ -161,7 +161,7 @@ name = "web"
     assert pebble.output().count("Added order") == 1
     assert texts(bind.port, "proofs.shop.test") == []
 
-    file = tmp_path / "pushed.toml"
+    file = mesh.nodes[0].folder / "pushed.toml"
     file.write_text(common.replace("own.toml", "other.toml"))
     assert "a push cannot set" in meshlb(mesh.nodes[0], "push", str(file)).stderr
     file.write_text(common.replace("403", "404"))
