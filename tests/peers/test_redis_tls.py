@@ -4,6 +4,8 @@ import os
 import signal
 import socket
 import ssl
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
@@ -19,12 +21,28 @@ from meshlb.redis.clients.liveness import GAVE_UP_S
 from meshlb.redis.clients.tls import AHEAD_RECORDS_MAX
 from tests.fakes.certificates import Authority, Files
 from tests.peers.conftest import StartMesh
+from tests.peers.harness import socketio
+from tests.peers.harness.backends import require
 from tests.peers.harness.child import PATIENCE_S, wait_until
 from tests.peers.harness.mesh import replace_in_file
 from tests.peers.harness.ports import free_port
 from tests.peers.test_earlier import upgrade
 
 PING, PONG = b"PING\r\n", b"+PONG\r\n"
+
+PHP = """
+$redis = new Redis();
+$redis->connect("tls://localhost", $argv[1], 30, null, 0, 30, ["stream" => ["cafile" => $argv[2]]]);
+echo $redis->incr("count");
+"""
+
+NODE = """
+const url = process.argv[1], first = new (require("ioredis"))(url);
+require("redis").createClient({ url }).connect().then(async (second) => {
+  console.log(`${await first.incr("count")} ${await second.incr("count")}`);
+  process.exit();
+});
+"""
 
 
 class Port:
@@ -166,3 +184,25 @@ def test_an_upgrade_ends_tls_between_commands_and_admits_no_plain_client(port: P
     upgrade(port.node)
     assert (ask(plain), idle.recv(1), blocked.recv(1)) == (b"", b"", b"")
     assert library.evalsha(script, 1, "count") == 2
+
+
+def test_the_clients_of_other_languages_and_the_drill_connect(port: Port) -> None:
+    require("redis-cli", "php")
+    socketio.install()
+    ca = str(port.authority.ca)
+    env = os.environ | {"NODE_EXTRA_CA_CERTS": ca, "SSL_CERT_FILE": ca}
+
+    def run(*argv: str) -> str:
+        done = subprocess.run(
+            argv, cwd=socketio.FOLDER, env=env, capture_output=True, text=True, timeout=PATIENCE_S
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout.strip()
+
+    assert run("redis-cli", "-u", port.url, "--cacert", ca, "INCR", "count") == "1"
+    assert run("node", "-e", NODE, port.url) == "2 3"
+    drill = "drill", f"--url={port.url}", f"--admin=127.0.0.1:{port.node.admin_port}"
+    run(sys.executable, "-m", "meshlb", *drill, "--sessions=2", "--seconds=1")
+    if "redis" not in run("php", "-m").split():
+        pytest.skip("php-redis is not installed")
+    assert run("php", "-r", PHP, str(port.number), ca) == "4"

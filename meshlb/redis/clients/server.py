@@ -432,12 +432,15 @@ class RedisServer:
         stream, refused = None, partial(self._note_refusal, address)
         with trio.CancelScope() as scope:
             self._handshakes += 1
-            self._strangers.add(scope.cancel)
+            places = scope.cancel, partial(scope.cancel)  # A handshake takes two descriptors.
+            for place in places:
+                self._strangers.add(place)
             try:
                 stream = await self._tls.accept(plain, self._reactor.ration, refused)
             finally:
                 self._handshakes -= 1
-                self._strangers.discard(scope.cancel)
+                for place in places:
+                    self._strangers.discard(place)
                 if stream is not plain:
                     plain.socket.close()
         return stream
