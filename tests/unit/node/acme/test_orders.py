@@ -23,6 +23,7 @@ from meshlb.model import NodeName
 from meshlb.net.acme_client import DomainChallenge, Order, RenewalWindow
 from meshlb.net.tls.made_certificates import self_signed
 from meshlb.node.acme.orders import (
+    DEFER_S,
     ORDER_S_MAX,
     PROOF_S_MAX,
     VERDICT_S_MAX,
@@ -484,4 +485,38 @@ async def test_an_order_that_the_authority_never_finishes_is_given_up(
         clock.jump(within_s)
         with trio.fail_after(5 * WISH_S_MAX):
             await until(lambda: any(known.fault for _, known in member.issuing.known()))
+        nursery.cancel_scope.cancel()
+
+
+async def test_every_name_server_has_the_records_of_a_domain_and_its_wildcard_in_time(
+    clock: MockClock, tmp_path: Path
+) -> None:
+    authority, counts = Played(), set()
+    members = meet(tmp_path, authority)
+    dns = '[dns]\nbind = []\nnames = ["shop.test"]\nnameservers = ["n.s"]\naddresses = ["10.0.0.1"]'
+    text = TABLES.format(name="lb", names=["shop.test", "*.shop.test"], more=', dns.by = "nodes"')
+    for member in members:
+        member.issuing.use(parse(text + dns, directory=tmp_path))
+    authority.on_answer = lambda: counts.update(
+        (len(each.issuing.text_records["_acme-challenge.shop.test"]), len(each.shown.answers))
+        for each in members
+    )
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(members[0].issuing.run)
+        await until(lambda: members[0].has_certificate)
+        nursery.cancel_scope.cancel()
+    assert counts == {(2, 0)}
+
+
+async def test_a_node_without_a_dns_command_waits_for_others_and_then_reports_it(
+    clock: MockClock, tmp_path: Path
+) -> None:
+    authority = Played()
+    (member,) = meet(tmp_path, authority, size=1)
+    member.issuing.use(settings(more=', dns.by = "command"'))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(member.issuing.run)
+        await trio.sleep(DEFER_S)
+        assert not authority.orders
+        await until(lambda: "set `node.dns_command`" in member.issuing.known()[0][1].fault)
         nursery.cancel_scope.cancel()

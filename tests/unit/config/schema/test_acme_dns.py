@@ -1,0 +1,9 @@
+"""The names for which certificates can be ordered."""
+
+from pathlib import Path
+
+from meshlb.config.schema.acme_dns import ORDERED_NAME
+
+
+def test_an_international_wildcard_is_ordered_in_ascii() -> None:
+    assert ORDERED_NAME.read("*.bücher.example", Path()) == "*.xn--bcher-kva.example"
