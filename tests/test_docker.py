@@ -155,10 +155,10 @@ def test_nodes_find_each_other_by_a_service_that_names_them_before_they_are_read
     assert nodes["serviceName"] == name
 
 
-def test_the_page_on_other_proxies_has_the_stickiness_of_the_manifest(
+def test_the_page_of_common_jobs_has_the_stickiness_of_the_manifest(
     manifest: dict[tuple[str, str], Any],
 ) -> None:
-    page = (ROOT / "docs" / "coming-from.md").read_text()
+    page = (ROOT / "docs" / "common-jobs.md").read_text()
     (sticky,) = re.findall(r"sticky = .*", manifest["ConfigMap", "meshlb"]["data"]["node.toml"])
     assert f"`{sticky}`" in page
 

@@ -4,12 +4,14 @@ import json
 from http.cookies import Morsel, SimpleCookie
 
 import pytest
+import yaml
 
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.history import RELEASES, extract
 from tests.peers.harness.http import Response
 from tests.peers.harness.ingress_nodes import IngressNodes
 from tests.peers.harness.kubernetes import Cluster, Object
+from tests.peers.harness.recipes import code, put
 from tests.peers.harness.visitors import Entrance
 from tests.peers.harness.workloads import (
     App,
@@ -74,6 +76,7 @@ def apps(shared_cluster: Cluster) -> dict[str, App]:
     create(
         site("shop/two", "app", {**STICKY, "session-cookie-secure": "false"}, tls=True),
         at("two", "b", "/b", STICKY, backend("next")),
+        yaml.safe_load(put(code("A sticky Ingress", "yaml"), {"shop.example": "shop.test"})),
         site("shop/java", "app", named("JSESSIONID")),
         site("shop/split", "app", STICKY),
         at("split", "b", "/b", {}, backend("app", "http")),
@@ -134,6 +137,14 @@ def users_of(nodes: IngressNodes, name: str) -> dict[Browser, str]:
     """Begin sessions, and return the pod of each."""
     users = [Browser(nodes, name, number) for number in range(USERS)]
     return {user: user.get().backend for user in users}
+
+
+def test_the_ingress_of_the_common_jobs_keeps_each_browser_at_its_pod(nodes: IngressNodes) -> None:
+    users = users_of(nodes, "www")
+    assert len(set(users.values())) > 1
+    for user, pod in users.items():
+        assert user.pods("/", "/a", "/b") == [pod] * 3
+    assert int(cookies_in(Browser(nodes, "www").get())["route"]["max-age"]) >= 172_800
 
 
 @pytest.mark.parametrize("name", ATTRIBUTES)

@@ -54,7 +54,7 @@ class AuthSettings(Table):
     backend will get it and the client's real address, whatever the client sent in them.
 
     The login page needs a route of its own, without `auth`. See [an
-    example](coming-from.md#a-login-in-front).
+    example](common-jobs.md#a-login-in-front).
     """
 
     pool: Annotated[PoolName, LABEL]

@@ -280,27 +280,8 @@ class UnlessSettings(Table):
 class RouteSettings(DeclaredTable):
     """A rule that matches requests by host and path, and says how to handle them.
 
-    Its *conditions* say which requests it takes. Its *filters* check or change them and their
-    responses. Its *action* sends them to a pool, serves files, redirects or responds with an error.
-    Requests that no route matches go to the listener's `pool`, or get 404 if it has none.
-
-    The most specific route wins, whatever the order in the file. Hosts are compared first: an exact
-    host, then a `*.` host, then the longest `**.` host, then routes without a host. Within one
-    host, an exact path comes first, then a pattern or a regular expression, then the longest
-    prefix. If several patterns or expressions match, the first one in the file wins.
-
-    Routes may share a host and path if they differ in `from`, `not_from`, `scheme`, `method`,
-    `header`, `cookie`, `query`, `certificate`, `unless` or `also`. They are tried in the order of
-    the file, except that a route without these options is tried last. If none of them matches, the
-    next less specific host and path are tried. So this route blocks a path for everybody outside an
-    office network:
-
-    ```toml
-    [[listener.routes]]
-    path = "/admin"
-    not_from = ["10.0.0.0/8"]
-    refuse = 403
-    ```
+    [The guide to routes](routes.md) explains conditions, filters and actions with examples, and
+    says [which route wins](routes.md#which-route-wins) if several match.
     """
 
     host: Annotated[str, _HOST] | None = condition(shown="any")
@@ -554,7 +535,7 @@ class RouteSettings(DeclaredTable):
     """The statuses after which a request is sent again, such as `[502, 503]`. This applies only to
     requests that are safe to repeat: those with an idempotent method and no body. A session stays
     with its backend; other requests try another one. See
-    [retries](life-of-a-request.md#retries)."""
+    [retries](routes.md#retries)."""
 
     retries: Annotated[int, whole(1, RETRIES_MAX)] = filter_(
         default=1, is_detail=True, requires=("retry_on",)

@@ -9,16 +9,22 @@ from tests.peers.harness.child import REPOSITORY
 from tests.peers.harness.mesh import Mesh, Node
 from tests.peers.harness.ports import free_port
 
-PAGE = REPOSITORY / "docs" / "coming-from.md"
+PAGE = REPOSITORY / "docs" / "common-jobs.md"
+COMING_FROM = REPOSITORY / "docs" / "coming-from.md"
 
 
-def code(section: str, language: str, page: Path = PAGE) -> str:
-    """What stands in a section in that language; several blocks are one file."""
+def code_blocks(section: str, language: str, page: Path = PAGE) -> list[str]:
+    """Return the blocks of a section that are in that language."""
     _, heading, after = page.read_text(encoding="utf-8").partition(f"\n## {section}\n")
     assert heading, f"{page.name} has no section {section}"
     blocks = re.findall(rf"```{language}\n(.*?)```", after.partition("\n## ")[0], re.DOTALL)
     assert blocks, f"{section} has nothing in {language}"
-    return "\n".join(blocks)
+    return blocks
+
+
+def code(section: str, language: str, page: Path = PAGE) -> str:
+    """Return the blocks of a section in that language as one file."""
+    return "\n".join(code_blocks(section, language, page))
 
 
 def put(text: str, places: Mapping[str, object]) -> str:
@@ -52,5 +58,5 @@ class Tables:
 class Recipe(Tables):
     """What a section of the page says."""
 
-    def __init__(self, section: str, places: Mapping[str, object]) -> None:
-        super().__init__(put(code(section, "toml"), places))
+    def __init__(self, section: str, places: Mapping[str, object], page: Path = PAGE) -> None:
+        super().__init__(put(code(section, "toml", page), places))

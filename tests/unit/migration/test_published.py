@@ -89,11 +89,11 @@ def test_a_published_configuration_serves_as_before_or_its_lines_are_named(
     assert list(advice.warnings(settings)) == []
 
 
-def test_the_haproxy_of_our_own_page_becomes_the_file_that_stands_below_it(tmp_path: Path) -> None:
-    (tmp_path / "haproxy.cfg").write_text(code("HAProxy", "haproxy"))
+def test_the_haproxy_of_our_own_page_becomes_the_file_that_stands_above_it(tmp_path: Path) -> None:
+    (tmp_path / "haproxy.cfg").write_text(code("Sticky WebSockets", "haproxy"))
     converted = convert(tmp_path / "haproxy.cfg", directory=tmp_path)
     assert not converted.notes
-    by_hand = parse(code("HAProxy", "toml"), directory=tmp_path)
+    by_hand = parse(code("Sticky WebSockets", "toml"), directory=tmp_path)
     assert parse(converted.text, directory=tmp_path) == by_hand
 
 

@@ -1,0 +1,563 @@
+"""Runs each configuration of `docs/common-jobs.md` in real nodes, and checks that it does its job.
+
+Where the old proxy can be had, it runs as the section has it, before the same servers. The login,
+gRPC and the Ingress are run by `test_logins.py`, `test_grpc.py` and `test_ingress_affinity.py`.
+"""
+
+import asyncio
+import json
+import random
+import re
+import ssl
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import bcrypt
+import httpx
+import pytest
+from redis import Redis
+from websockets.asyncio.client import connect
+from websockets.exceptions import InvalidProxyStatus
+
+from meshlb.config import parse
+from tests.fakes.certificates import Authority
+from tests.fakes.soap import CLIENT_ID, element
+from tests.peers.backends.websocket import PATIENT, PROTOCOLS
+from tests.peers.conftest import StartBackends, StartMesh
+from tests.peers.harness import backends, socketio
+from tests.peers.harness.backends import Backend, python_backend, require, tool
+from tests.peers.harness.child import wait_until
+from tests.peers.harness.http import fetch
+from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret, replace_in_file
+from tests.peers.harness.ports import free_port
+from tests.peers.harness.recipes import COMING_FROM, PAGE, Recipe, Tables, code, code_blocks, put
+from tests.peers.harness.shops import shop
+from tests.peers.harness.socketio import SocketIOClients
+from tests.peers.test_soap import Caller
+from tests.peers.test_websockets import Client
+
+VISITS = 6
+PASSWORD = "open-sesame"
+INTERNET_PROXY = "An Internet proxy for appliances"
+SOCKET_IO = "Socket.IO on several servers"
+
+TINYPROXY = """
+Listen 127.0.0.1
+Port {port}
+LogLevel Connect
+"""
+
+
+def two(addresses: str, servers: Sequence[Backend]) -> dict[str, str]:
+    """Where the two servers are that a section calls 10.0.1.1 and 10.0.1.2, or alike."""
+    return {
+        addresses.format(number): f"127.0.0.1:{server.port}"
+        for number, server in enumerate(servers, start=1)
+    }
+
+
+def sources(count: int) -> list[str]:
+    """That many addresses of clients, each in a network of its own."""
+    return [f"127.0.{number}.1" for number in range(1, count + 1)]
+
+
+def private_file(path: Path, text: str) -> str:
+    path.touch(mode=0o600)
+    path.write_text(f"{text}\n")
+    return str(path)
+
+
+def redis_password(folder: Path) -> dict[str, str]:
+    """Write the password file, and return its place for a recipe."""
+    return {"/etc/meshlb/redis-password": private_file(folder / "password", PASSWORD)}
+
+
+def start_behind(mesh: Mesh, servers: Sequence[Backend]) -> None:
+    """Start servers that need running nodes, and wait until every node uses them."""
+    backends.start(servers)
+    for node in mesh.nodes:
+        wait_until(lambda node=node: set(node.backend_states().values()) == {"up"}, "all are up")
+
+
+def test_every_job_is_in_the_table_and_is_named_by_a_test() -> None:
+    page = PAGE.read_text("utf-8")
+    jobs = re.findall(r"(?m)^## (.+)$", page)
+    assert jobs == re.findall(r"(?m)^\| \[(.+?)\]\(#", page)
+    tests = "".join(file.read_text("utf-8") for file in Path(__file__).parent.glob("test_*.py"))
+    assert [job for job in jobs if f'"{job}"' not in tests] == []
+
+
+def test_every_file_is_valid_without_the_tables_that_tests_add(tmp_path: Path) -> None:
+    authority = Authority(tmp_path)
+    for name in ("site", "control"):
+        authority.sign(name)
+    (tmp_path / "control-ca.pem").write_bytes(authority.ca.read_bytes())
+    for name, text in {"secret": new_secret(), "redis-password": PASSWORD, "users": "a:!"}.items():
+        private_file(tmp_path / name, text)
+    (tmp_path / "index.html").touch()
+    files = re.findall(r"(?s)```toml\n(.*?)```", PAGE.read_text("utf-8"))
+    assert files
+    for text in files:
+        here = re.sub("/etc/meshlb|/var/lib/meshlb|/srv/site", str(tmp_path), text)
+        assert parse(here, directory=tmp_path).listeners
+
+
+# Web sites ---------------------------------------------------------------------------------
+
+
+def test_a_browser_is_sent_to_https_and_keeps_its_backend_until_that_dies(
+    start_backends: StartBackends, start_mesh: StartMesh, tmp_path: Path
+) -> None:
+    authority = Authority(tmp_path)
+    authority.sign("site", names=("localhost",))
+    servers = start_backends("plain", 2)
+    places = {**two("10.0.1.{}:9001", servers), "/etc/meshlb": tmp_path}
+    recipe = Recipe("A site with HTTPS", places)
+    mesh = start_mesh(tables=recipe.tables, size=1)
+    (plain,), (secure,) = recipe.ports(mesh, 80), recipe.ports(mesh, 443)
+    trust = ssl.create_default_context(cafile=authority.ca)
+    url = f"https://localhost:{secure}/"
+    with httpx.Client(verify=trust, http2=True, timeout=60) as browser:
+        moved = browser.get(f"http://127.0.0.1:{plain}/a?b", headers={"Host": "shop.example"})
+        assert (moved.status_code, moved.headers["Location"]) == (308, "https://shop.example/a?b")
+        assert browser.get(url).http_version == "HTTP/2"
+        (name,) = {browser.get(url).headers["X-Backend"] for _ in range(VISITS)}
+        other, used = sorted(servers, key=lambda server: server.name == name)
+        used.kill()
+        assert browser.get(url).headers["X-Backend"] == other.name
+
+
+def test_a_single_page_application_gets_its_files_and_its_api(
+    start_backends: StartBackends, start_mesh: StartMesh, tmp_path: Path
+) -> None:
+    site, script = tmp_path / "site", "start();\n" * 500
+    site.mkdir()
+    (site / "index.html").write_text("the page")
+    (site / "app.js").write_text(script)
+    places = {**two("10.0.1.{}:9001", start_backends("plain", 2)), "/srv/site": site}
+    recipe = Recipe("Static files and an API", places)
+    (port,) = recipe.ports(start_mesh(tables=recipe.tables, size=1), 80)
+    with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=60) as browser:
+        assert browser.get("/").text == browser.get("/orders/7").text == "the page"
+        file = browser.get("/app.js", headers={"Accept-Encoding": "gzip"})
+        assert (file.text, file.headers["Content-Encoding"]) == (script, "gzip")
+        assert browser.get("/api/request?a=1").json()["target"] == "/request?a=1"
+
+
+# A session store ---------------------------------------------------------------------------
+
+
+def test_both_backends_know_a_login_and_it_outlives_the_one_that_made_it(
+    start_mesh: StartMesh, tmp_path: Path
+) -> None:
+    store = f"127.0.0.1:{free_port()}"
+    in_shops = {"PASSWORD": PASSWORD, "mesh.internal:6379": store}
+    servers = [shop("Express", name, tmp_path, in_shops) for name in ("s1", "s2")]
+    places = two("10.0.1.{}:9001", servers) | redis_password(tmp_path) | {"0.0.0.0:6379": store}
+    recipe = Recipe("A session store", places)
+    mesh = start_mesh(tables=recipe.tables, size=1)
+    start_behind(mesh, servers)
+    (port,) = recipe.ports(mesh, 80)
+    with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=60) as browser:
+        first = browser.get("/login/ann").json()["backend"]
+        pages = [browser.get("/").json() for _ in range(VISITS)]
+        assert {(page["backend"], page["user"]) for page in pages} == {("s1", "ann"), ("s2", "ann")}
+        next(server for server in servers if server.name == first).kill()
+        assert [browser.get("/").json()["user"] for _ in range(2)] == ["ann", "ann"]
+
+
+# Dynatrace Managed -------------------------------------------------------------------------
+
+
+def test_a_monitoring_cluster_reaches_its_control_centre_through_one_proxy_or_none(
+    start_mesh: StartMesh, tmp_path: Path
+) -> None:
+    authority = Authority(tmp_path)
+    here = authority.sign("control", names=("control.example",))
+    there = authority.sign("centre", names=("control.example", "localhost"))
+    files = ("--cert", str(there.cert), "--key", str(there.key))
+    centres = [python_backend("websocket", name, tmp_path, *files) for name in ("c1", "c2")]
+    proxies = [forward_proxy(name, tmp_path) for name in ("squid-1", "squid-2")]
+    backends.start([*centres, *proxies])
+    _, balancing, direct = code_blocks(INTERNET_PROXY, "toml")
+    places = {
+        **two("10.0.1.{}:3128", proxies),
+        **two("10.0.2.{}:443", centres),
+        "/etc/meshlb/control-ca.pem": authority.ca,
+        "/etc/meshlb/control.pem": here.cert,
+        "/etc/meshlb/control.key": here.key,
+    }
+    recipe = Tables(put(balancing + direct, places))
+    mesh = start_mesh(tables=recipe.tables, size=2)
+    trust = ssl.create_default_context(cafile=authority.ca)
+
+    async def call(source: str, host: str, port: int, proxy: str | None) -> str:
+        """Who answers a node of the monitoring cluster."""
+        options: dict[str, Any] = {"ssl": trust, "proxy": proxy, "local_addr": (source, 0)}
+        options |= {"subprotocols": PROTOCOLS, **PATIENT}
+        if proxy is None:
+            options["host"] = "127.0.0.1"
+        async with connect(f"wss://{host}:{port}/echo", **options) as control:
+            assert control.response is not None
+            await control.send("status")
+            assert await control.recv() == "status"
+            return control.response.headers["Server"]
+
+    async def call_often() -> None:
+        for source in sources(8):
+            for port in recipe.ports(mesh, 3128) * 2:
+                await call(source, "localhost", centres[0].port, f"http://127.0.0.1:{port}")
+            answers = {
+                await call(source, "control.example", port, None)
+                for port in recipe.ports(mesh, 443) * 2
+            }
+            assert len(answers) == 1
+
+    asyncio.run(call_often())
+    for proxy in proxies:
+        clients = [
+            each for each in sources(8) if pinned(mesh.nodes[0], "proxies", each) == proxy.name
+        ]
+        assert clients
+        assert proxy.output().count(": CONNECT localhost:") == 4 * len(clients)
+
+
+def forward_proxy(name: str, root: Path) -> Backend:
+    require("tinyproxy")
+    folder, port = root / name, free_port()
+    folder.mkdir()
+    config = folder / "tinyproxy.conf"
+    config.write_text(TINYPROXY.format(port=port))
+    return Backend(name, [tool("tinyproxy"), "-d", "-c", str(config)], folder, port)
+
+
+def pinned(node: Node, pool: str, key: str) -> str:
+    """The backend that a key is pinned to, as that node knows it."""
+    status, answer = node.ask(f"/v1/explain?pool={pool}&key={key}")
+    assert status == 200, answer
+    return str(answer["backend"])
+
+
+# HAProxy -----------------------------------------------------------------------------------
+
+
+def test_websockets_come_back_by_cookie_as_with_haproxy(
+    start_backends: StartBackends, start_mesh: StartMesh, tmp_path: Path
+) -> None:
+    servers = start_backends("echo", 2)
+    places = two("10.0.1.{}:9001", servers)
+    old = haproxy(put(code("Sticky WebSockets", "haproxy"), places), tmp_path)
+    recipe = Recipe("Sticky WebSockets", places)
+    mesh = start_mesh(tables=recipe.tables, size=2)
+
+    for first, ports in ((0, [old.port]), (100, recipe.ports(mesh, 80))):
+        clients = [Client(number, ports, {}) for number in range(first, first + 10)]
+        asyncio.run(drop_and_return(clients))
+        assert {len(set(client.backends)) for client in clients} == {1}
+        assert {client.backends[0] for client in clients} == {"s1", "s2"}
+        assert {tuple(client.visits) for client in clients} == {tuple(range(1, VISITS + 1))}
+
+    # HAProxy believes whoever names a server.
+    forged = {"Cookie": "SRV=s2"}
+    assert {asyncio.run(fetch(old.port, fields=forged)).backend for _ in range(4)} == {"s2"}
+    (port, _) = recipe.ports(mesh, 80)
+    assert {asyncio.run(fetch(port, fields=forged)).backend for _ in range(4)} == {"s1", "s2"}
+
+
+async def drop_and_return(clients: Sequence[Client]) -> None:
+    async with asyncio.TaskGroup() as group:
+        for client in clients:
+            group.create_task(client.drop_and_return(VISITS))
+
+
+def haproxy(text: str, root: Path) -> Backend:
+    """HAProxy as a section has it, started."""
+    require("haproxy")
+    folder, port = root / "haproxy", free_port()
+    folder.mkdir()
+    config = folder / "haproxy.cfg"
+    config.write_text(put(text, {"bind :80": f"bind 127.0.0.1:{port}"}))
+    proxy = Backend("haproxy", [tool("haproxy"), "-db", "-f", str(config)], folder, port)
+    backends.start([proxy])
+    return proxy
+
+
+# Huawei ELB, AWS ALB and NLB ---------------------------------------------------------------
+
+
+@dataclass
+class Visitor:
+    """Has an address, and of the cookies that it is given keeps one."""
+
+    source: str
+    port: int
+    """Of the listener that it uses, as the page has it."""
+    keeps: str = ""
+    cookies: dict[str, str] = field(default_factory=dict)
+
+    async def visit(self, ports: Sequence[int]) -> str:
+        """The server that answers, through any node."""
+        target = "/" if self.cookies else "/login"
+        fields = {"Cookie": "; ".join(f"{name}={value}" for name, value in self.cookies.items())}
+        answer = await fetch(random.choice(ports), target, fields, source=self.source)
+        for name, value in answer.fields:
+            if name == "set-cookie" and value.startswith(f"{self.keeps}="):
+                self.cookies[self.keeps] = value.partition(";")[0].partition("=")[2]
+        return answer.backend
+
+
+def visitors(network: int) -> list[Visitor]:
+    """Several of each kind."""
+    return [
+        Visitor(f"127.{network}.{number}.1", port, keeps)
+        for number in range(6)
+        for port, keeps in ((1883, ""), (80, "MESHLB"), (80, "JSESSIONID"))
+    ]
+
+
+def test_durations_are_renewed_by_use_and_run_out_without(
+    start_backends: StartBackends, start_mesh: StartMesh
+) -> None:
+    recipe = Recipe("Stickiness as in a cloud", two("10.0.1.{}:9001", start_backends("plain", 2)))
+    mesh = start_mesh(tables=recipe.tables, size=2)
+    ports = {port: recipe.ports(mesh, port) for port in (80, 1883)}
+
+    def visit(those: Sequence[Visitor]) -> list[str]:
+        async def all_at_once() -> list[str]:
+            return await asyncio.gather(*(each.visit(ports[each.port]) for each in those))
+
+        return asyncio.run(all_at_once())
+
+    regulars = visitors(1)
+    servers = visit(regulars)
+    assert all(visit(regulars) == servers for _ in range(VISITS))
+    answered = {(each.port, server) for each, server in zip(regulars, servers, strict=True)}
+    assert answered == {(port, server) for port in ports for server in ("s1", "s2")}
+
+    for node in mesh.nodes:
+        replace_in_file(node, ('"20m"', '"3s"'), ('"1d"', '"3s"'))
+        assert node.ask("/v1/reload", method="POST")[0] == 200
+    newcomers = visitors(2)[:3]
+    visit(newcomers)
+
+    def ages() -> dict[str, float]:
+        """By key, how long ago the pins were made that have up to three seconds left."""
+        return {
+            pin["key"]: (datetime.now(UTC) - datetime.fromisoformat(pin["made_at"])).total_seconds()
+            for pool in ("by-address", "by-cookie")
+            for pin in mesh.nodes[0].ask(f"/v1/pins?pool={pool}")[1]["pins"]
+            if 0 < pin["expires_in_s"] <= 3
+        }
+
+    renewed: set[str] = set()
+
+    def are_renewed() -> bool:
+        visit(newcomers)
+        renewed.update(key for key, age in ages().items() if age > 4)
+        return len(renewed) >= len(newcomers)  # Whoever paused for too long has a second one.
+
+    wait_until(are_renewed, "who comes again and again is remembered for longer")
+    wait_until(lambda: not ages(), "who stays away is forgotten")
+
+
+# nginx -------------------------------------------------------------------------------------
+
+
+def test_an_address_leads_to_one_server_as_with_ip_hash(
+    start_backends: StartBackends, start_mesh: StartMesh, tmp_path: Path
+) -> None:
+    places = two("10.0.1.{}:9001", start_backends("plain", 2))
+    port = free_port()
+    text = put(
+        code("Stickiness by address", "nginx"), {**places, "listen 80": f"listen 127.0.0.1:{port}"}
+    )
+    old = backends.nginx_with(text, "old", tmp_path, port)
+    backends.start([old])
+    recipe = Recipe("Stickiness by address", places)
+    mesh = start_mesh(tables=recipe.tables, size=2)
+    networks, neighbours = sources(32), [f"127.0.0.{number}" for number in range(2, 34)]
+
+    async def answers(ports: Sequence[int], clients: Sequence[str]) -> list[str]:
+        """The server of each client, which has to be the same at every port."""
+        found = []
+        for client in clients:
+            asked = [await fetch(port, source=client) for port in ports * 2]
+            (server,) = {response.backend for response in asked}
+            found.append(server)
+        return found
+
+    for ports in ([old.port], recipe.ports(mesh, 80)):
+        assert set(asyncio.run(answers(ports, networks))) == {"s1", "s2"}
+    # Neighbours are one client to nginx, and many here.
+    assert len(set(asyncio.run(answers([old.port], neighbours)))) == 1
+    assert set(asyncio.run(answers(recipe.ports(mesh, 80), neighbours))) == {"s1", "s2"}
+
+
+# Socket.IO with Redis ----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("has_cookies", "broker"), [(True, "redis"), (False, "nodes")])
+def test_socketio_clients_keep_their_server_and_hear_those_of_the_other(
+    start_mesh: StartMesh, tmp_path: Path, has_cookies: bool, broker: str
+) -> None:
+    socketio.install()
+    servers = [chat_server(name, tmp_path) for name in ("io-1", "io-2")]
+    recipe = Recipe(SOCKET_IO, two("10.0.1.{}:3000", servers) | redis_password(tmp_path))
+    mesh = start_mesh(tables=recipe.tables, size=2)
+    brokers = recipe.ports(mesh, 6379) if broker == "nodes" else [real_redis(tmp_path).port] * 2
+    (tmp_path / "node_modules").symlink_to(socketio.FOLDER / "node_modules")
+    for server, port in zip(servers, brokers, strict=True):
+        places = {"PASSWORD": PASSWORD, "mesh.internal:6379": f"127.0.0.1:{port}"}
+        (server.folder / "server.mjs").write_text(
+            f"import {{ serve }} from {json.dumps(str(socketio.FOLDER / 'chat.mjs'))};\n"
+            + put(code(SOCKET_IO, "js"), places)
+            + "serve(io, process.argv[2], process.argv[3]);\n"
+        )
+    start_behind(mesh, servers)
+
+    with SocketIOClients(recipe.ports(mesh, 80), 12, cookies=has_cookies) as clients:
+        welcomes = clients.wait_for("welcome")
+        clients.wait_for("upgrade")
+        answers = clients.say(since=0)
+        assert clients.of("connect_error", "disconnect") == []
+        assert all(answers[n]["backend"] == welcomes[n]["backend"] for n in answers)
+        everywhere = {(n, name) for n in answers for name in ("io-1", "io-2")}
+        wait_until(
+            lambda: (
+                everywhere <= {(said["client"], said["backend"]) for said in clients.of("said")}
+            ),
+            "everybody has heard what was said at each server",
+        )
+
+
+def real_redis(folder: Path) -> Backend:
+    require("redis-server")
+    port = free_port()
+    argv = [tool("redis-server"), "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
+    redis = Backend("redis", [*argv, "--requirepass", PASSWORD], folder, port)
+    backends.start([redis])
+    return redis
+
+
+def chat_server(name: str, folder: Path) -> Backend:
+    port = free_port()
+    own = folder / name
+    own.mkdir()
+    return Backend(name, [tool("node"), str(own / "server.mjs"), name, str(port)], own, port)
+
+
+# Squid or tinyproxy ------------------------------------------------------------------------
+
+
+def test_an_appliance_goes_out_with_its_password_as_with_tinyproxy(
+    start_mesh: StartMesh, tmp_path: Path
+) -> None:
+    authority = Authority(tmp_path)
+    files = authority.sign("centre", names=("localhost",))
+    centre = python_backend(
+        "websocket", "c1", tmp_path, "--cert", str(files.cert), "--key", str(files.key)
+    )
+    hashed = bcrypt.hashpw(b"open-sesame", bcrypt.gensalt(4)).decode()
+    (tmp_path / "users").write_text(f"appliance:{hashed}\n")
+    (tmp_path / "hosts").write_text("^localhost$\n")
+    old = tinyproxy(
+        put(
+            code("Squid or tinyproxy", "tinyproxy", COMING_FROM),
+            {"443": centre.port, "/etc/tinyproxy/hosts": tmp_path / "hosts"},
+        ),
+        tmp_path,
+    )
+    backends.start([centre, old])
+    here = f'"localhost:{centre.port}", "127.0.0.1:{centre.port}"'
+    places = {'".control.example:443"': here, "/etc/meshlb/users": tmp_path / "users"}
+    recipe = Tables(put(code_blocks(INTERNET_PROXY, "toml")[0], places))
+    mesh = start_mesh(tables=recipe.tables, size=2)
+    trust = ssl.create_default_context(cafile=authority.ca)
+
+    async def call(proxy: str, port: int) -> str:
+        options: dict[str, Any] = {
+            "ssl": trust,
+            "proxy": proxy,
+            "subprotocols": PROTOCOLS,
+            **PATIENT,
+        }
+        async with connect(f"wss://localhost:{port}/echo", **options) as control:
+            await control.send("status")
+            return str(await control.recv())
+
+    for port in (old.port, *recipe.ports(mesh, 3128)):
+        proxy = f"127.0.0.1:{port}"
+        assert asyncio.run(call(f"http://appliance:open-sesame@{proxy}", centre.port)) == "status"
+        with pytest.raises(InvalidProxyStatus):
+            asyncio.run(call(f"http://appliance:sesame@{proxy}", centre.port))
+        with pytest.raises(InvalidProxyStatus):
+            asyncio.run(call(f"http://appliance:open-sesame@{proxy}", old.port))
+
+
+def tinyproxy(text: str, root: Path) -> Backend:
+    """Tinyproxy as a section has it."""
+    require("tinyproxy")
+    folder, port = root / "tinyproxy", free_port()
+    folder.mkdir()
+    config = folder / "tinyproxy.conf"
+    config.write_text(put(text, {"Port 3128": f"Listen 127.0.0.1\nPort {port}"}))
+    return Backend("tinyproxy", [tool("tinyproxy"), "-d", "-c", str(config)], folder, port)
+
+
+# WSO2 --------------------------------------------------------------------------------------
+
+
+def soap_cluster(services: Sequence[Backend], folder: Path) -> tuple[Recipe, Mesh]:
+    """Start three nodes with the page's own `[node]` and `[cluster]`."""
+    mesh = Mesh(folder, Plan())
+    places = two("10.0.1.{}:9763", services) | redis_password(folder)
+    places["/etc/meshlb/secret"] = private_file(folder / "secret", new_secret())
+    for number, node in enumerate(mesh.nodes, start=1):
+        places[f"10.0.0.{number}:7946"] = node.cluster_address
+    recipe = Recipe("A cluster for SOAP services", places)
+    for node in mesh.nodes:
+        own = {
+            "lb-1": node.name,
+            "/var/lib/meshlb": node.folder / "state",
+            f'bind = "{mesh.nodes[0].cluster_address}"': f'bind = "{node.cluster_address}"',
+        }
+        admin = f'[admin]\nbind = "127.0.0.1:{node.admin_port}"\n'
+        node.config.write_text(put(recipe.tables(node), own) + admin)
+    mesh.start()
+    mesh.wait_for_votes()
+    return recipe, mesh
+
+
+def test_three_types_of_session_keep_their_service_and_their_state_after_a_node_has_died(
+    start_backends: StartBackends, tmp_path: Path
+) -> None:
+    recipe, mesh = soap_cluster(start_backends("soap", 2), tmp_path)
+    ports = recipe.ports(mesh, 8280)
+    callers = {element(CLIENT_ID, f"client-{number}"): Caller(ports) for number in range(6)}
+    anonymous = Caller(ports)
+    services = [caller.count(name)[0] for name, caller in callers.items()]
+    assert set(services) == {"s1", "s2"}
+    service, _ = anonymous.count()
+    console = {"Cookie": "JSESSIONID=of-a-console"}
+    asyncio.run(fetch(ports[0], fields=console))
+    before = pinned(mesh.nodes[1], "services", "of-a-console")
+    first, _, last = recipe.ports(mesh, 6379)
+    with Redis("127.0.0.1", first, password=PASSWORD) as store:
+        store.set("session:of-a-console", "ann")
+
+    mesh.nodes[0].kill()
+    with Redis("127.0.0.1", last, password=PASSWORD) as store:
+        assert store.get("session:of-a-console") == b"ann"
+    ports = recipe.ports(mesh, 8280)
+    for caller in (anonymous, *callers.values()):
+        caller.ports = ports
+    for calls in range(2, 5):
+        assert [caller.count(name) for name, caller in callers.items()] == [
+            (service, calls) for service in services
+        ]
+        assert anonymous.count() == (service, calls)
+    asyncio.run(fetch(ports[0], fields=console))
+    assert pinned(mesh.nodes[1], "services", "of-a-console") == before

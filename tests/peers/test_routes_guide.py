@@ -1,0 +1,125 @@
+"""Runs all examples of `docs/routes.md` as one file, and sends the requests of its tables."""
+
+import re
+import shlex
+from collections.abc import Iterator
+
+import httpx
+import pytest
+
+from tests.peers.harness import backends
+from tests.peers.harness.child import REPOSITORY
+from tests.peers.harness.commands import meshlb
+from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
+from tests.peers.harness.ports import free_port
+from tests.peers.harness.recipes import code, put
+
+PAGE = REPOSITORY / "docs" / "routes.md"
+TEXT = PAGE.read_text("utf-8")
+OFFICE = "127.0.9.1"
+
+POOLS = {"10.0.1.1": "shop", "10.0.2.1": "api", "10.0.2.2": "api", "10.0.3.1": "blog"}
+"""The pool of each backend on the page."""
+
+SERVER = """
+server {{
+    listen 127.0.0.1:{port};
+    add_header X-Clients "$http_x_real_ip $http_x_forwarded_for";
+    if ($arg_fail_at = {address}) {{ return 503; }}
+    return 200 "`{pool}` gets `$request_uri`";
+}}
+"""
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    folder = tmp_path_factory.mktemp("routes")
+    ports = {address: free_port() for address in POOLS}
+    servers = "".join(SERVER.format(address=at, port=ports[at], pool=POOLS[at]) for at in POOLS)
+    nginx = backends.nginx_with(servers, "nginx", folder, ports["10.0.3.1"])
+    places = {f"{address}:9001": f"127.0.0.1:{port}" for address, port in ports.items()}
+    text = put("\n".join(re.findall(r"(?s)```toml\n(.*?)```", TEXT)), places)
+
+    def tables(node: Node) -> str:
+        return put(text, {"0.0.0.0:80": f"127.0.0.1:{node.port}", "10.0.0.0/8": OFFICE})
+
+    mesh = Mesh(folder, Plan(tables=tables, secret=new_secret()), size=1)
+    try:
+        backends.start([nginx])
+        mesh.start()
+        yield mesh.nodes[0]
+    finally:
+        mesh.nodes[0].kill()
+        nginx.kill()
+
+
+def client_of(node: Node, source: str = "127.0.0.1") -> httpx.Client:
+    transport = httpx.HTTPTransport(local_address=source)
+    return httpx.Client(base_url=f"http://127.0.0.1:{node.port}", transport=transport, timeout=60)
+
+
+@pytest.fixture(scope="module")
+def client(node: Node) -> Iterator[httpx.Client]:
+    with client_of(node) as client:
+        yield client
+
+
+def result_of(response: httpx.Response) -> str:
+    """Describe a response as the page's tables do."""
+    if response.is_redirect:
+        return f"{response.status_code} to `{response.headers['Location']}`"
+    return response.text if response.is_success else str(response.status_code)
+
+
+def test_each_request_of_the_tables_has_its_result(node: Node, client: httpx.Client) -> None:
+    rows = re.findall(r"(?m)^\| `([\w.]+)(/.*?)` \| (.+?) \|", TEXT)
+    assert len(rows) == TEXT.count("\n| `") > 0
+    for host, target, result in rows:
+        response = client.get(f"http://127.0.0.1:{node.port}{target}", headers={"Host": host})
+        assert result_of(response) == result, host + target
+
+
+def test_explain_names_the_route_that_refuses(node: Node) -> None:
+    words = shlex.split(code("Which route wins", "sh", PAGE))
+    done = meshlb(node, *words[1:])
+    assert re.search(r"\b403\b", done.stdout), done.stdout + done.stderr
+
+
+def test_a_request_must_meet_all_conditions(client: httpx.Client) -> None:
+    assert client.post("/orders", json={}).text == "`api` gets `/orders`"
+    assert client.post("/orders", data={"a": "b"}).text == "`shop` gets `/orders`"
+    assert client.patch("/orders", json={}).text == "`shop` gets `/orders`"
+
+
+def test_the_named_network_reaches_the_restricted_path(node: Node) -> None:
+    with client_of(node, OFFICE) as office:
+        assert office.get("/admin").text == "`shop` gets `/admin`"
+
+
+def test_the_node_answers_for_a_closed_path(client: httpx.Client) -> None:
+    response = client.get("/checkout")
+    assert (response.status_code, response.text) == (503, "Closed for maintenance until noon.")
+
+
+def test_headers_are_changed_and_preflights_answered(client: httpx.Client) -> None:
+    fields = client.get("/api/account").headers
+    assert (fields["X-Clients"], fields["Cache-Control"]) == ("127.0.0.1 127.0.0.1", "no-store")
+    assert "Server" not in fields
+    assert "Server" in client.get("/api").headers
+    asks = {"Origin": "https://app.example", "Access-Control-Request-Method": "PUT"}
+    allowed = client.options("/api/account", headers=asks).headers
+    assert allowed["Access-Control-Allow-Origin"] == asks["Origin"]
+    assert "PUT" in allowed["Access-Control-Allow-Methods"]
+
+
+def test_a_large_body_and_the_sixth_request_are_refused(client: httpx.Client) -> None:
+    assert client.post("/signup", content=bytes(16 * 1024 + 1)).status_code == 413
+    assert [client.get("/signup").status_code for _ in range(6)] == [200] * 5 + [429]
+
+
+def test_only_the_route_with_retries_hides_a_failing_backend(client: httpx.Client) -> None:
+    def statuses(path: str) -> set[int]:
+        return {client.get(f"{path}?fail_at=10.0.2.1").status_code for _ in range(4)}
+
+    assert statuses("/api/search") == {200}
+    assert statuses("/api/users") == {200, 503}
