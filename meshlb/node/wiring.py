@@ -208,7 +208,6 @@ class Node:
         self.lost_clients = LostClients(self.mesh, self.addresses, ports)
         self._may_listen, self._leaving, self._ends = trio.Event(), trio.Event(), trio.Event()
         self.reloader = self._new_reloader()
-        self._follow_credentials(settings)
         self.certificate_watch = CertificateWatch(self.reloader)
         self.names = self._new_names()
         self.earlier_outcomes = parts.state.port_outcomes or {}
@@ -246,6 +245,7 @@ class Node:
         reloader.succeeded, reloader.failed = self.parts.state.reloads
         reloader.on_credentials = self._follow_credentials
         reloader.last_failure = self.parts.reload_failure
+        self.redis.use(self.settings.redis_clients, reloader.credentials)
         return reloader
 
     def _new_tags(self) -> tuple[Tag, Tag]:

@@ -9,6 +9,7 @@ from meshlb.core.consensus.value import SharedValues
 from meshlb.model import Address
 from meshlb.net.sockets.tcp import address_of, bind_tcp
 from meshlb.redis.clients.server import RedisServer
+from meshlb.redis.clients.tls import RedisTls
 from meshlb.redis.protocol import resp as replies
 from meshlb.redis.pubsub.hub import PUBLICATIONS, SUBSCRIPTIONS, Hub
 from tests.runtime.cluster.kit import PATIENCE_S, Node
@@ -69,13 +70,14 @@ async def connected(address: Address) -> AsyncIterator[Client]:
 
 @asynccontextmanager
 async def serving(
-    hub: Hub | None = None, password: str | None = None, values: SharedValues | None = None
+    hub: Hub | None = None, password: str | None = None, values: SharedValues | None = None, tls: RedisTls | None = None
 ) -> AsyncIterator[Address]:
     """A server; without a `hub` that of a node that stands alone."""
     alone = Hub(lambda topic, *payloads, to=None: None)
     reactor = patient_reactor()
     with bind_tcp(FREE) as sock, closing(reactor):
         server = RedisServer(hub or alone, values, reactor=reactor, password=password)
+        server.use_tls(tls)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(reactor.run)
             async with trio.open_nursery() as clients:
