@@ -109,14 +109,15 @@ def test_every_file_is_valid_without_the_tables_that_tests_add(tmp_path: Path) -
 
 
 def test_a_browser_is_sent_to_https_and_keeps_its_backend_until_that_dies(
-    start_backends: StartBackends, start_mesh: StartMesh, tmp_path: Path
+    start_backends: StartBackends, tmp_path: Path
 ) -> None:
     authority = Authority(tmp_path)
     authority.sign("site", names=("localhost",))
     servers = start_backends("plain", 2)
     places = {**two("10.0.1.{}:9001", servers), "/etc/meshlb": tmp_path}
     recipe = Recipe("A site with HTTPS", places)
-    mesh = start_mesh(tables=recipe.tables, size=1)
+    mesh = recipe.alone(tmp_path)
+    mesh.start()
     (plain,), (secure,) = recipe.ports(mesh, 80), recipe.ports(mesh, 443)
     trust = ssl.create_default_context(cafile=authority.ca)
     url = f"https://localhost:{secure}/"
@@ -131,7 +132,7 @@ def test_a_browser_is_sent_to_https_and_keeps_its_backend_until_that_dies(
 
 
 def test_a_single_page_application_gets_its_files_and_its_api(
-    start_backends: StartBackends, start_mesh: StartMesh, tmp_path: Path
+    start_backends: StartBackends, tmp_path: Path
 ) -> None:
     site, script = tmp_path / "site", "start();\n" * 500
     site.mkdir()
@@ -139,7 +140,9 @@ def test_a_single_page_application_gets_its_files_and_its_api(
     (site / "app.js").write_text(script)
     places = {**two("10.0.1.{}:9001", start_backends("plain", 2)), "/srv/site": site}
     recipe = Recipe("Static files and an API", places)
-    (port,) = recipe.ports(start_mesh(tables=recipe.tables, size=1), 80)
+    mesh = recipe.alone(tmp_path)
+    mesh.start()
+    (port,) = recipe.ports(mesh, 80)
     with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=60) as browser:
         assert browser.get("/").text == browser.get("/orders/7").text == "the page"
         file = browser.get("/app.js", headers={"Accept-Encoding": "gzip"})
@@ -150,15 +153,14 @@ def test_a_single_page_application_gets_its_files_and_its_api(
 # A session store ---------------------------------------------------------------------------
 
 
-def test_both_backends_know_a_login_and_it_outlives_the_one_that_made_it(
-    start_mesh: StartMesh, tmp_path: Path
-) -> None:
+def test_both_backends_know_a_login_and_it_outlives_the_one_that_made_it(tmp_path: Path) -> None:
     store = f"127.0.0.1:{free_port()}"
     in_shops = {"PASSWORD": PASSWORD, "mesh.internal:6379": store}
     servers = [shop("Express", name, tmp_path, in_shops) for name in ("s1", "s2")]
     places = two("10.0.1.{}:9001", servers) | redis_password(tmp_path) | {"0.0.0.0:6379": store}
     recipe = Recipe("A session store", places)
-    mesh = start_mesh(tables=recipe.tables, size=1)
+    mesh = recipe.alone(tmp_path)
+    mesh.start()
     start_behind(mesh, servers)
     (port,) = recipe.ports(mesh, 80)
     with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=60) as browser:

@@ -144,7 +144,7 @@ def test_the_ingress_of_the_common_jobs_keeps_each_browser_at_its_pod(nodes: Ing
     assert len(set(users.values())) > 1
     for user, pod in users.items():
         assert user.pods("/", "/a", "/b") == [pod] * 3
-    assert int(cookies_in(Browser(nodes, "www").get())["route"]["max-age"]) >= 172_800
+    assert int(cookies_in(Browser(nodes, "www").get())["sticky"]["max-age"]) >= 172_800
 
 
 @pytest.mark.parametrize("name", ATTRIBUTES)

@@ -10,9 +10,9 @@ import pytest
 from tests.peers.harness import backends
 from tests.peers.harness.child import REPOSITORY
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
+from tests.peers.harness.mesh import Node
 from tests.peers.harness.ports import free_port
-from tests.peers.harness.recipes import code, put
+from tests.peers.harness.recipes import Tables, code, put
 
 PAGE = REPOSITORY / "docs" / "routes.md"
 TEXT = PAGE.read_text("utf-8")
@@ -39,14 +39,12 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     nginx = backends.nginx_with(servers, "nginx", folder, ports["10.0.3.1"])
     places = {f"{address}:9001": f"127.0.0.1:{port}" for address, port in ports.items()}
     text = put("\n".join(re.findall(r"(?s)```toml\n(.*?)```", TEXT)), places)
-
-    def tables(node: Node) -> str:
-        return put(text, {"0.0.0.0:80": f"127.0.0.1:{node.port}", "10.0.0.0/8": OFFICE})
-
-    mesh = Mesh(folder, Plan(tables=tables, secret=new_secret()), size=1)
+    tables = Tables(put(text, {"10.0.0.0/8": OFFICE}))
+    mesh = tables.alone(folder)
     try:
         backends.start([nginx])
         mesh.start()
+        (mesh.nodes[0].port,) = tables.ports(mesh, 80)
         yield mesh.nodes[0]
     finally:
         mesh.nodes[0].kill()

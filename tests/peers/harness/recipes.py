@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from tests.peers.harness.child import REPOSITORY
-from tests.peers.harness.mesh import Mesh, Node
+from tests.peers.harness.mesh import Mesh, Node, Plan
 from tests.peers.harness.ports import free_port
 
 PAGE = REPOSITORY / "docs" / "common-jobs.md"
@@ -49,6 +49,14 @@ class Tables:
             lambda bind: f'"127.0.0.1:{self._ports[node.name, bind[1]]}"',
             self._text,
         )
+
+    def alone(self, folder: Path) -> Mesh:
+        """Return one node, not started yet, whose file has these tables and no `[cluster]`."""
+        mesh = Mesh(folder, Plan(), size=1)
+        (node,) = mesh.nodes
+        own = f'node.name = "{node.name}"\nadmin.bind = "127.0.0.1:{node.admin_port}"\n'
+        node.config.write_text(own + self.tables(node))
+        return mesh
 
     def ports(self, mesh: Mesh, documented: int) -> list[int]:
         """Where the nodes that run have the listener that the text puts at that port."""
