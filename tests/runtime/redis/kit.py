@@ -70,7 +70,10 @@ async def connected(address: Address) -> AsyncIterator[Client]:
 
 @asynccontextmanager
 async def serving(
-    hub: Hub | None = None, password: str | None = None, values: SharedValues | None = None, tls: RedisTls | None = None
+    hub: Hub | None = None,
+    password: str | None = None,
+    values: SharedValues | None = None,
+    tls: RedisTls | None = None,
 ) -> AsyncIterator[Address]:
     """A server; without a `hub` that of a node that stands alone."""
     alone = Hub(lambda topic, *payloads, to=None: None)
