@@ -11,13 +11,15 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from meshlb.config import paths
-from meshlb.config.loader import read_content
 from meshlb.config.values.kinds import DELEGATED_NAME, DNS_NAME
 from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.text.saved_files import text_of
 
 ALGORITHMS: Final = ("hmac-sha256", "hmac-sha384", "hmac-sha512", "hmac-sha224", "hmac-sha1")
 """The algorithms of TSIG keys; RFC 8945 forbids MD5."""
+
+KEY_FILE_BYTES_MAX: Final = 64 << 10
+"""How much of a key's file is read; a key takes a hundred bytes, and the rest is for comments."""
 
 _words = re.compile(r'"([^"\n]*)"|(?:#|//)[^\n]*|/\*.*?(?:\*/|\Z)|([^\s{};"]+)', re.DOTALL).findall
 _is_base64 = re.compile(r"(?:[A-Za-z0-9+/]{4})*[A-Za-z0-9+/]{2,4}={0,2}").fullmatch
@@ -47,7 +49,11 @@ def read_tsig_key(path: Path) -> TsigKey:
     Raises:
         ValueError: the file cannot be read, or has other content, which the message never quotes.
     """
-    found = _words(text_of(path, read_content(path)))
+    try:
+        with path.open("rb") as file:
+            found = _words(text_of(path, file.read(KEY_FILE_BYTES_MAX)))
+    except OSError as error:
+        raise ValueError(f"{path}: {error.strerror or error}") from None
     match [quoted or bare for quoted, bare in found if quoted or bare]:
         case ["key", name, "algorithm", algorithm, "secret", secret] | [
             "key",

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.config.certificates.dns_challenge import read_tsig_key
+from meshlb.config.certificates.dns_challenge import KEY_FILE_BYTES_MAX, read_tsig_key
 from meshlb.config.loader import parse
 from meshlb.errors import ConfigError
 
@@ -64,6 +64,12 @@ names = ["{name}"]
 def test_a_key_is_read_as_people_save_it(tmp_path: Path, text: str) -> None:
     (tmp_path / "key").write_text(text)
     assert read_tsig_key(tmp_path / "key") == ("acme", "hmac-sha256", "c2Vj//V0cw==")
+
+
+def test_only_the_start_of_a_large_file_is_read(tmp_path: Path) -> None:
+    (tmp_path / "key").write_text("\n" * KEY_FILE_BYTES_MAX + KEY)
+    with pytest.raises(ValueError, match="expected one key"):
+        read_tsig_key(tmp_path / "key")
 
 
 def test_a_damaged_key_is_usable_or_refused_without_being_quoted(tmp_path: Path) -> None:
