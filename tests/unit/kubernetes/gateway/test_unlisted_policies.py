@@ -36,7 +36,9 @@ class PolicyServer(GatewayServer):
             ingress_class="nginx", gateway_controller=OWN, gateway=str(NAME)
         ).model_copy(update={"namespaces": self.namespaces})
         node = SimpleNamespace(name="node", bind=None)
-        settings = SimpleNamespace(kubernetes=own, admin=node, node=node, redis_clients=None)
+        settings = SimpleNamespace(
+            kubernetes=own, admin=node, node=node, redis_clients=None, pools={}
+        )
         mirror = Mirror(self, self.folder / "copy")
         self._controller = IngressController(mirror, settings, self.folder)
         async with trio.open_nursery() as nursery:
