@@ -6,6 +6,7 @@ import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
+import pytest
 import yaml
 
 from meshlb.kubernetes.kinds import config_map_named
@@ -172,6 +173,19 @@ def test_helm_installs_upgrades_and_rolls_back_without_moving_a_session(cluster:
     pods.stop()
     assert rights(cluster, "edge:edge-meshlb", "edge") == set()
     assert secret_of(cluster, "edge/edge-meshlb") == secret
+
+
+def test_helm_refuses_a_monitor_whose_token_is_missing_from_the_secret(cluster: Cluster) -> None:
+    cluster.create(namespace("watched"))
+    for name, key in (("old", "token"), ("new", "read-token")):
+        cluster.kubectl("-nwatched", "create", "secret", "generic", name, f"--from-literal={key}=a")
+    render = ("template", "watched", CHART, "-nwatched", "--dry-run=server")
+    monitor = "--set=controller.metrics.serviceMonitor.enabled=true,existingSecret="
+    with pytest.raises(AssertionError, match="needs the key read-token in the Secret old"):
+        cluster.helm(*render, f"{monitor}old")
+    # With the key it renders, and only the Prometheus Operator is missing.
+    with pytest.raises(AssertionError, match='no matches for kind "ServiceMonitor"'):
+        cluster.helm(*render, f"{monitor}new")
 
 
 def sessions_of_a_route(cluster: Cluster, entrances: list[Entrance]) -> list[Visitor]:

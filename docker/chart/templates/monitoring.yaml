@@ -1,6 +1,11 @@
 {{- $name := include "meshlb.name" . }}
 {{- $metrics := .Values.controller.metrics }}
 {{- if and $metrics.enabled $metrics.serviceMonitor.enabled }}
+{{- with lookup "v1" "Secret" .Release.Namespace (include "meshlb.secret" .) }}
+{{- if not (dig "data" "read-token" "" .) }}
+{{- fail (printf "the ServiceMonitor needs the key read-token in the Secret %s, or no pod would start; add that key with a new token from `meshlb keygen`" .metadata.name) }}
+{{- end }}
+{{- end }}
 ---
 apiVersion: v1
 kind: Service
