@@ -92,7 +92,7 @@ class _AdminConnection:
             if scope["type"] == "http":
                 scope["scheme"] = "https" if self._secure else "http"
                 rules, stream = tls(), self._secure or self._stream
-                if rules is not None and (refusal := rules.refusal(stream, scope["path"])):
+                if rules and (refusal := rules.refusal(stream, scope["method"], scope["path"])):
                     response = error_response(403, *refusal, {"Connection": "close"})
                     return await response(scope, receive, send)
             return await app(scope, receive, send)

@@ -84,7 +84,9 @@ class AdminTls:
                 stream.close()
         return stream
 
-    def refusal(self, stream: TlsStream | trio.SocketStream, path: str) -> tuple[str, str] | None:
+    def refusal(
+        self, stream: TlsStream | trio.SocketStream, method: str, path: str
+    ) -> tuple[str, str] | None:
         """Return the code and the message with which a request is refused; None if it is not.
 
         The connection may have begun under earlier settings.
@@ -99,9 +101,17 @@ class AdminTls:
             )
         if self._allows_plain:
             return None
-        # These bytes cross no network. Status pages and the image's health check rely on that.
-        if _is_local(stream.socket) and (self._server.accepts(None) or is_owners(stream.socket)):
-            return None
+        if _is_local(sock := stream.socket):
+            if sock.family == socket.AF_UNIX or self._server.accepts(None):
+                return None
+            # Status pages and the image's health check only read. More is not safe, because a
+            # listener or another proxy connects as its own user, whoever its client is.
+            if method in ("GET", "HEAD") and is_owners(sock):
+                return None
+            return "tls_required", (
+                "this admin API requires a client certificate: use https://, and pass it to"
+                " commands with --admin-cert and --admin-key"
+            )
         return "tls_required", (
             "this admin API requires TLS: use https://, and pass its CA to commands with"
             " --admin-ca. If this request had a token, that was sent in clear text"

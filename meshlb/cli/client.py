@@ -243,6 +243,8 @@ class AdminClient:
         elif body is not None:
             fields["Content-Type"], content = "application/json", json.dumps(body).encode()
         try:
+            if any(self.tls) and not (self._is_secure or self._socket_path):
+                self._check_plain_is_allowed(timeout_s)
             with closing(self._connection(timeout_s)) as connection:
                 connection.connect()
                 with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
@@ -262,6 +264,14 @@ class AdminClient:
         except HTTPException:
             raise NodeRefusedError(f"{self.address}: not a meshlb admin API") from None
 
+    def _check_plain_is_allowed(self, timeout_s: float) -> None:
+        """Ask without the token first, so that an outdated `http://` does not reveal it."""
+        with closing(self._connection(timeout_s)) as connection:
+            connection.request("GET", f"{self._base}/v1/")
+            if b'"tls_required"' in connection.getresponse().read():
+                message = "this admin API requires TLS, so no token was sent; use https://"
+                raise NodeRefusedError(f"{self.address}: {message}", code="tls_required")
+
     def _connection(self, timeout_s: float) -> HTTPConnection:
         if self._socket_path:
             return _UnixConnection(self._socket_path, timeout_s)
@@ -280,7 +290,7 @@ def _tls_fault(error: ssl.SSLError) -> str | None:
         if "mismatch" in error.verify_message:
             remedy = "use a name that it has, or add this one to admin.tls.names"
         elif "expired" in error.verify_message or "not yet" in error.verify_message:
-            remedy = "renew it; on the node's machine, http:// still works"
+            remedy = "renew it, and send the node a SIGHUP"
         return f"its certificate is not trusted: {error.verify_message.rstrip('.')}; {remedy}"
     reason = (error.reason or "").lower().replace("_", " ")
     if "alert" in reason:

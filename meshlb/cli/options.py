@@ -13,7 +13,7 @@ from click.core import ParameterSource
 from meshlb.admin import own_socket
 from meshlb.cli.client import AdminClient, ClientTls
 from meshlb.cli.exit_codes import CommandUsageError, IncompleteChangeError, NodeUnreachableError
-from meshlb.cli.own_node import NAMED_IN, stated
+from meshlb.cli.own_node import CERT_AND_KEY, NAMED_IN, stated
 from meshlb.cli.setup.new_node import next_step
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.text.saved_files import text_of
@@ -91,6 +91,27 @@ def token_in(file: Path) -> str:
     return token
 
 
+def _with_own_certificate(tls: ClientTls) -> ClientTls:
+    """Add the client certificate that the local node's environment file names, if none is given.
+
+    `systemctl reload` and the upgrade of a package have no other way to get one.
+    """
+    file = click.get_current_context().meta.get(NAMED_IN)
+    if file is None or tls.cert or tls.key or not (named := stated(str(file), CERT_AND_KEY)):
+        return tls
+    from meshlb.config.kept_files import kept_path  # Slow.
+
+    def read(path: str) -> Path:
+        try:
+            with open_to_read(Path(path), named_in=file) as opened:
+                return kept_path(path, opened.read())
+        except OSError as error:
+            raise CommandUsageError(f"{path}: {error.strerror or error}") from None
+
+    cert, key = (read(named[name]) if named.get(name) else None for name in CERT_AND_KEY)
+    return tls._replace(cert=cert, key=key)
+
+
 def _tls_option(name: str, meaning: str) -> Callable[[Callable[..., R]], Callable[..., R]]:
     return click.option(
         f"--admin-{name}",
@@ -130,6 +151,7 @@ def _with_admin_options(function: Callable[..., R], *, are_several: bool) -> Cal
     def wrapper(*args: Any, admin: Any, token_file: Path | None, **kwargs: Any) -> R:
         token = None if token_file is None else token_in(token_file)
         tls = ClientTls(*(kwargs.pop(f"admin_{name}") for name in ClientTls._fields))
+        tls = _with_own_certificate(tls)
         if tls.key and not tls.cert:
             raise CommandUsageError("--admin-key needs --admin-cert")
         client = functools.partial(

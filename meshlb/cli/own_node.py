@@ -16,6 +16,9 @@ PLACES: Final = ("MESHLB_ADMIN", "MESHLB_TOKEN_FILE")
 
 CA: Final = "MESHLB_ADMIN_CA"
 
+CERT_AND_KEY: Final = ("MESHLB_ADMIN_CERT", "MESHLB_ADMIN_KEY")
+"""Not put into the environment, where they would pass for the user's own choice."""
+
 NAMED_IN: Final = "meshlb.named_in"
 """The key under which the `meta` of a command's context has the result of `find_own_node`."""
 
@@ -33,11 +36,11 @@ def find_own_node(file: str = FILE) -> Path | None:
     return Path(file)
 
 
-def stated(file: str = FILE) -> dict[str, str]:
+def stated(file: str = FILE, names: tuple[str, ...] = (*PLACES, CA)) -> dict[str, str]:
     """Return the variables in `file` that say how to reach the local node."""
     try:
         with open_to_read(Path(file)) as lines:
             named = [line.decode(errors="replace").strip().partition("=") for line in lines]
     except OSError:
         return {}  # The file is missing, or this user may not read it.
-    return {name: value.strip("\"'") for name, _, value in named if name in (*PLACES, CA)}
+    return {name: value.strip("\"'") for name, _, value in named if name in names}

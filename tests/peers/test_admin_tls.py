@@ -159,9 +159,15 @@ def test_pushes_switch_a_running_cluster_to_tls_and_then_to_client_certificates(
         'routes = [{ status_page = true, from = ["10.0.0.0/8"] }]\n'
     )
 
-    def push(options: str = "") -> None:
+    def push(options: str = "", *certificate: str) -> None:
         config.write_text(f'{text}[admin.tls]\nissuer_file = "issuer.pem"\n{options}\n')
-        run(first, "push", str(config), *flags(first, "http"))
+        run(
+            first,
+            "push",
+            str(config),
+            *flags(first, "https" if certificate else "http"),
+            *certificate,
+        )
 
     def refusal(*words: str) -> str:
         done = client.says("members", *words)
@@ -176,7 +182,9 @@ def test_pushes_switch_a_running_cluster_to_tls_and_then_to_client_certificates(
     for scheme in ("http", "https"):
         run(client, "members", *flags(second, scheme))
     push()
-    assert "requires TLS" in refusal(*flags(second, "http"))
+    with captured(client.host) as packets:
+        assert "requires TLS" in refusal(*flags(second, "http"))
+    assert token.encode() not in packets
     assert "--admin-ca" in refusal(*flags(second)[:2])
 
     people = Authority(first.folder, "people")
@@ -201,7 +209,9 @@ def test_pushes_switch_a_running_cluster_to_tls_and_then_to_client_certificates(
         assert b"</html>" in get(client.host, kept, "/")[1]
         assert get(client.host, kept, "/v1/members")[0] == 401
         (first.folder / "people.crl").write_bytes(people.revoking(ann))
-        pushing = threading.Thread(target=push, args=(demands,))
+        bob = people.sign("bob")
+        as_bob = (f"--admin-cert={bob.cert}", f"--admin-key={bob.key}")
+        pushing = threading.Thread(target=push, args=(demands, *as_bob))
         pushing.start()  # Meanwhile the requests keep the connection open.
         wait_until(lambda: get(client.host, kept, "/v1/members", token)[0] == 403, "she is refused")
         pushing.join()

@@ -85,7 +85,7 @@ def _client_for(config: Path, tls: ClientTls) -> AdminClient | None:
             token = read_token(admin.token_file, partial(open_to_read, named_in=config))
         except ValueError as error:
             print_error(f"warning: asking the node without a token: {error}")
-    if admin.tls is not None and admin.tls.client_ca is None:
+    if admin.tls is not None and (admin.tls.client_ca is None or tls.cert):
         tls = tls._replace(ca=tls.ca or admin.tls.issuer_file)
     # Without the files for TLS, it relies on the plain HTTP that a node offers its own machine.
     url = "https://127.0.0.1" if admin.tls is not None and any(tls) else DEFAULT_ADMIN

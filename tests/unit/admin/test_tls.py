@@ -1,4 +1,4 @@
-"""The limit on unfinished handshakes; `tests/peers/test_admin_tls.py` has the real clients."""
+"""Unfinished handshakes and local clients; `tests/peers/test_admin_tls.py` has the real clients."""
 
 import os
 import socket
@@ -8,15 +8,20 @@ from functools import partial
 from pathlib import Path
 
 import httpx
+import pytest
 import trio
+from click.testing import CliRunner, Result
 
 from meshlb.admin.listening import AdminSocket
 from meshlb.admin.serve import STRANGERS_MAX, serve
 from meshlb.admin.tls import AdminTls
+from meshlb.cli import own_node
+from meshlb.cli.commands import main
 from meshlb.config import load
 from meshlb.model import Address
 from meshlb.net.descriptors import left_to_strangers
 from meshlb.node.admin.api import build_app
+from tests.fakes.certificates import Authority
 from tests.fakes.node import FakeNode
 from tests.unit.cli.setup.test_authority import NODE, make
 
@@ -40,3 +45,34 @@ async def test_stalled_handshakes_hold_few_descriptors_and_keep_nobody_out(tmp_p
             held = len(os.listdir("/proc/self/fd")) - before - limit
             nursery.cancel_scope.cancel()
     assert held <= limit
+
+
+async def test_a_local_client_needs_the_required_certificate_for_a_change(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It may be a listener, which passes on the requests of anybody."""
+    make(tmp_path)
+    own, file = Authority(tmp_path, "people").sign("own"), tmp_path / "environment"
+    table = 'admin.tls = { issuer_file = "issuer.pem", client_ca = "people.pem" }'
+    (tmp_path / "node.toml").write_text(NODE + table)
+    settings = load(tmp_path / "node.toml")
+    tls = AdminTls.read(settings)
+    monkeypatch.setattr(own_node, "find_own_node", partial(own_node.find_own_node, str(file)))
+
+    async def run(command: str) -> Result:
+        runner = CliRunner(env=dict.fromkeys((*own_node.PLACES, own_node.CA)))
+        return await trio.to_thread.run_sync(runner.invoke, main, [command])
+
+    with closing(AdminSocket(Address("127.0.0.1", 0))) as door:
+        server = partial(serve, door=door, token=lambda: None, tls=lambda: tls)
+        async with trio.open_nursery() as nursery:
+            await nursery.start(server, settings.admin, build_app(FakeNode()))
+            file.write_text(f"MESHLB_ADMIN=http://{door.place}")
+            assert (await run("members")).exit_code == 0
+            assert "requires a client certificate" in (await run("reload")).stderr
+            file.write_text(
+                f"MESHLB_ADMIN=https://{door.place}\nMESHLB_ADMIN_CA={tmp_path}/ca.pem\n"
+                f"MESHLB_ADMIN_CERT={own.cert}\nMESHLB_ADMIN_KEY={own.key}\n"
+            )
+            assert (await run("reload")).exit_code == 0
+            nursery.cancel_scope.cancel()

@@ -128,6 +128,8 @@ def test_no_command_sends_a_file_of_root(
         ["init", "--folder", home, "--address", "192.0.2.1", "--backend", "127.0.0.1:1"],
     ):
         assert "refusing to read it" in run(*arguments).stderr, arguments
+    (home / "environment").write_text(f"MESHLB_ADMIN={admin}\nMESHLB_ADMIN_CERT={secret}\n")
+    assert "refusing to read it" in run("status").stderr
 
 
 def test_no_file_of_root_is_replaced(home: Path, secret: Path) -> None:
