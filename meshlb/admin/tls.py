@@ -18,7 +18,7 @@ from meshlb.config.schema.tls import PortTlsSettings
 from meshlb.logs.throttle import LogThrottle
 from meshlb.net.tls.channel import handshake_fault, was_broken_off
 from meshlb.net.tls.own_ports import port_tls
-from meshlb.net.tls.port_stream import HANDSHAKE_RECORD, PortStream, wait_for_end
+from meshlb.net.tls.port_stream import PortStream, begins_tls, wait_for_end
 from meshlb.net.tls.to_clients import ServerTls
 
 PLAIN_PATHS: Final = frozenset({"/healthz", "/readyz", "/v1/invitation"})
@@ -67,7 +67,7 @@ class AdminTls:
         Raises:
             OSError: the handshake has failed.
         """
-        if await sock.recv(1, socket.MSG_PEEK) != HANDSHAKE_RECORD:
+        if not begins_tls(await sock.recv(1, socket.MSG_PEEK)):
             return None
         client = "" if sock.family == socket.AF_UNIX else sock.getpeername()[0]
         stream = TlsStream(sock, self._server)

@@ -6,7 +6,6 @@ Owns the waiting for a `TlsChannel`. Must not know the protocols, nor any time l
 import select
 import socket
 from contextlib import suppress
-from typing import Final
 
 import trio
 
@@ -14,8 +13,10 @@ from meshlb.net.ration import Ration, Stage
 from meshlb.net.tls.channel import RECORD_BYTES, openssl_of_python
 from meshlb.net.tls.to_clients import ServerTls, TlsProof, late_refusal, proof_of
 
-HANDSHAKE_RECORD: Final = b"\x16"
-"""The first byte of a client that speaks TLS."""
+
+def begins_tls(first: bytes | None) -> bool:
+    """Return whether a client's first byte is that of a handshake record (RFC 8446, 5.1)."""
+    return first == b"\x16"
 
 
 class PortStream:

@@ -18,7 +18,7 @@ from meshlb.net.tls.channel import was_broken_off
 from meshlb.net.tls.client_chains import take_refused
 from meshlb.net.tls.failures import reason_with_client
 from meshlb.net.tls.own_ports import port_tls
-from meshlb.net.tls.port_stream import HANDSHAKE_RECORD, PortStream, wait_for_end
+from meshlb.net.tls.port_stream import PortStream, begins_tls, wait_for_end
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.outcomes import Reason
 from meshlb.redis.clients.gate import REFUSALS
@@ -124,7 +124,7 @@ class RedisTls:
         first: bytes | None = None
         with own_time.move_on_after(HANDSHAKE_S), suppress(OSError):
             first = await plain.socket.recv(1, socket.MSG_PEEK)
-            if first == HANDSHAKE_RECORD:
+            if begins_tls(first):
                 if stream := await self._shake_hands(plain.socket, ration, refused):
                     return stream
                 await wait_for_end(plain.socket)
@@ -132,7 +132,7 @@ class RedisTls:
                 refused(Reason.NOT_TLS)
                 await plain.socket.send(resp.error(REFUSALS[Reason.NOT_TLS]))
                 await wait_for_end(plain.socket)
-        return plain if self.allows_plain and first != HANDSHAKE_RECORD else None
+        return plain if self.allows_plain and not begins_tls(first) else None
 
     async def _shake_hands(
         self, sock: trio.socket.SocketType, ration: Ration, refused: Callable[[Reason], None]
