@@ -72,8 +72,10 @@ class DraftPath(PosixPath):
     def __fspath__(self) -> str:
         """Return the path of the content."""
         place = str(self)
-        draft = _beside(os.path.realpath(place), DRAFT)
-        return draft if os.path.lexists(draft) else place
+        target = os.path.realpath(place)
+        draft = _beside(target, DRAFT)
+        # A file that will be set aside has no draft, so it already seems to be missing.
+        return draft if os.path.lexists(draft) or os.path.lexists(_beside(target, GONE)) else place
 
 
 def names_in_folder(folder: Path) -> set[str]:

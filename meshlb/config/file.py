@@ -16,6 +16,7 @@ from meshlb.config.loader import load, read_content
 from meshlb.config.schema import Settings
 from meshlb.core.common_file import digest_of
 from meshlb.errors import ConfigError
+from meshlb.files.foreign_paths import is_trusted, open_to_read
 
 COPY: Final = ".before-push-"
 """The part between the file's name and the number of the push in the name of a backup copy."""
@@ -40,7 +41,10 @@ class ConfigFile:
         """Complete an interrupted change of files, as far as this process may."""
         with suppress(OSError):
             recover(self.path)
-            self.replace(self._pending.read_bytes())
+            with open_to_read(self._pending) as file:
+                # Another user could have made the configuration a link to one of root's files.
+                if os.geteuid() != 0 or is_trusted(self._pending.lstat().st_uid):
+                    self.replace(file.read())
 
     def pending(self, content: bytes) -> dict[Path, NewFile]:
         """Return a file to commit together with included files, before `replace(content)`.
@@ -147,7 +151,7 @@ def copy_of(path: Path, number: int) -> Path:
     """Return an unused path for the copy of the file that push `number` replaces."""
     place = first = path.with_name(f"{path.name}{COPY}{number}")
     for count in itertools.count(1):
-        if not place.exists():
+        if not os.path.lexists(place):
             return place
         place = first.with_name(f"{first.name}-{count}")
     raise AssertionError

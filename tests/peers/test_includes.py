@@ -39,7 +39,8 @@ def test_included_routes_reach_all_nodes_or_none(
     wait_until(lambda: all(asks_for_login()), "all nodes have the route")
 
     (tmp_path / "conf.d/a.toml").unlink()
-    pushed = cluster.push(main, "--without-files")
+    assert "conf.d/a.toml is not in the push" in cluster.refused(main)
+    pushed = cluster.push(main, "--without-files", "--force")
     assert (
         pushed.stdout == "push 2: applied by lb-1, lb-2, lb-3; no longer included: conf.d/a.toml\n"
     ), pushed.stderr

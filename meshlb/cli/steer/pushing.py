@@ -31,7 +31,9 @@ POLL_S: Final = 2.0
 @click.command()
 @admin_options
 @click.option(
-    "--force", is_flag=True, help="Also replace files that were changed by hand, or a later push."
+    "--force",
+    is_flag=True,
+    help="Also replace files that were changed by hand or a later push, and remove included files.",
 )
 @click.option(
     "--for-upgrade",

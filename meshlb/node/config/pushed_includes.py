@@ -7,13 +7,13 @@ file that the push lacks is set aside, as it would otherwise still be included.
 import os
 from pathlib import Path
 
-from meshlb.config import includes
+from meshlb.config import includes, paths
 from meshlb.config.drafts import FileChange, NewFile, SetAside
 from meshlb.config.file import copy_of
 from meshlb.config.loader import read_content
 from meshlb.core.common_file import PushedFile
 from meshlb.errors import ConfigError
-from meshlb.node.config.pushed_files import MODE
+from meshlb.node.config.pushed_files import FORCE, MODE
 
 
 def included_in(file: PushedFile | None) -> dict[str, bytes]:
@@ -31,7 +31,7 @@ def changes_for(
     """Return the changes on this node's disk for push `number`, with copies of lost content.
 
     Raises:
-        ConfigError: a file cannot be read, or is probably missing from the push by mistake.
+        ConfigError: a file cannot be read, or must not be replaced or removed.
     """
     folder, patterns = config.absolute().parent, includes.shared_patterns(file.content)
     pushed, before = included_in(file), included_in(former)
@@ -42,18 +42,46 @@ def changes_for(
         surplus = [name for name in includes.find(patterns, folder) if name not in pushed]
         for name, content in pushed.items():
             changes |= _written(folder / name, content, before.get(name), number)
+        replaced = [one for one in pushed if folder / one in changes and (folder / one).exists()]
+        if replaced or surplus:
+            _refuse_other_files(config.absolute(), file.content, [*replaced, *surplus])
         changes |= {folder / name: SetAside(copy_of(folder / name, number)) for name in surplus}
     except (OSError, ValueError) as error:
         raise ConfigError([str(error)]) from None
-    # A pattern loses all its files if somebody pushes a copy of the main file from another folder.
-    emptied = includes.among(
-        surplus, [one for one in patterns if not includes.among(pushed, [one])]
-    )
-    doubtful = [name for name in surplus if name in emptied or name not in before]
-    if doubtful and not is_forced:
-        remedy = "add it to the folder that you push; --force removes it and keeps a copy"
-        raise ConfigError([f"{folder / name} is not in the push: {remedy}" for name in doubtful])
+    # Whoever pushes may never have had the file of another team or tool.
+    remedy = "add it to the folder that you push; --force removes it and keeps a copy"
+    faults = [f"{folder / name} is not in the push: {remedy}" for name in surplus]
+    if former is not None:  # The first push replaces files without `--force`.
+        unknown = [name for name in replaced if name not in before]
+        faults += [f"{folder / name} has other content on that node; {FORCE}" for name in unknown]
+    if faults and not is_forced:
+        raise ConfigError(faults)
     return changes
+
+
+def _refuse_other_files(config: Path, content: bytes, names: list[str]) -> None:
+    """Raise `ConfigError` if a file that a push would replace or remove has another purpose.
+
+    A new pattern can match any TOML file, and a link can lead to any file.
+    """
+    present = read_content(config)
+    own = [
+        config.parent / str(name)
+        for each in (present, content)
+        for _, name in paths.find(includes.document_of(each), "node.own_file")
+    ]
+    reserved = {os.path.realpath(each) for each in (config, *own)}
+    included = set(includes.among(names, includes.shared_patterns(present)))
+    for name in names:
+        path = config.parent / name
+        if os.path.realpath(path) in reserved or not (name in included or _can_be_included(path)):
+            remedy = "move it on that node, or change `include` so that it does not match"
+            raise ConfigError([f"{path} is not a file of routes and pools: {remedy}"])
+
+
+def _can_be_included(path: Path) -> bool:
+    document = includes.document_of(includes.read_file(path, read_content))
+    return bool(document) and document.keys() <= {"listener", "pool"}
 
 
 def _written(path: Path, content: bytes, before: bytes | None, number: int) -> dict[Path, NewFile]:

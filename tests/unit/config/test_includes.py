@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.config import advice, load
-from meshlb.config.drafts import DraftPath, NewFile, drafts
+from meshlb.config.drafts import DraftPath, Drafts, NewFile, SetAside, drafts
 from meshlb.config.file import ConfigFile
 from meshlb.config.includes import INCLUDED_FILES_MAX
 from meshlb.errors import ConfigError
@@ -165,3 +165,20 @@ def test_the_main_file_follows_included_files_after_a_power_cut(tmp_path: Path) 
     file.recover()
     assert file.load().listeners[0].pool == "b"
     assert sorted(os.listdir(tmp_path)) == ["conf.d", "node.toml"]
+
+
+def test_a_file_that_is_still_needed_cannot_be_set_aside(tmp_path: Path) -> None:
+    needed = tmp_path / "conf.d/a.toml"
+    config = write(tmp_path, MAIN.replace('"]', f'", "{needed}"]', 1), a=team("a"))
+    Drafts(config, {needed: SetAside(tmp_path / "copy")}).write()
+    assert "conf.d/a.toml" in faults_of(DraftPath(config))
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_root_completes_no_push_of_another_user(tmp_path: Path) -> None:
+    file = ConfigFile(write(tmp_path, MINIMAL))
+    (note,) = file.pending(MAIN.encode())
+    note.write_text(MAIN)
+    os.chown(note, 12345, 12345)
+    file.recover()
+    assert file.path.read_text() == MINIMAL

@@ -1,13 +1,18 @@
 """After a push, all members include the same files."""
 
 import os
+from pathlib import Path
 
 import pytest
 import trio
 from trio.testing import MockClock
 
 from meshlb.admin.view import AdminError
-from tests.unit.config.test_includes import MAIN, team
+from meshlb.core.common_file import AttachedFile, PushedFile
+from meshlb.errors import ConfigError
+from meshlb.node.config.pushed_includes import changes_for
+from tests.unit.config.test_includes import MAIN, team, write
+from tests.unit.config.test_loader import MINIMAL
 from tests.unit.node.config import test_pushing
 from tests.unit.node.config.test_pushing import NAMES, Cluster, Member
 
@@ -32,11 +37,11 @@ async def test_files_come_and_go_on_all_members_or_none(clock: MockClock, cluste
     first, _, third = members = cluster.members.values()
     assert await push(cluster, "ab") == ""
     third.refusal = ["a port is taken"]
-    assert "a port is taken" in await push(cluster, "ac")
+    assert "a port is taken" in await push(cluster, "ac", is_forced=True)
     await trio.sleep(2)
     assert [files_of(each) for each in members] == [["a.toml", "b.toml"]] * 3
     third.refusal = []
-    assert await push(cluster, "ac") == ""
+    assert await push(cluster, "ac", is_forced=True) == ""
     assert [files_of(each) for each in members] == [
         ["a.toml", "b.toml.before-push-2", "c.toml"]
     ] * 3
@@ -80,7 +85,7 @@ async def test_a_member_that_was_away_drops_removed_files(
     await push(cluster, "ab")
     third.is_deaf = third.is_cut_off = True
     cluster.live.remove(third.name)
-    await push(cluster, "a")
+    await push(cluster, "a", is_forced=True)
     await push(cluster, "ac")
     third.is_deaf = third.is_cut_off = False
     third.common.wake()
@@ -96,3 +101,33 @@ async def test_a_push_cannot_bring_the_notes_of_a_push(clock: MockClock, cluster
     with pytest.raises(AdminError) as caught:
         await first.push(MAIN.encode(), beside={"conf.d/a.toml": text.encode(), note.name: b"a:!"})
     assert "name another file" in caught.value.faults[0]
+
+
+async def test_a_file_that_the_pusher_never_had_stays(clock: MockClock, cluster: Cluster) -> None:
+    third = cluster.members[NAMES[2]]
+    await push(cluster, "ab")
+    assert "conf.d/b.toml is not in the push" in await push(cluster, "ac")
+    assert await push(cluster, "", MINIMAL) == ""
+    (third.file.path.parent / "conf.d/a.toml").write_text(team("a", 1))
+    assert "lb-3/conf.d/a.toml has other content" in await push(cluster, "abc")
+    assert await push(cluster, "abc", is_forced=True) == ""
+    assert "a.toml.before-push-3" in files_of(third)
+
+
+@pytest.mark.parametrize("pushed", ["a", "x"], ids=["removed", "replaced"])
+@pytest.mark.parametrize(
+    ("content", "link"),
+    [("a secret", ""), ('node = "lb"', ""), (MINIMAL, "node.toml"), ("[pool.app]", "own.toml")],
+    ids=["secret", "data", "main", "own"],
+)
+def test_even_force_leaves_other_files_alone(
+    tmp_path: Path, content: str, link: str, pushed: str
+) -> None:
+    config = write(tmp_path, f'node.own_file = "own.toml"\n{MINIMAL}', x=content)
+    if link:
+        (tmp_path / link).unlink(missing_ok=True)
+        (tmp_path / link).symlink_to("conf.d/x.toml")
+    beside = {f"conf.d/{pushed}.toml": AttachedFile(team(pushed).encode(), 0)}
+    file = PushedFile.of(b"1", MAIN.encode(), by="me", asked=NAMES[0], beside=beside)
+    with pytest.raises(ConfigError, match=r"x\.toml is not a file of routes and pools"):
+        changes_for(config, file, 1, former=None, is_forced=True)
