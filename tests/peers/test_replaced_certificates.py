@@ -18,6 +18,7 @@ from tests.peers.test_client_tls import NGINX
 HASH = "$5$meshlb$wC6P1pNCUR735aOiyztetcqZ1ztD91WPnNUlGVsxv19"
 LISTENER = """
 tls = { cert = "../live/a.pem", key = "../live/a.key", client_ca = "../cas", client_crl = "../crl" }
+access_log = "logs/access"
 routes = [{ path = "/ok", answer = { text = "first" } },
           { path = "/private", pool = "app", users_file = "../users" }]
 """
@@ -73,15 +74,8 @@ def renew_by_link(authority: Authority, version: str) -> Files:
     return moved
 
 
-def test_replaced_files_are_used_but_bad_and_staged_ones_are_not(tmp_path: Path) -> None:
-    main, second, third = (Authority(tmp_path, name) for name in ("main", "second", "third"))
-    ann, bob, eve = main.sign("ann"), second.sign("bob"), main.sign("eve")
-    first, own, origin = renew_by_link(main, "v1"), main.sign("own"), third.sign("localhost")
-    cas, crl, pool_ca, users = (tmp_path / name for name in ("cas", "crl", "pool-ca", "users"))
-    cas.write_bytes(main.ca.read_bytes() + second.ca.read_bytes())
-    crl.write_bytes(main.revoking() + second.revoking())
-    pool_ca.write_bytes(main.ca.read_bytes())
-    users.write_text(f"ali:{HASH}\n")
+def start_nodes(tmp_path: Path, main: Authority, origin: Files, redis_port: int) -> list[Node]:
+    """Start a node that watches its files and has a worker, and one that does neither."""
     port = free_port()
     server = NGINX.format(port=port, cert=origin.cert, key=origin.key)
     backends.start([backend := backends.nginx_with(server, "n1", tmp_path, port)])
@@ -93,20 +87,36 @@ def test_replaced_files_are_used_but_bad_and_staged_ones_are_not(tmp_path: Path)
         pool='tls = { ca = "../pool-ca", server_name = "localhost" }',
         own={"lb-1": "watch_certificates = true"},
         workers=0,
-        redis_port=(redis_port := free_port()),
+        redis_port=redis_port,
         redis=OWN_PORT,
     )
     mesh = Mesh(tmp_path, plan, size=2)
-    node, unwatched = mesh.nodes
+    node = mesh.nodes[0]
+    for each in mesh.nodes:
+        (each.folder / "logs").mkdir()
     config = node.config.read_text().replace("workers = 0", "workers = 1")
-    node.config.write_text(config := config.replace("[admin]", f"[admin]\n{OWN_PORT}"))
+    node.config.write_text(config.replace("[admin]", f"[admin]\n{OWN_PORT}"))
     mesh.start()
+    return mesh.nodes
+
+
+def test_replaced_files_are_used_but_bad_and_staged_ones_are_not(tmp_path: Path) -> None:
+    main, second, third = (Authority(tmp_path, name) for name in ("main", "second", "third"))
+    ann, bob, eve = main.sign("ann"), second.sign("bob"), main.sign("eve")
+    first, own, origin = renew_by_link(main, "v1"), main.sign("own"), third.sign("localhost")
+    cas, crl, pool_ca, users = (tmp_path / name for name in ("cas", "crl", "pool-ca", "users"))
+    cas.write_bytes(main.ca.read_bytes() + second.ca.read_bytes())
+    crl.write_bytes(main.revoking() + second.revoking())
+    pool_ca.write_bytes(main.ca.read_bytes())
+    users.write_text(f"ali:{HASH}\n")
+    node, unwatched = start_nodes(tmp_path, main, origin, redis_port := free_port())
     assert node.backend_states() == {"n1": "down"}
     with closing(connect(node.port, bob)) as stays, closing(connect(node.port, eve)) as revoked:
         assert get(stays) == get(revoked) == b"first"
 
         # Good files arrive together with staged ones, half a bundle, and a key on its own.
-        node.config.write_text(config.replace('"first"', '"staged"'))
+        node.config.write_text(node.config.read_text().replace('"first"', '"staged"'))
+        (node.folder / "logs").rename(node.folder / "old-logs")  # A reload would fail.
         users.write_text("half a li")
         cas.write_bytes(main.ca.read_bytes())
         next_own = main.sign("next-own", names=("own",))

@@ -40,29 +40,46 @@ class Replacements:
     Attributes:
         accepted: the contents that have not been refused.
         refused: why each of the other files cannot be used.
+        former_roots: the names of root CAs that may have been removed, now or earlier.
     """
 
     def __init__(
-        self, contents: Mapping[Path, bytes], *, renamed: Collection[Path], now: datetime
+        self,
+        contents: Mapping[Path, bytes],
+        *,
+        renamed: Collection[Path],
+        now: datetime,
+        former_roots: Collection[str] = (),
     ) -> None:
         """Take the `contents`; the `renamed` files have arrived whole, by a rename or a link."""
         self.accepted = dict(contents)
         self.refused: dict[Path, str] = {}
-        self._renamed, self._now = renamed, now
+        self.former_roots = set(former_roots)
+        self._contents, self._renamed, self._now = contents, renamed, now
 
     def judge(self, settings: Settings) -> None:
         """Refuse files until the rest fits `settings`, whose paths have the contents in use."""
-        count = 0
+        checks, count = list(self._checks(settings)), 0
         while count != len(self.accepted):  # Tables may share a file that one of them refuses.
             count = len(self.accepted)
-            for files, check in self._checks(settings):
+            for files, check in checks:
                 if (changed := self.accepted.keys() & files) and (fault := _fault_of(check)):
                     for path in changed:
                         del self.accepted[path]
                         self.refused[path] = fault
+        if len(self.refused) > 1:  # A good file may have been refused along with a bad one.
+            for group in dict.fromkeys(frozenset(self.refused.keys() & it) for it, _ in checks):
+                self._try_alone(self.refused.keys() & group, checks)
+
+    def _try_alone(self, group: set[Path], checks: list[_Check]) -> None:
+        """Accept these refused files if they fit without the other refused ones."""
+        self.accepted |= {path: self._contents[path] for path in group}
+        is_bad = any(_fault_of(check) for files, check in checks if group.intersection(files))
+        for path in group:
+            del (self.accepted if is_bad else self.refused)[path]
 
     def _checks(self, settings: Settings) -> Iterator[_Check]:
-        for path in list(self.accepted):
+        for path in sorted(self.accepted):
             yield (path,), partial(self._check_end, path)
         for table in tables_of(settings):
             files = {name: path for name, path in vars(table).items() if isinstance(path, Path)}
@@ -72,8 +89,7 @@ class Replacements:
             if ca := files.get("ca") or files.get("client_ca"):
                 yield (ca,), partial(self._check_authorities, ca)
                 if crl := files.get("client_crl"):
-                    blamed = crl if crl in self.accepted else ca
-                    yield (blamed,), partial(self._check_lists, ca, crl)
+                    yield (ca, crl), partial(self._check_lists, ca, crl)
             if issuer := files.get("issuer_file"):
                 yield (issuer,), partial(self._check_issuer, issuer)
         if settings.cluster is not None and (tls := settings.cluster.tls) is not None:
@@ -119,6 +135,8 @@ class Replacements:
         """Refuse to lose a CA by accident: a bundle that ends after any of its CAs looks whole."""
         Authorities(self._new(ca)).load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
         old, new = self._valid(ca), self._valid(self._new(ca))
+        roots = (each for each in old if loading.is_root(each) and each not in new)
+        self.former_roots.update(subject_of(each).rfc4514_string() for each in roots)
         if any(map(_may_issue, old)) and not any(map(_may_issue, new)):
             raise ValueError(f"{ca}: has no CA certificate that is valid now; {_IF_INTENDED}")
         for lost in () if ca in self._renamed else [each for each in old if each not in new]:
@@ -134,16 +152,18 @@ class Replacements:
         new_ca, new_crl = self._new(ca), self._new(crl)
         Authorities(new_ca, revoked=new_crl).load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
         before, after = self._covered(ca, crl), self._covered(new_ca, new_crl)
-        if set(self._valid(ca)) <= set(staying := self._valid(new_ca)):
+        staying = self._valid(new_ca)
+        names = {subject_of(each).rfc4514_string() for each in staying}
+        if set(self._valid(ca)) <= set(staying):
             lacking = {name for name in before if after.count(name) < before.count(name)}
+            lacking -= self.former_roots - names
         else:  # The lists of a CA and of its intermediates may go with it.
-            names = {subject_of(each).rfc4514_string() for each in staying}
             needed = names if names.isdisjoint(after) else names.intersection(before)
             lacking = needed.difference(after)
         if lacking:
             raise ValueError(
                 f"{crl}: lacks a valid revocation list of the CA {min(lacking)}, whose clients"
-                " would be refused; put its current list into the file"
+                f" would be refused; put its current list into the file, or {_IF_INTENDED}"
             )
         in_use = _latest_lists(crl)
         for name, issued in _latest_lists(new_crl).items():

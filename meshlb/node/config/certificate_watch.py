@@ -53,6 +53,7 @@ class CertificateWatch:
         self._in_use: dict[Path, bytes | None] = {}
         self._versions: dict[Path, _FileVersion] = {}
         self._renamed: set[Path] = set()
+        self._former_roots: set[str] = set()
         self._unread: set[Path] = set()
         self._refused: dict[Path, str] = {}
         self._reported: dict[Path, str] = {}
@@ -68,13 +69,16 @@ class CertificateWatch:
         ]
 
     def follow_reload(self) -> None:
-        """Start again, because a reload has read all files."""
-        self._versions, self._refused, self._reported = {}, {}, {}
+        """Compare all files again: one may have been replaced since the reload has read it."""
+        self._refused, self._reported = {}, {}
         self._reloaded.set()
 
     async def run(self) -> None:
         """Watch until cancelled; without any file, only a reload wakes the task."""
         while True:
+            if self._reloaded.is_set():
+                # Each file now counts as changing, but a rename can still be told from a write.
+                self._versions = {p: v._replace(changed_ns=-1) for p, v in self._versions.items()}
             self._reloaded = trio.Event()
             try:
                 has_files = self._reloader.settings.node.watch_certificates and await self._look()
@@ -144,8 +148,11 @@ class CertificateWatch:
             return {}, unreadable
         from meshlb.config.certificates.replacements import Replacements
 
-        replacements = Replacements(contents, renamed=self._renamed, now=utc_now())
+        replacements = Replacements(
+            contents, renamed=self._renamed, now=utc_now(), former_roots=self._former_roots
+        )
         replacements.judge(settings)
+        self._former_roots = replacements.former_roots
         return replacements.accepted, replacements.refused | unreadable
 
     def _report(self, tried: set[Path], refused: Mapping[Path, str]) -> None:
@@ -169,12 +176,12 @@ class CertificateWatch:
 
 
 def _watched(settings: Settings) -> dict[Path, bytes | None]:
-    """Return the contents in use, by the paths that lead to the disk."""
+    """Return the contents in use, by the paths that lead to the disk; None if one is unknown."""
     return {
-        Path(str(path)): path.content
+        Path(str(path)): path.content if isinstance(path, KeptPath) else None
         for table in tables_of(settings)
         for option, path in vars(table).items()
-        if option in OF_TLS and isinstance(path, KeptPath)
+        if option in OF_TLS and isinstance(path, Path)
     }
 
 

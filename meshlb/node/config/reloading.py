@@ -207,7 +207,7 @@ class Reloader:
             if self.settings is not basis or plane.draining:
                 return False
             settings, cluster, credentials, _ = await trio.to_thread.run_sync(self._read, load)
-            change = await plane.prepare(self._complete(settings))
+            change = await plane.prepare(self._complete(settings), tries_writing=False)
             if self._serving.is_paused:
                 change.close()
                 return False

@@ -280,11 +280,12 @@ class DataPlane:
         """Use other settings from now on, and keep every connection; see `prepare`."""
         self.commit(await self.prepare(settings))
 
-    async def prepare(self, settings: Settings) -> PreparedChange:
+    async def prepare(self, settings: Settings, *, tries_writing: bool = True) -> PreparedChange:
         """Do everything for a change of settings that can fail or takes time. Nothing changes yet.
 
         New backends are probed once, so that they can serve immediately. The caller passes the
         result to `commit`, or closes it. If only sites have changed, all other parts stay.
+        Without `tries_writing`, an access log or a folder of buffers is no obstacle.
 
         Raises:
             ConfigError: lists each address that cannot be bound, or certificates or an access log
@@ -302,7 +303,8 @@ class DataPlane:
             if any(each.tracing for each in settings.listeners):
                 await trio.to_thread.run_sync(self._factory.tracers.prepare, settings.listeners)
             forward = self._factory.forward(settings, before=forward)
-            self._try_files(settings)
+            if tries_writing:
+                self._try_files(settings)
         elif only.listeners:
             added = filter(None, only.listeners.values())
             tls = {name: each for name, each in tls.items() if name not in only.listeners}

@@ -110,6 +110,27 @@ def test_a_file_that_is_written_in_place_is_refused_until_it_is_whole(
     assert not site.faults({name: content.strip()}, is_renamed=False)
 
 
+@pytest.mark.parametrize(
+    ("good", "bad"),
+    [
+        (lambda s: s.lists(), lambda s: {"cas": Authority(s.folder, "new").ca.read_bytes()}),
+        (lambda s: {"cas": s.first}, lambda s: {"crl": b""}),
+        (lambda s: s.member(s.one, "lb"), lambda s: {"one.pem": s.two.ca.read_bytes()}),
+        (lambda s: {"one.pem": s.files["cas"]}, lambda s: s.member(Authority(s.folder), "lb")),
+    ],
+)
+def test_a_bad_file_does_not_hold_back_a_good_one(
+    tmp_path: Path, good: Callable[[Site], Contents], bad: Callable[[Site], Contents]
+) -> None:
+    site = Site(tmp_path)
+    usable, unusable = good(site), bad(site)
+    files = {tmp_path / name: each for name, each in (usable | unusable).items()}
+    judged = Replacements(files, renamed=files, now=utc_now())
+    judged.judge(site.settings)
+    assert {path.name for path in judged.accepted} == usable.keys()
+    assert {path.name for path in judged.refused} == unusable.keys()
+
+
 def test_a_ca_may_be_renewed_in_place_with_its_key(tmp_path: Path) -> None:
     site = Site(tmp_path)
     renewed = Authority(tmp_path, "two", key=site.two.key).ca.read_bytes()
