@@ -72,7 +72,9 @@ def node(tmp_path: Path, mock_clock: MockClock) -> Node:
     return Node(tmp_path)
 
 
-async def test_a_missing_file_or_a_pipe_is_reported_until_the_file_is_back(node: Node) -> None:
+async def test_a_missing_file_or_a_pipe_is_reported_until_the_file_is_back(
+    node: Node, mock_clock: MockClock
+) -> None:
     async with node.watching():
         moved = node.cas.rename(node.cas.with_name("moved"))
         await node.reports("No such file or directory")
@@ -82,7 +84,9 @@ async def test_a_missing_file_or_a_pipe_is_reported_until_the_file_is_back(node:
         await node.reports()
 
 
-async def test_a_ca_is_removed_by_a_rename_during_a_reload(node: Node) -> None:
+async def test_a_ca_is_removed_by_a_rename_during_a_reload(
+    node: Node, mock_clock: MockClock
+) -> None:
     async with node.watching():
         node.remove_second_ca()
         node.settings = node.settings.model_copy()
@@ -90,7 +94,9 @@ async def test_a_ca_is_removed_by_a_rename_during_a_reload(node: Node) -> None:
         await node.uses(node.cas)
 
 
-async def test_a_file_that_was_gone_for_a_moment_of_a_reload_is_watched(node: Node) -> None:
+async def test_a_file_that_was_gone_for_a_moment_of_a_reload_is_watched(
+    node: Node, mock_clock: MockClock
+) -> None:
     settings = parse(CONFIG, directory=node.crl.parent)
     moved = node.crl.rename(node.crl.with_name("moved"))
     node.settings = kept_if_watched(settings)
@@ -100,7 +106,9 @@ async def test_a_file_that_was_gone_for_a_moment_of_a_reload_is_watched(node: No
         await node.reports("No such file or directory")
 
 
-async def test_a_ca_that_was_removed_earlier_needs_no_revocation_list(node: Node) -> None:
+async def test_a_ca_that_was_removed_earlier_needs_no_revocation_list(
+    node: Node, mock_clock: MockClock
+) -> None:
     async with node.watching():
         node.remove_second_ca()
         await node.uses(node.cas)
@@ -108,7 +116,7 @@ async def test_a_ca_that_was_removed_earlier_needs_no_revocation_list(node: Node
         await node.uses(node.crl)
 
 
-async def test_a_certificate_is_used_once_it_is_valid(node: Node) -> None:
+async def test_a_certificate_is_used_once_it_is_valid(node: Node, mock_clock: MockClock) -> None:
     async with node.watching():
         await node.uses(node.one.sign("a", begins=timedelta(seconds=2)).cert)
         await node.reports()
