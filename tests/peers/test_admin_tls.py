@@ -20,6 +20,12 @@ from tests.peers.test_joining import Machine
 
 INIT = ("init", "--listen", "8080", "--backend", "127.0.0.1:9001")
 ALL_PROTOCOLS = socket.htons(3)
+STATUS_PAGE = """
+[[listener]]
+name = "status"
+bind = "0.0.0.0:8404"
+routes = [{ status_page = true, from = ["10.0.0.0/8"] }]
+"""
 
 
 @pytest.fixture
@@ -72,6 +78,12 @@ def run(machine: Machine, *words: str) -> str:
     done = machine.says(*words)
     assert done.returncode == 0, done.stderr
     return done.stdout
+
+
+def refusal(client: Machine, *words: str) -> str:
+    done = client.says("members", *words)
+    assert done.returncode == 1, done.stdout + done.stderr
+    return done.stderr
 
 
 def get(host: Host, connection: HTTPConnection, path: str, token: str = "") -> tuple[int, bytes]:
@@ -154,10 +166,7 @@ def test_pushes_switch_a_running_cluster_to_tls_and_then_to_client_certificates(
     second.begins("join", first.begins(*INIT).split()[-1])
     wait_until(lambda: first.members() == second.members() == 2, "the nodes see each other")
     config, token = first.folder / "node.toml", (first.folder / "token").read_text().strip()
-    text = config.read_text() + (
-        '[[listener]]\nname = "status"\nbind = "0.0.0.0:8404"\n'
-        'routes = [{ status_page = true, from = ["10.0.0.0/8"] }]\n'
-    )
+    text = config.read_text() + STATUS_PAGE
 
     def push(options: str = "", *certificate: str) -> None:
         config.write_text(f'{text}[admin.tls]\nissuer_file = "issuer.pem"\n{options}\n')
@@ -169,13 +178,8 @@ def test_pushes_switch_a_running_cluster_to_tls_and_then_to_client_certificates(
             *certificate,
         )
 
-    def refusal(*words: str) -> str:
-        done = client.says("members", *words)
-        assert done.returncode == 1, done.stdout + done.stderr
-        return done.stderr
-
     run(first, "make-ca", "--folder", str(first.folder))
-    assert "does not use TLS" in refusal(*flags(first))
+    assert "does not use TLS" in refusal(client, *flags(first))
     push("allow_plain = true")
     run(second, "make-ca", "--folder", str(second.folder))
     assert (second.folder / "ca.pem").read_bytes() == (first.folder / "ca.pem").read_bytes()
@@ -183,9 +187,9 @@ def test_pushes_switch_a_running_cluster_to_tls_and_then_to_client_certificates(
         run(client, "members", *flags(second, scheme))
     push()
     with captured(client.host) as packets:
-        assert "requires TLS" in refusal(*flags(second, "http"))
+        assert "requires TLS" in refusal(client, *flags(second, "http"))
     assert token.encode() not in packets
-    assert "--admin-ca" in refusal(*flags(second)[:2])
+    assert "--admin-ca" in refusal(client, *flags(second)[:2])
 
     people = Authority(first.folder, "people")
     ann, late = people.sign("ann"), people.sign("late", begins=-2 * DAY, ends=-DAY)
@@ -193,10 +197,10 @@ def test_pushes_switch_a_running_cluster_to_tls_and_then_to_client_certificates(
     (first.folder / "people.crl").write_bytes(people.revoking())
     demands = 'client_ca = "people.pem"\nclient_crl = "people.crl"'
     push(demands)
-    assert "certificate required" in refusal(*flags(second))
+    assert "certificate required" in refusal(client, *flags(second))
     for bad in (late, Authority(tmp_path).sign("stranger")):
         shown = (f"--admin-cert={bad.cert}", f"--admin-key={bad.key}")
-        assert "refused the TLS handshake" in refusal(*flags(second), *shown)
+        assert "refused the TLS handshake" in refusal(client, *flags(second), *shown)
     run(client, "members", *as_ann)
     for port, path in ((7900, "/healthz"), (8404, "/v1/status")):
         with closing(HTTPConnection(second.host.address, port)) as plain:
@@ -215,7 +219,7 @@ def test_pushes_switch_a_running_cluster_to_tls_and_then_to_client_certificates(
         pushing.start()  # Meanwhile the requests keep the connection open.
         wait_until(lambda: get(client.host, kept, "/v1/members", token)[0] == 403, "she is refused")
         pushing.join()
-    assert "revoked" in refusal(*as_ann)
+    assert "revoked" in refusal(client, *as_ann)
 
 
 def test_a_witness_has_tls_with_a_certificate_from_a_file(machines):
