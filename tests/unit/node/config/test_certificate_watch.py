@@ -62,7 +62,7 @@ class Node:
 
 async def until(is_true: Callable[[], bool]) -> None:
     with trio.fail_after(60 * RATE):
-        while not is_true():  # noqa: ASYNC110
+        while not is_true():  # noqa: ASYNC110 - no event tells of it
             await trio.sleep(1)
 
 
