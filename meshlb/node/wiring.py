@@ -199,8 +199,7 @@ class Node:
         self.wall_clocks = WallClocks(self.mesh, time.time)
         self.verdict = ClusterVerdict(self.mesh)
         self.voting = values = self._open_values()
-        has_clients = settings.redis is not None and settings.redis.sessions
-        self.values = values if has_clients else None
+        self.values = values if settings.redis is not None and settings.redis.sessions else None
         self.certificates = self._new_certificates(values)
         self.redis = self._new_redis_service()
         self.addresses = self._new_addresses()
