@@ -273,7 +273,7 @@ QUOTING = sorted(
     for pattern in ("README.md", "docs/**/*.md", "docs/monitoring/*.yml", "docker/*.yaml")
     for page in TESTS.parent.glob(pattern)
     # These quote the files of other proxies, and texts that are gone.
-    if page.name not in ("coming-from.md", "upgrading-from-0.1.md")
+    if page.name not in ("coming-from.md", "common-jobs.md", "upgrading-from-0.1.md")
 )
 NOT_A_MESSAGE = re.compile(
     r"[=/{\[(]"  # settings, paths and code
