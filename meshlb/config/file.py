@@ -49,7 +49,7 @@ class ConfigFile:
     def pending(self, content: bytes) -> dict[Path, NewFile]:
         """Return a file to commit together with included files, before `replace(content)`.
 
-        With it, `recover` makes up for that call. Otherwise a power cut could leave files that do
+        It lets `recover` finish the replacement. Otherwise a power cut could leave files that do
         not fit together. The file itself cannot be among the drafts, as it may be a mount.
         """
         if self.has(content) or not shared_patterns(content):

@@ -48,7 +48,7 @@ def changes_for(
         changes |= {folder / name: SetAside(copy_of(folder / name, number)) for name in surplus}
     except (OSError, ValueError) as error:
         raise ConfigError([str(error)]) from None
-    # Whoever pushes may never have had the file of another team or tool.
+    # The operator may never have had the file of another team or tool.
     remedy = "add it to the folder that you push; --force removes it and keeps a copy"
     faults = [f"{folder / name} is not in the push: {remedy}" for name in surplus]
     if former is not None:  # The first push replaces files without `--force`.
