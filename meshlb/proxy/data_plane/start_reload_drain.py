@@ -285,7 +285,7 @@ class DataPlane:
 
         New backends are probed once, so that they can serve immediately. The caller passes the
         result to `commit`, or closes it. If only sites have changed, all other parts stay.
-        Without `tries_writing`, an access log or a folder of buffers is no obstacle.
+        Without `tries_writing`, access logs and the folder of buffers are not checked.
 
         Raises:
             ConfigError: lists each address that cannot be bound, or certificates or an access log

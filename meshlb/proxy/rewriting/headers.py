@@ -116,12 +116,6 @@ class HeaderEdits:
         """Return the changes for a response with this status."""
         return self
 
-    @property
-    def is_constant(self) -> bool:
-        """Whether every message gets the same fields."""
-        varies = self.varying_lines or self.certified_lines
-        return not varies and all(len(parts) == 1 for parts in self.defaults.values())
-
     def edit(self, lines: bytes, variables: RequestVariables) -> bytes:
         """Return the edited field `lines` of a request, each with its CRLF."""
         kept = without_fields(lines, self.removed, disguised=True)
