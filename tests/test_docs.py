@@ -15,6 +15,7 @@ from typing import Any
 
 import click
 import pytest
+from click.testing import CliRunner
 from starlette.routing import Route
 
 from meshlb.admin import view
@@ -23,7 +24,6 @@ from meshlb.cli.setup.joining import OWN
 from meshlb.config import load, parse
 from meshlb.core.membership.timings import PROFILES
 from meshlb.node.admin.api import build_app
-from tests.fakes.certificates import Authority
 from tests.fakes.node import FakeNode
 from tests.peers.harness.backends import require
 
@@ -418,12 +418,13 @@ def test_the_configuration_of_the_readme_is_good(tmp_path: Path) -> None:
     (text,) = re.findall(r"```toml\n(.*?)```", readme, re.DOTALL)
     for name in ("secret", "token"):
         (tmp_path / name).write_bytes(base64.b64encode(bytes(32)))
-    site = Authority(tmp_path).sign("site")
+    assert CliRunner().invoke(main, ["make-ca", "--folder", str(tmp_path)]).exit_code == 0
     config = tmp_path / "node.toml"
     config.write_text(text.replace("/etc/meshlb/secret", "secret"))
     (tmp_path / "own.toml").write_text(OWN.format(address="10.0.0.1"))
-    assert {site.cert, site.key} == {tmp_path / "site.pem", tmp_path / "site.key"}
-    assert list(load(config).pools) == ["app"]
+    settings = load(config)
+    assert list(settings.pools) == ["app"]
+    assert settings.admin.tls is not None, "a push of this file would undo `init --tls`"
 
 
 def test_the_unit_for_systemd_is_good() -> None:

@@ -116,8 +116,7 @@ gauge meshlb_clients_waiting{listener}: New clients that wait for their turn, be
 histogram meshlb_client_wait_seconds{listener}: How long such clients have waited, whether they were
   served or not. Clients that did not have to wait are not included.
 counter meshlb_clients_shed{listener, reason}: Waiting clients that were not served: they gave up
-  (`left`), or the node disconnected them while others were giving up (`no-room`). Only processes
-  of 0.3.1 and earlier count `waited-too-long`.
+  (`left`), or the node disconnected them while others were giving up (`no-room`).
 counter meshlb_requests_aborted{listener}: Requests whose clients disconnected before the response.
 counter meshlb_connections_unserved{listener}: Client connections to TCP listeners for which no
   backend was available.
