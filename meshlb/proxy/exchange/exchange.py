@@ -28,6 +28,7 @@ from typing import Final
 import trio
 
 from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.cookie import without_replacing
 from meshlb.core.affinity.issued_session_ids import has_id_place, rest_of_event_stream, rule_out_id
 from meshlb.core.protocols.http.envelope import Envelope
 from meshlb.core.protocols.http.request import RequestHead
@@ -608,8 +609,9 @@ class Exchange(ResponseReceiver):
         state.finish_at_once(101, switched=upstream.backend)
         self.context.recorder.switched += not request.websocket or request.minor != 1
         self._detach_upstream()
-        added = state.cookie_lines() + state.known_variables.response_lines
         response = state.route.filters.switching_head(request, response, upstream.backend.address)
+        added = without_replacing(state.cookie_lines(), response.forward)
+        added += state.known_variables.response_lines
         early = self.connection.switch_protocols(response, added, protocol, rest)
         state.sent_bytes = len(rest)
         self._become_tunnel(upstream, decision, early, is_websocket=request.websocket)

@@ -638,8 +638,7 @@ static_assert(ENDING_ROOM >= sizeof(NO_CACHE_LINE "Date: Thu, 01 Jan 1970 00:00:
                                                   "Connection: close\r\n\r\n10000\r\n\r\n"),
               "the lines that end a head must fit, with the framing of a chunk");
 
-/* Does as `cookie.without_replacing`, for the `value` of one of the backend's Set-Cookie fields. */
-static Span
+Span
 without_replacing(Span own, Span value)
 {
     const char *end = memchr(own.at, '\n', own.size), *sign = memchr(own.at, '=', own.size);

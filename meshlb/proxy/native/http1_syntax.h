@@ -133,6 +133,9 @@ is_whole(const Response *response)
     return response->rest.is_over && has_length(response->rest);
 }
 
+/* Does as `cookie.without_replacing`, for the `value` of one of the backend's Set-Cookie fields. */
+Span without_replacing(Span own, Span value);
+
 /* Writes what this node adds behind the field `lines` of `response`, at the Unix time `at_s`. */
 char *write_own_lines(char *to, Span lines, Span cookie_lines, const Response *response,
                       time_t at_s);

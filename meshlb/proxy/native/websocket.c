@@ -10,6 +10,7 @@
 #include "plan/heads.h"
 #include "plan/response.h"
 #include "plan/steps.h"
+#include "plan/text_syntax.h"
 #include "python_objects.h"
 #include "sockets.h"
 #include "span.h"
@@ -29,6 +30,9 @@ write_switch(FastPath *self, Flight *flight, size_t size, Switch *accepted)
     PyObject *steps = AS(Plan, GET(route, plan, flight->facts.route))->switching;
     if (take_response_steps(self, flight, &head, steps) <= 0 || head.is_for_python)
         return NULL;
+    for (Span lines = lines_of(&head), value;
+         cookie_lines.size && (value = next_set_cookie(&lines)).at != NULL;)
+        cookie_lines = without_replacing(cookie_lines, value);
     return end_switch(append(head.end, cookie_lines.at, cookie_lines.size), accepted);
 }
 

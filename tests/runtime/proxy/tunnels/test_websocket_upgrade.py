@@ -241,6 +241,19 @@ async def test_the_switch_carries_the_cookie(tmp_path, relay):
         await rig.settled(tunnels=2, exchanges=2, descriptors=4)
 
 
+@pytest.mark.parametrize("early", [b"", b"a frame, which leaves the request to Python"])
+async def test_the_switch_keeps_a_backends_cookie_that_has_the_name_of_ours(tmp_path, early):
+    two_cookies = '[[pool.app.sticky]]\nby = "cookie"\nname = "ID"\nsame_site = "none"'
+    async with scripted(tmp_path, sticky=two_cookies) as rig:
+        client = await rig.exchange(OPENING + early)
+        backend = await rig.accept()
+        await backend.head()
+        await backend.say(ACCEPTING[:-2] + b"Set-Cookie: ID=theirs\r\n\r\n")
+        theirs, *ours = (await client.head()).all("set-cookie")
+        assert theirs == b"ID=theirs"
+        assert [each.partition(b"=")[0] for each in ours] == [b"ID+app+http"]
+
+
 async def test_a_living_tunnel_keeps_its_pin_alive(tmp_path, relay, unhurried):
     async with scripted(
         tmp_path, sticky='[[pool.app.sticky]]\nby = "cookie"\nttl = "1s"', relay=relay
