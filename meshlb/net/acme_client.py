@@ -84,7 +84,7 @@ _DNS_REMEDIES: Final = _REMEDIES | dict.fromkeys(
     ("connection", "dns", "incorrectResponse", "unauthorized"),
     "check the NS or CNAME records that lead the authority to `_acme-challenge`",
 )
-"""The same after a DNS challenge."""
+"""The remedies after a failed DNS challenge."""
 
 _ABOUT_NAMES: Final = {
     *_REMEDIES,
