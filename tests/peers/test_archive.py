@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import json
+import os
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -76,6 +77,13 @@ def test_the_installer_changes_nothing_unless_the_archive_and_the_place_are_good
         refused = run(install, "--prefix", place)
         assert refused.returncode == 1
         assert reason in refused.stderr
+    if os.geteuid() == 0:
+        for folder in (prefix, prefix.parent):
+            for owner, mode in [(65534, 0o755), (0, 0o777)]:
+                os.chown(folder, owner, 0)
+                folder.chmod(mode)
+                assert f"can change {folder};" in run(install, "--prefix", prefix).stderr
+            folder.chmod(0o755)
     assert list((prefix / "releases").iterdir()) == [(prefix / "current").resolve()] == [release]
 
 
@@ -91,7 +99,16 @@ def test_two_commands_make_a_node_whose_clients_outlast_good_and_broken_archives
         backends.start([origin])
         machine.put(archive, "/srv/meshlb.tar.gz")
         machine.says("sh", "-ec", "cd /srv; tar xf meshlb.tar.gz; mv meshlb-*/ archive")
+        postrm = "/var/lib/dpkg/info/meshlb.postrm"  # The machine has had the Debian package.
+        machine.put(REPOSITORY / "docker/debian/postrm", postrm)
+        package = "env", "DPKG_MAINTSCRIPT_PACKAGE=meshlb", "sh", postrm
+        machine.says(*package, "remove")
+        machine.says("touch", "/usr/local/bin/meshlb")
+        assert "another installation" in machine.execute("/srv/archive/install").stderr
+        machine.says("rm", "/usr/local/bin/meshlb")
         machine.says("/srv/archive/install", "init", f"--backend={address}:{origin.port}")
+        machine.says(*package, "purge")
+        assert machine.tries("test", "-e", "/etc/meshlb/node.toml")
 
         def install(version: str, statement: str = "", *, status: int = 0) -> None:
             machine.says("sh", "-ec", NEXT_ARCHIVE, "sh", version, statement)
