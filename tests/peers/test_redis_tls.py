@@ -144,6 +144,26 @@ def test_commands_work_over_tls_and_those_of_a_client_that_has_left_do_not(port:
     assert (stays.recv(100), library.get("late")) == (b":1\r\n", b"1")
 
 
+def test_writes_are_executed_if_the_client_closes_right_behind_them(port: Port) -> None:
+    library, counts = port.library(), []
+    for writes in (1, 20):
+        for end in (send_close_notify, ssl.SSLSocket.close):
+            for attempt in range(5):  # A node that gets no CPU cannot tell when the writes came.
+                client, key = port.secure(), f"{writes}-{end.__name__}-{attempt}"
+                assert ask(client) == PONG
+                time.sleep(GAVE_UP_S)
+                client.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
+                for _ in range(writes):
+                    client.sendall(f"INCR {key}\r\n".encode())
+                end(client)
+                client.close()
+                wait_until(lambda: library.info()["connected_clients"] == 1, "it has left")
+                if count := library.get(key):
+                    break
+            counts.append(count)
+    assert counts == [b"1", b"1", b"20", b"20"]
+
+
 def test_connected_clients_follow_reloads_and_their_certificates(port: Port) -> None:
     authority = port.authority
     assert b"use rediss://" in ask(port.plain())

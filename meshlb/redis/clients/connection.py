@@ -217,7 +217,7 @@ class Connection:
         else:
             self.tls, self._sock = stream, stream.channel
             self._asker = TlsClientLiveness(
-                stream.channel, pulse, self._has_tls_ended, stream.began_at
+                stream.channel, pulse, self._has_tls_ended, lambda: stream.asked_at
             )
         self._descriptor = self._sock.fileno()
         self._is_to_take_unread = False
@@ -551,6 +551,12 @@ class Connection:
             self._reactor.register(self._descriptor, self.on_event)
             self._take_unread_soon()
 
+    def _read_tls(self) -> bytes:
+        assert self.tls is not None
+        chunk = self.tls.read()
+        self._take_unread_soon()
+        return chunk
+
     def _has_tls_ended(self) -> bool:
         assert self.tls is not None
         has_ended = self.tls.has_ended()
@@ -609,7 +615,7 @@ class Connection:
             return False
         size_bytes = READ_BYTES if self._client.is_authenticated else UNAUTHENTICATED_READ_BYTES
         try:
-            chunk = os.read(self._descriptor, size_bytes) if self.tls is None else self.tls.read()
+            chunk = os.read(self._descriptor, size_bytes) if self.tls is None else self._read_tls()
         except (BlockingIOError, InterruptedError):
             return False
         except OSError:
@@ -617,7 +623,7 @@ class Connection:
         if self._departure is not None:
             self._departure.asked()
         read_bytes = len(chunk)
-        self._has_more = read_bytes == size_bytes
+        self._has_more = read_bytes >= size_bytes
         self._ahead_bytes += read_bytes
         self._received_bytes += read_bytes
         if not chunk:

@@ -61,6 +61,9 @@ stopped cannot wait, so the process blocks for the answer, at most once for each
 
 ANSWER_POLL_S: Final = 0.002
 
+KERNEL_CLOCK_ERROR_S: Final = 0.03
+"""How much two of the kernel's reports of one moment may differ: its ticks last up to 10 ms."""
+
 _ESTABLISHED, _CLOSE_WAIT = 1, 8
 """States of a connection: both sides are open; the client has closed its side."""
 
@@ -156,22 +159,34 @@ class ClientLiveness:
 class TlsClientLiveness(ClientLiveness):
     """The same for a client with TLS, whose close_notify looks like a request to the kernel.
 
-    Once the client has closed, its last request is therefore taken to be as old as its connection.
+    Once the client has closed, its last request is therefore taken to be as old as it can be.
     """
 
     def __init__(
-        self, sock: socket, pulse: "StallDetector", has_ended: Callable[[], bool], began_at: float
+        self,
+        sock: socket,
+        pulse: "StallDetector",
+        has_ended: Callable[[], bool],
+        asked_at: Callable[[], float],
     ) -> None:
         super().__init__(sock, pulse)
-        self._has_ended, self._began_at = has_ended, began_at
+        self._has_ended, self._asked_at = has_ended, asked_at
+        self._latest_data_between = -math.inf, -math.inf
+        self._earlier_data_at = -math.inf
+        """When data came that was no close_notify, since more followed. It may be unread."""
 
     def _signs(self) -> SocketSigns:
-        has_ended, signs = self._has_ended(), super()._signs()
+        has_ended, before = self._has_ended(), trio.current_time()
+        signs, now = super()._signs(), trio.current_time()
+        earliest, latest = self._latest_data_between
+        if before - signs.data_s > latest + KERNEL_CLOCK_ERROR_S:
+            self._earlier_data_at = earliest
+            self._latest_data_between = before - signs.data_s, now - signs.data_s
         if signs.state == _ESTABLISHED and not has_ended:
             return signs
         state = _CLOSE_WAIT if signs.state == _ESTABLISHED else signs.state
         closed_s = min(signs.data_s, signs.packet_s)  # Data alone may not renew `packet_s`.
-        return SocketSigns(state, trio.current_time() - self._began_at, closed_s)
+        return SocketSigns(state, now - max(self._asked_at(), self._earlier_data_at), closed_s)
 
 
 def _since_boot() -> float:

@@ -26,6 +26,7 @@ from meshlb.net.sockets.strangers import Strangers
 from meshlb.net.sockets.tcp import keep_alive
 from meshlb.net.tls.recheck_at_expiry import RecheckAtExpiry
 from meshlb.outcomes import Reason
+from meshlb.redis.clients.arrivals import Arrivals
 from meshlb.redis.clients.connection import Connection
 from meshlb.redis.clients.draining import ClientExit
 from meshlb.redis.clients.gate import PROTOCOL, REFUSALS, ClientGate
@@ -138,6 +139,7 @@ class RedisServer:
         self._strangers = Strangers(STRANGERS_MAX)
         self._tls: RedisTls | None = None
         self._handshakes = 0
+        self._arrivals = Arrivals()
         self._expiries = RecheckAtExpiry(reactor)
         self._expiries.review = self._review_certificates
 
@@ -158,6 +160,7 @@ class RedisServer:
             async with trio.open_nursery() as self._clients:
                 self._clients.start_soon(self._hub.turns.run)
                 self._clients.start_soon(self._pulse.run)
+                self._clients.start_soon(self._arrivals.run)
                 if self.keyspace is not None:
                     self._clients.start_soon(self.keyspace.run)
                 self._begin_with_adopted(self._clients)
@@ -436,7 +439,9 @@ class RedisServer:
             for place in places:
                 self._strangers.add(place)
             try:
-                stream = await self._tls.accept(plain, self._reactor.ration, refused)
+                stream = await self._tls.accept(
+                    plain, self._reactor.ration, self._arrivals, refused
+                )
             finally:
                 self._handshakes -= 1
                 for place in places:

@@ -14,13 +14,14 @@ import trio
 from meshlb.config import Settings
 from meshlb.net import own_time
 from meshlb.net.ration import Ration
-from meshlb.net.tls.channel import was_broken_off
+from meshlb.net.tls.channel import RECORD_BYTES, was_broken_off
 from meshlb.net.tls.client_chains import take_refused
 from meshlb.net.tls.failures import reason_with_client
 from meshlb.net.tls.own_ports import port_tls
 from meshlb.net.tls.port_stream import PortStream, begins_tls, wait_for_end
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.outcomes import Reason
+from meshlb.redis.clients.arrivals import Arrivals
 from meshlb.redis.clients.gate import REFUSALS
 from meshlb.redis.protocol import resp
 
@@ -38,14 +39,26 @@ class RedisTlsStream(PortStream):
     """The TLS connection of one client.
 
     Attributes:
-        began_at: when the handshake began; no request can be older.
+        asked_at: the earliest time at which the last record that was read can have arrived.
     """
 
-    def __init__(self, sock: trio.socket.SocketType, server: ServerTls) -> None:
+    def __init__(self, sock: trio.socket.SocketType, server: ServerTls, arrivals: Arrivals) -> None:
         super().__init__(sock, server)
-        self.began_at = trio.current_time()
+        self.asked_at = self._empty_at = trio.current_time()
+        self._arrivals = arrivals
         self._ahead: deque[bytes] = deque()
         self._has_ended = False
+        try:
+            arrivals.add(self.channel.fileno())
+        except OSError:
+            super().close()
+            raise
+
+    def close(self) -> None:
+        """Close the connection, and wake the tasks that wait for it."""
+        if self.channel.fileno() >= 0:
+            self._arrivals.remove(self.channel.fileno())
+        super().close()
 
     @property
     def has_unread(self) -> bool:
@@ -68,16 +81,33 @@ class RedisTlsStream(PortStream):
         return self._has_ended
 
     def read(self) -> bytes:
-        """Return the next record, or no bytes at the end; else raise `BlockingIOError`."""
+        """Return the next records, or no bytes at the end; else raise `BlockingIOError`.
+
+        Small records are joined, as the kernel joins a plain client's writes. Otherwise the reply
+        to the first would break the connection of a client that has closed, and lose the others.
+        """
+        chunk = self._next_record()
+        with suppress(BlockingIOError):
+            for _ in range(AHEAD_RECORDS_MAX):
+                if len(chunk) >= RECORD_BYTES or not (record := self._next_record()):
+                    break
+                chunk += record
+        return chunk
+
+    def _next_record(self) -> bytes:
         return self._ahead.popleft() if self._ahead else self._read_record()
 
     def _read_record(self) -> bytes:
+        now = trio.current_time()
         try:
             record = b"" if self._has_ended else self.channel.recv()
         except BlockingIOError:
+            self._empty_at = now
             raise
         except OSError:
             record = b""
+        if record:
+            self.asked_at = max(self._empty_at, self._arrivals.empty_at(self.channel.fileno()))
         self._has_ended = not record
         return record
 
@@ -115,7 +145,11 @@ class RedisTls:
         return cls(server, allows_plain=port.tls.allow_plain)
 
     async def accept(
-        self, plain: trio.SocketStream, ration: Ration, refused: Callable[[Reason], None]
+        self,
+        plain: trio.SocketStream,
+        ration: Ration,
+        arrivals: Arrivals,
+        refused: Callable[[Reason], None],
     ) -> trio.SocketStream | RedisTlsStream | None:
         """Return the stream on which a new client is served; None if it is not.
 
@@ -125,7 +159,8 @@ class RedisTls:
         with own_time.move_on_after(HANDSHAKE_S), suppress(OSError):
             first = await plain.socket.recv(1, socket.MSG_PEEK)
             if begins_tls(first):
-                if stream := await self._shake_hands(plain.socket, ration, refused):
+                stream = RedisTlsStream(plain.socket, self.server, arrivals)
+                if await self._shake_hands(stream, ration, refused):
                     return stream
                 await wait_for_end(plain.socket)
             elif first and not self.allows_plain:
@@ -135,17 +170,17 @@ class RedisTls:
         return plain if self.allows_plain and not begins_tls(first) else None
 
     async def _shake_hands(
-        self, sock: trio.socket.SocketType, ration: Ration, refused: Callable[[Reason], None]
-    ) -> RedisTlsStream | None:
-        stream, reason = RedisTlsStream(sock, self.server), Reason.CLIENT_SLOW
+        self, stream: RedisTlsStream, ration: Ration, refused: Callable[[Reason], None]
+    ) -> bool:
+        reason = Reason.CLIENT_SLOW
         try:
             await stream.shake_hands(ration)
         except OSError as error:
             take_refused(stream.channel.tls)
             reason = Reason.TLS_BROKEN_OFF if was_broken_off(error) else reason_with_client(error)
-            return None
+            return False
         finally:
             if stream.proof is None:
                 stream.close()
                 refused(reason)
-        return stream
+        return True
