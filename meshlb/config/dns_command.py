@@ -6,6 +6,7 @@ know how it is run: see `meshlb.node.acme.dns_records`.
 
 import os
 import re
+import sys
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -18,6 +19,9 @@ from meshlb.errors import ConfigError
 from meshlb.text.saved_files import text_of
 
 OPTION: Final = "node.dns_command"
+
+CODE_ENDINGS: Final = (".py", ".pyc", ".pth", ".so", "pyvenv.cfg")
+"""Files that Python loads; meshlb may be installed, or started, in the configuration's folder."""
 
 _line = re.compile(r"(?m)^[ \t]*(?:node\.)?dns_command[ \t]*=.*\n?")
 
@@ -58,15 +62,29 @@ def check_push(before: Settings, after: Settings, config: Path, written: Iterabl
                 " run `meshlb reload` there, and push again"
             ]
         )
-    logs = {*_access_logs(before), *_access_logs(after)}
-    deciding = {_real(each) for each in (config, after.node.own_file) if each is not None}
-    for path in sorted({*logs, *map(_real, written)}):
-        is_program = program is not None and path == _real(program)
+    former, own = before.node.own_file, after.node.own_file
+    if own is not None and str(own) != str(former) and not _is_harmless(own):
+        raise ConfigError(
+            [f"node.own_file: expected {own} to be a file on that node, without `{OPTION}`"]
+        )
+    deciding = {_real(each) for each in (config, former, own, program) if each is not None}
+    for path in sorted({*_access_logs(before), *_access_logs(after), *map(_real, written)}):
         # The journal of drafts could have any file renamed to the `own_file`.
-        if is_program or path in logs & deciding or path.name.endswith(LEFT_OVER):
+        is_special = path.name.endswith((*LEFT_OVER, *CODE_ENDINGS))
+        if path in deciding or is_special or path.parent == _real(Path(sys.executable).parent):
             raise ConfigError(
-                [f"{path}: writing to this file could alter `{OPTION}`; name another file"]
+                [f"{path}: writing to this file could alter what the node runs; name another file"]
             )
+
+
+def _is_harmless(own_file: Path) -> bool:
+    """Return whether the file on disk names no program; a draft of it may never be committed."""
+    path = _real(own_file)
+    try:
+        text = text_of(path, path.read_bytes())
+    except (OSError, ValueError):
+        return False
+    return not (path.name.endswith(LEFT_OVER) or _names_command(text))
 
 
 def without_command(name: str, content: bytes) -> bytes:

@@ -1,11 +1,13 @@
 """Only the machine's own operator chooses the program that a node runs."""
 
+import sys
 from pathlib import Path
 
 import pytest
 
 from meshlb.config import Settings
 from meshlb.config.dns_command import check_push, without_command
+from meshlb.config.drafts import DraftPath, NewFile, drafts
 from meshlb.config.loader import parse
 from meshlb.errors import ConfigError
 
@@ -56,6 +58,8 @@ def test_a_push_cannot_change_the_option(folder: Path, before: str, after: str) 
     [
         *((log, "page") for log in ("../hook", "own.toml", "node.toml")),
         *(("log", brought) for brought in ("link", ".node.toml.meshlb-files")),
+        *(("log", brought) for brought in ("node.toml", "own.toml", "venv/lib/a.pth", "trio.py")),
+        pytest.param("log", str(Path(sys.executable).with_name("meshlb")), id="installed"),
     ],
 )
 def test_a_push_cannot_write_to_the_files_that_decide(folder: Path, log: str, brought: str) -> None:
@@ -65,6 +69,19 @@ def test_a_push_cannot_write_to_the_files_that_decide(folder: Path, log: str, br
     after = loaded(folder, COMMAND, more=f'access_log = "{log}"')
     with pytest.raises(ConfigError, match="could alter"):
         check_push(before, after, config, [folder / brought])
+
+
+@pytest.mark.parametrize("on_disk", [COMMAND, None])
+def test_the_draft_of_another_push_cannot_hide_a_command(folder: Path, on_disk: str | None) -> None:
+    before, config, other = loaded(folder, ""), folder / "node.toml", folder / "other.toml"
+    if on_disk is not None:
+        other.write_text(on_disk)
+    with drafts(config, {other: NewFile(b"")}) as made:
+        after = parse(f'node.own_file = "other.toml"\n{LISTENER}', directory=DraftPath(folder))
+        with pytest.raises(ConfigError, match="to be a file on that node"):
+            check_push(before, after, config, [])
+        made.commit()
+    check_push(before, after, config, [])
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
