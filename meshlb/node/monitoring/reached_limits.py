@@ -9,6 +9,7 @@ limits for readers.
 import os
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -92,10 +93,11 @@ class ReachedLimits:
         node = self._node
         while True:
             pids = [os.getpid(), *(each.pid for each in node.serving.workers if each.pid)]
-            of_machine = await trio.to_thread.run_sync(
-                measure, _written_paths(node), pids, abandon_on_cancel=True
-            )
-            self.look_ahead([*of_machine, *fills(node)])
+            with suppress(RuntimeError):  # No thread can be started right now.
+                of_machine = await trio.to_thread.run_sync(
+                    measure, _written_paths(node), pids, abandon_on_cancel=True
+                )
+                self.look_ahead([*of_machine, *fills(node)])
             await trio.sleep(MEASURE_EVERY_S)
 
     def look_ahead(self, found: Iterable[Fill]) -> None:

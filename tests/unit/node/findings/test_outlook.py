@@ -5,8 +5,10 @@ import resource
 import subprocess
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
+import trio
 
 from meshlb.admin.findings.outlook import of_address, of_pool, of_voters
 from meshlb.node.monitoring.machine_limits import Fill, measure, of_disk
@@ -76,3 +78,13 @@ def test_pools_share_the_local_ports_towards_one_address() -> None:
 
     found = port_fills([pool("a:80"), pool("a:80"), pool("a:81"), pool("a:81", "h2")], 100)
     assert [(each.used, each.is_near()) for each in found] == [(86, True), (43, False)]
+
+
+async def test_measuring_goes_on_while_no_thread_can_be_started(
+    monkeypatch, autojump_clock
+) -> None:
+    in_thread = AsyncMock(side_effect=RuntimeError("can't start new thread"))
+    monkeypatch.setattr(trio.to_thread, "run_sync", in_thread)
+    with trio.move_on_after(60):
+        await ReachedLimits(MagicMock())._measure()
+    assert in_thread.await_count > 1
