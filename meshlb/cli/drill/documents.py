@@ -65,7 +65,7 @@ class Documents:
         for path, form in self._files:
             try:
                 if not only_to_files or path.is_file() or not path.exists():
-                    with open(path, "w", encoding="utf-8", opener=_open_report) as file:
+                    with open(path, "w", encoding="utf-8", opener=open_report) as file:
                         file.write(form(report))
             except OSError as error:
                 failures.append(f"cannot write the report {path}: {error.strerror}")
@@ -73,7 +73,7 @@ class Documents:
             raise CommandUsageError("; ".join(failures))
 
 
-def _open_report(path: str, flags: int) -> int:
+def open_report(path: str, flags: int) -> int:
     """Open a report. The node's user may have put a link in its place, as in the log folder."""
     if not path.startswith(("/dev/std", "/dev/fd/", "/proc/")):
         target = target_to_write(Path(path))

@@ -158,9 +158,11 @@ def _method(options: dict[str, Any]) -> dict[str, str]:
 
 
 def _write(path: Path, report: "RolloutReport") -> None:
+    from meshlb.cli.drill.documents import open_report
     from meshlb.cli.rollout.report import page
 
     try:
-        path.write_text(page(report), encoding="utf-8")
+        with open(path, "w", encoding="utf-8", opener=open_report) as file:
+            file.write(page(report))
     except OSError as error:
         raise CommandUsageError(f"cannot write the report {path}: {error.strerror}") from None

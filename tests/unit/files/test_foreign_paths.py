@@ -145,6 +145,15 @@ def test_no_file_of_root_is_replaced(home: Path, secret: Path) -> None:
     assert secret.read_text() == 'hush="hush"'
 
 
+def test_a_rollout_writes_its_report_to_no_file_of_root(
+    home: Path, secret: Path, admin: str
+) -> None:
+    report = link(home / "report.html", secret)
+    result = run("rollout", "--admin", admin, "--deploy", "true", "--dry-run", "--report", report)
+    assert secret.read_text() == 'hush="hush"'
+    assert "refusing to write it" in result.stderr
+
+
 def test_a_file_that_a_member_sends_gets_no_setuid_bit(home: Path) -> None:
     with new_node(home, {"node.toml": (0o644, MINIMAL.encode()), "shell": (0o6755, b"")}):
         pass
