@@ -5,6 +5,7 @@ read, and about the dates of certificates. None of this is a fault, so a node st
 Opens no port.
 """
 
+import os
 import stat
 from collections.abc import Iterator
 from datetime import datetime
@@ -278,6 +279,9 @@ def _secret_files(settings: Settings, file: Path) -> Iterator[Path]:
     for pool in settings.pools.values():
         if pool.tls is not None and pool.tls.key is not None:
             yield pool.tls.key
+    if (webhook := settings.webhook) is not None:  # A node starts without these files.
+        named = webhook.url_file, webhook.authorization_file
+        yield from (path for path in named if path and os.path.exists(path))
 
 
 def refused_certificates(settings: Settings, *, with_guesses: bool = False) -> Iterator[str]:

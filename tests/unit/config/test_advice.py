@@ -261,3 +261,12 @@ def test_a_split_needs_a_rule_for_visitors_without_a_login(tmp_path, more: str, 
         text += 'backend = [{ name = "s1", address = "127.0.0.1:9" }]\n'
     found = warnings(parse(text, directory=tmp_path))
     assert sum("its assets" in line for line in found) == count
+
+
+def test_a_world_readable_file_of_the_webhook_gets_a_warning(tmp_path: Path) -> None:
+    text = f'{MINIMAL}\n[webhook]\nurl_file = "url"\nauthorization_file = "login"'
+    settings = parse(text, directory=tmp_path)
+    for count, name in enumerate(("url", "login"), start=1):
+        (tmp_path / name).touch()
+        (tmp_path / name).chmod(0o644)
+        assert len(list(exposed_secrets(settings, tmp_path / "node.toml"))) == count
