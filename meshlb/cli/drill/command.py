@@ -163,6 +163,8 @@ def _run_file(clients: Sequence[AdminClient], options: dict[str, Any], *, as_jso
         if file.common.keys() & set(ADMIN_KEYS):
             token = None if token_file is None else token_in(token_file)
             tls = ClientTls(*tls_files)
+            if not (tls.cert or tls.key):  # The local node's environment file may name them.
+                tls = clients[0].tls._replace(ca=tls.ca)
             clients = [
                 AdminClient(each, token=token, tls=tls, for_programs=as_json) for each in admins
             ]

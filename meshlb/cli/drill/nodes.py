@@ -291,13 +291,18 @@ class Override:
         """
         node = await self._nodes.first()
         ours: dict[str, Any] | None = None
+        may_apply = True
         try:
             await self._nodes.set_state(node, self._backend, self._state)
             ours = await self._latest(node)
             await trio.sleep(seconds)
+        except NodeRefusedError as error:
+            may_apply = error.code != "role_needed"
+            raise
         finally:
-            with trio.CancelScope(shield=True):
-                await self._revoke(ours)
+            if may_apply:
+                with trio.CancelScope(shield=True):
+                    await self._revoke(ours)
 
     async def _revoke(self, ours: dict[str, Any] | None) -> None:
         reason = ""

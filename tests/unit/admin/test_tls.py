@@ -59,9 +59,9 @@ async def test_a_local_client_needs_the_required_certificate_for_a_change(
     tls = AdminTls.read(settings)
     monkeypatch.setattr(own_node, "find_own_node", partial(own_node.find_own_node, str(file)))
 
-    async def run(command: str) -> Result:
+    async def run(*command: str) -> Result:
         runner = CliRunner(env=dict.fromkeys((*own_node.PLACES, own_node.CA)))
-        return await trio.to_thread.run_sync(runner.invoke, main, [command])
+        return await trio.to_thread.run_sync(runner.invoke, main, command)
 
     with closing(AdminSocket(Address("127.0.0.1", 0))) as door:
         server = partial(serve, door=door, token=lambda: None, tls=lambda: tls)
@@ -75,4 +75,8 @@ async def test_a_local_client_needs_the_required_certificate_for_a_change(
                 f"MESHLB_ADMIN_CERT={own.cert}\nMESHLB_ADMIN_KEY={own.key}\n"
             )
             assert (await run("reload")).exit_code == 0
+            (drill := tmp_path / "drill.toml").write_text(
+                f'admin = "https://{door.place}"\n[[traffic]]\nname = "a"\nlistener = "typo"'
+            )
+            assert "name a listener" in (await run("drill", "file", str(drill))).stderr
             nursery.cancel_scope.cancel()

@@ -105,6 +105,17 @@ def override(nodes: FakeNodes) -> Override:
     return Override(cast("DrillNodes", nodes), "s1", "draining")
 
 
+async def test_a_drill_with_a_read_token_has_nothing_to_undo(autojump_clock: MockClock) -> None:
+    class ReadOnlyNodes(FakeNodes):
+        async def set_state(self, node: DrillNode, backend: str, state: str) -> None:
+            raise NodeRefusedError("use another token", code="role_needed")
+
+    override = Override(cast("DrillNodes", ReadOnlyNodes()), "s1", "draining")
+    with pytest.raises(NodeRefusedError, match="another token"):
+        await override.hold(1)
+    assert override.problem == ""
+
+
 @pytest.mark.parametrize("away_s", [0, 30])
 async def test_a_cancelled_drill_reverts_its_override_once_a_node_answers(
     nodes: FakeNodes, override: Override, autojump_clock: MockClock, away_s: float
