@@ -39,7 +39,7 @@ class AcmeDnsSettings(Table):
     """
 
     by: Literal["nodes", "rfc2136", "command"]
-    """How the record is published. With `"nodes"` the name server of `[dns]` answers with it.
+    """How the record is published. `"nodes"` serves it from the name server of `[dns]`.
     `"rfc2136"` sends a dynamic update to `server`. `"command"` runs `node.dns_command`."""
 
     alias: Annotated[str, DELEGATED_NAME] | None = None
