@@ -157,7 +157,7 @@ class ClientLiveness:
 
 
 class TlsClientLiveness(ClientLiveness):
-    """The same for a client with TLS, whose close_notify looks like a request to the kernel.
+    """The liveness of a client with TLS, whose close_notify looks like a request to the kernel.
 
     Once the client has closed, its last request is therefore taken to be as old as it can be.
     """
@@ -173,7 +173,7 @@ class TlsClientLiveness(ClientLiveness):
         self._has_ended, self._asked_at = has_ended, asked_at
         self._latest_data_between = -math.inf, -math.inf
         self._earlier_data_at = -math.inf
-        """When data came that was no close_notify, since more followed. It may be unread."""
+        """When a request came, read or not: more data followed, so it was not the close_notify."""
 
     def _signs(self) -> SocketSigns:
         has_ended, before = self._has_ended(), trio.current_time()
