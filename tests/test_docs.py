@@ -277,7 +277,8 @@ QUOTING = sorted(
 )
 NOT_A_MESSAGE = re.compile(
     r"[=/{\[(]"  # settings, paths and code
-    r"|^(meshlb|make|python|pip|ss|systemctl|sysctl|ulimit|chmod|docker|kubectl|helm|redis-cli|nc) "
+    r"|^(meshlb|make|python|pip|ss|systemctl|sysctl|ulimit|chmod|nc) "
+    r"|^(apt|docker|kubectl|helm|redis-cli) "
     r"|(^| )--?[a-zA-Z]"  # options of commands
     r"|^[A-Z][\w-]+: "  # header fields
     r"|^[A-Z\d ]+$"  # Redis commands
