@@ -1,0 +1,28 @@
+"""When the sockets of clients with TLS were last empty."""
+
+import socket
+
+import trio
+import trio.testing
+
+from meshlb.redis.clients.arrivals import LOOK_S, Arrivals
+
+
+async def test_the_time_stands_still_while_a_request_is_unread(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    arrivals, (client, sock) = Arrivals(), socket.socketpair()
+    with client, sock:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(arrivals.run)
+            for _ in range(2):  # It starts again after a time without sockets.
+                arrivals.add(sock.fileno())
+                await trio.sleep(5.5 * LOOK_S)
+                sent_at = trio.current_time()
+                client.sendall(b"x")
+                await trio.sleep(5 * LOOK_S)
+                assert sent_at - LOOK_S <= arrivals.empty_at(sock.fileno()) <= sent_at
+                sock.recv(1)
+                arrivals.remove(sock.fileno())
+                await trio.sleep(5.5 * LOOK_S)
+            nursery.cancel_scope.cancel()
