@@ -58,6 +58,9 @@ _PRIVATE: Final = Networks(
 )
 """The addresses that organisations give their own machines (RFC 1918, 6598, 4193)."""
 
+_METADATA: Final = Networks(("100.100.100.200/32", "fd00:ec2::/32", "fd20:ce::254/128"))
+"""The private addresses at which Alibaba, AWS and Google give a machine its credentials."""
+
 _NAT64: Final = IPv6Network("64:ff9b::/96")
 """The IPv4 addresses as hosts without IPv4 see them (RFC 6052 2.1)."""
 
@@ -172,7 +175,9 @@ class AllowList:
         """
         if self.has_address(ip, port):
             return True
-        is_open = is_public(ip) or (self._private and _PRIVATE.has(unmapped(ip)))
+        is_open = is_public(ip) or (
+            self._private and _PRIVATE.has(unmapped(ip)) and not _METADATA.has(unmapped(ip))
+        )
         return is_open and (is_named or self.has_name(ANY, port))
 
 

@@ -201,3 +201,12 @@ def test_any_entry_text_is_parsed_or_refused(text: str) -> None:
 def test_the_error_for_an_entry_without_a_port_says_so() -> None:
     with pytest.raises(ValueError, match="has no port"):
         AllowedDestination.parse("control.example")
+
+
+@pytest.mark.parametrize(
+    "ip", ["100.100.100.200", "::ffff:100.100.100.200", "fd00:ec2::254", "fd20:ce::254"]
+)
+def test_private_networks_do_not_include_the_metadata_services_of_clouds(ip: str) -> None:
+    allowed = AllowList([AllowedDestination.parse("*:80")], private=True)
+    assert allowed.takes_address(ip_address("100.100.100.1"), 80)
+    assert not allowed.takes_address(ip_address(ip), 80)
