@@ -58,8 +58,17 @@ _PRIVATE: Final = Networks(
 )
 """The addresses that organisations give their own machines (RFC 1918, 6598, 4193)."""
 
-_METADATA: Final = Networks(("100.100.100.200/32", "fd00:ec2::/32", "fd20:ce::254/128"))
-"""The private addresses at which Alibaba, AWS and Google give a machine its credentials."""
+_METADATA: Final = Networks(
+    (
+        "100.100.100.200/32",
+        "fd00:ec2::/32",
+        "fd20:ce::254/128",
+        "fd00:c1::a9fe:a9fe/128",
+        "fd00:a9fe:a9fe::1/128",
+        "fd00:42::42/128",
+    )
+)
+"""The private addresses at which clouds give a machine its credentials."""
 
 _NAT64: Final = IPv6Network("64:ff9b::/96")
 """The IPv4 addresses as hosts without IPv4 see them (RFC 6052 2.1)."""

@@ -204,7 +204,14 @@ def test_the_error_for_an_entry_without_a_port_says_so() -> None:
 
 
 @pytest.mark.parametrize(
-    "ip", ["100.100.100.200", "::ffff:100.100.100.200", "fd00:ec2::254", "fd20:ce::254"]
+    "ip",
+    [
+        "100.100.100.200",
+        "::ffff:100.100.100.200",
+        "fd00:ec2::254",
+        "fd20:ce::254",
+        "fd00:c1::a9fe:a9fe",
+    ],
 )
 def test_private_networks_do_not_include_the_metadata_services_of_clouds(ip: str) -> None:
     allowed = AllowList([AllowedDestination.parse("*:80")], private=True)
