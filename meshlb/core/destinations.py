@@ -61,6 +61,7 @@ _PRIVATE: Final = Networks(
 _METADATA: Final = Networks(
     (
         "100.100.100.200/32",
+        "fd00:100::100:200/128",
         "fd00:ec2::/32",
         "fd20:ce::254/128",
         "fd00:c1::a9fe:a9fe/128",

@@ -208,6 +208,7 @@ def test_the_error_for_an_entry_without_a_port_says_so() -> None:
     [
         "100.100.100.200",
         "::ffff:100.100.100.200",
+        "fd00:100::100:200",
         "fd00:ec2::254",
         "fd20:ce::254",
         "fd00:c1::a9fe:a9fe",
