@@ -9,10 +9,10 @@ import tomllib
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import takewhile
 from pathlib import Path
-from posixpath import normpath
 from typing import Final
 from urllib.parse import unquote
 
+from meshlb.core.protocols.http.paths import compared_path
 from meshlb.foreign_config import toml_text
 from meshlb.foreign_config.draft import Draft
 from meshlb.foreign_config.nginx.syntax import Directive, Files
@@ -40,6 +40,9 @@ SERVER_REWRITES_MAX: Final = 32
 LOCATION: Final = "configuration-snippet"
 SERVER: Final = "server-snippet"
 ANNOTATIONS: Final = (LOCATION, SERVER)
+
+_RARE_QUOTING: Final = ("[]", "[^]", "[:", "\\Q")
+"""After these, `plain_beginning` may miscount parentheses, and so overlook an alternative."""
 
 _PATH_OPTIONS: Final = ("path", "path_regex", "exact")
 _PODS: Final = "pods-of-the-ingress"
@@ -221,7 +224,12 @@ def _precedes(route: Options, location: Location) -> bool:
 
 def overlaps(route: Options, location: Location) -> bool:
     """Return whether the prefix of a route and a location may match the same path."""
-    path, prefix = normpath(unquote(location.path.text)).lower(), unquote(route["path"]).lower()
+    text, prefix = location.path.text, unquote(route["path"]).lower()
+    if "path_regex" in location.match:
+        is_unclear = "|" in text and any(each in text for each in _RARE_QUOTING)
+        path = "/" if is_unclear else plain_beginning(text).lower()
+    else:
+        path = unquote(compared_path(location.match.get("path", "/").encode())).lower()
     return path.startswith(prefix.partition("*")[0]) or (
         not location.match.get("exact") and prefix.startswith(path)
     )

@@ -231,3 +231,17 @@ def test_a_neighbour_with_patterns_does_not_widen_an_exception(prefix: str, name
     made = translated(app, neighbour, allows_snippets=True)
     assert answers(made, "/a/upload", "/b") == ["403", "app"]
     assert "comes first" in told(made)["app"]
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        *("/a/:Exact", "/a/.:Exact", "/a/x(/../../z)?"),
+        *("/z[](]|/a/", "/z[^](]|/a/", r"/z\Q(\E|/a/"),
+    ],
+)
+def test_no_spelling_of_a_foreign_path_gets_around_a_refusal(path: str) -> None:
+    app = ingress("app", "/", {"server-snippet": "location /a/ { deny all; }"})
+    other = ingress("other/new", path, {} if path.endswith("Exact") else {"use-regex": "true"})
+    made = translated(app, other, allows_snippets=True)
+    assert answers(made, "/a/", "/a/x", "/b") == ["403", "403", "app"]
