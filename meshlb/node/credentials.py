@@ -30,7 +30,7 @@ class NodeSecrets:
     admin_tls: "AdminTls | None" = field(default=None, repr=False)
     """The certificate of the admin API, and its demands on clients; None if it has no TLS."""
     redis_tls: "RedisTls | None" = field(default=None, repr=False)
-    """The same for the Redis port."""
+    """The TLS settings of the Redis port, if it has any."""
 
     @classmethod
     def read(cls, settings: Settings) -> Self:
