@@ -21,9 +21,10 @@ HANDLED: dict[str, Collection[str]] = {
     "min_version": TLS_VERSIONS,
     "profile": PROFILES,
     # The code compares these with some of their choices, and takes `else` for the last one.
+    "AcmeDnsSettings.by": {"nodes", "rfc2136", "command"},
     "LimitSettings.by": {"client", "session", "header"},
     "RequestLimitSettings.by": {"client", "user"},
-    "challenge": {"http-01", "tls-alpn-01"},
+    "challenge": {"http-01", "tls-alpn-01", "dns-01"},
     "client_verify": {"required", "optional"},
     "flush": {"always", "second"},
     "hash_by": {"path", "target"},

@@ -20,7 +20,8 @@ def test_every_option_has_a_chapter_with_a_meaning() -> None:
 
 
 def test_code_in_a_docstring_stays_code() -> None:
-    assert '\n\n```toml\n[[listener.routes]]\npath = "/admin"\n' in reference.render()
+    code = '```toml\n[[listener.routes]]\npath = "/admin"\n```'
+    assert reference.prose(f"Two\nlines.\n\n{code}") == f"Two lines.\n\n{code}"
 
 
 def test_a_table_that_stands_in_two_places_is_described_once() -> None:

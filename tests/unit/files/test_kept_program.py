@@ -107,13 +107,13 @@ except OSError:
 
 
 OWN_WAYS = {
+    "config/dns_command.py": "it only compares paths",
     "config/reference.py": "only commands use it",
     "files/kept_program.py": "it makes the copy",
     "net/crash_cleanup.py": "it runs a text",
     "net/tls/openssl.py": "it names a library that is loaded",
     "node/supervision/signals.py": "it runs a text",
-    "node/upgrade/new_program.py": "it runs a text",
-    "node/upgrade/upgrading.py": "it starts the installed program",
+    "node/upgrade/new_program.py": "it runs a text, and starts the installed program",
     "redis/scripts/runner.py": "it gives a path to `child_python`",
     "store/integrity.py": "it gives a path to `child_python`",
     "version.py": "it runs at the start",
