@@ -20,7 +20,13 @@ RELEASED_VALUES = "34b1ba6"
 RELEASED_PUSHES = "ed0e319f"
 """Another one, the first that knows `meshlb push`."""
 
-RELEASES = {"0.2.0": "cd577547", "0.3.0": "8e8d9027", "0.3.1": "ea03db08", "0.3.2": "46c256f7"}
+RELEASES = {
+    "0.2.0": "cd577547",
+    "0.3.0": "8e8d9027",
+    "0.3.1": "ea03db08",
+    "0.3.2": "46c256f7",
+    "0.4.0": "f1ff7b82",
+}
 """The commit of each release that has a number."""
 
 LATEST_RELEASE = [*RELEASES][-1]
