@@ -38,8 +38,14 @@ compare Python with itself."""
 COMPILED = Program(environment={"MESHLB_NATIVE": "1"})
 PLAIN = Program(environment={"MESHLB_NATIVE": "0"})
 
-ONLY_OF_ONE = re.compile(r"metric meshlb_(python_requests_total|certificate_expiry|build_info).*")
-"""What tells the twins apart: whether C carries requests, and the folders that they run in."""
+ONLY_OF_ONE = re.compile(
+    r"metric meshlb_(python_requests_total|certificate_expiry|build_info"
+    r'|tunnel_bytes_total\{backend="",.*-web").*'
+)
+"""What tells the twins apart: whether C carries requests, and the folders that they run in.
+
+The bytes of a removed backend's tunnels differ too: those counted before the reload are dropped
+with its series, and those counted after it have no backend."""
 
 
 def sanitized(folder: Path) -> Program:
