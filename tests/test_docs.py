@@ -72,7 +72,7 @@ def sections(page: str) -> dict[str, str]:
 
 
 def test_every_guarantee_and_every_invariant_has_a_test() -> None:
-    page = sections("guarantees")
+    page = sections("../protocol/guarantees")
     guarantees = [
         promise
         for heading, text in page.items()
@@ -82,7 +82,7 @@ def test_every_guarantee_and_every_invariant_has_a_test() -> None:
     invariants = re.findall(r"^\| \d+ \| (.+) \|$", sections("architecture")["Invariants"], re.M)
     assert len(guarantees) > 40
     assert len(invariants) > 10
-    words = [*PROMISES["guarantees"], *PROMISES["architecture"]]
+    words = [*PROMISES["../protocol/guarantees"], *PROMISES["architecture"]]
     bare = [each for each in guarantees + invariants if not any(some in each for some in words)]
     assert bare == [], "name tests for them in tests/promises.toml"
 
@@ -118,7 +118,7 @@ TIMES = {
 @pytest.mark.parametrize("words", TIMES)
 def test_the_times_of_the_guarantees_are_those_of_the_code(words: str) -> None:
     path, said = TIMES[words]
-    assert words in (DOCS / "guarantees.md").read_text(encoding="utf-8")
+    assert words in (PROTOCOL / "guarantees.md").read_text(encoding="utf-8")
     assert constant(path) == said
 
 
@@ -346,7 +346,7 @@ def test_every_message_that_a_page_quotes_is_in_the_source(page: Path) -> None:
 
 PAGES = sorted(
     page.relative_to(TESTS.parent)
-    for folder in (".", "docs", "docs/adr", "docs/monitoring", "docker", "protocol", "protocol/*")
+    for folder in (".", "docs", "docs/*", "docker", "protocol", "protocol/*", "tests/bench")
     for page in TESTS.parent.glob(f"{folder}/*.md")
 )
 LINK = re.compile(r"\]\(([^)#\s]*)(?:#([^)\s]+))?\)")

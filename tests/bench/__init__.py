@@ -1,6 +1,6 @@
 """What `make bench` measures, and what it is to reach.
 
-`docs/performance.md` has the figures. A ratio is to the better of HAProxy and nginx in the same
+`README.md` here has the figures. A ratio is to the better of HAProxy and nginx in the same
 run, unless another peer is named. `frame` says what a bench is.
 
 - HTTP: CPU of a sticky request 1.0, without the compiled part 1.3; requests a second with two

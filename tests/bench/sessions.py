@@ -11,7 +11,7 @@ Clients of Redis use the primary, and send `WAIT 1` with each change. Each touch
 two minutes, so that no server can skip it. Writes to the disk are counted for at least `--disk-s`,
 by the kernel and without the file system's own journal, so TMPDIR must be on a disk.
 
-It takes about four minutes, and prints the tables of `docs/performance.md`. It needs Debian's
+It takes about four minutes, and prints the tables of `README.md` here. It needs Debian's
 haproxy, nginx, redis-server, etcd-server and nodejs.
 """
 

@@ -1,4 +1,4 @@
-"""Uses and operates three nodes for a long time, and judges them by docs/guarantees.md."""
+"""Uses and operates three nodes for a long time, and judges them by protocol/guarantees.md."""
 
 import argparse
 import json

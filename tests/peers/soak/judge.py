@@ -1,4 +1,4 @@
-"""Decides which incidents have a cause that docs/guarantees.md allows. The rest are violations.
+"""Decides which incidents have a cause that protocol/guarantees.md allows. The rest are violations.
 
 All times are seconds since the run began.
 """

@@ -241,7 +241,7 @@ class History:
         """The cut behind which `holder` was restarted, and as it ended `judge` started.
 
         Who starts in that moment takes the table of one side, and may decide before it hears what
-        is on the disks of the other one (docs/guarantees.md).
+        is on the disks of the other one (protocol/guarantees.md).
         """
         starts = [f for f in self.mesh.log if f.kind in ("crash", "leave", "blackout")]
         for cut in self.mesh.log:

@@ -8,8 +8,8 @@ memory. Then a value is deleted and forgotten, and the snapshots are restored am
 the second run. No confirmed value may end early, none that was deleted may return, and no other
 machine may be taken for a restored one.
 
-What cannot be noticed is left out (docs/guarantees.md): all voters have met between a snapshot and
-its restore, and the restored machines were a minority at the time of their snapshots, too.
+This omits what nobody can notice (protocol/guarantees.md): all voters have met between a snapshot
+and its restore, and the restored machines were a minority at the time of their snapshots, too.
 """
 
 import math
