@@ -89,7 +89,8 @@ REFUSED_BY_MACHINE: Final = (
     default=0,
     show_default=True,
     type=click.IntRange(0),
-    help="Fail if more responses than this are server errors, or worse than before the fault.",
+    help="Fail if more responses than this are server errors, or worse than before the fault."
+    " Worse are a refusal, a mismatch with --expect, a new 4xx, and a redirect after a 2xx.",
 )
 @click.option(
     "--fault",
@@ -132,6 +133,14 @@ def drill(clients: Sequence[AdminClient], as_json: bool, **options: Any) -> None
     `machine` touches neither the running nodes nor the network: it reads the configuration FILE,
     starts three nodes with the floating addresses in network namespaces, and cuts one of them off.
     `file` reads several kinds of traffic and several faults from FILE, and gives one verdict.
+
+    A [[fault]] of that file has `command`, `drain` or `maintenance`, and may have `repair`, `hold`,
+    `seconds`, `command_timeout`, `max_gap` and `max_errors`; of two limits the higher applies.
+    Relative paths begin at the file's folder, except in commands.
+
+    The token needs the role `read`, or `steer` for `drain` and `maintenance`. At a Redis port, the
+    drill writes keys that begin with meshlb:drill- and expire after two hours. --json has the
+    verdict in `passed` and `checks`; for a file, `drills` has a report for each row.
 
     Exits with 0 only if no session lost its backend without cause, got a worse response than
     before, or waited too long.

@@ -170,7 +170,8 @@ FLAGS: Final = (
         metavar="BYTES",
         callback=_bytes,
         help=r"The body, message or datagram to send: text with \r, \n and \xFF, or @FILE."
-        " {session} stands for the session's key.",
+        " {session} stands for the session's key."
+        " It also does in --path and --field.",
     ),
     click.option(
         "--send-first",
@@ -185,7 +186,9 @@ FLAGS: Final = (
         "--backend-pattern",
         metavar="REGEX",
         callback=_pattern,
-        help="Finds the backend's name in a response; the drill checks it too.",
+        help="Finds the backend's name in a response; the drill checks it too."
+        " The first group is the name. Over TCP, also match what follows it, as a response may"
+        " arrive in pieces.",
     ),
     click.option(
         "--key-pattern",
@@ -208,23 +211,29 @@ FLAGS: Final = (
         "--socket-io",
         metavar="PATH",
         callback=_path,
-        help="Connect to Socket.IO at PATH, which is usually /socket.io.",
+        help="Connect to Socket.IO at PATH, which is usually /socket.io."
+        " --send '42[\"ping\"]' emits an event, and --send-first is the packet that connects.",
     ),
     click.option(
         "--connect",
         metavar="[tls://]HOST:PORT",
-        help="Open tunnels to this destination; --url names forward proxies.",
+        help="Open tunnels to this destination; --url names forward proxies."
+        " A session must keep the destination's address.",
     ),
     click.option(
         "--probe",
         metavar="COMMAND",
         callback=shell_command,
-        help="Run this client for each request; it gets $DRILL_HOST and $DRILL_PORT.",
+        help="Run this client for each request; it gets $DRILL_HOST, $DRILL_PORT,"
+        " $DRILL_SESSION, and $DRILL_SOURCE to connect from. After a failure the next node is"
+        " tried, which can hide a wrong backend: so print the result, and check it with"
+        " --expect.",
     ),
     click.option(
         "--keep-open",
         is_flag=True,
-        help="Keep a TCP connection or tunnel open until the session's next turn.",
+        help="Keep a TCP connection or tunnel open until the session's next turn."
+        " Without --send, it cannot notice a frozen node.",
     ),
     click.option(
         "--source",

@@ -40,8 +40,19 @@ def _percents(ctx: click.Context, param: click.Parameter, given: str | None) -> 
 @click.command()
 @admins_options
 @pool_option
-@click.option("--deploy", metavar="COMMAND", help="Install the release at $MESHLB_BACKEND.")
-@click.option("--rollback", metavar="COMMAND", help="Install the old release there again.")
+@click.option(
+    "--deploy",
+    metavar="COMMAND",
+    help="Install the release at $MESHLB_BACKEND."
+    " The shell also has MESHLB_POOL, and MESHLB_BACKEND_ADDRESS, _HOST and _PORT. The"
+    " output is shown only after a failure.",
+)
+@click.option(
+    "--rollback",
+    metavar="COMMAND",
+    help="Install the old release there again."
+    " After a failure this runs for each backend that got the release, the latest first.",
+)
 @duration_option("--drain", meaning="How long a backend keeps its sessions; 1m by default.")
 @duration_option("--move", meaning="The time over which they move after that; 10s by default.")
 @duration_option("--command-timeout", meaning="How long a command may take; 30m by default.")
@@ -59,7 +70,9 @@ def _percents(ctx: click.Context, param: click.Parameter, given: str | None) -> 
     default=50,
     show_default=True,
     type=click.IntRange(0),
-    help="The requests, connections or flows that a step must serve.",
+    help="The requests, connections or flows that a step must serve."
+    " A backend with too few gets up to half of the next one's sessions. The last backend"
+    " and backups may end as `unjudged`.",
 )
 @click.option(
     "--max-errors",
@@ -73,18 +86,26 @@ def _percents(ctx: click.Context, param: click.Parameter, given: str | None) -> 
     default=5.0,
     show_default=True,
     type=NumberRange(0, 100),
-    help="By how many percentage points 4xx statuses may exceed those of the old release.",
+    help="By how many percentage points 4xx statuses may exceed those of the old release."
+    " 401 and 403 may grow by 50, and redirects by 40. Raise it if the 404s of scanners stop"
+    " a good release.",
 )
 @click.option(
     "--max-slowdown",
     default=2.0,
     show_default=True,
     type=NumberRange(1),
-    help="How many times as long as the old release's its responses may take.",
+    help="How many times as long as the old release's its responses may take."
+    " TCP and UDP have no response times.",
 )
 @click.option("--ignore", metavar="NODE", multiple=True, help="Do not wait for this node.")
 @click.option("--dry-run", is_flag=True, help="Show the steps, and change nothing.")
-@click.option("--restart", is_flag=True, help="Do not continue an interrupted rollout.")
+@click.option(
+    "--restart",
+    is_flag=True,
+    help="Do not continue an interrupted rollout."
+    " Use this if the same command line now installs another release.",
+)
 @click.option(
     "--report",
     "html",
@@ -102,6 +123,16 @@ def rollout(clients: Sequence[AdminClient], as_json: bool, html: Path | None, **
     Each step compares errors and response times with those of the old release. One that is worse
     (exit code 1) or has too little traffic (3) is taken out of service. After an interruption,
     repeat the command to go on.
+
+    Both releases are also compared with the pool before the rollout, as a migration may break what
+    they share. If only the old one has got worse, the rollout stops with the new one in service.
+    The last backend that serves is never drained, and one that you have taken out of service is
+    skipped. The exit code is 4 if a node has not answered; with --admin for several nodes, the
+    rollout survives the loss of one.
+
+    --json prints `outcome`, `reason`, `steps`, `moved`, `warnings` and `events`. The outcome is
+    `passed` or `planned` (exit code 0), `failed` or `stopped` (1), `inconclusive` or `timeout` (3),
+    `unknown` (4) or `interrupted` (130).
     """
     from meshlb.cli.drill.nodes import public
     from meshlb.cli.rollout.conduct import conduct

@@ -52,7 +52,8 @@ _ignore_option = click.option(
 @duration_option(
     "--move",
     "move_s",
-    meaning="After --timeout, move the remaining sessions elsewhere, spread over this time.",
+    meaning="After --timeout, move the remaining sessions elsewhere, spread over this time."
+    " Event streams and tunnels end.",
 )
 @duration_option(
     "--finish",
@@ -81,6 +82,10 @@ def drain(
     --wait returns when no node has a request, a tunnel or a pin there, and no cookie can come back.
     The exit code is 3 if something is left at the time-out, and 4 if a node has not answered.
     --move closes WebSockets with code 1012, cuts no request, and ends in maintenance.
+
+    A load-balancer cookie can come back for 1.25 times its `ttl`. A dead node is waited for, as it
+    may be serving behind a partition; see --ignore. After a wait, --json prints `moved`,
+    `backends`, and the `outcome`: `done`, `timeout`, `unknown`, `interrupted` or `failed`.
 
     With --node, keep new clients away from this node: its floating addresses move to other nodes,
     and /readyz reports that it is not ready. It remains a member. This lasts until `meshlb ready

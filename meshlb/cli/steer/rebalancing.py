@@ -65,6 +65,10 @@ def rebalance(
     The fuller nodes close their surplus: WebSockets with code 1012, which asks clients to
     reconnect. Each session keeps its backend. This repeats until all nodes are within 10 % of even,
     or until it is clear that clients do not come back or do not spread. Ctrl-C stops it.
+
+    Connections stay if their backend is down, in maintenance or removed, or never pauses. So do
+    Redis subscribers and transactions. The exit code is 1 if the rebalance gives up, which it also
+    does when a node drains, joins, leaves or is upgraded.
     """
     if status + stop + bool(kind or dry_run or rate or force) > 1:
         raise CommandUsageError("--status and --stop cannot be combined with other options")

@@ -41,6 +41,9 @@ def split(
     their pool, unless you roll back with `meshlb split stable=100 canary=0 --move`.
 
     If there are several splits, --reset needs the names of the pools.
+
+    If `meshlb push` or `meshlb reload` adds pools of weight 0 to a split, your weights carry over
+    to the larger split. After a signal or a restart they do not.
     """
     if moves_sessions and (reset or not words):
         raise CommandUsageError("--move needs weights, such as `stable=100 canary=0`")

@@ -108,8 +108,7 @@ def test_the_command_line_replaces_a_common_key_and_bytes_may_be_escaped(
 def test_the_file_of_the_manual_is_good(tmp_path: Path) -> None:
     page = (Path(__file__).parents[4] / "docs/drills.md").read_text()
     (tmp_path / "drill.toml").write_text(re.findall(r"```toml\n(.*?)```", page, re.DOTALL)[0])
-    for name in ("admin.token", "redis.password", "login.xml", "quote.xml"):
-        (tmp_path / name).write_text("x")
+    (tmp_path / "admin.token").write_text("x")
     file = read(tmp_path / "drill.toml", drill.make_context("drill", []))
     assert len(file.faults) == 2
     for fault in file.faults:
