@@ -8,15 +8,31 @@ admin token, and so do the secrets of the cluster, which have a rotation of thei
 
 import os
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from meshlb.config import paths
-from meshlb.config.loader import read_content
+from meshlb.config import includes, paths
+from meshlb.config.loader import read_content, stated_in
 from meshlb.config.schema import Settings, Table
+from meshlb.config.values.include_patterns import patterns_in
 from meshlb.config.values.kinds import ValueKind
+from meshlb.errors import ConfigError
 from meshlb.files.foreign_paths import open_to_read
+
+OWN_KEYS: Final = tuple(
+    f"{table}.tls.{file}"
+    for table in ("cluster", "admin", "redis", "pubsub")
+    for file in ("cert", "key")
+)
+"""The options that name a machine's own certificates and keys, wherever they are set."""
+
+NOT_PUSHED: Final = (
+    *("node.own_file", "admin.token_file", "cluster.secrets_file"),
+    *("kubernetes.token_file", "kubernetes.ca_file", *OWN_KEYS),
+)
+"""The options that name files which a node reads, but which no push carries."""
 
 
 class _Option(NamedTuple):
@@ -79,3 +95,40 @@ def beside(document: Mapping[str, Any], folder: Path) -> dict[str, bytes]:
         if place is not None and os.path.lexists(place):
             found[name] = read_content(place, open_to_read)
     return found
+
+
+def needed_by(config: Path) -> list[str]:
+    """Return the files in the folder of `config` that it includes or names, as paths from there.
+
+    Included files are listed even if one of them is broken.
+    """
+    folder, names = config.absolute().parent, list[str]()
+    with suppress(ConfigError, ValueError):
+        main = includes.document_of(read_content(config, open_to_read))
+        names += includes.find(patterns_in(main), folder)
+        merged = main
+        with suppress(ConfigError):
+            merged = stated_in(config)
+        names += [*_values(merged, NOT_PUSHED), *named_in(merged)]
+    return _inside(names, folder)
+
+
+def own_keys(common: Mapping[str, Any], own: Mapping[str, Any], folder: Path) -> set[str]:
+    """Return the certificates and keys in `folder` that belong to one machine, as paths from there.
+
+    `own` is the document of its `own_file`. A file that pushes carry belongs to all machines.
+    """
+    tables = "listener.*.tls", "listener.*.tls.*.*", "pool.*.tls"
+    served = (f"{table}.{file}" for table in tables for file in ("cert", "key"))
+    names = [*_values(common, OWN_KEYS), *_values(own, (*OWN_KEYS, *served))]
+    return {*_inside(names, folder)} - {*_inside(named_in(common), folder)}
+
+
+def _values(document: Mapping[str, Any], patterns: tuple[str, ...]) -> list[str]:
+    found = (value for pattern in patterns for _, value in paths.find(document, pattern))
+    return [value for value in found if isinstance(value, str)]
+
+
+def _inside(names: list[str], folder: Path) -> list[str]:
+    places = dict.fromkeys(place_of(name, folder) for name in names)
+    return [str(place.relative_to(folder)) for place in places if place is not None]

@@ -27,8 +27,9 @@ from meshlb.cli.client import AdminClient, ClientTls
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo, print_error
 from meshlb.cli.options import DEFAULT_ADMIN, admin_options
 from meshlb.cli.run import CONFIG, homeless_addresses
-from meshlb.cli.setup.new_node import CONFIG as CONFIG_NAME
-from meshlb.cli.setup.new_node import HOME, next_step
+from meshlb.cli.setup.new_node import next_step
+from meshlb.cli.setup.node_files import CONFIG as CONFIG_NAME
+from meshlb.cli.setup.node_files import HOME
 from meshlb.config import load
 from meshlb.config.loader import read_token, stated_in
 from meshlb.config.redaction import LEFT_OUT, redact, redact_settings, redacted_parts

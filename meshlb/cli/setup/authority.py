@@ -7,7 +7,7 @@ from typing import Final
 import click
 
 from meshlb.cli.exit_codes import NodeRefusedError, echo
-from meshlb.cli.setup.new_node import CONFIG, HOME
+from meshlb.cli.setup.node_files import HOME, PUBLIC, SECRET, write_files
 from meshlb.files.foreign_paths import open_to_read
 
 ISSUER: Final = "issuer.pem"
@@ -34,7 +34,7 @@ def authority_files(folder: Path) -> dict[str, tuple[int, bytes]]:
         raise NodeRefusedError(f"{path}: {error.strerror or error}; nothing was written") from None
     except ValueError as error:
         raise NodeRefusedError(f"{error}; nothing was written") from None
-    return {ISSUER: (0o640, issuer), CA: (0o644, public)}
+    return {ISSUER: (SECRET, issuer), CA: (PUBLIC, public)}
 
 
 @click.command("make-ca")
@@ -51,8 +51,6 @@ def make_ca(folder: Path) -> None:
     Writes issuer.pem, which is secret and for the option `issuer_file`, and ca.pem, which is for
     clients. If the folder has an issuer.pem, only its ca.pem is written.
     """
-    from meshlb.config.drafts import NewFile, drafts
-
     folder = folder.absolute()
     files = authority_files(folder)
     try:
@@ -63,17 +61,10 @@ def make_ca(folder: Path) -> None:
                         f"{folder / CA} is of another CA; nothing was written. Move it away, or"
                         " choose another --folder"
                     )
-        about = folder.stat()
-        owner = (about.st_uid, about.st_gid) if os.geteuid() == 0 else None
-        new = {
-            folder / name: NewFile(content, mode, owner)
-            for name, (mode, content) in files.items()
-            if not os.path.lexists(folder / name)
-        }
-        with drafts(folder / CONFIG, new) as made:
-            made.commit()
     except OSError as error:
         reason = f"{error.filename or folder}: {error.strerror or error}"
         raise NodeRefusedError(f"{reason}; nothing was written") from None
+    new = {name: file for name, file in files.items() if not os.path.lexists(folder / name)}
+    write_files(folder, new, is_for_node=True)
     echo(f"{folder / ISSUER}: keep it secret, and name it in `issuer_file`")
     echo(f"{folder / CA}: give it to clients")

@@ -10,7 +10,8 @@ from typing import Final
 
 import click
 
-from meshlb.cli.exit_codes import CommandUsageError, echo, print_error
+from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo, print_error
+from meshlb.cli.setup.node_files import PUBLIC, PUSHED, SECRET, write_files
 from meshlb.files.foreign_paths import target_to_write
 
 KINDS: Final = ("haproxy", "nginx", "ingress", "keepalived", "squid")
@@ -18,9 +19,6 @@ KINDS: Final = ("haproxy", "nginx", "ingress", "keepalived", "squid")
 
 SHOWN_MAX: Final = 5
 """The most listeners that a message names; the rest are "others"."""
-
-SECRET_MODE: Final = 0o640
-"""The mode of files with password hashes: the node reads them through their folder's group."""
 
 
 @click.command("import")
@@ -82,10 +80,10 @@ def import_(
     if output is None:
         click.echo(converted.text.encode(), nl=False)  # TOML is UTF-8, whatever the terminal is.
     else:
-        others = {directory / name: text for name, text in converted.files.items()}
+        others = [directory / name for name in converted.files]
         if taken := [path for path in others if os.path.exists(path) and not force]:
             raise CommandUsageError(f"{taken[0]} exists; --force overwrites it")
-        _write(output, converted.text, others)
+        _write(output, converted.text, converted.files)
     if converted.notes:
         print_error("not carried over:")
         for line in converted.notes.lines():
@@ -103,28 +101,25 @@ def import_(
         )
 
 
-def _write(output: Path, text: str, others: Mapping[Path, str]) -> None:
+def _write(output: Path, text: str, others: Mapping[str, str]) -> None:
     """Write the new file and its companion files: all of them, or none."""
     from meshlb.config import json_schema
-    from meshlb.config.drafts import NewFile, drafts
 
     try:
         if os.path.exists(output) and not output.is_file():  # Such as a pipe.
             target_to_write(output)
             output.write_text(text, encoding="utf-8")
             return
-        new = {
-            path: NewFile.in_place_of(path, secret.encode(), mode=SECRET_MODE)
-            for path, secret in others.items()
-        }
-        if not os.path.lexists(schema := output.with_name(json_schema.FILE_NAME)):
-            new[schema] = NewFile.in_place_of(schema, json_schema.render().encode())
-        new[output] = NewFile.in_place_of(output, (json_schema.LINK + text).encode())
-        with drafts(output, new) as made:
-            made.commit()
+        new = {name: (SECRET, secret.encode()) for name, secret in others.items()}
+        if not os.path.lexists(output.with_name(json_schema.FILE_NAME)):
+            new[json_schema.FILE_NAME] = PUBLIC, json_schema.render().encode()
+        new[output.name] = PUSHED | PUBLIC, (json_schema.LINK + text).encode()
+        write_files(output.parent, new)
+    except NodeRefusedError as error:
+        raise CommandUsageError(error.message) from None
     except OSError as error:
         raise CommandUsageError(
             f"{error.filename or output}: {error.strerror or error}; nothing was written"
         ) from None
-    for path in new:
-        click.echo(f"{path}: written")
+    for name in new:
+        click.echo(f"{(output.absolute() if name in others else output).parent / name}: written")

@@ -26,13 +26,12 @@ from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
 from meshlb.cli.options import secret_argument
 from meshlb.cli.setup.authority import CA, ISSUER, authority_files
 from meshlb.cli.setup.new_node import (
-    CONFIG,
-    HOME,
     is_service,
     new_node,
     next_step,
     refuse_second,
 )
+from meshlb.cli.setup.node_files import CONFIG, HOME
 from meshlb.cli.setup.starter_config import listener_and_pool
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.model import CLUSTER_SECRET_BYTES

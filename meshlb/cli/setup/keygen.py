@@ -1,12 +1,15 @@
-"""`meshlb keygen`: prints a new cluster secret, or stores one in Kubernetes."""
+"""`meshlb keygen`: prints a new cluster secret, or stores one in a file or in Kubernetes."""
 
 import base64
 import os
 import re
 from http import HTTPStatus
+from pathlib import Path
 
 import click
 
+from meshlb.cli.exit_codes import CommandUsageError, echo
+from meshlb.cli.setup.node_files import PRIVATE, SECRET, node_folder_of, write_files
 from meshlb.model import CLUSTER_SECRET_BYTES
 
 
@@ -16,9 +19,24 @@ from meshlb.model import CLUSTER_SECRET_BYTES
     metavar="NAMESPACE/NAME",
     help="Store it with admin tokens in this Secret, unless that exists. Works only in a pod.",
 )
-def keygen(kubernetes: str | None) -> None:
+@click.option(
+    "--output",
+    type=click.Path(path_type=Path, dir_okay=False, readable=False),
+    metavar="FILE",
+    help="Write it to this new file, which only you can read, and in its own folder the node.",
+)
+def keygen(kubernetes: str | None, output: Path | None) -> None:
     """Print a new secret for a cluster, or an admin token."""
-    secret = base64.b64encode(os.urandom(CLUSTER_SECRET_BYTES)).decode()
+    secret = new_secret()
+    if output is not None:
+        if kubernetes is not None:
+            raise CommandUsageError("expected either --output or --kubernetes, not both")
+        if os.path.lexists(output):
+            raise CommandUsageError(f"{output} exists, and was kept; choose another name")
+        mode = SECRET if node_folder_of(output.parent) else PRIVATE
+        write_files(output.parent, {output.name: (mode, f"{secret}\n".encode())})
+        echo(f"{output}: written")
+        return
     if kubernetes is None:
         click.echo(secret)
         return
@@ -29,6 +47,14 @@ def keygen(kubernetes: str | None) -> None:
 
     is_new = trio.run(_create, kubernetes, secret)
     click.echo(f"Secret {kubernetes} {'created' if is_new else 'exists, and stays as it is'}")
+
+
+def new_secret() -> str:
+    """Return a secret in base64 without `+` and `/`, so that it can be the password in a URL."""
+    while True:
+        secret = base64.b64encode(os.urandom(CLUSTER_SECRET_BYTES)).decode()
+        if secret.rstrip("=").isalnum():
+            return secret
 
 
 async def _create(where: str, secret: str) -> bool:

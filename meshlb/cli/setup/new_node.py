@@ -7,7 +7,7 @@ the corrected command can simply be run again. Must not know the content of the 
 import os
 import shutil
 import subprocess
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -15,13 +15,17 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
+from meshlb.cli.setup.node_files import (
+    CONFIG,
+    HOME,
+    PUBLIC,
+    Files,
+    share_named_files,
+    writing_files,
+)
 
 if TYPE_CHECKING:
     from meshlb.config import Settings
-
-HOME: Final = Path("/etc/meshlb")
-CONFIG: Final = "node.toml"
-"""The name of a node's configuration file in `HOME`."""
 
 UNIT: Final = "meshlb.service"
 
@@ -33,7 +37,7 @@ REASON_LINES: Final = 3
 
 
 @contextmanager
-def new_node(folder: Path, files: Mapping[str, tuple[int, bytes]]) -> Iterator["Settings"]:
+def new_node(folder: Path, files: Files) -> Iterator["Settings"]:
     """Write the files of a node, private to it, and start it if it has a systemd unit.
 
     `files` maps each name, including the configuration's, to a mode and the content. The block
@@ -43,13 +47,13 @@ def new_node(folder: Path, files: Mapping[str, tuple[int, bytes]]) -> Iterator["
         NodeRefusedError, CommandUsageError: the node cannot be set up; nothing was written.
     """
     from meshlb.config import json_schema, load
-    from meshlb.config.drafts import DraftPath, NewFile, drafts
+    from meshlb.config.drafts import DraftPath
     from meshlb.errors import ConfigError
 
     config, there = folder / CONFIG, os.path.exists(folder)
     is_linked = files[CONFIG][1].startswith(json_schema.LINK.encode())
     if is_linked and not os.path.lexists(folder / json_schema.FILE_NAME):
-        files = {**files, json_schema.FILE_NAME: (0o644, json_schema.render().encode())}
+        files = {**files, json_schema.FILE_NAME: (PUBLIC, json_schema.render().encode())}
     try:
         if taken := [name for name in files if _is_another(folder / name, files[name][1])]:
             raise NodeRefusedError(
@@ -57,18 +61,11 @@ def new_node(folder: Path, files: Mapping[str, tuple[int, bytes]]) -> Iterator["
                 " Start that node, or move its files away"
             )
         folder.mkdir(parents=True, exist_ok=True)
-        about = folder.stat()
-        owner = (about.st_uid, about.st_gid) if os.geteuid() == 0 else None
-        new = {  # A mode may come from another machine, which must not set the setuid bit.
-            folder / name: NewFile(data, mode & 0o777, owner)
-            for name, (mode, data) in files.items()
-        }
-        with drafts(config, new) as made:
+        with writing_files(folder, files, is_for_node=True):
             settings = load(DraftPath(config))
             if is_service(config):
                 _check_ports(settings)
             yield settings
-            made.commit()
     except BaseException as error:
         if not there:
             with suppress(OSError):
@@ -81,6 +78,7 @@ def new_node(folder: Path, files: Mapping[str, tuple[int, bytes]]) -> Iterator["
             reason = f"{error.filename or folder}: {error.strerror or error}"
             raise NodeRefusedError(f"{reason}; nothing was written") from None
         raise
+    share_named_files(folder, config)
     _start(config)
 
 

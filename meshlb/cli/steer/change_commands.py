@@ -14,6 +14,7 @@ from meshlb.cli.client import AdminClient, in_path, show_json
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
 from meshlb.cli.identifiers import the_member, the_pool_of_key
 from meshlb.cli.options import admin_options, pool_option, secret_argument
+from meshlb.cli.setup.node_files import let_node_read
 
 RELOAD_S_MAX = 90.0
 """New backends are probed first, and a probe may take a minute."""
@@ -109,6 +110,7 @@ def reload(client: AdminClient, as_json: bool) -> None:
 
     All connections stay open. If the file has errors, all of them are listed and nothing changes.
     """
+    let_node_read()
     answer = client.send("POST", "/v1/reload", timeout_s=RELOAD_S_MAX)
     if as_json:
         show_json(answer)

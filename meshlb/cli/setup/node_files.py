@@ -1,0 +1,162 @@
+"""Gives the files in a node's folder the owner and the mode that the node needs.
+
+The node usually runs as another user than the commands, and reaches its files through the owner or
+the group of its folder. So these decide, and not the caller's umask. Must not know what the files
+contain. Imports little, as `meshlb reload` needs it.
+"""
+
+import os
+import stat
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+import click
+from click.core import ParameterSource
+
+from meshlb.cli.exit_codes import NodeRefusedError, echo
+from meshlb.cli.own_node import NAMED_IN
+
+HOME: Final = Path("/etc/meshlb")
+CONFIG: Final = "node.toml"
+"""The name of a node's configuration file in its folder."""
+
+ENVIRONMENT: Final = "environment"
+
+PRIVATE: Final = 0o600
+"""The mode of a secret that is not for the node."""
+SECRET: Final = 0o640
+PUBLIC: Final = 0o644
+PUSHED: Final = 0o660
+"""The mode of the configuration, which the node overwrites at a push."""
+
+Files = Mapping[str, tuple[int, bytes]]
+"""The mode and the content of each file, by its path from a folder."""
+
+
+def write_files(folder: Path, files: Files, *, is_for_node: bool = False) -> None:
+    """Write all of `files` or none; see `writing_files`."""
+    with writing_files(folder, files, is_for_node=is_for_node):
+        pass
+
+
+@contextmanager
+def writing_files(folder: Path, files: Files, *, is_for_node: bool = False) -> Iterator[None]:
+    """Write drafts of `files`, and put them in place unless the block raises an error.
+
+    A file that exists keeps its owner and mode. In or below a node's folder, which `folder` is if
+    `is_for_node`, new files and folders get the owner and the group of that one. Elsewhere they
+    belong to the caller, and the umask applies.
+
+    Raises:
+        NodeRefusedError: a file cannot be written, and none was.
+    """
+    from meshlb.config.drafts import NewFile, drafts
+
+    folder = folder.absolute()
+    home = folder if is_for_node else node_folder_of(folder)
+    os.umask(umask := os.umask(0o077))
+    try:
+        owner, allowed = (_owner_in(home.stat()), 0o777) if home else (None, 0o777 & ~umask)
+        new = {
+            folder / name: NewFile.in_place_of(folder / name, content)
+            if os.path.exists(folder / name)
+            else NewFile(content, mode & allowed, owner)
+            for name, (mode, content) in files.items()
+        }
+        with drafts((home or folder) / CONFIG, new) as made:
+            yield
+            made.commit()
+    except OSError as error:
+        reason = f"{error.filename or folder}: {error.strerror or error}"
+        raise NodeRefusedError(f"{reason}; nothing was written") from None
+
+
+def _owner_in(folder: os.stat_result) -> tuple[int, int]:
+    """Return the user and the group of a folder, as far as the caller may give files to them."""
+    if os.geteuid() == 0:
+        return folder.st_uid, folder.st_gid
+    return -1, folder.st_gid if folder.st_gid in os.getgroups() else -1
+
+
+def node_folder_of(folder: Path) -> Path | None:
+    """Return `HOME`, or a folder of `meshlb init` or `join`, if `folder` is that or below it."""
+    folder = Path(os.path.abspath(folder))
+    for each in (folder, *folder.parents):
+        is_made = all(os.path.exists(each / name) for name in (CONFIG, ENVIRONMENT))
+        if os.path.realpath(each) == os.path.realpath(HOME) or is_made:
+            return each
+    return None
+
+
+def local_folder() -> Path | None:
+    """Return `HOME` if the running command talks to the node that has its files there."""
+    context = click.get_current_context()
+    is_typed = context.get_parameter_source("admin") is ParameterSource.COMMANDLINE
+    is_local = context.meta.get(NAMED_IN) and not is_typed
+    return HOME if is_local and os.path.exists(HOME / CONFIG) else None
+
+
+def let_node_read(config: Path | None = None) -> None:
+    """Give this machine's node the files in its folder that its configuration, or `config`, names.
+
+    Editors and `openssl` often make files that only root can read. Links are left alone, because
+    the node's user may have made them. If something stays closed, the node reports that.
+    """
+    folder = (config and node_folder_of(config.parent)) or local_folder()
+    if folder is not None:
+        share_named_files(folder, config or folder / CONFIG)
+
+
+def refresh_schema() -> None:
+    """Bring the editors' schema in the local node's folder, if it has one, up to this release."""
+    if (folder := local_folder()) is not None:
+        from meshlb.config import json_schema  # Slow.
+
+        if os.path.isfile(folder / json_schema.FILE_NAME):
+            with suppress(NodeRefusedError):
+                content = json_schema.render().encode()
+                write_files(folder, {json_schema.FILE_NAME: (PUBLIC, content)})
+
+
+def share_named_files(folder: Path, config: Path) -> None:
+    """Do the work of `let_node_read` in a node's `folder`."""
+    with suppress(OSError):
+        about = folder.stat()
+        if (about.st_uid, about.st_gid) == (os.geteuid(), os.getegid()):
+            return  # The node runs as the caller.
+        _share(folder, folder / CONFIG)
+        if any(_lacking(each.lstat(), about) for each in folder.rglob("*")):
+            from meshlb.config.common_files import needed_by  # Slow.
+
+            for name in dict.fromkeys([*needed_by(folder / CONFIG), *needed_by(config)]):
+                _share(folder, folder / name)
+
+
+def _lacking(about: os.stat_result, folder: os.stat_result, *, is_config: bool = False) -> int:
+    """Return the access, as bits of a group, that the node needs to one of the caller's files."""
+    is_folder = stat.S_ISDIR(about.st_mode)
+    if not (is_folder or (stat.S_ISREG(about.st_mode) and about.st_nlink == 1)):
+        return 0
+    if about.st_uid != os.geteuid() or about.st_gid not in (folder.st_gid, os.getegid()):
+        return 0  # Somebody has chosen its owner.
+    granted = folder.st_mode if folder.st_uid in (0, about.st_uid) else folder.st_mode >> 3
+    needed = granted & (0o070 if is_folder else 0o060 if is_config else 0o040)
+    present = about.st_mode if about.st_gid == folder.st_gid else about.st_mode << 3
+    return needed if needed & ~present else 0
+
+
+def _share(folder: Path, path: Path) -> None:
+    """Open `path`, and the folders on the way to it, to the node; follow no link."""
+    with suppress(OSError), ExitStack() as stack:
+        stack.callback(os.close, descriptor := os.open(folder, os.O_RDONLY | os.O_DIRECTORY))
+        top, reached = os.fstat(descriptor), folder
+        for part in path.relative_to(folder).parts:
+            flags, reached = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, reached / part
+            stack.callback(os.close, descriptor := os.open(part, flags, dir_fd=descriptor))
+            about = os.fstat(descriptor)
+            if needed := _lacking(about, top, is_config=reached == folder / CONFIG):
+                os.fchown(descriptor, *_owner_in(top))
+                os.fchmod(descriptor, about.st_mode & ~stat.S_ISUID | needed)
+                echo(f"{reached}: gave the node access to it", err=True)
