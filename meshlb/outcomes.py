@@ -2,6 +2,12 @@
 
 Owns each reason's name in metrics and between nodes, its plain words, and who is to blame. Must not
 know protocols, nor how many failures make an outage.
+
+A request is served if its response has a status below 400, is not cut by the backend, and has no
+gRPC server error. A TCP connection is served if the backend sends a byte within 4 s, or the client
+sends and closes without waiting; a WebSocket also if both sides stay silent. A UDP flow is served
+if the backend replies, a DNS client if it gets a record, and a Redis client if it reads, writes or
+publishes. A request that is silent for 4 to 9 s counts once for that, and once more at its end.
 """
 
 import enum

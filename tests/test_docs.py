@@ -467,5 +467,5 @@ def test_the_unit_for_systemd_is_good() -> None:
     ],
 )
 def test_the_limits_on_strangers_are_those_of_the_code(words: str, path: str, said: int) -> None:
-    assert words in (DOCS / "security.md").read_text(encoding="utf-8")
+    assert words in (PROTOCOL / "security.md").read_text(encoding="utf-8")
     assert constant(path) == said

@@ -11,8 +11,11 @@ contains the place: its pool, its backend, its route and so on. A scope has thre
 * While others are served, refusals are an outage if their share is surely above the usual one.
 
 Thresholds count clients, and waits follow the gaps between clients, so the same rules fit one
-request a minute and thousands a second. Must not know how an outage is
-worded. docs/monitoring/outages.md has the rules for operators.
+request a minute and thousands a second. An outage is only a warning while the usual clients may
+still get what they came for: if only images are missing, a lost page has had only two requests, or
+one part of a quiet TCP or UDP pool ignores what may be a scanner's junk.
+
+Must not know how an outage is worded. protocol/guarantees.md, "Alarms", lists what goes unnoticed.
 """
 
 import math

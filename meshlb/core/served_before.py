@@ -3,6 +3,17 @@
 A 404 is news only if the page existed, and a redirect or a wait only if the page had none. The
 connections of a TCP port or a WebSocket route count as one page. Must not know how many clients
 make an outage; see `outages`.
+
+A page is a method, a host, a path and the names of its parameters. A 404 shows that it is lost only
+if it was served with the same parameter values. Each process samples up to 16 clients a second at
+each listener, and the file `served` in `data_dir` carries the result through a restart.
+
+* A client counts as nothing if it is refused at a page that was never served, or fails there and
+  calls itself a bot; or if it alone fails a handshake or login, from an address that is new.
+* A single address that fails at unknown pages, or at one page if the address is new, counts as one
+  moment's trouble, however long it goes on.
+* A client counts as refused if it gets an unusual redirect, waits five times as long as usual and
+  more than 0.75 s, or is disconnected within 0.5 s where connections used to last.
 """
 
 from collections import Counter, OrderedDict, defaultdict

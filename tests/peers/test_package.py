@@ -252,7 +252,10 @@ def test_the_commands_of_the_readme_make_three_empty_machines_a_cluster(
 def serve_https_by_the_manual(machine: Machine) -> None:
     """Say and write what it has for a cluster that serves plain HTTP."""
     manual = (REPOSITORY / "docs/first-cluster.md").read_text().partition("## Serve HTTPS")[2]
-    make, go_by = re.findall(r"```sh\n(.*?)```", manual.partition("\n## ")[0], re.DOTALL)
+    blocks = re.findall(r"```console\n(.*?)```", manual.partition("\n## ")[0], re.DOTALL)
+    make, go_by = (
+        "\n".join(re.findall(r"(?m)^lb-1# (.*)", each.replace("\\\n", ""))) for each in blocks
+    )
     (listeners,) = re.findall(r"```toml\n(.*?)```", manual, re.DOTALL)
     machine.says("sh", "-ec", make)
     config = machine.says("cat", "/etc/meshlb/node.toml")

@@ -301,6 +301,10 @@ class ListenerSettings(DeclaredTable):
     `"stdout"` and `"stderr"` are the node's own streams, whatever they are connected to. `"syslog"`
     is the local server at `/dev/log`; `"syslog:…"` takes the parameters of nginx, and sends by UDP
     or to `server=unix:PATH`. For a file with such a name, write `"./stdout"`.
+
+    If the reader is too slow, lines are dropped and counted. If workers share a pipe or socket,
+    lines above 4 KiB may get mixed up. Refused datagrams get one line a second for each of at most
+    100 senders, and a connection with an invalid PROXY header gets none.
     """
 
     access_log_format: Literal["json", "combined"] = option_for(ALL_PROTOCOLS, default="json")
@@ -317,8 +321,21 @@ class ListenerSettings(DeclaredTable):
     Some lines also have `user` (if one logged in with a password), `failed_backend` (the last
     backend that was unreachable, timed out or broke off) and `reason` (why the request failed). A
     forward proxy logs the whole URL as `target`, and the address that it connected to as `backend`.
-    [Following a request](monitoring/requests.md) explains `pin`, `pin_ms`, `queue_ms`,
-    `connect_ms`, `error`, `tried`, `moved_from` and `trace_id`.
+
+    Three waits are parts of `ms`: `pin_ms` for the cluster's agreement, `queue_ms` for a backend at
+    `max_connections`, and `connect_ms` for a connection, with TLS and failed attempts. `pin` is
+    `"new"`, `"kept"`, `"moved"` (from the backend in `moved_from`), or `"bypassed"` if the pin
+    stays but another backend served. `tried` lists the backends if an attempt failed, and a sampled
+    request has a `trace_id`. [`error`](monitoring/requests.md#access-log) says why an exchange
+    ended badly; a backend's own 500, a route's `refuse` and a rate limit have none.
+
+    At [the end of a connection](monitoring/requests.md#connections-and-tunnels), `at` is when it
+    ended, and `protocol` is `TCP`, `UDP`, `Redis`, `WebSocket`, `CONNECT` or `Upgrade`. `status` is
+    200 if it was served, or else what a request would have got. `wait_ms` is its wait for a
+    backend, and `host` the server name of TLS that is passed through. `partial` means that it is
+    older than the log. A `tunnel_end` has no `status`, and has the keys of its request inside
+    `request`, with 1,024 bytes of the `target`. The combined format writes such keys as
+    `key=value`, and a tunnel's end after a `#`.
     """
 
     access_log_only: LogFilterSettings | None = option_for(ALL_PROTOCOLS)

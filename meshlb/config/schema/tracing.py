@@ -35,6 +35,15 @@ class TracingSettings(Table):
 
     Backends get a `traceparent` field with every request. Only for `protocol = "http"`. See
     [following a request](monitoring/requests.md#traces).
+
+    A malformed or repeated `traceparent` begins a new trace. Values of URL parameters are redacted,
+    because they may be session ids. A WebSocket's span ends with its 101. If too many spans wait,
+    further ones are dropped and counted in `meshlb_spans_lost`.
+
+    The standard variables apply where the file is silent: `OTEL_EXPORTER_OTLP_*`,
+    `OTEL_SERVICE_NAME`, `OTEL_RESOURCE_ATTRIBUTES`, `OTEL_TRACES_SAMPLER` with its `_ARG`,
+    `OTEL_BSP_*` and `OTEL_SDK_DISABLED`. The only protocol is `http/protobuf`, and the only
+    propagator W3C Trace Context. `meshlb check` warns of other values, which are ignored.
     """
 
     endpoint: Annotated[str, COLLECTOR_URL] | None = unset(

@@ -38,13 +38,33 @@ class WebhookSettings(Table):
     """
 
     url: Annotated[str, RECEIVER] | None = None
-    """The receiver. It is treated as a secret. Set either this or `url_file`."""
+    """The receiver. It is treated as a secret. Set either this or `url_file`.
+
+    For mail, `smtp://` uses port 25 without encryption, `smtp+starttls://` port 587, and `smtps://`
+    port 465. With encryption you can put `user:password@` before the host; write `@` in them as
+    `%40`. A `proxy` must allow CONNECT to that port. If the relay refuses some recipients, the
+    others get the mail.
+    """
 
     url_file: Annotated[Path, COMMON_FILE] | None = None
     """A file with the URL of the receiver."""
 
     format: Annotated[str, choice(FORMATS)] = "meshlb"
-    """The kind of JSON that the receiver takes. Leave it out for mail."""
+    """The kind of JSON that the receiver takes. Leave it out for mail.
+
+    `"meshlb"` has the keys `event` (`start`, `end`, `test` or `heartbeat`), `id` (of the finding),
+    `message_id` (the same in each attempt), `text` (escaped for chats), `cluster`, `node` and
+    `finding`. The last has `kind`, `severity`, `text`, `detail`, `about`, `causes`, `nodes` and
+    `since`, as they were at the start.
+
+    `"alertmanager"` takes a URL such as `http://HOST:9093/api/v2/alerts`. It sends the alert
+    `MeshlbFinding` every 15 s, with the labels `cluster`, `kind`, `id` and `severity` (`page` or
+    `ticket`). The alerts of a dead cluster expire, so add a `heartbeat`. `MeshlbHeartbeat` and
+    `MeshlbTest` have the severity `none`.
+
+    `"teams"` needs a workflow that posts webhook requests to a channel. The formats of hosted chats
+    follow their documentation, so check that a test message appears.
+    """
 
     authorization_file: Annotated[Path, COMMON_FILE] | None = None
     """A file with the value of the `Authorization` field, beginning with `Bearer` or `Basic`."""
