@@ -3,7 +3,7 @@
 Owns what happens around each of them: the check of the role, the log of orders, the confirmation,
 and the JSON of responses. Must not know the server (`serve`) nor who may ask (`guard`).
 
-docs/admin-api.md describes the API for its users.
+docs/admin-api.md and docs/openapi.json describe the API for its users.
 """
 
 import dataclasses

@@ -6,10 +6,16 @@ add up. Must not know HTTP, nor how questions travel (`cluster.backends.survey`)
 Spec: protocol/spec/broadcast.md, B44 to B46.
 """
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    NamedTuple,
+    TypedDict,
+)
 
 import trio
 
@@ -83,6 +89,35 @@ class StateBefore(NamedTuple):
     loaded_at: float
 
 
+class Warnings(TypedDict):
+    """What the author of a change should know."""
+
+    warnings: list[str]
+    """Sentences for people, each with what to do."""
+
+
+class Confirmation(Warnings):
+    """Where a change is in force."""
+
+    confirmed: list[NodeName]
+    """The nodes whose workers all have the change."""
+    unconfirmed: dict[NodeName, str]
+    """The other nodes, each with the reason."""
+    behind: list[NodeName]
+    """The unconfirmed nodes that have answered."""
+
+
+class ProbeResults(TypedDict):
+    """The results of one health check from each node."""
+
+    passed: bool
+    """Whether it has passed at all live nodes."""
+    nodes: Mapping[NodeName, str]
+    """The fault that each node has found, or an empty text."""
+    missing: Mapping[NodeName, str]
+    older: Sequence[NodeName]
+
+
 class Confirmations:
     """Asks all nodes for confirmations, and gives this node's."""
 
@@ -97,7 +132,7 @@ class Confirmations:
             nursery.start_soon(self._changes.run)
             nursery.start_soon(self._probes.run)
 
-    async def of_health(self, backend: BackendId, ignored: Collection[str]) -> dict[str, object]:
+    async def of_health(self, backend: BackendId, ignored: Collection[str]) -> ProbeResults:
         """Have every node probe a backend now, whatever its state, and return the results."""
         timeout_s = self._node.serving.plane.pools[backend[0]].settings.health.timeout_s
         found = await self._probes.ask(
@@ -130,7 +165,7 @@ class Confirmations:
         before: StateBefore,
         answer: Mapping[str, Any],
         change: Change,
-    ) -> dict[str, object]:
+    ) -> Confirmation | Warnings:
         """Return the fields to add to the `answer` of a command that has changed something."""
         unconfirmed: dict[NodeName, str] = {}
         carried = await self._carry_over(before.overrides) if change.affects_all_pools else []

@@ -1,9 +1,9 @@
 """How a route of the admin API is declared. Must not know any route."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from meshlb.admin.call import Call
+from meshlb.admin.call import LIMIT_MAX, Call
 from meshlb.admin.confirming import Change
 from meshlb.config.admin_tokens import AdminRole, AdminToken
 from meshlb.errors import AdminError
@@ -18,6 +18,20 @@ Handler = Callable[[Call], Awaitable[object]]
 """Returns a view or a dict, which is sent as JSON; without a confirmation, also a `Response`."""
 
 
+class Parameter(NamedTuple):
+    """A parameter of a query, or a field of a JSON body. The route itself checks its value."""
+
+    name: str
+    kind: object
+    """A type, a range of whole numbers, or a tuple of the allowed values."""
+    meaning: str
+    is_required: bool = False
+
+
+MATCH: Final = Parameter("match", str, "Only items that contain this text, in upper or lower case.")
+LIMITS: Final = range(1, LIMIT_MAX + 1)
+
+
 class AdminRoute(NamedTuple):
     """One method of one path; see `route`."""
 
@@ -27,6 +41,9 @@ class AdminRoute(NamedTuple):
     role: AdminRole | None
     confirm: Change | None
     is_step: bool
+    query: Sequence[Parameter]
+    body: Sequence[Parameter] | str
+    errors: Mapping[int, str]
 
     def check_role(self, token: AdminToken) -> None:
         """Raise `AdminError` unless `token` may use this route."""
@@ -46,14 +63,26 @@ def route(
     role: AdminRole | None,
     confirm: Change | None = None,
     is_step: bool = False,
+    query: Sequence[Parameter] = (),
+    body: Sequence[Parameter] | str = (),
+    errors: Mapping[int, str] | None = None,
 ) -> Callable[[Handler], AdminRoute]:
     """Make a function in a module of `meshlb.admin.routes` a route.
+
+    `make reference` describes it for users in docs/openapi.json, by these arguments, its docstring
+    and its return type. That type may be `Annotated` with a media type other than JSON, and with
+    the statuses of success if they are not just 200.
 
     Args:
         role: the least role that may use it; None for the guard's `OPEN_PATHS`.
         confirm: how its change is confirmed; required for every method but GET.
         is_step: whether a waiting command repeats it, so that it is not logged as an order. With
             the role `EVERYTHING` it is logged now and then.
+        body: the fields of a JSON body, or the media type of another one.
+        errors: its error codes by status, separated by spaces. Leave out those that any route may
+            give, and those for an unknown name in its path.
     """
     assert (confirm is None) == (method == "GET"), f"{method} {path}: changes need `confirm`"
-    return lambda handler: AdminRoute(method, path, handler, role, confirm, is_step)
+    return lambda handler: AdminRoute(
+        method, path, handler, role, confirm, is_step, query, body, errors or {}
+    )

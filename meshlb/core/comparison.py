@@ -63,12 +63,17 @@ class Tally(NamedTuple):
     served: int = 0
     failed: int = 0
     doubtful: int = 0
+    """Served clients that may have failed all the same, such as those with a 404."""
     timed: int = 0
     time_us: int = 0
+    """The sum of the times to the first byte of the `timed` responses."""
     waiting: int = 0
+    """Requests that were kept waiting for 4 s."""
     denied: int = 0
+    """Served clients that got 401 or 403."""
     redirected: int = 0
     brief: int = 0
+    """Connections that the backend has answered and closed at once."""
 
     @property
     def bad_share(self) -> float:

@@ -1,8 +1,7 @@
 """The schema of the admin API's responses: the fields of these classes are the fields of the JSON.
 
-Must not know where a node gets the values from. The meaning of each field is documented once, for
-users of the API and for us: docs/admin-api.md. A test makes sure that no field is
-missing there.
+Must not know where a node gets the values from. The docstrings are also for users of the API:
+`make reference` writes them into docs/openapi.json.
 """
 
 from collections.abc import Mapping
@@ -25,6 +24,7 @@ class SyncView:
 
     age_s: float
     differing_keys: int
+    """The number of keys that differed, and were repaired."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,10 +33,13 @@ class RebalanceNodeView:
 
     name: str
     before: int
+    """The connections at the start."""
     connections: int
+    """The connections at the latest step."""
     websockets: int
     """The former name of `connections`."""
     surplus: int
+    """The connections above the mean; 0 once the nodes are even."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,16 +47,25 @@ class RebalanceView:
     """A rebalance; the defaults say that there was none."""
 
     state: str = "none"
+    """`none`, `planned` (a dry run), `running`, `even`, `stopped` or `failed`."""
     kind: str = "websockets"
+    """The connections that it spreads: `websockets`, `tcp`, `forward` or `redis`."""
     reason: str = ""
+    """Why it has stopped or failed."""
     leader: str | None = None
     automatic: bool = False
+    """Whether the leading node began it without a command."""
     rate: int = 0
+    """The most connections that are closed in a second."""
     closed: int = 0
     expected: int = 0
+    """The estimate of `closed` at the start."""
     nodes: tuple[RebalanceNodeView, ...] = ()
     others: dict[str, dict[str, int]] = field(default_factory=dict)
+    """The connections that it leaves alone, by kind (also `http` and `udp`) and node. Only the
+    leader and a dry run report them."""
     left_out: dict[str, str] = field(default_factory=dict)
+    """Why nodes do not take part, by name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,6 +75,7 @@ class MoveView:
     key: str
     pool: str
     moved_from: str
+    """The backend before; this or `moved_to` is empty if the key was unpinned on that side."""
     moved_to: str
 
 
@@ -72,9 +85,12 @@ class HealedPartitionView:
 
     at: str
     members: tuple[str, ...]
+    """The members that came back."""
     over: bool
+    """Whether `pins_moved` is final."""
     pins_moved: int
     moves: tuple[MoveView, ...]
+    """At most 1,000 of the pins that moved."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,8 +99,11 @@ class StoreView:
 
     written: bool = True
     reason: str = ""
+    """Why it is not saved."""
     waiting: int = 0
+    """The records that are only in memory."""
     forgotten: int = 0
+    """The records that were dropped because too many were waiting."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,8 +124,10 @@ class ConfigView:
 
     loaded_at: str = ""
     failed_at: str | None = None
+    """When a later reload has failed, because of `faults`."""
     faults: tuple[str, ...] = ()
     digest: str = ""
+    """The SHA-256 of the file, and of the included files that a push carries."""
     pushed: PushedView | None = None
     differing: Mapping[str, str] = field(default_factory=dict)
     """Live members that use another file than the pushed one or than most members, and why."""
@@ -139,6 +160,7 @@ class KernelRelayView:
 
     active: bool = False
     reason: str = ""
+    """Why it does not."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -147,6 +169,7 @@ class OpenSslView:
 
     available: bool
     reason: str = ""
+    """Why it does not."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -165,10 +188,13 @@ class ValuesView:
     keys: int
     size_bytes: int
     room_bytes: int
+    """The limit on `size_bytes`."""
     written: bool
+    """Whether the values are saved to disk; if not, `reason` says why."""
     reason: str
     voters: tuple[str, ...]
     in_sync: bool
+    """Whether this node has all values."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -177,8 +203,10 @@ class WorkerView:
 
     number: int
     pid: int | None
+    """The process ID; None until a new worker starts."""
     accepting: bool
     connections: int
+    """Its connections, without the tunnels."""
     tunnels: int
     restarts: int
 
@@ -243,8 +271,11 @@ class DiscoveryView:
 
     source: str
     backends: int
+    """The number of backends, without those that are leaving."""
     answered_at: str | None
+    """The time of the last good answer."""
     reason: str
+    """Why a later answer has changed nothing."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -298,25 +329,32 @@ class LimitView:
     where: str
     """The pool, listener or backend; empty if it is the whole node."""
     most: int
+    """The value of the limit."""
     beyond: str
     """What happens to anything beyond the limit."""
     about: Mapping[str, str] = field(default_factory=dict)
+    """The names in `where`, as a map."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FindingView:
-    """One thing that is wrong; see `meshlb.monitoring.rules`."""
+    """One thing that is wrong."""
 
     severity: str
+    """`error` or `warning`."""
     kind: str
+    """A constant word, such as `backends_down`, which has a section in troubleshooting.md."""
     text: str
     detail: str
     since: str
     stands_for: int
+    """After ten findings of a kind, the status has one more, which counts the rest here."""
     id: str
+    """A constant name for this finding, by which it can be muted."""
     about: Mapping[str, str]
     causes: tuple[str, ...]
     nodes: tuple[str, ...]
+    """The nodes that see it."""
     muted_until: str | None
 
 
@@ -326,10 +364,14 @@ class EventView:
 
     at: str
     level: str
+    """`info`, `warning` or `error`."""
     subject: str
+    """`member`, `backend`, `configuration`, `upgrade`, `operator`, `certificate` or `node`."""
     text: str
+    """A sentence for people. Programs use `event` and `fields`."""
     event: str
     fields: Mapping[str, Any]
+    """The fields of the log line, with long values shortened."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -362,8 +404,9 @@ class SplitView:
     """The pools between which some routes split their new sessions."""
 
     name: str
+    """Its pools in alphabetical order, joined by `+`."""
     routes: tuple[str, ...]
-    """Each as its listener, host and path; empty if only the override is left."""
+    """Each as `LISTENER: HOST/PATH`; empty if only the override is left."""
     override: SplitOverrideView | None
     pools: tuple[SplitPoolView, ...]
 
@@ -379,33 +422,51 @@ class StatusView:
     zone: str | None = None
     uptime_s: float
     findings: tuple[FindingView, ...] = ()
+    """What is wrong in the cluster and not muted, the most severe first; empty if all is well."""
     muted: tuple[FindingView, ...] = ()
     unreported: tuple[str, ...] = ()
+    """Live members whose findings this node lacks."""
     members: Mapping[str, int]
+    """The number of members, by state."""
     backends: Mapping[str, int] = field(default_factory=dict)
+    """The number of backends, by state."""
     pins: int
+    """The number of live pins."""
     in_sync: bool
+    """Whether the node has the whole stick table."""
     ready: bool
+    """Whether the node accepts clients; if not, `reason` says why."""
     reason: str
     quorate: bool
+    """Whether the node is in the majority."""
     unserved: tuple[str, ...] = ()
+    """Messages about clients that are not served, for example because a listener is full."""
     unserved_pools: Mapping[str, str] = field(default_factory=dict)
+    """Why requests fail or wait, by pool."""
     backends_down: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """Backends that are down while others serve, by pool; healthy standbys are left out."""
     limits: tuple[LimitView, ...] = ()
     unmet: tuple[str, ...] = ()
+    """Addresses in `join` where no node was found, which count as missing members."""
     minority: str = ""
+    """Why the node is not in the majority, and what to do."""
     voters: tuple[str, ...] = ()
     witnesses: tuple[str, ...] = ()
+    """The members that only vote."""
     cost_of_leaving: str = ""
+    """What the others could not do without this node."""
     duties_given_up: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """The duties that each sick member leaves to others."""
     addresses: Mapping[str, FloatingAddressView] = field(default_factory=dict)
     dns: DnsView | None = None
     protocol: int | None
+    """The protocol version that all live members speak; None if they have none in common."""
     listeners: Mapping[str, str]
     sync: Mapping[str, SyncView] = field(default_factory=dict)
     store: StoreView = StoreView()
     workers: tuple[WorkerView, ...] = ()
     discovery: Mapping[str, DiscoveryView] = field(default_factory=dict)
+    """The pools of the file that discover their backends."""
     splits: tuple[SplitView, ...] = ()
     kubernetes: KubernetesView | None = None
     config: ConfigView = ConfigView()
@@ -414,6 +475,7 @@ class StatusView:
     pubsub: PubsubView | None = None
     values: ValuesView | None = None
     certificates: tuple[CertificateView, ...] = ()
+    """Those that are ordered automatically, and one for each name that has failed."""
     compiled: bool = False
     openssl: OpenSslView | None = None
 
@@ -425,19 +487,30 @@ class MemberView:
     name: str
     address: str
     state: str
+    """`alive`, `suspect`, `dead` or `left`."""
     incarnation: int
     boot_id: str
+    """16 hexadecimal digits, which identify its current life together with `incarnation`."""
     synced: bool
+    """Whether it reports that it has the whole stick table."""
     is_self: bool
+    """Whether it is the node that answers."""
     for_s: float
+    """For how long this node has seen its `state`."""
     protocol: tuple[int, int]
+    """The lowest and the highest version of the protocol that it speaks."""
     features: tuple[str, ...] = ()
+    """The optional features that it shares with this node."""
     sync: SyncView | None = None
+    """None for this node itself, and before the first comparison."""
     version: str | None = None
+    """The version of its program; None if that is unknown."""
     zone: str | None = None
     witness: bool = False
     clock_ahead_s: float | None = None
+    """How far its clock is ahead of this node's; None if that is unknown."""
     duties_given_up: tuple[str, ...] = ()
+    """Empty unless it is sick: any of `slots`, `awaited`, `address`, `dns` and `redis`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -445,7 +518,9 @@ class OverrideView:
     """The state that an operator has last set for a backend; `order` in the responses."""
 
     state: BackendState
+    """`up` leaves the state to the health checks."""
     by: str
+    """The node that was asked, whose clock has given `at`."""
     at: str
 
 
@@ -473,10 +548,12 @@ class CountedNodesView:
     """The nodes whose load is in the figures of the cluster, and those whose load is not."""
 
     this: str
+    """The node that answers."""
     counted: tuple[str, ...]
     missing: Mapping[str, str]
+    """Why the load of nodes is unknown, by name."""
     older: tuple[str, ...]
-    """Nodes whose release does not report these figures, or a part of them."""
+    """Nodes whose release reports no traffic, or counts tunnels as `in_flight`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -499,7 +576,9 @@ class RemainderView:
     pool: str
     backend: str
     order: BackendState
+    """The state that an operator has set."""
     empty: bool
+    """Whether every node has answered, and none has or will send anything there."""
     in_flight: int
     tunnels: int
     waiting: int
@@ -508,7 +587,9 @@ class RemainderView:
     """For how long clients without a live pin may still come back."""
     nodes: tuple[NodeRemainderView, ...]
     missing: Mapping[str, str]
+    """Why nodes have given no answer, by name."""
     older: tuple[str, ...]
+    """The missing nodes that are too old to give one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -522,55 +603,76 @@ class MovedView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientsView:
-    """What has become of the clients of all nodes in the last minutes."""
+    """What has become of the clients of all nodes in the last five to ten minutes."""
 
     served: int
     failed: int
+    """The clients that have failed because of a node or a backend."""
     reasons: Mapping[str, int]
+    """The number of all clients that were not served, by reason."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BackendView:
-    """A backend as this node sees it; `reserve` says why its new sessions begin elsewhere."""
+    """A backend as this node sees it."""
 
     name: str
     address: str
     state: BackendState
     for_s: float = 0.0
+    """For how long this node has seen its `state`."""
     weight: int
+    """The weight that is in force."""
     connections: int
+    """This node's connections to it; `connections_elsewhere` are those of the other nodes."""
     connections_elsewhere: int
     waiting: int = 0
+    """The requests in this node's queue; `waiting_elsewhere` are those at the other nodes."""
     waiting_elsewhere: int = 0
     cluster: ClusterLoadView = ClusterLoadView()
+    """The load of all nodes, with their workers and earlier processes; at most a second old."""
     pins: int
+    """The pins of the whole cluster."""
     reason: str
+    """The result of the last health check, or that the backend rests."""
     failing: str = ""
     """How its clients fail, whatever its checks say; empty if they are served."""
     standby: bool = False
+    """Whether it is `down` only because it is a healthy standby."""
     reserve: str = ""
+    """Why new sessions begin elsewhere although it is up: it is a backup, or in another zone."""
     order: OverrideView | None = None
     configured_weight: int = 1
+    """The weight from the file or from DNS."""
     weight_override: WeightOverrideView | None = None
     warmth: float = 1.0
+    """The part of its full share that it gets during a slow start; otherwise 1."""
     in_panic: bool = False
+    """Whether it is up only because of `panic_below`."""
     is_idle_backup: bool = False
+    """Whether it is a backup that is not needed now."""
     endpoints: tuple[str, ...] = ()
+    """Its IP addresses, if `address` has a host name."""
     requests: int = 0
+    """Its HTTP responses to the clients of all nodes in the last five to ten minutes."""
     errors: int = 0
+    """Those of them with a status of 5xx."""
     median_s: float | None = None
+    """The median of their times to the first byte; `p95_s` is the 95th percentile."""
     p95_s: float | None = None
     clients: ClientsView | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionsView:
-    """How the clients of a sticky pool have found their backends lately, at all nodes."""
+    """How a sticky pool's clients have found their backends in the last five to ten minutes."""
 
     known: int
+    """The requests to all nodes whose session was known. The others were `new` or `keyless`."""
     new: int
     keyless: int
     moved: dict[str, int]
+    """The sessions that have moved, by reason."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -583,7 +685,9 @@ class PoolView:
     max_connections: int | None = None
     discovery: DiscoveryView | None = None
     unserved: str = ""
+    """Why its requests fail or wait for room; empty if they do not."""
     cookie_ttl_s: float | None = None
+    """The `ttl` of its `cookie` rule."""
     slow_start_s: float | None = None
     sessions: SessionsView | None = None
     clients: ClientsView | None = None
@@ -596,7 +700,9 @@ class ConfiguredRouteView:
     host: str
     path: str
     target: str
+    """What answers its requests, in words."""
     conditions: tuple[str, ...]
+    """The names of its further conditions. Like `options`, they come without their values."""
     options: tuple[str, ...]
     clients: ClientsView | None = None
 
@@ -638,8 +744,12 @@ class RouteView:
 
     listener: str
     route: str
+    """Its host and path; empty for any. At a forward proxy it is the destination, and for TLS that
+    is passed through, the server name."""
     pool: str | None
+    """None if the route has a `split`, or the node responds itself."""
     status: int | None
+    """The status of the node's own response; at a forward proxy, it says whether that allows it."""
     location: str
     split: SplitView | None = None
     """The pools that share the requests, in place of `pool`."""
@@ -668,13 +778,17 @@ class TrafficView:
     """The requests of a ten-second period."""
 
     at: str
+    """The end of the period."""
     requests_per_s: float
     errors_per_s: float
+    """The rate of responses with a status of 5xx."""
     median_s: float | None
+    """An estimate, like `p95_s`; None without requests."""
     p95_s: float | None
     wait_p95_s: float | None = None
     """How long new clients have waited for their turn; None if none had to."""
     shed_per_s: float = 0.0
+    """The rate of clients that were shed because of overload."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -692,11 +806,15 @@ class PinView:
     """A live pin of this node's replica."""
 
     key: str
+    """The hash of the session key."""
     pool: str
     backend: str
     by: str
+    """Where the key comes from, as in a `sticky` rule."""
     epoch: int
+    """How often the pin has moved."""
     rank: str
+    """`quorate`, `minority` or `provisional`; an explanation has `cookie` for one without a pin."""
     made_by: str
     made_at: str
     expires_in_s: float
@@ -719,11 +837,14 @@ class Explanation(PinView):
     """Why a session key is routed to its backend."""
 
     home: str
+    """The key's primary, which decides on it; empty for a single node."""
     backup: str
     backend_state: str
     reserve: str = ""
+    """Why new sessions begin at other backends, if they do."""
     history: tuple[PinChange, ...]
     endpoint: str = ""
+    """The session's IP address, if the backend has a host name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -731,8 +852,12 @@ class KeyView:
     """One of the cluster's secrets, by its id; the secret itself is never shown."""
 
     id: str
+    """8 hexadecimal digits."""
     sealing: bool
+    """Whether this node encrypts with it."""
     members: Mapping[str, str]
+    """For each member that has not left: `sealing`, `held`, `missing`, or `unknown` if this node
+    has not heard from it since its start."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -742,4 +867,6 @@ class KeyStep:
     id: str
     acknowledged: tuple[str, ...]
     waiting_for: tuple[str, ...]
+    """Live members that have not confirmed within 3 s."""
     away: tuple[str, ...]
+    """Dead members, which follow when they return."""

@@ -3,9 +3,9 @@
 import math
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import asdict
-from typing import Any
+from typing import TypedDict
 
+from meshlb.admin.commands.overriding import ReceiptView, receipt_view
 from meshlb.cluster.backends.overrides import Overrides, Setting
 from meshlb.cluster.transport.broadcasts import Receipt, merged
 from meshlb.errors import AdminError
@@ -25,6 +25,29 @@ from meshlb.monitoring.rules.backends import after_grace
 from meshlb.monitoring.views import iso_time
 
 
+class MuteView(TypedDict):
+    """The mute of a kind of finding, or of one finding by its id."""
+
+    target: str
+    since: str
+    until: str
+
+
+class NewMute(MuteView, ReceiptView):
+    """A mute that has just begun."""
+
+    findings: int
+    """The number of findings that it matches."""
+
+
+class EndedMute(ReceiptView):
+    """A mute that has just ended."""
+
+    target: str
+    still_muted: list[str]
+    """Other mutes that overlap with it."""
+
+
 class MuteCommands:
     """Lists, begins and ends mutes; a `target` is a kind, or the id of a finding."""
 
@@ -36,11 +59,11 @@ class MuteCommands:
     ) -> None:
         self._overrides, self._verdict, self._override = overrides, verdict, override
 
-    def all(self) -> list[dict[str, str]]:
+    def all(self) -> list[MuteView]:
         """Return the mutes in force."""
         return [_view(mute) for mute in sorted(self._in_force().values())]
 
-    async def mute(self, target: str, for_s: object) -> dict[str, Any]:
+    async def mute(self, target: str, for_s: object) -> NewMute:
         """Mute `target` on all nodes, in place of an earlier mute of it."""
         if type(for_s) is not int or not 1 <= for_s <= MUTE_S_MAX:
             message = f"a mute must last from 1 second to {MUTE_S_MAX // 86_400} days"
@@ -65,7 +88,7 @@ class MuteCommands:
         mute = Mute(target, now, now + for_s, covers_errors=not is_warning, backends=backends)
         return {**_view(mute), "findings": len(matching), **await self._write(slots, mute)}
 
-    async def unmute(self, target: str) -> dict[str, Any]:
+    async def unmute(self, target: str) -> EndedMute:
         """End the mute of `target` on all nodes, and say which other mutes still hide it."""
         if not (slots := self._slots_of(target)):
             muted = ", ".join(each["target"] for each in self.all()) or "none"
@@ -81,9 +104,9 @@ class MuteCommands:
     def _slots_of(self, target: str) -> list[str]:
         return [slot for slot, mute in self._in_force().items() if mute.target == target]
 
-    async def _write(self, slots: list[str], mute: Mute) -> dict[str, Any]:
-        return asdict(merged([await self._override(MUTE, slot, "", mute) for slot in slots]))
+    async def _write(self, slots: list[str], mute: Mute) -> ReceiptView:
+        return receipt_view(merged([await self._override(MUTE, slot, "", mute) for slot in slots]))
 
 
-def _view(mute: Mute) -> dict[str, str]:
+def _view(mute: Mute) -> MuteView:
     return {"target": mute.target, "since": iso_time(mute.from_s), "until": iso_time(mute.until_s)}

@@ -1,7 +1,7 @@
 """Overrides a state or a setting on all nodes, or says why that is refused. Must not know HTTP."""
 
 from collections.abc import Sequence
-from typing import TypeVar
+from typing import TypedDict, TypeVar
 
 from meshlb.cluster.backends.overrides import OverrideLimitError, Setting
 from meshlb.cluster.mesh import Mesh
@@ -11,6 +11,25 @@ from meshlb.model import BackendName, BackendState, PoolName
 from meshlb.wire.versions import Feature
 
 T = TypeVar("T")
+
+
+class ReceiptView(TypedDict):
+    """The members that have received an order."""
+
+    acknowledged: Sequence[str]
+    waiting_for: Sequence[str]
+    """Live members that have not acknowledged it in time."""
+    gone: Sequence[str]
+    """Members that died or left before they acknowledged it."""
+
+
+def receipt_view(receipt: Receipt) -> ReceiptView:
+    """Return the fields that a receipt adds to a response."""
+    return {
+        "acknowledged": receipt.acknowledged,
+        "waiting_for": receipt.waiting_for,
+        "gone": receipt.gone,
+    }
 
 
 async def override_states(

@@ -8,7 +8,7 @@ Spec: protocol/spec/replication.md, R40.
 
 from collections.abc import Callable
 from operator import add
-from typing import Any
+from typing import Annotated, TypedDict
 
 from meshlb.cluster.backends.overrides import OverrideLimitError
 from meshlb.cluster.backends.results import ResultsSurvey
@@ -17,10 +17,27 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.core.comparison import Tally, tally_of
 from meshlb.counters import WorkerCounters
 from meshlb.errors import AdminError, too_old
-from meshlb.model import PoolName
+from meshlb.model import NodeName, PoolName
 from meshlb.monitoring.facts.rollout_record import RolloutRecord
 from meshlb.monitoring.rules.left_behind import ROLLOUT
 from meshlb.wire.versions import Feature
+
+
+class PoolResults(TypedDict):
+    """What has become of the clients of a pool's backends."""
+
+    nodes: dict[NodeName, dict[str, Annotated[dict[str, int], Tally]]]
+    """The cumulative counts, by node and backend."""
+    missing: dict[NodeName, str]
+    """Why nodes have given no answer."""
+
+
+class RolloutView(TypedDict):
+    """The record that `meshlb rollout` keeps in the cluster."""
+
+    owner: str
+    progress: str
+    revision: str
 
 
 class RolloutCommands:
@@ -30,7 +47,7 @@ class RolloutCommands:
         self._mesh = mesh
         self._survey = ResultsSurvey(mesh, lambda pool: _results_in(counters(), pool))
 
-    async def results(self, pool: PoolName) -> dict[str, Any]:
+    async def results(self, pool: PoolName) -> PoolResults:
         """Ask all nodes for their counts of the backends of `pool`."""
         answers = await self._survey.ask(pool)
         live = [member.name for member in self._mesh.proxies() if member.is_live]
@@ -44,15 +61,16 @@ class RolloutCommands:
             "missing": {node: why for node, why in expected.items() if node not in answers},
         }
 
-    def record(self, pool: PoolName) -> dict[str, str]:
+    def record(self, pool: PoolName) -> RolloutView:
         """Return the record of `pool`, with a revision that each write changes."""
         override = self._mesh.overrides.setting(ROLLOUT, pool, "")
         revision = "" if override is None else f"{override.stamp_ms}@{override.by}"
-        return {**(ROLLOUT.value_of(override) or RolloutRecord())._asdict(), "revision": revision}
+        owner, progress = ROLLOUT.value_of(override) or RolloutRecord()
+        return {"owner": owner, "progress": progress, "revision": revision}
 
     async def write(
         self, pool: PoolName, *, owner: str, progress: str, revision: str
-    ) -> dict[str, str]:
+    ) -> RolloutView:
         """Replace the record, if it is that of `owner` or still has `revision`."""
         if older := self._mesh.lacking(Feature.SETTINGS):
             raise too_old(older, "`meshlb rollout`")

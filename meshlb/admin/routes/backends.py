@@ -1,15 +1,23 @@
 """The routes that set the states and weights of backends, and empty and probe them."""
 
-from dataclasses import asdict
 from typing import Final
 
 from meshlb.admin.call import Call
-from meshlb.admin.commands.overriding import override_setting, override_states
-from meshlb.admin.confirming import BY_ALL_NODES, Change
+from meshlb.admin.commands.overriding import (
+    ReceiptView,
+    override_setting,
+    override_states,
+    receipt_view,
+)
+from meshlb.admin.confirming import BY_ALL_NODES, Change, ProbeResults
 from meshlb.admin.refusals import bad_request
-from meshlb.admin.route import READ, STEER, route
+from meshlb.admin.route import READ, STEER, Parameter, route
 from meshlb.cluster.backends.overrides import WEIGHT
 from meshlb.model import WEIGHT_MAX, BackendState
+from meshlb.monitoring.views import (
+    MovedView,
+    RemainderView,
+)
 
 BACKEND: Final = "/v1/pools/{pool}/backends/{backend}"
 
@@ -17,24 +25,68 @@ SETTABLE_STATES: Final = (BackendState.UP, BackendState.DRAINING, BackendState.M
 """The states that an operator can set. `down` is missing, as only health checks set it."""
 
 
-@route("PUT", f"{BACKEND}/state", role=STEER, confirm=BY_ALL_NODES)
-async def _set_state(call: Call) -> object:
+STATE: Final = Parameter(
+    "state", SETTABLE_STATES, "`up` leaves it to the health checks.", is_required=True
+)
+IGNORE: Final = Parameter("ignore", str, "Nodes not to wait for, with commas between their names.")
+
+
+class PoolOrder(ReceiptView):
+    """The state that has been set for all backends of a pool."""
+
+    pool: str
+    state: BackendState
+
+
+class BackendOrder(PoolOrder):
+    """The state that has been set for a backend."""
+
+    backend: str
+
+
+class WeightOrder(ReceiptView):
+    """The weight that a backend now has."""
+
+    pool: str
+    backend: str
+    weight: int
+    configured_weight: int
+
+
+@route(
+    "PUT",
+    f"{BACKEND}/state",
+    role=STEER,
+    confirm=BY_ALL_NODES,
+    body=[STATE],
+    errors={409: "too_many"},
+)
+async def _set_state(call: Call) -> BackendOrder:
+    """Set the state of a backend."""
     call.backend()
     state = await _wanted_state(call)
     pool, backend = call.backend()  # A reload may have come before the body.
     for each in pool.sharing(backend.name):
         receipt = await override_states(call.node.mesh, each.name, [backend.name], state)
-    return {"pool": pool.name, "backend": backend.name, "state": state, **asdict(receipt)}
+    return {"pool": pool.name, "backend": backend.name, "state": state, **receipt_view(receipt)}
 
 
-@route("PUT", "/v1/pools/{pool}/state", role=STEER, confirm=BY_ALL_NODES)
-async def _set_all_states(call: Call) -> object:
+@route(
+    "PUT",
+    "/v1/pools/{pool}/state",
+    role=STEER,
+    confirm=BY_ALL_NODES,
+    body=[STATE],
+    errors={409: "too_many"},
+)
+async def _set_all_states(call: Call) -> PoolOrder:
+    """Set the state of all backends of a pool."""
     call.pool()
     state = await _wanted_state(call)
     pool = call.pool()  # A reload may have come before the body.
     for each in (pool, *pool.partners):
         receipt = await override_states(call.node.mesh, each.name, list(each.backends), state)
-    return {"pool": pool.name, "state": state, **asdict(receipt)}
+    return {"pool": pool.name, "state": state, **receipt_view(receipt)}
 
 
 async def _wanted_state(call: Call) -> BackendState:
@@ -45,30 +97,47 @@ async def _wanted_state(call: Call) -> BackendState:
     return BackendState(wanted)
 
 
-@route("PUT", f"{BACKEND}/weight", role=STEER, confirm=BY_ALL_NODES)
-async def _set_weight(call: Call) -> object:
+@route(
+    "PUT",
+    f"{BACKEND}/weight",
+    role=STEER,
+    confirm=BY_ALL_NODES,
+    body=[
+        Parameter("weight", range(WEIGHT_MAX + 1), "Its share of new sessions.", is_required=True)
+    ],
+    errors={409: "node_too_old too_many"},
+)
+async def _set_weight(call: Call) -> WeightOrder:
+    """Override the weight of a backend."""
     wanted = (await call.body()).get("weight")
     if type(wanted) is not int or not 0 <= wanted <= WEIGHT_MAX:
         raise bad_request(f"`weight` must be a whole number from 0 to {WEIGHT_MAX}")
     return await _override_weight(call, wanted)
 
 
-@route("DELETE", f"{BACKEND}/weight", role=STEER, confirm=BY_ALL_NODES)
-async def _reset_weight(call: Call) -> object:
+@route("DELETE", f"{BACKEND}/weight", role=STEER, confirm=BY_ALL_NODES, errors={409: "too_many"})
+async def _reset_weight(call: Call) -> WeightOrder:
+    """Return to the configured weight of a backend."""
     return await _override_weight(call, None)
 
 
-async def _override_weight(call: Call, weight: int | None) -> object:
+async def _override_weight(call: Call, weight: int | None) -> WeightOrder:
     pool, backend = call.backend()
     configured = backend.configured_weight
     for each in pool.sharing(backend.name):
         receipt = await override_setting(call.node.mesh, WEIGHT, each.name, backend.name, weight)
-    weights = {"weight": configured if weight is None else weight, "configured_weight": configured}
-    return {"pool": pool.name, "backend": backend.name, **weights, **asdict(receipt)}
+    return {
+        "pool": pool.name,
+        "backend": backend.name,
+        "weight": configured if weight is None else weight,
+        "configured_weight": configured,
+        **receipt_view(receipt),
+    }
 
 
-@route("GET", f"{BACKEND}/remainder", role=READ)
-async def _remainder(call: Call) -> object:
+@route("GET", f"{BACKEND}/remainder", role=READ, query=[IGNORE])
+async def _remainder(call: Call) -> RemainderView:
+    """Ask all nodes what is left at a backend."""
     ignored = call.query.get("ignore", "").split(",")
     return await call.parts.draining.remainder(*call.backend(), ignored=ignored)
 
@@ -79,8 +148,18 @@ async def _remainder(call: Call) -> object:
     role=STEER,
     confirm=Change(exempt="`remainder` shows the result"),
     is_step=True,
+    body=[
+        Parameter("from", float, "The start of a part of all session keys; 0 by default."),
+        Parameter("to", float, "The end of that part, at most 1.", is_required=True),
+        Parameter("onto", dict[str, int], "The backends that get the sessions, with weights."),
+    ],
+    errors={409: "not_draining no_backend no_majority"},
 )
-async def _move(call: Call) -> object:
+async def _move(call: Call) -> MovedView:
+    """Move a part of a draining backend's sessions to other backends or versions.
+
+    All nodes also close its tunnels, up to the end of that part.
+    """
     body = await call.body()
     start, end = body.pop("from", 0), body.pop("to", None)
     onto = body.pop("onto", {})
@@ -100,8 +179,10 @@ async def _move(call: Call) -> object:
     role=STEER,
     confirm=Change(exempt="it changes no state"),
     is_step=True,
+    query=[IGNORE],
 )
-async def _probe(call: Call) -> object:
+async def _probe(call: Call) -> ProbeResults:
+    """Have every node send one health check now, which changes no state."""
     pool, backend = call.backend()
     ignored = call.query.get("ignore", "").split(",")
     return await call.parts.confirmations.of_health((pool.name, backend.name), ignored)

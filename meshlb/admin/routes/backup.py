@@ -3,9 +3,18 @@
 All use POST: without a token, the guard lets a GET request pass that a listener has forwarded.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Final, TypeVar
+from functools import partial
+from typing import (
+    TYPE_CHECKING,
+    Annotated,
+    Final,
+    Literal,
+    TypeAlias,
+    TypedDict,
+    TypeVar,
+)
 
 from starlette.responses import Response
 
@@ -13,7 +22,7 @@ from meshlb.admin.call import BODY_BYTES_MAX, Call
 from meshlb.admin.commands.backup import adopt_hash_key, load_pins, restore_pins, saved_pins
 from meshlb.admin.confirming import Change
 from meshlb.admin.refusals import backend_named, bad_request, pool_named
-from meshlb.admin.route import EVERYTHING, route
+from meshlb.admin.route import EVERYTHING, Parameter, route
 from meshlb.cluster.backends.overrides import OverrideLimitError, is_reset
 from meshlb.errors import AdminError, StoreFullError, ValuesError, WireError, too_old
 from meshlb.model import SESSION_KEY_BYTES, SessionKey
@@ -30,11 +39,39 @@ if TYPE_CHECKING:
 READS: Final = Change(exempt="it only reads")
 AGREED: Final = Change(exempt="the members agree on each key")
 
+RECORDS: Final = "application/vnd.msgpack"
+Records: TypeAlias = Annotated[Response, RECORDS]
+
+REFUSALS: Final = "minority witness no_values"
+
+_route = partial(
+    route,
+    "POST",
+    role=EVERYTHING,
+    query=[Parameter("force", bool, "Go on although this node is in a minority.")],
+    body=RECORDS,
+    errors={409: REFUSALS},
+)
+
 T = TypeVar("T")
 
 
-@route("POST", "/v1/backup", role=EVERYTHING, confirm=READS)
-async def _begin_backup(call: Call) -> object:
+class RestoredOrders(TypedDict):
+    """The result of the first step of a restore."""
+
+    orders: dict[Literal["copied", "kept"], int]
+    pins_refused: str
+    """Why pins cannot follow; empty if they can."""
+    fingerprint: str
+    """The fingerprint of the cluster's hash key."""
+
+
+@_route("/v1/backup", confirm=READS, body=())
+async def _begin_backup(call: Call) -> Records:
+    """Begin a backup with the hash key and the orders.
+
+    The MessagePack records of backups and restores are defined in meshlb/wire/backup.py.
+    """
     _check_node(call)
     node = call.node
     if node.values is None and node.voting is not None:
@@ -45,8 +82,9 @@ async def _begin_backup(call: Call) -> object:
     return _binary(backup.CLUSTER.pack(backup.SavedCluster(node.hash_key, orders)))
 
 
-@route("POST", "/v1/backup/pins", role=EVERYTHING, confirm=READS, is_step=True)
-async def _list_pins(call: Call) -> object:
+@_route("/v1/backup/pins", confirm=READS, is_step=True, body="application/octet-stream")
+async def _list_pins(call: Call) -> Records:
+    """Return a page of pins, after the key in the body."""
     after = SessionKey(await call.content(SESSION_KEY_BYTES))
     _check_node(call)
     if 0 < len(after) < SESSION_KEY_BYTES:
@@ -54,8 +92,9 @@ async def _list_pins(call: Call) -> object:
     return _binary(backup.PINS.pack(saved_pins(call.node, after or None)))
 
 
-@route("POST", "/v1/backup/keys", role=EVERYTHING, confirm=READS, is_step=True)
-async def _list_keys(call: Call) -> object:
+@_route("/v1/backup/keys", confirm=READS, is_step=True, body="application/octet-stream")
+async def _list_keys(call: Call) -> Records:
+    """Return a page of Redis keys, from the one in the body on."""
     start = await call.content(BODY_BYTES_MAX) or b"\0"
     with _keyspace(call) as keyspace:
         from meshlb.redis.keys.saved_values import keys_from  # Most nodes have no Redis clients.
@@ -63,8 +102,9 @@ async def _list_keys(call: Call) -> object:
         return _binary(backup.KEYS.pack(tuple(await keys_from(keyspace, start))))
 
 
-@route("POST", "/v1/backup/values", role=EVERYTHING, confirm=READS, is_step=True)
-async def _read_values(call: Call) -> object:
+@_route("/v1/backup/values", confirm=READS, is_step=True)
+async def _read_values(call: Call) -> Records:
+    """Return the values of the first keys in the body, and the time."""
     keys = await _body(call, backup.KEYS)
     with _keyspace(call) as keyspace:
         from meshlb.redis.keys.saved_values import read_page
@@ -73,8 +113,13 @@ async def _read_values(call: Call) -> object:
         return _binary(backup.VALUES.pack(backup.ValuePage(values, keyspace.clock_ms())))
 
 
-@route("POST", "/v1/restore", role=EVERYTHING, confirm=Change(affects_all_pools=True))
-async def _begin_restore(call: Call) -> object:
+@_route(
+    "/v1/restore",
+    confirm=Change(affects_all_pools=True),
+    errors={409: f"{REFUSALS} node_too_old too_many"},
+)
+async def _begin_restore(call: Call) -> RestoredOrders:
+    """Begin a restore with the hash key and the orders."""
     saved, mesh = await _body(call, backup.CLUSTER), call.node.mesh
     _check_node(call)
     try:
@@ -96,8 +141,9 @@ async def _begin_restore(call: Call) -> object:
     }
 
 
-@route("POST", "/v1/restore/pins", role=EVERYTHING, confirm=AGREED, is_step=True)
-async def _restore_pins(call: Call) -> object:
+@_route("/v1/restore/pins", confirm=AGREED, is_step=True)
+async def _restore_pins(call: Call) -> dict[str, int]:
+    """Restore a page of pins, and count those `copied`, `kept` and `expired`."""
     pins = await _body(call, backup.PINS)
     _check_node(call)
     if any(len(name.encode()) > NAME_BYTES_MAX for it in pins for name in (it.pool, it.backend)):
@@ -105,8 +151,14 @@ async def _restore_pins(call: Call) -> object:
     return await restore_pins(call.node, pins)
 
 
-@route("POST", "/v1/restore/table", role=EVERYTHING, confirm=AGREED, is_step=True)
-async def _load_table(call: Call) -> object:
+@_route(
+    "/v1/restore/table",
+    confirm=AGREED,
+    is_step=True,
+    errors={404: "unknown_pool unknown_backend", 409: f"{REFUSALS} no_rule"},
+)
+async def _load_table(call: Call) -> dict[str, int]:
+    """Load a page of HAProxy's stick table, and count the pins `copied` and `kept`."""
     page = await _body(call, backup.FOREIGN_PINS)
     _check_node(call)
     pool = pool_named(call.node, page.pool)
@@ -115,8 +167,9 @@ async def _load_table(call: Call) -> object:
     return await load_pins(call.node, pool, page.pins)
 
 
-@route("POST", "/v1/restore/values", role=EVERYTHING, confirm=AGREED, is_step=True)
-async def _write_values(call: Call) -> object:
+@_route("/v1/restore/values", confirm=AGREED, is_step=True, errors={409: f"{REFUSALS} store_full"})
+async def _write_values(call: Call) -> dict[Literal["outcomes"], Sequence[str]]:
+    """Carry out conditional writes of Redis values."""
     writes = await _body(call, backup.WRITES)
     with _keyspace(call) as keyspace:
         from meshlb.redis.keys.saved_values import write_page
@@ -169,5 +222,5 @@ async def _body(call: Call, codec: PayloadCodec[T]) -> T:
         raise bad_request("the body is not a page of a backup") from None
 
 
-def _binary(content: bytes) -> Response:
-    return Response(content, 200, {"Cache-Control": "no-store"}, "application/vnd.msgpack")
+def _binary(content: bytes) -> Records:
+    return Response(content, 200, {"Cache-Control": "no-store"}, RECORDS)

@@ -2,14 +2,18 @@
 
 import json
 from base64 import b64decode
-from typing import Final
+from collections.abc import Sequence
+from typing import Final, Literal
 
 from meshlb.admin.call import Call
 from meshlb.admin.confirming import Change
 from meshlb.admin.refusals import bad_request
-from meshlb.admin.route import EVERYTHING, route
+from meshlb.admin.route import EVERYTHING, Parameter, route
 from meshlb.core.common_file import FILE_BYTES_MAX
 from meshlb.errors import AdminError, ConfigError
+from meshlb.monitoring.views import (
+    PushView,
+)
 
 BY_CHARACTERS_MAX: Final = 100
 """The longest name that the author of a push may give."""
@@ -18,8 +22,15 @@ PUSHED_BYTES_MAX: Final = 3 * FILE_BYTES_MAX
 """The largest body that pushes a configuration and its files, encoded in base64."""
 
 
-@route("POST", "/v1/reload", role=EVERYTHING, confirm=Change(is_local=True, affects_all_pools=True))
-async def _reload(call: Call) -> object:
+@route(
+    "POST",
+    "/v1/reload",
+    role=EVERYTHING,
+    confirm=Change(is_local=True, affects_all_pools=True),
+    errors={422: "faulty_configuration"},
+)
+async def _reload(call: Call) -> dict[Literal["changes"], Sequence[str]]:
+    """Make this node apply its configuration file again."""
     try:
         found = await call.node.reloader.reload()
     except ConfigError as error:
@@ -32,9 +43,31 @@ async def _reload(call: Call) -> object:
     return {"changes": (*map(str, found), *call.node.reloader.overrides_met)}
 
 
-@route("PUT", "/v1/configuration", role=EVERYTHING, confirm=Change(affects_all_pools=True))
-async def _push(call: Call) -> object:
-    """Make all live members switch to another configuration file, or none."""
+@route(
+    "PUT",
+    "/v1/configuration",
+    role=EVERYTHING,
+    confirm=Change(affects_all_pools=True),
+    query=[
+        Parameter("force", bool, "Like `meshlb push --force`."),
+        Parameter("for_upgrade", bool, "Also accept changes that need an upgrade."),
+        Parameter("by", str, "Who asks, for the events."),
+    ],
+    body=[
+        Parameter("configuration", str, "The file, in base64.", is_required=True),
+        Parameter("files", dict[str, str], "Further files by name, in base64.", is_required=True),
+    ],
+    errors={
+        409: "busy outdated no_majority no_cluster node_too_old",
+        422: "faulty_configuration",
+        504: "undecided",
+    },
+)
+async def _push(call: Call) -> PushView:
+    """Make all live members switch to another configuration file, or none.
+
+    With any other media type than `application/json`, the body is the file itself.
+    """
     by = call.query.get("by") or "somebody"
     is_forced, is_for_upgrade = call.flag("force"), call.flag("for_upgrade")
     if len(by) > BY_CHARACTERS_MAX or not by.isprintable():

@@ -1,30 +1,56 @@
 """The routes about findings, their mutes and the webhook."""
 
+from collections.abc import Sequence
+from typing import Literal
+
 from meshlb.admin.call import Call
+from meshlb.admin.commands.muting import EndedMute, MuteView, NewMute
 from meshlb.admin.confirming import BY_ALL_NODES, Change
-from meshlb.admin.route import READ, STEER, route
+from meshlb.admin.route import READ, STEER, Parameter, route
+from meshlb.monitoring.messages.webhook import DeliveredTest
+from meshlb.monitoring.views import (
+    FindingView,
+)
 
 
 @route("GET", "/v1/findings", role=READ)
-async def _findings(call: Call) -> object:
+async def _findings(call: Call) -> dict[Literal["findings"], Sequence[FindingView]]:
+    """List the findings, also muted ones, up to 500 of a kind for each node."""
     return {"findings": call.monitor.findings()}
 
 
 @route("GET", "/v1/mutes", role=READ)
-async def _mutes(call: Call) -> object:
+async def _mutes(call: Call) -> dict[Literal["mutes"], Sequence[MuteView]]:
+    """List the mutes."""
     return {"mutes": call.parts.mutes.all()}
 
 
-@route("PUT", "/v1/mutes/{target}", role=STEER, confirm=BY_ALL_NODES)
-async def _mute(call: Call) -> object:
+@route(
+    "PUT",
+    "/v1/mutes/{target}",
+    role=STEER,
+    confirm=BY_ALL_NODES,
+    body=[Parameter("for_s", int, "How long the mute lasts.", is_required=True)],
+    errors={404: "unknown_finding", 409: "node_too_old too_many"},
+)
+async def _mute(call: Call) -> NewMute:
+    """Mute a kind of finding, or one finding by its id."""
     return await call.parts.mutes.mute(call.path["target"], (await call.body()).get("for_s"))
 
 
-@route("DELETE", "/v1/mutes/{target}", role=STEER, confirm=BY_ALL_NODES)
-async def _unmute(call: Call) -> object:
+@route("DELETE", "/v1/mutes/{target}", role=STEER, confirm=BY_ALL_NODES, errors={404: "not_muted"})
+async def _unmute(call: Call) -> EndedMute:
+    """End a mute."""
     return await call.parts.mutes.unmute(call.path["target"])
 
 
-@route("POST", "/v1/webhook/test", role=STEER, confirm=Change(exempt="it changes no state"))
-async def _test_webhook(call: Call) -> object:
+@route(
+    "POST",
+    "/v1/webhook/test",
+    role=STEER,
+    confirm=Change(exempt="it changes no state"),
+    errors={409: "no_webhook webhook_failed"},
+)
+async def _test_webhook(call: Call) -> DeliveredTest:
+    """Post a test message to the webhook."""
     return await call.monitor.webhook.test()

@@ -1,39 +1,72 @@
 """The routes about the cluster's secrets: ids go out, and a secret only comes in."""
 
 import re
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
 from meshlb.admin.call import Call
 from meshlb.admin.confirming import BY_ALL_NODES
 from meshlb.admin.refusals import bad_request
-from meshlb.admin.route import EVERYTHING, READ, route
+from meshlb.admin.route import EVERYTHING, READ, Parameter, route
 from meshlb.config.values.kinds import SECRET
 from meshlb.model import CLUSTER_SECRET_BYTES, KEY_ID_BYTES, ClusterSecret, KeyId
+from meshlb.monitoring.views import (
+    KeyStep,
+    KeyView,
+)
 
 KEY_ID: Final = re.compile(rf"[0-9a-f]{{{2 * KEY_ID_BYTES}}}")
 
 
 @route("GET", "/v1/keys", role=READ)
-async def _keys(call: Call) -> object:
+async def _keys(call: Call) -> dict[Literal["keys"], Sequence[KeyView]]:
+    """List the cluster's secrets by their ids."""
     return {"keys": call.parts.keys.all()}
 
 
-@route("POST", "/v1/keys", role=EVERYTHING, confirm=BY_ALL_NODES)
-async def _install(call: Call) -> object:
+@route(
+    "POST",
+    "/v1/keys",
+    role=EVERYTHING,
+    confirm=BY_ALL_NODES,
+    body=[Parameter("secret", str, "32 bytes in base64.", is_required=True)],
+    errors={409: "alone too_many"},
+)
+async def _install(call: Call) -> KeyStep:
+    """Give all members another secret."""
     return await call.parts.keys.install(_secret((await call.body()).get("secret")))
 
 
-@route("PUT", "/v1/keys/{key}", role=EVERYTHING, confirm=BY_ALL_NODES)
-async def _use(call: Call) -> object:
+@route(
+    "PUT",
+    "/v1/keys/{key}",
+    role=EVERYTHING,
+    confirm=BY_ALL_NODES,
+    body=[
+        Parameter("use", (True,), "Always true.", is_required=True),
+        Parameter("force", bool, "Go on although a member lacks the secret."),
+    ],
+    errors={409: "alone not_installed"},
+)
+async def _use(call: Call) -> KeyStep:
+    """Make all members encrypt with a secret."""
     key_id, body = _key_id(call.path["key"]), await call.body()
     if body.get("use") is not True or not isinstance(body.get("force", False), bool):
         raise bad_request('the body must be {"use": true}, optionally with "force": true')
     return await call.parts.keys.use(key_id, force=body.get("force", False))
 
 
-@route("DELETE", "/v1/keys/{key}", role=EVERYTHING, confirm=BY_ALL_NODES)
-async def _remove(call: Call) -> object:
+@route(
+    "DELETE",
+    "/v1/keys/{key}",
+    role=EVERYTHING,
+    confirm=BY_ALL_NODES,
+    query=[Parameter("force", bool, "Go on although members or cookies still need it.")],
+    errors={409: "alone in_use"},
+)
+async def _remove(call: Call) -> KeyStep:
+    """Remove a secret from all members."""
     return await call.parts.keys.remove(_key_id(call.path["key"]), force=call.flag("force"))
 
 

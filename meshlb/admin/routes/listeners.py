@@ -1,20 +1,40 @@
 """The routes that show the listeners, and where they send a request."""
 
 import dataclasses
+from collections.abc import Sequence
+from typing import Literal, TypedDict
 
 from meshlb.admin.call import Call
 from meshlb.admin.commands.listeners import listener_view
 from meshlb.admin.guard import token_of
 from meshlb.admin.refusals import bad_request
-from meshlb.admin.route import EVERYTHING, READ, route
+from meshlb.admin.route import EVERYTHING, LIMITS, MATCH, READ, Parameter, route
 from meshlb.config.redaction import redact
-from meshlb.monitoring.views import CertificateFileView, iso_time
+from meshlb.monitoring.views import (
+    CertificateFileView,
+    ListenerView,
+    RouteView,
+    iso_time,
+)
 from meshlb.net.sockets.tcp import is_ip
 from meshlb.proxy.routing.routes_from_settings import all_routes
 
 
-@route("GET", "/v1/listeners", role=READ)
-async def _listeners(call: Call) -> object:
+class ListenerList(TypedDict):
+    """The listeners of this node, and its certificates."""
+
+    listeners: Sequence[ListenerView]
+    certificate_files: Sequence[CertificateFileView]
+
+
+@route(
+    "GET",
+    "/v1/listeners",
+    role=READ,
+    query=[MATCH, Parameter("limit", LIMITS, "The most routes of each listener.")],
+)
+async def _listeners(call: Call) -> ListenerList:
+    """List the listeners and their routes."""
     serving, match, limit = call.node.serving, call.match(), call.limit()
     plane, counted = serving.plane, serving.counters().proxy.listeners
     clients = call.monitor.outages.clients.by("listener")
@@ -39,8 +59,21 @@ async def _listeners(call: Call) -> object:
     return {"listeners": [view for view in views if view is not None], "certificate_files": files}
 
 
-@route("GET", "/v1/routes", role=READ)
-async def _routes(call: Call) -> object:
+@route(
+    "GET",
+    "/v1/routes",
+    role=READ,
+    query=[
+        Parameter("url", str, "Its scheme may also be `tcp`, `udp` or `tls`.", is_required=True),
+        Parameter("client", str, "The client's IP address."),
+    ],
+)
+async def _routes(call: Call) -> dict[Literal["routes"], Sequence[RouteView]]:
+    """Show which route a URL takes at each listener that it can reach.
+
+    These are the listeners on its port. If there are none, because something is in front of the
+    node, they are those with TLS for `https`, and those without for `http`.
+    """
     url, client = call.query.get("url", ""), call.query.get("client", "")
     if client and not is_ip(client):
         raise bad_request("`client` must be an IP address")

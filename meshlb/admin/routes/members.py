@@ -2,26 +2,40 @@
 
 import sys
 from base64 import b64encode
+from collections.abc import Sequence
+from typing import Literal
 
 import trio
 
 from meshlb.admin.call import Call
 from meshlb.admin.confirming import BY_ALL_NODES, ChangeQuestion
 from meshlb.admin.refusals import bad_request
-from meshlb.admin.route import EVERYTHING, READ, route
+from meshlb.admin.route import EVERYTHING, READ, Parameter, route
 from meshlb.errors import AdminError
 from meshlb.model import NodeName
-from meshlb.monitoring.views import HealedPartitionView, MoveView, iso_time
+from meshlb.monitoring.views import (
+    HealedPartitionView,
+    MemberView,
+    MoveView,
+    iso_time,
+)
 from meshlb.text.digits import whole_number
 
 
 @route("GET", "/v1/members", role=READ)
-async def _members(call: Call) -> object:
+async def _members(call: Call) -> dict[Literal["members"], Sequence[MemberView]]:
+    """List the members as this node sees them."""
     return {"members": call.monitor.members()}
 
 
-@route("DELETE", "/v1/members/{member}", role=EVERYTHING, confirm=BY_ALL_NODES)
-async def _forget(call: Call) -> object:
+@route(
+    "DELETE",
+    "/v1/members/{member}",
+    role=EVERYTHING,
+    confirm=BY_ALL_NODES,
+    errors={409: "not_dead"},
+)
+async def _forget(call: Call) -> dict[Literal["forgotten"], str]:
     """Treat a dead member as having left, cluster-wide; it loses its vote."""
     mesh, name = call.node.mesh, NodeName(call.path["member"])
     known = {other.name: other.state for other in mesh.members()}
@@ -35,7 +49,7 @@ async def _forget(call: Call) -> object:
 
 
 @route("GET", "/v1/heals", role=READ)
-async def _heals(call: Call) -> object:
+async def _heals(call: Call) -> dict[Literal["heals"], Sequence[HealedPartitionView]]:
     """Return the latest healed partitions, oldest first, and which pins moved then."""
     heals = tuple(
         HealedPartitionView(
@@ -58,8 +72,18 @@ async def _heals(call: Call) -> object:
     return {"heals": heals}
 
 
-@route("GET", "/v1/invitation", role=None)
-async def _invitation(call: Call) -> object:
+@route(
+    "GET",
+    "/v1/invitation",
+    role=None,
+    query=[
+        Parameter("until", int, "The end of the token, in seconds since 1970.", is_required=True),
+        Parameter("proof", str, "A proof of the token, for the log."),
+    ],
+    errors={409: "no_cluster", 410: "expired", 500: "unreadable"},
+)
+async def _invitation(call: Call) -> dict[Literal["sealed"], str]:
+    """Return the node's files, encrypted for the holder of a token of `meshlb join`."""
     until = whole_number(call.query.get("until", ""), at_most=sys.maxsize)
     if until is None:
         raise bad_request("`until` must be a time in seconds since 1970")

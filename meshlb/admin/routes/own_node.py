@@ -1,6 +1,7 @@
 """The routes about the node that is asked: its state and figures, its drain and its end."""
 
-from typing import Final
+from collections.abc import Sequence
+from typing import Annotated, Final, Literal
 
 import structlog
 from prometheus_client import CONTENT_TYPE_LATEST
@@ -11,10 +12,16 @@ from meshlb.admin.call import LIMIT_DEFAULT, Call
 from meshlb.admin.confirming import Change
 from meshlb.admin.guard import error_response
 from meshlb.admin.refusals import bad_request
-from meshlb.admin.route import EVERYTHING, READ, STEER, route
+from meshlb.admin.route import EVERYTHING, LIMITS, MATCH, READ, STEER, Parameter, route
 from meshlb.errors import AdminError, UpgradeError
 from meshlb.monitoring.prometheus.exposition import exposition
-from meshlb.monitoring.views import NextProcess
+from meshlb.monitoring.views import (
+    ClusterTrafficView,
+    EventView,
+    NextProcess,
+    StatusView,
+    TrafficView,
+)
 from meshlb.proxy.actions.status_page import READER
 
 OWN_STATES: Final = ("up", "draining")
@@ -24,19 +31,26 @@ log = structlog.get_logger()
 
 
 @route("GET", "/", role=None)
-async def _dashboard(call: Call) -> object:
+async def _dashboard(call: Call) -> Annotated[Response, "text/html"]:
+    """Serve the dashboard."""
     page = dashboard.page(is_read_only=READER in call.request.headers)
     headers = {"Content-Security-Policy": dashboard.POLICY, "X-Content-Type-Options": "nosniff"}
     return HTMLResponse(page, headers=headers)
 
 
 @route("GET", "/healthz", role=None)
-async def _healthz(call: Call) -> object:
+async def _healthz(call: Call) -> dict[Literal["status"], str]:
+    """Respond with 200 while the process is alive."""
     return {"status": "ok"}
 
 
-@route("GET", "/readyz", role=None)
-async def _readyz(call: Call) -> object:
+@route("GET", "/readyz", role=None, errors={503: "not_ready unfit"})
+async def _readyz(call: Call) -> dict[Literal["status"], str] | Response:
+    """Respond with 200 if the node is ready for clients, and otherwise with 503 and the reason.
+
+    A node is ready once it accepts clients and its table is in sync, unless it leaves its clients
+    to fitter nodes.
+    """
     ready, reason = call.node.readiness()
     if not ready:
         return error_response(503, "not_ready", reason)
@@ -46,22 +60,48 @@ async def _readyz(call: Call) -> object:
 
 
 @route("GET", "/metrics", role=READ)
-async def _metrics(call: Call) -> object:
+async def _metrics(call: Call) -> Annotated[Response, "text/plain"]:
+    """Serve the metrics for Prometheus."""
     return Response(await exposition(call.parts.metrics), media_type=CONTENT_TYPE_LATEST)
 
 
 @route("GET", "/v1/status", role=READ)
-async def _status(call: Call) -> object:
+async def _status(call: Call) -> StatusView:
+    """Show the state of this node, and what is wrong in the cluster."""
     return call.monitor.status()
 
 
-@route("GET", "/v1/events", role=READ)
-async def _events(call: Call) -> object:
+@route(
+    "GET",
+    "/v1/events",
+    role=READ,
+    query=[MATCH, Parameter("limit", LIMITS, "How many of the latest to list; 100 by default.")],
+)
+async def _events(call: Call) -> dict[Literal["events"], Sequence[EventView]]:
+    """List this node's recent events, oldest first.
+
+    They include those of its workers at any `--log-level`, and none about single clients. The list
+    survives an upgrade, and with a `data_dir` a restart. A kill loses its last second, or some more
+    during a long flood of events. Beyond 1,000 events, the oldest of the most frequent kind is
+    forgotten, so a flapping backend does not displace a push.
+    """
     return {"events": call.monitor.events(call.match(), call.limit() or LIMIT_DEFAULT)}
 
 
-@route("GET", "/v1/traffic", role=READ)
-async def _traffic(call: Call) -> object:
+@route(
+    "GET",
+    "/v1/traffic",
+    role=READ,
+    query=[Parameter("scope", ("node", "cluster"), "Whose traffic to show; `node` by default.")],
+)
+async def _traffic(
+    call: Call,
+) -> ClusterTrafficView | dict[Literal["traffic"], Sequence[TrafficView]]:
+    """Show the traffic of the last 15 minutes, oldest first.
+
+    For the cluster, the node asks the others at most every 5 s. Releases up to 0.4.1 are not
+    counted.
+    """
     scope = call.request.query_params.get("scope", "node")
     if scope == "cluster":
         return await call.monitor.cluster_traffic.view()
@@ -70,8 +110,14 @@ async def _traffic(call: Call) -> object:
     return {"traffic": call.monitor.traffic.points()}
 
 
-@route("PUT", "/v1/state", role=STEER, confirm=Change(drains_node=True))
-async def _set_own_state(call: Call) -> object:
+@route(
+    "PUT",
+    "/v1/state",
+    role=STEER,
+    confirm=Change(drains_node=True),
+    body=[Parameter("state", OWN_STATES, "The state of this node.", is_required=True)],
+)
+async def _set_own_state(call: Call) -> dict[Literal["state"], str]:
     """Stop or resume directing new clients to this node.
 
     When this returns after draining, the floating addresses have moved to other nodes. The node
@@ -97,8 +143,10 @@ async def _set_own_state(call: Call) -> object:
     "/v1/upgrade",
     role=EVERYTHING,
     confirm=Change(exempt="it only begins; the new process' status shows the result"),
+    errors={409: "not_upgraded"},
 )
-async def _upgrade(call: Call) -> object:
+async def _upgrade(call: Call) -> Annotated[NextProcess, 202]:
+    """Start the installed program, which takes this node over a moment later."""
     try:
         successor = await call.node.upgrade()
     except UpgradeError as error:
@@ -113,7 +161,8 @@ async def _upgrade(call: Call) -> object:
     role=EVERYTHING,
     confirm=Change(exempt="it only begins; `cost_of_leaving` warns beforehand"),
 )
-async def _leave(call: Call) -> object:
+async def _leave(call: Call) -> Annotated[dict[Literal["leaving"], bool], 202]:
+    """Make this node drain, leave its cluster and exit."""
     call.node.leave()
     call.status = 202
     return {"leaving": True}

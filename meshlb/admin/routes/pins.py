@@ -1,24 +1,45 @@
 """The routes that list, explain and delete pins."""
 
-from typing import Final
+from collections.abc import Sequence
+from typing import Final, Literal
 from urllib.parse import parse_qs
 
 from meshlb.admin.call import LIMIT_DEFAULT, Call
 from meshlb.admin.confirming import BY_ALL_NODES, ChangeQuestion
 from meshlb.admin.refusals import backend_named, bad_request, pool_named
-from meshlb.admin.route import READ, STEER, route
+from meshlb.admin.route import LIMITS, READ, STEER, Parameter, route
 from meshlb.core.affinity.address_pins import FORWARD
 from meshlb.errors import AdminError
 from meshlb.model import BackendName, PoolName, SessionKey
-from meshlb.monitoring.views import PinView
+from meshlb.monitoring.views import (
+    Explanation,
+    PinView,
+)
 from meshlb.net.sockets.tcp import is_ip
 
 KEY_CHARACTERS_MAX: Final = 4_096
 """The longest session key that a request may name."""
 
 
-@route("GET", "/v1/pins", role=READ)
-async def _pins(call: Call) -> object:
+SESSION: Final = (
+    Parameter("pool", str, "The pool of the session.", is_required=True),
+    Parameter("key", str, "The session key as the client sends it, or its hash.", is_required=True),
+)
+
+
+@route(
+    "GET",
+    "/v1/pins",
+    role=READ,
+    query=[
+        Parameter("pool", str, "Only the pins of this pool."),
+        Parameter("backend", str, "Only those of this backend of the pool."),
+        Parameter("limit", LIMITS, "The most pins to list; 100 by default."),
+    ],
+    errors={404: "unknown_pool unknown_backend"},
+)
+async def _pins(call: Call) -> dict[Literal["pins"], Sequence[PinView]]:
+    """List live pins."""
     pool, backend = call.query.get("pool"), call.query.get("backend")
     if backend is not None and pool is None:
         raise bad_request("`backend` requires `pool`")
@@ -38,8 +59,19 @@ async def _pins(call: Call) -> object:
     return {"pins": pins}
 
 
-@route("DELETE", "/v1/pins", role=STEER, confirm=BY_ALL_NODES)
-async def _unpin(call: Call) -> object:
+@route(
+    "DELETE",
+    "/v1/pins",
+    role=STEER,
+    confirm=BY_ALL_NODES,
+    query=SESSION,
+    errors={404: "no_pin unknown_pool", 503: "not_saved"},
+)
+async def _unpin(call: Call) -> dict[Literal["unpinned"], bool]:
+    """Remove the pin of a session.
+
+    The error `not_saved` means that the disk has refused the change.
+    """
     pool, key = _pool_and_key(call)
     if (pin := call.parts.pins.explain(pool, key)) is not None:
         unpinned = (SessionKey(bytes.fromhex(pin.key)),)
@@ -49,8 +81,9 @@ async def _unpin(call: Call) -> object:
     return {"unpinned": True}
 
 
-@route("GET", "/v1/explain", role=READ)
-async def _explain(call: Call) -> object:
+@route("GET", "/v1/explain", role=READ, query=SESSION, errors={404: "no_pin unknown_pool"})
+async def _explain(call: Call) -> Explanation:
+    """Explain the pin of a session, from this node's replica."""
     pool, key = _pool_and_key(call)
     explanation = call.parts.pins.explain(pool, key)
     if explanation is None:

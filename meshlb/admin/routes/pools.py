@@ -1,24 +1,52 @@
 """The routes that show pools, and those that the rollout of a pool needs."""
 
+from collections.abc import Sequence
+from typing import TypedDict
+
 from meshlb.admin.call import Call
+from meshlb.admin.commands.rollouts import PoolResults, RolloutView
 from meshlb.admin.confirming import Change
 from meshlb.admin.refusals import bad_request
-from meshlb.admin.route import READ, STEER, route
+from meshlb.admin.route import LIMITS, MATCH, READ, STEER, Parameter, route
+from meshlb.monitoring.views import (
+    CountedNodesView,
+    PoolView,
+)
 
 
-@route("GET", "/v1/pools", role=READ)
-async def _pools(call: Call) -> object:
+class PoolList(TypedDict):
+    """Pools, and the nodes whose load is in their figures."""
+
+    pools: Sequence[PoolView]
+    matching: int
+    """The number of pools without the limit."""
+    nodes: CountedNodesView
+
+
+@route(
+    "GET",
+    "/v1/pools",
+    role=READ,
+    query=[MATCH, Parameter("limit", LIMITS, "Beyond so many, pools with trouble come first.")],
+)
+async def _pools(call: Call) -> PoolList:
+    """List the pools and their backends.
+
+    `match` finds names, addresses and states.
+    """
     pools, matching = call.monitor.pools.matching(call.match(), call.limit())
     return {"pools": pools, "matching": matching, "nodes": call.node.usage.counted()}
 
 
 @route("GET", "/v1/pools/{pool}/results", role=READ)
-async def _results(call: Call) -> object:
+async def _results(call: Call) -> PoolResults:
+    """Ask all nodes how many clients each backend has served and failed."""
     return await call.parts.rollouts.results(call.pool().name)
 
 
 @route("GET", "/v1/pools/{pool}/rollout", role=READ)
-async def _rollout(call: Call) -> object:
+async def _rollout(call: Call) -> RolloutView:
+    """Return the record of the pool's rollout."""
     return call.parts.rollouts.record(call.pool().name)
 
 
@@ -28,8 +56,15 @@ async def _rollout(call: Call) -> object:
     role=STEER,
     confirm=Change(exempt="it stores a note, which affects no client"),
     is_step=True,
+    body=[
+        Parameter("owner", str, "The command that runs the rollout.", is_required=True),
+        Parameter("progress", str, "How far it has come.", is_required=True),
+        Parameter("revision", str, "The revision that it has read.", is_required=True),
+    ],
+    errors={409: "rollout_running node_too_old too_many"},
 )
-async def _write_rollout(call: Call) -> object:
+async def _write_rollout(call: Call) -> RolloutView:
+    """Replace the record, unless both `owner` and `revision` differ from the stored ones."""
     pool, body = call.pool().name, await call.body()
     are_texts = all(isinstance(each, str) and each.isascii() for each in body.values())
     if body.keys() != {"owner", "progress", "revision"} or not are_texts or not body["owner"]:

@@ -1,14 +1,20 @@
 """The routes that spread connections over the nodes."""
 
+from typing import Annotated
+
 from meshlb.admin.call import Call
 from meshlb.admin.confirming import Change
 from meshlb.admin.refusals import bad_request
-from meshlb.admin.route import READ, STEER, route
+from meshlb.admin.route import READ, STEER, Parameter, route
 from meshlb.core.rebalancing import RATE_MAX, ConnectionKind
+from meshlb.monitoring.views import (
+    RebalanceView,
+)
 
 
 @route("GET", "/v1/rebalance", role=READ)
-async def _latest(call: Call) -> object:
+async def _latest(call: Call) -> RebalanceView:
+    """Show the running rebalance, or the last one."""
     return call.parts.rebalance.latest()
 
 
@@ -17,8 +23,16 @@ async def _latest(call: Call) -> object:
     "/v1/rebalance",
     role=STEER,
     confirm=Change(exempt="it only begins; each node reports its progress"),
+    body=[
+        Parameter("kind", ConnectionKind, "The connections to spread; `websockets` by default."),
+        Parameter("rate", range(1, RATE_MAX + 1), "The most connections to close in a second."),
+        Parameter("force", bool, "Like `meshlb rebalance --force`."),
+        Parameter("dry_run", bool, "Only show the plan."),
+    ],
+    errors={409: "busy not_ready alone"},
 )
-async def _begin(call: Call) -> object:
+async def _begin(call: Call) -> Annotated[RebalanceView, 200, 202]:
+    """Spread connections evenly over the nodes; the status is 202 while that runs."""
     body = await call.body()
     rate, force, dry_run = (
         body.pop("rate", None),
@@ -42,6 +56,13 @@ async def _begin(call: Call) -> object:
     return begun
 
 
-@route("DELETE", "/v1/rebalance", role=STEER, confirm=Change(exempt="it returns the last state"))
-async def _stop(call: Call) -> object:
+@route(
+    "DELETE",
+    "/v1/rebalance",
+    role=STEER,
+    confirm=Change(exempt="it returns the last state"),
+    errors={409: "not_running unconfirmed"},
+)
+async def _stop(call: Call) -> RebalanceView:
+    """Stop the rebalance."""
     return await call.parts.rebalance.stop()

@@ -1,21 +1,48 @@
 """The routes that show splits and set their weights."""
 
-from dataclasses import asdict
+from collections.abc import Sequence
+from typing import Literal
 
 from meshlb.admin.call import Call
+from meshlb.admin.commands.overriding import ReceiptView, receipt_view
 from meshlb.admin.confirming import BY_ALL_NODES
 from meshlb.admin.refusals import bad_request
-from meshlb.admin.route import READ, STEER, route
+from meshlb.admin.route import READ, STEER, Parameter, route
 from meshlb.cluster.transport.broadcasts import Receipt
+from meshlb.monitoring.views import (
+    SplitView,
+)
+
+
+class SplitOrder(ReceiptView):
+    """The name of a split whose weights were changed, and its state now."""
+
+    split: str
+    splits: Sequence[SplitView]
 
 
 @route("GET", "/v1/splits", role=READ)
-async def _splits(call: Call) -> object:
+async def _splits(call: Call) -> dict[Literal["splits"], Sequence[SplitView]]:
+    """List the splits.
+
+    Routes with the same pools and different configured weights are listed separately.
+    """
     return {"splits": call.parts.splits.all()}
 
 
-@route("PUT", "/v1/splits/{split}", role=STEER, confirm=BY_ALL_NODES)
-async def _set_split(call: Call) -> object:
+@route(
+    "PUT",
+    "/v1/splits/{split}",
+    role=STEER,
+    confirm=BY_ALL_NODES,
+    body=[
+        Parameter("weights", dict[str, int], "A weight for each of its pools.", is_required=True),
+        Parameter("move", bool, "Like `meshlb split --move`."),
+    ],
+    errors={409: "node_too_old too_many"},
+)
+async def _set_split(call: Call) -> SplitOrder:
+    """Override the weights of a split."""
     body = await call.body()
     weights, move = body.pop("weights", None), body.pop("move", False)
     if body or not isinstance(move, bool):  # A misspelt `move` must not pass for a rollback.
@@ -24,12 +51,13 @@ async def _set_split(call: Call) -> object:
     return _changed(call, receipt)
 
 
-@route("DELETE", "/v1/splits/{split}", role=STEER, confirm=BY_ALL_NODES)
-async def _reset_split(call: Call) -> object:
+@route("DELETE", "/v1/splits/{split}", role=STEER, confirm=BY_ALL_NODES, errors={409: "too_many"})
+async def _reset_split(call: Call) -> SplitOrder:
+    """Return to the configured weights of a split."""
     return _changed(call, await call.parts.splits.reset(call.path["split"]))
 
 
-def _changed(call: Call, receipt: Receipt) -> object:
+def _changed(call: Call, receipt: Receipt) -> SplitOrder:
     name = call.path["split"]
     splits = tuple(each for each in call.parts.splits.all() if each.name == name)
-    return {"split": name, "splits": splits, **asdict(receipt)}
+    return {"split": name, "splits": splits, **receipt_view(receipt)}

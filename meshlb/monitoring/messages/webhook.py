@@ -6,7 +6,13 @@ Owns what the nodes tell each other about it, and its file. Spec: protocol/spec/
 import contextlib
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    NamedTuple,
+    TypedDict,
+)
 
 import structlog
 import trio
@@ -48,6 +54,13 @@ RENEW_EVERY_S: Final = 15.0
 
 PING_EVERY_S: Final = 60.0
 """How often `heartbeat_url` is requested, unless `heartbeat` is set."""
+
+
+class DeliveredTest(TypedDict):
+    """A test message that the receiver has accepted from `node`."""
+
+    node: str
+    delivered: bool
 
 
 class WebhookNews(NamedTuple):
@@ -108,7 +121,7 @@ class Webhook:
         is_failing = is_stuck and now - self._failing_since >= FAILING_S
         return self._unusable or (self._failure if is_failing else self._renewal.failure(now))
 
-    async def test(self) -> dict[str, Any]:
+    async def test(self) -> DeliveredTest:
         """Post a test message from this node; raise an `AdminError` unless it is accepted."""
         name = self._mesh.name
         if self._settings is None:
