@@ -143,16 +143,26 @@ fmt: $(STAMP) ## format the code, and fix what ruff can
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-# Only this installation needs a network. The generator has an environment of its own, so that
+.PHONY: reference words
+reference: $(STAMP) ## generate the manual's reference pages and docs/openapi.json from the code
+	@$(BIN)/python -m tests.manual
+
+words: ## count the words that are written by hand in the manual; COMMIT=main~9 counts that one
+	@"$(PYTHON)" -m tests.manual.words $(COMMIT)
+
+# Only the two installations need a network. Sphinx has an environment of its own, so that
 # `make test` does not wait for it.
 build/docs/venv/.installed: docs/site/requirements.lock
 	test -x $(@D)/bin/pip || "$(PYTHON)" -m venv --clear $(@D)
 	$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile --requirement $<
 	touch $@
 
+build/docs/mermaid.min.js: docs/site/get-mermaid
+	$< $@
+
 # All pages are read each time, because a change to one page can break the links of another.
 .PHONY: docs
-docs: build/docs/venv/.installed ## build the manual as a site with search; a broken link is an error
+docs: build/docs/venv/.installed build/docs/mermaid.min.js ## build the manual as a site with search; a broken link is an error
 	rm -rf build/docs/site
 	$(<D)/bin/sphinx-build --quiet --fail-on-warning --fresh-env --jobs auto \
 		--conf-dir docs/site --doctree-dir build/docs/doctrees . build/docs/site

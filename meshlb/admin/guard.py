@@ -15,7 +15,7 @@ import hmac
 import ipaddress
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, NotRequired, TypedDict
 
 from starlette.datastructures import Headers
 from starlette.responses import JSONResponse
@@ -39,6 +39,15 @@ def token_of(scope: Scope) -> AdminToken | None:
     return scope.get(_TOKEN)
 
 
+class ErrorView(TypedDict):
+    """Why a request has failed: a constant `code` for programs, and a `message` for people."""
+
+    code: str
+    message: str
+    faults: NotRequired[list[str]]
+    """All errors of a configuration."""
+
+
 def error_response(
     status: int,
     code: str,
@@ -48,7 +57,9 @@ def error_response(
     faults: tuple[str, ...] = (),
 ) -> JSONResponse:
     """Return an error in the format that all errors of the API have."""
-    error = {"code": code, "message": message} | ({"faults": list(faults)} if faults else {})
+    error = ErrorView(code=code, message=message)
+    if faults:
+        error["faults"] = list(faults)
     return JSONResponse({"error": error}, status_code=status, headers=headers)
 
 

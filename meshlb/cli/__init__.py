@@ -4,5 +4,5 @@
 `inspect`, and those that change it in `steer`; they talk to a node through `client`. `options` has
 the options that several share. The node and the demo themselves live elsewhere.
 
-A command imports what it needs only when it is called. See docs/steering.md.
+A command imports what it needs only when it is called. See docs/commands.md.
 """

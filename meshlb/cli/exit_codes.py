@@ -1,7 +1,6 @@
 """The frame of every command: its standard streams, its errors, and its exit code.
 
-Owns how a command ends: an error is one clear line on stderr, and the exit code is 0 on success,
-1 if the node refused or cannot be reached, and 2 for errors in the usage or the configuration.
+Owns how a command ends: an error is one clear line on stderr, and `MEANINGS` has the codes.
 """
 
 import errno
@@ -20,6 +19,21 @@ STDERR: Final = 2
 
 INTERRUPTED: Final = 130
 """What a shell reports for a command that Ctrl-C ended."""
+
+MEANINGS: Final = (
+    ("0", "The command has succeeded."),
+    (
+        "1",
+        "The node has refused, cannot be reached or cannot start. Or the result is bad: a check"
+        " of `drill` or `demo` has failed, a live member has not confirmed a step of `keys`, or"
+        " `rebalance` has left the nodes uneven.",
+    ),
+    ("2", "The command line or the configuration is wrong."),
+    ("3", "A wait has timed out."),
+    ("4", "A node lacks a change or was silent in a wait, or a copy has left something out."),
+    (str(INTERRUPTED), "Ctrl-C has ended the command."),
+)
+"""The exit codes, for the help. That of a command says what else they mean there."""
 
 
 class NodeRefusedError(click.ClickException):

@@ -4,7 +4,7 @@
 file and collects its faults, which `checks` finds and `faults` words; `advice` warns of settings
 that are allowed but probably a mistake. `certificates` reads all files with certificates and keys,
 for the check and for the node. `changes` compares two configurations for a reload, and `reference`
-writes docs/configuration.md. The packages that the settings configure apply them.
+describes the options. The packages that the settings configure apply them.
 """
 
 from meshlb.config.loader import load, parse

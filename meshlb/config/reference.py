@@ -1,6 +1,6 @@
-"""Writes `docs/configuration.md` from the schema: `python -m meshlb.config.reference`.
+"""Lists the tables and options with their texts, and formats them for `meshlb options`.
 
-Owns the format of the document. All text about an option comes from the schema or from its kind.
+All text about an option comes from the schema or from its kind.
 """
 
 import ast
@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from functools import cache
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
@@ -22,8 +22,6 @@ from meshlb.config.values.kinds import ValueKind
 
 HEAD = """\
 # Configuration
-
-<!-- Generated from meshlb/config/schema by `python -m meshlb.config.reference`; do not edit. -->
 
 A node reads one TOML file: `meshlb run CONFIG`. `meshlb check CONFIG` reports all errors in a file
 at once, each with its line and the allowed values. It opens no port, so you can run it while the
@@ -52,94 +50,73 @@ address = "127.0.0.1:9001"
 """
 
 
-def render(*, for_terminal: bool = False) -> str:
-    """Return the whole document.
+class Chapter(NamedTuple):
+    """A table at one place in the file; `title` is its TOML header, or empty for the whole file."""
 
-    A table that occurs in several places is described at the first, and linked at the others. Each
-    option's heading has its whole path, so that no two have the same anchor.
+    title: str
+    table: type[Table]
+    field: FieldInfo | None
+    options: list[tuple[str, FieldInfo, str]]
+    """The key, the field and the text of each option that is not a table itself."""
 
-    A terminal has no links. So `for_terminal` describes such a table at each place, leaves out the
-    contents, and gives options their short names.
-    """
-    tables = "".join(_table(Settings, "", None if for_terminal else {}, ""))
-    return HEAD + ("" if for_terminal else _contents(tables)) + tables
-
-
-def _contents(tables: str) -> str:
-    """Return a row of links for each table in the text `tables`: to it, and to its options."""
-    rows = ["\n## Contents\n\n| table | options |\n|---|---|\n"]
-    for chapter in tables.split("\n## "):
-        title = chapter.partition("\n")[0]
-        options = ", ".join(
-            f"[`{path.rpartition('.')[2]}`](#{_anchor(path)})"
-            for path in re.findall(r"^### `(.+)`$", chapter, re.MULTILINE)
-        )
-        if title:
-            rows.append(f"| [{title}](#{_anchor(title)}) | {options} |\n")
-        elif options:
-            rows.append(f"| before all tables | {options} |\n")
-    return "".join(rows)
+    @property
+    def path(self) -> str:
+        return self.title.strip("[]")
 
 
-def _anchor(title: str) -> str:
-    return re.sub(r"\W", "", title).lower()
-
-
-def _table(
-    table: type[Table], header: str, titles: dict[type[Table], str] | None, declared: str
-) -> Iterator[str]:
-    """Yield the options of a table, then its sub-tables; `header` is its TOML header.
-
-    `titles` collects the tables that have been described, to link to them; None: no links.
-    `declared` is the text about the role and the protocols of the whole table.
-    """
-    inner: list[tuple[str, FieldInfo]] = []
-    if header:
-        title = (f"[[{header}]]" if header.startswith("*") else f"[{header}]").replace("*", "")
-        yield f"\n## `{title}`\n\n"
-        if titles is not None and (first := titles.setdefault(table, title)) != title:
-            yield f"This table has the same options as [`{first}`](#{_anchor(first)}).\n{declared}"
-            return
-        yield f"{prose(table.__doc__)}\n{declared}"
-    docstrings = docstrings_of(table)
-    prefix = f"{header.removeprefix('*')}." if header and titles is not None else ""
-    for name, field in table.model_fields.items():
-        key = paths.toml_key(name, field)
-        if isinstance(paths.option(field), ValueKind):
-            yield from _option(prefix + key, field, docstrings[name])
+def tables(
+    table: type[Table] = Settings, title: str = "", field: FieldInfo | None = None
+) -> Iterator[Chapter]:
+    """Yield a table, and then all tables within it."""
+    chapter, inner = Chapter(title, table, field, []), {}
+    for name, each in table.model_fields.items():
+        key = paths.toml_key(name, each)
+        if isinstance(paths.option(each), ValueKind):
+            chapter.options.append((key, each, prose(docstrings_of(table)[name])))
         else:
-            inner.append((key, field))
-    for key, field in inner:
-        below, lines = _sub_header(key, field, header), "".join(_declared(field))
-        yield from _table(paths.option(field), below, titles, f"\n{lines}" if lines else "")
+            inner[f"{chapter.path}.{key}".removeprefix(".")] = each
+    yield chapter
+    for path, each in inner.items():
+        header = {"list": "[[{}]]", "map": "[{}.NAME]", "": "[{}]"}[paths.is_many(each)]
+        yield from tables(paths.option(each), header.format(path), each)
 
 
-def _sub_header(key: str, field: FieldInfo, header: str) -> str:
-    plain = header.removeprefix("*")
-    path = f"{plain}.{key}" if plain else key
-    return {"list": f"*{path}", "map": f"{path}.NAME", "": path}[paths.is_many(field)]
+def render() -> str:
+    """Return the text for a terminal, in which each option can be read alone."""
+    parts = [HEAD]
+    for chapter in tables():
+        if chapter.field is not None:
+            parts.append(f"\n## `{chapter.title}`\n\n{prose(chapter.table.__doc__)}\n")
+            if declared := "".join(_declared(chapter.field)):
+                parts.append(f"\n{declared}")
+        for option in chapter.options:
+            parts += _option(*option)
+    return "".join(parts)
 
 
 @cache
-def docstrings_of(table: type[Table]) -> Mapping[str, str]:
+def docstrings_of(cls: type) -> Mapping[str, str]:
     """Return the docstring below each field in the source; Python itself does not keep it."""
+    (definition,) = ast.parse(inspect.getsource(cls)).body
+    assert isinstance(definition, ast.ClassDef)
     found: dict[str, str] = {}
-    for cls in reversed(table.__mro__[: table.__mro__.index(Table)]):
-        (definition,) = ast.parse(inspect.getsource(cls)).body
-        assert isinstance(definition, ast.ClassDef)
-        for field, text in pairwise(definition.body):
-            match field, text:
-                case ast.AnnAssign(target=ast.Name(name)), ast.Expr(ast.Constant(str(docstring))):
-                    found[name] = docstring
+    for written in reversed(definition.bases):  # A `TypedDict` does not keep its bases either.
+        base = getattr(sys.modules[cls.__module__], ast.unparse(written))
+        if base.__module__.startswith("meshlb."):
+            found |= docstrings_of(base)
+    for field, text in pairwise(definition.body):
+        match field, text:
+            case ast.AnnAssign(target=ast.Name(name)), ast.Expr(ast.Constant(str(docstring))):
+                found[name] = docstring
     return found
 
 
-def _option(key: str, field: FieldInfo, docstring: str) -> Iterator[str]:
+def _option(key: str, field: FieldInfo, text: str) -> Iterator[str]:
     kind = paths.option(field)
     allowed = kind.allowed
     if paths.is_many(field) == "list":
         allowed = f"a list, each {allowed}"
-    yield f"\n### `{key}`\n\n{prose(docstring)}\n\n"
+    yield f"\n### `{key}`\n\n{text}\n\n"
     yield f"- Allowed: {allowed}.\n"
     yield f"- Default: {default_of(field, kind)}.\n"
     yield from _declared(field)
@@ -180,7 +157,3 @@ def prose(text: str | None) -> str:
 def without_links(text: str) -> str:
     """Return `text` with only the words of its links, for readers without the manual."""
     return re.sub(r"\[([^][]+)\]\([^()]*\)", r"\1", text)
-
-
-if __name__ == "__main__":
-    sys.stdout.write(render())

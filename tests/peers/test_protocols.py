@@ -5,8 +5,6 @@ from pathlib import Path
 import pytest
 
 from meshlb.native import is_installed
-from tests.peers.harness.child import REPOSITORY
-from tests.peers.protocols.table import page
 from tests.peers.protocols.trial import Variant, reload, run_cells, upgrade
 
 VARIANTS = (
@@ -22,9 +20,3 @@ def test_every_feature_works_with_every_protocol(variant: Variant, tmp_path: Pat
     cells = run_cells(variant, tmp_path)
     failures = [f"{name}: {failure}" for name, failure in cells.items() if failure]
     assert not failures, "\n".join(failures)
-
-
-def test_the_manual_has_the_table_that_is_tested() -> None:
-    assert (REPOSITORY / "docs/protocols.md").read_text("utf-8") == page(), (
-        "run `python -m tests.peers.protocols --page > docs/protocols.md`"
-    )

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from meshlb.config import parse
+from meshlb.config import parse, reference
 from tests.peers.conftest import StartBackends
 from tests.peers.harness.child import PYTHON, REPOSITORY, wait_until
 from tests.peers.harness.commands import outputs
@@ -105,25 +105,24 @@ def blocks(page: Path) -> list[str]:
 
 
 def test_options_take_what_the_released_ones_take(released: Path) -> None:
-    before, now = options_of_files(released), options_of_files(REPOSITORY)
+    before = options_of_files((released / "docs" / "configuration.md").read_text())
+    now = options_of_files(reference.render())
     assert len(before) >= 69
     for place, (allowed, default) in before.items():
         assert set(re.findall(r'"[^"]+"', allowed)) <= set(re.findall(r'"[^"]+"', now[place][0]))
         assert REWORDED.get(default, default) == now[place][1] or place in OTHER_DEFAULTS, place
 
 
-def options_of_files(folder: Path) -> dict[tuple[str, str], tuple[str, str]]:
-    """What each option allows, and its default, by table and name; the page is generated."""
+def options_of_files(text: str) -> dict[tuple[str, str], tuple[str, str]]:
+    """What each option allows, and its default, by table and name."""
     found = {}
-    text = (folder / "docs" / "configuration.md").read_text()
     for table in re.split(r"^## ", text, flags=re.MULTILINE)[1:]:
         for option in re.split(r"^### ", table, flags=re.MULTILINE)[1:]:
             allowed, default = (
                 "".join(re.findall(rf"^- {word}: (.*)", option, re.MULTILINE))
                 for word in ("Allowed", "Default")
             )
-            # Releases up to 0.3.2 have no path before the option's name.
-            name = re.sub(r"[\w.]+\.", "", option.partition("\n")[0])
+            name = option.partition("\n")[0]
             found[table.partition("\n")[0], name] = allowed, default
     return found
 
@@ -197,7 +196,7 @@ def test_the_released_commands_steer_a_node_of_this_program(
 
 
 def test_metrics_have_the_names_kinds_and_labels_of_the_released_ones(released: Path) -> None:
-    """By the manuals, which `test_docs` compares with the code: some show once something fails."""
+    """By the manuals, which tests/manual holds to the code: some show once something fails."""
     manual = REPOSITORY / "docs" / "monitoring" / "metrics.md"
     before, now = metrics(steering(released)), metrics(manual.read_text())
     assert len(before) >= 30

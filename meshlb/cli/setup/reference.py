@@ -40,7 +40,7 @@ def options(name: str | None, schema: bool) -> None:
             raise CommandUsageError(f"--schema describes the whole file; leave out {name}")
         click.echo(json_schema.render().encode(), nl=False)
         return
-    text = without_links(render(for_terminal=True))
+    text = without_links(render())
     if name is not None:
         stated = _POOL.sub("pool.NAME", _INDEX.sub("", name).strip("[]`"))
         text = "".join(_chapters_of(stated, text))

@@ -1,7 +1,7 @@
 """The closed table of the annotations of ingress-nginx, and the reading of their values.
 
-Each annotation is served, not needed, noted, or rejected because it guards something. A test holds
-docs/kubernetes.md to the table. Must not know what a served annotation becomes.
+Each annotation is served, not needed, noted, or rejected because it guards something. The table is
+the source of docs/annotations.md. Must not know how a served annotation is translated.
 """
 
 import re
@@ -52,12 +52,18 @@ class Rule(NamedTuple):
         advice: what happens instead, for one that is noted or rejected.
         harmless: the values, in lower case, that ask for what meshlb does anyway.
         needs: the annotation without which it has no effect in ingress-nginx either.
+        effect: what the manual says of one that has no `advice`.
     """
 
     treatment: Treatment
     advice: str = ""
     harmless: tuple[str, ...] = _OFF
     needs: str = ""
+    effect: str = ""
+
+
+def _served(effect: str) -> Rule:
+    return Rule(Treatment.SERVED, effect=effect)
 
 
 def _noted(advice: str, *harmless: str, needs: str = "") -> Rule:
@@ -75,29 +81,88 @@ _NOT_REPEATED: Final = "meshlb tries another pod only if the first cannot have b
 
 _ROWS: Final = {
     """affinity session-cookie-name session-cookie-max-age session-cookie-expires
-    session-cookie-samesite session-cookie-domain upstream-hash-by load-balance backend-protocol
-    session-cookie-path proxy-ssl-verify proxy-ssl-name proxy-connect-timeout proxy-read-timeout
-    ssl-redirect force-ssl-redirect app-root from-to-www-redirect permanent-redirect
-    permanent-redirect-code temporal-redirect temporal-redirect-code
-    use-regex rewrite-target server-alias
-    allowlist-source-range whitelist-source-range denylist-source-range satisfy
-    auth-type auth-secret auth-realm auth-url auth-signin auth-signin-redirect-param
-    auth-response-headers enable-global-auth auth-method auth-secret-type service-upstream
-    auth-tls-secret auth-tls-verify-client auth-tls-match-cn auth-tls-error-page
-    auth-tls-pass-certificate-to-upstream auth-tls-verify-depth
-    limit-rps limit-rpm limit-burst-multiplier limit-allowlist limit-whitelist proxy-body-size
-    proxy-request-buffering proxy-buffering proxy-send-timeout proxy-ssl-server-name
-    affinity-mode session-cookie-secure session-cookie-change-on-failure auth-always-set-cookie
-    upstream-vhost x-forwarded-prefix configuration-snippet server-snippet enable-opentelemetry
-    enable-cors cors-allow-origin cors-allow-methods cors-allow-headers cors-expose-headers
-    cors-allow-credentials cors-max-age ssl-passthrough
-    canary canary-weight canary-weight-total canary-by-header canary-by-header-value
-    canary-by-header-pattern canary-by-cookie affinity-canary-behavior""": Rule(Treatment.SERVED),
+    session-cookie-samesite session-cookie-domain session-cookie-path
+    session-cookie-secure session-cookie-change-on-failure affinity-mode""": _served(
+        "[sticky sessions](kubernetes.md#sticky-sessions)"
+    ),
+    "upstream-hash-by": _served(
+        "a rule for an address, header, cookie or argument, with which scaling moves no client;"
+        " [`hash_by`](configuration.md#poolnamehash_by) for `$request_uri`"
+    ),
+    """load-balance backend-protocol proxy-ssl-verify proxy-ssl-name
+    proxy-ssl-server-name proxy-connect-timeout""": _served(
+        "options of the pool; pods are verified by the system's CAs"
+    ),
+    "proxy-read-timeout proxy-send-timeout": _served(
+        "the first one becomes `response_timeout`, and the longer one"
+        " [`stream_timeout`](configuration.md#poolnamestream_timeout); neither shortens the time"
+        " for an upload or a WebSocket"
+    ),
+    "service-upstream": _served(
+        "a pool with the Service's own address; noted with sticky sessions, and on nodes with"
+        " [`api`](configuration.md#kubernetesapi)"
+    ),
+    """ssl-redirect force-ssl-redirect app-root from-to-www-redirect permanent-redirect
+    permanent-redirect-code temporal-redirect temporal-redirect-code""": _served("redirects"),
+    "use-regex rewrite-target server-alias": _served(
+        "[regular expressions](configuration.md#listenerroutespath_regex), `rewrite`, further hosts"
+    ),
+    "allowlist-source-range whitelist-source-range denylist-source-range satisfy": _served(
+        "`from` and `not_from`"
+    ),
+    "auth-type auth-secret auth-secret-type auth-realm": _served(
+        "a login with the users in a Secret; `digest` is rejected"
+    ),
+    """auth-url auth-method auth-signin auth-signin-redirect-param auth-response-headers
+    auth-always-set-cookie enable-global-auth""": _served(
+        "[a login service](configuration.md#listenerroutesauth), whose certificate is verified;"
+        " both URLs may have `$scheme`, `$host`, `$request_uri`, `$request_method` and their usual"
+        " variants"
+    ),
+    """auth-tls-secret auth-tls-verify-client auth-tls-verify-depth auth-tls-match-cn
+    auth-tls-error-page auth-tls-pass-certificate-to-upstream""": _served(
+        "[client certificates](tls.md#client-certificates) for the whole host, with a Secret of"
+        " the namespace that had the host first; an invalid certificate ends the handshake, chains"
+        " may have any length unless the depth is set, and `optional_no_ca` is rejected. If a"
+        " listener has a `client_ca` of its own, TLS clients of the host get 503, unless its"
+        " `tls.hosts` names the host and so chooses the CA"
+    ),
+    "limit-rps limit-rpm limit-burst-multiplier limit-allowlist limit-whitelist": _served(
+        "`limit`, counted by all nodes together; clients get 429"
+    ),
+    "proxy-body-size": _served(
+        "`max_body`; without it, any size is accepted, or 1 GiB if requests are buffered"
+    ),
+    "proxy-request-buffering proxy-buffering": _served(
+        "[`buffer_requests`, `buffer_responses`](slow-clients.md); without them nothing is"
+        " buffered, whereas ingress-nginx buffers requests. To buffer those of all objects, set"
+        " `proxy-request-buffering` to `on` in the ConfigMap"
+    ),
+    "enable-opentelemetry": _served(
+        "`trace`; the listeners need [`tracing`](monitoring/requests.md#traces), with `by_default"
+        " = false` to trace only these objects"
+    ),
+    "upstream-vhost x-forwarded-prefix": _served("`headers`"),
+    """enable-cors cors-allow-origin cors-allow-methods cors-allow-headers
+    cors-expose-headers cors-allow-credentials cors-max-age""": _served(
+        "[`cors`](configuration.md#listenerroutescors); an invalid origin is left out, and does"
+        " not mean `*`"
+    ),
+    """canary canary-weight canary-weight-total canary-by-header canary-by-header-value
+    canary-by-header-pattern canary-by-cookie affinity-canary-behavior""": _served(
+        "[a split](kubernetes.md#canaries)"
+    ),
+    "ssl-passthrough": _served("[TLS that ends at the pods](kubernetes.md#tls-passthrough)"),
+    "configuration-snippet server-snippet": _served(
+        "routes, if [allowed](configuration.md#kubernetesallow_snippets); otherwise rejected"
+    ),
     """client-body-buffer-size proxy-buffer-size proxy-buffers-number proxy-busy-buffers-size
     proxy-max-temp-file-size proxy-next-upstream-timeout proxy-next-upstream-tries
     proxy-ssl-verify-depth http2-push-preload ssl-prefer-server-ciphers enable-rewrite-log
     auth-cache-duration auth-keepalive auth-keepalive-requests auth-keepalive-share-vars
-    auth-keepalive-timeout disable-proxy-intercept-errors""": Rule(Treatment.NOT_NEEDED),
+    auth-keepalive-timeout disable-proxy-intercept-errors""": Rule(
+        Treatment.NOT_NEEDED, effect="none: they tune nginx, or ask for what meshlb does anyway"
+    ),
     "auth-cache-key": _noted("the login service is asked for every request"),
     "connection-proxy-header": _noted("connections to pods stay open", "keep-alive", "upgrade"),
     "preserve-trailing-slash": _noted("redirects to HTTPS keep the whole path", "true"),

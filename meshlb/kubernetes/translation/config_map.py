@@ -14,22 +14,26 @@ from meshlb.records import dataclass
 
 CHALLENGES: Final = "/.well-known/acme-challenge"
 
-APPLIED: Final = frozenset(
-    (
-        *("whitelist-source-range", "denylist-source-range", "ssl-redirect", "force-ssl-redirect"),
-        *("proxy-body-size", "proxy-connect-timeout", "proxy-read-timeout", "load-balance"),
-        *("proxy-request-buffering", "proxy-buffering", "proxy-send-timeout"),
-        *("global-auth-url", "global-auth-signin", "global-auth-signin-redirect-param"),
-        *("global-auth-method", "global-auth-response-headers", "global-auth-always-set-cookie"),
-        *("block-cidrs", "http-redirect-code"),
-        *("no-auth-locations", "no-tls-redirect-locations", "hide-headers"),
-        *("hsts", "hsts-max-age", "hsts-include-subdomains", "hsts-preload"),
-        *("enable-opentelemetry", "generate-request-id"),
-    )
-)
-"""The keys that are applied."""
+_EFFECTS: Final = {
+    """whitelist-source-range denylist-source-range ssl-redirect force-ssl-redirect
+    proxy-body-size proxy-request-buffering proxy-buffering proxy-connect-timeout
+    proxy-read-timeout proxy-send-timeout load-balance enable-opentelemetry""": (
+        "defaults of these annotations"
+    ),
+    """global-auth-url global-auth-method global-auth-signin
+    global-auth-signin-redirect-param global-auth-response-headers
+    global-auth-always-set-cookie""": ("the login of objects without `auth-url`"),
+    "block-cidrs": ("refused at all hosts of objects"),
+    "no-auth-locations no-tls-redirect-locations http-redirect-code": (
+        "exempt paths, and the status of redirects to HTTPS"
+    ),
+    """hsts hsts-max-age hsts-include-subdomains hsts-preload hide-headers
+    generate-request-id""": ("header fields"),
+}
+APPLIED: Final = {key: effect for keys, effect in _EFFECTS.items() for key in keys.split()}
+"""The keys that are applied, with their effects for docs/annotations.md."""
 
-_GUARDS: Final = frozenset(
+GUARDS: Final = frozenset(
     (
         *("global-auth-snippet", "block-user-agents", "block-referers"),
         *("enable-modsecurity", "enable-owasp-modsecurity-crs", "plugins"),
@@ -37,7 +41,7 @@ _GUARDS: Final = frozenset(
 )
 """The keys that refuse clients in a way that meshlb cannot enforce."""
 
-_OPTIONS: Final = {
+OPTIONS: Final = {
     "use-proxy-protocol": "`proxy_protocol` of the listeners",
     "use-forwarded-headers": "`trusted_proxies` of the listeners",
     "enable-real-ip": "`trusted_proxies` of the listeners",
@@ -110,10 +114,10 @@ def _finding_of(key: str, value: str) -> Finding | None:
     text = value.strip().lower()
     if key in APPLIED or not text or (text in _OFF and key not in _ON_IN_MESHLB):
         return None
-    if (key in _GUARDS and text != "get") or (key.endswith("-snippet") and may_refuse(value)):
+    if (key in GUARDS and text != "get") or (key.endswith("-snippet") and may_refuse(value)):
         return Finding(key, "meshlb cannot enforce it; remove it", is_guard=True)
-    if key in _OPTIONS:
-        return Finding(key, f"has no effect here; use {_OPTIONS[key]}")
+    if key in OPTIONS:
+        return Finding(key, f"has no effect here; use {OPTIONS[key]}")
     rule = TABLE.get(key.removeprefix("global-"))
     if rule is not None and (rule.treatment is Treatment.NOT_NEEDED or text in rule.harmless):
         return None

@@ -3,8 +3,7 @@
 Owns the list. Must not know how metrics are formatted: that is the subject of
 `meshlb.monitoring.prometheus.exposition`.
 
-docs/monitoring/metrics.md lists them for operators: `python -m
-meshlb.monitoring.prometheus.metrics_reference`.
+`make reference` lists them for operators in docs/monitoring/metrics.md.
 """
 
 import re

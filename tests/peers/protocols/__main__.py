@@ -8,7 +8,6 @@ from tempfile import TemporaryDirectory
 
 from tests.peers.harness.child import REPOSITORY, Child
 from tests.peers.harness.loaded import Loader
-from tests.peers.protocols.table import page
 from tests.peers.protocols.trial import Variant, reload, run_cells, upgrade
 
 
@@ -24,11 +23,7 @@ def works(variant: Variant, only: str) -> bool:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("only", nargs="?", default="", help="a pattern, such as udp or splits-tcp")
-    parser.add_argument("--page", action="store_true", help="only print docs/protocols.md")
     given = parser.parse_args()
-    if given.page:
-        sys.stdout.write(page())
-        return
     Child.loaders = [Loader(REPOSITORY)]
     variants = product((True, False), (0, 2), ([], [reload], [upgrade]))
     results = [works(Variant(*each), given.only) for each in variants]

@@ -39,6 +39,16 @@ def test_every_route_is_declared_once_with_the_role_of_its_row() -> None:
     assert without_role == {("GET", path) for path in OPEN_PATHS}
 
 
+def test_no_other_route_is_open_to_a_lesser_role() -> None:
+    """The table is generated, so it would follow a mistake. These are the last words of paths."""
+    read = """events explain findings heals keys listeners members metrics mutes pins pools
+        rebalance remainder results rollout routes splits status traffic"""
+    steer = "move pins probe rebalance rollout state test weight {split} {target}"
+    for role, words in (("read", read), ("steer", steer)):
+        assert {it.path.split("/")[-1] for it in ROUTES if it.role == role} == set(words.split())
+    assert {it.method for it in ROUTES if it.role == "read"} == {"GET"}
+
+
 def test_a_route_without_a_role_needs_everything_unless_the_guard_opens_it() -> None:
     with pytest.raises(AdminError, match='needs the role "everything"'):
         ROUTES[0]._replace(role=None).check_role(TOKENS[1])

@@ -11,7 +11,6 @@ from meshlb.kubernetes.secret_files import SecretFiles
 from meshlb.kubernetes.translation.annotations import PREFIXES
 from tests.unit.migration.importing import http_answer
 
-MANUAL = (Path(__file__).parents[4] / "docs/kubernetes.md").read_text()
 OFFICE = {"allowlist-source-range": "10.0.0.0/8"}
 LOGIN = {"auth-url": "http://login.test/verify"}
 PATTERN = {"use-regex": "true"}
@@ -63,9 +62,3 @@ def answers(made: HostRoutes, *paths: str, **request: Any) -> list[str]:
 def told(made: HostRoutes) -> dict[str, str]:
     notes = {name.name: " ".join(each) for name, each in made.notes.items()}
     return notes | {name.name: f"rejected: {why}" for name, why in made.rejected.items()}
-
-
-def first_column(heading: str) -> set[str]:
-    section = re.split(r"\n#", MANUAL.partition(f"# {heading}\n")[2])[0]
-    rows = [line.split("|")[1] for line in section.splitlines() if line.startswith("|")]
-    return set(re.findall(r"`([a-z0-9-]+)`", "".join(rows) or section))

@@ -6,17 +6,10 @@ from meshlb.kubernetes.translation.annotations import FINDINGS_MAX, TABLE, Treat
 from tests.unit.kubernetes.translation.cluster import (
     LOGIN,
     answers,
-    first_column,
     ingress,
     told,
     translated,
 )
-
-
-@pytest.mark.parametrize("treatment", Treatment)
-def test_the_manual_lists_each_annotation_as_the_table_does(treatment: Treatment) -> None:
-    listed = {name for name, rule in TABLE.items() if rule.treatment is treatment}
-    assert first_column(treatment.capitalize()) == listed
 
 
 def test_each_annotation_that_is_not_served_is_named_as_the_table_says() -> None:

@@ -4,12 +4,8 @@ from typing import Any
 
 import pytest
 
-from meshlb.kubernetes.translation.config_map import APPLIED, ControllerConfig
-from tests.unit.kubernetes.translation.cluster import answers, first_column, ingress, translated
-
-
-def test_the_manual_lists_the_keys_of_the_config_map_that_are_applied() -> None:
-    assert first_column("The controller's ConfigMap") == APPLIED
+from meshlb.kubernetes.translation.config_map import ControllerConfig
+from tests.unit.kubernetes.translation.cluster import answers, ingress, translated
 
 
 @pytest.mark.parametrize(
