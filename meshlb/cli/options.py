@@ -23,7 +23,7 @@ DEFAULT_ADMIN: Final = f"http://{own_socket.USUAL}"
 R = TypeVar("R")
 
 
-def secret_argument(ctx: click.Context, param: click.Parameter, given: str | None) -> str | None:
+def secret_argument(ctx: object, param: object, given: str | None) -> str | None:
     """Return an argument that may be secret, reading it from stdin if it is `-`.
 
     Every user of a machine can read the arguments of its processes. It may hold any bytes.

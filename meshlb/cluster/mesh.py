@@ -30,6 +30,7 @@ from meshlb.cluster.dispatcher import Dispatcher
 from meshlb.cluster.fitness import Carrier, Fitness
 from meshlb.cluster.member_loop import RealTimeLoop
 from meshlb.cluster.membership.known_members import KnownMembers
+from meshlb.cluster.membership.retirements import RETIRING, Retirements
 from meshlb.cluster.membership.seeds import JoinAttempts, SeedResolver, Seeds
 from meshlb.cluster.options import ClusterOptions
 from meshlb.cluster.pins.interfaces import LocalTable, TableStore
@@ -501,6 +502,8 @@ class ClusterMember:
             now=mesh.loop.now,
             keys=self.keys,
         )
+        self._retirements = Retirements(self.membership, mesh.forget)
+        self.dispatcher.broadcasts.handle(RETIRING, self._retirements.receive)
         self.links = Links(
             Credentials(me, keyring, label),
             reactor=reactor,
@@ -529,6 +532,7 @@ class ClusterMember:
             self._upkeep_at = now + UPKEEP_S
             self.dispatcher.upkeep()
             self._note_members()
+            self._retirements.review()
         return TICK_S if self.dispatcher.is_settled else LAG_TICK_S
 
     def _note_members(self) -> None:

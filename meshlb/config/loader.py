@@ -18,7 +18,7 @@ from pydantic import ValidationError
 from meshlb.config import checks, dns_command, includes, paths
 from meshlb.config.faults import origins, wording
 from meshlb.config.includes import IncludedFile
-from meshlb.config.own_file import OwnFile, lay_over
+from meshlb.config.own_file import OwnFile, keep_common_seeds, lay_over
 from meshlb.config.schema import Inclusion, Settings
 from meshlb.config.values.include_patterns import matches, patterns_in
 from meshlb.config.values.kinds import SECRET
@@ -192,6 +192,7 @@ def _lay_own_file(document: dict[str, Any], directory: Path, open_file: OpenFile
         stated = _document(text)
     except ConfigError as error:
         raise ConfigError([f"{path}, {fault}" for fault in error.faults]) from None
+    keep_common_seeds(document, stated, text)
     own = OwnFile(path, text, lay_over(document, stated))
     if "node.own_file" in own.origins:
         raise ConfigError([f"{path}: sets `own_file`, which only the common file may do"])

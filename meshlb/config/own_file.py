@@ -1,7 +1,7 @@
 """Merges the settings of a single node into those that all nodes of a cluster share.
 
 Owns how two documents are merged, and finds the origin of a place in the second one. Must not know
-what any option means, nor read a file.
+what any option but `join` means, nor read a file.
 """
 
 import re
@@ -9,13 +9,21 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from meshlb.config.paths import Place, show
+from meshlb.config.paths import Place, find, show
 
 NAMED: Final = ("listener", "backend")
 """Lists of tables that are identified by their `name`."""
 
 LAST_PART: Final = re.compile(r'(?:\.?[\w-]+|\.?"[^"]*"|\[\d+\])$')
 """The last part of a place in its displayed form."""
+
+ADDED_SEEDS: Final = "# some of the members at the time of joining"
+"""The comment after a `join` list that a command has written, and not an operator."""
+
+_added_seeds = re.compile(
+    rf"(?m)^[^#\n]*\][ \t]*(?:{ADDED_SEEDS}|# some members of when it joined)"
+)
+"""Also finds the comment of builds before 0.2.0."""
 
 
 class OwnFile(NamedTuple):
@@ -46,6 +54,15 @@ def lay_over(common: dict[str, Any], own: Mapping[str, Any]) -> dict[str, str]:
     origins: dict[str, str] = {}
     _merge(common, own, (), (), origins)
     return origins
+
+
+def keep_common_seeds(common: Mapping[str, Any], own: Mapping[str, Any], own_text: str) -> None:
+    """Extend a `join` that `meshlb join` has written, so that it does not hide the common one."""
+    for (_, ours), (_, shared) in zip(
+        find(own, "cluster.join"), find(common, "cluster.join"), strict=False
+    ):
+        if isinstance(ours, list) and isinstance(shared, list) and _added_seeds.search(own_text):
+            ours.extend([seed for seed in shared if seed not in ours])
 
 
 def _merge(

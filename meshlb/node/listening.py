@@ -57,10 +57,10 @@ async def wait_for_addresses(
     Raises:
         ListenError: an address that is present cannot be bound, so waiting would not help.
     """
-    missing = _missing(settings)
+    missing = missing_addresses(settings)
     if not missing:
         return True
-    for address, kind in _binds(settings):
+    for address, kind in binds_of(settings):
         if address.host not in missing:
             bind = bind_tcp if kind is SOCK_STREAM else bind_udp
             bind(address, floats=settings.floats(address)).close()
@@ -84,7 +84,7 @@ async def wait_for_addresses(
                     )
                 sd_notify.tell_waiting(reason, again_s=SILENCE_S_MAX)
                 await trio.sleep(ADDRESS_POLL_S)
-                missing = _missing(settings)
+                missing = missing_addresses(settings)
             is_here = True
             nursery.cancel_scope.cancel()
     sd_notify.tell_waited()
@@ -98,7 +98,7 @@ def try_out(settings: Settings) -> None:
         ListenError: an address cannot be bound, perhaps because two parts of the node use it.
     """
     with ExitStack() as bound:
-        for address, kind in _binds(settings):
+        for address, kind in binds_of(settings):
             bind = bind_tcp if kind is SOCK_STREAM else bind_udp
             sock = bound.enter_context(bind(address, floats=settings.floats(address)))
             if kind is SOCK_STREAM:
@@ -109,7 +109,7 @@ def try_out(settings: Settings) -> None:
                     raise ListenError(message) from error
 
 
-def _binds(settings: Settings) -> Iterator[tuple[Address, SocketKind]]:
+def binds_of(settings: Settings) -> Iterator[tuple[Address, SocketKind]]:
     """Yield each address that a node binds, with the type of its socket."""
     if settings.cluster is not None:
         yield settings.cluster.bind, SOCK_STREAM
@@ -125,13 +125,13 @@ def _binds(settings: Settings) -> Iterator[tuple[Address, SocketKind]]:
         yield listener.bind, SOCK_DGRAM if listener.protocol == "udp" else SOCK_STREAM
 
 
-def _missing(settings: Settings) -> list[str]:
+def missing_addresses(settings: Settings) -> list[str]:
     """Return the addresses that this machine does not have, or may not use yet.
 
     Floating addresses are left out: they arrive once the node runs, and its listeners can be bound
     to them before.
     """
-    hosts = {address.host: address for address, _ in _binds(settings)}
+    hosts = {address.host: address for address, _ in binds_of(settings)}
     hosts = {host: address for host, address in hosts.items() if not settings.floats(address)}
     return [host for host, address in hosts.items() if not _is_here(address)]
 

@@ -31,6 +31,7 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.options import ClusterOptions
 from meshlb.cluster.rebalancing import NodeLoad, Rebalancer
 from meshlb.config import Settings
+from meshlb.config.environment_file import follow_admin
 from meshlb.config.file import ConfigFile
 from meshlb.config.schema.cluster import RebalanceSettings
 from meshlb.core.consensus.value import NO_VOTERS
@@ -354,8 +355,12 @@ class Node:
         """Apply the settings that a reload has brought to the other parts."""
         self.certificates.use(settings)
         self.certificate_watch.follow_reload()
+        self._update_environment(settings)
         if self.pushing is not None:
             self.pushing.common.file_changed()
+
+    def _update_environment(self, settings: Settings) -> None:
+        self.mesh.disk.submit("environment", lambda: follow_admin(self.parts.config.path, settings))
 
     def _follow_credentials(self, settings: Settings) -> None:
         self.redis.use(settings.redis_clients, self.reloader.credentials)
@@ -551,6 +556,7 @@ class Node:
             nursery.start_soon(self.certificates.run, self.serves)
             nursery.start_soon(parts.serve_operators, self)
             self._announce(parts.listening.admin.place)
+            self._update_environment(self.reloader.settings)
             self.reloader.begin()
             nursery.start_soon(self._open_when_ready, nursery)
             await self._ends.wait()

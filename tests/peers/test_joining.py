@@ -143,3 +143,20 @@ def test_of_two_nodes_and_a_witness_any_may_be_lost(machines):
         assert left.status()["quorate"]
         lost.node.start()
         wait_until(lambda left=left: left.status()["members"]["alive"] == 3, "it is back")
+
+
+def test_machines_that_leave_for_good_lose_their_votes(machines):
+    first, *others = machines
+    token = first.begins("init", "--listen", "8080", "--backend", "127.0.0.1:9001").split()[-1]
+    for machine in others:
+        machine.begins("join", token)
+
+    def leave(machine: Machine) -> subprocess.CompletedProcess[str]:
+        admin = f"--admin=http://{machine.host.address}:7900"
+        return machine.says("leave", "--forget", admin, f"--token-file={first.folder}/token")
+
+    wait_until(lambda: len(first.status()["voters"]) == 3, "all three vote")
+    for machine, left in zip(others, (["lb-1", "lb-3"], ["lb-1"]), strict=True):
+        wait_until(lambda machine=machine: leave(machine).returncode == 0, "it may leave")
+        wait_until(lambda left=left: first.status()["voters"] == left, "its vote has ended")
+    wait_until(lambda: "no other node has the sessions" in leave(first).stderr, "the last stays")

@@ -35,7 +35,7 @@ def saved_pins(node: "Node", after: SessionKey | None) -> tuple[SavedPin, ...]:
     )
 
 
-def adopt_hash_key(node: "Node", hash_key: HashKey) -> str:
+def adopt_hash_key(node: "Node", hash_key: HashKey, *, is_new: bool = False) -> str:
     """Use the hash key of a backup, unless that would end sessions; otherwise return why not."""
     mesh = node.mesh
     if hash_key == node.hash_key:
@@ -45,7 +45,7 @@ def adopt_hash_key(node: "Node", hash_key: HashKey) -> str:
             "this node has another hash key, and no cluster; give it a [cluster], or the file"
             " cookie.secret from the data_dir of the old node"
         )
-    if len(node.store):
+    if len(node.store) and not is_new:
         return (
             "this cluster has another hash key, and pins of its own; restore into a new cluster"
             " before it gets clients"

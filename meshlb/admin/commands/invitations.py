@@ -12,42 +12,23 @@ with the files.
 import base64
 import hmac
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from meshlb.config import Settings, includes, paths
-from meshlb.config.common_files import named_in, place_of
-from meshlb.config.drafts import LEFT_OVER
-from meshlb.config.file import COPY
-from meshlb.config.loader import read_content, stated_in
-from meshlb.config.values.include_patterns import patterns_in
-from meshlb.errors import ConfigError
+from meshlb.config.common_files import needed_by, own_keys, place_of
+from meshlb.config.loader import read_content
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.wire.topics import PayloadCodec
 
 VALID_S: Final = 3_600
 
-FILE_BYTES_MAX: Final = 1 << 20
-"""The largest file next to the configuration that is included without being named in it; a larger
-one is not considered part of the configuration."""
-
-FILES_MAX: Final = 64
-"""The number of files in a response; beyond it, only files that the configuration names are
-added."""
-
-OWN: Final = (
-    "node.own_file",
-    "admin.token_file",
-    "cluster.secrets_file",
-    "cluster.tls.cert",
-    "cluster.tls.key",
-    *(f"{port}.tls.{file}" for port in ("admin", "redis", "pubsub") for file in ("cert", "key")),
-)
-"""Options that name files of an individual node; the new node starts with copies of them."""
+FOR_COMMANDS: Final = ("environment", "ca.pem")
+"""The files that are sent although the configuration does not name them."""
 
 _PURPOSE: Final = b"meshlb invitation"
 _NONCE_BYTES: Final = 12
@@ -99,6 +80,21 @@ class InvitationFiles(NamedTuple):
     members: tuple[tuple[str, str], ...] = ()
     """The names and addresses of the live members; releases up to 0.3.2 send none."""
 
+    def document(self, name: str) -> dict[str, Any]:
+        """Return the tables of a file; none if it has become invalid since its node read it."""
+        return includes.document_of(self.content[name][1]) if name in self.content else {}
+
+    def own_file(self, folder: Path) -> str:
+        """Return the name of the file with the member's own settings, once all are in `folder`."""
+        for _, named in paths.find(self.document(self.config), "node.own_file"):
+            if (name := os.path.relpath(folder / str(named), folder)) in self.content:
+                return name
+        return self.config
+
+    def own_keys(self, folder: Path) -> set[str]:
+        """Return the names of the certificates and keys that each machine must have for itself."""
+        return own_keys(self.document(self.config), self.document(self.own_file(folder)), folder)
+
 
 _TOKEN: Final = PayloadCodec(JoinToken)
 _FILES: Final = PayloadCodec(InvitationFiles)
@@ -144,47 +140,46 @@ def is_proof(text: str, key: bytes) -> bool:
 def files_beside(config: Path, own: str) -> InvitationFiles:
     """Return the files that a node like this one needs.
 
-    These are the configuration, the files that it names, and others in the same directory.
+    These are the configuration and the files that it names, except for this machine's own keys.
+    Other files stay here: they may be keys too, and no push would keep their copies up to date.
     """
     config = config.absolute()
-    folder, content = config.parent, dict[str, tuple[int, bytes]]()
-    named = [config, *_named(config)]
-    beside = [path for path in sorted(folder.iterdir()) if _is_wanted(path)]
-    for path in dict.fromkeys([*named, *beside]):
-        if path not in named and len(content) >= FILES_MAX:
-            break
-        content[str(path.relative_to(folder))] = path.stat().st_mode & 0o7777, path.read_bytes()
-    return InvitationFiles(own, config.name, content)
+    content = dict[str, tuple[int, bytes]]()
+    for name in (config.name, *needed_by(config), *FOR_COMMANDS):
+        for path in (config.parent / name, Path(f"{config.parent / name}.replaced")):
+            if path == config or (path.is_file() and _is_wanted(path)):
+                with open_to_read(path) as file:
+                    mode = os.fstat(file.fileno()).st_mode & 0o777
+                    content[str(path.relative_to(config.parent))] = mode, file.read()
+    files = InvitationFiles(own, config.name, content)
+    for name in files.own_keys(config.parent):
+        content.pop(name, None)
+    return files
 
 
 def _is_wanted(path: Path) -> bool:
-    """Return whether a file that the configuration does not name may still be part of it."""
-    if COPY in path.name or path.name.endswith(LEFT_OVER) or not path.is_file():
-        return False
-    return path.stat().st_size <= FILE_BYTES_MAX and os.access(path, os.R_OK)
+    """Return False for an unreadable file that a node can do without."""
+    return path.name not in FOR_COMMANDS or os.access(path, os.R_OK)
 
 
-def _named(config: Path) -> Iterator[Path]:
-    """Yield the files that a configuration names in its directory and below."""
-    try:
-        # Also if one of them is broken: the new node must fail, and not start without routes.
-        patterns = patterns_in(includes.document_of(config.read_bytes()))
-        places = [place_of(name, config.parent) for name in includes.find(patterns, config.parent)]
-        yield from (path for path in places if path is not None and path.is_file())
-        document = stated_in(config)
-    except (ConfigError, ValueError):
-        return  # The file was broken after its node had read it.
-    own = [name for pattern in OWN for _, name in paths.find(document, pattern)]
-    for name in (*filter(lambda each: isinstance(each, str), own), *named_in(document)):
-        path = place_of(name, config.parent)
-        if path is not None and path.exists():
-            yield path
+def pack_files(files: InvitationFiles) -> bytes:
+    """Encode the files, for an invitation or a backup."""
+    return _FILES.pack(files)
+
+
+def unpack_files(packed: bytes) -> InvitationFiles:
+    """Decode the files, without those whose paths leave the folder; or raise `ValueError`."""
+    files, here = _FILES.unpack(packed), Path("/folder")
+    places = ((place_of(name, here), file) for name, file in files.content.items())
+    return files._replace(
+        content={str(path.relative_to(here)): file for path, file in places if path}
+    )
 
 
 def seal(files: InvitationFiles, key: bytes) -> bytes:
     """Encrypt the files for the holder of the token."""
     nonce = os.urandom(_NONCE_BYTES)
-    return nonce + AESGCM(key).encrypt(nonce, _FILES.pack(files), _PURPOSE)
+    return nonce + AESGCM(key).encrypt(nonce, pack_files(files), _PURPOSE)
 
 
 def open_sealed(sealed: bytes, key: bytes) -> InvitationFiles:
@@ -195,16 +190,12 @@ def open_sealed(sealed: bytes, key: bytes) -> InvitationFiles:
     """
     try:
         plain = AESGCM(key).decrypt(sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:], _PURPOSE)
-        own, config, content, members = _FILES.unpack(plain)
+        return unpack_files(plain)
     except (InvalidTag, ValueError):
         raise InvitationError(
             "the cluster's secrets differ from those that this token was made with; run"
             " `meshlb invite` on the member, with the release that its node runs"
         ) from None
-    here = Path("/folder")
-    places = {name: place_of(name, here) for name in content}
-    inside = {name: str(path.relative_to(here)) for name, path in places.items() if path}
-    return InvitationFiles(own, config, {inside[name]: content[name] for name in inside}, members)
 
 
 def invite(cluster: str, secret: bytes, members: Sequence[str], now: float) -> JoinToken:

@@ -44,11 +44,13 @@ Records: TypeAlias = Annotated[Response, RECORDS]
 
 REFUSALS: Final = "minority witness no_values"
 
+FORCE: Final = Parameter("force", bool, "Go on although this node is in a minority.")
+
 _route = partial(
     route,
     "POST",
     role=EVERYTHING,
-    query=[Parameter("force", bool, "Go on although this node is in a minority.")],
+    query=[FORCE],
     body=RECORDS,
     errors={409: REFUSALS},
 )
@@ -115,6 +117,7 @@ async def _read_values(call: Call) -> Records:
 
 @_route(
     "/v1/restore",
+    query=[FORCE, Parameter("new", bool, "Adopt the hash key even if that ends present pins.")],
     confirm=Change(affects_all_pools=True),
     errors={409: f"{REFUSALS} node_too_old too_many"},
 )
@@ -129,7 +132,11 @@ async def _begin_restore(call: Call) -> RestoredOrders:
     has_settings = any(isinstance(it, SettingOverride) and not is_reset(it) for it in orders)
     if has_settings and (older := mesh.lacking(Feature.SETTINGS)):
         raise too_old(older, "the orders in this backup")
-    refusal = "" if saved.hash_key is None else adopt_hash_key(call.node, saved.hash_key)
+    refusal = (
+        ""
+        if saved.hash_key is None
+        else adopt_hash_key(call.node, saved.hash_key, is_new=call.flag("new"))
+    )
     try:
         copied = await mesh.restore_overrides(orders)
     except OverrideLimitError as error:

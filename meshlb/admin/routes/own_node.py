@@ -13,6 +13,8 @@ from meshlb.admin.confirming import Change
 from meshlb.admin.guard import error_response
 from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import EVERYTHING, LIMITS, MATCH, READ, STEER, Parameter, route
+from meshlb.cluster.membership.member_changes import cost_of_leaving
+from meshlb.cluster.membership.retirements import RETIRING
 from meshlb.errors import AdminError, UpgradeError
 from meshlb.monitoring.prometheus.exposition import exposition
 from meshlb.monitoring.views import (
@@ -166,3 +168,33 @@ async def _leave(call: Call) -> Annotated[dict[Literal["leaving"], bool], 202]:
     call.node.leave()
     call.status = 202
     return {"leaving": True}
+
+
+@route(
+    "POST",
+    "/v1/retire",
+    role=EVERYTHING,
+    confirm=Change(exempt="it only begins; the response names the members that have agreed"),
+    errors={409: "no_majority last_node not_confirmed"},
+)
+async def _retire(call: Call) -> Annotated[dict[Literal["forgotten_by"], tuple[str, ...]], 202]:
+    """Make this node leave, and the other members end its vote afterwards."""
+    mesh = call.node.mesh
+    away = mesh.membership.voters - {mesh.name, *mesh.others()}
+    if not mesh.is_quorate or (away and cost_of_leaving(mesh.membership)):
+        message = "the others would have no majority; start or forget the missing members first"
+        raise AdminError(409, "no_majority", message)
+    if not any(each.name in mesh.others() and each.synced for each in mesh.proxies()):
+        message = "no other node has the sessions; to stop this one anyway, use `meshlb leave`"
+        raise AdminError(409, "last_node", message)
+    receipt = await mesh.broadcasts.broadcast(RETIRING, b"")
+    if not receipt.acknowledged:
+        raise AdminError(
+            409,
+            "not_confirmed",
+            "no member has agreed, which releases up to 0.4.1 cannot; run `meshlb leave` here, and"
+            f" then `meshlb forget {mesh.name}` on another node",
+        )
+    call.node.leave()
+    call.status = 202
+    return {"forgotten_by": receipt.acknowledged}

@@ -17,9 +17,9 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from hashlib import blake2b
-from itertools import chain, count
+from itertools import chain, count, islice, takewhile
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, TYPE_CHECKING, Final
 
 import click
 from cryptography.exceptions import InvalidTag
@@ -29,6 +29,9 @@ from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.errors import WireError
 from meshlb.wire import backup
 from meshlb.wire.codec import decode
+
+if TYPE_CHECKING:
+    from meshlb.admin.commands.invitations import InvitationFiles
 
 MAGIC: Final = b"meshlb backup\n"
 VERSION: Final = 1
@@ -44,6 +47,8 @@ class Section(bytes, enum.Enum):
     CLUSTER = b"c"
     PINS = b"p"
     VALUES = b"v"
+    FILES = b"f"
+    """A part of the node's files, encoded as in an invitation."""
     END = b"e"
 
 
@@ -99,7 +104,7 @@ def read_frames(file: IO[bytes], key: bytes) -> Iterator[tuple[bytes, bytes]]:
 
 
 def verify(file: IO[bytes], key: bytes) -> Counter[str]:
-    """Read a whole backup, and count its orders, pins and values; or raise `ArchiveError`."""
+    """Read a whole backup, and count its content by subject; or raise `ArchiveError`."""
     counts = Counter(orders=0, pins=0, values=0)
     try:
         for section, record in read_frames(file, key):
@@ -111,11 +116,24 @@ def verify(file: IO[bytes], key: bytes) -> Counter[str]:
                 for value in backup.VALUES.unpack(record).values:
                     backup.unpack_content(value.content)
                     counts["values"] += 1
-            else:
+            elif section != Section.FILES:
                 raise ValueError("it has an unknown section")
+        if files := saved_files(file, key):
+            counts["files"] = len(files.content)
     except (ValueError, WireError) as error:
         raise ArchiveError(f"this release cannot read the backup: {error}") from None
     return counts
+
+
+def saved_files(file: IO[bytes], key: bytes) -> "InvitationFiles | None":
+    """Return the node's files, if the backup has them; they follow its first frame."""
+    frames = islice(read_frames(file, key), 1, None)
+    parts = [part for _, part in takewhile(lambda frame: frame[0] == Section.FILES, frames)]
+    if not parts:
+        return None
+    from meshlb.admin.commands.invitations import unpack_files  # It is slow to import.
+
+    return unpack_files(b"".join(parts))
 
 
 def check_is_empty(path: Path, key: bytes) -> None:

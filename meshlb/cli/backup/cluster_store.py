@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from meshlb.cli.client import AdminClient
@@ -28,8 +29,12 @@ class ClusterStore:
 
     name = "meshlb"
 
-    def __init__(self, client: AdminClient, *, force: bool) -> None:
-        """Ask for the node's status; with `force`, it may be in a minority."""
+    def __init__(self, client: AdminClient, *, force: bool, is_new: bool = False) -> None:
+        """Ask for the node's status; with `force`, it may be in a minority.
+
+        A cluster that `is_new` gives up the pins of its first moments for those of a backup.
+        """
+        self._is_new = is_new
         self._client, self._force = client, "true" if force else "false"
         self.status = client.ask("/v1/status")
         self._ahead_ms: float | None = None
@@ -47,7 +52,8 @@ class ClusterStore:
 
     def begin_restore(self, saved: SavedCluster) -> Any:
         """Send the hash key and the orders, and return the response; all nodes log the request."""
-        return self._post(self._client.send, "/v1/restore", backup.CLUSTER.pack(saved))
+        send = partial(self._client.send, new=str(self._is_new).lower())
+        return self._post(send, "/v1/restore", backup.CLUSTER.pack(saved))
 
     def log_restore(self) -> str:
         """Begin a restore that has neither a hash key nor orders; return the fingerprint."""
@@ -104,7 +110,8 @@ class ClusterStore:
             try:
                 return send("POST", path, body=body, timeout_s=TIMEOUT_S, force=self._force)
             except NodeRefusedError as error:
-                if error.code not in ("", "not_ready") or retries == RETRIES_MAX:
+                is_founding = self._is_new and error.code == "minority"
+                if not (is_founding or error.code in ("", "not_ready")) or retries == RETRIES_MAX:
                     raise
                 self._client.warn(f"{error.message}; trying again")
             retries += 1

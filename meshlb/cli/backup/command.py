@@ -1,11 +1,12 @@
 """`meshlb backup` and `meshlb restore`: their options, and the order of their steps."""
 
 import base64
+import os
 import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from itertools import chain
 from pathlib import Path
@@ -18,8 +19,10 @@ from meshlb.cli.backup.archive import ArchiveError, Section
 from meshlb.cli.backup.cluster_store import ClusterStore
 from meshlb.cli.backup.tally import Tally
 from meshlb.cli.client import AdminClient, ClientTls
-from meshlb.cli.exit_codes import CommandUsageError
+from meshlb.cli.exit_codes import CommandUsageError, echo
 from meshlb.cli.options import admin_options
+from meshlb.cli.setup.keygen import new_secret
+from meshlb.cli.setup.node_files import CONFIG, HOME, PRIVATE, local_folder, write_files
 from meshlb.model import CLUSTER_SECRET_BYTES
 from meshlb.text.saved_files import text_of
 from meshlb.wire import backup as records
@@ -45,7 +48,7 @@ class CopyOptions(NamedTuple):
 
 def _copy_options(function: Callable[..., None]) -> Callable[..., None]:
     files = {
-        "--key-file": "For a FILE: the key that encrypts it, from `meshlb keygen`.",
+        "--key-file": "For a FILE: the key that encrypts it. `backup` makes it if it is missing.",
         "--state": "For Redis: the file that remembers what was copied. Use the same one for all"
         " passes, in both directions.",
         "--password-file": "The file with the password of Redis.",
@@ -58,32 +61,53 @@ def _copy_options(function: Callable[..., None]) -> Callable[..., None]:
     meaning = "Copy changes and deletions even if a side seems emptied or replaced."
     function = click.option("--trust-state", is_flag=True, help=meaning)(function)
     for name, meaning in reversed(files.items()):
-        kind = click.Path(exists=name != "--state", dir_okay=False, path_type=Path)
+        kind = click.Path(
+            exists=name not in ("--state", "--key-file"), dir_okay=False, path_type=Path
+        )
         function = click.option(name, metavar="PATH", type=kind, help=meaning)(function)
     return click.argument("place", metavar="FILE|URL")(function)
 
 
+_folder_option = click.option(
+    "--folder",
+    type=click.Path(file_okay=False, path_type=Path),
+    help=f"The folder with the node's configuration files. Default: {HOME} for the local node.",
+)
+
+
 @click.command()
 @_copy_options
-def backup(client: AdminClient, as_json: bool, place: str, **given: Any) -> None:
+@_folder_option
+def backup(
+    client: AdminClient, as_json: bool, place: str, folder: Path | None, **given: Any
+) -> None:
     """Save the cluster's sessions in a file, or copy them to Redis.
 
     FILE gets the values, the pins and the orders of operators, encrypted; - is stdout. A URL,
     redis://[USER@]HOST[:PORT][/DATABASE] or rediss://, gets the values. No node has to stop.
+
+    On the node's own machine, FILE also gets its configuration and shared credentials. FILE
+    replaces an earlier backup once it is complete, unless the cluster has no sessions left. The
+    command encrypts it, so use TLS to ask another machine. It needs the role `everything`.
     """
     options, tally = CopyOptions(**given), Tally()
     if "://" in place:
         _copy_redis(client, place, options, tally, is_backup=True)
     else:
-        key = _key(options)
+        key = _key(options, may_be_new=not os.path.lexists(place))
         if place == "-" and sys.stdout.isatty():
             raise CommandUsageError("a backup is not text; name a file, or redirect the output")
         cluster = ClusterStore(client, force=options.force)
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # It removes the partial file.
         output = nullcontext(sys.stdout.buffer) if place == "-" else archive.replacing(Path(place))
+        files: Iterable[tuple[Section, bytes]] = ()
+        if folder := folder or local_folder():
+            from meshlb.cli.backup.configuration import file_frames  # It is slow to import.
+
+            files = file_frames(folder, client, tally)
         total = cluster.count() + cluster.status["pins"]
         with _file_errors(place), output as file, tally.progress(total):
-            archive.write_frames(file, key, _frames(cluster, tally))
+            archive.write_frames(file, key, _frames(cluster, files, tally))
             if place != "-" and not tally.total("pins") + tally.total("values"):
                 archive.check_is_empty(Path(place), key)
     tally.report(as_json=as_json, err=place == "-")
@@ -94,6 +118,13 @@ def backup(client: AdminClient, as_json: bool, place: str, **given: Any) -> None
 @click.option("--check", is_flag=True, help="Only read the whole FILE; this needs no node.")
 @click.option("--haproxy-table", is_flag=True, help="FILE is the output of HAProxy's `show table`.")
 @click.option("--pool", help="The pool for that table; by default the one with its name.")
+@click.option(
+    "--init",
+    is_flag=True,
+    help="If this machine has no node, first start a new cluster with the configuration in FILE.",
+)
+@_folder_option
+@click.option("--address", help="For --init: this machine's IP address. Default: detected.")
 def restore(
     client: AdminClient,
     as_json: bool,
@@ -102,14 +133,23 @@ def restore(
     check: bool,
     haproxy_table: bool,
     pool: str | None,
+    init: bool,
+    folder: Path | None,
+    address: str | None,
     **given: Any,
 ) -> None:
     """Load sessions into the cluster, from a backup, Redis or HAProxy.
 
     FILE is from `meshlb backup`; - is stdin. A URL is redis://[USER@]HOST[:PORT][/DATABASE] or
     rediss://. Nothing newer is overwritten, so the command can be interrupted and repeated.
+
+    The whole FILE is checked first. Pins go into their own cluster, or into one without pins; a
+    node without [cluster] needs the `cookie.secret` of its old `data_dir`. If something is left
+    out, the command copies the rest, says why, and exits with 4.
     """
     options, tally = CopyOptions(**given), Tally()
+    if (check or haproxy_table or "://" in place) if init else (folder or address):
+        raise CommandUsageError("--folder and --address need --init, which restores a backup FILE")
     if haproxy_table:
         from meshlb.cli.backup.haproxy_table import load_table, read_table  # It is slow to import.
 
@@ -131,7 +171,13 @@ def restore(
                 for subject, count in counts.items():
                     tally.add(subject, {"checked": count})
             else:
-                cluster = ClusterStore(client, force=options.force)
+                folder = (folder or HOME).absolute()
+                if is_new := init and not os.path.exists(folder / CONFIG):
+                    from meshlb.cli.backup.configuration import first_node  # It is slow to import.
+
+                    client = first_node(archive.saved_files(file, key), folder, address, client)
+                del counts["files"]
+                cluster = ClusterStore(client, force=options.force, is_new=is_new)
                 with tally.progress(counts.total()):
                     _restore_frames(cluster, archive.read_frames(file, key), counts, tally)
     elif check:
@@ -141,9 +187,12 @@ def restore(
     tally.report(as_json=as_json)
 
 
-def _frames(cluster: ClusterStore, tally: Tally) -> Iterator[tuple[Section, bytes]]:
+def _frames(
+    cluster: ClusterStore, files: Iterable[tuple[Section, bytes]], tally: Tally
+) -> Iterator[tuple[Section, bytes]]:
     saved = cluster.begin_backup()
     yield Section.CLUSTER, records.CLUSTER.pack(saved)
+    yield from files
     tally.add("orders", {CopyOutcome.COPIED: len(decode(saved.orders))})
     for pins in cluster.pins():
         yield Section.PINS, records.PINS.pack(pins)
@@ -178,7 +227,7 @@ def _restore_frames(
             tally.add("values", {CopyOutcome.EXPIRED: len(values) - len(writes)})
             for write, outcome in zip(writes, cluster.write(writes), strict=True):
                 tally.add_value(write.value.key, outcome)
-        elif not refusal:
+        elif section == Section.PINS and not refusal:
             tally.add("pins", cluster.restore_pins(record))
 
 
@@ -232,19 +281,24 @@ def _copy_redis(
         raise click.ClickException(f"--state {options.state}: {reason}") from None
 
 
-def _key(options: CopyOptions) -> bytes:
+def _key(options: CopyOptions, *, may_be_new: bool = False) -> bytes:
     if any(options._replace(force=False, key_file=None)):
         raise CommandUsageError(
             "--state, --trust-state, --password-file and --redis-… need a redis:// URL"
         )
+    if (path := options.key_file) is not None and not os.path.lexists(path):
+        if not may_be_new:
+            raise CommandUsageError(f"{path}: there is no such file; name the key of that backup")
+        write_files(path.parent, {path.name: (PRIVATE, f"{new_secret()}\n".encode())})
+        echo(f"{path}: made a new key; keep a copy apart from the backups", err=True)
     if options.key_file is not None:
         with suppress(ValueError):
             key = base64.b64decode(_secret_in(options.key_file), validate=True)
             if len(key) == CLUSTER_SECRET_BYTES:
                 return key
     raise CommandUsageError(
-        "expected --key-file with the key of the backup; for a new backup, make one with"
-        " `(umask 077; meshlb keygen > backup.key)`"
+        "expected --key-file with the key of the backup, as from `meshlb keygen`; for a first"
+        " backup, name a new file"
     )
 
 

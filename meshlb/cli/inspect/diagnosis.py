@@ -104,7 +104,9 @@ def findings(settings: Settings, config: Path, answers: NodeAnswers) -> Iterator
         yield from disk(settings.node.data_dir)
     yield from clock()
     yield from secrets(settings, config, answers.keys)
-    yield from members(settings)
+    alive = {each["name"] for each in answers.members if each["state"] == "alive"}
+    if len(alive) <= 1 or not alive.issuperset(answers.status.get("voters") or [""]):
+        yield from members(settings)  # Otherwise these addresses are of former machines.
     if answers.status.get("cost_of_leaving") and any(
         each["state"] == "dead" for each in answers.members
     ):

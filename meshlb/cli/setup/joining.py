@@ -15,6 +15,8 @@ import socket
 import time
 import tomllib
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
@@ -24,6 +26,7 @@ import click
 from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
 from meshlb.cli.options import secret_argument
+from meshlb.cli.own_node import CERT_AND_KEY
 from meshlb.cli.setup.authority import CA, ISSUER, authority_files
 from meshlb.cli.setup.new_node import (
     is_service,
@@ -31,7 +34,7 @@ from meshlb.cli.setup.new_node import (
     next_step,
     refuse_second,
 )
-from meshlb.cli.setup.node_files import CONFIG, HOME
+from meshlb.cli.setup.node_files import CONFIG, ENVIRONMENT, HOME, PUBLIC, PUSHED, SECRET, Files
 from meshlb.cli.setup.starter_config import listener_and_pool
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.model import CLUSTER_SECRET_BYTES
@@ -99,10 +102,8 @@ bind = {bind}    # where members reach it
 WITNESS_KEEPS: Final = ("name", "secrets", "secrets_file", "tls", "mode", "profile")
 """The options of `[cluster]` that a witness copies from a member, in addition to `join`."""
 
-_own_lines = re.compile(r"(?m)^\s*(?:bind|advertise|MESHLB_ADMIN)\b.*$")
-_name_line = re.compile(r'(?ms)(^\[node\][^\[]*?^name\s*=\s*)"[^"]*"')
-_join_line = re.compile(r"(?m)^join\s*=\s*\[([^\]]*)\]")
-_cluster_bind = re.compile(r"(?m)^(\[cluster\]\n(?:[^\[\n].*\n|\n)*?bind\b.*\n)")
+SEEDS_MAX: Final = 7
+"""How many members a new node lists in its `join`."""
 
 folder_option = click.option(
     "--folder",
@@ -210,17 +211,16 @@ def _first_files(
 ) -> dict[str, tuple[int, bytes]]:
     """Return the mode and the content of each file of a node with the configuration `text`."""
     files = {
-        "secret": (0o640, _secret(folder / "secret")),
-        "token": (0o640, _secret(folder / "token")),
-        "environment": (0o644, _environment(folder, own, has_tls=tls).encode()),
-        # Writable for the folder's group, so that the node can save a pushed file.
-        CONFIG: (0o664, text.encode()),
-        "own.toml": (0o644, OWN.format(address=own).encode()),
+        "secret": (SECRET, _secret(folder / "secret")),
+        "token": (SECRET, _secret(folder / "token")),
+        ENVIRONMENT: (PUBLIC, _environment(folder, own, has_tls=tls).encode()),
+        CONFIG: (PUSHED | PUBLIC, text.encode()),
+        "own.toml": (PUBLIC, OWN.format(address=own).encode()),
     }
     if tls:
         files |= authority_files(folder)
     if redis:
-        files["redis-password"] = 0o640, _secret(folder / "redis-password", is_for_urls=True)
+        files["redis-password"] = SECRET, _secret(folder / "redis-password", is_for_urls=True)
     return files
 
 
@@ -259,12 +259,21 @@ def invite(folder: Path) -> None:
     envvar="MESHLB_WITNESS",
     help="Join as a witness, which votes but serves no clients.",
 )
-@click.argument("token", envvar="MESHLB_JOIN", callback=secret_argument)
-def join(folder: Path, address: str | None, token: str, *, witness: bool) -> None:
+@click.option(
+    "--renumber",
+    is_flag=True,
+    help="Follow machines to new IP addresses, given as OLD=NEW in place of TOKEN. Run the same"
+    " line on every machine once it has its new address; its node is restarted.",
+)
+@click.argument("words", metavar="TOKEN", nargs=-1, required=True, envvar="MESHLB_JOIN")
+def join(
+    folder: Path, address: str | None, words: Sequence[str], *, witness: bool, renumber: bool
+) -> None:
     """Join this machine to the cluster that issued TOKEN.
 
     The machine gets its files from a member, and puts its own name and addresses into them; a file
-    that all nodes share stays unchanged.
+    that all nodes share stays unchanged. If machines have certificates and keys of their own, as
+    for `[cluster.tls]`, put them into the folder first.
 
     Other users of the machine can see arguments, so `-` reads TOKEN from standard input, and
     without TOKEN it is taken from $MESHLB_JOIN.
@@ -274,9 +283,18 @@ def join(folder: Path, address: str | None, token: str, *, witness: bool) -> Non
     """
     from meshlb.admin.commands.invitations import InvitationError, JoinToken, open_sealed, proof_of
 
+    if renumber:
+        from meshlb.cli.setup import renumbering
+
+        if address is not None:
+            raise CommandUsageError("--renumber takes OLD=NEW, and no --address")
+        renumbering.renumber(folder, words)
+        return
+    if words[1:]:
+        raise CommandUsageError("expected one TOKEN, or --renumber with pairs of addresses")
     refuse_second(folder)
     try:
-        invitation = JoinToken.parse(token)
+        invitation = JoinToken.parse(secret_argument(None, None, words[0]) or "")
         if invitation.until < time.time():
             raise InvitationError("the token has expired; `meshlb invite` prints a new one")
         sealed = _request_files(invitation.members, invitation.until, proof_of(invitation.key))
@@ -291,17 +309,86 @@ def join(folder: Path, address: str | None, token: str, *, witness: bool) -> Non
             f"this machine is a witness of {invitation.cluster}; `meshlb members` lists the members"
         )
         return
-    content, changed = {}, (_with_own_lines(files), "environment")
-    for name, (mode, data) in files.content.items():
-        if name in changed:
-            text = adapt_own_file(data.decode(), in_brackets(files.own), own, socket.gethostname())
-            data = text.encode()
-        content[CONFIG if name == files.config else name] = mode, _without_command(name, data)
-    with new_node(folder, content) as settings:
+    with new_node(folder, _member_files(files, own, folder, is_first=False)) as settings:
+        _warn_of_copied_options(files, folder)
         _refuse_duplicate_name(
             files, settings.node.name, own, will_start=is_service(folder / CONFIG)
         )
     echo(f"this machine is a node of {invitation.cluster}; `meshlb members` lists the members")
+
+
+def init_from(files: "InvitationFiles", folder: Path, address: str | None) -> None:
+    """Set up the first node of a cluster with the files of a member that no longer exists."""
+    own = _own(address, to=files.own)
+    with new_node(folder, _member_files(files, own, folder, is_first=True)):
+        pass
+
+
+def _member_files(files: "InvitationFiles", own: str, folder: Path, *, is_first: bool) -> Files:
+    """Return a member's files, adapted to this machine with the address `own`."""
+    from meshlb.cli.setup.own_lines import adapt_own_file, as_first_node, with_seeds, without_size
+    from meshlb.config import json_schema, paths
+    from meshlb.text.saved_files import text_of
+
+    own_file, own_keys = files.own_file(folder), files.own_keys(folder)
+    _require(folder, own_keys)
+    binds = (paths.find(files.document(name), "cluster.bind") for name in (own_file, files.config))
+    port = next((str(bind).rpartition(":")[2] for _, bind in chain(*binds)), str(CLUSTER_PORT))
+
+    def adapted(name: str, text: str) -> str:
+        if name in (own_file, ENVIRONMENT):
+            text = adapt_own_file(text, in_brackets(files.own), own, socket.gethostname())
+        if name == ENVIRONMENT:
+            return _with_paths_in(folder, text, files)
+        if is_first:
+            return as_first_node(text, f"{own}:{port}")
+        return with_seeds(without_size(text), _seeds(files, port), are_all=True)
+
+    made = {}
+    for name, (mode, content) in files.content.items():
+        if name in (*own_keys, json_schema.FILE_NAME):
+            continue  # Releases up to 0.4.1 send these too.
+        data = _without_command(name, content)
+        if name in (own_file, ENVIRONMENT) or (is_first and name == files.config):
+            with suppress(ValueError):  # The check of the new files names the fault.
+                data = adapted(name, text_of(Path(name), data)).encode()
+        is_main = name == files.config
+        made[CONFIG if is_main else name] = mode & PUBLIC | (PUSHED if is_main else SECRET), data
+    return made
+
+
+def _seeds(files: "InvitationFiles", port: str) -> list[str]:
+    """Return the addresses of live members, since those that the files name may be gone."""
+    live = [address for _, address in files.members[:SEEDS_MAX]]
+    return live or [f"{in_brackets(files.own)}:{port}"]
+
+
+def _with_paths_in(folder: Path, environment: str, files: "InvitationFiles") -> str:
+    """Make the variables name this machine's copies of the member's files."""
+    for variable, path in re.findall(r"(?m)^(MESHLB_\w+)=(/.*)$", environment):
+        if names := [name for name in files.content if path.endswith(f"/{name}")]:
+            environment = environment.replace(f"={path}\n", f"={folder / max(names, key=len)}\n")
+        elif variable in CERT_AND_KEY and not os.path.exists(path):
+            echo(f"meshlb: warning: commands need {path}, which was not copied", err=True)
+    return environment
+
+
+def _require(folder: Path, own_keys: set[str]) -> None:
+    if missing := sorted(name for name in own_keys if not os.path.exists(folder / name)):
+        raise NodeRefusedError(
+            f"each machine has its own {', '.join(missing)}: put those of this one into {folder},"
+            " and run this command again. Nothing was written"
+        )
+
+
+def _warn_of_copied_options(files: "InvitationFiles", folder: Path) -> None:
+    """Name the member's own options for which only the operator knows this machine's value."""
+    from meshlb.config import paths
+
+    name = files.own_file(folder)
+    for option in ("node.zone", "dns.addresses", "admin.tls.names", "redis.tls.names"):
+        if any(paths.find(files.document(name), option)):
+            echo(f"meshlb: warning: `{option}` is from {files.own}; check it in {name}", err=True)
 
 
 def _refuse_duplicate_name(
@@ -333,7 +420,7 @@ def _witness_files(
 
     stated: dict[str, Any] = {}
     try:
-        for name in dict.fromkeys((files.config, _with_own_lines(files))):
+        for name in dict.fromkeys((files.config, files.own_file(folder))):
             lay_over(stated, tomllib.loads(text_of(Path(name), files.content[name][1])))
         cluster, port = stated["cluster"], str(stated["cluster"]["bind"]).rpartition(":")[2]
     except (ValueError, KeyError):
@@ -342,37 +429,27 @@ def _witness_files(
             " details"
         )
         raise NodeRefusedError(f"{told}. Nothing was written") from None
-    seeds = [*cluster.get("join", ()), f"{in_brackets(files.own)}:{port}"]
+    seeds = [*cluster.get("join", ()), *_seeds(files, port)]
     text = LINK + WITNESS.format(
         data_dir="/var/lib/meshlb" if folder == HOME else "data", bind=_toml(f"{own}:{port}")
     )
     kept = {key: cluster[key] for key in WITNESS_KEEPS if key in cluster}
     for key, value in {**kept, "join": list(dict.fromkeys(seeds))}.items():
         text += f"{key} = {_toml(value)}\n"
-    yield CONFIG, (0o640, text.encode())
+    yield CONFIG, (SECRET, text.encode())
     named = (cluster.get("secrets_file"), *dict(cluster.get("tls", {})).values())
     wanted = {os.path.normpath(folder / each) for each in named if isinstance(each, str)}
-    for name, file in files.content.items():
-        if os.path.normpath(folder / name) in wanted:
-            yield name, file
+    own_keys = files.own_keys(folder)
+    _require(folder, {name for name in own_keys if os.path.normpath(folder / name) in wanted})
+    for name, (_, content) in files.content.items():
+        if os.path.normpath(folder / name) in wanted and name not in own_keys:
+            yield name, (SECRET, content)
 
 
 def _toml(value: object) -> str:
     if isinstance(value, dict):
         return f"{{ {', '.join(f'{key} = {_toml(each)}' for key, each in value.items())} }}"
     return json.dumps(value, ensure_ascii=False)
-
-
-def _with_own_lines(files: "InvitationFiles") -> str:
-    """Return the name of the file that has a member's node-specific settings."""
-    from meshlb.text.saved_files import text_of
-
-    _, content = files.content[files.config]
-    try:
-        named = tomllib.loads(text_of(Path(files.config), content)).get("node", {}).get("own_file")
-    except (ValueError, AttributeError):
-        return files.config  # It has become invalid since its node read it.
-    return named if named in files.content else files.config
 
 
 def _without_command(name: str, content: bytes) -> bytes:
@@ -386,27 +463,6 @@ def _without_command(name: str, content: bytes) -> bytes:
     if kept != content:
         echo(f"`{OPTION}` was not copied; set it in {name} if this node should order certificates")
     return kept
-
-
-def adapt_own_file(text: str, before: str, own: str, name: str) -> str:
-    """Adapt the file of the member at `before` for the machine `name` with the address `own`.
-
-    That member is added to `join`, since those that the file names may be gone by now.
-    """
-    is_before = re.compile(rf"(?<![\w.]){re.escape(before)}(?![\w.])")
-    text = _own_lines.sub(lambda line: is_before.sub(own, line[0]), text)
-    text = _name_line.sub(rf'\g<1>"{name}"', text)
-
-    def and_own(listed: re.Match[str]) -> str:
-        seeds = [seed.strip() for seed in listed[1].split(",") if seed.strip()]
-        return f"join = [{', '.join(dict.fromkeys([*seeds, *both]))}]"
-
-    both = [f'"{address}:{CLUSTER_PORT}"' for address in (before, own)]
-    if _join_line.search(text) is None:
-        text = _cluster_bind.sub(
-            r"\1join = []    # some of the members at the time of joining\n", text
-        )
-    return _join_line.sub(and_own, text)
 
 
 def _own(address: str | None, to: str | None = None) -> str:

@@ -7,6 +7,7 @@ the corrected command can simply be run again. Must not know the content of the 
 import os
 import shutil
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -155,13 +156,25 @@ def _start(config: Path) -> None:
     if not is_service(config):
         click.echo(f"{config} is written; start the node with: meshlb run {config}", err=True)
         return
-    try:
-        done = subprocess.run(["systemctl", "enable", "--now", UNIT], timeout=START_S_MAX)
-        if done.returncode == 0:
-            click.echo(f"{config} is written, and the node is started", err=True)
+    start_service(config, "enable", "--now")
+    click.echo(f"{config} is written, and the node is started", err=True)
+
+
+def disable_service() -> bool:
+    """Keep a node that is leaving from starting again, and wait for its end; False if refused."""
+    if subprocess.run(["systemctl", "--quiet", "--no-ask-password", "disable", UNIT]).returncode:
+        return False
+    deadline = time.monotonic() + START_S_MAX
+    while _is_active() and time.monotonic() < deadline:
+        time.sleep(0.2)
+    return True
+
+
+def start_service(config: Path, *verb: str) -> None:
+    """Start the node by `systemctl VERB`; or show the end of its log, and raise an error."""
+    with suppress(subprocess.TimeoutExpired):
+        if subprocess.run(["systemctl", *verb, UNIT], timeout=START_S_MAX).returncode == 0:
             return
-    except subprocess.TimeoutExpired:
-        pass
     log = ["journalctl", "--quiet", f"--unit={UNIT}", f"--lines={REASON_LINES}", "--output=cat"]
     with suppress(OSError):
         subprocess.run([*log, "--no-pager"], stdout=2)

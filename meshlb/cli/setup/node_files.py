@@ -62,7 +62,7 @@ def writing_files(folder: Path, files: Files, *, is_for_node: bool = False) -> I
         new = {
             folder / name: NewFile.in_place_of(folder / name, content)
             if os.path.exists(folder / name)
-            else NewFile(content, mode & allowed, owner)
+            else NewFile(content, mode & allowed, None if mode == PRIVATE else owner)
             for name, (mode, content) in files.items()
         }
         with drafts((home or folder) / CONFIG, new) as made:

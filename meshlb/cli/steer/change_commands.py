@@ -14,7 +14,8 @@ from meshlb.cli.client import AdminClient, in_path, show_json
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
 from meshlb.cli.identifiers import the_member, the_pool_of_key
 from meshlb.cli.options import admin_options, pool_option, secret_argument
-from meshlb.cli.setup.node_files import let_node_read
+from meshlb.cli.setup.new_node import disable_service, is_service
+from meshlb.cli.setup.node_files import CONFIG, let_node_read, local_folder
 
 RELOAD_S_MAX = 90.0
 """New backends are probed first, and a probe may take a minute."""
@@ -215,11 +216,20 @@ def _is_ready(client: AdminClient) -> bool:
     is_flag=True,
     help="Do not ask for confirmation, even if the majority depends on this node.",
 )
-def leave(client: AdminClient, as_json: bool, is_sure: bool) -> None:
+@click.option(
+    "--forget",
+    "is_final",
+    is_flag=True,
+    help="Remove it permanently: the others end its vote, and its systemd unit is disabled.",
+)
+def leave(client: AdminClient, as_json: bool, is_sure: bool, is_final: bool) -> None:
     """Make the node drain, leave its cluster and exit.
 
     Warns first if the other members would lose the majority without it.
     """
+    if is_final:
+        _leave_for_good(client, as_json)
+        return
     if cost := _cost_of_leaving(client):
         echo(f"{cost}.", err=True)
         if sys.stdin.isatty() and not is_sure and not click.confirm("Leave anyway?", err=True):
@@ -230,6 +240,17 @@ def leave(client: AdminClient, as_json: bool, is_sure: bool) -> None:
         return
     plain_text.line(_done(answer, "leaving"))
     echo(REJOIN_HINT, err=True)
+
+
+def _leave_for_good(client: AdminClient, as_json: bool) -> None:
+    answer = client.send("POST", "/v1/retire")
+    folder = local_folder()
+    if not (folder and is_service(folder / CONFIG) and disable_service()):
+        echo(REJOIN_HINT, err=True)
+    elif not as_json:
+        plain_text.line("the node has left, and its systemd unit is disabled")
+    told = f"{', '.join(answer['forgotten_by'])} will forget it"
+    show_json(answer) if as_json else plain_text.line(told)
 
 
 REJOIN_HINT: Final = (

@@ -130,7 +130,8 @@ class NodeSettings(Table):
     """A second file for the options that differ between nodes, such as `node.name`, `cluster.bind`
     and `admin.bind`. The main file can then be the same on all nodes and be
     [pushed](reloading.md#one-file-for-all-nodes). The second file overrides the main file option by
-    option. Listeners and backends are matched by name; any other list is replaced as a whole.
+    option. Listeners and backends are matched by name; any other list is replaced as a whole,
+    except that the `join` which `meshlb join` writes and marks with a comment adds to the main one.
     Relative paths in both files start at the directory of the main file."""
 
     dns_command: Annotated[Path, FILE_PATH] | None = None

@@ -21,7 +21,7 @@ SECRET = b"s" * 32
 
 def test_a_join_token_opens_the_sealed_files_of_the_node(tmp_path):
     config = tmp_path / "node.toml"
-    config.write_text("a = 1")
+    config.write_text('cluster.secrets_file = "secret"')
     (tmp_path / "secret").write_text("hush")
     (tmp_path / "secret").chmod(0o640)
     (tmp_path / "data").mkdir()
@@ -34,8 +34,7 @@ def test_a_join_token_opens_the_sealed_files_of_the_node(tmp_path):
     assert sorted(files.content) == ["node.toml", "secret"]
 
 
-def test_files_that_the_configuration_names_are_included_from_subfolders(tmp_path, monkeypatch):
-    monkeypatch.setattr(invitations, "FILES_MAX", 1)
+def test_files_that_the_configuration_names_are_included_from_subfolders(tmp_path):
     folder = tmp_path / "meshlb"
     (folder / "tls").mkdir(parents=True)
     (tmp_path / "outside").write_text("")
@@ -75,13 +74,17 @@ def test_a_malformed_token_is_refused(text):
         JoinToken.parse(text)
 
 
-def test_files_beyond_the_size_and_count_limits_are_left_out(tmp_path, monkeypatch):
-    monkeypatch.setattr(invitations, "FILES_MAX", 2)
-    monkeypatch.setattr(invitations, "FILE_BYTES_MAX", 9)
-    config = tmp_path / "node.toml"
-    for name in ("a", "b", "c", config.name):
-        (tmp_path / name).write_bytes(b"a" * (10 if name == "a" else 1))
-    assert list(files_beside(config, "").content) == ["node.toml", "b"]
+def test_own_keys_and_files_that_nothing_names_stay_on_their_machine(tmp_path):
+    for name in ("member.key", "member.key.old", "site.key", "lb-1.key", "redis.key", "ca.pem"):
+        (tmp_path / name).touch()
+    (tmp_path / "own.toml").write_text(
+        'redis.tls.key = "./redis.key"\n[[listener]]\nname = "b"\ntls.key = "lb-1.key"'
+    )
+    (config := tmp_path / "node.toml").write_text(
+        f'node.own_file = "{tmp_path}/own.toml"\ncluster.tls.key = "member.key"\n'
+        'admin.tls.key = "site.key"\n[[listener]]\nname = "a"\ntls.key = "site.key"'
+    )
+    assert {*files_beside(config, "").content} == {"node.toml", "own.toml", "site.key", "ca.pem"}
 
 
 @pytest.mark.parametrize("lacking", ["secret", "token", "key"])

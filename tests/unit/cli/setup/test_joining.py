@@ -6,9 +6,13 @@ from pathlib import Path
 import pytest
 
 from meshlb.admin.commands.invitations import InvitationFiles
+from meshlb.cli.client import ClientTls
 from meshlb.cli.exit_codes import NodeRefusedError
-from meshlb.cli.setup.joining import OWN, _with_own_lines, _witness_files, adapt_own_file
+from meshlb.cli.own_node import stated
+from meshlb.cli.setup.joining import OWN, _member_files, _witness_files
+from meshlb.cli.setup.own_lines import adapt_own_file, with_seeds
 from meshlb.config import load
+from meshlb.config.environment_file import follow_admin
 
 INIT = ("--address", "10.0.0.1", "--backend", "10.0.1.1:9001", "--backend", "10.0.1.2:9001")
 
@@ -91,19 +95,56 @@ bind = "10.0.0.101:80"
 name = "s1"
 address = "10.0.0.1:9001"
 """
-    own = adapt_own_file(text, "10.0.0.1", "10.0.0.3", "lb-3")
+    own = with_seeds(adapt_own_file(text, "10.0.0.1", "10.0.0.3", "lb-3"), ["10.0.0.3:7946"])
     assert own == text.replace('"lb-1"', '"lb-3"').replace(
         'bind = "10.0.0.1:', 'bind = "10.0.0.3:'
     ).replace('"10.0.0.2:7946"]', '"10.0.0.2:7946", "10.0.0.3:7946"]')
 
 
-def test_the_join_list_includes_the_inviting_member():
-    """The only one that the common file names may have been replaced since."""
-    second = adapt_own_file(OWN.format(address="10.0.0.1"), "10.0.0.1", "10.0.0.2", "lb-2")
-    third = adapt_own_file(second, "10.0.0.2", "[fd00::3]", "lb-3")
-    cluster = tomllib.loads(third)["cluster"]
-    assert cluster["bind"] == "[fd00::3]:7946"
-    assert cluster["join"] == ["10.0.0.1:7946", "10.0.0.2:7946", "[fd00::3]:7946"]
+def test_a_new_node_gets_live_seeds_and_neither_the_size_nor_the_key_of_a_member(tmp_path: Path):
+    own = OWN.format(address="[fd00::2]").replace("\n\n[admin]", "\nsize = 1\n[admin]")
+    content = {
+        "node.toml": 'node.own_file = "own.toml"\ncluster.tls.key = "member.key"',
+        "own.toml": with_seeds(own, ["[fd00::1]:7946"]),
+        "member.key": "as release 0.4.1 sends it",
+    }
+    sent = {name: (0o600, text.encode()) for name, text in content.items()}
+    files = InvitationFiles("fd00::2", "node.toml", sent, (("lb-2", "[fd00::2]:7946"),))
+    with pytest.raises(NodeRefusedError, match="each machine has its own member"):
+        _member_files(files, "[fd00::3]", tmp_path, is_first=False)
+    (tmp_path / "member.key").touch()
+    made = _member_files(files, "[fd00::3]", tmp_path, is_first=False)
+    assert {name: made[name][0] for name in made} == {"node.toml": 0o660, "own.toml": 0o640}
+    cluster = tomllib.loads(made["own.toml"][1].decode())["cluster"]
+    assert cluster == {"bind": "[fd00::3]:7946", "join": ["[fd00::2]:7946"]}
+
+
+@pytest.mark.parametrize(
+    ("comment", "seeds"),
+    [
+        ("some of the members at the time of joining", 2),
+        ("some members of when it joined", 2),
+        ("mine", 1),
+    ],
+)
+def test_only_an_operators_own_join_hides_the_common_one(invoke, tmp_path, comment, seeds):
+    invoke("init", "--folder", str(tmp_path), *INIT)
+    own, line = tmp_path / "own.toml", f'join = ["10.0.0.2:7946"]    # {comment}\n[admin]'
+    own.write_text(own.read_text().replace("[admin]", line))
+    cluster = load(tmp_path / "node.toml").cluster
+    assert cluster is not None
+    assert len(cluster.join) == seeds
+
+
+def test_the_environment_follows_the_admin_api(invoke, tmp_path: Path):
+    invoke("init", "--folder", str(tmp_path), *INIT)
+    invoke("make-ca", "--folder", str(tmp_path))
+    own, config = tmp_path / "own.toml", tmp_path / "node.toml"
+    own.write_text(own.read_text().replace("7900", "7901") + 'tls.issuer_file = "issuer.pem"')
+    follow_admin(config, load(config))
+    found = stated(str(tmp_path / "environment"))
+    assert found["MESHLB_ADMIN"] == "https://10.0.0.1:7901"
+    assert ClientTls(Path(found["MESHLB_ADMIN_CA"])).context().get_ca_certs()
 
 
 @pytest.mark.parametrize(
@@ -129,10 +170,10 @@ def test_join_adapts_the_own_file_or_else_the_main_file():
     files = InvitationFiles(
         "10.0.0.1", "node.toml", {"node.toml": common, "own.toml": (0o644, b"")}
     )
-    assert _with_own_lines(files) == "own.toml"
+    assert files.own_file(Path("/etc")) == "own.toml"
     for text in (b"", b"[node]\n", b"node = 3", b'node.own_file = "/elsewhere/own.toml"', b"a ="):
         files = InvitationFiles("10.0.0.1", "lb.toml", {"lb.toml": (0o644, text)})
-        assert _with_own_lines(files) == "lb.toml"
+        assert files.own_file(Path("/etc")) == "lb.toml"
 
 
 @pytest.mark.parametrize(

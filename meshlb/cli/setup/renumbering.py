@@ -1,0 +1,115 @@
+"""`meshlb join --renumber`: follows machines to their new addresses.
+
+Needs no running node, and edits only this machine's own files: an edit of the common one would
+count as a difference between the nodes. Every new address becomes a seed, because those that the
+node remembers may all be gone.
+"""
+
+import os
+from collections.abc import Sequence
+from ipaddress import ip_address
+from pathlib import Path
+
+from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
+from meshlb.cli.run import report
+from meshlb.cli.setup.new_node import is_service, next_step, start_service
+from meshlb.cli.setup.node_files import CONFIG, ENVIRONMENT, PUBLIC, writing_files
+from meshlb.cli.setup.own_lines import Renumbering, mentioned, renumbered, with_seeds
+from meshlb.config import Settings, load
+from meshlb.config.drafts import DraftPath
+from meshlb.config.file import ConfigFile
+from meshlb.config.loader import read_content
+from meshlb.errors import ConfigError
+from meshlb.files.foreign_paths import open_to_read
+from meshlb.model import Address
+from meshlb.node.listening import binds_of, missing_addresses
+from meshlb.text.saved_files import text_of
+
+
+def renumber(folder: Path, pairs: Sequence[str]) -> None:
+    """Put the new addresses into the node's files, and restart it if one of them is its own."""
+    changes, config = _parsed(pairs), folder / CONFIG
+    if not os.path.exists(config):
+        raise CommandUsageError(f"{config}: there is no such file; {next_step(folder)}")
+    ConfigFile(config).recover()
+    try:
+        before = load(config, guarded=True)
+        with writing_files(folder, _new_files(before, config, changes), is_for_node=True):
+            after = load(DraftPath(config))
+            _check_addresses(before, after, changes)
+    except ConfigError as error:
+        report(config, error)
+    if before.node.own_file and (left := mentioned(_text(config), changes)):
+        echo(f"meshlb: warning: {config} still names {', '.join(left)}; edit and push it", err=True)
+    name, host = after.node.name, _address_of(after).host
+    if not {*changes.values()} & {*map(ip_address, _hosts(after))}:
+        echo(f"{name} stays at {host}, and has noted the new addresses")
+    elif after.node.data_dir is None:
+        echo(f"{name} is now at {host}; run `meshlb upgrade`, as a restart would lose its sessions")
+    elif is_service(config):
+        start_service(config, "restart")
+        echo(f"{name} is now at {host}, and was restarted")
+    else:
+        echo(f"{name} is now at {host}; restart its node")
+
+
+def _parsed(pairs: Sequence[str]) -> Renumbering:
+    changes = {}
+    for pair in pairs:
+        try:
+            old, new = (ip_address(each.strip("[]")) for each in pair.split("="))
+        except ValueError:
+            raise CommandUsageError(
+                f"expected two IP addresses without ports, as in 10.0.0.1=10.0.5.1, found {pair!r}"
+            ) from None
+        if old.version != new.version or old.is_unspecified or new.is_unspecified:
+            raise CommandUsageError(f"{pair}: expected addresses of machines, in one IP version")
+        changes[old] = new
+    if len({*changes.values()}) < len(pairs):
+        raise CommandUsageError("expected each old address, and each new one, only once")
+    return changes
+
+
+def _new_files(
+    settings: Settings, config: Path, changes: Renumbering
+) -> dict[str, tuple[int, bytes]]:
+    own, environment = settings.node.own_file or config, config.with_name(ENVIRONMENT)
+    if not own.resolve().is_relative_to(config.parent.resolve()):  # The node's user chooses it.
+        raise NodeRefusedError(f"{own} is not in {config.parent}; edit it, and restart the node")
+    here = _address_of(settings)
+    reachable = (new for new in changes.values() if new.version == ip_address(here.host).version)
+    seeds = [str(Address(str(new), here.port)) for new in reachable]
+    texts = {own: with_seeds(renumbered(_text(own), changes), seeds)}
+    if environment.exists():
+        texts[environment] = renumbered(_text(environment), changes)
+    return {str(path): (PUBLIC, text.encode()) for path, text in texts.items()}
+
+
+def _check_addresses(before: Settings, after: Settings, changes: Renumbering) -> None:
+    """Refuse files with which the node could not start."""
+    if missing := missing_addresses(after):
+        is_new = {*map(ip_address, missing)} <= {*changes.values()}
+        remedy = "give it that address first" if is_new else f"add {missing[0]}=NEW"
+        if ip_address(missing[0]) in changes and not is_new:
+            remedy = f"move the option that names it to {before.node.own_file}"
+        raise NodeRefusedError(
+            f"this machine does not have {', '.join(missing)}; {remedy}. Nothing was written"
+        )
+
+
+def _address_of(settings: Settings) -> Address:
+    if settings.cluster is None:
+        raise NodeRefusedError("this node has no [cluster]; edit its file, and restart it")
+    return settings.cluster.advertise or settings.cluster.bind
+
+
+def _hosts(settings: Settings) -> list[str]:
+    """Return the addresses at which the node is reached."""
+    return [_address_of(settings).host, *(address.host for address, _ in binds_of(settings))]
+
+
+def _text(path: Path) -> str:
+    try:
+        return text_of(path, read_content(path, open_to_read))
+    except ValueError as error:
+        raise NodeRefusedError(str(error)) from None

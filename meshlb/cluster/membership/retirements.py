@@ -1,0 +1,36 @@
+"""Members that leave permanently, and ask the others to forget them afterwards.
+
+Spec: protocol/spec/broadcast.md, B130.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from meshlb.core.membership.membership import Membership
+from meshlb.model import MemberState, NodeName
+from meshlb.wire.topics import Topic
+
+RETIRING: Final = Topic("retiring", bytes)
+
+
+class Retirements:
+    """Does what `meshlb forget` does for each member that has asked for it, once that has left."""
+
+    def __init__(self, membership: Membership, forget: Callable[[NodeName], object]) -> None:
+        self._membership, self._forget = membership, forget
+        self._boots: dict[NodeName, int] = {}
+
+    def receive(self, sender: NodeName, _: bytes) -> None:
+        """Note the request, which ends with this start of the sender."""
+        self._boots |= {m.name: m.boot_id for m in self._membership.members() if m.name == sender}
+
+    def review(self) -> None:
+        """Forget those that have left, until their votes have ended. A silent one may still run."""
+        if not self._boots:
+            return
+        voters = (m for m in self._membership.members() if m.name in self._membership.voters)
+        retiring = [each for each in voters if self._boots.get(each.name) == each.boot_id]
+        self._boots = {each.name: each.boot_id for each in retiring}
+        for member in retiring:
+            if member.state is MemberState.LEFT:
+                self._forget(member.name)

@@ -1,0 +1,68 @@
+"""The owner and the mode of files that commands make or find, under umask 077."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from meshlb.cli.setup.node_files import let_node_read
+from tests.unit.cli.setup.test_joining import INIT
+
+NODE = 54321
+
+
+@pytest.fixture(params=[(0, 0o2770), (0, 0o770), (NODE, 0o700)])
+def home(request, invoke, tmp_path: Path):
+    if os.geteuid() != 0:
+        pytest.skip("only root can make files of others")
+    (home := tmp_path / "meshlb").mkdir()
+    os.chown(home, request.param[0], NODE)
+    home.chmod(request.param[1])
+    before = os.umask(0o077)
+    invoke("init", "--folder", str(home), *INIT)
+    yield home
+    os.umask(before)
+
+
+def access(path: Path) -> int:
+    """Return what the node may do."""
+    if path.stat().st_uid == NODE:
+        return path.stat().st_mode >> 6 & 7
+    return path.stat().st_mode >> 3 & 7 if path.stat().st_gid == NODE else 0
+
+
+def test_the_node_can_read_what_commands_make(invoke, home: Path):
+    assert invoke("make-ca", "--folder", str(home)).exit_code == 0
+    assert invoke("keygen", "--output", str(home / "tokens/ci")).exit_code == 0
+    assert all(access(each) & os.R_OK for each in home.rglob("*"))
+    assert (access(home / "node.toml"), access(home / "tokens")) == (6, 7)
+    assert (home / "tokens/ci").stat().st_mode & 0o777 == 0o640
+
+
+def test_the_node_gets_named_files_but_none_behind_a_link(home: Path, tmp_path: Path):
+    names = "site.key", "soft", "hard", "linked/far", "../far"
+    (home / "conf.d").mkdir()
+    (home / "conf.d/a.toml").write_text(
+        "".join(f'[pool.p{n}.tls]\nkey = "{name}"\n' for n, name in enumerate(names))
+    )
+    config = home / "node.toml"
+    config.write_text(f'include = ["conf.d/*.toml"]\n{config.read_text()}')
+    config.chmod(0o600)
+    closed = home / "ca.key", tmp_path / "far", tmp_path / "other"
+    for path in (home / "site.key", *closed):
+        path.touch()
+    (home / "soft").symlink_to(tmp_path / "far")
+    (home / "linked").symlink_to(tmp_path)
+    (home / "hard").hardlink_to(tmp_path / "other")
+    let_node_read(config)
+    opened = "node.toml", "conf.d", "conf.d/a.toml", "site.key"
+    assert [access(home / name) for name in opened] == [6, 7, 4, 4]
+    assert not any(map(access, (*closed, tmp_path)))
+
+
+def test_a_key_elsewhere_is_private_and_never_overwritten(invoke, tmp_path: Path):
+    key = tmp_path / "key"
+    assert invoke("keygen", "--output", str(key)).stdout == f"{key}: written\n"
+    first = key.read_text()
+    assert invoke("keygen", "--output", str(key)).exit_code == 2
+    assert (key.read_text(), key.stat().st_mode & 0o777) == (first, 0o600)
