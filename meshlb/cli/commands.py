@@ -89,7 +89,7 @@ SUMMARIES: Final = {
     "upgrade": "Switch the node to the installed version of meshlb.",
     "leave": "Make the node drain, leave its cluster and exit.",
     "forget": "Remove the dead MEMBER from the cluster.",
-    "keys": "Rotate the cluster's secrets: install, use, remove.",
+    "keys": "Replace the cluster's secret or another credential.",
     "backup": "Save the cluster's sessions in a file, or copy them to Redis.",
     "restore": "Load sessions into the cluster, from a backup, Redis or HAProxy.",
     "doctor": "Check this machine and its node for common problems.",

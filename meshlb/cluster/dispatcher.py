@@ -27,7 +27,7 @@ from meshlb.cluster.membership.member_changes import MemberChanges, why_minority
 from meshlb.cluster.membership.seeds import JoinAttempts, Seeds
 from meshlb.cluster.pins.initial_sync import SyncedPeers, TableSync
 from meshlb.cluster.pins.replicated_pins import PINS_MESSAGES, PinsMessage, ReplicatedPins
-from meshlb.cluster.secrets import ClusterKeys
+from meshlb.cluster.secrets import ClusterKeys, members_with_secret
 from meshlb.cluster.transport.broadcasts import BestEffortBroadcasts, Broadcasts
 from meshlb.cluster.transport.datagrams import DatagramPort, Reachability
 from meshlb.cluster.transport.link import Link
@@ -225,6 +225,8 @@ class Dispatcher:
         self._upkept_at = now
         if self._may_be_more and not self._join_attempts.may_be_more(now):
             self._update_seeds()
+        if self._keys.is_guarded:
+            self._review_theft()
         self._renewal.step(self.links, now)
         self._check_sync()
         self.fitness.tick()
@@ -436,7 +438,7 @@ class Dispatcher:
             if isinstance(message, (Broadcast, BroadcastAck)):
                 self.broadcasts.receive(link.name, link.peer.boot_id, message)
             elif isinstance(message, KeyringState):
-                self._keys.receive(link.name, message)
+                self._keys.receive(link.name, message, link.key_id)
 
     # Synchronisation ---------------------------------------------------------------------
 
@@ -461,6 +463,11 @@ class Dispatcher:
             self._perform(self._membership.set_synced(now))
 
     # Secrets -----------------------------------------------------------------------------
+
+    def _review_theft(self) -> None:
+        if self._syncing.is_complete:  # Until then, this node may not know of all members.
+            self._keys.end_theft(needed_by=members_with_secret(self._membership))
+        self._keys.review_links({link.name: link.key_id for link in self.links.all()})
 
     def _keys_changed(self) -> None:
         """Use the changed keyring for datagrams and handshakes."""

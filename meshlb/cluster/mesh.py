@@ -472,6 +472,8 @@ class ClusterMember:
             file=file,
             wall_ms=wall_ms,
             on_change=on_keys,
+            secrets_file=cluster.secrets_file,
+            theft=cluster.theft,
             disk=mesh.disk,
         )
         self._known = KnownMembers(members_file(data_dir, label), mesh.disk)
@@ -564,7 +566,7 @@ class ClusterMember:
         self._join = cluster.join
         self._discovery.set_join((*cluster.join, *self._known.addresses))
         self.dispatcher.set_seeds(self._discovery.seeds(), size=cluster.size)
-        self.keys.configure(cluster.secrets)
+        self.keys.configure(cluster.secrets, cluster.secrets_file, cluster.theft)
         self.links.set_tls(cluster.tls)
 
     def close(self) -> None:

@@ -4,8 +4,10 @@ Owns only its structure: `meshlb.config` has already checked all values.
 """
 
 from dataclasses import field
+from pathlib import Path
 
 from meshlb.config.schema import ClusterSettings
+from meshlb.config.secrets_file import Theft, theft_in
 from meshlb.config.values.kinds import DnsSeed
 from meshlb.core.membership.timings import PROFILES, Timings
 from meshlb.model import Address
@@ -26,6 +28,9 @@ class ClusterOptions:
     size: int = 0
     """The number of members of the cluster; 0 if the configuration does not say."""
     secrets: tuple[bytes, ...] = field(repr=False)
+    secrets_file: Path | None = None
+    theft: Theft | None = None
+    """The note in that file that its secrets are stolen."""
     timings: Timings = PROFILES["lan"]
     is_strict: bool = False
     """Whether a minority starts no new sessions."""
@@ -49,6 +54,8 @@ class ClusterOptions:
             join=settings.join,
             size=settings.size or 0,
             secrets=settings.secrets,
+            secrets_file=settings.secrets_file,
+            theft=theft_in(settings.secrets_file),
             timings=PROFILES[settings.profile],
             is_strict=settings.mode == "strict",
             is_witness=settings.witness,

@@ -5,19 +5,31 @@ refusing an operator's command. Once a change is on disk, a node sends its state
 and on each new one: this is its acknowledgement. Must not know streams or datagrams: code that
 seals is notified of each change.
 
-Spec: protocol/spec/sealing.md, "Keyring".
+The keyring owns the secrets. The `secrets_file` can add to them, and follows each change.
+
+After a theft, a node goes through three stages, in all of which it `is_guarded`:
+
+1. It waits until all members hold the new secret. The thief may be one of them, so the node neither
+   takes nor passes on any override. A false report can only end this stage early.
+2. It has dropped all other secrets, but still has links that they opened, which it treats as above.
+3. It waits for its peers to close such links too.
+
+Spec: protocol/spec/sealing.md, "Keyring" and "After a theft".
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import structlog
 
 from meshlb.bounded import keep_newest
+from meshlb.config.secrets_file import Theft, update
 from meshlb.core.keyring import KeyBook
-from meshlb.errors import KeyCommandError, StoreError
+from meshlb.core.membership.membership import Membership
+from meshlb.errors import AdminError, KeyCommandError, StoreError
 from meshlb.model import ClusterSecret, HashKey, KeyId, NodeName
 from meshlb.store.disk_queue import DiskQueue
 from meshlb.store.files import KeyringFile
@@ -28,6 +40,10 @@ from meshlb.wire.seal import Keyring, key_id_of
 PEERS_MAX: Final = 1_024
 """The number of peers whose report is remembered; beyond it, the oldest report is forgotten."""
 
+GUARDED: Final = (
+    "refused while stolen secrets still work; first run `meshlb keys rotate --stolen` on every"
+    " machine"
+)
 _NONE_LEFT: Final = (
     "every configured secret was removed from the cluster with `meshlb keys`;"
     " configure one that the cluster uses now"
@@ -42,6 +58,9 @@ class ClusterKeys:
         keyring: the secrets with which this node seals and opens.
         state: what this node reports to its peers; it follows `keyring` as fast as the disk does.
         reencrypt: `set_keyring` of the store of values; it is called in the disk's thread.
+        clock_ms: reads the clock that dates cookies.
+        theft: the theft whose secrets this node still holds, if any.
+        is_guarded: whether a thief may be a member, so that no credential or file may travel.
     """
 
     def __init__(
@@ -53,6 +72,8 @@ class ClusterKeys:
         wall_ms: Callable[[], int],
         on_change: Callable[[], None] = lambda: None,
         disk: DiskQueue | None = None,
+        secrets_file: Path | None = None,
+        theft: Theft | None = None,
     ) -> None:
         """Merge the configured secrets with those of the last start.
 
@@ -63,6 +84,8 @@ class ClusterKeys:
             wall_ms: reads the wall clock.
             on_change: called after each change of what this node holds, uses or knows.
             disk: writes `file`.
+            secrets_file: the file that `configured` comes from.
+            theft: the note in that file.
 
         Raises:
             StoreError: the saved keyring cannot be read, or leaves no secret to start with.
@@ -70,7 +93,7 @@ class ClusterKeys:
         self._me = me
         self._file, self._disk = file, disk or DiskQueue()
         self._on_saved: Callable[[], None] = lambda: None
-        self._wall_ms = wall_ms
+        self._wall_ms = self.clock_ms = wall_ms
         self._listeners = [on_change]
         self._reports: dict[NodeName, KeyringState] = {}
         self._book = KeyBook.of(configured)
@@ -78,16 +101,16 @@ class ClusterKeys:
         latest = {record.key_id for record in kept.removed}
         earlier = (record for record in file.removals(by=me) if record.key_id not in latest)
         self._book = self._book.merge(replace(kept, removed=(*kept.removed, *earlier)))
-        for key_id in self._book.stale():
-            _log.warning(
-                "the configuration still lists a secret that an operator removed from the keyring",
-                key=key_id.hex(),
-            )
+        self._secrets_file = secrets_file
+        self.theft: Theft | None = None
+        self.is_guarded = self._has_stolen_links = False
+        self._book = self._configured(configured, theft)
         keyring = self._book.keyring()
         if keyring is None:
             raise StoreError(_NONE_LEFT)
         self.keyring = keyring
-        self.state = self._latest = self._book.state()
+        self._latest = self._book.state()
+        self.state = self._for_peers(self._latest, self._update_file(self._book))
         self._is_saved, self._has_complained = True, False
         self._on_disk = set(keyring.key_ids)
         """The secrets that the next start is sure to have, and that decrypt the values."""
@@ -104,6 +127,11 @@ class ClusterKeys:
     def hash_key(self) -> HashKey:
         """The key for the hash of session keys."""
         return self._book.hash_key
+
+    @property
+    def cookie_secrets(self) -> tuple[bytes, ...]:
+        """The secrets that open cookies; the first one seals them."""
+        return (*self.keyring.secrets, *self._book.replaced_secrets())
 
     def report(self, name: NodeName) -> KeyringState | None:
         """Return the latest report of a member about its own keyring, or None."""
@@ -122,9 +150,15 @@ class ClusterKeys:
 
     # Events ------------------------------------------------------------------------------
 
-    def receive(self, peer: NodeName, state: KeyringState) -> None:
-        """Handle the state of a peer: the secrets that it holds, and the commands that it knows."""
+    def receive(self, peer: NodeName, state: KeyringState, link_key: KeyId | None = None) -> None:
+        """Handle the state of a peer, which came on a link that the secret `link_key` opened."""
         keep_newest(self._reports, peer, state, PEERS_MAX)
+        if self.theft is not None and state.sealing == self.theft.new_id:
+            self.end_theft(needed_by=())
+        if self.theft is not None or (self.is_guarded and link_key not in self.keyring.key_ids):
+            if self._book.hash_key_born_ms:
+                return
+            state = _without_overrides(state)  # A node with an empty disk needs the hash key.
         self._adopt(self._book.merge(state), f"update from {peer}")
 
     def serve(self) -> None:
@@ -167,9 +201,31 @@ class ClusterKeys:
     def save(self) -> None:
         """Write the keyring if it has changed: with an old one, a restarted node may be refused."""
         if not self._is_saved:
-            self._is_saved, state = True, self._latest
-            job = partial(self._write, state, self.keyring)
+            self._is_saved, state, keyring, book = True, self._latest, self.keyring, self._book
+
+            def job() -> tuple[KeyId, ...] | None:
+                return self._update_file(book) if self._write(state, keyring) else None
+
             self._disk.submit("keyring", job, partial(self._report, state))
+
+    def _update_file(self, book: KeyBook) -> tuple[KeyId, ...]:
+        """Apply the overrides to the `secrets_file`; return the secrets that are configured now."""
+
+        def change(listed: tuple[bytes, ...]) -> tuple[bytes, ...]:
+            keyring = replace(book, configured=listed).keyring()
+            return listed if keyring is None else keyring.secrets
+
+        listed, path = book.configured, self._secrets_file
+        try:
+            if path is not None and (book.installed or book.removed or book.use):
+                listed = update(path, change, partial(self._is_over, book))
+        except (OSError, ValueError) as error:
+            _log.warning("cannot update the secrets_file", reason=str(error))
+        return tuple(map(key_id_of, listed))
+
+    def _for_peers(self, state: KeyringState, in_file: tuple[KeyId, ...]) -> KeyringState:
+        state = replace(state, in_file=in_file)
+        return _without_overrides(state) if self._has_stolen_links else state
 
     def _write(self, state: KeyringState, keyring: Keyring) -> bool:
         """Save the keyring so that a start after any step can decrypt the values."""
@@ -202,7 +258,8 @@ class ClusterKeys:
         self._has_complained &= keeps_others
         return True
 
-    def _report(self, state: KeyringState, is_saved: bool) -> None:
+    def _report(self, state: KeyringState, in_file: tuple[KeyId, ...] | None) -> None:
+        is_saved, state = in_file is not None, self._for_peers(state, in_file or self.state.in_file)
         self._is_saved &= is_saved
         if not is_saved and self.state.sealing in state.held:
             # This keeps operators from removing the only secret that is on the disk.
@@ -211,20 +268,80 @@ class ClusterKeys:
             self.state = state
             self._on_saved()
 
-    def configure(self, secrets: tuple[bytes, ...]) -> None:
+    def configure(
+        self, secrets: tuple[bytes, ...], file: Path | None = None, theft: Theft | None = None
+    ) -> None:
         """Use other configured secrets; operators' commands take precedence over them."""
+        self._secrets_file = file
+        self._is_saved &= theft is None and tuple(map(key_id_of, secrets)) == self.state.in_file
+        self._adopt(self._configured(secrets, theft), "configured")
+        self.state = self._for_peers(self.state, self.state.in_file)
+        self.save()
+
+    def _configured(self, secrets: tuple[bytes, ...], theft: Theft | None) -> KeyBook:
         book = replace(self._book, configured=secrets)
+        self.theft = None if theft is None or self._is_over(book, theft) else theft
+        if self.theft is not None:
+            self.is_guarded = self._has_stolen_links = True
+            if self._end_mark(book, self.theft):
+                book = book.without_removal(self.theft.new_id)
         for key_id in book.stale():
             _log.warning(
                 "the configuration still lists a secret that an operator removed from the keyring",
                 key=key_id.hex(),
             )
-        self._adopt(book, "configured")
+        return book
 
     def refusal_of(self, secrets: tuple[bytes, ...]) -> str | None:
         """Return why this node cannot be configured with `secrets`; None if it can."""
         left = replace(self._book, configured=secrets).keyring()
         return None if left is not None else _NONE_LEFT
+
+    # After a theft -----------------------------------------------------------------------
+
+    def refuse_if_guarded(self) -> None:
+        """Raise `AdminError` while a thief may be a member."""
+        if self.is_guarded:
+            raise AdminError(409, "stolen", GUARDED)
+
+    def _is_over(self, book: KeyBook, theft: Theft) -> bool:
+        """Return whether this node has dropped the secrets of `theft`, whatever its file says."""
+        return book.has_removed(self._end_mark(book, theft))
+
+    def _end_mark(self, book: KeyBook, theft: Theft) -> KeyId:
+        """Return the id whose removal records the end of `theft` here; empty without its secret.
+
+        A removal survives a damaged keyring and an older release, and a thief cannot know this id.
+        """
+        new = Keyring(book.configured).secret(theft.new_id)
+        return KeyId(b"") if new is None else key_id_of(new + self._me.encode())
+
+    def waiting_for(self, members: Iterable[NodeName]) -> tuple[NodeName, ...]:
+        """Return the `members` that lack the new secret, except for those that joined too late."""
+        if (theft := self.theft) is None:
+            return ()
+        awaited = (name for name in members if name in theft.members or not theft.members)
+        return tuple(sorted(name for name in awaited if not self._holds(name, theft.new_id)))
+
+    def end_theft(self, *, needed_by: Iterable[NodeName]) -> None:
+        """Drop all secrets but the new one, if this node and `needed_by` hold that."""
+        theft, by, wall_ms = self.theft, self._me, self._wall_ms()
+        mark = theft and self._end_mark(self._book, theft)
+        if theft is None or not mark or self.waiting_for(needed_by):
+            return
+        self.theft, now_s = None, self.clock_ms() // 1_000 + 1
+        book = self._book.keep_only(theft.new_id, by=by, wall_ms=wall_ms, now_s=now_s)
+        self._adopt(book.remove(mark, by=by, wall_ms=wall_ms), "stolen secrets replaced")
+
+    def review_links(self, links: Mapping[NodeName, KeyId]) -> None:
+        """End the guard once no member has a link that a stolen secret has opened."""
+        if self.theft is not None or not {*links.values()} <= {*self.keyring.key_ids}:
+            return
+        if self._has_stolen_links:
+            self._has_stolen_links = self._is_saved = False
+            self.save()
+        reports = filter(None, map(self.report, links))
+        self.is_guarded = self._book.use is not None and any(it.use is None for it in reports)
 
     # Operators' commands ----------------------------------------------------------------
 
@@ -289,6 +406,12 @@ class ClusterKeys:
         book = self._book.remove(key_id, by=self._me, wall_ms=self._wall_ms())
         self._adopt(book, "command at this node")
 
+    def retire(self, secrets: Iterable[bytes]) -> None:
+        """Make all members forget secrets with which none seals, but still open their cookies."""
+        now_s = self.clock_ms() // 1_000 + 1
+        book = self._book.retire(secrets, by=self._me, wall_ms=self._wall_ms(), now_s=now_s)
+        self._adopt(book, "command at this node")
+
     def replacement_of(self, key_id: KeyId) -> KeyOverride | None:
         """Return the command until which members may have sealed with a secret.
 
@@ -308,6 +431,15 @@ class ClusterKeys:
         """Return whether `name` seals with another secret, and holds the one in use here."""
         report = self.report(name)
         return report is not None and report.sealing != key_id and sealing in report.held
+
+
+def members_with_secret(membership: Membership) -> set[NodeName]:
+    """Return the members that need a new secret: all live ones, and voters that are away."""
+    return {*membership.voters, *(each.name for each in membership.members() if each.is_live)}
+
+
+def _without_overrides(state: KeyringState) -> KeyringState:
+    return replace(state, installed=(), removed=(), use=None, cookie_keys=())
 
 
 def _unknown(key_id: KeyId) -> KeyCommandError:

@@ -17,10 +17,11 @@ from dataclasses import field, replace
 from itertools import islice
 from typing import Final, Self
 
+from meshlb.core.affinity.cookie import COOKIE_KEY_BYTES, cookie_key_of, replaced_secret
 from meshlb.model import HASH_KEY_BYTES, ClusterSecret, HashKey, KeyId, NodeName
 from meshlb.records import dataclass
 from meshlb.wire.limits import KEY_OVERRIDES_MAX, KEYRING_SECRETS_MAX
-from meshlb.wire.messages import InstalledKey, KeyOverride, KeyringState
+from meshlb.wire.messages import CookieKey, InstalledKey, KeyOverride, KeyringState
 from meshlb.wire.seal import Keyring, key_id_of
 
 UNBORN: Final = 0
@@ -58,6 +59,7 @@ class KeyBook:
     use: KeyOverride | None = None
     hash_key: HashKey = field(default=HashKey(b""), repr=False)
     hash_key_born_ms: int = UNBORN
+    cookie_keys: tuple[CookieKey, ...] = ()
 
     @classmethod
     def of(cls, configured: tuple[bytes, ...]) -> Self:
@@ -80,6 +82,14 @@ class KeyBook:
             used = self.use.key_id
             secrets.sort(key=lambda secret: key_id_of(secret) != used)
         return Keyring(tuple(secrets[:KEYRING_SECRETS_MAX])) if secrets else None
+
+    def replaced_secrets(self) -> tuple[bytes, ...]:
+        """Return what opens the cookies of secrets that were retired."""
+        return tuple(replaced_secret(each.key, each.until_s) for each in self.cookie_keys)
+
+    def has_removed(self, key_id: KeyId) -> bool:
+        """Return whether an override has removed the secret that `key_id` names."""
+        return any(record.key_id == key_id for record in self.removed)
 
     def stale(self) -> tuple[KeyId, ...]:
         """Return the ids of configured secrets that an operator has removed.
@@ -110,6 +120,7 @@ class KeyBook:
             sealing=keyring.key_ids[0],
             hash_key=self.hash_key,
             hash_key_born_ms=self.hash_key_born_ms,
+            cookie_keys=self.cookie_keys,
         )
 
     # What changes the book ---------------------------------------------------------------
@@ -120,6 +131,7 @@ class KeyBook:
         born = (state.hash_key_born_ms, state.hash_key)
         older = min((self.hash_key_born_ms, self.hash_key), born, key=_age)
         merged = self._with(self.installed + state.installed, self.removed + state.removed)
+        merged = merged._with_cookie_keys(state.cookie_keys)
         return replace(merged, use=use, hash_key=older[1], hash_key_born_ms=older[0])
 
     def install(self, secret: ClusterSecret, *, by: NodeName, wall_ms: int) -> Self:
@@ -134,6 +146,42 @@ class KeyBook:
         """Have all members drop the secret that `key_id` names."""
         record = KeyOverride(key_id, self._stamp(wall_ms), by)
         return self._with(self.installed, (*self.removed, record))
+
+    def retire(self, secrets: Iterable[bytes], *, by: NodeName, wall_ms: int, now_s: int) -> Self:
+        """Have all members drop `secrets`, but still open their cookies from before `now_s`."""
+        book = self
+        for secret in secrets:
+            book = book.remove(key_id_of(secret), by=by, wall_ms=wall_ms)
+            book = book._with_cookie_keys([CookieKey(cookie_key_of(secret), now_s)])
+        return book
+
+    def without_removal(self, key_id: KeyId) -> Self:
+        """Forget that a secret was removed, as a thief may do that to its replacement."""
+        return replace(self, removed=tuple(it for it in self.removed if it.key_id != key_id))
+
+    def keep_only(self, key_id: KeyId, *, by: NodeName, wall_ms: int, now_s: int) -> Self:
+        """Retire all secrets but a configured one, and undo a thief's dates in the future."""
+        secrets = {*self.configured, *(key.secret for key in self.installed)}
+        others = [it for it in secrets if key_id_of(it) not in (key_id, *self.stale())]
+        book = replace(
+            self,
+            installed=(),
+            use=None,
+            removed=tuple(replace(it, stamp_ms=min(it.stamp_ms, wall_ms)) for it in self.removed),
+            cookie_keys=tuple(
+                CookieKey(it.key, min(it.until_s, now_s - 1)) for it in self.cookie_keys
+            ),
+        )
+        book = book.retire(sorted(others), by=by, wall_ms=wall_ms, now_s=now_s)
+        return book.use_key(key_id, by=by, wall_ms=wall_ms)
+
+    def _with_cookie_keys(self, more: Iterable[CookieKey]) -> Self:
+        """Add cookie keys, and keep the latest `KEY_OVERRIDES_MAX`, each with its latest time."""
+        latest: dict[bytes, CookieKey] = {}
+        for each in sorted((*self.cookie_keys, *more), key=lambda it: (-it.until_s, it.key)):
+            if len(each.key) == COOKIE_KEY_BYTES:
+                latest.setdefault(each.key, each)
+        return replace(self, cookie_keys=tuple(islice(latest.values(), KEY_OVERRIDES_MAX)))
 
     def serve(self, *, wall_ms: int) -> Self:
         """Record that this node serves under its hash key, which is born now if not before."""

@@ -861,6 +861,20 @@ class KeyView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class TheftView:
+    """How far a node is with the replacement of stolen secrets."""
+
+    id: str
+    """The id of the new secret."""
+    done: bool
+    """Whether the stolen secrets no longer work."""
+    waiting_for: tuple[str, ...]
+    """The members that lack the new secret."""
+    push: int | None
+    """The number of the node's last push; null for a witness."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class KeyStep:
     """A step of a rotation of secrets, and the members that have acknowledged it."""
 

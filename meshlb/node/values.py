@@ -105,6 +105,8 @@ class NodeValues:
             is_flushed_late=self._is_flushed_late,
         )
         self._clock = self._new_clock(directory, written_ms, is_durable=flush is not None)
+        if mesh.keys is not None:
+            mesh.keys.clock_ms = self._clock.now_ms
         room = ValuesRoom(clients.max_total_bytes, clients.max_value_bytes) if clients else NO_ROOM
         self.shared = ReplicatedValues(
             self._agreement,

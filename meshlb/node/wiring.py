@@ -469,8 +469,10 @@ class Node:
 
     def _secrets(self) -> tuple[tuple[bytes, ...], bytes]:
         """Return the secrets for load-balancer cookies, and the one that hashes session keys."""
-        secrets, keys = self._keyring().secrets, self.mesh.keys
-        return secrets, first_hash_key(secrets[0]) if keys is None else keys.hash_key
+        if (keys := self.mesh.keys) is not None:
+            return keys.cookie_secrets, keys.hash_key
+        secrets = self._keyring().secrets
+        return secrets, first_hash_key(secrets[0])
 
     def _new_serving(self) -> Serving:
         cluster = self.settings.cluster
@@ -807,7 +809,7 @@ class Node:
         """Apply changed secrets of the cluster at once to cookies, session keys and stored data."""
         keys = self.mesh.keys
         assert keys is not None
-        self.serving.use_secrets(cookie_secrets=keys.keyring.secrets, key_secret=keys.hash_key)
+        self.serving.use_secrets(cookie_secrets=keys.cookie_secrets, key_secret=keys.hash_key)
         self.certificates.use_secrets()
 
     def _why_unusable(self, pool: PoolName, backend: BackendName) -> str:

@@ -19,6 +19,7 @@ from typing import Final, Generic, TypeVar
 import structlog
 
 from meshlb.errors import StoreError, WireError
+from meshlb.files.foreign_paths import open_to_read
 from meshlb.model import CLUSTER_SECRET_BYTES, NodeName
 from meshlb.store.damaged_files import DamagedFileError
 from meshlb.store.retired_secrets import note_retired, retired_in
@@ -157,6 +158,14 @@ class ClusterFile(Generic[T]):
         except (WireError, ValueError) as error:
             raise DamagedFileError(self._path, str(error), self._remedy) from error
 
+    def peek(self) -> T | None:
+        """Return the value if it can be read, and change nothing; for commands, also as root."""
+        if self._path is not None:
+            with suppress(OSError, WireError, ValueError), open_to_read(self._path) as file:
+                if file.read(len(self._magic + self._label)) == self._magic + self._label:
+                    return self._unpack(file.read())
+        return None
+
     def _of(self, label: ClusterLabel | bytes) -> Path:
         """Return where the file of a cluster is while the node belongs to another one."""
         assert self._path is not None
@@ -250,7 +259,7 @@ class KeyringFile(ClusterFile[KeyringState]):
         return () if self._retired is None else retired_in(self._retired, by=by)
 
     def _note(self, state: KeyringState) -> None:
-        installed = [key_id_of(key.secret) for key in state.installed]
+        installed = [*(key_id_of(key.secret) for key in state.installed), *state.held]
         try:
             if self._retired is not None and note_retired(self._retired, state.removed, installed):
                 flush_names(self._retired)

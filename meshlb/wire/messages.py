@@ -429,11 +429,20 @@ class KeyOverride:
 
 
 @dataclass(frozen=True, slots=True)
+class CookieKey:
+    """All that remains of a replaced secret: the key that opens its cookies."""
+
+    key: bytes = field(repr=False)
+    until_s: int
+    """When the secret was replaced, by the cluster's clock; none of its cookies is younger."""
+
+
+@dataclass(frozen=True, slots=True)
 class KeyringState:
     """All that the sender knows of the cluster's secrets, and which of them it holds and uses.
 
-    The first message on a new stream, sent again after each change. `held` and `sealing` are only
-    about the sender; the receiver merges all other fields.
+    The first message on a new stream, sent again after each change. `held`, `sealing` and `in_file`
+    are only about the sender; the receiver merges all other fields.
     """
 
     installed: tuple[InstalledKey, ...]
@@ -446,6 +455,9 @@ class KeyringState:
     hash_key: HashKey = field(repr=False)
     hash_key_born_ms: int
     """When a cluster first used `hash_key`; 0 if none has yet. The oldest hash key stays."""
+    cookie_keys: tuple[CookieKey, ...] = ()
+    in_file: tuple[KeyId, ...] = ()
+    """The secrets with which the sender would start if it lost its `data_dir`."""
 
 
 # Broadcasts --------------------------------------------------------------------------------

@@ -56,6 +56,7 @@ from meshlb.wire.limits import (
 )
 from meshlb.wire.messages import (
     BucketNumber,
+    CookieKey,
     Hash64,
     KeyHash,
     KeyOverride,
@@ -82,6 +83,7 @@ NAMES_REMEMBERED_MAX = 4_096
 _COUNT_MAX: dict[object, int] = {
     MemberUpdate: MEMBERS_PER_MESSAGE_MAX,
     PinRecord: PINS_PER_MESSAGE_MAX,
+    CookieKey: KEY_OVERRIDES_MAX,
     KeyOverride: KEY_OVERRIDES_MAX,
     Position: POSITIONS_PER_MESSAGE_MAX,
     BucketNumber: BUCKETS,

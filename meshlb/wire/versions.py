@@ -60,6 +60,8 @@ class Feature(enum.IntFlag):
     """This member reports its fitness, and leaves duties to fitter members."""
     RESIGNING = 4194304
     """This member agrees on pins without a member that has resigned."""
+    COOKIE_KEYS = 67108864
+    """This member opens the cookies of replaced secrets, and reports the secrets in its file."""
 
 
 TERM_SHIFT: Final = 48
@@ -85,6 +87,7 @@ ALL_FEATURES: Final = (
     | Feature.VOUCHING
     | Feature.FITNESS
     | Feature.RESIGNING
+    | Feature.COOKIE_KEYS
 )
 NO_FEATURES: Final = Feature(0)
 

@@ -30,6 +30,7 @@ _ITEMS_MAX = {
     "bucket": "buckets",
     "uint": "buckets",
     "name": "run_names_max",
+    "CookieKey": "key_overrides_max",
     "KeyOverride": "key_overrides_max",
     "KeyBallot": "key_ballots_per_message_max",
     "KeyRecord": "key_ballots_per_message_max",

@@ -1,6 +1,7 @@
 """The cluster's secret changes under real nodes, and no client notices."""
 
 import asyncio
+import time
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -10,7 +11,7 @@ from tests.peers.conftest import StartMesh
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.http import fetch
-from tests.peers.harness.mesh import COOKIE, HEADER, Mesh, Node, new_secret
+from tests.peers.harness.mesh import COOKIE, HEADER, Mesh, Node, new_secret, replace_in_file
 from tests.peers.harness.sessions import ask_anybody
 
 KEYS = [f"key-{number}" for number in range(60)]
@@ -108,6 +109,54 @@ def test_a_secret_stays_while_a_stopped_node_needs_it(start_mesh: StartMesh) -> 
     assert meshlb(node, "forget", stopped.name).returncode == 0
     wait_until(lambda: stopped.name not in node.status()["voters"], "it has lost its vote")
     assert meshlb(node, "keys", "remove", old).returncode == 0
+
+
+def test_after_a_theft_no_push_or_invitation_passes_until_each_machine_has_the_code(
+    start_mesh: StartMesh,
+) -> None:
+    mesh = start_mesh(nginx=3, sticky=[COOKIE])
+    wait_until(lambda: all(len(each.status()["voters"]) == 3 for each in mesh.nodes), "all vote")
+    first, second, stopped = mesh.nodes
+    before = asyncio.run(cookies_of(mesh, []))
+    stopped.terminate()
+    for node in mesh.nodes:
+        (node.folder / "secret").write_text(mesh.plan.secret)
+        replace_in_file(node, (f'secrets = ["{mesh.plan.secret}"]', 'secrets_file = "secret"'))
+
+    def stolen(node: Node, code: str = "", *more: str) -> Any:
+        words = ["--folder", str(node.folder), *(("--code", "-") if code else ()), *more]
+        return meshlb(node, "keys", "rotate", "--stolen", *words, given=code)
+
+    begun = stolen(first)
+    assert "Waiting for lb-2, lb-3" in begun.stderr
+    code = begun.stdout
+    assert "already has a code" in stolen(first).stderr
+    assert "mistyped" in stolen(second, code[2:]).stderr
+    assert first.ask(f"/v1/invitation?until={int(time.time()) + 600}")[0] == 409
+    for node in (first, second):
+        assert "stolen secrets still work" in meshlb(node, "push", str(node.config)).stderr
+    wait_until(lambda: "stolen_secrets" in str(first.status()["findings"]), "there is a finding")
+
+    sound = stopped.config.read_text()
+    stopped.config.write_text(
+        f'{sound}\n[[listener]]\nbind = "127.0.0.1:1"\nroutes = [{{ files = "." }}]\n'
+    )
+    assert "may reveal the new credentials" in stolen(stopped, code).stderr
+    stopped.config.write_text(sound)
+    assert "The node is stopped" in stolen(stopped, code).stderr
+    assert "Waiting for lb-3" in stolen(second, code).stderr
+    assert stolen(second, code, "--force").returncode == 0
+    mesh.start_again([stopped])
+    for node in mesh.nodes:
+        wait_until(lambda node=node: "Done" in stolen(node, code).stderr, f"{node.name} is done")
+        assert mesh.plan.secret not in (node.folder / "secret").read_text()
+        assert code.strip() not in node.output()
+    rotated = meshlb(first, "keys", "rotate", "secret")
+    assert rotated.returncode == 0, rotated.stderr
+    assert "earlier theft" in stolen(first, code).stderr
+    before.reverse()  # New sessions would get their backends in the first order.
+    after = asyncio.run(cookies_of(mesh, [cookie for cookie, _ in before]))
+    assert [backend for _, backend in after] == [backend for _, backend in before]
 
 
 def join(mesh: Mesh, name: str, secret: str, folder: Path) -> Node:

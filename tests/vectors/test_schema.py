@@ -28,6 +28,7 @@ from meshlb.wire.messages import (
     STREAM_MESSAGES,
     TYPE_IDS,
     BucketNumber,
+    CookieKey,
     Hash64,
     InstalledKey,
     KeyHash,
@@ -93,7 +94,7 @@ ENUMS: list[type[enum.Enum]] = [
     DelegateResult,
 ]
 RECORDS: list[type] = [
-    *(MemberUpdate, PinRecord, Position, KeyHash, InstalledKey, KeyOverride),
+    *(MemberUpdate, PinRecord, Position, KeyHash, InstalledKey, KeyOverride, CookieKey),
     *(Ballot, Value, Voter, Progress, KeyBallot, KeyRecord),
 ]
 

@@ -48,6 +48,8 @@ from meshlb.wire.versions import Dialect, Feature, Versions
 
 VECTORS = Path(__file__).parents[2] / "protocol" / "vectors"
 LATER = {
+    "keyring-state of a cluster that has rotated",
+    "keyring-state of a node that has heard nothing",
     "fields of a later version are ignored",
     "integers need not be minimal",
     "member-update that does not say what its subject speaks",

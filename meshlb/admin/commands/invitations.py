@@ -22,7 +22,11 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from meshlb.config import Settings, includes, paths
 from meshlb.config.common_files import needed_by, own_keys, place_of
 from meshlb.config.loader import read_content
+from meshlb.config.schema import ClusterSettings
+from meshlb.core.keyring import KeyBook
 from meshlb.files.foreign_paths import open_to_read
+from meshlb.store.files import keyring_file
+from meshlb.wire.seal import cluster_label
 from meshlb.wire.topics import PayloadCodec
 
 VALID_S: Final = 3_600
@@ -98,6 +102,14 @@ class InvitationFiles(NamedTuple):
 
 _TOKEN: Final = PayloadCodec(JoinToken)
 _FILES: Final = PayloadCodec(InvitationFiles)
+
+
+def secret_in_use(cluster: ClusterSettings, data_dir: Path | None) -> bytes:
+    """Return the secret with which a node seals; a read-only configuration may not have it."""
+    book = KeyBook.of(cluster.secrets)
+    kept = keyring_file(data_dir, cluster_label(cluster.name)).peek()
+    keyring = kept and book.merge(kept).keyring()
+    return (keyring or cluster).secrets[0]
 
 
 def inviting_secret(secret: bytes, settings: Settings) -> bytes:

@@ -3,6 +3,7 @@
 Owns when a token has expired. Must not know HTTP, nor the formats (`invitations`).
 """
 
+import os
 import time
 from typing import TYPE_CHECKING
 
@@ -11,12 +12,14 @@ import trio
 from meshlb.admin.commands.invitation_log import InvitationLog
 from meshlb.admin.commands.invitations import (
     VALID_S,
+    InvitationFiles,
     files_beside,
     inviting_secret,
     is_proof,
     key_of,
     seal,
 )
+from meshlb.config.secrets_file import with_secrets
 from meshlb.errors import AdminError
 from meshlb.monitoring.status import member_views
 
@@ -66,8 +69,27 @@ class Inviter:
         except ValueError as error:
             raise AdminError(500, "unreadable", str(error)) from None
         alive = [(each.name, each.address) for each in members if each.state == "alive"]
-        files = files._replace(members=tuple(alive))
+        files = self._with_secrets(files._replace(members=tuple(alive)), keys.keyring.secrets)
+        keys.refuse_if_guarded()  # Only now, as the files may have been replaced meanwhile.
         key = key_of(secret, cluster.name, until)
         valid = proof if is_proof(proof, key) else None
         trio.from_thread.run_sync(self._log.sent, until, valid)
         return seal(files, key)
+
+    def _with_secrets(self, files: InvitationFiles, secrets: tuple[bytes, ...]) -> InvitationFiles:
+        """Put the keyring's secrets in place of a `secrets_file` that could not follow it."""
+        cluster, folder = self._node.reloader.settings.cluster, self._node.parts.config.path.parent
+        assert cluster is not None
+        if (path := cluster.secrets_file) is None:
+            if {*cluster.secrets}.isdisjoint(secrets):
+                message = (
+                    "the member's `cluster.secrets` were all replaced; move them into a"
+                    " `secrets_file`, which the node updates, and reload"
+                )
+                raise AdminError(409, "not_in_file", message)
+        elif (
+            name := os.path.relpath(path, folder)
+        ) in files.content and cluster.secrets != secrets:
+            file = files.content[name][0], with_secrets(path, secrets).content
+            return files._replace(content={**files.content, name: file})
+        return files

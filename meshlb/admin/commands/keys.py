@@ -8,22 +8,28 @@ Spec: protocol/spec/sealing.md, "Commands".
 
 import contextlib
 import math
+import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from meshlb.cluster.asking import Waiter
 from meshlb.cluster.mesh import Mesh
-from meshlb.cluster.secrets import ClusterKeys
+from meshlb.cluster.secrets import ClusterKeys, members_with_secret
 from meshlb.errors import AdminError, KeyCommandError
-from meshlb.model import ClusterSecret, KeyId, MemberState, NodeName
-from meshlb.monitoring.views import KeyStep, KeyView
+from meshlb.model import CLUSTER_SECRET_BYTES, ClusterSecret, KeyId, MemberState, NodeName
+from meshlb.monitoring.views import KeyStep, KeyView, TheftView
 from meshlb.wire.messages import KeyOverride, KeyringState
+from meshlb.wire.seal import key_id_of
+from meshlb.wire.versions import Feature
 
 LIVE: Final = (MemberState.ALIVE, MemberState.SUSPECT)
 
 ACK_S_MAX: Final = 3.0
 """How long a command waits for all live members to acknowledge it."""
+
+STEP_S_MAX: Final = 15.0
+"""How long a step of a whole rotation waits for the members; then the rotation stops."""
 
 ACK_POLL_S: Final = 0.01
 
@@ -88,6 +94,81 @@ class KeyCommands:
             keys.remove(key_id, members=self._expected(), force=force)
         return await self._acknowledged(key_id, lambda report: key_id not in report.held)
 
+    async def rotate(self, given: ClusterSecret | None, *, force: bool) -> KeyStep:
+        """Replace all secrets with one, which is `given` or new; their cookies stay valid.
+
+        With `force`, members that are away and files that cannot be updated are no obstacle.
+        """
+        keys = self._cluster_keys()
+        self._refuse_unless_all_can_rotate(force=force)
+        secret = given or ClusterSecret(os.urandom(CLUSTER_SECRET_BYTES))
+        older = {key_id_of(each): each for each in keys.keyring.secrets if each != secret}
+        with _refusals():
+            new = keys.install(secret, self._expected())
+            try:
+                await self._require(lambda report: new in report.held)
+                if not force:
+                    self._refuse_unless_in_files(new)
+            except AdminError:
+                if given is None:
+                    keys.remove(new, members=(), force=True)
+                raise
+            keys.use(new, live=self._names_of(*LIVE), force=False)
+        await self._require(lambda report: report.sealing == new)
+        self._refuse_unless_all_can_rotate(force=force)
+        with _refusals():  # Some secrets may be configured at other members only.
+            for key_id in {*keys.known(self._expected())} - {*keys.keyring.key_ids}:
+                keys.remove(key_id, members=(), force=True)
+        keys.retire(older.values())
+        return await self._acknowledged(new, lambda report: older.keys().isdisjoint(report.held))
+
+    def _refuse_unless_all_can_rotate(self, *, force: bool) -> None:
+        live = {it.name: it.versions.features for it in self._mesh.members() if it.is_live}
+        if older := [name for name in live if Feature.COOKIE_KEYS not in live[name]]:
+            remedy = "upgrade first, or use `meshlb keys install`, `use` and `remove`"
+            raise _stopped("older_release", older, f"an older release runs there; {remedy}")
+        if (away := self._expected() - live.keys()) and not force:
+            remedy = "start it, or run `meshlb forget` if it will not return"
+            raise _stopped("in_use", away, f"a member that is away would be locked out; {remedy}")
+
+    def _refuse_unless_in_files(self, new: KeyId) -> None:
+        if names := self._lacking(lambda report: new in report.in_file, *LIVE):
+            raise _stopped(
+                "not_in_file",
+                names,
+                "the node cannot write a `secrets_file`, so it would be locked out if it lost its"
+                " data_dir. Add a new secret to each configuration yourself, reload, and give it to"
+                " `meshlb keys rotate secret -`; or use --force",
+            )
+
+    async def _require(self, has_followed: Callable[[KeyringState], bool]) -> None:
+        await self._followed(has_followed, STEP_S_MAX)
+        if names := self._lacking(has_followed, *LIVE):
+            remedy = "see `meshlb status`, and then run the command again"
+            raise _stopped("not_installed", names, f"a step was not confirmed; {remedy}")
+
+    async def theft(self, new: KeyId, *, force: bool, push: int | None) -> TheftView:
+        """Return how far the replacement of stolen secrets is; with `force`, wait for no member."""
+        keys = self._mesh.keys
+        if keys is None or new != (keys.theft.new_id if keys.theft else keys.keyring.key_ids[0]):
+            message = "this node does not use that folder; check --admin and --folder"
+            raise AdminError(409, "other_node", message)
+        if force:
+            keys.end_theft(needed_by=())
+
+        def waiting_for() -> tuple[NodeName, ...]:
+            return keys.waiting_for(members_with_secret(self._mesh.membership))
+
+        await Waiter().until(
+            lambda: bool(waiting_for()) or not keys.is_guarded,
+            timeout_s=STEP_S_MAX,
+            poll_s=ACK_POLL_S,
+        )
+        await self._mesh.disk.wait()
+        return TheftView(
+            id=new.hex(), done=not keys.is_guarded, waiting_for=waiting_for(), push=push
+        )
+
     def _expected(self) -> frozenset[NodeName]:
         """Return the members that are here or expected back, as a stopped voter is."""
         return frozenset((*self._mesh.membership.voters, *self._names_of(*LIVE, MemberState.DEAD)))
@@ -112,16 +193,19 @@ class KeyCommands:
             raise AdminError(
                 409, "alone", "this node is not part of a cluster, so it has no cluster secrets"
             )
+        self._mesh.keys.refuse_if_guarded()
         return self._mesh.keys
 
-    async def _followed(self, has_followed: Callable[[KeyringState], bool]) -> None:
-        """Wait until all live members have carried out a command, or for `ACK_S_MAX`.
+    async def _followed(
+        self, has_followed: Callable[[KeyringState], bool], timeout_s: float = ACK_S_MAX
+    ) -> None:
+        """Wait until all live members have carried out a command, or for `timeout_s`.
 
         Also called before a command: the previous one may have been given at another node, which
         has heard from members that this node has not heard from yet.
         """
         await Waiter().until(
-            lambda: not self._lacking(has_followed, *LIVE), timeout_s=ACK_S_MAX, poll_s=ACK_POLL_S
+            lambda: not self._lacking(has_followed, *LIVE), timeout_s=timeout_s, poll_s=ACK_POLL_S
         )
 
     def _lacking(
@@ -162,6 +246,10 @@ def _refusals() -> Iterator[None]:
     except KeyCommandError as error:
         status = 404 if error.code == "unknown_key" else 409
         raise AdminError(status, error.code, str(error)) from error
+
+
+def _stopped(code: str, members: Iterable[NodeName], reason: str) -> AdminError:
+    return AdminError(409, code, f"the rotation stopped at {', '.join(sorted(members))}: {reason}")
 
 
 def _use_of(report: KeyringState | None, key_id: KeyId) -> str:

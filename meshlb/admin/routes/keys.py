@@ -6,14 +6,16 @@ from pathlib import Path
 from typing import Final, Literal
 
 from meshlb.admin.call import Call
-from meshlb.admin.confirming import BY_ALL_NODES
+from meshlb.admin.confirming import BY_ALL_NODES, Change
 from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import EVERYTHING, READ, Parameter, route
 from meshlb.config.values.kinds import SECRET
+from meshlb.errors import AdminError, ConfigError
 from meshlb.model import CLUSTER_SECRET_BYTES, KEY_ID_BYTES, ClusterSecret, KeyId
 from meshlb.monitoring.views import (
     KeyStep,
     KeyView,
+    TheftView,
 )
 
 KEY_ID: Final = re.compile(rf"[0-9a-f]{{{2 * KEY_ID_BYTES}}}")
@@ -31,7 +33,7 @@ async def _keys(call: Call) -> dict[Literal["keys"], Sequence[KeyView]]:
     role=EVERYTHING,
     confirm=BY_ALL_NODES,
     body=[Parameter("secret", str, "32 bytes in base64.", is_required=True)],
-    errors={409: "alone too_many"},
+    errors={409: "alone stolen too_many"},
 )
 async def _install(call: Call) -> KeyStep:
     """Give all members another secret."""
@@ -47,7 +49,7 @@ async def _install(call: Call) -> KeyStep:
         Parameter("use", (True,), "Always true.", is_required=True),
         Parameter("force", bool, "Go on although a member lacks the secret."),
     ],
-    errors={409: "alone not_installed"},
+    errors={409: "alone not_installed stolen"},
 )
 async def _use(call: Call) -> KeyStep:
     """Make all members encrypt with a secret."""
@@ -63,11 +65,47 @@ async def _use(call: Call) -> KeyStep:
     role=EVERYTHING,
     confirm=BY_ALL_NODES,
     query=[Parameter("force", bool, "Go on although members or cookies still need it.")],
-    errors={409: "alone in_use"},
+    errors={409: "alone in_use stolen"},
 )
 async def _remove(call: Call) -> KeyStep:
     """Remove a secret from all members."""
     return await call.parts.keys.remove(_key_id(call.path["key"]), force=call.flag("force"))
+
+
+@route(
+    "PUT",
+    "/v1/keys",
+    role=EVERYTHING,
+    confirm=BY_ALL_NODES,
+    query=[Parameter("force", bool, "Go on although a member is away, or cannot write its file.")],
+    body=[Parameter("secret", str, "32 bytes in base64.")],
+    errors={409: "alone in_use not_in_file not_installed older_release stolen too_many"},
+)
+async def _rotate(call: Call) -> KeyStep:
+    """Replace all secrets with `secret`, or with a new one; their cookies stay valid."""
+    given = (await call.body()).get("secret")
+    secret = None if given is None else _secret(given)
+    return await call.parts.keys.rotate(secret, force=call.flag("force"))
+
+
+@route(
+    "POST",
+    "/v1/theft/{key}",
+    role=EVERYTHING,
+    confirm=Change(exempt="it returns its progress"),
+    query=[Parameter("force", bool, "Drop the stolen secrets although members lack the new one.")],
+    errors={409: "other_node", 422: "faulty_configuration"},
+)
+async def _theft(call: Call) -> TheftView:
+    """Reload the files that `meshlb keys rotate --stolen` has written for the new secret."""
+    key_id, force, pushing = _key_id(call.path["key"]), call.flag("force"), call.node.pushing
+    try:
+        await call.node.reloader.reload()
+    except ConfigError as error:
+        message = "the node cannot reload; correct this, and run the command again"
+        raise AdminError(422, "faulty_configuration", message, faults=tuple(error.faults)) from None
+    push = None if pushing is None else pushing.common.running.number
+    return await call.parts.keys.theft(key_id, force=force, push=push)
 
 
 def _key_id(text: str) -> KeyId:

@@ -33,6 +33,7 @@ from meshlb.cli.setup.node_files import HOME
 from meshlb.config import load
 from meshlb.config.loader import read_token, stated_in
 from meshlb.config.redaction import LEFT_OUT, redact, redact_settings, redacted_parts
+from meshlb.config.secrets_file import HEADER, comments_in
 from meshlb.errors import ConfigError
 from meshlb.files.foreign_paths import open_to_read
 
@@ -135,6 +136,8 @@ def _findings(client: AdminClient, config: Path) -> list[dict[str, str]]:
         remedy = "give an interface a permanent address in that network, and bring its link up"
         found += [problem(warning, remedy) for warning in homeless_addresses(settings)]
         found += findings(settings, config, answers)
+        if settings.cluster and HEADER in comments_in(file := settings.cluster.secrets_file):
+            echo(f"note: a rotation has changed {file}; older copies of it are outdated", err=True)
     return [described(each, answers.status) for each in found]
 
 

@@ -1,14 +1,18 @@
-"""`meshlb keys`: the rotation of the cluster's secrets, step by step, for all members at once.
+"""`meshlb keys`: the replacement of the cluster's secrets, as a whole or step by step.
 
 Owns the reading of secrets and key ids from the command line or stdin, which never repeats a
 secret. Must not decide whether a step is safe: the node does.
 """
 
 import base64
+import functools
 import re
+from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, show_json
@@ -16,8 +20,12 @@ from meshlb.cli.commands import CommandGroup
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.inspect import show
 from meshlb.cli.options import admin_options, secret_argument
+from meshlb.cli.setup.node_files import CONFIG, HOME
 
 KEY_ID = re.compile(r"[0-9a-fA-F]{8}")
+
+ROTATE_S_MAX = 60.0
+"""How long a node may take for the three steps of a rotation."""
 
 force_option = click.option(
     "--force",
@@ -29,10 +37,11 @@ force_option = click.option(
 
 @click.group(cls=CommandGroup)
 def keys() -> None:
-    """Rotate the cluster's secrets: install, use, remove.
+    """Replace the cluster's secret or another credential.
 
-    Each step applies to all members. KEY is the id that `list` shows, the secret itself in base64,
-    or - to read the secret from stdin, where no other user of the machine can see it.
+    `rotate` does the whole job. `install`, `use` and `remove` are single steps for the secret, each
+    on all members. KEY is the id that `list` shows, the secret itself in base64, or - to read the
+    secret from stdin, where no other user of the machine can see it.
     """
 
 
@@ -82,7 +91,102 @@ def remove(client: AdminClient, as_json: bool, force: bool, key: str) -> None:
     _report(answer, "has removed", as_json=as_json)
 
 
-def _report(answer: Any, verb: str, *, as_json: bool) -> None:
+def _without_subcommand(function: Callable[..., None]) -> Callable[..., None]:
+    """Call a group's function only if no command follows; its options are not for commands."""
+
+    @functools.wraps(function)
+    def wrapper(**options: Any) -> None:
+        context = click.get_current_context()
+        if (name := context.invoked_subcommand) is None:
+            function(**options)
+        elif options["stolen"]:
+            raise click.UsageError(f"--stolen replaces all credentials; leave out `{name}`")
+        elif ParameterSource.COMMANDLINE in map(context.get_parameter_source, options):
+            raise click.UsageError(f"expected the options after `{name}`")
+
+    return wrapper
+
+
+@keys.group(cls=CommandGroup, invoke_without_command=True)
+@_without_subcommand
+@admin_options
+@click.option("--stolen", is_flag=True, help="Replace all credentials of this machine.")
+@click.option(
+    "--code",
+    type=click.Choice(["-"]),
+    callback=secret_argument,
+    help="Read the code that the first machine has printed from stdin.",
+)
+@click.option(
+    "--folder",
+    type=click.Path(path_type=Path),
+    default=HOME,
+    show_default=True,
+    help="The folder with the node's configuration files.",
+)
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Drop the stolen secrets now; machines without the code are cut off.",
+)
+@click.option(
+    "--reviewed",
+    is_flag=True,
+    help="Go on although the configuration looks as if a thief changed it.",
+)
+def rotate(
+    client: AdminClient,
+    code: str | None,
+    folder: Path,
+    *,
+    as_json: bool,
+    stolen: bool,
+    force: bool,
+    reviewed: bool,
+) -> None:
+    """Replace one credential on all nodes, or all of them after a theft.
+
+    A thief could read whatever nodes send to each other. So after a theft, which a leaked admin
+    token is, run `rotate --stolen` as root on one machine, and give the code that it prints to
+    `rotate --stolen --code -` on each other one.
+    """
+    from meshlb.cli.setup.theft import replace_stolen
+
+    if not stolen:
+        raise click.UsageError("expected the name of a credential, or --stolen")
+    config = folder.absolute() / CONFIG
+    replace_stolen(client, config, code, force=force, is_reviewed=reviewed, as_json=as_json)
+
+
+@rotate.command("secret")
+@admin_options
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Proceed although a member is away or cannot write its `secrets_file`. It is locked out"
+    " when it returns or loses its data_dir, until it gets that file from another member.",
+)
+@click.argument("key", metavar="[SECRET]", required=False, callback=secret_argument)
+def rotate_secret(client: AdminClient, as_json: bool, force: bool, key: str | None) -> None:
+    """Replace the cluster's secret on all members; no session is lost.
+
+    Each node updates its `secrets_file`. If another tool owns that file, add a new SECRET there
+    first, and give it here: base64, or - for stdin.
+    """
+    body = {} if key is None else {"secret": base64.b64encode(_secret(key)).decode()}
+    answer = client.send(
+        "PUT", "/v1/keys", body=body, timeout_s=ROTATE_S_MAX, force=str(force).lower()
+    )
+    _report(answer, "has replaced its secret with", as_json=as_json, away="is away and locked out")
+
+
+def _report(
+    answer: Any,
+    verb: str,
+    *,
+    as_json: bool,
+    away: str = "is away and will catch up when it returns",
+) -> None:
     """Print the members that have acknowledged; exit code 1 if a live member has not."""
     if as_json:
         show_json(answer)
@@ -90,7 +194,7 @@ def _report(answer: Any, verb: str, *, as_json: bool) -> None:
         for name in answer["acknowledged"]:
             plain_text.line(f"{name} {verb} {answer['id']}")
         for name in answer["away"]:
-            plain_text.line(f"{name} is away and will catch up when it returns")
+            plain_text.line(f"{name} {away}")
     if answer["waiting_for"]:
         names = ", ".join(answer["waiting_for"])
         raise NodeRefusedError(

@@ -112,14 +112,15 @@ class ClusterSettings(Table):
     """The cluster's secrets, at most 8. The first one encrypts, and all of them decrypt. Set either
     this or `secrets_file`.
 
-    To rotate a secret, append the new one on every node, then move it to the front on every node,
-    then remove the old one. Run `meshlb reload` on each node after each step. `meshlb keys` does
-    the same without editing files, and its changes take precedence over this list.
+    Changes by [`meshlb keys`](secrets.md) take precedence over this list, which no node updates.
+    To rotate by reloads alone, append the new secret on every node, then move it to the front on
+    every node, and remove the old one after the longest `ttl` of a cookie.
     """
 
     secrets_file: Annotated[Path, FILE_PATH] | None = None
     """A file with one secret per line; empty lines and lines that begin with `#` are skipped. Set
-    either this or `secrets`. Prefer the file, because you can make it readable by the node only."""
+    either this or `secrets`. Prefer the file, because you can make it readable by the node only.
+    The node updates it when `meshlb keys` changes the secrets, unless it is read-only."""
 
     tls: ClusterTlsSettings | None = None
     """Certificates that members present to each other, in addition to the secret."""

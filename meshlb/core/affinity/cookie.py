@@ -27,6 +27,7 @@ A secret should be rotated before it has sealed 2**32 cookies (random nonces, NI
 
 import binascii
 import hashlib
+import math
 import struct
 from binascii import b2a_base64
 from collections.abc import Sequence
@@ -62,6 +63,11 @@ _FROM_URL_SAFE = bytes.maketrans(b"-_", b"+/")
 _AES_KEY_BYTES = 32
 _KEY_PURPOSE = b"meshlb-cookie"
 
+COOKIE_KEY_BYTES: Final = _AES_KEY_BYTES + 1
+"""The size of the result of `cookie_key_of`."""
+
+_REPLACED = struct.Struct(f">{COOKIE_KEY_BYTES}sQ")
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LbCookie:
@@ -87,6 +93,7 @@ class _SealingKey:
     key_id: bytes
     cipher: AESGCM
     is_older: bool
+    until_s: float
 
 
 @dataclass(slots=True)
@@ -115,7 +122,7 @@ class CookieSealer:
 
         Args:
             secrets: at least one secret of 16 to 64 bytes. The first one seals, and all of them
-                open.
+                open. Those after the first may also come from `replaced_secret`.
             clock: shared by all sealers of a process; call `forget` when it has changed.
             related: other pools and names whose cookies it opens too.
         """
@@ -202,9 +209,7 @@ class CookieSealer:
                     self._others.keep(value, None, OPENED_MAX)
                     continue
                 self._others.pop(value, None)
-                return _read(
-                    plain, self._clock.ahead_s, is_older=key.is_older, is_related=place > 0
-                )
+                return _read(plain, self._clock.ahead_s, key, is_related=place > 0)
         return None
 
 
@@ -278,23 +283,44 @@ def _associated(pool: PoolName, name: str) -> bytes:
     return f"{pool}\0{name}".encode()
 
 
+def cookie_key_of(secret: bytes) -> bytes:
+    """Return the key that seals cookies under a secret of the cluster, followed by its id."""
+    return hashlib.blake2b(digest_size=COOKIE_KEY_BYTES, key=secret, person=_KEY_PURPOSE).digest()
+
+
+def replaced_secret(cookie_key: bytes, until_s: int) -> bytes:
+    """Return what stands for a secret that was replaced at `until_s`, and opens only cookies.
+
+    None of them is taken to be younger than that, so even forged ones end with their `ttl`.
+    """
+    return _REPLACED.pack(cookie_key, until_s)
+
+
+def is_replaced(secret: bytes) -> bool:
+    """Return whether `secret` comes from `replaced_secret`."""
+    return len(secret) == _REPLACED.size
+
+
 def _derive(secret: bytes, *, is_older: bool) -> _SealingKey:
-    """Return the key that seals cookies under a secret of the cluster, and the key's id."""
-    derived = hashlib.blake2b(
-        digest_size=_AES_KEY_BYTES + 1, key=secret, person=_KEY_PURPOSE
-    ).digest()
-    return _SealingKey(derived[-1:], AESGCM(derived[:_AES_KEY_BYTES]), is_older)
+    derived, until_s = (
+        _REPLACED.unpack(secret) if is_replaced(secret) else (cookie_key_of(secret), math.inf)
+    )
+    return _SealingKey(derived[-1:], AESGCM(derived[:_AES_KEY_BYTES]), is_older, until_s)
 
 
-def _read(plain: bytes, ahead_s: float, *, is_older: bool, is_related: bool) -> LbCookie:
-    """Return the content of a cookie, which is well-formed because this cluster sealed it."""
+def _read(
+    plain: bytes, ahead_s: float, sealing: _SealingKey, *, is_related: bool
+) -> LbCookie | None:
+    """Return the content of a cookie; only one that a thief has sealed can be malformed."""
+    if len(plain) < _FIXED.size:
+        return None
     key, epoch, made_at, refreshed_at = _FIXED.unpack_from(plain)
     return LbCookie(
         key=SessionKey(key),
-        backend=BackendName(plain[_FIXED.size :].decode()),
+        backend=BackendName(plain[_FIXED.size :].decode(errors="replace")),
         epoch=epoch,
-        made_at=made_at - ahead_s,
-        refreshed_at=refreshed_at - ahead_s,
-        sealed_by_older_key=is_older,
+        made_at=min(made_at, sealing.until_s) - ahead_s,
+        refreshed_at=min(refreshed_at, sealing.until_s) - ahead_s,
+        sealed_by_older_key=sealing.is_older,
         is_of_related_pool=is_related,
     )

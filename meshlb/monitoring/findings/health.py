@@ -50,6 +50,7 @@ class Health:
             members=[asdict(member) for member in members],
             now=now,
             unserved=unserved,
+            has_stolen_secrets=bool((keys := self._node.mesh.keys) and keys.theft),
             pools={pool: self._backends_of(pool) for pool in ailing},
             panics=[
                 (name, reason)

@@ -69,6 +69,8 @@ class Evidence(NamedTuple):
     """Why the node cannot save its votes."""
     diagnoses: Sequence[Diagnosis] = ()
     """The troubles of all live members."""
+    has_stolen_secrets: bool = False
+    """Whether `meshlb keys rotate --stolen` has begun at the node, and has not ended."""
 
     @property
     def is_joining(self) -> bool:

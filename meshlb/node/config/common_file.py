@@ -22,6 +22,7 @@ import trio
 
 from meshlb.bounded import cache_key, keep_newest
 from meshlb.cluster.mesh import Mesh
+from meshlb.cluster.secrets import GUARDED
 from meshlb.cluster.values.replicated_values import OWN_KEYS, ReplicatedValues
 from meshlb.config import Settings
 from meshlb.config.dns_command import check_push
@@ -234,10 +235,15 @@ class CommonFile:
             self._nursery = None
 
     async def _follow(self) -> None:
+        is_doubted = False
         while True:
-            news, wait_s = self._news, CHECK_EVERY_S
+            news, wait_s, was_guarded = self._news, CHECK_EVERY_S, self._is_guarded
+            is_doubted |= was_guarded
             try:
                 agreed = await self.read_agreed()
+                if is_doubted:  # It stays so until a read that began after the thief had gone.
+                    self._skip(agreed)
+                    is_doubted, wait_s = was_guarded, UNSEEN_S
                 if self._is_behind(agreed) and not await self._catch_up(agreed):
                     wait_s = AGAIN_S
                 self._tried.set()
@@ -245,6 +251,24 @@ class CommonFile:
                 wait_s = UNSEEN_S  # The node is starting or cut off, which is reported elsewhere.
             with trio.move_on_after(wait_s):
                 await news.wait()
+
+    @property
+    def _is_guarded(self) -> bool:
+        return self._mesh.keys is not None and self._mesh.keys.is_guarded
+
+    def _refuse_if_guarded(self) -> None:
+        if self._is_guarded:
+            raise ConfigError([GUARDED])
+
+    def _skip(self, agreed: AgreedFile) -> None:
+        """Never apply a missed push that may be a thief's; a finding shows that files differ."""
+        if agreed.number > self._taken[0] and (self._is_guarded or self._is_behind(agreed)):
+            self._taken = taken = agreed.number, self.file.digest
+            self._mesh.disk.submit(
+                "pushed",
+                lambda: self._kept.try_to_save(taken, _log.error, "cannot record a skipped push"),
+            )
+            self._broadcast_running()
 
     async def catch_up(self) -> None:
         """Wait until this node uses the file that others have applied, for a limited time."""
@@ -352,6 +376,7 @@ class CommonFile:
         ident, is_forced, is_for_upgrade = proposal
         self._on_trial.add(ident)
         try:
+            self._refuse_if_guarded()
             agreed = await self.read_agreed()
             file = agreed.proposed
             if file is None or file.ident != ident:
@@ -397,6 +422,7 @@ class CommonFile:
                 return agreed is not None
 
             def load() -> Settings:
+                self._refuse_if_guarded()  # A reload may have come first.
                 settings = self.file.load(file.content, has_drafts=bool(new))
                 check_push(self._reloader.settings, settings, self.file.path, new)
                 return settings

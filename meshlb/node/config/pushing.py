@@ -126,6 +126,8 @@ class ConfigPusher:
     async def _push(
         self, content: bytes, beside: Mapping[str, bytes], *, by: str, is_forced: bool
     ) -> PushView:
+        if self._mesh.keys is not None:
+            self._mesh.keys.refuse_if_guarded()
         if minority := why_minority(self._mesh.membership):
             raise _cut_off(minority)
         await self._know_all()

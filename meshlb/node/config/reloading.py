@@ -328,7 +328,12 @@ class Reloader:
             credentials = NodeSecrets.read(settings)
         except ValueError as error:  # The file has changed since `load`.
             raise ConfigError([str(error)]) from None
-        return settings, options, credentials, differences(self.settings, settings)
+        before, keys = self.settings, self._mesh.keys
+        if cluster and before.cluster and keys and cluster.secrets == keys.keyring.secrets:
+            # The file has only followed the keyring.
+            followed = before.cluster.model_copy(update={"secrets": cluster.secrets})
+            before = before.model_copy(update={"cluster": followed})
+        return settings, options, credentials, differences(before, settings)
 
 
 async def _at_once() -> bool:

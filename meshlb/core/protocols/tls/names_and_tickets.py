@@ -311,7 +311,8 @@ class TicketKeys:
         """Create the keys of a listener.
 
         Args:
-            secrets: at least one secret. The first one seals, and all of them open.
+            secrets: at least one secret. The first one seals, and all of its length open. The
+                others are only for cookies: a thief could forge tickets with them.
             purpose: identifies the listener, because what one listener has verified about a client,
                 such as its certificate, must not be accepted by another one.
         """
@@ -345,6 +346,7 @@ class TicketKeys:
         self._keys = {
             key.name: key
             for secret in self._secrets
+            if len(secret) == len(self._secrets[0])
             for each in range(period - PERIODS_BEHIND, period + PERIODS_AHEAD + 1)
             for key in (self._key(secret, each),)
         }

@@ -1,0 +1,237 @@
+"""`meshlb keys rotate --stolen`: replaces the credentials of this machine, sending none of them.
+
+All are derived from a code that the operator carries from machine to machine. Owns that code, and
+the order of the steps. The thief may still be an admin and a member, so the node first stops taking
+pushes, then its configuration is examined, and only then do new credentials reach its disk. The
+nodes themselves drop the stolen secrets: see `meshlb.cluster.secrets`.
+
+Decision: docs/adr/0007-secrets-rotate-and-the-hash-key-stays.md.
+"""
+
+import errno
+import os
+import socket
+import zlib
+from collections.abc import Collection, Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from meshlb.cli.client import AdminClient, show_json
+from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
+from meshlb.cli.setup.authority import CA
+from meshlb.config import Settings, load
+from meshlb.config.credential_changes import after_theft
+from meshlb.config.credential_files import credential_paths
+from meshlb.config.drafts import NewFile, drafts, recover
+from meshlb.config.schema import ClusterSettings, Table
+from meshlb.config.secrets_file import Theft, theft_in, with_secrets
+from meshlb.core.affinity.cookie import cookie_key_of
+from meshlb.errors import ConfigError
+from meshlb.model import CLUSTER_SECRET_BYTES, Address
+from meshlb.store.files import KEYRING_FILE, keyring_file
+from meshlb.wire.limits import KEYRING_SECRETS_MAX
+from meshlb.wire.seal import cluster_label, derive, key_id_of
+
+RELOAD_S_MAX: Final = 150.0
+"""A reload may have to wait for a push that is on trial."""
+
+NEVER_SENT: Final = (
+    *("node.data_dir", "cluster.secrets_file", "admin.token_file", "admin.tokens.token_file"),
+    *("redis.password_file", "pubsub.password_file"),
+    *(f"{port}.tls.issuer_file" for port in ("admin", "redis", "pubsub")),
+)
+"""The options that are meant to name credentials. Any other one might reveal its file."""
+
+REMAINS: Final = (
+    "Replace the keys of your sites' and members' certificates, and other passwords in the"
+    " configuration: the thief could read them too."
+)
+
+
+class TheftCode(NamedTuple):
+    """The code that the first machine prints."""
+
+    seed: bytes
+    push: int | None = None
+    """The last push at that machine; None for a witness or a stopped node."""
+
+    def __str__(self) -> str:
+        text = f"{self.seed.hex()}-{'x' if self.push is None else self.push}"
+        return f"{text}-{zlib.crc32(text.encode()):08x}"
+
+    @classmethod
+    def parse(cls, text: str) -> "TheftCode":
+        """Parse a code, or raise `CommandUsageError`, which does not repeat it."""
+        try:
+            seed, push, _ = text.strip().split("-")
+            code = cls(bytes.fromhex(seed), None if push == "x" else int(push))
+            if str(code) == text.strip() and len(code.seed) == CLUSTER_SECRET_BYTES:
+                return code
+        except ValueError:
+            pass
+        raise CommandUsageError(
+            "expected the code that the first machine has printed, but it is incomplete or"
+            " mistyped; nothing was changed"
+        )
+
+    def derive(self, purpose: bytes) -> bytes:
+        """Return a key from which neither the code nor another key can be computed."""
+        return derive(self.seed, salt=b"", purpose=purpose, size_bytes=CLUSTER_SECRET_BYTES)
+
+
+def replace_stolen(
+    client: AdminClient,
+    config: Path,
+    given: str | None,
+    *,
+    force: bool,
+    is_reviewed: bool,
+    as_json: bool,
+) -> None:
+    """Replace the credentials of the node with the file `config`; `given` is the code, if any."""
+    code = TheftCode(os.urandom(CLUSTER_SECRET_BYTES)) if given is None else TheftCode.parse(given)
+    secret = code.derive(b"meshlb theft secret")
+    settings, cluster, file = _read(config)
+    theft, is_running = Theft(key_id_of(secret)), _is_bound(cluster.bind)
+
+    def reload(*, force: bool = False) -> Any:
+        if not is_running:
+            return {"id": theft.new_id.hex(), "done": False, "waiting_for": [], "push": None}
+        path = f"/v1/theft/{theft.new_id.hex()}"
+        return client.send("POST", path, timeout_s=RELOAD_S_MAX, force=str(force).lower())
+
+    earlier = theft_in(file)
+    if earlier and earlier.new_id in map(key_id_of, cluster.secrets) and not (given or is_reviewed):
+        raise NodeRefusedError(
+            "this machine already has a code; give it with `--code -`. If it is lost, add"
+            " --reviewed for a new one, and give that to all machines"
+        )
+    if secret not in cluster.secrets:
+        kept = keyring_file(settings.node.data_dir, cluster_label(cluster.name)).peek()
+        if kept and cookie_key_of(secret) in (each.key for each in kept.cookie_keys):
+            raise NodeRefusedError("this code is from an earlier theft; begin again without one")
+        _write(config, {file: with_secrets(file, cluster.secrets, theft)})
+        try:
+            before = reload()
+        except NodeRefusedError:
+            _write(config, {file: with_secrets(file, cluster.secrets, earlier)})
+            raise
+        code = code._replace(push=before["push"]) if given is None else code
+        theft = theft._replace(members=tuple(before["waiting_for"]))
+        remains = _replace_files(config, code, secret, theft, before["push"], is_reviewed)
+        for line in (*remains, REMAINS):
+            echo(line, err=True)
+    if given is None and not as_json:
+        echo("Give this code to `meshlb keys rotate --stolen --code -` on each machine:", err=True)
+        echo(str(code))
+    try:
+        after = reload(force=force)
+    except NodeRefusedError as error:
+        raise NodeRefusedError(f"{error}. The new files are written: restart the node") from None
+    if as_json:
+        show_json({**after, "code": str(code)} if given is None else after)
+    else:
+        echo(_outcome(after) if is_running else "The node is stopped; start it now.", err=True)
+
+
+def _replace_files(
+    config: Path, code: TheftCode, secret: bytes, theft: Theft, push: int | None, is_reviewed: bool
+) -> list[str]:
+    """Write all new credentials or none; return what remains for the operator."""
+    settings, cluster, file = _read(config)  # A push may have changed it until now.
+    try:
+        files, remains = after_theft(config, settings, code.derive(b"meshlb theft credentials"))
+    except ValueError as error:
+        raise NodeRefusedError(f"{error}; no credential was replaced") from None
+    # The first secret goes on sealing, and the second one is held even if the keyring is full.
+    secrets = (cluster.secrets[0], secret, *cluster.secrets[1:])[:KEYRING_SECRETS_MAX]
+    files[file] = with_secrets(file, secrets, theft)
+    doubts = [*_doubts(settings, config.parent, files)]
+    if push is not None and code.push is not None and push > code.push:
+        doubts.append(f"this node has applied push {push}, which the first machine had not")
+    if doubts and not is_reviewed:
+        raise NodeRefusedError(
+            f"no credential was replaced, as the thief might keep access: "
+            f"{'; '.join(doubts)}. This node refuses pushes now. Correct its files, and run the"
+            " command again with --reviewed"
+        )
+    _write(config, files)
+    return remains
+
+
+def _doubts(settings: Settings, folder: Path, files: Collection[Path]) -> Iterator[str]:
+    """Yield the ways in which the configuration might reveal `files`, or misdirect root."""
+    for path in files:
+        if not path.resolve().is_relative_to(folder.resolve()):
+            yield f"{path} would be overwritten, and is not in {folder}"
+    for label, path in credential_paths(settings):
+        if path not in files:
+            yield f"meshlb cannot replace {path}, so first put a new {label} there yourself"
+    hidden = [path.resolve() for path in files if path.name != CA]
+    hidden += [settings.node.data_dir.resolve() / KEYRING_FILE] if settings.node.data_dir else []
+    for option, path in _paths_in(settings):
+        is_of_process = "proc" in path.parts  # It leads elsewhere in the node than it does here.
+        covers = any(each.is_relative_to(path.resolve()) for each in hidden)
+        if option not in NEVER_SENT and (covers or is_of_process):
+            yield f"`{option}` names {path}, and so may reveal the new credentials"
+
+
+def _paths_in(value: object, option: str = "") -> Iterator[tuple[str, Path]]:
+    if isinstance(value, Path):
+        yield option.lstrip("."), value
+    elif isinstance(value, Table | Mapping):
+        for name, each in (vars(value) if isinstance(value, Table) else value).items():
+            yield from _paths_in(each, f"{option}.{name}")
+    elif isinstance(value, tuple):
+        for each in value:
+            yield from _paths_in(each, option)
+
+
+def _outcome(answer: Any) -> str:
+    if answer["done"]:
+        return f"Done: the stolen secrets no longer work, and the new one is {answer['id']}."
+    if not answer["waiting_for"]:
+        return "The nodes are dropping the stolen secrets; `meshlb status` shows when they have."
+    return (
+        f"Waiting for {', '.join(answer['waiting_for'])}; until then the stolen secrets still work."
+        "\nIf one of these is lost or not yours, add --force on the last of your machines."
+    )
+
+
+def _read(config: Path) -> tuple[Settings, ClusterSettings, Path]:
+    """Return the node's settings, their `[cluster]`, and its `secrets_file`."""
+    try:
+        recover(config)
+        settings = load(config, guarded=True)
+    except OSError as error:
+        raise NodeRefusedError(f"{config}: {error.strerror}; run this as root") from None
+    except ConfigError as error:
+        raise NodeRefusedError("; ".join(error.faults)) from None
+    if settings.cluster is None or settings.cluster.secrets_file is None:
+        raise NodeRefusedError(
+            f"{config}: expected `cluster.secrets_file`, as the new secret needs a file that no"
+            " push sends; move the secrets there first"
+        )
+    return settings, settings.cluster, settings.cluster.secrets_file
+
+
+def _write(config: Path, files: Mapping[Path, NewFile]) -> None:
+    try:
+        with drafts(config, files) as made:
+            made.commit()
+    except OSError as error:
+        raise NodeRefusedError(
+            f"{error.filename}: {error.strerror}; no credential was replaced. Run this as root; for"
+            " read-only files, see docs/secrets.md"
+        ) from None
+
+
+def _is_bound(address: Address) -> bool:
+    """Return whether a node has its cluster port; an admin API that is silent proves nothing."""
+    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+    with socket.socket(family, socket.SOCK_DGRAM) as sock:
+        try:
+            sock.bind((address.host, address.port))
+        except OSError as error:
+            return error.errno != errno.EADDRNOTAVAIL
+    return False

@@ -1,0 +1,87 @@
+"""Writes a `secrets_file`: the copy of the keyring from which a node with an empty disk starts.
+
+Owns the comments that meshlb puts there, which releases up to 0.4.1 skip like any other. Must not
+know why secrets come and go.
+"""
+
+import base64
+import re
+import stat
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from meshlb.config.drafts import NewFile, drafts
+from meshlb.config.loader import read_content, read_secrets
+from meshlb.files.foreign_paths import open_to_read
+from meshlb.model import KeyId, NodeName
+from meshlb.text.saved_files import text_of
+
+HEADER: Final = "# meshlb updates this file when the cluster's secrets change."
+
+_THEFT: Final = re.compile(r"# Stolen, except for ([0-9a-f]{8})\. Waiting for:(.*)")
+
+
+class Theft(NamedTuple):
+    """The note of `meshlb keys rotate --stolen` that all secrets but one are stolen."""
+
+    new_id: KeyId
+    members: tuple[NodeName, ...] = ()
+    """The members that need the new secret before the others go; empty for all."""
+
+    def __str__(self) -> str:
+        return " ".join((f"# Stolen, except for {self.new_id.hex()}. Waiting for:", *self.members))
+
+
+def comments_in(path: Path | None) -> list[str]:
+    """Return the comments in a file; the loader reports if it cannot be read."""
+    with suppress(ValueError):
+        text = text_of(path, read_content(path, open_to_read)) if path else ""
+        return [line for line in text.splitlines() if line.startswith("#")]
+    return []
+
+
+def theft_in(path: Path | None) -> Theft | None:
+    """Return the note in a file, if it has one."""
+    for found in filter(None, map(_THEFT.fullmatch, comments_in(path))):
+        return Theft(KeyId(bytes.fromhex(found[1])), tuple(map(NodeName, found[2].split())))
+    return None
+
+
+def with_secrets(path: Path, secrets: Sequence[bytes], theft: Theft | None = None) -> NewFile:
+    """Return the file with other secrets; its owner, its mode and the operator's comments stay."""
+    kept = [line for line in comments_in(path) if line != HEADER and not _THEFT.fullmatch(line)]
+    lines = [*(base64.b64encode(each).decode() for each in secrets), *kept, HEADER, theft]
+    return NewFile.in_place_of(path, "".join(f"{line}\n" for line in lines if line).encode())
+
+
+def update(
+    path: Path,
+    change: Callable[[tuple[bytes, ...]], tuple[bytes, ...]],
+    is_over: Callable[[Theft], bool],
+) -> tuple[bytes, ...]:
+    """Apply `change` to the secrets in the file, which may have some that await a reload.
+
+    Returns:
+        The secrets in the file. It stays as it is if its mode is read-only, or during a theft.
+
+    Raises:
+        OSError, ValueError: the file cannot be read or replaced.
+    """
+    listed, theft = tuple(read_secrets(path)), theft_in(path)
+    wanted, about = change(listed), path.stat()
+    is_due = wanted != listed if theft is None else is_over(theft)
+    if not (is_due and about.st_mode & stat.S_IWUSR):
+        return listed
+    new = with_secrets(path, wanted)
+    try:
+        _replace(path, new)
+    except PermissionError:  # Only root can give a file away. No other group may get to read it.
+        _replace(path, new._replace(owner=(-1, about.st_gid)))
+    return wanted
+
+
+def _replace(path: Path, new: NewFile) -> None:
+    with drafts(path, {path: new}) as made:
+        made.commit()

@@ -1,0 +1,113 @@
+"""A whole rotation, and a theft, at members whose secrets are in files."""
+
+import base64
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from meshlb.admin.commands.keys import KeyCommands
+from meshlb.config.loader import read_secrets
+from meshlb.config.secrets_file import Theft, theft_in, with_secrets
+from meshlb.core.affinity.cookie import CookieSealer
+from meshlb.core.protocols.tls.names_and_tickets import TicketKeys
+from meshlb.errors import AdminError
+from meshlb.model import BackendName, ClusterSecret, NodeName, PoolName, SessionKey
+from meshlb.wire.seal import key_id_of
+from tests.runtime.cluster.kit import SECRET, Node, cluster, until
+
+NEW, PLANTED = ClusterSecret(b"n" * 32), ClusterSecret(b"p" * 32)
+THEFT = Theft(key_id_of(NEW), (NodeName("a"), NodeName("b")))
+
+
+def reload(
+    node: Node, folder: Path, *secrets: bytes, theft: Theft | None = None, mode: int = 0o640
+) -> Path:
+    file = folder / node.mesh.name
+    file.unlink(missing_ok=True)
+    file.write_bytes(b"# of the shop\n" + with_secrets(file, secrets, theft).content)
+    file.chmod(mode)
+    options = replace(node.options, secrets=secrets, secrets_file=file, theft=theft_in(file))
+    node.mesh.reconfigure(options)
+    return file
+
+
+def sealer(secrets: Sequence[bytes]) -> CookieSealer:
+    return CookieSealer(secrets, pool=PoolName("app"), name="MESHLB")
+
+
+def cookie(secret: bytes, at: float) -> bytes:
+    return sealer([secret]).seal_first(SessionKey(bytes(16)), BackendName("s1"), at, bytes(12))
+
+
+async def test_a_rotation_updates_the_files_and_leaves_only_the_old_cookies(tmp_path: Path) -> None:
+    async with cluster("a", "b") as (nodes, nursery):
+        files = [reload(node, tmp_path, SECRET) for node in nodes]
+        nodes[0].keys.clock_ms = lambda: 5_000_000
+        with files[1].open("ab") as file:  # An edit that awaits a reload.
+            file.write(base64.b64encode(NEW) + b"\n")
+        await KeyCommands(nodes[0].mesh).rotate(None, force=False)
+        (new,) = nodes[0].keys.keyring.secrets
+        await until(lambda: [*map(read_secrets, files)] == [[new], [new, NEW]])
+        assert "# of the shop" in files[0].read_text()
+        assert files[0].stat().st_mode & 0o777 == 0o640
+
+        empty = Node("c", join=[nodes[1].address], secrets=(new,))
+        await nursery.start(empty.run)
+        await until(lambda: empty.is_synced)
+        secrets = empty.keys.cookie_secrets
+        assert SECRET not in secrets
+        assert empty.keys.hash_key == nodes[0].keys.hash_key
+        opened = [sealer(secrets).open(cookie(SECRET, at)) for at in (4_000, 9_000)]
+        assert [each and each.refreshed_at for each in opened] == [4_000, 5_001]
+        for old in (SECRET, secrets[1]):
+            ticket = TicketKeys([old], purpose=b"").sealing(0)
+            assert TicketKeys(secrets, purpose=b"").opening(ticket.name, 0) is None
+
+
+async def test_a_rotation_stops_at_a_read_only_file_or_an_absent_member(tmp_path: Path) -> None:
+    async with cluster("a", "b") as ((a, b), _):
+        commands = KeyCommands(a.mesh)
+        reload(a, tmp_path, SECRET)
+        reload(b, tmp_path, SECRET, mode=0o440)
+        with pytest.raises(AdminError, match="stopped at b: the node cannot write"):
+            await commands.rotate(None, force=False)
+        await until(lambda: a.keys.keyring.secrets == b.keys.keyring.secrets == (SECRET,))
+        file = reload(b, tmp_path, SECRET, NEW, mode=0o440)
+        await commands.rotate(NEW, force=False)
+        await until(lambda: b.keys.keyring.secrets == (NEW,))
+        assert read_secrets(file) == [SECRET, NEW]
+        await b.stop()
+        await until(lambda: a.states()["b"].name == "DEAD")
+        with pytest.raises(AdminError, match="stopped at b: a member that is away"):
+            await commands.rotate(None, force=False)
+
+
+async def test_a_member_without_the_code_is_left_with_no_secret_of_the_cluster(
+    tmp_path: Path,
+) -> None:
+    async with cluster("a", "b", "late") as ((a, b, late), _):
+        files = [reload(a, tmp_path, SECRET, NEW, theft=THEFT)]
+        with pytest.raises(AdminError, match="stolen secrets still work"):
+            await KeyCommands(a.mesh).install(NEW)
+        await until(lambda: THEFT.new_id in late.keys.known())
+        late.keys.remove(THEFT.new_id, members=(), force=True)
+        late.keys.install(PLANTED)
+        await until(lambda: key_id_of(PLANTED) in a.keys.known([b.mesh.name]))
+        assert a.keys.keyring.secrets == (SECRET, NEW)
+
+        files.append(reload(b, tmp_path, SECRET, NEW, theft=THEFT))
+        await until(lambda: a.keys.theft is b.keys.theft is None)
+        late.keys.install(ClusterSecret(b"q" * 32))  # Its links last for a few more seconds.
+        await until(lambda: not (a.keys.is_guarded or b.keys.is_guarded))
+        assert NEW not in late.keys.keyring.secrets
+        for node, file in zip((a, b), files, strict=True):
+            await node.mesh.disk.wait()
+            assert node.keys.keyring.secrets == (NEW,)
+            assert (read_secrets(file), theft_in(file)) == ([NEW], None)
+            assert "late" not in [link.name for link in node.part.links.all()]
+            assert sealer(node.keys.cookie_secrets).open(cookie(SECRET, 4_000))
+
+        reload(a, tmp_path, SECRET, NEW, theft=THEFT)  # A tool has put an older file back.
+        assert (a.keys.is_guarded, a.keys.keyring.secrets) == (False, (NEW,))
