@@ -60,6 +60,7 @@ UNMIRRORED = {
     "meshlb/cli/backup/cluster_store.py": "tests/peers/test_backup.py",
     "meshlb/cli/backup/redis_store.py": "tests/peers/test_backup.py",
     "meshlb/redis/keys/saved_values.py": "tests/peers/test_backup.py",
+    "meshlb/cli/steer/credential_rotation.py": "tests/peers/test_credential_rotation.py",
     "meshlb/node/second_opinions.py": "tests/peers/test_unfit.py",
     "meshlb/node/sensors/parents.py": "tests/peers/test_unfit.py",
     "meshlb/config/schema/probes.py": "tests/runtime/proxy/upstream/test_expectations.py",

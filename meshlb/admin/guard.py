@@ -11,6 +11,7 @@ if its Host field is a name rather than an address, as in DNS rebinding.
 Must not know what the API does, nor which role a route needs.
 """
 
+import hashlib
 import hmac
 import ipaddress
 from collections.abc import Callable, Sequence
@@ -108,14 +109,16 @@ class Guard:
         if secret is None:
             return None
         known = (*self._named_tokens(), AdminToken("", AdminRole.EVERYTHING, secret))
-        return next((each for each in known if _is_bearer(given, each.secret)), None)
+        return next((each for each in known if _is_bearer(given, each)), None)
 
     async def _receive_unless_revoked(
         self, receive: Receive, headers: Headers, token: AdminToken
     ) -> Message:
         """Return more of a request, or end it, so that a delayed body cannot outlive its token."""
         message = await receive()
-        return message if self._token_in(headers) == token else {"type": "http.disconnect"}
+        now = self._token_in(headers)
+        is_valid = now is not None and (now.name, now.role) == (token.name, token.role)
+        return message if is_valid else {"type": "http.disconnect"}
 
     def _refusal(
         self, method: str, path: str, headers: Headers, token: AdminToken | None
@@ -161,10 +164,13 @@ class Guard:
         return error_response(403, "other_user", message)
 
 
-def _is_bearer(authorization: str, token: str) -> bool:
+def _is_bearer(authorization: str, token: AdminToken) -> bool:
     """Return whether a request has the token."""
     scheme, _, given = authorization.partition(" ")
-    is_token = hmac.compare_digest(given.strip().encode("latin-1"), token.encode())
+    sent = given.strip().encode("latin-1")
+    if token.is_digest:
+        sent = hashlib.sha256(sent).hexdigest().encode()
+    is_token = hmac.compare_digest(sent, token.secret.encode())
     return is_token and scheme.lower() == "bearer"
 
 

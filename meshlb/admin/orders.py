@@ -17,7 +17,7 @@ from meshlb.model import NodeName
 from meshlb.text.terminal import legible
 from meshlb.wire.topics import Topic
 
-PUBLIC_KEYS: Final = ("state", "weight", "weights", "for_s")
+PUBLIC_KEYS: Final = ("state", "weight", "weights", "for_s", "credential", "finish")
 CHARACTERS_MAX: Final = 300
 """The longest text of an order that is logged, since the caller chooses it."""
 

@@ -26,3 +26,5 @@ class AdminToken:
     name: str
     role: AdminRole
     secret: str = field(repr=False)
+    is_digest: bool = False
+    """True for a token that is being replaced: `secret` is then its SHA-256 in hexadecimal."""

@@ -121,7 +121,8 @@ class Drafts:
                 draft = Path(_beside(place, DRAFT))
                 self._places[str(draft)] = place
                 for left in draft.parent.glob(f"{escape(draft.name.removesuffix(DRAFT))}.*{NEW}"):
-                    left.unlink(missing_ok=True)
+                    if str(left) not in self._places:  # That of `token.old` matches `token` too.
+                        left.unlink(missing_ok=True)
                 write_new(draft, new)
             except OSError as error:
                 error.filename = str(path)

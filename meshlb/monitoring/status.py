@@ -185,6 +185,7 @@ def _configuration(node: "Node") -> ConfigView:
         faults=() if failure is None else failure.faults,
         digest=node.parts.config.digest.hex(),
         **_pushed(node),
+        **_rotations(node),
     )
 
 
@@ -253,6 +254,12 @@ def sync_views(node: "Node") -> dict[str, SyncView]:
         peer: SyncView(age_s=max(0.0, now - sync.as_of), differing_keys=sync.differing)
         for peer, sync in node.mesh.pins.repair.sync().items()
     }
+
+
+def _rotations(node: "Node") -> dict[str, Any]:
+    if (rotator := node.rotator) is None:
+        return {}
+    return {"overdue_rotations": rotator.overdue(), "failed_rotations": rotator.faults}
 
 
 def _pushed(node: "Node") -> dict[str, Any]:

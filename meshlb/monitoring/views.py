@@ -133,6 +133,10 @@ class ConfigView:
     """Live members that use another file than the pushed one or than most members, and why."""
     waiting_for: tuple[str, ...] | None = None
     """The members that the current push at this node waits for; None if there is no push."""
+    overdue_rotations: tuple[str, ...] = ()
+    """The credentials whose rotation began over a week ago, and is not finished."""
+    failed_rotations: Mapping[str, str] = field(default_factory=dict)
+    """The credentials whose rotation this node cannot follow, and why."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,6 +156,24 @@ class PushView:
     """The files that are new, or differ from those of the previous push."""
     other_admin_token: tuple[str, ...] = ()
     """Members whose `admin.token_file` has another token than this node's."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RotationView:
+    """A step in the rotation of a token, the Redis password or the CA."""
+
+    file: str
+    """The file on this node whose content clients need."""
+    is_repeated: bool
+    """Whether the step had been taken before."""
+    applied_by: tuple[str, ...]
+    """Members at which the step is in force."""
+    own: tuple[str, ...]
+    """Members that have another credential or none, and so are unchanged."""
+    away: tuple[str, ...]
+    """Members that are gone: they take the step when they come back."""
+    failed: Mapping[str, str]
+    """Live members that have not taken the step, and why; they keep trying."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

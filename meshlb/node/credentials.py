@@ -1,14 +1,16 @@
 """The secrets that authenticate operators and Redis clients.
 
 Owns when their files are read: together with the configuration, so that a new token or password
-takes effect with a reload or a push, and at no other moment.
+takes effect with a reload, a push or a rotation, and at no other moment.
 """
 
 from dataclasses import field
 from typing import TYPE_CHECKING, Self
 
 from meshlb.config import Settings
-from meshlb.config.admin_tokens import AdminToken
+from meshlb.config.admin_tokens import AdminRole, AdminToken
+from meshlb.config.credential_files import CA, PASSWORD, TOKEN, CredentialFile, credential_paths
+from meshlb.config.kept_files import kept_path
 from meshlb.config.loader import read_token
 from meshlb.records import dataclass
 
@@ -26,11 +28,15 @@ class NodeSecrets:
     redis_password: str | None = field(default=None, repr=False)
     """The password for Redis clients; None if they need none."""
     named_tokens: tuple[AdminToken, ...] = ()
-    """The further tokens of the admin API."""
+    """The further tokens of the admin API, and those whose rotation is not finished."""
     admin_tls: "AdminTls | None" = field(default=None, repr=False)
     """The certificate of the admin API, and its demands on clients; None if it has no TLS."""
     redis_tls: "RedisTls | None" = field(default=None, repr=False)
     """The TLS settings of the Redis port, if it has any."""
+    earlier_password: bytes | None = field(default=None, repr=False)
+    """The SHA-256 of a password for Redis clients whose rotation is not finished."""
+    files: tuple[CredentialFile, ...] = ()
+    """The files of the tokens, the password and the CA."""
 
     @classmethod
     def read(cls, settings: Settings) -> Self:
@@ -39,18 +45,26 @@ class NodeSecrets:
         Raises:
             ValueError: a file cannot be read, or contains no token.
         """
-        clients = settings.redis_clients
-        files = settings.admin.token_file, None if clients is None else clients.password_file
-        token, password = (None if file is None else read_token(file) for file in files)
-        named = (
-            AdminToken(it.name, it.role, read_token(it.token_file)) for it in settings.admin.tokens
-        )
+        files = tuple(CredentialFile.read(*each) for each in credential_paths(settings))
+        texts = {
+            it.label: read_token(kept_path(it.path, it.content)) for it in files if it.label != CA
+        }
+        earlier = {each.label: each.earlier for each in files}
+        holders = {f"{TOKEN} {it.name}": (it.name, it.role) for it in settings.admin.tokens}
+        named = [AdminToken(*holder, texts[label]) for label, holder in holders.items()]
+        named += [
+            AdminToken(*holder, digest.hex(), is_digest=True)
+            for label, holder in {**holders, TOKEN: ("", AdminRole.EVERYTHING)}.items()
+            if (digest := earlier.get(label))
+        ]
         return cls(
-            token,
-            password,
+            texts.get(TOKEN),
+            texts.get(PASSWORD),
             named_tokens=tuple(named),
             admin_tls=_admin_tls(settings),
             redis_tls=_redis_tls(settings),
+            earlier_password=earlier.get(PASSWORD),
+            files=files,
         )
 
 

@@ -160,7 +160,8 @@ def _import_ahead(settings: Settings) -> None:
     if settings.redis_clients is not None:
         import meshlb.redis.clients.server
     if cluster is not None and not cluster.witness:
-        import meshlb.node.config.pushing  # noqa: F401 - to be found loaded
+        import meshlb.node.config.pushing
+        import meshlb.node.config.rotations  # noqa: F401 - to be found loaded
     if cluster is None or not cluster.witness:
         load(MONITORING + ADMIN_API)
         for _ in constructors():

@@ -118,7 +118,7 @@ class RedisService:
         if self._server is not None and settings is not None:
             self._gate.apply(settings)
             self._server.review_addresses()
-            self._server.use_password(secrets.redis_password)
+            self._server.use_password(secrets.redis_password, secrets.earlier_password)
             self._server.use_tls(secrets.redis_tls)
 
     async def rest(

@@ -90,6 +90,7 @@ from meshlb.workers.worker_process import Standby
 
 if TYPE_CHECKING:
     from meshlb.node.config.pushing import ConfigPusher
+    from meshlb.node.config.rotations import CredentialRotator
     from meshlb.node.values import NodeValues
     from meshlb.redis.upgrade.client_handover import ParkedClient
 
@@ -163,6 +164,7 @@ class Node:
         voting: this node's part in the agreement on values; None if there is nothing to agree on.
         values: the same object if Redis clients can store values; otherwise None.
         pushing: pushes the common configuration file; None if this node does not take part in it.
+        rotator: replaces tokens, the Redis password and the CA; None without `pushing`.
     """
 
     def __init__(self, settings: Settings, store: LmdbPins, parts: ProcessParts) -> None:
@@ -217,7 +219,7 @@ class Node:
         self.names = self._new_names()
         self.earlier_outcomes = parts.state.port_outcomes or {}
         self.pushing = self._new_pushing(values)
-        self.rebalancer = self._new_rebalancer()
+        self.rotator, self.rebalancer = self._new_rotator(values), self._new_rebalancer()
         self.serves, self._has_all = trio.Event(), trio.Event()
         """Set once the previous process, if there was one, has handed everything over."""
         self._has_all.set()
@@ -351,6 +353,14 @@ class Node:
         )
         return ConfigPusher(common, self.mesh, self.programs)
 
+    def _new_rotator(self, values: "NodeValues | None") -> "CredentialRotator | None":
+        if self.pushing is None or values is None:
+            return None
+        from meshlb.node.config.rotations import CredentialRotator
+
+        common = self.pushing.common
+        return CredentialRotator(self.mesh, common, values=values.shared, reloader=self.reloader)
+
     def _follow_settings(self, settings: Settings) -> None:
         """Apply the settings that a reload has brought to the other parts."""
         self.certificates.use(settings)
@@ -364,6 +374,8 @@ class Node:
 
     def _follow_credentials(self, settings: Settings) -> None:
         self.redis.use(settings.redis_clients, self.reloader.credentials)
+        if self.pushing is not None:
+            self.pushing.common.wake()  # A rotation or `ca.pem` may be due for the new files.
 
     def _new_redis_service(self) -> RedisService:
         shared = None if self.values is None else self.values.shared
@@ -544,8 +556,7 @@ class Node:
                 for each in (self.usage, self._limits, self.lost_clients, self._sensors):
                     nursery.start_soon(each.run)
                 nursery.start_soon(self._opinions.run)
-            if self.pushing is not None:
-                nursery.start_soon(self.pushing.common.run)
+            self._follow_shared_files(nursery)
             nursery.start_soon(
                 parts.kubernetes.serve,
                 self.reloader.refresh,
@@ -569,6 +580,11 @@ class Node:
                 await self._pause(successor)
             nursery.cancel_scope.cancel()
         return successor
+
+    def _follow_shared_files(self, nursery: trio.Nursery) -> None:
+        if self.pushing is not None and self.rotator is not None:
+            nursery.start_soon(self.pushing.common.run)
+            nursery.start_soon(self.rotator.run)
 
     def _is_first_member(self) -> bool:
         """Return whether this node has the first name of all live ones that serve clients."""

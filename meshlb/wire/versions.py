@@ -62,6 +62,8 @@ class Feature(enum.IntFlag):
     """This member agrees on pins without a member that has resigned."""
     COOKIE_KEYS = 67108864
     """This member opens the cookies of replaced secrets, and reports the secrets in its file."""
+    ROTATION = 16777216
+    """This member follows the rotations of admin tokens, the Redis password and the CA."""
 
 
 TERM_SHIFT: Final = 48
@@ -88,6 +90,7 @@ ALL_FEATURES: Final = (
     | Feature.FITNESS
     | Feature.RESIGNING
     | Feature.COOKIE_KEYS
+    | Feature.ROTATION
 )
 NO_FEATURES: Final = Feature(0)
 

@@ -433,6 +433,7 @@ class FakeNode:
         issuance = Issuance(ends_ms=5_000, failures=1)
         node = SimpleNamespace(
             pushing=None,
+            rotator=None,
             earlier_outcomes={},
             verdict=SimpleNamespace(current=lambda names_this_node: self.more_findings),
             rebalancer=SimpleNamespace(progress=None),

@@ -13,6 +13,7 @@ from meshlb.core.common_file import FILE_BYTES_MAX
 from meshlb.errors import AdminError, ConfigError
 from meshlb.monitoring.views import (
     PushView,
+    RotationView,
 )
 
 BY_CHARACTERS_MAX: Final = 100
@@ -79,6 +80,34 @@ async def _push(call: Call) -> PushView:
     return await call.node.pushing.push(
         content, beside=beside, by=by, is_forced=is_forced, is_for_upgrade=is_for_upgrade
     )
+
+
+@route(
+    "POST",
+    "/v1/rotations",
+    role=EVERYTHING,
+    confirm=Change(exempt="each node reports whether it has applied the step"),
+    body=[
+        Parameter(
+            "credential", str, "`token`, `token NAME`, `redis-password` or `ca`.", is_required=True
+        ),
+        Parameter("finish", bool, "End the old credential, instead of making a new one."),
+    ],
+    errors={404: "unknown_credential", 409: "no_cluster no_majority not_begun rotation_refused"},
+)
+async def _rotate(call: Call) -> RotationView:
+    """Begin or finish the rotation of an admin token, the Redis password or the CA."""
+    body = await call.body()
+    label, finish = body.pop("credential", None), body.pop("finish", False)
+    if body or not (isinstance(label, str) and label.isprintable() and isinstance(finish, bool)):
+        raise bad_request(
+            'the body must have "credential": "token", "token NAME", "redis-password" or "ca", and'
+            ' may have "finish": true'
+        )
+    if call.node.rotator is None:
+        message = "this node is a witness or in no cluster: replace its file, and send it a SIGHUP"
+        raise AdminError(409, "no_cluster", message)
+    return await call.node.rotator.rotate(label, finish=finish)
 
 
 def _with_files(call: Call, body: bytes) -> tuple[bytes, dict[str, bytes]]:

@@ -21,6 +21,7 @@ from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.inspect import show
 from meshlb.cli.options import admin_options, secret_argument
 from meshlb.cli.setup.node_files import CONFIG, HOME
+from meshlb.cli.steer import credential_rotation
 
 KEY_ID = re.compile(r"[0-9a-fA-F]{8}")
 
@@ -156,6 +157,10 @@ def rotate(
         raise click.UsageError("expected the name of a credential, or --stolen")
     config = folder.absolute() / CONFIG
     replace_stolen(client, config, code, force=force, is_reviewed=reviewed, as_json=as_json)
+
+
+for _command in credential_rotation.COMMANDS:
+    rotate.add_command(_command)
 
 
 @rotate.command("secret")

@@ -7,17 +7,20 @@ that also has the key of the CA, so a short life would protect nothing. It would
 out of a machine whose clock is wrong.
 """
 
+import hashlib
 import secrets
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
 from cryptography import x509
+from cryptography.hazmat.backends.openssl.backend import backend
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from meshlb.config.certificates.formats import certificates_in
 from meshlb.config.certificates.loading import (
     are_a_pair,
     extension,
@@ -27,15 +30,34 @@ from meshlb.config.certificates.loading import (
 )
 from meshlb.core.acme_schedule import CertificatePair
 
+CA_NAME: Final = "meshlb CA"
+
 BEGINS: Final = datetime(1970, 1, 1, tzinfo=UTC)
 ENDS: Final = datetime(2999, 12, 31, tzinfo=UTC)
 
 
-def new_authority() -> CertificatePair:
-    """Return a new CA; its name is unique, so that a client can trust several of them."""
-    key, name = ec.generate_private_key(ec.SECP256R1()), _name(f"meshlb CA {secrets.token_hex(4)}")
-    certificate = _builder(name, name, key, is_ca=True).sign(key, hashes.SHA256())
-    return _in_pem(key, certificate)
+def new_authority(seed: bytes | None = None) -> CertificatePair:
+    """Return a new CA; its name is unique, so that a client can trust several of them.
+
+    The same `seed` gives the same bytes on every machine.
+    """
+    drawn, curve = hashlib.sha512(seed or secrets.token_bytes()).digest(), ec.SECP256R1()
+    key = ec.derive_private_key(int.from_bytes(drawn[:44]) % (curve.group_order - 1) + 1, curve)
+    name, serial = _name(f"{CA_NAME} {drawn[44:48].hex()}"), int.from_bytes(drawn[48:]) + 1
+    builder = _builder(name, name, key, is_ca=True).serial_number(serial)
+    # Only OpenSSL 3.2 and later sign deterministically; the wheels of cryptography have it.
+    is_fixed = seed is not None and backend.ecdsa_deterministic_supported()
+    return _in_pem(key, builder.sign(key, hashes.SHA256(), ecdsa_deterministic=is_fixed))
+
+
+def own_authorities(path: Path, content: bytes) -> list[bytes]:
+    """Return the certificates in a file as PEM, if all are from `new_authority`; else none."""
+    try:
+        found = [each.parsed for each in certificates_in(path, content)]
+        are_own = all(each.subject.rfc4514_string().startswith(f"CN={CA_NAME} ") for each in found)
+    except ValueError:
+        return []
+    return [each.public_bytes(Encoding.PEM) for each in found if are_own]
 
 
 class Issuer:
@@ -58,6 +80,7 @@ class Issuer:
         key = ec.generate_private_key(ec.SECP256R1())
         builder = (
             _builder(_name("meshlb node"), self._own.subject, key, is_ca=False)
+            .serial_number(x509.random_serial_number())
             .add_extension(names, critical=False)
             .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
         )
@@ -91,7 +114,6 @@ def _builder(
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(key.public_key())
-        .serial_number(x509.random_serial_number())
         .not_valid_before(BEGINS)
         .not_valid_after(ENDS)
         .add_extension(x509.BasicConstraints(is_ca, 0 if is_ca else None), critical=True)

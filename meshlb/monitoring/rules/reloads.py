@@ -22,10 +22,19 @@ OTHER_FILE: Final = Trouble(
     "Member {member} uses another configuration",
     detail="{why}; `meshlb push` gives all nodes the same file",
 )
+ROTATION_OVERDUE: Final = Trouble(
+    "left_behind",
+    WARNING,
+    "`meshlb keys rotate {credential}` is not finished",
+    detail="the old credential still works after a week; run that command with --finish",
+)
+ROTATION_FAILED: Final = Trouble(
+    "reload_failed", WARNING, "`meshlb keys rotate {credential}` is not in force", detail="{why}"
+)
 
 
 def of_changes(evidence: Evidence) -> Iterator[Finding]:
-    """Yield failed reloads and upgrades, an unfinished rotation, and differing configurations."""
+    """Yield failed reloads, rotations and upgrades, and differing configurations."""
     config, upgrade = evidence.status["config"], evidence.status["upgrade"]
     if config.get("faults"):
         yield RELOAD_FAILED(why="; ".join(config["faults"]), since=config["failed_at"])
@@ -33,5 +42,9 @@ def of_changes(evidence: Evidence) -> Iterator[Finding]:
         yield OTHER_FILE(member=member, why=why)
     if evidence.has_stolen_secrets:
         yield STOLEN_SECRETS()
+    for credential in config.get("overdue_rotations", ()):
+        yield ROTATION_OVERDUE(credential=credential)
+    for credential, why in config.get("failed_rotations", {}).items():
+        yield ROTATION_FAILED(credential=credential, why=why)
     if upgrade["failed_at"]:
         yield UPGRADE_FAILED(why=upgrade["reason"], since=upgrade["failed_at"])

@@ -172,6 +172,8 @@ class CommonFile:
         heard: the members that have ever reported one.
         on_answer: called with a node and its reply to a proposal.
         on_running: called when a node, this one included, switches to another file.
+        follow_rotations: awaited after each look at the pushes, which may bring old credentials.
+        may_have_missed_rotation: whether `catch_up` has to wait for that.
     """
 
     def __init__(
@@ -209,6 +211,8 @@ class CommonFile:
         self.heard: set[NodeName] = set()
         self.on_answer: Callable[[NodeName, ProposalReply], None] = lambda *answer: None
         self.on_running: Callable[[], None] = lambda: None
+        self.follow_rotations: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        self.may_have_missed_rotation = False
         mesh.broadcasts.handle(RUNNING, self._receive_running)
         mesh.broadcasts.handle(TOKEN, self.tokens.__setitem__)
         mesh.broadcasts.handle(PROPOSED, self._receive_proposal)
@@ -246,6 +250,7 @@ class CommonFile:
                     is_doubted, wait_s = was_guarded, UNSEEN_S
                 if self._is_behind(agreed) and not await self._catch_up(agreed):
                     wait_s = AGAIN_S
+                await self.follow_rotations()
                 self._tried.set()
             except (ValuesError, StoreError):
                 wait_s = UNSEEN_S  # The node is starting or cut off, which is reported elsewhere.
@@ -272,7 +277,8 @@ class CommonFile:
 
     async def catch_up(self) -> None:
         """Wait until this node uses the file that others have applied, for a limited time."""
-        if any(other.number > self._taken[0] for other in self.others.values()):
+        is_behind = any(other.number > self._taken[0] for other in self.others.values())
+        if is_behind or self.may_have_missed_rotation:
             with trio.move_on_after(CATCH_UP_S_MAX):
                 await self._tried.wait()
 
@@ -330,8 +336,12 @@ class CommonFile:
         self.others.pop(peer, None)
         self.tokens.pop(peer, None)
 
-    def _broadcast_running(self, to: NodeName | None = None) -> None:
+    def broadcast_token(self, to: NodeName | None = None) -> None:
+        """Tell the members the fingerprint of this node's admin token."""
         self._mesh.best_effort.post(TOKEN, self.token, to=to)
+
+    def _broadcast_running(self, to: NodeName | None = None) -> None:
+        self.broadcast_token(to)
         self._mesh.best_effort.post(RUNNING, self.running, to=to)
         self.on_running()
 

@@ -1,8 +1,9 @@
 """The files that come with a pushed configuration, and which of them a node writes.
 
 Files that the push does not change stay as they are on this node, whoever wrote them. A file that
-was edited by hand since the previous push is overwritten only with `--force`. Must not know when
-the files are moved into place: see `meshlb.node.config.common_file`.
+was edited by hand since the previous push is overwritten only with `--force`. A credential that
+a rotation has replaced never comes back, not even with `--force`. Must not know when the files are
+moved into place: see `meshlb.node.config.common_file`.
 """
 
 import glob
@@ -13,6 +14,7 @@ from typing import Final, NamedTuple
 
 from meshlb.config import includes
 from meshlb.config.common_files import place_of
+from meshlb.config.credential_files import digest_of, read_history, was_replaced
 from meshlb.config.drafts import NewFile
 from meshlb.config.file import COPY, copy_of
 from meshlb.config.loader import read_content
@@ -34,6 +36,22 @@ class _DifferingFile(NamedTuple):
     since_ms: int
     here: bytes | None
     """The content on this node; None if the file does not exist."""
+
+
+def with_present_credentials(config: Path, beside: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Return the files of a push, with the successor in place of each rotated credential.
+
+    If the successor has been edited on this node, the file is left out.
+    """
+    files = dict(beside)
+    for name, content in beside.items():
+        path = place_of(name, config.absolute().parent)
+        if path is not None and was_replaced(path, content):
+            del files[name]
+            with suppress(ValueError):
+                if _is_from_rotation(path, here := read_content(path)):
+                    files[name] = here
+    return files
 
 
 def brought(
@@ -61,6 +79,8 @@ def brought(
     for each in _differing(config, file):
         known = former.get(each.name)
         before = None if known is None else known.content
+        if each.content != before != each.here and _is_from_rotation(each.path, each.here):
+            before = None  # This is not an edit, but no push knows the content.
         if not is_forced and each.content != before and (copy := _replaced_copy(each)):
             faults.append(
                 f"{each.name} is outdated: a push has replaced this content, see {copy}. Update"
@@ -84,6 +104,11 @@ def brought(
     if faults:
         raise ConfigError(faults)
     return new
+
+
+def _is_from_rotation(path: Path, content: bytes | None) -> bool:
+    """Return whether the last rotation of `path` has written `content`."""
+    return any(digest_of(content or b"") == each.new for each in read_history(path)[-1:])
 
 
 def _replaced_copy(each: _DifferingFile) -> Path | None:
@@ -117,6 +142,8 @@ def _differing(config: Path, file: PushedFile) -> Iterator[_DifferingFile]:
             here = read_content(path) if path.exists() else None
         except ValueError as error:
             raise ConfigError([str(error)]) from None
+        if here is not None and was_replaced(path, content):
+            continue
         if here != content and name not in included:  # See `pushed_includes` for these.
             yield _DifferingFile(name, path, content, since_ms, here)
 

@@ -34,6 +34,7 @@ from meshlb.monitoring.findings.earlier_releases import lacks_include
 from meshlb.monitoring.findings.finding import some
 from meshlb.monitoring.views import PushView
 from meshlb.node.config.common_file import TO_UPGRADE, CommonFile, FileVote, ProposalReply
+from meshlb.node.config.pushed_files import with_present_credentials
 from meshlb.node.config.pushed_includes import included_in
 from meshlb.text.saved_files import text_of
 from meshlb.wire.versions import Feature
@@ -135,6 +136,8 @@ class ConfigPusher:
         name = self.common.name
         try:
             text_of(Path("the file"), content)  # Refuses a wrong encoding.
+            config = self.common.file.path
+            beside = await trio.to_thread.run_sync(with_present_credentials, config, beside)
             included, documents = await trio.to_thread.run_sync(_parts_of, content, beside)
             named = named_in(*documents)
             ident, files = secrets.token_bytes(IDENT_BYTES), await self._with_kept(named, beside)

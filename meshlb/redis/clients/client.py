@@ -4,6 +4,7 @@ This module owns the confirmations of subscriptions, with the counts in them. Wo
 than fit into one turn is spread over several. It must not know commands, nor sockets.
 """
 
+import hashlib
 import hmac
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import islice
@@ -30,6 +31,11 @@ _COUNTED_TOGETHER: Final = {
 }
 
 
+def password_digest(password: str | None) -> bytes:
+    """Return the digest by which a password is known, also to the node's next process."""
+    return hashlib.sha256((password or "").encode()).digest()
+
+
 class ClientState:
     """The state of one connection, which is also a subscriber of the hub.
 
@@ -44,6 +50,7 @@ class ClientState:
         transaction: the commands queued since MULTI, and the keys that the client watches.
         may_wait: whether a command may block; False within a transaction.
         is_authenticated: the client has given the password, or needs none.
+        password_given: the digest of that password; before a login, of the one to expect.
         is_leaving: the client has sent QUIT, or its connection ends.
         has_to_go: the node, or its address, is about to go; a client in a blocking command has to
             continue elsewhere.
@@ -72,7 +79,9 @@ class ClientState:
         self.send, self.until_gone, self.is_there = send, until_gone, is_there
         self.number = number
         self.counters = counters or RedisCounters()
-        self.hub, self.keyspace, self._password = hub, keyspace, password
+        self.hub, self.keyspace = hub, keyspace
+        self.password_given = password_digest(password)
+        self._passwords: tuple[bytes, ...] = () if password is None else (self.password_given,)
         self._names: dict[SubscriptionKind, dict[SubscribedName, None]] = {
             kind: {} for kind in SubscriptionKind
         }
@@ -83,7 +92,7 @@ class ClientState:
     def _begin(self) -> None:
         self.dialect: ReplyDialect = RESP2
         self.name = b""
-        self.is_authenticated = self._password is None
+        self.is_authenticated = not self._passwords
         self.transaction = Transaction()
         self.hub.clients.add(self)
         if self.keyspace is not None:
@@ -97,20 +106,23 @@ class ClientState:
     @property
     def needs_no_password(self) -> bool:
         """Whether no password is set, so that every client may do everything."""
-        return self._password is None
+        return not self._passwords
 
-    def drop_password(self) -> None:
-        """Require no password from now on, also after a reset."""
-        self._password, self.is_authenticated = None, True
+    def use_passwords(self, digests: tuple[bytes, ...]) -> None:
+        """Accept the passwords with these digests from now on; without any, require none."""
+        self._passwords = digests
+        if not digests:
+            self.password_given, self.is_authenticated = password_digest(None), True
 
     def log_in(self, user: bytes, password: bytes) -> bool:
         """Return whether the login succeeds; without a configured password, any is accepted."""
         if user != USER:
             return False
-        if self._password is not None:
-            if not hmac.compare_digest(password, self._password.encode()):
+        if self._passwords:
+            given = hashlib.sha256(password).digest()
+            if not any(hmac.compare_digest(given, each) for each in self._passwords):
                 return False
-            self.is_authenticated = True
+            self.password_given, self.is_authenticated = given, True
         return True
 
     @property

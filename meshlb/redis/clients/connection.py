@@ -290,9 +290,14 @@ class Connection:
     def _note_end(self, by: EndedBy, error: Cause | None = None) -> None:
         self._ending = self._ending or (by, error)
 
-    def drop_password(self) -> None:
-        """Serve the client without a password from now on."""
-        self._client.drop_password()
+    @property
+    def password_given(self) -> bytes:
+        """The digest of the client's password."""
+        return self._client.password_given
+
+    def use_passwords(self, digests: tuple[bytes, ...]) -> None:
+        """Accept the passwords with these digests from now on; without any, require none."""
+        self._client.use_passwords(digests)
         self._lift_limits()
 
     def send(self, encoded: bytes) -> None:

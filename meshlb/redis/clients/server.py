@@ -6,7 +6,6 @@ This module must not know commands.
 """
 
 import contextlib
-import hashlib
 import math
 import socket
 from collections.abc import Collection, Iterable
@@ -27,6 +26,7 @@ from meshlb.net.sockets.tcp import keep_alive
 from meshlb.net.tls.recheck_at_expiry import RecheckAtExpiry
 from meshlb.outcomes import Reason
 from meshlb.redis.clients.arrivals import Arrivals
+from meshlb.redis.clients.client import password_digest
 from meshlb.redis.clients.connection import Connection
 from meshlb.redis.clients.draining import ClientExit
 from meshlb.redis.clients.gate import PROTOCOL, REFUSALS, ClientGate
@@ -36,7 +36,7 @@ from meshlb.redis.keys.keyspace import Keyspace
 from meshlb.redis.protocol import resp
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.transactions.multi_key_commit import Commits
-from meshlb.redis.upgrade.client_handover import ParkedClient
+from meshlb.redis.upgrade.client_handover import PASSWORD, ParkedClient
 
 if TYPE_CHECKING:
     from meshlb.redis.clients.tls import RedisTls, RedisTlsStream
@@ -95,11 +95,6 @@ ELSEWHERE_AFTER_S: Final = (2.0, 10.0, 60.0)
 Balancers and cached DNS answers take a while to lead them to another node.
 """
 
-PASSWORD: Final = "password"
-"""Key under which the state of a handed-over client has a digest of the password that it has given.
-
-Releases up to 0.2.0.dev0 do not send it.
-"""
 
 GONE_S: Final = 60
 """A client is considered gone after this long without a sign of life, or without accepting data."""
@@ -131,6 +126,7 @@ class RedisServer:
         """
         self._gate = gate
         self._hub, self._reactor, self._password = hub, reactor, password
+        self._earlier: bytes | None = None
         self.keyspace = None if values is None else Keyspace(Commits(values), hub)
         if self.keyspace is not None:
             self.keyspace.listen()
@@ -209,10 +205,7 @@ class RedisServer:
                 await self.send_away(way, timeout_s=timeout_s, only=others)
             await self.send_away(way, timeout_s=timeout_s)
             nursery.cancel_scope.cancel()
-        parked = [each.parked for each in self._connections if each.parked is not None]
-        for each in parked:
-            each.state[PASSWORD] = self._password_digest
-        return parked
+        return [each.parked for each in self._connections if each.parked is not None]
 
     async def _wait_for_handshakes(self, timeout_s: float) -> None:
         """Let the clients that were accepted in time get as far as their first command."""
@@ -355,23 +348,22 @@ class RedisServer:
                 [it for it in self._connections if it.may_reconnect and it.address != it.host]
             )
 
-    def use_password(self, password: str | None) -> None:
-        """Require this password from now on.
+    def use_password(self, password: str | None, earlier: bytes | None = None) -> None:
+        """Require this password from now on, or the one with the digest `earlier`.
 
-        If it differs from the former one, all connected clients have to reconnect: each as soon as
-        nothing of it is under way, and the others after `LOG_IN_AGAIN_S`. With None, all stay.
+        Clients that have given another one have to reconnect: each as soon as nothing of it is
+        under way, and the others after `LOG_IN_AGAIN_S`. With None, all stay.
         """
-        if password == self._password:
+        if (password, earlier) == (self._password, self._earlier):
             return
-        self._password = password
-        if password is None:
-            for connection in self._connections:
-                connection.drop_password()
-        elif self._clients is not None and self._connections:
-            log.info(
-                "Redis password changed; clients must log in again", clients=self.counters.clients
-            )
-            self._clients.start_soon(self._dismiss, frozenset(self._connections))
+        self._password, self._earlier = password, earlier
+        digests = self._password_digests
+        for connection in self._connections:
+            connection.use_passwords(digests)
+        outdated = frozenset(it for it in self._connections if it.password_given not in digests)
+        if self._clients is not None and digests and outdated:
+            log.info("Redis password changed; clients must log in again", clients=len(outdated))
+            self._clients.start_soon(self._dismiss, outdated)
 
     def use_tls(self, tls: "RedisTls | None") -> None:
         """Use these settings from now on, and disconnect the clients that they would not admit.
@@ -416,9 +408,10 @@ class RedisServer:
             connection.cut()
 
     @property
-    def _password_digest(self) -> bytes:
-        """Digest that shows the next process whether clients have given the same password."""
-        return hashlib.sha256((self._password or "").encode()).digest()
+    def _password_digests(self) -> tuple[bytes, ...]:
+        if self._password is None:
+            return ()
+        return tuple(filter(None, (password_digest(self._password), self._earlier)))
 
     def stop(self) -> None:
         """Disconnect all clients, whatever they are doing."""
@@ -453,7 +446,7 @@ class RedisServer:
         """Return whether a client is still admitted, after a handshake or in another process."""
         given = None if self._password is None else state.get(PASSWORD)
         is_allowed = self._has_place_for(connection.address) and self._admits(connection.tls)
-        return is_allowed and given in (None, self._password_digest)
+        return is_allowed and given in (None, *self._password_digests)
 
     def _log(self, line: ConnectionLine) -> None:
         if self._gate is not None:
@@ -517,6 +510,8 @@ class RedisServer:
                 number=number,
                 password=self._password,
             )
+            if self._earlier is not None:
+                connection.use_passwords(self._password_digests)
             await self._run_connection(connection, state)
         except Exception:
             log.exception("internal error on a connection; closing it", kind="pubsub")

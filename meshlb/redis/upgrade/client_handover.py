@@ -27,6 +27,12 @@ Those of all clients have to fit into one message. A client with more is disconn
 _WORD_EXTRA_BYTES: Final = 4
 _WATCHED_EXTRA_BYTES: Final = 40
 
+PASSWORD: Final = "password"
+"""Key under which the state of a handed-over client has a digest of the password that it has given.
+
+Releases up to 0.2.0.dev0 do not send it.
+"""
+
 _COMMAND_WORDS: Final = {id(each): name.encode().split(b"|") for name, each in COMMANDS.items()}
 
 
@@ -72,6 +78,7 @@ def state_of(client: ClientState, begun: bytes) -> dict[str, Any]:
     return {
         "number": client.number,
         "name": client.name,
+        PASSWORD: client.password_given,
         "version": client.dialect.version,
         "database": 0 if client.keyspace is None else client.keyspace.number,
         "begun": begun,
@@ -95,6 +102,7 @@ def restore(client: ClientState, state: dict[str, Any]) -> bytes:
     client.number = state.get("number", client.number)
     client.name, client.dialect = state["name"], DIALECTS[state["version"]]
     client.is_authenticated, client.waited_s = True, state["waited_s"]
+    client.password_given = state.get(PASSWORD, client.password_given)
     client.has_waited = state.get("has_waited", False)
     client.may_have_lost_scripts = not state.get("has_scripts", False)
     if client.keyspace is not None:

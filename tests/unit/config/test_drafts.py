@@ -90,3 +90,10 @@ def test_a_process_that_is_killed_in_the_middle_leaves_all_or_none(tmp_path: Pat
     left = {name: text for name, text in content(tmp_path).items() if os.path.splitext(name)[1]}
     assert content(tmp_path) == dict.fromkeys("abc", "newer") | left
     assert not any("newer" in text for text in left.values())
+
+
+def test_a_name_that_begins_another_one_leaves_its_draft_alone(tmp_path: Path):
+    texts = {"site.key": "1", "site": "2"}
+    with drafts(tmp_path / "conf", {tmp_path / n: f for n, f in new(**texts).items()}) as made:
+        made.commit()
+    assert content(tmp_path) == texts

@@ -24,7 +24,7 @@ import meshlb.cli.run, meshlb.node
 from meshlb.config import parse
 parse({SMALLEST!r}, directory=Path("."))
 print(*sys.modules)
-import meshlb.node.config.pushing, meshlb.node.values
+import meshlb.node.config.pushing, meshlb.node.config.rotations, meshlb.node.values
 from meshlb.node.startup import ADMIN_API, MONITORING, load
 load(MONITORING + ADMIN_API)
 print(*sys.modules)

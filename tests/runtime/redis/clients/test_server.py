@@ -91,6 +91,32 @@ async def test_a_changed_password_also_applies_to_connected_clients() -> None:
             nursery.cancel_scope.cancel()
 
 
+async def test_the_end_of_a_rotation_cuts_only_the_old_password_also_after_an_upgrade() -> None:
+    reactor = patient_reactor()
+    with bind_tcp(FREE) as sock, closing(reactor):
+        server_, heir = (
+            server.RedisServer(alone(), ValuesInMemory(), reactor=reactor, password="old")
+            for _ in range(2)
+        )
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(reactor.run)
+            await nursery.start(server_.run, sock)
+            async with connected(address_of(sock)) as stale, connected(address_of(sock)) as fresh:
+                for client in (stale, fresh):
+                    assert await client.ask("AUTH", "old") == b"+OK\r\n"
+                for each in (server_, heir):
+                    each.use_password("new", server.password_digest("old"))
+                assert await fresh.ask("AUTH", "new") == b"+OK\r\n"
+                heir.adopt(await server_.rest(moves=True, complete=True, timeout_s=60))
+                server_.stop()
+                await nursery.start(heir.run, sock)
+                assert await stale.ask("PING") == b"+PONG\r\n"
+                heir.use_password("new")
+                assert not await stale.read_to_the_end()
+                assert await fresh.ask("PING") == b"+PONG\r\n"
+            nursery.cancel_scope.cancel()
+
+
 async def test_clients_stay_when_a_reload_or_an_upgrade_removes_the_password() -> None:
     reactor = patient_reactor()
     with bind_tcp(FREE) as sock, closing(reactor):

@@ -1,0 +1,88 @@
+"""`meshlb keys rotate` for admin tokens, the Redis password and the CA.
+
+Owns the output. The nodes make the new credential, and no response contains it: see
+`meshlb.node.config.rotations`.
+"""
+
+from typing import Final
+
+import click
+
+from meshlb.cli import plain_text
+from meshlb.cli.client import AdminClient, show_json
+from meshlb.cli.exit_codes import NodeRefusedError
+from meshlb.cli.options import admin_options
+
+ROTATE_S_MAX: Final = 100.0
+"""The node waits for all members twice: they try the step out, and then they apply it."""
+
+finish_option = click.option(
+    "--finish", is_flag=True, help="End the old one, once all clients have the new one."
+)
+
+
+@click.command()
+@admin_options
+@finish_option
+@click.argument("name", required=False)
+def token(client: AdminClient, as_json: bool, finish: bool, name: str | None) -> None:
+    """Replace the admin token, or the token NAME of `admin.tokens`.
+
+    All nodes that share this node's token write a new one into its file. They also accept the old
+    one until --finish. A node with a token of its own keeps it.
+    """
+    label = "token" if name is None else f"token {name}"
+    _rotate(client, label, "token", finish=finish, as_json=as_json)
+
+
+@click.command("redis-password")
+@admin_options
+@finish_option
+def redis_password(client: AdminClient, as_json: bool, finish: bool) -> None:
+    """Replace the password of Redis clients.
+
+    All nodes write a new one into the `password_file`. They also accept the old one until --finish,
+    which disconnects the clients that have logged in with it.
+    """
+    _rotate(client, "redis-password", "password", finish=finish, as_json=as_json)
+
+
+@click.command()
+@admin_options
+@finish_option
+def ca(client: AdminClient, as_json: bool, finish: bool) -> None:
+    """Replace the CA of the admin API and the Redis port.
+
+    All nodes add a new CA to their ca.pem. With --finish they switch to it, and remove the old one
+    from that file. Connections stay open.
+    """
+    _rotate(client, "ca", "CA", finish=finish, as_json=as_json)
+
+
+COMMANDS: Final = (token, redis_password, ca)
+
+
+def _rotate(client: AdminClient, label: str, noun: str, *, finish: bool, as_json: bool) -> None:
+    body = {"credential": label, "finish": finish}
+    answer = client.send("POST", "/v1/rotations", body=body, timeout_s=ROTATE_S_MAX)
+    state = f"uses only the new {noun}" if finish else f"has the old and the new {noun}"
+    lines = [
+        *(f"{name} {state}" for name in answer["applied_by"]),
+        *(f"{name} does not share this {noun}, and is unchanged" for name in answer["own"]),
+        *(f"{name} is away and will catch up when it returns" for name in answer["away"]),
+    ]
+    if answer["is_repeated"]:
+        lines.insert(0, f"This rotation was {'finished' if finish else 'begun'} before.")
+    if not (finish or answer["failed"]):
+        command = f"meshlb keys rotate {label} --finish"
+        lines.append(f"Give {answer['file']} to your clients, then run `{command}`.")
+    elif not answer["failed"] and label == "ca":
+        lines.append(f"Give {answer['file']} to your clients again, so that they drop the old CA.")
+    if as_json:
+        show_json(answer)
+    else:
+        for line in lines:
+            plain_text.line(line)
+    if answer["failed"]:
+        faults = "".join(f"\nmeshlb: {name}: {why}" for name, why in answer["failed"].items())
+        raise NodeRefusedError(f"not in force on all nodes yet; run this again{faults}")

@@ -1,0 +1,124 @@
+"""The files of admin tokens, the Redis password and the CA, and what each has contained before.
+
+A file holds only the present credential, so releases up to 0.4.1 and other programs can read it.
+Its history lies next to it, and has digests only. From that a node knows which earlier credential
+still works, and which ones a push must not bring back. Must not know who replaces a credential.
+"""
+
+import hashlib
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import field
+from pathlib import Path
+from typing import Final, NamedTuple, Self
+
+from meshlb.config.loader import read_content
+from meshlb.config.schema import Settings
+from meshlb.files.foreign_paths import open_to_read
+from meshlb.records import dataclass
+from meshlb.text.saved_files import text_of
+
+TOKEN: Final = "token"
+PASSWORD: Final = "redis-password"
+CA: Final = "ca"
+"""The labels of credentials, as `meshlb keys rotate` takes them; a named token is `token NAME`."""
+
+HISTORY_MAX: Final = 256
+"""How many replacements are remembered. An older credential is taken for a node's own."""
+
+_HEADING: Final = "# Written by `meshlb keys rotate`: the SHA-256 of each old and new credential.\n"
+_line = re.compile(r"(?m)^([0-9a-f]{64}) ([0-9a-f]{64}) (finished|overlap)\b")
+
+
+class Replacement(NamedTuple):
+    """The digests of a credential and of its successor."""
+
+    old: bytes
+    new: bytes
+    is_finished: bool
+    """False while the old one still works."""
+
+
+@dataclass(frozen=True, slots=True)
+class CredentialFile:
+    """The file of a credential, as it was read."""
+
+    label: str
+    path: Path
+    content: bytes = field(repr=False)
+    history: tuple[Replacement, ...] = field(repr=False)
+
+    @classmethod
+    def read(cls, label: str, path: Path) -> Self:
+        """Read a file, which may be kept or a draft; raise `ValueError` if that fails."""
+        return cls(label, Path(str(path)), read_content(path), read_history(path))
+
+    @property
+    def digest(self) -> bytes:
+        """The digest of the present credential."""
+        return digest_of(self.content)
+
+    @property
+    def earlier(self) -> bytes | None:
+        """The digest of the credential that works in addition; an edit of the file ends that."""
+        digest = self.digest
+        return next(
+            (it.old for it in self.history if it.new == digest and not it.is_finished), None
+        )
+
+
+def credential_paths(settings: Settings) -> Iterator[tuple[str, Path]]:
+    """Yield the label and the file of each credential; the two ports may have a CA each."""
+    admin, redis = settings.admin, settings.redis_clients
+    if admin.token_file is not None:
+        yield TOKEN, admin.token_file
+    yield from ((f"{TOKEN} {each.name}", each.token_file) for each in admin.tokens)
+    if redis is not None and redis.password_file is not None:
+        yield PASSWORD, redis.password_file
+    issuers = (port.tls.issuer_file for port in (admin, redis) if port and port.tls)
+    yield from ((CA, each) for each in dict.fromkeys(filter(None, issuers)))
+
+
+def normalized(content: bytes) -> bytes:
+    """Return a credential without what editors add: a byte order mark, CRs, and space around it."""
+    with suppress(ValueError):
+        content = text_of(Path(), content).encode()
+    return content.replace(b"\r", b"").strip()
+
+
+def digest_of(content: bytes) -> bytes:
+    """Return the SHA-256 of the credential in a file."""
+    return hashlib.sha256(normalized(content)).digest()
+
+
+def history_path(path: Path) -> Path:
+    """Return the file with the history of the credential in `path`."""
+    return Path(f"{path}.replaced")
+
+
+def read_history(path: Path) -> tuple[Replacement, ...]:
+    """Return the history of the credential in `path`, oldest first, as far as it can be read."""
+    try:
+        text = read_content(history_path(path), open_to_read).decode(errors="replace")
+    except ValueError:
+        return ()
+    return tuple(
+        Replacement(bytes.fromhex(old), bytes.fromhex(new), state == "finished")
+        for old, new, state in _line.findall(text)
+    )
+
+
+def history_content(history: Iterable[Replacement]) -> bytes:
+    """Return the content of the file at `history_path`."""
+    lines = (
+        f"{old.hex()} {new.hex()} {'finished' if is_finished else 'overlap'}\n"
+        for old, new, is_finished in history
+    )
+    return "".join((_HEADING, *lines)).encode()
+
+
+def was_replaced(path: Path, content: bytes) -> bool:
+    """Return whether `content` is a credential that a rotation has replaced in `path`."""
+    replaced = {each.old for each in read_history(path)}
+    return bool(replaced) and digest_of(content) in replaced

@@ -1,0 +1,33 @@
+"""The credentials that each machine makes for itself after a theft."""
+
+import shutil
+from pathlib import Path
+
+from meshlb.config import load
+from meshlb.config.credential_files import digest_of
+from meshlb.node.config.rotations import Rotation
+from meshlb.node.credentials import NodeSecrets
+from tests.unit.node.config.test_rotations import contents, follow, in_force, node_in, replace_all
+
+
+def test_after_a_theft_machines_make_the_same_credentials_but_for_own_tokens(
+    tmp_path: Path,
+) -> None:
+    config = node_in(tmp_path)
+    follow(config, "redis-password", Rotation.of(in_force(config, "redis-password"), 1))
+    stolen = contents(config)
+    twin, other = (
+        shutil.copytree(config.parent, config.parents[1] / name) / config.name for name in "ab"
+    )
+    other.with_name("token").write_text("mine")
+    for each in (config, config, twin, other):
+        replace_all(each)
+    now = contents(config)
+    assert {name for name, _ in now.items() & stolen.items()} == {"node.toml"}
+    assert contents(twin) == now
+    assert {name for name, _ in contents(other).items() - now.items()} == {
+        "token",
+        "token.replaced",
+    }
+    assert in_force(other, "token").digest != digest_of(b"mine")
+    assert NodeSecrets.read(load(config)).earlier_password is None

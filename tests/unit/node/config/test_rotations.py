@@ -1,0 +1,148 @@
+"""What rotations, and the step after a theft, make of one node's files."""
+
+from pathlib import Path
+
+import pytest
+
+from meshlb.config import load
+from meshlb.config.certificates.issuer import new_authority
+from meshlb.config.credential_changes import after_theft
+from meshlb.config.credential_files import HISTORY_MAX, CredentialFile
+from meshlb.config.drafts import drafts
+from meshlb.core.common_file import AttachedFile, PushedFile
+from meshlb.errors import ConfigError
+from meshlb.model import NodeName
+from meshlb.node.config.pushed_files import brought, missed, with_present_credentials
+from meshlb.node.config.rotations import Rotation, rotated, with_rotation, write_rotated
+from meshlb.node.credentials import NodeSecrets
+from tests.unit.node.test_credentials import SOME
+
+TLS = '[admin.tls]\nissuer_file = "issuer.pem"\n'
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> Path:
+    return node_in(tmp_path)
+
+
+def node_in(tmp_path: Path) -> Path:
+    folder, made = tmp_path / "lb-1", new_authority()
+    folder.mkdir()
+    for name, content in {
+        "node.toml": (SOME + TLS).encode(),
+        "token": b"first\n",
+        "password": b"hush\n",
+        "issuer.pem": made.chain + made.key,
+        "ca.pem": made.chain,
+    }.items():
+        (folder / name).write_bytes(content)
+    return folder / "node.toml"
+
+
+def in_force(config: Path, label: str) -> CredentialFile:
+    return next(each for each in NodeSecrets.read(load(config)).files if each.label == label)
+
+
+def follow(config: Path, label: str, *rotations: Rotation, is_trial: bool = False) -> None:
+    write_rotated(config, load(config), in_force(config, label), rotations, is_trial=is_trial)
+
+
+def contents(config: Path) -> dict[str, bytes]:
+    return {each.name: each.read_bytes() for each in config.parent.iterdir()}
+
+
+def replace_all(config: Path, seed: bytes = b"s" * 32) -> list[str]:
+    files, lines = after_theft(config, load(config), seed)
+    with drafts(config, files) as made:
+        made.commit()
+    return lines
+
+
+def test_a_node_follows_all_rotations_that_it_has_missed(config: Path) -> None:
+    first = Rotation.of(in_force(config, "token"), 1)._replace(is_finished=True)
+    second = Rotation.of(rotated(in_force(config, "token"), (first,))[0], 2)
+    config.with_name("token").write_bytes(b"\xef\xbb\xbffirst\r\n")
+    config.with_name("token").chmod(0o640)
+    before = contents(config)
+    follow(config, "token", first, second, is_trial=True)
+    assert contents(config) == before
+    follow(config, "token", first, second)
+    file = in_force(config, "token")
+    assert (file.digest, file.earlier) == (second.new, first.new)
+    assert file.path.stat().st_mode & 0o777 == 0o640
+    follow(config, "token", first, second._replace(is_finished=True))
+    follow(config, "token", first, second)  # The stores were restored from a snapshot.
+    assert in_force(config, "token").earlier is None
+
+
+def test_a_token_of_its_own_stays_and_cannot_open_the_new_one(config: Path) -> None:
+    rotation = Rotation.of(in_force(config, "token"), 1)
+    follow(config, "token", rotation)
+    config.with_name("token").write_text("mine")
+    follow(config, "token", rotation)
+    own = in_force(config, "token")
+    assert (own.content, own.earlier) == (b"mine", None)
+    with pytest.raises(ValueError, match="copy that file"):
+        rotation.content_after(own)
+
+
+def test_the_first_of_two_rotations_stays_and_the_oldest_is_forgotten(config: Path) -> None:
+    first, second = (Rotation.of(in_force(config, "token"), 1) for _ in range(2))
+    assert with_rotation(second, (first,)) == (first,)
+    full = tuple(Rotation("ca", b"%d" % it, b"", is_finished=True) for it in range(HISTORY_MAX))
+    assert with_rotation(first, full) == (*full[1:], first)
+
+
+def test_an_edit_that_is_not_in_force_is_not_overwritten(config: Path) -> None:
+    file = in_force(config, "token")
+    file.path.write_text("edited")
+    with pytest.raises(ConfigError, match="was edited"):
+        write_rotated(config, load(config), file, (Rotation.of(file, 1),), is_trial=False)
+
+
+def test_the_file_for_clients_follows_a_ca_that_was_pushed(config: Path) -> None:
+    made = new_authority()
+    config.with_name("issuer.pem").write_bytes(made.chain + made.key)
+    follow(config, "ca")
+    assert contents(config)["ca.pem"] == made.chain
+    config.with_name("ca.pem").write_text("of the company")
+    follow(config, "ca")
+    assert contents(config)["ca.pem"] == b"of the company"
+
+
+@pytest.mark.parametrize(
+    ("label", "text", "reason"),
+    [
+        ("ca", f'{SOME}{TLS}client_ca = "ca.pem"', "`client_ca` names"),
+        ("token", SOME.replace('"token"', '"../token"'), "is outside of"),
+        ("token", SOME.replace('"password"', '"token"'), "a file of its own"),
+    ],
+    ids=["client-ca", "outside", "shared"],
+)
+def test_a_file_with_another_purpose_or_owner_is_left_alone(
+    config: Path, label: str, text: str, reason: str
+) -> None:
+    (config.parents[1] / "token").write_text("provided")
+    config.write_text(text)
+    before = in_force(config, label)
+    with pytest.raises(ConfigError, match=reason):
+        follow(config, label, Rotation.of(before, 1))
+    assert any(f"{label}: NOT replaced" in line for line in replace_all(config))
+    assert in_force(config, label) == before
+
+
+def test_no_push_brings_a_replaced_password_back_and_none_needs_force(config: Path) -> None:
+    def pushed(password: bytes) -> PushedFile:
+        beside = {"password": AttachedFile(password, 1 << 60)}
+        return PushedFile.of(b"", b"", by="me", asked=NodeName("lb-2"), beside=beside)
+
+    old, path = pushed(b"hush\n"), config.with_name("password")
+    replace_all(config)
+    assert with_present_credentials(config, {"password": b"hush"}) == {
+        "password": path.read_bytes()
+    }
+    assert brought(config, old, 2, former={}, is_forced=True) == missed(config, old, 2) == {}
+    chosen = brought(config, pushed(b"chosen"), 2, former=old.beside, is_forced=False)
+    assert chosen[path].content == b"chosen"
+    path.write_text("an edit that nobody has pushed")
+    assert with_present_credentials(config, {"password": b"hush"}) == {}
