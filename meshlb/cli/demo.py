@@ -11,9 +11,23 @@ from meshlb.cli.options import NumberRange
 
 
 @click.command()
-@click.option("--nodes", default=3, show_default=True, type=click.IntRange(1, 9))
-@click.option("--backends", default=3, show_default=True, type=click.IntRange(1, 9))
-@click.option("--clients", default=12, show_default=True, type=click.IntRange(0, 200))
+@click.option(
+    "--nodes", default=3, show_default=True, type=click.IntRange(1, 9), help="The number of nodes."
+)
+@click.option(
+    "--backends",
+    default=3,
+    show_default=True,
+    type=click.IntRange(1, 9),
+    help="The number of backends.",
+)
+@click.option(
+    "--clients",
+    default=12,
+    show_default=True,
+    type=click.IntRange(0, 200),
+    help="The number of simulated clients.",
+)
 @click.option(
     "--seconds",
     type=NumberRange(1.0),

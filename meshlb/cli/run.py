@@ -30,8 +30,20 @@ FORMATS: Final = ("auto", "text", "json")
 
 @click.command()
 @click.argument("config", type=CONFIG)
-@click.option("--log-level", type=click.Choice(LEVELS), default="info", show_default=True)
-@click.option("--log-format", type=click.Choice(FORMATS), default="auto", show_default=True)
+@click.option(
+    "--log-level",
+    type=click.Choice(LEVELS),
+    default="info",
+    show_default=True,
+    help="The lowest level to log.",
+)
+@click.option(
+    "--log-format",
+    type=click.Choice(FORMATS),
+    default="auto",
+    show_default=True,
+    help="`auto` writes text to a terminal, and JSON elsewhere.",
+)
 def run(config: Path, log_level: str, log_format: str) -> None:
     """Run a node with the file CONFIG, until SIGTERM or Ctrl-C."""
     import structlog

@@ -388,7 +388,8 @@ class EventView:
     level: str
     """`info`, `warning` or `error`."""
     subject: str
-    """`member`, `backend`, `configuration`, `upgrade`, `operator`, `certificate` or `node`."""
+    """`member`, `backend`, `configuration`, `upgrade`, `operator`, `order`, `finding`,
+    `certificate` or `node`."""
     text: str
     """A sentence for people. Programs use `event` and `fields`."""
     event: str

@@ -13,6 +13,7 @@ from tests.manual.markdown import escaped, link, table
 
 SHARED = "Options for reaching a node"
 HEADS = ("option", "meaning")
+NOTATIONS = {"(INTEGER|FLOAT) RANGE": "NUMBER", "<=x<=": " to ", r"\bx>=": "at least "}
 
 
 def chapters() -> str:
@@ -55,10 +56,10 @@ def chapter(context: click.Context, shared: list[tuple[str, str]]) -> Iterator[s
 
 
 def paragraphs(text: str | None) -> Iterator[str]:
-    """Yield the paragraphs of a help text; those that click does not wrap become code."""
+    """Yield the paragraphs of a help text; those that are indented or not wrapped become code."""
     for block in filter(None, inspect.cleandoc(text or "").partition("\f")[0].split("\n\n")):
-        if "\b\n" in block:
-            yield "```\n" + textwrap.dedent(block.partition("\b\n")[2]) + "\n```"
+        if block.startswith(("\b", " ")):
+            yield "```\n" + textwrap.dedent(block.rpartition("\b\n")[2]) + "\n```"
         else:
             yield sentences(block)
 
@@ -72,4 +73,10 @@ def sentences(text: str) -> str:
 def option_rows(context: click.Context) -> list[tuple[str, str]]:
     options = (each for each in context.command.params if isinstance(each, click.Option))
     records = filter(None, (each.get_help_record(context) for each in options))
-    return [(f"`{names}`", sentences(meaning)) for names, meaning in records]
+    return [(f"`{in_words(names)}`", sentences(in_words(meaning))) for names, meaning in records]
+
+
+def in_words(text: str) -> str:
+    for pattern, words in NOTATIONS.items():
+        text = re.sub(pattern, words, text)
+    return text

@@ -23,11 +23,11 @@ TYPES = {
     "boolean": "true or false",
     "destination": "a host and a port, such as",
     "error pages": "a table of statuses and files",
-    "file": "a path, absolute or relative to this file",
     "header fields": "a table of header names and values, such as",
     "log": 'a path, absolute or relative to this file; "stdout"',
     "name": "1 to 63 characters",
     "network": "a network or an address",
+    "path": "a path, absolute or relative to this file",
     "server name": 'a DNS name, such as "app.example.com", or',
     "weights": "a table of 2 to",
 }

@@ -38,16 +38,16 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     made = tmp_path_factory.mktemp("examples")
     secret = base64.b64encode(bytes(32)).decode()
     assert CliRunner().invoke(main, ["make-ca", "--folder", str(made)]).exit_code == 0
-    signed = Authority(tmp_path_factory.mktemp("authority")).sign("lb-1")
+    authority = Authority(tmp_path_factory.mktemp("authority"))
+    signed = authority.sign("lb-1")
     for names, content in {
         "secret token redis.password": secret,
         "prometheus.token": "another",
-        "own.toml": "",
         "webhook.url": "https://chat.example/hook",
         "tsig.key": f'key "acme" {{ algorithm hmac-sha256; secret "{secret}"; }};',
         "site.pem blog.pem member.pem": signed.cert.read_text(),
         "site.key blog.key member.key": signed.key.read_text(),
-        "members-ca.pem clients-ca.pem backends-ca.pem": (made / "ca.pem").read_text(),
+        "members-ca.pem clients-ca.pem backends-ca.pem": authority.ca.read_text(),
     }.items():
         for name in names.split():
             (made / name).write_text(content)

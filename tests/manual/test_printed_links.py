@@ -23,7 +23,7 @@ PRINTED = {
 ONLY_IN_THE_SOURCE = {
     *("admin-api.md", "annotations.md", "architecture.md", "commands.md", "steering.md"),
     *("stickiness.md", "monitoring/metrics.md", "monitoring/outages.md"),
-    *("CHANGELOG.md", "TransportProtocols.md"),
+    *("CHANGELOG.md", "replication.md", "TransportProtocols.md"),
 }
 """Names in the docstrings and build scripts of releases, which users do not see."""
 

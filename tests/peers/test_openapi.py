@@ -128,7 +128,7 @@ def test_nodes_respond_as_the_document_says(mesh: Mesh) -> None:
     node, other = mesh.nodes
     api = Api(node)
     url, headers = f"http://127.0.0.1:{node.port}/healthz", {"X-Session": "k"}
-    wait_until(lambda: set(node.backend_states().values()) == {"up"}, "the backends are up")
+    wait_until(lambda: node.status()["backends"].get("up") == 3, "the backends are up")
     assert httpx.get(url, headers=headers, timeout=60, verify=False).is_success
     wait_until(node.pins, "the pin")
     for order in ORDERS:

@@ -46,7 +46,13 @@ REFUSED_BY_MACHINE: Final = (
     help="The URL at which clients reach a node: http, https, tcp, tls, udp, redis or rediss."
     " Repeat it for each node. Default: the listeners that the nodes report.",
 )
-@click.option("--sessions", default=50, show_default=True, type=click.IntRange(1, SESSIONS_MAX))
+@click.option(
+    "--sessions",
+    default=50,
+    show_default=True,
+    type=click.IntRange(1, SESSIONS_MAX),
+    help="The number of simulated sessions.",
+)
 @click.option(
     "--rate",
     default=20.0,

@@ -266,7 +266,13 @@ def pools(client: AdminClient, as_json: bool, pool: str | None) -> None:
 @admin_options
 @pool_option
 @click.option("--backend", metavar="NAME", help="Only the pins of this backend.")
-@click.option("--limit", default=100, show_default=True, type=click.IntRange(1, 1_000))
+@click.option(
+    "--limit",
+    default=100,
+    show_default=True,
+    type=click.IntRange(1, 1_000),
+    help="List at most this many pins.",
+)
 def pins(
     client: AdminClient, as_json: bool, pool: str | None, backend: str | None, limit: int
 ) -> None:

@@ -42,7 +42,13 @@ HEADINGS: Final = (
 
 @click.command()
 @admin_options
-@click.option("--interval", default=1.0, show_default=True, type=NumberRange(0.1, 60.0))
+@click.option(
+    "--interval",
+    default=1.0,
+    show_default=True,
+    type=NumberRange(0.1, 60.0),
+    help="The seconds between two updates.",
+)
 def top(client: AdminClient, as_json: bool, interval: float) -> None:
     """Show a live view of the node, until `q` or Ctrl-C.
 
