@@ -58,7 +58,9 @@ def chapters() -> str:
         "\n".join(f"- {', '.join(link(f'`{it.title}`') for it in each)}" for _, each in families),
         "## Types",
         table(("type", "values"), ((name, escaped(text)) for text, name in types.items())),
-        "An option that names no default is unset or empty by default.",
+        "An option that names no default is unset or empty by default. *For* lists the"
+        " [protocols](#listenerprotocol) to which it applies, and says whether it is a condition,"
+        " a filter or an action of a [route](routes.md).",
         "## Before all tables",
     ]
     first_headings: dict[object, str] = {}

@@ -251,7 +251,10 @@ def members(client: AdminClient, as_json: bool) -> None:
 @admin_options
 @pool_option
 def pools(client: AdminClient, as_json: bool, pool: str | None) -> None:
-    """List the pools and their backends, with the load of all nodes."""
+    """List the pools and their backends, with the load of all nodes.
+
+    Connections are requests in flight and tunnels. A `+` marks a figure that lacks a node.
+    """
     answer = client.ask("/v1/pools")
     if pool is not None:
         known = {each["name"]: each for each in answer["pools"]}
