@@ -222,8 +222,8 @@ QUOTING = sorted(
     page.relative_to(TESTS.parent)
     for pattern in ("README.md", "docs/**/*.md", "docs/monitoring/*.yml", "docker/*.yaml")
     for page in TESTS.parent.glob(pattern)
-    # These quote the files of other proxies, and texts that are gone.
-    if page.name not in ("coming-from.md", "common-jobs.md", "upgrading-from-0.1.md")
+    # These quote the files of other proxies.
+    if page.name not in ("coming-from.md", "common-jobs.md")
 )
 NOT_A_MESSAGE = re.compile(
     r"[=/{\[(]"  # settings, paths and code
@@ -330,7 +330,7 @@ def test_no_two_headings_of_a_page_have_the_same_anchor() -> None:
 def test_the_index_leads_to_every_page_of_the_manual() -> None:
     index = DOCS / "README.md"
     listed = {DOCS / target for target, _ in LINK.findall(index.read_text(encoding="utf-8"))}
-    missing = set(MANUAL) - listed - {index, DOCS / "steering.md", DOCS / "upgrading-from-0.1.md"}
+    missing = set(MANUAL) - listed - {index, DOCS / "steering.md"}
     assert sorted(page.name for page in missing) == [], "give them a row in docs/README.md"
 
 

@@ -41,6 +41,7 @@ NOT_SEARCHED = (
     "tests/",
     "CHANGELOG",
     "CONTRIBUTING",
+    "UPGRADING",
     "docs/architecture",
     "docs/life-of-a-request",
 )

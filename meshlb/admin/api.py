@@ -40,6 +40,7 @@ from meshlb.admin.routes import (
     pools,
     rebalance,
     splits,
+    upgrades,
 )
 from meshlb.errors import AdminError
 from meshlb.model import BackendState
@@ -57,6 +58,7 @@ SUBJECTS: Final = (
     pools,
     rebalance,
     splits,
+    upgrades,
 )
 
 ROUTES: Final = tuple(

@@ -271,7 +271,7 @@ class AdminClient:
             raise NodeRefusedError(f"{self.address}: no answer within {timeout_s:g} s") from None
         except (OSError, UnicodeError) as error:
             if isinstance(error, ssl.SSLError) and (fault := _tls_fault(error)):
-                raise NodeRefusedError(f"{self.address}: {fault}") from None
+                raise NodeRefusedError(f"{self.address}: {fault}", code="tls_failed") from None
             reason = (isinstance(error, OSError) and error.strerror) or str(error)
             raise NodeUnreachableError(f"{self.address}: cannot be reached: {reason}") from None
         except IncompleteRead:

@@ -5,7 +5,7 @@ Must not know what is asked, nor which members are expected to answer.
 
 import math
 import random
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final, Generic, TypeVar
 
@@ -19,6 +19,10 @@ from meshlb.wire.topics import Topic
 ANSWER_S_MAX: Final = 1.0
 """How long a node may take to answer a broadcast; then it is missing from the result."""
 
+FAULTS_BYTES_MAX: Final = 12_000
+FAULT_CHARACTERS_MAX: Final = 1_000
+"""Limits for the reported faults of a file, so that they fit a payload."""
+
 Q = TypeVar("Q")
 A = TypeVar("A")
 
@@ -26,6 +30,21 @@ A = TypeVar("A")
 def question_number() -> int:
     """Return a random number, so that a late answer to this node's previous process is ignored."""
     return random.getrandbits(62)
+
+
+def shortened(
+    faults: Iterable[str], more: str = "… and more; `meshlb check` on that node lists all errors"
+) -> tuple[str, ...]:
+    """Return as many of the faults as fit a payload, and `more` in place of the rest."""
+    told: list[str] = []
+    room = FAULTS_BYTES_MAX
+    for fault in (each[:FAULT_CHARACTERS_MAX] for each in faults):
+        size = len(fault.encode(errors="replace")) + 8
+        if size > room:
+            return (*told, more)
+        told.append(fault)
+        room -= size
+    return tuple(told)
 
 
 class Survey(Generic[A]):

@@ -56,6 +56,23 @@ CHANGEABLE: Final[tuple[Place, ...]] = (
 IDENTITY: Final[tuple[Place, ...]] = (("node", "name"), ("node", "data_dir"), ("cluster", "name"))
 """The options that make a new process the same node as the previous process."""
 
+RESTART_STEPS: Final[Mapping[Place, str]] = {
+    ("node", "name"): "stop this node, set the name in its own file, and start it",
+    ("node", "data_dir"): (
+        "on one node after the other, stop it, move the folder, edit its file, and start it"
+    ),
+    ("cluster",): "stop this node, edit its file, and start it",
+    ("cluster", "name"): (
+        "run `meshlb backup`, and stop all nodes. On each, edit the file and move the content of"
+        " `data_dir` away. Then start them, and run `meshlb restore`"
+    ),
+    ("cluster", "tls"): (
+        "members with and without TLS cannot connect, so run `meshlb push --for-upgrade`, edit the"
+        " files of witnesses, stop all nodes, and start them"
+    ),
+}
+"""How to make the changes that upgrades of one node after the other cannot."""
+
 OWN: Final[tuple[Place, ...]] = (
     ("node", "name"),
     ("node", "zone"),
@@ -88,6 +105,12 @@ class Difference:
     def needs_restart(self) -> bool:
         """Whether a reload cannot apply the change."""
         return not any(self.place[: len(known)] == known for known in CHANGEABLE)
+
+    @property
+    def restart_steps(self) -> str:
+        """What the operator has to do if the change needs a real restart; empty if it does not."""
+        steps = RESTART_STEPS.get(self.place)
+        return f"this needs a restart: {steps}" if steps else ""
 
     @property
     def is_own(self) -> bool:

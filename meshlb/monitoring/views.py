@@ -159,6 +159,54 @@ class PushView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class NodeChangesView:
+    """What a push would change at one node."""
+
+    needs: str
+    """`nothing`, `reload`, `upgrade` or `restart`; `unknown` for a release up to 0.4.1."""
+    changes: tuple[str, ...]
+    """A line for each option and file, without secrets."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PushPreviewView:
+    """The result of a dry run."""
+
+    nodes: Mapping[str, NodeChangesView]
+    """The changes by node; one that cannot read the file is missing."""
+    away: tuple[str, ...]
+    """The members that are dead, and have not checked the file."""
+    faults: tuple[str, ...]
+    """Why the push or the upgrades after it would fail, each with its node."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemberUpgradeView:
+    """Whether a member needs an upgrade, and is ready for one."""
+
+    name: str
+    """The member's name."""
+    is_self: bool = False
+    """Whether this is the node that was asked."""
+    is_older: bool = False
+    """Whether it runs a release up to 0.4.1, which only its own admin API can upgrade."""
+    version: str | None = None
+    """The version that it runs."""
+    pid: int = 0
+    """Its main process; 0 if it has not answered."""
+    not_ready: str = ""
+    """Why the others cannot rely on it now; empty if they can."""
+    is_container: bool = False
+    """Whether an upgrade would end its container."""
+    installed: str = ""
+    """After a check, the version that an upgrade would start."""
+    has_changes: bool = False
+    """After a check, whether its files have changes that need an upgrade."""
+    faults: tuple[str, ...] = ()
+    """After a check, what is in the way. Otherwise, why its last upgrade has failed."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RotationView:
     """A step in the rotation of a token, the Redis password or the CA."""
 

@@ -109,6 +109,18 @@ def try_out(settings: Settings) -> None:
                     raise ListenError(message) from error
 
 
+def unusable_new_ports(old: Settings, new: Settings) -> Iterator[str]:
+    """Yield why a port that only `new` has cannot be bound; a reload tries those of listeners."""
+    known = {address.port for address, _ in binds_of(old)} | {it.bind.port for it in new.listeners}
+    for address, kind in binds_of(new):
+        if address.port not in known:
+            bind = bind_tcp if kind is SOCK_STREAM else bind_udp
+            try:
+                bind(address, floats=new.floats(address)).close()
+            except ListenError as error:
+                yield str(error)
+
+
 def binds_of(settings: Settings) -> Iterator[tuple[Address, SocketKind]]:
     """Yield each address that a node binds, with the type of its socket."""
     if settings.cluster is not None:

@@ -69,6 +69,7 @@ from meshlb.node.serving import Serving, workers_wanted
 from meshlb.node.supervision import sd_notify
 from meshlb.node.supervision.signals import Supervision
 from meshlb.node.upgrade.handoff import NodeState
+from meshlb.node.upgrade.on_request import UPGRADING, RequestedUpgrades
 from meshlb.node.upgrade.upgrading import ANSWER_S, REDIS_S_MAX, NodeHandoff, Successor, Upgrader
 from meshlb.node.upkeep import (
     forget_expired_pins,
@@ -218,7 +219,7 @@ class Node:
         self.certificate_watch = CertificateWatch(self.reloader)
         self.names = self._new_names()
         self.earlier_outcomes = parts.state.port_outcomes or {}
-        self.pushing = self._new_pushing(values)
+        self.pushing, self.upgrades_on_request = self._new_pushing(values), self._new_upgrades()
         self.rotator, self.rebalancer = self._new_rotator(values), self._new_rebalancer()
         self.serves, self._has_all = trio.Event(), trio.Event()
         """Set once the previous process, if there was one, has handed everything over."""
@@ -443,6 +444,22 @@ class Node:
             lacks=lambda: self.lacks() or self.why_unfit(),
         )
 
+    def _new_upgrades(self) -> RequestedUpgrades:
+        def why_not_ready() -> str:
+            if self.is_taking_over or self.serving.is_paused:
+                return UPGRADING
+            minority = "" if self.mesh.is_quorate else "it is not in the majority"
+            return why_closed(self.mesh, self.serving) or self.lacks() or minority
+
+        return RequestedUpgrades(
+            self.mesh,
+            self.parts.upgrader,
+            self.reloader,
+            self.parts.config.path.absolute(),
+            upgrade=self.upgrade,
+            why_not_ready=why_not_ready,
+        )
+
     def _new_rebalancer(self) -> Rebalancer:
         def settings() -> RebalanceSettings:
             cluster = self.reloader.settings.cluster
@@ -564,8 +581,8 @@ class Node:
                 self.serving.plane.listeners,
             )
             await nursery.start(self.rebalancer.run)
-            nursery.start_soon(self.names.run)
-            nursery.start_soon(self.redis.run)
+            for service in (self.names, self.redis, self.upgrades_on_request):
+                nursery.start_soon(service.run)
             nursery.start_soon(self.certificates.run, self.serves)
             nursery.start_soon(parts.serve_operators, self)
             self._announce(parts.listening.admin.place)

@@ -52,6 +52,8 @@ class Feature(enum.IntFlag):
     """This member reports its recent traffic on request."""
     CONFIRM = 16384
     """This member confirms changes, and probes a backend, on request."""
+    UPGRADES = 268435456
+    """This member upgrades itself on request, and reports what a push would change."""
     TOTALS = 32768
     """This member accepts the totals of rate limits, from any number of members."""
     VOUCHING = 1048576
@@ -85,6 +87,7 @@ ALL_FEATURES: Final = (
     | Feature.CERTIFICATES
     | Feature.TRAFFIC
     | Feature.CONFIRM
+    | Feature.UPGRADES
     | Feature.TOTALS
     | Feature.VOUCHING
     | Feature.FITNESS

@@ -96,7 +96,8 @@ backend = [
         """Push a text at a node, as an operator does."""
         file = self.file.with_suffix(f".{at}")
         file.write_bytes(text.encode(encoding))
-        return meshlb(self.nodes[at], "push", str(file), *options)
+        patience_s = 3 * START_PATIENCE_S
+        return meshlb(self.nodes[at], "push", str(file), *options, patience_s=patience_s)
 
     def run_by(self, *backends: str) -> bool:
         """Whether every node that runs has exactly these backends, in its memory and its file."""
@@ -166,10 +167,7 @@ def test_a_file_reaches_all_nodes_or_none(cluster: Cluster, tmp_path: Path) -> N
 
     # What a reload cannot change needs more than a push.
     told = cluster.refused(cluster.text("s1").replace("workers = ", "workers = 1"))
-    assert (
-        f"lb-3: node.workers: {WORKERS} → 1{WORKERS}; use `meshlb push --for-upgrade`, and"
-        " then `meshlb upgrade` on each node" in told
-    )
+    assert f"lb-3: node.workers: {WORKERS} → 1{WORKERS}; use `meshlb push --upgrade`" in told
 
     # An earlier file does not come back unnoticed.
     assert "this is the file of an earlier push" in cluster.refused(cluster.text("s1", "s2"))
@@ -259,6 +257,11 @@ def test_settings_that_need_an_upgrade_wait_for_it(cluster: Cluster) -> None:
     assert "after `meshlb upgrade`" in differing(third)["lb-1"]
     assert first.ask("/v1/upgrade", method="POST", timeout_s=START_PATIENCE_S)[0] == 202
     wait_until(lambda: [*differing(third)] == ["lb-2", "lb-3"], "lb-1 goes by the file")
+    preview = cluster.push(later, "--dry-run", at=2).stdout
+    assert "node.kernel_relay: auto → off (at lb-2, lb-3)\nlb-1: no change\n" in preview
+    pushed = cluster.push(later, "--upgrade", at=2)
+    assert pushed.stdout.endswith("done: upgraded lb-2, lb-3\n"), pushed
+    wait_until(lambda: not differing(third), "all use the file")
 
 
 def differing(node: Node) -> dict[str, str]:

@@ -67,9 +67,9 @@ def test_a_reload_that_changes_responses_is_reported_with_its_seed_and_step(tmp_
 
 
 def test_the_manual_names_the_allowed_differences_and_no_others() -> None:
-    manual = (REPOSITORY / "docs" / "upgrading.md").read_text()
+    manual = (REPOSITORY / "protocol" / "guarantees.md").read_text()
     section = manual.partition("## What an upgrade changes")[2].partition("\n#")[0]
-    named = re.findall(r"^- (.*)", section, re.MULTILINE)
+    named = re.findall(r"^1\. (.*)", section, re.MULTILINE)
     assert len(named) == len(ALLOWED)
     assert [
         each.words for each, line in zip(ALLOWED, named, strict=True) if each.words not in line

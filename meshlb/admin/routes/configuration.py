@@ -3,7 +3,7 @@
 import json
 from base64 import b64decode
 from collections.abc import Sequence
-from typing import Final, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
 from meshlb.admin.call import Call
 from meshlb.admin.confirming import Change
@@ -12,15 +12,26 @@ from meshlb.admin.route import EVERYTHING, Parameter, route
 from meshlb.core.common_file import FILE_BYTES_MAX
 from meshlb.errors import AdminError, ConfigError
 from meshlb.monitoring.views import (
+    PushPreviewView,
     PushView,
     RotationView,
 )
+
+if TYPE_CHECKING:
+    from meshlb.node.config.pushing import ConfigPusher
 
 BY_CHARACTERS_MAX: Final = 100
 """The longest name that the author of a push may give."""
 
 PUSHED_BYTES_MAX: Final = 3 * FILE_BYTES_MAX
 """The largest body that pushes a configuration and its files, encoded in base64."""
+
+FORCE: Final = Parameter("force", bool, "Like `meshlb push --force`.")
+BY: Final = Parameter("by", str, "Who asks, for the events.")
+FILES: Final = (
+    Parameter("configuration", str, "The file, in base64.", is_required=True),
+    Parameter("files", dict[str, str], "Further files by name, in base64.", is_required=True),
+)
 
 
 @route(
@@ -50,14 +61,11 @@ async def _reload(call: Call) -> dict[Literal["changes"], Sequence[str]]:
     role=EVERYTHING,
     confirm=Change(affects_all_pools=True),
     query=[
-        Parameter("force", bool, "Like `meshlb push --force`."),
+        FORCE,
         Parameter("for_upgrade", bool, "Also accept changes that need an upgrade."),
-        Parameter("by", str, "Who asks, for the events."),
+        BY,
     ],
-    body=[
-        Parameter("configuration", str, "The file, in base64.", is_required=True),
-        Parameter("files", dict[str, str], "Further files by name, in base64.", is_required=True),
-    ],
+    body=FILES,
     errors={
         409: "busy outdated no_majority no_cluster node_too_old",
         422: "faulty_configuration",
@@ -69,17 +77,41 @@ async def _push(call: Call) -> PushView:
 
     With any other media type than `application/json`, the body is the file itself.
     """
+    by, is_forced, is_for_upgrade = _author(call), call.flag("force"), call.flag("for_upgrade")
+    content, beside = _with_files(call, await call.content(PUSHED_BYTES_MAX))
+    return await _pusher(call).push(
+        content, beside=beside, by=by, is_forced=is_forced, is_for_upgrade=is_for_upgrade
+    )
+
+
+@route(
+    "POST",
+    "/v1/configuration/preview",
+    role=EVERYTHING,
+    confirm=Change(exempt="it changes nothing"),
+    query=[FORCE, BY],
+    body=FILES,
+    errors={409: "busy outdated no_majority no_cluster", 422: "faulty_configuration"},
+)
+async def _preview(call: Call) -> PushPreviewView:
+    """Have all live members check a file as for a push, and say what it would change."""
+    by, is_forced = _author(call), call.flag("force")
+    content, beside = _with_files(call, await call.content(PUSHED_BYTES_MAX))
+    return await _pusher(call).preview(content, beside=beside, by=by, is_forced=is_forced)
+
+
+def _author(call: Call) -> str:
     by = call.query.get("by") or "somebody"
-    is_forced, is_for_upgrade = call.flag("force"), call.flag("for_upgrade")
     if len(by) > BY_CHARACTERS_MAX or not by.isprintable():
         raise bad_request(f"`by` must have at most {BY_CHARACTERS_MAX} printable characters")
-    content, beside = _with_files(call, await call.content(PUSHED_BYTES_MAX))
+    return by
+
+
+def _pusher(call: Call) -> "ConfigPusher":
     if call.node.pushing is None:
         message = "this node is not in a cluster: edit its file and run `meshlb reload`"
         raise AdminError(409, "no_cluster", message)
-    return await call.node.pushing.push(
-        content, beside=beside, by=by, is_forced=is_forced, is_for_upgrade=is_for_upgrade
-    )
+    return call.node.pushing
 
 
 @route(

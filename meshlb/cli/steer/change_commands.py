@@ -4,7 +4,6 @@ Owns their options and their output. Must not know how requests reach the node (
 """
 
 import sys
-import time
 from typing import Any, Final
 
 import click
@@ -15,16 +14,12 @@ from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
 from meshlb.cli.identifiers import the_member, the_pool_of_key
 from meshlb.cli.options import admin_options, pool_option, secret_argument
 from meshlb.cli.setup.new_node import disable_service, is_service
-from meshlb.cli.setup.node_files import CONFIG, let_node_read, local_folder
+from meshlb.cli.setup.node_files import CONFIG, let_node_read, local_folder, refresh_schema
+from meshlb.cli.steer.own_upgrade import upgrade_node, wait_for_earlier
+from meshlb.cli.steer.rolling_upgrade import RollingUpgrade
 
 RELOAD_S_MAX = 90.0
 """New backends are probed first, and a probe may take a minute."""
-
-UPGRADE_S_MAX = 200.0
-"""How long the new process may take to start, and again to be ready."""
-
-EARLIER_POLL_S = 0.5
-UPGRADE_POLL_S = 0.1
 
 
 @click.command()
@@ -124,88 +119,57 @@ def reload(client: AdminClient, as_json: bool) -> None:
 @click.option(
     "--wait", is_flag=True, help="Return only when no earlier process has a connection left."
 )
+@click.option(
+    "--all",
+    "is_for_all",
+    is_flag=True,
+    help="Upgrade each member whose installed version or file needs it, one after the other.",
+)
+@click.option(
+    "--check-for",
+    metavar="VERSION",
+    help="Only list the options, on all nodes, that you must remove to go back to VERSION.",
+)
 @admin_options
-def upgrade(client: AdminClient, as_json: bool, wait: bool) -> None:
+def upgrade(
+    client: AdminClient,
+    as_json: bool,
+    wait: bool,
+    is_for_all: bool = False,
+    check_for: str | None = None,
+) -> None:
     """Switch the node to the installed version of meshlb.
 
     A new process takes over, and all connections stay open. Connections with TLS stay in the
-    earlier process until they end.
+    earlier process until they end. If the new process rejects the configuration, exits, or is not
+    ready within 60 s, the old one keeps serving. SIGUSR2 does the same as this command.
+
+    With --all, every member first checks its files with its installed program. The command stops at
+    the first member that does not come back, and continues there when you run it again. It exits
+    with 4 if it had to leave out members of a release up to 0.4.1.
     """
-    try:
-        failed_before = client.ask("/v1/status")["upgrade"]["failed_at"]
-    except NodeRefusedError as refusal:
-        if refusal.code != "upgrade_needed":  # See `meshlb.admin.earlier_witness`.
-            raise
-        failed_before = None
-    answer = client.send("POST", "/v1/upgrade", timeout_s=UPGRADE_S_MAX)
-    pid, admin = answer["pid"], answer.get("admin")
-    deadline = time.monotonic() + UPGRADE_S_MAX
-    while time.monotonic() < deadline:
-        time.sleep(UPGRADE_POLL_S)
-        # The new configuration may move the admin API; after a failed upgrade it has not moved.
-        for known in (client, admin and client.moved_to(admin)):
-            if known and (version := _version_of(known, pid, failed_before)) is not None:
-                done = f"upgraded: process {pid}{version}"
-                show_json(answer) if as_json else plain_text.line(done)
-                if wait:
-                    _wait_for_earlier(known)
-                return
-    where = f", whose admin API is at {admin}" if admin else ""
-    raise NodeRefusedError(
-        f"no response from the new process {pid}{where}, within {UPGRADE_S_MAX:g} s"
-    )
-
-
-def _wait_for_earlier(client: AdminClient) -> None:
-    """Return once the node has no earlier process.
-
-    Raises:
-        NodeRefusedError: the node refuses the token, or has not answered for `UPGRADE_S_MAX`.
-    """
-    heard_at = time.monotonic()
-    while True:
-        try:
-            upgrade = client.ask("/v1/status")["upgrade"]
-        except NodeRefusedError as refusal:
-            # The admin API is briefly unavailable during a further upgrade.
-            if refusal.code == "unauthorized" or time.monotonic() > heard_at + UPGRADE_S_MAX:
-                raise
-        else:
-            heard_at = time.monotonic()
-            if not (upgrade.get("taking_over") or upgrade.get("earlier")):
-                return
-        time.sleep(EARLIER_POLL_S)
-
-
-def _version_of(client: AdminClient, pid: int, failed_before: str | None) -> str | None:
-    """Return the version of process `pid` as a suffix for the output; None until it is ready.
-
-    Raises:
-        NodeRefusedError: the upgrade failed, and the old process keeps running.
-    """
-    try:
-        status = client.ask("/v1/status")
-    except NodeRefusedError as refusal:
-        if refusal.code != "unauthorized":
-            return None  # The admin API is briefly unavailable during the handover.
-        # The old process accepted the token, so this is the new one, with a new configuration.
-        return ", whose admin API has another token" if _is_ready(client) else None
-    if status["pid"] == pid and status["ready"]:
-        for sentence in status.get("unserved_pools", {}).values():  # It has read the file again.
-            client.warn(sentence)
-        return f", meshlb {status['version']}"
-    failed = status["upgrade"]
-    if failed["failed_at"] not in (None, failed_before):
-        raise NodeRefusedError(f"not upgraded, and nothing was lost: {failed['reason']}")
-    return None
-
-
-def _is_ready(client: AdminClient) -> bool:
-    """Return whether the node accepts clients; this request needs no token."""
-    try:
-        return bool(client.ask("/readyz"))
-    except NodeRefusedError as refusal:
-        return refusal.code == "unfit"
+    if wait and (is_for_all or check_for):
+        raise CommandUsageError("--wait is for a single node; leave it out")
+    if check_for == "":
+        raise CommandUsageError("--check-for needs a version, such as 0.4.1")
+    rolling = RollingUpgrade(client, as_json=as_json)
+    if check_for:
+        names = rolling.check_for(check_for)
+        good = f"meshlb {check_for} has all options in use at {', '.join(names)}"
+        show_json({"checked": names}) if as_json else plain_text.line(good)
+        return
+    let_node_read()
+    refresh_schema()
+    if is_for_all:
+        rolling.run()
+        if as_json:
+            show_json(rolling.result)
+        rolling.finish()
+    else:
+        answer, client, process = upgrade_node(client)
+        show_json(answer) if as_json else plain_text.line(f"upgraded: {process}")
+        if wait:
+            wait_for_earlier(client)
 
 
 @click.command()

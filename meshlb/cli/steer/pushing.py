@@ -7,7 +7,7 @@ import base64
 import getpass
 import socket
 import threading
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -16,8 +16,10 @@ import click
 
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, show_json
-from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
+from meshlb.cli.exit_codes import CommandUsageError, IncompleteChangeError, NodeRefusedError, echo
 from meshlb.cli.options import admin_options
+from meshlb.cli.setup.node_files import let_node_read
+from meshlb.cli.steer.rolling_upgrade import RollingUpgrade, by_line, own_member, refuse_if_any
 from meshlb.core.common_file import FILE_BYTES_MAX
 from meshlb.files.foreign_paths import open_to_read
 
@@ -26,6 +28,17 @@ PUSH_S_MAX: Final = 130.0
 
 POLL_S: Final = 2.0
 """How often to check which nodes a push waits for; most pushes finish sooner."""
+
+PREVIEW: Final = "/v1/configuration/preview"
+"""Not a parameter of the push: releases up to 0.4.1 would ignore that, and apply the file."""
+
+NEEDS: Final = {
+    "nothing": "no change",
+    "reload": "needs a reload, which `meshlb push` does",
+    "upgrade": "needs an upgrade, which `meshlb push --upgrade` does",
+    "restart": "needs a restart",
+    "unknown": "checked, but releases up to 0.4.1 do not list their changes",
+}
 
 
 @click.command()
@@ -36,9 +49,20 @@ POLL_S: Final = 2.0
     help="Also replace files that were changed by hand or a later push, and remove included files.",
 )
 @click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Only have every node check FILE, and show what would change. The check creates new access"
+    " logs, but leaves them empty.",
+)
+@click.option(
+    "--upgrade",
+    is_flag=True,
+    help="Also apply settings that need an upgrade: upgrade those nodes, one after the other.",
+)
+@click.option(
     "--for-upgrade",
     is_flag=True,
-    help="Also accept settings that need `meshlb upgrade`; run that on each node afterwards.",
+    help="Only save a file that needs an upgrade; a node applies it at its next upgrade or start.",
 )
 @click.option(
     "--without-files",
@@ -49,8 +73,11 @@ POLL_S: Final = 2.0
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True))
 def push(
     client: AdminClient,
+    *,
     as_json: bool,
     force: bool,
+    dry_run: bool,
+    upgrade: bool,
     for_upgrade: bool,
     is_alone: bool,
     file: str,
@@ -62,10 +89,68 @@ def push(
     applies it, and each error is listed with the name of its node. A node that is away applies it
     when it comes back. Settings that differ from node to node belong in each node's `own_file`.
 
+    Copy these to each node yourself: files in other folders, the folders of `files`, each node's
+    own certificates, and all files if they exceed some 500 kB when compressed. A push cannot write
+    into `data_dir`, or replace the `secrets_file` or `admin.token_file`. It adds an access log to a
+    file with content, or in a hidden folder, only if the name ends in `.log`, `_log`, `-log`,
+    `.jsonl` or `.ndjson`, or the file is below a folder `log` or `logs`.
+
+    Without --force, a push neither overwrites an edit on a node, nor brings back one of the last
+    1,024 contents that pushes have replaced. An old copy that you have also edited is not
+    recognized. With --force, edited and removed files are kept as NAME.before-push-NUMBER.
+
     `-` reads FILE from standard input.
     """
+    if upgrade and for_upgrade:
+        raise CommandUsageError("use either --upgrade or --for-upgrade")
+    body = _body_of(client, file, is_alone=is_alone)
+
+    def send(method: str, path: str, **query: str) -> Any:
+        query |= {"force": str(force).lower(), "by": _user_at_host()}
+        with _printing_progress(client):
+            return client.send(method, path, body=body, timeout_s=PUSH_S_MAX, **query)
+
+    if dry_run or upgrade:
+        _require_preview(client)
+    if dry_run:
+        _show_preview(send("POST", PREVIEW), as_json=as_json)
+    else:
+        _apply(client, send, as_json=as_json, upgrade=upgrade, for_upgrade=for_upgrade)
+
+
+def _apply(
+    client: AdminClient,
+    send: Callable[..., Any],
+    *,
+    as_json: bool,
+    upgrade: bool,
+    for_upgrade: bool,
+) -> None:
+    """Push by `send`; with `upgrade`, only if the upgrades that it needs can follow."""
+    rolling, due = RollingUpgrade(client, as_json=as_json), set[str]()
+    if upgrade:
+        preview = send("POST", PREVIEW)
+        refuse_if_any("not pushed, and nothing was changed", preview["faults"])
+        if due := {name for name, each in preview["nodes"].items() if each["needs"] == "upgrade"}:
+            rolling.check_ready(due)
+    answer = send("PUT", "/v1/configuration", for_upgrade=str(upgrade or for_upgrade).lower())
+    due |= {*answer["to_upgrade"]} if upgrade else set()
+    _report(answer, as_json=as_json, upgrades=upgrade)
+    if due & {*answer["waiting_for"]}:
+        raise IncompleteChangeError("no node was upgraded yet; run this command again in a moment")
+    if due:
+        rolling.run(due)
+    if as_json:
+        show_json(answer | rolling.result if upgrade else answer)
+    if due:
+        rolling.finish()
+
+
+def _body_of(client: AdminClient, file: str, *, is_alone: bool) -> object:
+    """Return the body of the request: the configuration, and the files that go with it."""
     content = _content_of(file)
     has_folder = file != "-" and Path(file).is_file()
+    let_node_read(Path(file) if has_folder else None)
     beside = _included_by(content, Path(file) if has_folder else None)
     if has_folder and not is_alone:
         beside |= _files_of([content, *beside.values()], Path(file))
@@ -74,23 +159,43 @@ def push(
         _refuse_to_leave_out(client, beside)
         packed = {name: base64.b64encode(each).decode() for name, each in beside.items()}
         body = {"configuration": base64.b64encode(content).decode(), "files": packed}
-    with _printing_progress(client):
-        answer = client.send(
-            "PUT",
-            "/v1/configuration",
-            body=body,
-            timeout_s=PUSH_S_MAX,
-            force=str(force).lower(),
-            for_upgrade=str(for_upgrade).lower(),
-            by=_user_at_host(),
+    return body
+
+
+def _require_preview(client: AdminClient) -> None:
+    if "upgrades" not in (own := own_member(client)).get("features", ()):
+        raise NodeRefusedError(
+            f"{own['name']} runs meshlb {own.get('version')}, which has neither --dry-run nor"
+            " --upgrade, so nothing was pushed. Upgrade it first; or use `meshlb check`, `meshlb"
+            " push --for-upgrade`, and then `meshlb upgrade` on each node"
         )
-    show_json(answer) if as_json else plain_text.line(_summary(answer))
+
+
+def _show_preview(preview: Mapping[str, Any], *, as_json: bool) -> None:
+    """Print what a push would change; raise `NodeRefusedError` if it would be refused."""
+    nodes = preview["nodes"]
+    if as_json:
+        show_json(preview)
+    else:
+        for change, names in by_line({name: nodes[name]["changes"] for name in nodes}).items():
+            echo(change if len(names) == len(nodes) else f"{change} (at {', '.join(names)})")
+        for need, names in by_line({name: [nodes[name]["needs"]] for name in nodes}).items():
+            echo(f"{', '.join(names)}: {NEEDS.get(need, need)}")
+        if preview["away"]:
+            echo(f"{', '.join(preview['away'])}: away, so not checked")
+    refuse_if_any("the push would be refused; nothing was changed", preview["faults"])
+    echo("dry run: every live node accepts the file; nothing was changed", err=as_json)
+
+
+def _report(answer: Mapping[str, Any], *, as_json: bool, upgrades: bool) -> None:
+    if not as_json:
+        plain_text.line(_summary(answer, upgrades=upgrades))
     if not as_json and (changed := answer.get("changed")):
         echo(f"changed: {', '.join(changed)}", err=True)
     if others := answer.get("other_admin_token"):
         echo(
             f"another admin token is still valid at {', '.join(others)}: a push does not carry"
-            " `admin.token_file`. To replace it, write that file there and send the node a SIGHUP",
+            " `admin.token_file`. `meshlb keys rotate token` at those nodes replaces it",
             err=True,
         )
 
@@ -157,18 +262,20 @@ def _files_of(contents: list[bytes], file: Path) -> dict[str, bytes]:
 
 def _refuse_to_leave_out(client: AdminClient, beside: Collection[str]) -> None:
     """Refuse to send files to a node whose version cannot receive them."""
-    for member in client.ask("/v1/members")["members"]:
-        if member["is_self"] and "files" not in member.get("features", ()):
-            raise NodeRefusedError(
-                f"{member['name']} runs meshlb {member.get('version')}, which cannot receive files"
-                f" with a push: upgrade it first, or copy {', '.join(beside)} to each node and push"
-                " --without-files"
-            )
+    if "files" not in (member := own_member(client)).get("features", ()):
+        raise NodeRefusedError(
+            f"{member['name']} runs meshlb {member.get('version')}, which cannot receive files"
+            f" with a push: upgrade it first, or copy {', '.join(beside)} to each node and push"
+            " --without-files"
+        )
 
 
-def _summary(answer: Mapping[str, Any]) -> str:
+def _summary(answer: Mapping[str, Any], *, upgrades: bool) -> str:
     told = f"push {answer['number']}: applied by {', '.join(answer['taken_by']) or 'no node'}"
-    if answer["to_upgrade"]:
+    if answer["to_upgrade"] and upgrades:
+        saved = ", ".join(sorted({*answer["taken_by"], *answer["to_upgrade"]}))
+        told = f"push {answer['number']}: saved by {saved}"
+    elif answer["to_upgrade"]:
         told += f"; {', '.join(answer['to_upgrade'])} will apply it after `meshlb upgrade` there"
     if answer["waiting_for"]:
         told += (

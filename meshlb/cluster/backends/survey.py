@@ -177,12 +177,13 @@ class Inquiry(Generic[Q, A]):
         check: Callable[[Q], Awaitable[A]],
         *,
         feature: Feature = Feature.CONFIRM,
+        with_witnesses: bool = False,
     ) -> None:
         """Collect the questions of other members; `run` answers them with `check`.
 
         Only members with `feature` are asked.
         """
-        self._feature = feature
+        self._feature, self._with_witnesses = feature, with_witnesses
         self._mesh, self._check, self._survey = mesh, check, Survey[A]()
         self._question, self._answer = PayloadCodec(question), PayloadCodec(answer)
         self._question_topic = Topic(f"{name}-survey", tuple[int, Payload])
@@ -211,7 +212,10 @@ class Inquiry(Generic[Q, A]):
         mesh, older = self._mesh, tuple(self._mesh.lacking(self._feature))
 
         def silent() -> set[NodeName]:
-            alive = {m.name for m in mesh.proxies() if m.state is MemberState.ALIVE}
+            asked = mesh.proxies()
+            if self._with_witnesses:
+                asked = tuple(m for m in mesh.members() if self._feature in m.versions.features)
+            alive = {m.name for m in asked if m.state is MemberState.ALIVE}
             return alive.difference(answers, older)
 
         async def send() -> None:

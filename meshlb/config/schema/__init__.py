@@ -90,7 +90,15 @@ class Settings(Table):
     include: tuple[Annotated[str, INCLUDE_PATTERN], ...] = ()
     """Further files with routes and pools, so that [each team or tool can have its
     own](reloading.md#several-files). Write it above the first table. A file that is named without
-    `*` must exist."""
+    `*` must exist, and `*` skips hidden files.
+
+    An included file only adds: a pool or route that another file has is an error. All other
+    settings stay in the main file, and relative paths start at its folder. The main file's routes
+    come first, then those of each pattern, by file name.
+
+    A push carries all included files, and needs `--force` to remove one. It never carries those
+    with an absolute path, or one that leaves the folder. Use such a path for a tool that writes its
+    file on each node and runs `meshlb reload`."""
 
     node: NodeSettings = Field(default_factory=NodeSettings)
     cluster: ClusterSettings | None = None

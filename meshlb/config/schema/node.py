@@ -132,7 +132,11 @@ class NodeSettings(Table):
     [pushed](reloading.md#one-file-for-all-nodes). The second file overrides the main file option by
     option. Listeners and backends are matched by name; any other list is replaced as a whole,
     except that the `join` which `meshlb join` writes and marks with a comment adds to the main one.
-    Relative paths in both files start at the directory of the main file."""
+    Relative paths in both files start at the directory of the main file.
+
+    Neither this file nor those that it names are pushed. To introduce it, write it on each node,
+    and then push a main file that names it. After editing it, reload or upgrade that node before
+    the next push."""
 
     dns_command: Annotated[Path, FILE_PATH] | None = None
     """The program that [publishes the records of DNS challenges](tls.md#by-a-command). It is only

@@ -6,13 +6,13 @@ so that all of them switch at the same time. A node that missed the decision fol
 value as soon as it is back; a file that it cannot apply changes nothing, and is reported. Must not
 know who proposes a file: see `meshlb.node.config.pushing`.
 
-Spec: protocol/spec/broadcast.md, B19 to B21.
+Spec: protocol/spec/broadcast.md, B19 to B21, and B121.
 """
 
 import enum
 import hmac
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -21,6 +21,7 @@ import structlog
 import trio
 
 from meshlb.bounded import cache_key, keep_newest
+from meshlb.cluster.asking import shortened
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.secrets import GUARDED
 from meshlb.cluster.values.replicated_values import OWN_KEYS, ReplicatedValues
@@ -36,6 +37,7 @@ from meshlb.errors import ConfigError, NoMajorityError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import NodeName
 from meshlb.node.config.comparison import TableComparison
+from meshlb.node.config.push_effects import EFFECTS, PushEffects, effects_of
 from meshlb.node.config.pushed_files import brought, missed
 from meshlb.node.config.pushed_includes import changes_for, edited_since
 from meshlb.node.config.reloading import Reloader
@@ -72,10 +74,6 @@ ANSWERS_MAX: Final = 16
 RUNNING_MAX: Final = 1_024
 """The number of members remembered as taking part. Beyond it all are forgotten, and one that is
 silent from then on is taken for a release up to 0.1.0."""
-
-FAULTS_BYTES_MAX: Final = 12_000
-FAULT_CHARACTERS_MAX: Final = 1_000
-"""Limits for the reported faults of a file, so that they fit a payload."""
 
 TO_UPGRADE: Final = "the file is saved, and takes effect after `meshlb upgrade` on that node"
 """The message of a node about a file that only an upgrade can apply.
@@ -171,6 +169,7 @@ class CommonFile:
         tables: the digests of the tables in their configurations.
         heard: the members that have ever reported one.
         on_answer: called with a node and its reply to a proposal.
+        on_effects: called before that, with what the proposal would change there.
         on_running: called when a node, this one included, switches to another file.
         follow_rotations: awaited after each look at the pushes, which may bring old credentials.
         may_have_missed_rotation: whether `catch_up` has to wait for that.
@@ -201,6 +200,7 @@ class CommonFile:
         self._taken = _loaded(kept)
         self._faults: tuple[str, ...] = ()
         self._answers: dict[bytes, ProposalReply] = {}
+        self._effects, self._drafting = PushEffects(), trio.Lock()
         self._on_trial: set[bytes] = set()
         self._news, self._tried = trio.Event(), trio.Event()
         self._nursery: trio.Nursery | None = None
@@ -210,6 +210,7 @@ class CommonFile:
         self.tables = TableComparison(mesh, file.tables)
         self.heard: set[NodeName] = set()
         self.on_answer: Callable[[NodeName, ProposalReply], None] = lambda *answer: None
+        self.on_effects: Callable[[NodeName, PushEffects], None] = lambda *effects: None
         self.on_running: Callable[[], None] = lambda: None
         self.follow_rotations: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         self.may_have_missed_rotation = False
@@ -217,6 +218,7 @@ class CommonFile:
         mesh.broadcasts.handle(TOKEN, self.tokens.__setitem__)
         mesh.broadcasts.handle(PROPOSED, self._receive_proposal)
         mesh.broadcasts.handle(TRIED, lambda sender, answer: self.on_answer(sender, answer))
+        mesh.broadcasts.handle(EFFECTS, lambda sender, effects: self.on_effects(sender, effects))
         mesh.best_effort.watch(opened=self._broadcast_running, closed=self._forget)
 
     @property
@@ -375,8 +377,11 @@ class CommonFile:
 
     def _send_answer(self, asker: NodeName, answer: ProposalReply) -> None:
         if asker == self.name:
+            self.on_effects(asker, self._effects)
             self.on_answer(asker, answer)
         else:
+            if self._effects.ident == answer.ident:
+                self._mesh.best_effort.post(EFFECTS, self._effects, to=asker)
             self._mesh.best_effort.post(TRIED, answer, to=asker)
 
     # A proposed file -----------------------------------------------------------------------
@@ -402,7 +407,7 @@ class CommonFile:
 
             await self._put_in_force(file, new, decided, is_for_upgrade=is_for_upgrade)
         except ConfigError as error:
-            self._answer(asker, ProposalReply(ident, FileVote.REFUSED, _shortened(error.faults)))
+            self._answer(asker, ProposalReply(ident, FileVote.REFUSED, shortened(error.faults)))
         except (ValuesError, StoreError) as error:
             self._answer(asker, ProposalReply(ident, FileVote.REFUSED, (str(error),)))
         finally:
@@ -435,6 +440,7 @@ class CommonFile:
                 self._refuse_if_guarded()  # A reload may have come first.
                 settings = self.file.load(file.content, has_drafts=bool(new))
                 check_push(self._reloader.settings, settings, self.file.path, new)
+                self._effects = effects_of(file, self.file, self._reloader.settings, settings, new)
                 return settings
 
             await self._reloader.try_out(load, may_begin, is_for_upgrade=is_for_upgrade)
@@ -448,16 +454,18 @@ class CommonFile:
             ConfigError: a draft cannot be written; the text says what to do.
         """
         drafts = Drafts(self.file.path, new)
-        try:
+        # The drafts of a dry run, which may just be ending, have the same names.
+        async with self._drafting if new else nullcontext():
             try:
-                await _in_thread(drafts.write)
-            except OSError as error:
-                folder = Path(error.filename or self.file.path).parent
-                raise ConfigError([why_not_written(folder, error)]) from error
-            yield drafts
-        finally:
-            with trio.CancelScope(shield=True):
-                await _in_thread(drafts.clean_up)
+                try:
+                    await _in_thread(drafts.write)
+                except OSError as error:
+                    folder = Path(error.filename or self.file.path).parent
+                    raise ConfigError([why_not_written(folder, error)]) from error
+                yield drafts
+            finally:
+                with trio.CancelScope(shield=True):
+                    await _in_thread(drafts.clean_up)
 
     async def check(self, file: PushedFile, *, is_forced: bool) -> None:
         """Check a file that an operator wants to push, together with the files that come with it.
@@ -560,7 +568,7 @@ class CommonFile:
                 raise ConfigError([why_unwritable])
             await self._put_in_force(file, new, decided, is_for_upgrade=True)
         except ConfigError as error:
-            faults = _shortened(("this node refuses it", *error.faults))
+            faults = shortened(("this node refuses it", *error.faults))
             if faults != self._faults:
                 _log.error(
                     "keeping the previous configuration: this node cannot apply the pushed one",
@@ -614,16 +622,3 @@ class CommonFile:
             )
         self._taken = agreed.number, file.digest
         self._kept.save(self._taken)
-
-
-def _shortened(faults: Iterable[str]) -> tuple[str, ...]:
-    """Return as many of the faults as fit a payload."""
-    told: list[str] = []
-    room = FAULTS_BYTES_MAX
-    for fault in (each[:FAULT_CHARACTERS_MAX] for each in faults):
-        size = len(fault.encode(errors="replace")) + 8
-        if size > room:
-            return (*told, "… and more; `meshlb check` on that node lists all errors")
-        told.append(fault)
-        room -= size
-    return tuple(told)

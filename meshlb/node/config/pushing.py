@@ -11,7 +11,7 @@ Decision: docs/adr/0039-the-nodes-agree-on-one-file.md.
 import contextlib
 import math
 import secrets
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final
@@ -32,8 +32,9 @@ from meshlb.errors import AdminError, ConfigError, StoreError, ValuesError
 from meshlb.model import BootId, MemberState, NodeName, StickyBy
 from meshlb.monitoring.findings.earlier_releases import lacks_include
 from meshlb.monitoring.findings.finding import some
-from meshlb.monitoring.views import PushView
+from meshlb.monitoring.views import NodeChangesView, PushPreviewView, PushView
 from meshlb.node.config.common_file import TO_UPGRADE, CommonFile, FileVote, ProposalReply
+from meshlb.node.config.push_effects import PushEffects
 from meshlb.node.config.pushed_files import with_present_credentials
 from meshlb.node.config.pushed_includes import included_in
 from meshlb.text.saved_files import text_of
@@ -82,11 +83,13 @@ class ConfigPusher:
         """Push to the other members in `mesh`; `programs` holds the release that each one runs."""
         self.common, self._mesh, self._programs = common, mesh, programs
         self._answers: dict[tuple[NodeName, BootId], ProposalReply] = {}
+        self._effects: dict[NodeName, PushEffects] = {}
         self._ident = b""
         self._options = {"is_forced": False, "is_for_upgrade": False}
         self._waiter = Waiter()
         self.waiting_for: tuple[NodeName, ...] | None = None
         common.on_answer, common.on_running = self._take_answer, self._waiter.wake
+        common.on_effects = self._take_effects
 
     def _live(self) -> Mapping[NodeName, BootId]:
         """Return the live members with their boot ids, including this node."""
@@ -114,19 +117,64 @@ class ConfigPusher:
         Raises:
             AdminError: nothing has changed; or the outcome is unknown, if the error says so.
         """
+        with self._turn(is_forced=is_forced, is_for_upgrade=is_for_upgrade):
+            file, included = await self._checked(content, beside, by=by, is_forced=is_forced)
+            former = await self._propose(file, is_forced=is_forced)
+            try:
+                await self._hear_all()
+            except BaseException:
+                await self._drop(file)
+                raise
+            agreed = await self._decide(file)
+            self._ask_all()
+            log.info(
+                "the cluster accepted a configuration pushed by this user, under this serial"
+                " number",
+                number=agreed.number,
+                by=by,
+            )
+            removed = (await trio.to_thread.run_sync(included_in, former)).keys() - included
+            changed = await trio.to_thread.run_sync(file.changes_from, former)
+            return await self._follow(agreed, tuple(sorted(removed)), tuple(changed.values()))
+
+    async def preview(
+        self, content: bytes, *, beside: Mapping[str, bytes], by: str, is_forced: bool
+    ) -> PushPreviewView:
+        """Have all live members try out a file as `push` does, and then withdraw it."""
+        with self._turn(is_forced=is_forced, is_for_upgrade=True):
+            file, _ = await self._checked(content, beside, by=by, is_forced=is_forced)
+            await self._propose(file, is_forced=is_forced)
+            faults: list[str] = []
+            try:
+                await self._hear_all()
+            except AdminError as error:
+                faults += error.faults
+            finally:
+                await self._drop(file)
+        older = dict.fromkeys(self._mesh.lacking(Feature.UPGRADES), PushEffects())
+        effects = sorted((older | self._effects).items())
+        faults += [f"{name}: {fault}" for name, each in effects for fault in each.obstacles]
+        nodes = {name: NodeChangesView(needs=it.needs, changes=it.changes) for name, it in effects}
+        return PushPreviewView(nodes=nodes, away=self._away(), faults=tuple(faults))
+
+    @contextlib.contextmanager
+    def _turn(self, **options: bool) -> Iterator[None]:
+        """Be the only push at this node, and ask the members with these `options`."""
         if self.waiting_for is not None:
             raise _busy(self.common.name)
-        self.waiting_for = ()
+        self.waiting_for, self._options = (), options
         try:
-            self._options = {"is_forced": is_forced, "is_for_upgrade": is_for_upgrade}
-            return await self._push(content, beside, by=by, is_forced=is_forced)
+            yield
         finally:
-            self.waiting_for = None
-            self._ident = b""
+            self.waiting_for, self._ident = None, b""
 
-    async def _push(
+    def _away(self) -> tuple[NodeName, ...]:
+        return tuple(sorted(m.name for m in self._mesh.proxies() if m.state is MemberState.DEAD))
+
+    async def _checked(
         self, content: bytes, beside: Mapping[str, bytes], *, by: str, is_forced: bool
-    ) -> PushView:
+    ) -> tuple[PushedFile, list[str]]:
+        """Check a push at this node; return it, and the names of the files that it includes."""
         if self._mesh.keys is not None:
             self._mesh.keys.refuse_if_guarded()
         if minority := why_minority(self._mesh.membership):
@@ -161,23 +209,9 @@ class ConfigPusher:
         except (ValuesError, StoreError) as error:
             raise _cut_off(str(error)) from None
         self._answers.clear()
+        self._effects.clear()
         self._ident = file.ident
-        former = await self._propose(file, is_forced=is_forced)
-        try:
-            await self._hear_all()
-        except BaseException:
-            await self._drop(file)
-            raise
-        agreed = await self._decide(file)
-        self._ask_all()
-        log.info(
-            "the cluster accepted a configuration pushed by this user, under this serial number",
-            number=agreed.number,
-            by=by,
-        )
-        removed = (await trio.to_thread.run_sync(included_in, former)).keys() - included
-        changed = await trio.to_thread.run_sync(file.changes_from, former)
-        return await self._follow(agreed, tuple(sorted(removed)), tuple(changed.values()))
+        return file, included
 
     async def _with_kept(
         self, named: list[str], beside: Mapping[str, bytes]
@@ -319,6 +353,10 @@ class ConfigPusher:
             self._answers[sender, boot_id] = answer
             self._waiter.wake()
 
+    def _take_effects(self, sender: NodeName, effects: PushEffects) -> None:
+        if effects.ident == self._ident:
+            self._effects[sender] = effects
+
     def _ask_all(self) -> None:
         self.common.propose(self._ident, **self._options)
 
@@ -410,7 +448,7 @@ class ConfigPusher:
             removed=removed,
             changed=changed,
             other_admin_token=self._with_other_token(),
-            away=tuple(sorted(m.name for m in self._mesh.proxies() if m.state is MemberState.DEAD)),
+            away=self._away(),
         )
 
     @property

@@ -343,9 +343,8 @@ async def _at_once() -> bool:
 def _remedy(refused: Difference, *, is_common: bool) -> str:
     if is_common and refused.is_own:
         return "a setting that differs between nodes belongs in each node's `own_file`"
-    if refused.needs_another_node:
-        by_hand = "a push cannot change it: edit the file on each node, and restart that node"
-        return by_hand if is_common else "this needs a restart"
+    if refused.restart_steps:
+        return refused.restart_steps
     if is_common:
-        return "use `meshlb push --for-upgrade`, and then `meshlb upgrade` on each node"
+        return "use `meshlb push --upgrade`, or --for-upgrade to upgrade the nodes later"
     return "this needs `meshlb upgrade`, or a restart"

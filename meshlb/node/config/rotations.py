@@ -25,6 +25,7 @@ import trio
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from meshlb.cluster.asking import FAULT_CHARACTERS_MAX
 from meshlb.cluster.backends.survey import Inquiry
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.values.replicated_values import OWN_KEYS, ReplicatedValues
@@ -55,7 +56,7 @@ from meshlb.errors import AdminError, ConfigError, NoMajorityError, StoreError, 
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import NodeName
 from meshlb.monitoring.views import RotationView
-from meshlb.node.config.common_file import FAULT_CHARACTERS_MAX, CommonFile
+from meshlb.node.config.common_file import CommonFile
 from meshlb.node.config.reloading import Reloader
 from meshlb.node.credentials import NodeSecrets
 from meshlb.wire.topics import PayloadCodec, Topic

@@ -106,17 +106,28 @@ class Upgrader:
     Attributes:
         successor: the new process that is waiting to take over.
         failed_at: when an upgrade last failed, in seconds of the wall clock; None if none has.
-        failure: the reason for that.
+        faults: the reason for that, and its details.
+        is_container: whether an upgrade would end the container of this process.
     """
 
     def __init__(self, argv: Sequence[str] | None = None) -> None:
         """Store the command for the new program; the default is that of this process."""
         self._argv = list(argv or upgrade_command())
-        self._is_container = ends_its_container()
+        self.is_container = ends_its_container()
         self._starting = False
         self.successor: Successor | None = None
         self.failed_at: float | None = None
-        self.failure = ""
+        self.faults: tuple[str, ...] = ()
+
+    @property
+    def failure(self) -> str:
+        """The `faults` in one line."""
+        return "; ".join(self.faults)
+
+    @property
+    def is_under_way(self) -> bool:
+        """Whether a new process is starting, or waits to take over."""
+        return self._starting or self.successor is not None
 
     async def start(self, settings: Settings) -> "Successor":
         """Start the new program, and wait until it reports that it can take over.
@@ -124,9 +135,9 @@ class Upgrader:
         Raises:
             UpgradeError: it cannot; nothing has changed.
         """
-        if self._starting or self.successor is not None:
+        if self.is_under_way:
             raise UpgradeError("an upgrade is already under way")
-        if self._is_container:
+        if self.is_container:
             error = UpgradeError(
                 "an upgrade would end this container and all its connections, because this is its"
                 " main process: start a container of the new image instead, and stop this one once"
@@ -147,7 +158,7 @@ class Upgrader:
     def failed(self, reason: str, faults: Sequence[str] = ()) -> None:
         """Record that the new process does not take over."""
         self.successor = None
-        self.failed_at, self.failure = time.time(), "; ".join([reason, *faults])
+        self.failed_at, self.faults = time.time(), (reason, *faults)
         log.error("upgrade failed; this process keeps serving", reason=reason, faults=list(faults))
 
 

@@ -1,4 +1,4 @@
-"""The differences that the manual names. A test holds this list and docs/upgrading.md together."""
+"""The differences that the manual names. A test holds this list and guarantees.md together."""
 
 import re
 from dataclasses import dataclass

@@ -5,6 +5,7 @@ import time
 from types import SimpleNamespace
 from typing import Any
 
+import click
 import pytest
 
 from meshlb.cli.steer.backend_waiting import (
@@ -15,7 +16,8 @@ from meshlb.cli.steer.backend_waiting import (
     BackendWait,
     NodeRefusedError,
 )
-from meshlb.cli.steer.change_commands import UPGRADE_S_MAX, upgrade
+from meshlb.cli.steer.change_commands import upgrade
+from meshlb.cli.steer.own_upgrade import UPGRADE_S_MAX
 
 
 @pytest.fixture
@@ -85,7 +87,7 @@ def test_an_upgrade_gives_up_on_a_new_process_that_falls_silent(
         return statuses.pop()
 
     client = SimpleNamespace(ask=ask, send=lambda *_, **__: {"pid": 2})
-    with pytest.raises(NodeRefusedError):
+    with pytest.raises(NodeRefusedError), click.Context(upgrade):
         inspect.unwrap(upgrade.callback)(client, as_json=False, wait=True)
     assert sum(pauses) == pytest.approx(UPGRADE_S_MAX, rel=0.1)
 

@@ -12,6 +12,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from meshlb.cluster.asking import FAULT_CHARACTERS_MAX, FAULTS_BYTES_MAX
 from meshlb.config import Settings
 from meshlb.config.file import ConfigFile
 from meshlb.core.common_file import AgreedFile, PushedFile, digest_of, proposed, unpack
@@ -22,7 +23,6 @@ from meshlb.model import MemberState, NodeName
 from meshlb.monitoring.views import PushView
 from meshlb.node.config import common_file, pushing
 from meshlb.node.config.common_file import (
-    FAULTS_BYTES_MAX,
     CommonFile,
     FileProposal,
     RunningConfig,
@@ -61,6 +61,7 @@ class Member:
         self.file.came_into_force()
         self.is_cut_off = self.is_deaf = False
         self.credentials = SimpleNamespace(admin_token="first")
+        self.keys = None
         self.refusal: list[str] = []
         self.best_effort = self.broadcasts = self
         self.handlers: dict[Topic[Any], Callable[[NodeName, Any], None]] = {}
@@ -208,6 +209,39 @@ async def test_all_members_take_a_file_or_none(clock: MockClock, cluster: Cluste
     assert cluster.agreed.proposed is None
 
 
+def files_below(folder: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in folder.glob("*/*")}
+
+
+async def test_a_dry_run_lists_the_changes_without_secrets_and_changes_nothing(
+    clock: MockClock, cluster: Cluster, tmp_path: Path
+) -> None:
+    first, _, third = cluster.members.values()
+    hook = '[webhook]\nurl = "https://hooks.example/{}"\n'
+    await first.push((MINIMAL + hook.format("old-secret")).encode())
+    for member in cluster.members.values():
+        member.settings = member.file.load()
+    files = files_below(tmp_path)
+    text = MINIMAL + hook.format("new-secret") + '[admin]\ntoken_file = "../token"\n'
+    text += 'tokens = [{ name = "ci", role = "read", token_file = "tokens/ci" }]\n'
+    (tmp_path / "token").write_text("main-secret")
+    beside = {"tokens/ci": b"ci-secret"}
+    third.refusal = ["a port is taken"]
+    preview = await first.pushing.preview(text.encode(), beside=beside, by="me", is_forced=False)
+    assert preview.faults == ("lb-3: a port is taken",)
+    assert preview.nodes["lb-2"].needs == "upgrade"
+    assert preview.nodes["lb-2"].changes[1:] == (
+        "admin.tokens.ci: added",
+        "webhook.url: changed",
+        "file tokens/ci: added",
+        "file node.toml: replaced",
+    )
+    assert "-secret" not in str(preview)
+    await trio.sleep(5)
+    assert files_below(tmp_path) == files
+    assert (cluster.agreed.number, cluster.agreed.proposed) == (1, None)
+
+
 async def test_a_push_names_members_that_are_unreachable_or_too_old(
     clock: MockClock, cluster: Cluster
 ) -> None:
@@ -319,9 +353,7 @@ async def test_a_missed_push_that_a_member_refuses_is_reported_and_retried(
     cluster.live.append(third.name)
     await trio.sleep(common_file.CHECK_EVERY_S)
     told = first.pushing.differing()
-    assert told == {
-        "lb-3": f"push 1: this node refuses it; {'x' * common_file.FAULT_CHARACTERS_MAX}; y"
-    }
+    assert told == {"lb-3": f"push 1: this node refuses it; {'x' * FAULT_CHARACTERS_MAX}; y"}
     third.refusal = []
     await trio.sleep(common_file.AGAIN_S + 1)
     assert first.pushing.differing() == {}

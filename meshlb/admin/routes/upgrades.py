@@ -1,0 +1,83 @@
+"""The routes through which one node upgrades the other members."""
+
+from typing import Literal
+
+from meshlb.admin.call import Call
+from meshlb.admin.confirming import Change
+from meshlb.admin.refusals import bad_request
+from meshlb.admin.route import EVERYTHING, Parameter, route
+from meshlb.cluster.backends.survey import SILENT
+from meshlb.config.releases import UNKNOWN_TO
+from meshlb.errors import AdminError
+from meshlb.model import MemberState
+from meshlb.monitoring.views import MemberUpgradeView
+from meshlb.node.upgrade.on_request import UpgradeQuestion, UpgradeReport
+from meshlb.text.digits import whole_number
+from meshlb.wire.versions import Feature
+
+Members = dict[Literal["upgrades"], list[MemberUpgradeView]]
+
+
+@route(
+    "GET",
+    "/v1/upgrades",
+    role=EVERYTHING,
+    query=[
+        Parameter("check", bool, "Have each member check its files and its installed program."),
+        Parameter("release", tuple(UNKNOWN_TO), "Check the files for this release instead."),
+    ],
+)
+async def _upgrades(call: Call) -> Members:
+    """Ask all members, including witnesses, whether they are ready for an upgrade."""
+    release = call.query.get("release", "")
+    if release and release not in UNKNOWN_TO:
+        raise bad_request(
+            f"files can be checked for {', '.join(UNKNOWN_TO)}; for another release, run its own"
+            " `meshlb check`"
+        )
+    return await _ask(call, UpgradeQuestion(call.flag("check") or bool(release), release))
+
+
+@route(
+    "POST",
+    "/v1/upgrades/{member}",
+    role=EVERYTHING,
+    confirm=Change(exempt="it only begins; `/v1/upgrades` shows the result"),
+    query=[Parameter("pid", int, "The process to replace; no other one is.", is_required=True)],
+    errors={409: "not_upgraded"},
+)
+async def _upgrade_member(call: Call) -> Members:
+    """Make a member begin its upgrade."""
+    name = call.path["member"]
+    pid = whole_number(call.query.get("pid", ""), at_least=1, at_most=2**31)
+    if pid is None:
+        raise bad_request("`pid` must be the member's process, as `/v1/upgrades` shows it")
+    features = {m.name: m.versions.features for m in call.node.mesh.members()}
+    if Feature.UPGRADES not in features.get(name, ()):
+        message = f"{name} is not a member, or its release is too old: run `meshlb upgrade` there"
+        raise AdminError(409, "not_upgraded", message)
+    return await _ask(call, UpgradeQuestion(member=name, pid=pid))
+
+
+async def _ask(call: Call, question: UpgradeQuestion) -> Members:
+    node, mesh = call.node, call.node.mesh
+    reports, voters = await node.upgrades_on_request.ask(question), mesh.membership.voters
+    views = {name: MemberUpgradeView(name=name, not_ready="it is away") for name in voters}
+    for member in mesh.members():
+        if member.state is MemberState.LEFT:
+            continue
+        is_older = Feature.UPGRADES not in member.versions.features
+        if member.state is not MemberState.ALIVE:
+            reason = f"it is {member.state.name.lower()}"
+        elif is_older:
+            reason = "" if member.synced or member.is_witness else "it is not in sync"
+        else:
+            reason = SILENT
+        views[member.name] = MemberUpgradeView(
+            name=member.name,
+            is_self=member.name == mesh.name,
+            is_older=is_older,
+            version=node.programs.of(member.name),
+            **reports.get(member.name, UpgradeReport(not_ready=reason))._asdict(),
+        )
+    return {"upgrades": [views[name] for name in sorted(views)]}

@@ -1,0 +1,201 @@
+"""Upgrades the members of a cluster one after the other, through the admin API of one of them.
+
+Owns the order, and when to stop. The node that is asked comes last, because its upgrade may change
+its admin API, or go back to a release that cannot ask the others. Each run finds out from the
+members what is left to do, so an interrupted one needs no record.
+"""
+
+import time
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any, Final
+
+from meshlb.cli.client import AdminClient, in_path
+from meshlb.cli.exit_codes import IncompleteChangeError, NodeRefusedError, echo
+from meshlb.cli.steer.own_upgrade import UPGRADE_S_MAX, upgrade_node
+
+ASK_S_MAX: Final = 110.0
+"""How long to wait for the node, which waits for the checks of all members."""
+
+AWAY_S_MAX: Final = 15.0
+"""How long to wait for a silent member, which an interrupted run may have left in its upgrade."""
+
+DEAD_S_MAX: Final = 75.0
+"""How long a member may seem dead in its upgrade: the old process resumes after a minute."""
+
+STEADY_S: Final = 2.0
+"""How long an upgraded member must stay ready before the next one has its turn."""
+
+POLL_S: Final = 0.25
+
+Members = Mapping[str, Any]
+"""The items of `/v1/upgrades`, by their names."""
+
+
+class RollingUpgrade:
+    """One run. Its methods raise `NodeRefusedError` where it has to stop.
+
+    Attributes:
+        upgraded: the members that it has upgraded.
+        by_hand: the members of releases up to 0.4.1, which only their own admin API can upgrade.
+    """
+
+    def __init__(self, client: AdminClient, *, as_json: bool) -> None:
+        """With `as_json`, the progress goes to stderr."""
+        self._client, self._as_json = client, as_json
+        self.upgraded: list[str] = []
+        self.by_hand: list[str] = []
+
+    @property
+    def result(self) -> dict[str, list[str]]:
+        """The attributes, for `--json`."""
+        return {"upgraded": self.upgraded, "by_hand": self.by_hand}
+
+    def check_for(self, release: str) -> list[str]:
+        """Make sure that an earlier `release` knows all options in use; return the members."""
+        members = self._ask(release=release)
+        refuse_if_any(f"not ready for meshlb {release}", _faults(members))
+        return [*members]
+
+    def check_ready(self, names: Collection[str] | None = None) -> None:
+        """Make sure that all members are ready, and that none of `names` is a container."""
+        refuse_if_any(
+            "nothing was changed",
+            (
+                f"{name}: an upgrade would end its container. Give the container the new image or"
+                " file, and replace it; see docs/containers.md"
+                for name, each in self._when_ready().items()
+                if each["is_container"] and (names is None or name in names)
+            ),
+        )
+
+    def run(self, names: Collection[str] | None = None) -> None:
+        """Upgrade those of `names`, or of all members, whose installed release or file needs it."""
+        if "upgrades" not in (own := own_member(self._client)).get("features", ()):
+            self._upgrade_own(own["name"])  # Up to 0.4.1, a node cannot ask the others.
+            if "upgrades" not in own_member(self._client).get("features", ()):
+                raise IncompleteChangeError(
+                    f"the release at {own['name']} cannot upgrade other nodes: run `meshlb upgrade`"
+                    " on each of them, one after the other"
+                )
+        self.check_ready(names)
+        members = self._ask(check="true")
+        members = {name: each for name, each in members.items() if names is None or name in names}
+        refuse_if_any("the check failed, so these nodes keep running as they are", _faults(members))
+        for name, each in sorted(members.items(), key=lambda item: item[1]["is_self"]):
+            is_other = each["installed"] != each["version"]
+            if name in self.upgraded:
+                continue
+            if each["is_older"]:
+                self.by_hand.append(name)
+            elif is_other or each["has_changes"]:
+                goal = f"from {each['version']} to {each['installed']}"
+                self._say(f"{name}: upgrading {goal if is_other else 'to apply its file'}")
+                self._when_ready()
+                self._upgrade_own(name) if each["is_self"] else self._upgrade_other(each)
+            else:
+                self._say(f"{name}: already runs the installed meshlb {each['version']}")
+
+    def finish(self) -> None:
+        """Print the result, or raise `IncompleteChangeError` with what is left to type."""
+        if self.by_hand:
+            raise IncompleteChangeError(
+                f"left out {', '.join(self.by_hand)}, because releases up to 0.4.1 do not upgrade"
+                " from another node. Run `meshlb upgrade` on each that needs it, one at a time"
+            )
+        self._say(f"done: upgraded {', '.join(sorted(self.upgraded)) or 'no node'}")
+
+    def _upgrade_own(self, name: str) -> None:
+        try:
+            _, self._client, process = upgrade_node(self._client)
+        except NodeRefusedError as error:
+            raise self._stopped(f"{name}: {error.message}") from None
+        self._done(name, process)
+
+    def _upgrade_other(self, before: Mapping[str, Any]) -> None:
+        name, pid = before["name"], before["pid"]
+        self._client.send("POST", f"/v1/upgrades/{in_path(name)}", pid=str(pid))
+        changed_at = begun_at = time.monotonic()
+        last = None
+        while True:
+            now = self._ask().get(name) or {"pid": 0, "not_ready": "it has left"}
+            if last != (last := (now["pid"], now["not_ready"])):
+                changed_at = time.monotonic()
+            if not now["not_ready"] and time.monotonic() >= changed_at + STEADY_S:
+                break
+            is_lost = not now["pid"] and time.monotonic() > changed_at + DEAD_S_MAX
+            if is_lost or time.monotonic() > begun_at + 2 * UPGRADE_S_MAX:
+                reason = now["not_ready"] or "it keeps restarting"
+                raise self._stopped(f"{name}: has not come back, as {reason}; see its log")
+            time.sleep(POLL_S)
+        if now["pid"] == pid:
+            faults = [f"{name}: {fault}" for fault in now["faults"]]
+            raise self._stopped(f"{name}: not upgraded, and serves as before", *faults)
+        process = f"process {now['pid']}, " if now["pid"] else ""
+        self._done(name, f"{process}meshlb {now['version'] or before['installed']}")
+
+    def _when_ready(self) -> Members:
+        """Return the members once all are ready: an upgrade needs the others to stand in."""
+        begun_at, said = time.monotonic(), set[str]()
+        while True:
+            members = self._ask()
+            late = [each for each in members.values() if each["not_ready"] or not each["version"]]
+            if not late:
+                return members
+            reasons = [f"{each['name']}: {each['not_ready'] or 'it is starting'}" for each in late]
+            timeout_s = UPGRADE_S_MAX if all(each["pid"] for each in late) else AWAY_S_MAX
+            if time.monotonic() > begun_at + timeout_s:
+                raise self._stopped(
+                    *reasons,
+                    "all members must be ready. Start or `meshlb forget` a missing one; or do"
+                    " without it, by `meshlb push --for-upgrade` and `meshlb upgrade` on each node",
+                )
+            for reason in sorted({*reasons} - said):
+                echo(f"waiting for {reason}", err=True)
+                said.add(reason)
+            time.sleep(POLL_S)
+
+    def _ask(self, **query: str) -> Members:
+        answer = self._client.send("GET", "/v1/upgrades", timeout_s=ASK_S_MAX, **query)
+        return {each["name"]: each for each in answer["upgrades"]}
+
+    def _done(self, name: str, process: str) -> None:
+        self.upgraded.append(name)
+        self._say(f"{name}: upgraded: {process}")
+
+    def _stopped(self, *reasons: str) -> NodeRefusedError:
+        done = ", ".join(self.upgraded) or "no node"
+        advice = f"stopped after upgrading {done}; to continue, run this command again"
+        return NodeRefusedError("\nmeshlb: ".join([*reasons, advice]))
+
+    def _say(self, line: str) -> None:
+        echo(line, err=self._as_json)
+
+
+def own_member(client: AdminClient) -> Any:
+    """Return the item of `/v1/members` for the node that is asked."""
+    return next(each for each in client.ask("/v1/members")["members"] if each["is_self"])
+
+
+def _faults(members: Members) -> list[str]:
+    """Return each fault of a check once, with the members that have it."""
+    found = {
+        name: each["faults"] if each["pid"] else [f"not checked, as {each['not_ready']}"]
+        for name, each in members.items()
+        if not each["is_older"]
+    }
+    return [f"{', '.join(names)}: {fault}" for fault, names in by_line(found).items()]
+
+
+def by_line(lines: Mapping[str, Iterable[str]]) -> dict[str, list[str]]:
+    """Return for each line the nodes that have reported it."""
+    nodes: dict[str, list[str]] = {}
+    for name, own in lines.items():
+        for line in dict.fromkeys(own):
+            nodes.setdefault(line, []).append(name)
+    return nodes
+
+
+def refuse_if_any(summary: str, faults: Iterable[str]) -> None:
+    """Raise `NodeRefusedError` with a line for each fault, if there is one."""
+    if lines := [*faults]:
+        raise NodeRefusedError("\nmeshlb: ".join([summary, *lines]))

@@ -1,0 +1,38 @@
+"""The options that a release lacks, so that nodes can name them before going back to it.
+
+A test compares this list with the schema of each release in it.
+"""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from meshlb.config import paths
+from meshlb.config.checks import Document
+from meshlb.config.loader import read_token
+
+UNKNOWN_TO: Final = {
+    "0.4.1": (
+        "pool.*.health.standby_expect",
+        "pool.*.health.standby_path",
+        "pool.*.old_proxy",
+        "pool.*.sessions_of",
+        "webhook.format",
+        "webhook.heartbeat",
+        "webhook.heartbeat_url",
+    ),
+}
+
+
+def unknown_options(release: str, document: Document, directory: Path) -> Iterator[str]:
+    """Yield a fault for each option of `document` that `release` would not accept."""
+    for pattern in UNKNOWN_TO[release]:
+        for place, _ in paths.find(document, pattern):
+            yield f"{paths.show(place)}: meshlb {release} does not have this option; remove it"
+    for key in ("url", "url_file") if release == "0.4.1" else ():
+        for _, value in paths.find(document, f"webhook.{key}"):
+            with suppress(ValueError, TypeError):  # Other checks report these.
+                url = str(value) if key == "url" else read_token(directory / value)
+                if url.startswith("smtp"):
+                    yield f"webhook.{key}: meshlb {release} cannot send mail; use an HTTP receiver"

@@ -1,0 +1,95 @@
+"""Finds out beforehand whether a node needs an upgrade, and what would make that fail.
+
+Changes nothing. Must not know who asks.
+"""
+
+import subprocess
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import trio
+
+from meshlb import __version__
+from meshlb.config import Settings, load
+from meshlb.config.changes import Difference, differences
+from meshlb.config.releases import UNKNOWN_TO, unknown_options
+from meshlb.errors import ConfigError
+from meshlb.files.disk_threads import in_own_thread
+from meshlb.node.listening import unusable_new_ports
+from meshlb.node.upgrade.new_program import upgrade_command
+
+PROGRAM_S_MAX: Final = 60.0
+"""How long the installed program may take to print its version and to check the files."""
+
+
+class Prospect(NamedTuple):
+    """What an upgrade would do; the fields are those of `UpgradeReport`."""
+
+    installed: str = ""
+    has_changes: bool = False
+    faults: Sequence[str] = ()
+
+
+def obstacles(old: Settings, new: Settings, found: Iterable[Difference]) -> Iterator[str]:
+    """Yield why an upgrade of one node cannot apply the differences `found` in `new`."""
+    yield from (f"{each}; {each.restart_steps}" for each in found if each.restart_steps)
+    yield from unusable_new_ports(old, new)
+
+
+async def of_installed(path: Path, settings: Settings) -> Prospect:
+    """Ask the installed program about the file at `path`, for a node that runs with `settings`."""
+
+    def compare() -> Prospect:
+        new = load(path)
+        late = [each for each in differences(settings, new) if each.needs_restart]
+        return Prospect(installed, bool(late), [*obstacles(settings, new, late)])
+
+    installed = ""
+    try:
+        with trio.fail_after(PROGRAM_S_MAX):
+            installed = (await _output("--version")).partition("version ")[2].split(",")[0].strip()
+            if installed != __version__:
+                await _output("check", str(path))
+    except ConfigError as error:
+        whose = f"meshlb {installed} refuses" if installed else "the installed program fails:"
+        return Prospect(installed, faults=[f"{whose} {fault}" for fault in error.faults])
+    except (OSError, trio.TooSlowError) as error:
+        reason = str(error) or f"no result within {PROGRAM_S_MAX:g} s"
+        return Prospect(faults=[f"the installed program does not run: {reason}"])
+    try:
+        return await in_own_thread(compare)
+    except ConfigError as error:  # Another release has accepted it, and may know more options.
+        return Prospect(installed, faults=_in_file(path, error) if installed == __version__ else ())
+
+
+async def of_release(path: Path, release: str) -> Prospect:
+    """Check the file at `path` for an earlier `release`, which need not be installed."""
+    if release not in UNKNOWN_TO:
+        return Prospect(faults=[f"meshlb {__version__} does not know the options of {release}"])
+    try:
+        await in_own_thread(partial(load, path, also=partial(unknown_options, release)))
+    except ConfigError as error:
+        return Prospect(faults=_in_file(path, error))
+    return Prospect()
+
+
+def _in_file(path: Path, error: ConfigError) -> list[str]:
+    return [fault if fault.startswith("/") else f"{path}, {fault}" for fault in error.faults]
+
+
+async def _output(*arguments: str) -> str:
+    """Run the installed program; if it fails, raise `ConfigError` with its errors."""
+    command = upgrade_command()
+    program = command[: len(command) - len(sys.argv[1:])]
+    try:
+        ran = await trio.run_process(
+            [*program, *arguments], capture_stdout=True, capture_stderr=True
+        )
+    except subprocess.CalledProcessError as error:
+        lines = error.stderr.decode(errors="replace").splitlines()
+        own = [line.removeprefix("meshlb: ") for line in lines if line.startswith("meshlb: ")]
+        raise ConfigError(own or lines[-1:] or [f"exit status {error.returncode}"]) from None
+    return ran.stdout.decode(errors="replace")

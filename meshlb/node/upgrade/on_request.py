@@ -1,0 +1,115 @@
+"""Upgrades that another member asks for, so that one admin API can upgrade a whole cluster.
+
+Owns the questions and this node's answers. A node remembers nothing of the whole job: the command
+decides whose turn it is, see `meshlb.cli.steer.rolling_upgrade`.
+
+Spec: protocol/spec/broadcast.md, B120.
+"""
+
+import os
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import trio
+
+from meshlb.cluster.asking import shortened
+from meshlb.cluster.backends.survey import Inquiry
+from meshlb.cluster.mesh import Mesh
+from meshlb.cluster.secrets import GUARDED
+from meshlb.errors import UpgradeError
+from meshlb.model import NodeName
+from meshlb.node.config.reloading import Reloader
+from meshlb.node.upgrade import obstacles
+from meshlb.node.upgrade.upgrading import Upgrader
+from meshlb.wire.versions import Feature
+
+REPORT_S_MAX: Final = 2.0
+CHECK_S_MAX: Final = 90.0
+"""How long members may take to report, and to check; then they are missing from the result."""
+
+UPGRADING: Final = "its upgrade is under way"
+
+
+class UpgradeQuestion(NamedTuple):
+    """A request for an `UpgradeReport`."""
+
+    checks: bool = False
+    """Whether to check the files and the installed program."""
+    release: str = ""
+    """A release for which to check the files, in place of the installed one."""
+    member: str = ""
+    pid: int = 0
+    """The member that is to upgrade, and its process, so that a repetition has no effect."""
+
+
+class UpgradeReport(NamedTuple):
+    """A member's answer; `MemberUpgradeView` explains the fields."""
+
+    pid: int = 0
+    not_ready: str = ""
+    is_container: bool = False
+    installed: str = ""
+    has_changes: bool = False
+    faults: tuple[str, ...] = ()
+
+
+class RequestedUpgrades:
+    """Asks all members about their upgrades, and answers them, during one membership."""
+
+    def __init__(
+        self,
+        mesh: Mesh,
+        upgrader: Upgrader,
+        reloader: Reloader,
+        path: Path,
+        *,
+        upgrade: Callable[[], Awaitable[object]],
+        why_not_ready: Callable[[], str],
+    ) -> None:
+        """`upgrade` begins the upgrade of this node, whose configuration is at `path`."""
+        self._mesh, self._upgrader, self._reloader, self._path = mesh, upgrader, reloader, path
+        self._upgrade, self._why_not_ready = upgrade, why_not_ready
+        self._ordered, self._one_check = trio.Event(), trio.Lock()
+        self._inquiry = Inquiry(
+            mesh,
+            "upgrade",
+            UpgradeQuestion,
+            UpgradeReport,
+            self._answer,
+            feature=Feature.UPGRADES,
+            with_witnesses=True,
+        )
+
+    async def run(self) -> None:
+        """Answer, and carry out orders, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._inquiry.run)
+            while True:
+                await self._ordered.wait()
+                with suppress(UpgradeError):  # The log and the next report have the reason.
+                    await self._upgrade()
+                self._ordered = trio.Event()
+
+    async def ask(self, question: UpgradeQuestion) -> dict[NodeName, UpgradeReport]:
+        """Return the reports of the members that answer in time."""
+        timeout_s = CHECK_S_MAX if question.checks else REPORT_S_MAX
+        return (await self._inquiry.ask(question, timeout_s=timeout_s)).answers
+
+    async def _answer(self, question: UpgradeQuestion) -> UpgradeReport:
+        upgrader = self._upgrader
+        if (question.member, question.pid) == (self._mesh.name, os.getpid()):
+            self._ordered.set()
+        is_busy = self._ordered.is_set() or upgrader.is_under_way
+        state = os.getpid(), UPGRADING if is_busy else self._why_not_ready(), upgrader.is_container
+        found = obstacles.Prospect(faults=upgrader.faults)
+        if question.checks:
+            async with self._one_check:
+                if question.release:
+                    found = await obstacles.of_release(self._path, question.release)
+                else:
+                    found = await obstacles.of_installed(self._path, self._reloader.settings)
+        is_guarded = self._mesh.keys is not None and self._mesh.keys.is_guarded
+        faults = (GUARDED,) if is_guarded else shortened(found.faults)  # These quote the files.
+        return UpgradeReport(*state, found.installed, found.has_changes, faults)

@@ -1,0 +1,61 @@
+"""One admin API upgrades all members: for a new file, and to another release."""
+
+import shutil
+import socket
+from pathlib import Path
+
+from tests.peers.harness.child import REPOSITORY
+from tests.peers.harness.commands import meshlb
+from tests.peers.harness.history import RELEASES, extract
+from tests.peers.harness.mesh import START_PATIENCE_S, Mesh, Plan, new_secret, replace_in_file
+
+TABLES = """
+[[listener]]
+name = "web"
+bind = "127.0.0.1:{0.port}"
+routes = [{{ answer = {{ status = 200 }} }}]
+"""
+NEWER = '[webhook]\nurl = "http://127.0.0.1:{0.port}/"\nformat = "slack"\nheartbeat = "1d"\n'
+
+
+def test_one_node_upgrades_all_and_takes_them_back(tmp_path: Path) -> None:
+    old = extract(RELEASES["0.4.1"], tmp_path / "old", "meshlb")
+    mesh = Mesh(tmp_path, Plan(secret=new_secret(), witness="lb-3", tables=TABLES.format))
+    first, second, witness = mesh.nodes
+    installed = tmp_path / "installed" / "meshlb"
+    shutil.copytree(REPOSITORY / "meshlb", installed)
+    for node in mesh.nodes:
+        node.cwd = installed.parent
+    mesh.start()
+
+    def upgrade(*words: str, status: int) -> str:
+        done = meshlb(first, "upgrade", *words, patience_s=4 * START_PATIENCE_S)
+        assert done.returncode == status, done
+        return done.stdout + done.stderr
+
+    # Only the witness has a change, and at first its port is taken.
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        replace_in_file(witness, (f':{witness.admin_port}"', f':{port}"'))
+        assert f"lb-3: cannot listen on 127.0.0.1:{port}" in upgrade("--all", status=1)
+    assert upgrade("--all", status=0).endswith("done: upgraded lb-3\n")
+    witness.admin_port = port
+
+    text = second.config.read_text()
+    second.config.write_text(text + NEWER.format(second))
+    installed.rename(tmp_path / "new")
+    (old / "meshlb").rename(installed)
+    for words in (("--check-for", "0.4.1"), ("--all",)):
+        said = upgrade(*words, status=1)
+        assert said.count(str(second.config)) == 2, said
+        for line, option in enumerate(("format", "heartbeat"), text.count("\n") + 3):
+            assert f"line {line}: webhook.{option}" in said
+    assert "0.4.1" not in {node.status()["version"] for node in mesh.nodes}
+    second.config.write_text(text)
+    upgrade("--all", status=0)
+    assert {node.status()["version"] for node in mesh.nodes} == {"0.4.1"}
+
+    shutil.rmtree(installed)
+    (tmp_path / "new").rename(installed)
+    assert "left out lb-2, lb-3" in upgrade("--all", status=4)
+    assert first.status()["version"] != "0.4.1"

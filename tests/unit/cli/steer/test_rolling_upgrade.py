@@ -1,0 +1,77 @@
+"""The order in which members are upgraded, and where the command stops."""
+
+import time
+from dataclasses import asdict
+from itertools import count
+from typing import Any
+
+import pytest
+
+from meshlb.cli.exit_codes import NodeRefusedError
+from meshlb.cli.steer.rolling_upgrade import RollingUpgrade
+from meshlb.monitoring.views import MemberUpgradeView
+
+
+@pytest.fixture(autouse=True)
+def fast_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time, "sleep", lambda seconds: None)
+    monkeypatch.setattr(time, "monotonic", count().__next__)
+
+
+class Api:
+    """The admin API of `a`, in a cluster that has version 2 installed."""
+
+    def __init__(self, **outcomes: dict[str, Any]) -> None:
+        views = (MemberUpgradeView(name=name, pid=1, version="1", installed="2") for name in "abcd")
+        self.members = {each.name: asdict(each) for each in views}
+        self.members["a"] |= {"is_self": True, "features": ["upgrades"]}
+        self.outcomes, self.ordered = outcomes, ""
+
+    def ask(self, path: str) -> Any:
+        status = {**self.members["a"], "ready": True, "upgrade": {"failed_at": None}}
+        members = [{**each} for each in self.members.values()]
+        return {"members": members, "upgrades": members, **status}
+
+    def send(self, method: str, path: str, **query: object) -> Any:
+        if method == "POST":
+            name = "a" if path == "/v1/upgrade" else path[-1]
+            self.ordered += name
+            self.members[name] |= self.outcomes.pop(name, {"pid": 2, "version": "2"})
+        return self.ask(path)
+
+    def upgrade_all(self) -> None:
+        RollingUpgrade(self, as_json=False).run()
+
+
+@pytest.mark.parametrize(
+    ("outcome", "said"),
+    [
+        ({"faults": ["no memory"]}, "c: no memory"),
+        ({"pid": 0, "not_ready": "it is dead"}, "c: has not come back, as it is dead"),
+        ({"pid": 2, "not_ready": "it lacks values"}, "c: has not come back, as it lacks values"),
+    ],
+)
+def test_it_stops_at_a_member_that_fails_and_continues_there(outcome: Any, said: str) -> None:
+    api = Api(c=outcome)
+    with pytest.raises(NodeRefusedError, match=f"(?s){said}.*stopped after upgrading b;"):
+        api.upgrade_all()
+    assert api.ordered == "bc"
+    api.members["c"] |= {"pid": 1, "not_ready": "", "faults": []}
+    api.upgrade_all()
+    assert api.ordered == "bccda"
+
+
+@pytest.mark.parametrize(
+    ("state", "said"),
+    [
+        ({"is_container": True}, "d: an upgrade would end its container"),
+        ({"pid": 0, "not_ready": "it is dead"}, "d: it is dead"),
+        ({"faults": ["line 3: unknown"]}, "d: line 3: unknown"),
+    ],
+)
+def test_no_member_is_upgraded_if_one_has_an_obstacle(state: Any, said: str) -> None:
+    api = Api()
+    api.members["d"] |= state
+    with pytest.raises(NodeRefusedError, match=said):
+        api.upgrade_all()
+    assert api.ordered == ""
