@@ -55,6 +55,8 @@ EXPLAINED = re.compile(
 
 # Modules that no test file of their own folder imports, and where they are tested instead.
 UNMIRRORED = {
+    "meshlb/cli/setup/theft.py": "tests/peers/test_rotation.py",
+    "meshlb/config/secrets_file.py": "tests/runtime/cluster/test_replacing_secrets.py",
     "meshlb/admin/commands/backup.py": "tests/peers/test_backup.py",
     "meshlb/admin/routes/backup.py": "tests/peers/test_backup.py",
     "meshlb/cli/backup/cluster_store.py": "tests/peers/test_backup.py",

@@ -465,17 +465,7 @@ class ClusterMember:
     ) -> None:
         """Bind the cluster port; for arguments and errors see `Mesh`."""
         label, counters = cluster_label(cluster.name), mesh.counters
-        file = keyring_file(data_dir, label)
-        self.keys = ClusterKeys(
-            mesh.name,
-            cluster.secrets,
-            file=file,
-            wall_ms=wall_ms,
-            on_change=on_keys,
-            secrets_file=cluster.secrets_file,
-            theft=cluster.theft,
-            disk=mesh.disk,
-        )
+        self.keys = _keys(mesh, cluster, data_dir, on_keys)
         self._known = KnownMembers(members_file(data_dir, label), mesh.disk)
         self._bound, self._listener, address = open_ports(cluster.bind, ports)
         me = Identity(mesh.name, mesh.boot_id, cluster.advertise or address)
@@ -573,6 +563,21 @@ class ClusterMember:
         """Close the cluster port."""
         self._bound.close()
         self._listener.socket.close()
+
+
+def _keys(
+    mesh: Mesh, cluster: ClusterOptions, data_dir: Path | None, on_keys: Callable[[], None]
+) -> ClusterKeys:
+    return ClusterKeys(
+        mesh.name,
+        cluster.secrets,
+        file=keyring_file(data_dir, cluster_label(cluster.name)),
+        wall_ms=wall_ms,
+        on_change=on_keys,
+        secrets_file=cluster.secrets_file,
+        theft=cluster.theft,
+        disk=mesh.disk,
+    )
 
 
 def _join_attempts(me: Identity, cluster: ClusterOptions, seeds: Seeds) -> JoinAttempts:

@@ -311,7 +311,7 @@ class ClusterKeys:
     def _end_mark(self, book: KeyBook, theft: Theft) -> KeyId:
         """Return the id whose removal records the end of `theft` here; empty without its secret.
 
-        A removal survives a damaged keyring and an older release, and a thief cannot know this id.
+        A removal survives a damaged keyring and a downgrade, and a thief cannot know this id.
         """
         new = Keyring(book.configured).secret(theft.new_id)
         return KeyId(b"") if new is None else key_id_of(new + self._me.encode())

@@ -94,8 +94,6 @@ class NodeValues:
             on_unusable=settings.node.on_unusable_store,
             is_durable=flush == "always",
         )
-        if mesh.keys is not None:
-            mesh.keys.reencrypt = self._store.set_keyring
         self._agreement = Agreement(
             settings.node.name,
             self._store,
@@ -106,6 +104,7 @@ class NodeValues:
         )
         self._clock = self._new_clock(directory, written_ms, is_durable=flush is not None)
         if mesh.keys is not None:
+            mesh.keys.reencrypt = self._store.set_keyring
             mesh.keys.clock_ms = self._clock.now_ms
         room = ValuesRoom(clients.max_total_bytes, clients.max_value_bytes) if clients else NO_ROOM
         self.shared = ReplicatedValues(

@@ -139,7 +139,7 @@ def test_after_a_theft_no_push_or_invitation_passes_until_each_machine_has_the_c
 
     sound = stopped.config.read_text()
     stopped.config.write_text(
-        f'{sound}\n[[listener]]\nbind = "127.0.0.1:1"\nroutes = [{{ files = "." }}]\n'
+        f'{sound}\n[[listener]]\nname = "x"\nbind = "127.0.0.1:1"\nroutes = [{{ files = "." }}]\n'
     )
     assert "may reveal the new credentials" in stolen(stopped, code).stderr
     stopped.config.write_text(sound)

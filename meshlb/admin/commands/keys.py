@@ -126,7 +126,7 @@ class KeyCommands:
         live = {it.name: it.versions.features for it in self._mesh.members() if it.is_live}
         if older := [name for name in live if Feature.COOKIE_KEYS not in live[name]]:
             remedy = "upgrade first, or use `meshlb keys install`, `use` and `remove`"
-            raise _stopped("older_release", older, f"an older release runs there; {remedy}")
+            raise _stopped("older_release", older, f"releases up to 0.4.1 cannot do this; {remedy}")
         if (away := self._expected() - live.keys()) and not force:
             remedy = "start it, or run `meshlb forget` if it will not return"
             raise _stopped("in_use", away, f"a member that is away would be locked out; {remedy}")

@@ -43,8 +43,8 @@ NEVER_SENT: Final = (
 """The options that are meant to name credentials. Any other one might reveal its file."""
 
 REMAINS: Final = (
-    "Replace the keys of your sites' and members' certificates, and other passwords in the"
-    " configuration: the thief could read them too."
+    "Give your applications the new password, tokens and CA. Then replace the keys of your sites'"
+    " and members' certificates, and other passwords in the configuration."
 )
 
 

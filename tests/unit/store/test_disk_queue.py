@@ -3,6 +3,7 @@
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -75,6 +76,6 @@ async def test_a_hung_disk_holds_back_only_the_report_of_a_keyring(
             await wait_all_tasks_blocked()
             assert member.answered
             assert NEW_ID not in keys.state.held
-    assert reported == [keys.state]
+    assert reported == [replace(keys.state, in_file=())]
     assert NEW_ID in keys.state.held
     assert [line["log_level"] for line in lines if "disk" in line["event"]] == ["error", "info"]
