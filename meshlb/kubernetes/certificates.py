@@ -3,6 +3,10 @@
 Owns the order in which a host's Secrets are tried, and their check. A listener reads a certificate
 only when a client asks for it, so routes never wait for the check: it finds the faults to report,
 and the dates. Must not know routes.
+
+A host gets the certificate that `tls` names for it, or else another one of its object that is valid
+for it, or else the default one. A Secret that is missing, broken, larger than 64 KiB or has a key
+of more than 8,192 bits is not used, and its object gets a note.
 """
 
 from collections.abc import Callable, Collection, Iterator

@@ -2,6 +2,8 @@
 
 A solver comes and goes with each renewal, often in another namespace than the site. So it gets its
 tokens, and changes nothing else: it neither claims its host nor hides a wildcard.
+
+With `shared_hosts` off, it must be in the namespace of the host or of the Gateway.
 """
 
 import re

@@ -5,6 +5,22 @@ other only through a host or a pool, so a change is followed from the object to 
 there to their aliases and pools; all other results stay the very same objects. All nodes get the
 same result: the oldest object comes first, as with ingress-nginx. Must not know how settings are
 applied.
+
+An Ingress is rejected if an older route of another namespace has its host, even one that added the
+host later. If that Ingress has a guard, the routes of its namespace are refused there too. A route
+is refused if the controller's ConfigMap has a guard for all hosts, or if an Ingress of its host has
+`auth-tls-secret`, `server-snippet` or `ssl-passthrough`. A route is refused if it would take its
+host from the wildcard or alias of an Ingress that restricts access. An Ingress of another namespace
+has this effect only if it is older than the route. To exempt a host from a wildcard, give it a
+listener with that `hostname`.
+
+A listener's `allowedRoutes` also protect its routes from Ingress objects, whatever their age. An
+Ingress of an excluded namespace is rejected at a host that has a route there, and its aliases for
+such hosts are ignored. If the listener has a `hostname`, routes for wildcards protect all names
+below them. Other names stay open to such an Ingress, but it needs its own certificate there. A
+client that reuses a connection for another name can still reach it, so give a listener for a
+wildcard a route for that wildcard. A listener that lacks its certificate does not leave its host to
+a wider listener that allows other namespaces.
 """
 
 from collections import Counter

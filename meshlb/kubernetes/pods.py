@@ -2,6 +2,9 @@
 
 Owns how a port of a Service leads to the ports of its pods; `terminating_pods` decides which of
 them get sessions. Implements `meshlb.upstream.discovery.pod_source.PodSource`; must not know pools.
+
+A pod is reached by IPv4, or by IPv6 if it has only that. If an EndpointSlice has no port of the
+Service's name for it, the number in `targetPort` applies.
 """
 
 import time

@@ -3,6 +3,12 @@
 Cookies and session keys are bound to the name of their pool, so a name must never change between
 releases. It has the port as an object spells it. A session belongs to the pods, so each pool is
 also told the other names under which they may be reached. Must not know hosts or routes.
+
+Pools are named `NAMESPACE_SERVICE_PORT`, plus the session key and protocol if there are any, and
+`follows` if they only follow another object's cookie. A pool of that name in the file takes its
+place, and its objects then follow no other object's affinity. Objects that share a pool get the
+longest of their time-outs, and otherwise the settings of the oldest one, with a note if they ask
+for others. All namespaces share the pool of an `ExternalName`.
 """
 
 import re

@@ -2,6 +2,12 @@
 
 Such a backend is *cut off*. Only the process that probes decides, and workers get the result with
 the backend's state. Must not know how connections are found or closed.
+
+A node reports such a backend as down only after all its processes have reset their connections,
+unless `failures` took it down. It waits only a few seconds for a process that hangs. It then kills
+a worker that is connected to any address of the server. Another hung worker may still pass on a
+waiting client when it wakes up, and so may a process from before an upgrade. If a host name has
+several addresses, only the connections to the failing one are closed.
 """
 
 import math

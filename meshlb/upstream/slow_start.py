@@ -2,6 +2,9 @@
 
 Owns this node's observations of its backends, and keeps their warmth up to date by the rule in
 `core.slow_start`. Must not know how other nodes report theirs, nor how workers learn the result.
+
+A node that starts joins a slow start where the others are, and takes all other backends for warm. A
+backend also stays warm if only one node had lost it.
 """
 
 import math

@@ -4,6 +4,11 @@ It is a three-way merge. The *base* of a key is its version at the source of the
 either direction. A change of the source is copied, be it a deletion or a new lifetime, unless the
 target has changed too. Each write is conditional, so it cannot undo that of a client.
 
+A key that was renewed at the source, and has expired at the target, is copied again. If a pass is
+killed or loses its connection, the next may revive a logout among its last thousand keys. Keys that
+Redis has evicted count as deleted, and so do the stream entries that meshlb removes after a day.
+Lifetimes of single hash fields are not copied.
+
 Must not know Redis, the admin API, or how the bases are stored.
 """
 

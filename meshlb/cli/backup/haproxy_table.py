@@ -1,4 +1,8 @@
-"""`meshlb restore --haproxy-table`: finds the pool and the backends of a table, and sends it."""
+"""`meshlb restore --haproxy-table`: finds the pool and the backends of a table, and sends it.
+
+Pins get the entries' remaining lifetimes, up to the rule's `ttl`. No pin is replaced, and no
+`unpin` undone. Entries of servers that the pool lacks are left out, with exit code 4.
+"""
 
 from collections import Counter
 from collections.abc import Mapping

@@ -59,6 +59,9 @@ def import_(
     objects in YAML or JSON; `-` is stdin. MORE are further files and folders for HAProxy, in the
     order of its -f options, and a keepalived.conf that goes with any of these.
     What could not be carried over is listed on stderr, with its line and what to do instead.
+
+    Run it with HAProxy's environment variables. With Ingress objects, include their Services;
+    sessions stick to pods only through headless ones.
     """
     from meshlb.foreign_config.source import SourceKind, UnreadableError
     from meshlb.migration.convert import convert

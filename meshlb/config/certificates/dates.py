@@ -2,6 +2,13 @@
 
 Owns the comparison with a time, which is an argument. Imports the code that reads certificates only
 if there are any: many nodes have none.
+
+Whatever expires is reported 14 days ahead by the log and `meshlb status`: certificates with their
+chains, CAs, revocation lists, and JSON Web Tokens that the node sends. What is renewed regularly is
+reported only in the last fifth of its lifetime, and a token in the last tenth. That applies to
+lists, to certificates from ACME and of backends, to those that were renewed while the node ran, and
+to certificates and tokens that last at most 12 hours. The system's CAs, and files with more than
+50, are not watched.
 """
 
 import contextlib

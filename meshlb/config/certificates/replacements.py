@@ -3,6 +3,9 @@
 No operator has said that these files are complete, so the rules are stricter than those of a
 reload: each file is also compared with the one in use. Reads only contents that are in memory, and
 must not know how a change is noticed or applied. The time is an argument.
+
+A certificate that becomes valid later is used within 40 s of that. If a file of revocation lists is
+held back, new revocations by its other CAs apply all the same.
 """
 
 import re

@@ -44,14 +44,20 @@ class AcmeDnsSettings(Table):
 
     alias: Annotated[str, DELEGATED_NAME] | None = None
     """Publish the records of all names under this name instead. Each `_acme-challenge.NAME` must
-    be a CNAME record that points to it."""
+    be a CNAME record that points to it.
+
+    Use it to keep the nodes out of your main zone. Without it, CNAME records are not followed.
+    """
 
     server: Annotated[Address, ip_port()] | None = None
     """The zone's primary name server, which gets the updates over TCP. Required for `"rfc2136"`."""
 
     key_file: Annotated[Path, COMMON_FILE] | None = None
     """A file with the TSIG key that signs the updates, as BIND's `tsig-keygen` writes it. Required
-    for `"rfc2136"`."""
+    for `"rfc2136"`.
+
+    Kerberos (GSS-TSIG), which Active Directory uses, is not supported.
+    """
 
     nameservers: tuple[Annotated[Address, ip_port()], ...] = Field(
         default=(), json_schema_extra={"shown": "those in the zone's NS records"}

@@ -43,7 +43,11 @@ class ClusterTlsSettings(Table):
 
     ca: Annotated[Path, COMMON_FILE]
     """The CA certificates that members' certificates are verified against. Use a CA that serves
-    only this cluster: anybody who has one of its certificates and the secret can join."""
+    only this cluster: anybody who has one of its certificates and the secret can join.
+
+    To change the CA, put both into this file on all nodes, replace the certificates, and then
+    remove the old one. That is also the only way to revoke a certificate, so use short lifetimes.
+    """
 
     verify_names: Annotated[bool, FLAG] = True
     """Require that a member's certificate lists its node name as a DNS name (SAN), so that one node
@@ -106,7 +110,12 @@ class ClusterSettings(Table):
     nodes have [their own rule](failover.md#floating-addresses)). When a node dies, hangs or is cut
     off, other nodes take over its addresses after about three seconds. A node needs an interface in
     the address's network, and the capabilities `CAP_NET_ADMIN` and `CAP_NET_RAW`. Listeners that
-    are bound to a wildcard serve these addresses."""
+    are bound to a wildcard serve these addresses.
+
+    In a planned move, an address waits up to `shutdown_timeout` for long requests, and new clients
+    then wait a few seconds at most. After a failure, clients that only listen are told at once that
+    their connection is lost, unless a firewall drops that packet.
+    """
 
     secrets: tuple[Annotated[bytes, SECRET], ...] = Field(default=(), repr=False)
     """The cluster's secrets, at most 8. The first one encrypts, and all of them decrypt. Set either

@@ -68,7 +68,13 @@ class AccessSettings(AccessConditions):
 
     deny: tuple[Annotated[AllowedDestination, DESTINATION], ...] = ()
     """The destinations that these clients may not reach. An address or a network also matches every
-    name that resolves to it. A name does not match a request for its address."""
+    name that resolves to it. A name does not match a request for its address.
+
+    So a network costs each request a DNS look-up, and while these fail, requests get 502 or 504
+    even with a parent: without name servers, deny only names. A name that only a parent can resolve
+    is in no network, and a reload that denies a network closes no tunnel to a name through a
+    parent.
+    """
 
     unless: tuple[AccessUnlessSettings, ...] = ()
     """Exceptions: requests that this rule does not match."""

@@ -64,12 +64,24 @@ class KubernetesSettings(Table):
     ingress_class: Annotated[str, _CLASS] | None = unset("no Ingress is served")
     """The class of the Ingress objects that listeners with [`ingress`](#listeneringress) serve.
     Objects without a class are served too if the IngressClass of this name is the cluster's
-    default. Requires `node.data_dir`."""
+    default. Requires `node.data_dir`.
+
+    Unlike ingress-nginx, meshlb chooses objects by the name of their class, ignores topology hints,
+    and passes on fields with `_` in their names. It applies the guard of an
+    `ImplementationSpecific` path `/admin` to `/admin.php` too, reads a `*` without `use-regex` as
+    any characters, and redirects no host without a certificate to HTTPS. Its redirects keep a final
+    `/`, name no default port, leave a path relative, and escape the whole address for a login page.
+    Pods get `X-Original-Forwarded-*` only behind trusted proxies. An `ExternalName` that does not
+    resolve answers 503, not 502.
+    """
 
     namespaces: tuple[Annotated[str, _NAMESPACE], ...] = Field(
         default=(), json_schema_extra={"shown": "all"}
     )
-    """The namespaces whose Ingress objects are served. The node then needs no access to others."""
+    """The namespaces whose Ingress objects are served. The node then needs no access to others.
+
+    It starts without those that it may not read, unless that is all of them.
+    """
 
     allow_snippets: Annotated[bool, FLAG] = False
     """Translate the annotations `configuration-snippet` and `server-snippet`. With `false`, an
@@ -100,7 +112,18 @@ class KubernetesSettings(Table):
 
     gateway_controller: Annotated[str, _CONTROLLER] | None = unset("no Gateway is served")
     """The `controllerName` of the GatewayClasses whose Gateways the node serves. Requires
-    `ingress_class`."""
+    `ingress_class`.
+
+    Listeners speak HTTP, or HTTPS with the mode `Terminate`. meshlb refuses `parametersRef`, fixed
+    `addresses`, `infrastructure`, `allowedListeners`, a Gateway's `tls` and a listener's
+    `tls.options`.
+
+    A rule is refused if it changes header fields for framing or connections, sets or adds `Cookie`,
+    or sets `Set-Cookie`. So is one with a header value that has braces like `{host}` or is not
+    printable ASCII, a new path with `?` or `#`, a `backoff` above a minute, `exposeHeaders: ["*"]`
+    with `allowCredentials`, or an unknown field. Within `backendRefs`, only header filters work,
+    and they must be the same for one Service.
+    """
 
     gateway: Annotated[str, _GATEWAY] | None = None
     """The Gateway that stands for the listeners with `ingress`, so that its routes have the address
@@ -109,7 +132,14 @@ class KubernetesSettings(Table):
     gateway_service: Annotated[str, _SERVICE] | None = unset("only `gateway` is served")
     """The Service in front of the nodes. Each other Gateway gets a copy of it in the same
     namespace, and so an address of its own. The role must allow `create`, `patch` and
-    `delete` for Services there."""
+    `delete` for Services there.
+
+    The copy has the Service's type, source ranges and annotations, except annotations that name one
+    address or load balancer. It has neither its labels nor its `loadBalancerIP`, so it may be
+    public if only these keep the original private. Such a Gateway may have 8 ports. Its listeners
+    have the options of the first one with `ingress`, such as `client_ca`, but no HSTS, and none of
+    its certificates, pools or routes, not even routes that refuse clients.
+    """
 
     gateway_ports: Annotated[str, _PORTS] = "20000-29999"
     """The ports at which nodes listen for these Gateways. No other program may use them. A port

@@ -225,7 +225,13 @@ class ListenerSettings(DeclaredTable):
     """A file with the `NAME:PASSWORD` for logging in to the `parent`. A reload reads it again."""
 
     parents: tuple[ParentSettings, ...] = option_for(FORWARD, default=(), in_python=True)
-    """Several parent proxies, in place of `parent`. A request uses the first one that works."""
+    """Several parent proxies, in place of `parent`. A request uses the first one that works.
+
+    The next one gets every request if a parent cannot be reached. It gets CONNECT, and idempotent
+    requests without a body, if the parent closes the connection, rejects the login, or is silent
+    (10 s for CONNECT); that parent then comes last for 30 s. A 5xx passes on only that CONNECT, and
+    a refusal such as 403 is final.
+    """
 
     direct: tuple[Annotated[AllowedDestination, DESTINATION], ...] = option_for(
         FORWARD, default=(), in_python=True

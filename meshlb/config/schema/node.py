@@ -51,7 +51,10 @@ class BufferSettings(Table):
     then applies instead. A larger response continues at the pace of its client."""
 
     directory: Annotated[Path, FILE_PATH] | None = unset("`$TMPDIR`, `/var/tmp` or `/tmp`")
-    """The directory for the files. They have no names, so not even a crash leaves any behind."""
+    """The directory for the files. They have no names, so not even a crash leaves any behind.
+
+    Under systemd, add a directory of your own to the unit's `ReadWritePaths`.
+    """
 
 
 class NodeSettings(Table):
@@ -94,7 +97,13 @@ class NodeSettings(Table):
     watch_certificates: Annotated[bool, FLAG] = False
     """Use certificates, keys, CAs and revocation lists [as soon as their files are
     replaced](tls.md#renew-a-certificate), without a reload. Leave it off if you stage such files
-    for a later reload. `meshlb init` switches it on."""
+    for a later reload. `meshlb init` switches it on.
+
+    Some files still wait for a reload: a certificate that is not valid now, or has lost an
+    intermediate or all of its names; revocation lists that are older, or leave a CA without one;
+    and a file that was overwritten in place and lacks one of its CAs. To remove a CA, rename a new
+    file over the old one. Never delete it first, or a half-written file may be used.
+    """
 
     workers: Annotated[int | Literal["auto"], whole(0, 256, or_word="auto")] = 0
     """The number of processes that serve clients, in addition to the main process, which takes part
@@ -140,7 +149,13 @@ class NodeSettings(Table):
 
     dns_command: Annotated[Path, FILE_PATH] | None = None
     """The program that [publishes the records of DNS challenges](tls.md#by-a-command). It is only
-    allowed in the `own_file`, and must be outside the directory of the main file."""
+    allowed in the `own_file`, and must be outside the directory of the main file.
+
+    It is called like a program for lego's `exec` provider, in `/`, with the node's user and
+    sandbox, and must exit with 0 within five minutes. One name may need two values, a value may
+    begin with `-`, and a call may be repeated. Print no secrets: `meshlb status` shows the standard
+    error of a failure. Let only root write to the program.
+    """
 
     buffers: BufferSettings = Field(default_factory=BufferSettings)
     """The room for buffered bodies."""

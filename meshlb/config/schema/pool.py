@@ -84,6 +84,14 @@ class StickySettings(Table):
     Keys are also learned from responses, and pinned to the backend that sent them: from
     `Set-Cookie: NAME=` for `app-cookie`, `query` and `path` rules with that name, from the
     response's header field for `header`, and from its SOAP Header for `soap`.
+
+    Of several cookies with one name, the first that has a pin decides. A `cookie` rule also follows
+    [ids that servers issue](stickiness.md#session-ids-that-servers-issue), but cannot find them in
+    a body that the backend has compressed with Brotli or zstd.
+
+    With `soap`, a request waits at most `timeouts.head` for its Header, which must end within the
+    first 64 KiB of the body. Attachments (MTOM, SwA, DIME), `gzip` and `deflate` work; binary XML
+    does not.
     """
 
     name: Annotated[str, _STICKY_NAME] | None = unset("`MESHLB` for `cookie`, else none")
@@ -94,6 +102,8 @@ class StickySettings(Table):
     If several pools use the same cookie name on the same host name, even on different ports, the
     second cookie is named `NAME+POOL`. If a site is served by both HTTPS and plain HTTP, the cookie
     for plain HTTP is named `NAME+POOL+http`.
+
+    Give the pools different names if a page's first requests reach several of them at once.
     """
 
     ttl_s: Annotated[float, duration("1s", "7d")] = Field(default=1_200.0, alias="ttl")
@@ -193,6 +203,11 @@ class OldProxySettings(Table):
 
     A session without a pin [starts there](stickiness.md#sessions-of-another-proxy), so users can
     change between both proxies. `meshlb import` writes this table.
+
+    Drain a backend at both proxies: here the old cookie reaches it for one more `ttl`. A hash
+    agrees only while both have the same servers, order, weights and health. In a split, the weights
+    choose the pool first. Pools with `sessions_of` each need this table. Consistent hashes, hashes
+    of other keys, and dynamic cookies of servers with host names are not followed.
     """
 
     cookie: Annotated[str, _COOKIE_NAME] | None = None
@@ -207,7 +222,11 @@ class OldProxySettings(Table):
 
     set_cookie: Annotated[bool, FLAG] = True
     """Set the whole cookie or its prefix, so that the old proxy finds the sessions that begin here.
-    With `false` it is only read."""
+    With `false` it is only read.
+
+    Before you remove a table with `part = "prefix"`, set `false`, and wait until the sessions with
+    a prefix have ended. Meanwhile, new ids that contain a `~` break.
+    """
 
     attributes: Annotated[str, _ATTRIBUTES] = "Path=/"
     """The attributes with which the old proxy sets a whole cookie."""
@@ -423,7 +442,11 @@ class PoolSettings(DeclaredTable):
     )
     """How long it takes until a backend that is new, up again or back from `meshlb drain` gets its
     full share of the new sessions. The share grows evenly, with every `balance`, and existing
-    sessions stay where they are. See [slow start](backends.md#weights-and-slow-start)."""
+    sessions stay where they are. See [slow start](backends.md#weights-and-slow-start).
+
+    A backend that is alone, or only next to backups, gets everything at once. The addresses of one
+    host name have no slow start of their own.
+    """
 
     protocol: Literal["http/1.1", "h2"] = option_for(HTTP, default="http/1.1")
     """The HTTP version to use with the backends, by its ALPN name. Clients may use HTTP/1.1 either
@@ -490,7 +513,11 @@ class PoolSettings(DeclaredTable):
     buffer_requests: Annotated[bool, FLAG] = option_for(HTTP, default=False)
     """Receive the whole body of an HTTP request before a backend is chosen, and send it with a
     `Content-Length`. Set it for servers with few workers, such as gunicorn, uWSGI and Puma, so that
-    [slow clients](slow-clients.md) do not occupy them. gRPC calls and upgrades are not buffered."""
+    [slow clients](slow-clients.md) do not occupy them. gRPC calls and upgrades are not buffered.
+
+    If the connection fails before the backend has the whole body, the request is sent again, at
+    most twice. Trailers reach only backends with `protocol = "h2"`.
+    """
 
     buffer_responses: Annotated[bool, FLAG] = option_for(HTTP, default=False)
     """Read a response as fast as the backend writes it, and keep what the client has not taken yet.
@@ -508,7 +535,12 @@ class PoolSettings(DeclaredTable):
     )
     """Another pool of the same machines, with which this one [shares its
     sessions](stickiness.md#several-pools-one-session). Both need the same names for their backends,
-    and a `sticky` rule with the same `by` and `name`. Drains and weights then apply to both."""
+    and a `sticky` rule with the same `by` and `name`. Drains and weights then apply to both.
+
+    A session moves for all these pools if its backend fails in one, though its open connections
+    stay. New sessions prefer backends that are up in all. A client that already has several
+    sessions follows the one in the named pool. A pool in a `split` cannot share its sessions.
+    """
 
     tls: PoolTlsSettings | None = option_for(HTTP + TCP)
     """TLS to the backends, for requests and probes. By default they get plain text."""
@@ -524,9 +556,14 @@ class PoolSettings(DeclaredTable):
     `"srv:_http._tcp.app.internal"`, each SRV record is one, with the record's port and weight. The
     name is resolved again when its TTL expires, at most once a second and at least once a minute.
     With `"k8s:shop/app:http"`, each [pod of that Service](kubernetes.md#pods) is one.
-    Listed backends are used as well, and override discovered ones of the same name. See [backends
-    that come and go](backends.md#backends-that-come-and-go) for how they are named and what
-    happens to their sessions."""
+    Listed backends are used as well, and override discovered ones of the same name.
+
+    An address is its backend's name (`10.1.2.3`, `2001-db8--7`), and IPv6 is used only if there is
+    no IPv4. An SRV record is named after its target (`app-0` within the service's domain, otherwise
+    `n1.node.consul-21034`), so a StatefulSet's pod gets its sessions back at a new address. Records
+    with a higher priority number are backups, and those with weight 0 get almost no sessions. See
+    [the guide](backends.md#backends-that-come-and-go).
+    """
 
     resolvers: tuple[Annotated[Address, ip_port()], ...] = option_for(
         WITH_POOLS, default=(), shown="the name servers in `/etc/resolv.conf`"

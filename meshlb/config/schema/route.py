@@ -120,10 +120,16 @@ class HeaderSettings(Table):
     is the `X-Request-ID` from a trusted proxy, or else a new ID. `{user}` is the user who logged in
     through the route's `users_file`.
 
-    These [describe the client's certificate](tls.md#client-certificates): `{cert_verify}`,
-    `{cert_subject}`, `{cert_issuer}`, `{cert_common_name}`, `{cert_serial}`, `{cert_names}`,
-    `{cert_fingerprint}`, `{cert_sha1}`, `{cert_pem}` and `{cert_base64}`. All routes to the same
-    pool remove such a field from what clients send.
+    These describe [the client's certificate](tls.md#client-certificates), or that of a proxy in
+    front. `{cert_verify}` is `SUCCESS` or `NONE`; fields with the others are not sent without a
+    certificate. All routes to the same pool remove such a field from what clients send.
+
+    `{cert_subject}` and `{cert_issuer}` are names by RFC 4514 (`CN=ann,O=Shop`), and
+    `{cert_common_name}` is the last `CN`. In these, a byte that is not printable ASCII becomes a
+    backslash and two hexadecimal digits. `{cert_names}` has the percent-encoded alternative names
+    (`DNS:a.example,URI:spiffe://shop/a`). `{cert_serial}` is hexadecimal in upper case,
+    `{cert_fingerprint}` (SHA-256) and `{cert_sha1}` in lower case. `{cert_pem}` is percent-encoded
+    PEM, and `:{cert_base64}:` is the `Client-Cert` of RFC 9440.
     """
 
     add_request: Annotated[HeaderFields, _VALUES] = NO_HEADERS
@@ -371,9 +377,15 @@ class RouteSettings(DeclaredTable):
     """Like `query`, but with regular expressions, as for `header_regex`."""
 
     certificate: Annotated[HeaderFields, CERTIFICATE_VALUES] = condition(default=NO_HEADERS)
-    """Match only clients whose certificate has [these texts](tls.md#client-certificates), such
-    as `{ common_name = "agent-*" }`. Values are matched as for `header`. `{ verify = "NONE" }`
-    matches the clients without a certificate, and no other text does."""
+    """Match only clients whose certificate has these texts, such as `{ common_name = "agent-*" }`.
+    The keys are the [placeholders](#listenerroutesheadersset_request) without `cert_`. Values are
+    matched as for `header`. `{ verify = "NONE" }` matches the clients without a certificate, and no
+    other text does.
+
+    Prefer `common_name` or `fingerprint` to a pattern for `subject`: `*OU=ops*` also matches a
+    common name with that text. To refuse a certificate, revoke it or name its `serial`: a client
+    can change the fingerprint of one that is signed with ECDSA.
+    """
 
     certificate_regex: Annotated[HeaderFields, CERTIFICATE_EXPRESSIONS] = condition(
         default=NO_HEADERS

@@ -57,6 +57,10 @@ class AcmeSettings(Table):
     One node places the order, any node can answer the CA's challenge, and all nodes have the
     certificate within a second. Until then clients get a self-signed one. Requires `node.data_dir`.
     Use the same table on all nodes.
+
+    A certificate is renewed when the CA suggests it, or after two thirds of its lifetime (a six-day
+    one after half), and stays in use if that fails. A name that fails is retried after 10 seconds,
+    and in the end twice a day.
     """
 
     names: tuple[Annotated[str, ORDERED_NAME], ...]
@@ -157,7 +161,13 @@ class ClientCheckSettings(Table):
     client_crl: Annotated[Path, COMMON_FILE] | None = None
     """A file with revocation lists, in PEM or DER. As in nginx and HAProxy, each CA in a client's
     chain needs a list that has not expired, or else the client is refused. A reload reads the file
-    again, and disconnects the clients that it revokes."""
+    again, and disconnects the clients that it revokes.
+
+    A certificate or CA that any list in the file names is revoked; a later list can only lift a
+    `certificateHold`, and with Debian 13's OpenSSL it has to be a complete list. A delta list needs
+    its complete list; indirect lists are not supported. A missing list of an intermediate CA is
+    reported only if that CA is in `client_ca`.
+    """
 
 
 class TlsHostSettings(ClientCheckSettings):
@@ -199,8 +209,12 @@ class TlsSettings(ClientCheckSettings):
     resumption: Annotated[bool, FLAG] = True
     """Let clients resume a TLS session at any node of the cluster, which is cheaper than a full
     handshake. The keys for session tickets are derived from the cluster's secrets and change every
-    hour. With `false` every connection needs a full handshake. See
-    [TLS](tls.md#versions-and-resumption) for the trade-off."""
+    hour. With `false` every connection needs a full handshake.
+
+    An attacker who learns the secret can decrypt recorded TLS 1.2 connections whose client got a
+    ticket, and impersonate the server to a TLS 1.3 client that resumes. `min_version = "1.3"`
+    prevents the former, and `false` both.
+    """
 
     @property
     def pairs(self) -> tuple[CertificateSettings, ...]:
@@ -212,7 +226,17 @@ class TlsSettings(ClientCheckSettings):
 
 
 class PortTlsSettings(ClientCheckSettings):
-    """TLS for this port. It needs `issuer_file`, or else `cert` and `key`."""
+    """TLS for this port. It needs `issuer_file`, or else `cert` and `key`.
+
+    Before you set `client_ca` for the admin API, put `MESHLB_ADMIN_CERT` and `MESHLB_ADMIN_KEY`
+    into each node's `/etc/meshlb/environment`: `systemctl reload` and package upgrades need them,
+    as files that the node's user can read. If you are locked out, correct the files, and send the
+    node a SIGHUP.
+
+    The admin API still serves plain HTTP for `/healthz`, `/readyz` and `meshlb join`, and to its
+    own machine. If certificates are required, the latter is limited to root and the node's user,
+    who can only read unless they use a Unix socket.
+    """
 
     issuer_file: Annotated[Path, COMMON_FILE] | None = None
     """A file with a CA certificate and its key, as `meshlb init --tls` and `meshlb make-ca` write

@@ -11,6 +11,10 @@ use the same name, the cookie gets a longer one: `NAME+POOL` if another pool has
 over TLS (RFC 6265bis 5.7, step 16). With `KeyRule.shares_name`, a new session gets both `NAME` and
 the longer name, so that it survives if somebody else replaces `NAME`.
 
+The cookie is set again when the pin has moved, after a quarter of the `ttl`, and if an older secret
+encrypted it. Without `same_site`, it is also set with each redirect that sets an application's
+cookie, because a login at another site may begin there.
+
 A value is base64url, without padding, of
 
     key id      1 byte   identifies the secret that sealed it

@@ -8,6 +8,10 @@ with the older transport, in the first event of a stream. Many of these clients 
 Others have one cookie for several sessions that began at different servers, so the id takes
 precedence over the cookie.
 
+A node that does not know an id yet asks the cluster before it forwards the request. An id has the
+cookie's `ttl`, and does not expire while its stream is open. It is not found in a body that the
+backend has compressed with Brotli or zstd, or in the path of an `endpoint` URL.
+
 Spec: "The Engine.IO protocol", versions 3 and 4 (socket.io/docs/v4/engine-io-protocol);
 `TransportProtocols.md` of SignalR (github.com/dotnet/aspnetcore), and its older form in ASP.NET;
 "Streamable HTTP" and "HTTP with SSE" (revision 2024-11-05) of modelcontextprotocol.io.

@@ -3,6 +3,10 @@
 Owns the forms of the cookie, the hashes of nginx and HAProxy, and which backends a client may reach
 through them. Must not know pins: `backend_chooser` asks only for sessions that have none.
 
+A node that cannot reach the named backend pins the session to another one. Only a whole cookie
+tells the old proxy that a session has moved. It also reaches backends, and outlasts `ttl` and
+`max_age`.
+
 docs/stickiness.md describes it for users.
 """
 

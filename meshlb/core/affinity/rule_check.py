@@ -9,6 +9,12 @@ A low share of known sessions proves nothing, because crawlers have none. Eviden
 
 Each session or address is one witness, however many requests it sends. Must not know the words of
 findings, nor which process has taken a sample.
+
+The failures must come from three addresses. One in a private network is enough, as it may be your
+proxy, unless sessions have stuck at three others within a day. A cookie that changes with each
+response, as in Laravel and Rails, counts as lost only if its client is redirected or refused, or if
+the rule has not worked since the node started. TCP, UDP and WebSockets have figures, but raise no
+warning. At a busy site, samples may miss a fault that affects only some sessions.
 """
 
 import math

@@ -3,6 +3,10 @@
 This module owns the terms that sensors, the judge and findings share. It must not know how anything
 is measured, nor how a duty is carried out.
 
+Backends on the loopback or in another zone count against a node only if their whole pool fails. The
+destinations of a forward proxy never count, because clients choose them. Nor does a machine or port
+that has never answered promptly.
+
 Spec: protocol/spec/fitness.md.
 """
 

@@ -2,6 +2,10 @@
 
 Nodes resolve names with their own search list, so `NAME.NAMESPACE` is enough to reach a Service.
 Must not ask DNS: all nodes have to come to the same result.
+
+Names without a dot, names below `pod`, and the node's loopback are refused. meshlb cannot tell who
+owns an IP address or an outside name, and does not check the names of Ingress objects for grants;
+use a NetworkPolicy for these.
 """
 
 from typing import Final

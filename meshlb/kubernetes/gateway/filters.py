@@ -1,4 +1,9 @@
-"""Translates the `filters` of a rule into the options of routes. Must not know backends."""
+"""Translates the `filters` of a rule into the options of routes. Must not know backends.
+
+A field that the listener sets, such as `X-Real-IP`, can be replaced but not removed. A split whose
+Services get different request fields is not compiled. With `CORS`, nodes answer all preflights, and
+remove the pod's CORS fields.
+"""
 
 import re
 from collections.abc import Callable, Iterator, Mapping

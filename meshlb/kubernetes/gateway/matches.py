@@ -2,6 +2,11 @@
 
 A condition that cannot be translated is widened, so that the rule's error response gets the
 requests which it was meant for. Must not know hosts, filters or other rules.
+
+Paths are compared after dot segments and repeated slashes are resolved. Repeated header fields are
+joined by a comma and a space. Any value of a repeated query parameter may match. An expression must
+match the whole path or value. Such paths are tried after exact ones and before prefixes, the
+longest one first.
 """
 
 import re

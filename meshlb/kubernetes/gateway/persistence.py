@@ -3,6 +3,11 @@
 Owns both forms of that field: `sessionName` and `cookieConfig` up to version 1.6, and `cookie` or
 `header` since. Also owns the annotation that stands in for it, and XBackendTrafficPolicy. Must not
 know pools.
+
+Unlike in GEP-1619, rules with the same Service and name share their sessions, and a pod that its
+Service no longer selects loses them. Cookies are `HttpOnly`, and `Secure` over TLS, but not
+`SameSite=Strict`: a user who returns from a login or a payment at another site would lose the pod.
+A policy's `retryConstraint` has no effect.
 """
 
 import json

@@ -2,6 +2,10 @@
 
 Owns that a rule which cannot be served answers 500: if it were left out, a broader rule would get
 its requests. Must not know other objects of these kinds.
+
+Each match counts as a path for the limits of a namespace. So does each of its expressions, header
+fields and parameters, and again for every 64 characters. A match also counts again for each KiB of
+its rule's filters.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

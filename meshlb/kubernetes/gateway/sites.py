@@ -2,6 +2,15 @@
 
 Owns the order of routes, and the limit at a host. The routes of a wildcard are not copied into the
 sites below it, which only name it. So changing them costs the same however many these are.
+
+A request that no route of its host matches goes on to the routes of wildcards at the same listener,
+which are merged with the Ingress objects for that wildcard. Any namespace that the listener allows
+may add these, or paths of any host. With `shared_hosts` off, a host belongs to its first namespace
+at every Gateway, and only wildcards of that namespace and of the Gateway's follow it. A listener's
+`hostname` takes its names from Ingress objects with a wider host, or none.
+
+An Ingress without a host gets no requests for hosts that routes name. Only its guarded paths still
+come before routes without `hostnames`; they answer 403 there unless its namespace has such a route.
 """
 
 from collections import Counter

@@ -1,4 +1,10 @@
-"""The header fields that ingress-nginx adds to all requests and responses of a listener."""
+"""The header fields that ingress-nginx adds to all requests and responses of a listener.
+
+Pods get `X-Real-IP`, `X-Request-ID`, `X-Forwarded-Port`, `X-Forwarded-Scheme` and `X-Scheme`, and
+never `Proxy`; clients get HSTS. A listener's `headers` take precedence. A listener without TLS
+behind a trusted proxy sends neither the port nor the last two fields; pods read `X-Forwarded-Proto`
+there. Pods get a client's own `X-Request-ID`; the access log has it only from a trusted proxy.
+"""
 
 from typing import Final
 

@@ -1,4 +1,11 @@
-"""Translates `ssl-passthrough`, without letting clients bypass a guard of the host."""
+"""Translates `ssl-passthrough`, without letting clients bypass a guard of the host.
+
+With `ssl-passthrough`, the Service at the path `/` gets all TLS for the host, on the same port as
+other hosts. Plain HTTP follows the usual routes. If the namespace has a login or an address list at
+the host, or another namespace had the host first, the nodes end TLS and encrypt again. The object
+then gets a note, and needs a certificate in `tls`. A host that a route of the listener names is
+never passed through; routes without a host do not see such clients.
+"""
 
 from meshlb.kubernetes.challenges import is_solver
 from meshlb.kubernetes.translation.drafts import Host, HostObject, Location, RouteDraft, service_of

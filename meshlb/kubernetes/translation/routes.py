@@ -2,6 +2,9 @@
 
 A rejected object closes its paths. If these were left out, a broader path could lead to the same
 application without its login.
+
+If it restricted the whole host, the other objects of that host are closed too, except older ones of
+other namespaces. Paths below `/.well-known/acme-challenge` need neither a login nor HTTPS.
 """
 
 import re

@@ -2,6 +2,8 @@
 
 Affinity belongs to a port of a Service in ingress-nginx. All paths that lead there follow the
 cookie, but only those with the annotation set it. Must not know the names of pools.
+
+A client whose very first requests reach two spellings of a port at once may get a session for each.
 """
 
 from contextlib import suppress

@@ -2,6 +2,10 @@
 
 A snippet is read in a server with one location, which leads to a stand-in for the object's pods.
 The routes to that stand-in are then combined with the object's own.
+
+An exact or longer path wins over a prefix `location` of a `server-snippet`. A refusal yields only
+to paths of the snippet's namespace, and to regular expressions only if that namespace asks for them
+and the snippet has no `^~`. Its other locations come first, and a path that they hide gets a note.
 """
 
 import re

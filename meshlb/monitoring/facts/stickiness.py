@@ -3,6 +3,9 @@
 Owns the figures of the last minutes, which members tell each other, and the checks of this node's
 rules. Must not know the words of findings.
 
+A TCP connection, a WebSocket or a UDP flow counts as one request. Pins that expire, are unpinned or
+lose after a partition do not count as moves.
+
 Spec: protocol/spec/broadcast.md, "Topics".
 """
 

@@ -1,6 +1,9 @@
 """The memory and the disk that all buffered bodies of a node share.
 
 Owns how much of each is in use, and where files are made. Must not know what is in them.
+
+As without buffers, each exchange may hold one more read of 64 KiB in each direction. After an
+upgrade, the earlier process counts its buffers separately.
 """
 
 import errno

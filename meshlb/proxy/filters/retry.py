@@ -1,4 +1,9 @@
-"""Sends a request again after chosen statuses: the options `retry_on` and `retries`."""
+"""Sends a request again after chosen statuses: the options `retry_on` and `retries`.
+
+Nothing is repeated on a connection with a login by NTLM or Negotiate. A request without a stored
+pin goes to a backend that it has not tried, but not to a backup. A discarded response counts for a
+rollout, and for the backend's `failures` only if the request then goes elsewhere.
+"""
 
 from collections import defaultdict
 from typing import Self

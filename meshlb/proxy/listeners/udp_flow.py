@@ -14,6 +14,12 @@ socket, or other flows. Its states:
 
 In a compiled node, an open flow goes to the C code after its claim or its next datagram; see
 `udp_plan`.
+
+Flows without a sticky rule are held only if nothing but backups is left. A held flow keeps up to
+256 datagrams, and tries the port with empty ones. If a backend on another machine does not answer
+those, the wait lasts 1.2 seconds longer than the restart. The node sends a flow's latest datagram
+again if it was refused and has at most 4 KiB. Datagrams that the backend had not read yet, or that
+were on their way with the refused one, are lost.
 """
 
 import errno

@@ -7,6 +7,11 @@ same bytes. Must not know rules or pools.
 The XML is untrusted, so the features that make XML dangerous are disabled in expat: a document type
 declaration, and with it every entity that the document defines, ends the search. Prefixes are
 resolved here, because expat would copy a namespace, however long, into every name that uses it.
+
+The next rule is tried if the Header ends after the first 64 KiB of the body, compressed or not, as
+it may behind a large attachment; if a Header of more than 2 KiB is compressed to less than a 32nd
+of its size; if the envelope has a document type or is binary (Fast Infoset, WCF's own encoding); or
+if its charset is none of UTF-8, UTF-16, ASCII, ISO-8859-1, -2 and -15, and Windows-1250 to 1252.
 """
 
 from collections.abc import Iterable, Mapping
