@@ -59,7 +59,7 @@ PYTEST_ARGS ?=
 ALONE := tests/peers/test_outages.py tests/peers/test_protocols.py tests/peers/test_sick.py
 
 .DEFAULT_GOAL := help
-.PHONY: help venv install-dependencies install-meshlb quick test test-all test-extended test-alone check fmt demo bench sim beside twins outages sick protocols soak model fuzz lock deb image chart archive dist clean
+.PHONY: help venv install-dependencies install-meshlb quick test test-all test-extended test-alone check fmt demo bench sim beside twins outages sick protocols runbooks soak model fuzz lock deb image chart archive dist clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
@@ -198,6 +198,10 @@ sick: $(STAMP) ## make one machine fail in part, in thirty ways, and compare wit
 
 protocols: $(STAMP) ## check each feature with each protocol, in twelve variants of a node: ONLY=udp
 	$(BIN)/python -m tests.peers.protocols '$(ONLY)'
+
+runbooks: $(STAMP) ## type the manual's runbooks on three machines under traffic, as root: SEED=7, or SEEDS=5; ONLY='theft Replace'. BY_HAND=1: type them yourself
+	@ls dist/meshlb_*.deb >/dev/null 2>&1 || $(MAKE) deb
+	$(BIN)/python -m tests.peers.runbooks $(ONLY) --seed $(or $(SEED),0) --seeds $(or $(SEEDS),1) $(if $(BY_HAND),--by-hand)
 
 soak: $(STAMP) ## use, reload, upgrade and kill three nodes, and show what they need over time: MINUTES=60, SEED=0
 	$(BIN)/python -m tests.peers.soak $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))

@@ -183,7 +183,9 @@ def end_successors(folder: Path, *, program: str = "") -> None:
                 os.kill(int(command.parent.name), signal.SIGKILL)
 
 
-def wait_until(condition: Callable[[], bool], what: str, *, timeout_s: float = PATIENCE_S) -> float:
+def wait_until(
+    condition: Callable[[], bool], what: str | Callable[[], str], *, timeout_s: float = PATIENCE_S
+) -> float:
     """Poll until `condition` holds; returns the seconds that took, fails the test if too long.
 
     What takes long to find out is asked for less often, so that a busy machine has time for it.
@@ -192,7 +194,7 @@ def wait_until(condition: Callable[[], bool], what: str, *, timeout_s: float = P
     while not condition():
         now = time.monotonic()
         if now - begin > timeout_s:
-            raise AssertionError(f"not within {timeout_s} s: {what}")
+            raise AssertionError(f"not within {timeout_s} s: {what() if callable(what) else what}")
         pause_s = max(LOOK_S_MIN, 5 * (now - asked_at), PATIENT_SHARE * (now - begin))
         time.sleep(min(pause_s, LOOK_S_MAX))
         asked_at = time.monotonic()

@@ -61,12 +61,19 @@ class Machine(Child):
             pid = int(found[0])
         return pid
 
+    def entry(self) -> list[str]:
+        """Return the words that make the command after them run there, as root."""
+        inside = ["nsenter", f"--target={self._first()}", "--all", "--root", "--wdns=/"]
+        return [*inside, "env", "-i", PATHS, "HOME=/", "LANG=C.UTF-8"]
+
+    def path(self, absolute: str) -> Path:
+        """Return the path at which the test finds a file of the machine."""
+        return Path(f"/proc/{self._first()}/root{absolute}")
+
     def execute(self, *argv: str, text: str | None = None) -> subprocess.CompletedProcess[str]:
         """Run a command there as root, whatever its end."""
-        inside = ["nsenter", f"--target={self._first()}", "--all", "--root", "--wdns=/"]
-        environment = ["env", "-i", PATHS, "HOME=/", "LANG=C.UTF-8"]
         return subprocess.run(
-            [*inside, *environment, *argv],
+            [*self.entry(), *argv],
             input=text or "",
             capture_output=True,
             text=True,
@@ -90,9 +97,8 @@ class Machine(Child):
     def put(self, source: Path, target: str) -> None:
         """Copy a file there."""
         with source.open("rb") as file:
-            inside = ["nsenter", f"--target={self._first()}", "--all", "--root", "--wdns=/"]
             write = ["dd", f"of={target}", "bs=1M", "status=none"]
-            subprocess.run([*inside, *write], stdin=file, check=True)
+            subprocess.run([*self.entry(), *write], stdin=file, check=True)
 
     def output(self) -> str:
         """Its log, and while it runs that of the node."""
