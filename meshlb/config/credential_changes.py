@@ -82,9 +82,9 @@ def why_irreplaceable(config: Path, settings: Settings, file: CredentialFile) ->
 
 
 def _is_provided(path: Path) -> bool:
-    """Return whether a file is on a read-only file system, or is mounted by itself."""
+    """Return whether a file is read-only by its mode or its file system, or is a mount."""
     with suppress(OSError):
-        if os.statvfs(path).f_flag & os.ST_RDONLY:
+        if os.statvfs(path).f_flag & os.ST_RDONLY or not path.stat().st_mode & 0o222:
             return True
         mounts = Path("/proc/self/mounts").read_bytes().splitlines()
         return os.fsencode(os.path.realpath(path)) in (line.split(b" ")[1] for line in mounts)

@@ -125,7 +125,10 @@ def _pusher(call: Call) -> "ConfigPusher":
         ),
         Parameter("finish", bool, "End the old credential, instead of making a new one."),
     ],
-    errors={404: "unknown_credential", 409: "no_cluster no_majority not_begun rotation_refused"},
+    errors={
+        404: "unknown_credential",
+        409: "no_cluster no_majority not_begun rotation_refused stolen",
+    },
 )
 async def _rotate(call: Call) -> RotationView:
     """Begin or finish the rotation of an admin token, the Redis password or the CA."""

@@ -56,7 +56,7 @@ def make_ca(folder: Path) -> None:
     try:
         if os.path.lexists(folder / CA):
             with open_to_read(folder / CA) as file:
-                if file.read() != files[CA][1]:
+                if files[CA][1] not in file.read():  # It has two during a rotation.
                     raise NodeRefusedError(
                         f"{folder / CA} is of another CA; nothing was written. Move it away, or"
                         " choose another --folder"

@@ -1,6 +1,8 @@
 """What rotations, and the step after a theft, make of one node's files."""
 
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -10,11 +12,21 @@ from meshlb.config.credential_changes import after_theft
 from meshlb.config.credential_files import HISTORY_MAX, CredentialFile
 from meshlb.config.drafts import drafts
 from meshlb.core.common_file import AttachedFile, PushedFile
-from meshlb.errors import ConfigError
+from meshlb.core.consensus.value import Value
+from meshlb.errors import AdminError, ConfigError
 from meshlb.model import NodeName
+from meshlb.monitoring.rules.reloads import of_changes
 from meshlb.node.config.pushed_files import brought, missed, with_present_credentials
-from meshlb.node.config.rotations import Rotation, rotated, with_rotation, write_rotated
+from meshlb.node.config.rotations import (
+    OVERDUE_MS,
+    CredentialRotator,
+    Rotation,
+    rotated,
+    with_rotation,
+    write_rotated,
+)
 from meshlb.node.credentials import NodeSecrets
+from meshlb.wire.topics import pack
 from tests.unit.node.test_credentials import SOME
 
 TLS = '[admin.tls]\nissuer_file = "issuer.pem"\n'
@@ -146,3 +158,40 @@ def test_no_push_brings_a_replaced_password_back_and_none_needs_force(config: Pa
     assert chosen[path].content == b"chosen"
     path.write_text("an edit that nobody has pushed")
     assert with_present_credentials(config, {"password": b"hush"}) == {}
+
+
+async def test_a_forgotten_or_failed_rotation_is_a_finding_and_an_older_member_stops_one(
+    config: Path,
+) -> None:
+    value = Value(pack([Rotation.of(in_force(config, each), 1) for each in ("ca", "token")]), 0)
+    config.with_name("token").chmod(0o440)
+
+    async def change(key: bytes, step: Any) -> Any:
+        return step(value)[1]
+
+    silence = SimpleNamespace(handle=lambda *given: None, watch=lambda **given: None)
+    node: Any = SimpleNamespace(
+        broadcasts=silence,
+        best_effort=silence,
+        keys=None,
+        lacking=lambda feature: ["lb-3"],
+        file=SimpleNamespace(path=config),
+        settings=load(config),
+        credentials=NodeSecrets.read(load(config)),
+        loaded_at=0,
+        change=change,
+        is_alone=False,
+        clock_ms=lambda: OVERDUE_MS,
+    )
+    rotator = CredentialRotator(node, node, values=node, reloader=node)
+    await node.follow_rotations()
+    assert rotator.overdue() == ()
+    node.clock_ms = lambda: OVERDUE_MS + 2
+    shown = {"overdue_rotations": rotator.overdue(), "failed_rotations": rotator.faults}
+    node.status, node.has_stolen_secrets = {"config": shown, "upgrade": {"failed_at": None}}, False
+    *_, forgotten, failed = of_changes(node)
+    assert forgotten.text == "`meshlb keys rotate ca` is not finished"
+    assert "token is read-only" in failed.detail
+    with pytest.raises(AdminError) as refusal:
+        await rotator.rotate("ca", finish=True)
+    assert refusal.value.faults == ("lb-3: its release cannot do this; upgrade it first",)
