@@ -165,6 +165,7 @@ def operation(route: AdminRoute, schemas: dict[str, Schema]) -> Schema:
         for it in route.query
     ]
     words = re.findall(r"(?<=[/-])\w+", route.path.removeprefix("/v1")) or ["dashboard"]
+    words += [f"by_{name}" for name in re.findall(r"\{(\w+)\}$", route.path)]
     parts = {
         "operationId": "_".join((route.method.lower(), *words)),
         "summary": summary,

@@ -10,11 +10,13 @@ from tests.peers.harness import history
 
 PRINTED = {
     "configuration.md": "\n## `[node]`\n",
+    "containers.md": "To change the file or the release",
     "kubernetes.md": "](annotations.md#the-configmap)",
     "monitoring/README.md": "`MeshlbFinding`",
     "moving.md": "\n## Stick tables\n",
     # The help of a metric names "the manual's page on performance".
     "performance.md": "\n## What runs compiled\n",
+    "secrets.md": "\n## If another tool owns the files\n",
     # test_verdict.py checks that each kind of finding has its heading there.
     "troubleshooting.md": "\n## Findings\n",
 }
@@ -39,7 +41,7 @@ def test_a_page_that_a_release_names_is_there(page: str) -> None:
     assert PRINTED[page] in (DOCS / page).read_text("utf-8")
 
 
-@pytest.mark.parametrize("commit", [*COMMITS, *history.RELEASES.values()])
+@pytest.mark.parametrize("commit", [*COMMITS, *history.RELEASES.values(), "HEAD"])
 def test_a_release_names_no_other_page_and_no_anchor(commit: str) -> None:
     command = ["git", "grep", "-h", "-F", ".md", commit, "--", *SHIPPED]
     found = subprocess.run(command, cwd=DOCS.parent, capture_output=True, text=True, timeout=120)
@@ -49,4 +51,4 @@ def test_a_release_names_no_other_page_and_no_anchor(commit: str) -> None:
     # alerts.yml names the README.md in its own folder.
     pages = {re.sub("^(?=README)", "monitoring/", name).removeprefix("docs/") for name in names}
     assert pages
-    assert sorted(pages - PRINTED.keys() - ONLY_IN_THE_SOURCE) == []
+    assert sorted(pages - PRINTED.keys() - ONLY_IN_THE_SOURCE) == [], "add them to a list"

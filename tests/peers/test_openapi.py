@@ -159,5 +159,8 @@ def test_nodes_respond_as_the_document_says(mesh: Mesh) -> None:
     wait_until(lambda: api.ask("get", "/v1/status")["findings"], "a finding")
     api.ask("delete", "/v1/members/{member}")
     file = base64.b64encode(node.config.read_bytes()).decode()
-    api.ask("put", "/v1/configuration", {"configuration": file, "files": {}}, force="true")
+    pushed = {"configuration": file, "files": {}}
+    api.ask("post", "/v1/configuration/preview", pushed, force="true")
+    api.ask("put", "/v1/configuration", pushed, force="true")
+    api.ask("post", "/v1/retire", error="last_node")
     assert api.ask("get", "/v1/status")["config"]["pushed"]
