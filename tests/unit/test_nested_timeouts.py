@@ -4,6 +4,7 @@ import pytest
 
 from meshlb.admin.commands import keys
 from meshlb.cli import client
+from meshlb.cli.steer import rolling_upgrade
 from meshlb.cluster import asking, mesh
 from meshlb.cluster.backends import lookup, survey
 from meshlb.cluster.pins import anti_entropy, initial_sync, replication
@@ -14,7 +15,7 @@ from meshlb.core.membership import majority
 from meshlb.core.membership.timings import PROFILES
 from meshlb.core.pins import backup, claimer, local_pins, primary, replica, slots, unconfirmed
 from meshlb.node.config import pushing
-from meshlb.node.upgrade import upgrading
+from meshlb.node.upgrade import obstacles, on_request, upgrading
 from meshlb.redis.transactions import multi_key_commit
 from meshlb.store import disk_queue
 from meshlb.workers import supervisor
@@ -26,6 +27,15 @@ CLAIM_S, CHANGE_S = claimer.CLAIM_TIMEOUT_S, proposer.CHANGE_TIMEOUT_S
 DIAL_S = links.CONNECT_S + links.HANDSHAKE_S
 
 NESTED = {
+    "a command outlasts the checks before an upgrade": (
+        rolling_upgrade.ASK_S_MAX,
+        on_request.CHECK_S_MAX,
+    ),
+    "those checks outlast the installed program": (on_request.CHECK_S_MAX, obstacles.PROGRAM_S_MAX),
+    "a member is given up after its old process could resume": (
+        rolling_upgrade.DEAD_S_MAX,
+        upgrading.READY_S_MAX,
+    ),
     "a claim outlasts its latest hedge": (
         CLAIM_S,
         slots.PATIENCE_BUSY_S + primary.MAKING_TIMEOUT_S + TRAVEL_S,

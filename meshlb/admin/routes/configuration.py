@@ -3,7 +3,7 @@
 import json
 from base64 import b64decode
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 from meshlb.admin.call import Call
 from meshlb.admin.confirming import Change
@@ -14,11 +14,7 @@ from meshlb.errors import AdminError, ConfigError
 from meshlb.monitoring.views import (
     PushPreviewView,
     PushView,
-    RotationView,
 )
-
-if TYPE_CHECKING:
-    from meshlb.node.config.pushing import ConfigPusher
 
 BY_CHARACTERS_MAX: Final = 100
 """The longest name that the author of a push may give."""
@@ -79,7 +75,9 @@ async def _push(call: Call) -> PushView:
     """
     by, is_forced, is_for_upgrade = _author(call), call.flag("force"), call.flag("for_upgrade")
     content, beside = _with_files(call, await call.content(PUSHED_BYTES_MAX))
-    return await _pusher(call).push(
+    if call.node.pushing is None:
+        raise _no_cluster()
+    return await call.node.pushing.push(
         content, beside=beside, by=by, is_forced=is_forced, is_for_upgrade=is_for_upgrade
     )
 
@@ -97,7 +95,9 @@ async def _preview(call: Call) -> PushPreviewView:
     """Have all live members check a file as for a push, and say what it would change."""
     by, is_forced = _author(call), call.flag("force")
     content, beside = _with_files(call, await call.content(PUSHED_BYTES_MAX))
-    return await _pusher(call).preview(content, beside=beside, by=by, is_forced=is_forced)
+    if call.node.pushing is None:
+        raise _no_cluster()
+    return await call.node.pushing.preview(content, beside=beside, by=by, is_forced=is_forced)
 
 
 def _author(call: Call) -> str:
@@ -107,42 +107,9 @@ def _author(call: Call) -> str:
     return by
 
 
-def _pusher(call: Call) -> "ConfigPusher":
-    if call.node.pushing is None:
-        message = "this node is not in a cluster: edit its file and run `meshlb reload`"
-        raise AdminError(409, "no_cluster", message)
-    return call.node.pushing
-
-
-@route(
-    "POST",
-    "/v1/rotations",
-    role=EVERYTHING,
-    confirm=Change(exempt="each node reports whether it has applied the step"),
-    body=[
-        Parameter(
-            "credential", str, "`token`, `token NAME`, `redis-password` or `ca`.", is_required=True
-        ),
-        Parameter("finish", bool, "End the old credential, instead of making a new one."),
-    ],
-    errors={
-        404: "unknown_credential",
-        409: "no_cluster no_majority not_begun rotation_refused stolen",
-    },
-)
-async def _rotate(call: Call) -> RotationView:
-    """Begin or finish the rotation of an admin token, the Redis password or the CA."""
-    body = await call.body()
-    label, finish = body.pop("credential", None), body.pop("finish", False)
-    if body or not (isinstance(label, str) and label.isprintable() and isinstance(finish, bool)):
-        raise bad_request(
-            'the body must have "credential": "token", "token NAME", "redis-password" or "ca", and'
-            ' may have "finish": true'
-        )
-    if call.node.rotator is None:
-        message = "this node is a witness or in no cluster: replace its file, and send it a SIGHUP"
-        raise AdminError(409, "no_cluster", message)
-    return await call.node.rotator.rotate(label, finish=finish)
+def _no_cluster() -> AdminError:
+    message = "this node is not in a cluster: edit its file and run `meshlb reload`"
+    return AdminError(409, "no_cluster", message)
 
 
 def _with_files(call: Call, body: bytes) -> tuple[bytes, dict[str, bytes]]:

@@ -11,8 +11,8 @@ from meshlb.config.releases import UNKNOWN_TO
 from meshlb.errors import AdminError
 from meshlb.model import MemberState
 from meshlb.monitoring.views import MemberUpgradeView
-from meshlb.node.upgrade.on_request import UpgradeQuestion, UpgradeReport
 from meshlb.text.digits import whole_number
+from meshlb.wire.upgrades import UpgradeQuestion, UpgradeReport
 from meshlb.wire.versions import Feature
 
 Members = dict[Literal["upgrades"], list[MemberUpgradeView]]

@@ -25,6 +25,9 @@ DEAD_S_MAX: Final = 75.0
 STEADY_S: Final = 2.0
 """How long an upgraded member must stay ready before the next one has its turn."""
 
+OLDER_STEADY_S: Final = 6.0
+"""The same for a release up to 0.4.1, which does not report: only probes notice its end."""
+
 POLL_S: Final = 0.25
 
 Members = Mapping[str, Any]
@@ -120,7 +123,8 @@ class RollingUpgrade:
             now = self._ask().get(name) or {"pid": 0, "not_ready": "it has left"}
             if last != (last := (now["pid"], now["not_ready"])):
                 changed_at = time.monotonic()
-            if not now["not_ready"] and time.monotonic() >= changed_at + STEADY_S:
+            steady_s = STEADY_S if now["pid"] else OLDER_STEADY_S
+            if not now["not_ready"] and time.monotonic() >= changed_at + steady_s:
                 break
             is_lost = not now["pid"] and time.monotonic() > changed_at + DEAD_S_MAX
             if is_lost or time.monotonic() > begun_at + 2 * UPGRADE_S_MAX:

@@ -154,7 +154,9 @@ class ConfigPusher:
         older = dict.fromkeys(self._mesh.lacking(Feature.UPGRADES), PushEffects())
         effects = sorted((older | self._effects).items())
         faults += [f"{name}: {fault}" for name, each in effects for fault in each.obstacles]
-        nodes = {name: NodeChangesView(needs=it.needs, changes=it.changes) for name, it in effects}
+        nodes = {
+            str(name): NodeChangesView(needs=it.needs, changes=it.changes) for name, it in effects
+        }
         return PushPreviewView(nodes=nodes, away=self._away(), faults=tuple(faults))
 
     @contextlib.contextmanager

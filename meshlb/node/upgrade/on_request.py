@@ -1,6 +1,6 @@
 """Upgrades that another member asks for, so that one admin API can upgrade a whole cluster.
 
-Owns the questions and this node's answers. A node remembers nothing of the whole job: the command
+Owns this node's answers. A node remembers nothing of the whole job: the command
 decides whose turn it is, see `meshlb.cli.steer.rolling_upgrade`.
 
 Spec: protocol/spec/broadcast.md, B120.
@@ -10,7 +10,7 @@ import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import trio
 
@@ -23,6 +23,7 @@ from meshlb.model import NodeName
 from meshlb.node.config.reloading import Reloader
 from meshlb.node.upgrade import obstacles
 from meshlb.node.upgrade.upgrading import Upgrader
+from meshlb.wire.upgrades import UpgradeQuestion, UpgradeReport
 from meshlb.wire.versions import Feature
 
 REPORT_S_MAX: Final = 2.0
@@ -30,29 +31,6 @@ CHECK_S_MAX: Final = 90.0
 """How long members may take to report, and to check; then they are missing from the result."""
 
 UPGRADING: Final = "its upgrade is under way"
-
-
-class UpgradeQuestion(NamedTuple):
-    """A request for an `UpgradeReport`."""
-
-    checks: bool = False
-    """Whether to check the files and the installed program."""
-    release: str = ""
-    """A release for which to check the files, in place of the installed one."""
-    member: str = ""
-    pid: int = 0
-    """The member that is to upgrade, and its process, so that a repetition has no effect."""
-
-
-class UpgradeReport(NamedTuple):
-    """A member's answer; `MemberUpgradeView` explains the fields."""
-
-    pid: int = 0
-    not_ready: str = ""
-    is_container: bool = False
-    installed: str = ""
-    has_changes: bool = False
-    faults: tuple[str, ...] = ()
 
 
 class RequestedUpgrades:
