@@ -87,7 +87,7 @@ def test_an_option_of_another_protocol_is_refused_as_in_0_3_2(protocol, option, 
 
 
 def test_the_reference_shows_the_declarations_of_options_and_of_tables():
-    parts = {each.split()[1]: each for each in reference.render(for_terminal=True).split("\n#")}
+    parts = {each.split()[1]: each for each in reference.render().split("\n#")}
     assert "- Kind: action.\n- Protocols: `http`.\n" in parts["`redirect`"]
     assert "- Kind: filter.\n" in parts["`[listener.routes.cors]`"]
     assert "- Protocols: `http`, `forward`.\n" in parts["`max_head`"]
