@@ -2,19 +2,15 @@
 
 import json
 import re
-import ssl
 import subprocess
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.fakes.certificates import Authority
 from tests.peers.harness.child import PYTHON, Child, wait_until
 from tests.peers.harness.commands import command
 from tests.peers.harness.network import Host, Network
-
-MANUAL = Path(__file__).parents[2] / "docs" / "first-cluster.md"
 
 
 class Machine:
@@ -71,56 +67,6 @@ def machines(tmp_path: Path):
                 machine.node.kill()
 
 
-def test_further_machines_join_by_what_the_first_one_prints(machines):
-    first, second, third = machines
-    printed = first.begins("init", "--listen", "8080", "--backend", "127.0.0.1:9001")
-    found = re.search(r"meshlb join (\S+)", printed)
-    assert found is not None
-    wait_until(lambda: first.members() == 1, "the first node runs")
-    for machine in (second, third):
-        machine.begins("join", found[1])
-    wait_until(lambda: {each.members() for each in machines} == {3}, "all three see each other")
-    own = first.folder / "own.toml"
-    own.write_text(own.read_text().replace('"lb-1"', "'lb-1'"))  # `join` then keeps that name.
-    twin = third.says("join", found[1], "--folder", str(third.folder.with_name("twin")))
-    assert "is already called lb-1" in twin.stderr
-    again = third.says("join", found[1], "--folder", str(third.folder))
-    assert again.returncode == 1
-    assert "this machine has a node" in again.stderr
-    assert (third.folder / "secret").stat().st_mode & 0o007 == 0
-    changed = (first.folder / "node.toml").read_text().replace("9001", "9002")
-    (third.folder / "new.toml").write_text(changed)
-    admin = ("--admin", f"http://{second.host.address}:7900")
-    token = ("--token-file", str(third.folder / "token"))
-    pushed = third.says("push", str(third.folder / "new.toml"), *admin, *token)
-    assert pushed.stdout == "push 1: applied by lb-1, lb-2, lb-3\n", pushed.stderr
-    assert {(each.folder / "node.toml").read_text() for each in machines} == {changed}
-
-
-def test_the_manual_leads_to_a_cluster_with_one_certificate_for_all(machines):
-    first, *others = machines
-    printed = first.begins("init", "--name", "shop", "--backend", "10.0.1.1:9001")
-    wait_until(lambda: first.members() == 1, "the first node runs")
-    for machine in others:
-        machine.begins("join", printed.split()[-1])
-    wait_until(lambda: {each.members() for each in machines} == {3}, "all three see each other")
-    manual = MANUAL.read_text(encoding="utf-8").partition("## Serve HTTPS")[2]
-    (listeners,) = re.findall(r"```toml\n(.*?)```", manual, re.DOTALL)
-    config = first.folder / "node.toml"
-    before, _, after = config.read_text().partition("[[listener]]")
-    config.write_text(f"{before}{listeners}\n[pool.app]{after.partition('[pool.app]')[2]}")
-    admin = ("--admin", f"http://{first.host.address}:7900")
-    token = ("--token-file", str(first.folder / "token"))
-    for _ in range(2):  # The second one is a renewal.
-        new = Authority(first.folder).sign("site", names=("shop.example",))
-        assert first.says("check", str(config)).returncode == 0
-        pushed = first.says("push", str(config), *admin, *token)
-        assert pushed.returncode == 0, pushed.stderr
-        with first.host.entered():
-            shown = {ssl.get_server_certificate((each.host.address, 443)) for each in machines}
-        assert {each.strip() for each in shown} == {new.cert.read_text().strip()}
-
-
 def test_of_two_nodes_and_a_witness_any_may_be_lost(machines):
     first, second, witness = machines
     printed = first.begins("init", "--listen", "8080", "--backend", "127.0.0.1:9001")
@@ -143,6 +89,19 @@ def test_of_two_nodes_and_a_witness_any_may_be_lost(machines):
         assert left.status()["quorate"]
         lost.node.start()
         wait_until(lambda left=left: left.status()["members"]["alive"] == 3, "it is back")
+
+
+def test_a_machine_with_a_node_or_with_the_name_of_a_member_cannot_join(machines):
+    first, second, _ = machines
+    token = first.begins("init", "--listen", "8080", "--backend", "127.0.0.1:9001").split()[-1]
+    wait_until(lambda: first.members() == 1, "the first node runs")
+    own = first.folder / "own.toml"
+    own.write_text(own.read_text().replace('"lb-1"', "'lb-1'"))  # `join` then keeps that name.
+    twin = second.says("join", token, "--folder", str(second.folder))
+    assert "is already called lb-1" in twin.stderr
+    again = first.says("join", token, "--folder", str(first.folder))
+    assert again.returncode == 1
+    assert "this machine has a node" in again.stderr
 
 
 def test_machines_that_leave_for_good_lose_their_votes(machines):

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from tests.fakes.certificates import Authority
+from tests.fakes.certificates import DAY, Authority
 from tests.peers.harness import backends, history
 from tests.peers.harness.child import REPOSITORY, Child, wait_until
 from tests.peers.harness.machine import Machine
@@ -152,7 +152,7 @@ class Site:
         package = self.download(server, self.release)
         server.run(f"dpkg --install {package} && rm {package}")
         if self._authority:
-            own = self._authority.sign(server.name, names=(server.name,))
+            own = self._authority.sign(server.name, ends=365 * DAY)
             server.write(f"{ETC}/member.pem", own.cert.read_bytes())
             server.write(f"{ETC}/member.key", own.key.read_bytes())
         self.servers.append(server)
