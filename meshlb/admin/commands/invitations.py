@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from meshlb.config import Settings, includes, paths
 from meshlb.config.common_files import needed_by, own_keys, place_of
+from meshlb.config.credential_files import history_path
 from meshlb.config.loader import read_content
 from meshlb.config.schema import ClusterSettings
 from meshlb.core.keyring import KeyBook
@@ -158,7 +159,7 @@ def files_beside(config: Path, own: str) -> InvitationFiles:
     config = config.absolute()
     content = dict[str, tuple[int, bytes]]()
     for name in (config.name, *needed_by(config), *FOR_COMMANDS):
-        for path in (config.parent / name, Path(f"{config.parent / name}.replaced")):
+        for path in (config.parent / name, history_path(config.parent / name)):
             if path == config or (path.is_file() and _is_wanted(path)):
                 with open_to_read(path) as file:
                     mode = os.fstat(file.fileno()).st_mode & 0o777
