@@ -57,6 +57,8 @@ EXPLAINED = re.compile(
 UNMIRRORED = {
     "meshlb/cli/setup/theft.py": "tests/peers/test_rotation.py",
     "meshlb/config/secrets_file.py": "tests/runtime/cluster/test_replacing_secrets.py",
+    "meshlb/cluster/membership/retirements.py": "tests/peers/test_joining.py",
+    "meshlb/config/environment_file.py": "tests/unit/cli/setup/test_joining.py",
     "meshlb/admin/commands/backup.py": "tests/peers/test_backup.py",
     "meshlb/admin/routes/backup.py": "tests/peers/test_backup.py",
     "meshlb/cli/backup/cluster_store.py": "tests/peers/test_backup.py",

@@ -30,7 +30,7 @@ from meshlb.cluster.dispatcher import Dispatcher
 from meshlb.cluster.fitness import Carrier, Fitness
 from meshlb.cluster.member_loop import RealTimeLoop
 from meshlb.cluster.membership.known_members import KnownMembers
-from meshlb.cluster.membership.retirements import RETIRING, Retirements
+from meshlb.cluster.membership.retirements import Retirements
 from meshlb.cluster.membership.seeds import JoinAttempts, SeedResolver, Seeds
 from meshlb.cluster.options import ClusterOptions
 from meshlb.cluster.pins.interfaces import LocalTable, TableStore
@@ -472,11 +472,9 @@ class ClusterMember:
         keyring = self.keys.keyring
         self._loop, self._pins, self._join = mesh.loop, mesh.pins, cluster.join
         self._reactor, self._upkeep_at = reactor, -math.inf
-        self._discovery = SeedResolver(
-            (*cluster.join, *self._known.addresses), family=self._bound.family
-        )
-        seeds = self._discovery.seeds()
-        refusals = RefusalLog(counters)
+        join = (*cluster.join, *self._known.addresses)
+        self._discovery = SeedResolver(join, family=self._bound.family)
+        seeds, refusals = self._discovery.seeds(), RefusalLog(counters)
         self.membership = _membership(me, cluster, seeds, size_before, met)
         sealer = DatagramSealer(keyring, label=label, sender=me.name, boot_id=me.boot_id)
         opener = DatagramOpener(keyring, label=label)
@@ -494,8 +492,7 @@ class ClusterMember:
             now=mesh.loop.now,
             keys=self.keys,
         )
-        self._retirements = Retirements(self.membership, mesh.forget)
-        self.dispatcher.broadcasts.handle(RETIRING, self._retirements.receive)
+        self._retirements = Retirements(self.membership, self.dispatcher.broadcasts, mesh.forget)
         self.links = Links(
             Credentials(me, keyring, label),
             reactor=reactor,

@@ -34,7 +34,7 @@ from meshlb.model import ClusterSecret, HashKey, KeyId, NodeName
 from meshlb.store.disk_queue import DiskQueue
 from meshlb.store.files import KeyringFile
 from meshlb.wire.limits import KEYRING_SECRETS_MAX
-from meshlb.wire.messages import KeyOverride, KeyringState
+from meshlb.wire.messages import CookieKey, KeyOverride, KeyringState
 from meshlb.wire.seal import Keyring, key_id_of
 
 PEERS_MAX: Final = 1_024
@@ -165,10 +165,14 @@ class ClusterKeys:
         """Fix the key for session keys, as clients are accepted from now on."""
         self._adopt(self._book.serve(wall_ms=self._wall_ms()), "in sync")
 
-    def replace_hash_key(self, hash_key: HashKey) -> None:
+    def cookie_keys(self) -> tuple[CookieKey, ...]:
+        """Return what opens all cookies that the cluster has made so far."""
+        return self._book.all_cookie_keys(self.clock_ms() // 1_000 + 1)
+
+    def replace_hash_key(self, hash_key: HashKey, cookie_keys: Collection[CookieKey]) -> None:
         """Make all members use the hash key of a backup; pins under the present one are lost."""
         book = self._book.serve(wall_ms=self._wall_ms()).with_hash_key(hash_key)
-        self._adopt(book, "command at this node")
+        self._adopt(book.with_restored_cookies(cookie_keys), "command at this node")
 
     def _adopt(self, book: KeyBook, reason: str) -> None:
         keyring = book.keyring()

@@ -175,6 +175,19 @@ class KeyBook:
         book = book.retire(sorted(others), by=by, wall_ms=wall_ms, now_s=now_s)
         return book.use_key(key_id, by=by, wall_ms=wall_ms)
 
+    def all_cookie_keys(self, now_s: int) -> tuple[CookieKey, ...]:
+        """Return what opens the cookies of present and of retired secrets, for a backup."""
+        return (*(CookieKey(key, now_s) for key in self._held_cookie_keys()), *self.cookie_keys)
+
+    def with_restored_cookies(self, keys: Iterable[CookieKey]) -> Self:
+        """Open the cookies of a lost cluster too, as if its secrets had been retired."""
+        held = self._held_cookie_keys()
+        return self._with_cookie_keys(each for each in keys if each.key not in held)
+
+    def _held_cookie_keys(self) -> list[bytes]:
+        keyring = self.keyring()
+        return [] if keyring is None else [*map(cookie_key_of, keyring.secrets)]
+
     def _with_cookie_keys(self, more: Iterable[CookieKey]) -> Self:
         """Add cookie keys, and keep the latest `KEY_OVERRIDES_MAX`, each with its latest time."""
         latest: dict[bytes, CookieKey] = {}

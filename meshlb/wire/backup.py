@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from meshlb.model import BackendName, HashKey, KeySource, PoolName, SessionKey
+from meshlb.wire.messages import CookieKey
 from meshlb.wire.topics import PayloadCodec
 
 DATABASES: Final = 16
@@ -115,6 +116,8 @@ class SavedCluster(NamedTuple):
     hash_key: HashKey | None
     orders: bytes
     """A batch of override messages."""
+    cookie_keys: tuple[CookieKey, ...] = ()
+    """What opens the cookies of its clients in a cluster with other secrets."""
 
 
 CLUSTER: Final = PayloadCodec(SavedCluster)

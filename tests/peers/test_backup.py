@@ -25,7 +25,7 @@ from tests.peers.harness.backends import Backend, accepts, require, tool
 from tests.peers.harness.child import PYTHON, Child, wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.http import fetch
-from tests.peers.harness.mesh import HEADER, Mesh, Node, Plan, new_secret
+from tests.peers.harness.mesh import COOKIE, HEADER, Mesh, Node, Plan, new_secret
 from tests.peers.harness.ports import free_port
 from tests.peers.test_events import events
 
@@ -81,7 +81,7 @@ def run(node: Node, *words: str, status: int = 0) -> Any:
 
 
 def new_cluster(folder: Path, backends: Sequence[Backend], size: int, **plan: Any) -> Mesh:
-    plan |= {"secret": new_secret(), "redis_port": free_port(), "sticky": [HEADER]}
+    plan = {"secret": new_secret(), "redis_port": free_port(), "sticky": [HEADER]} | plan
     mesh = Mesh(folder, Plan(backends=backends, **plan), size=size)
     mesh.start()
     mesh.wait_for_votes()
@@ -372,3 +372,22 @@ def test_a_copy_over_tls_names_what_does_not_fit(start_values: StartMesh, tmp_pa
     assert "'jobs' in database 0: meshlb has no consumer groups" in str(said["faults"])
     client(port, 3).mset({f"more{n}": bytes(10_000) for n in range(400)})
     assert "raise redis.max_total" in run(node, "restore", url, *words, status=1)
+
+
+def test_a_new_cluster_opens_the_cookies_from_before_and_after_a_rotation(
+    start_backends: StartBackends, tmp_path: Path
+) -> None:
+    def visit(node: Node, cookie: str = "") -> tuple[str, str]:
+        response = asyncio.run(fetch(node.door, "/", {"Cookie": cookie}))
+        return response.cookie or "", response.backend
+
+    backends = start_backends("plain", 3)
+    (old,), (new,) = (new_cluster(tmp_path / n, backends, 1, sticky=[COOKIE]).nodes for n in "ab")
+    homes = dict(visit(old) for _ in range(9))
+    run(old, "keys", "rotate", "secret")
+    homes |= dict(visit(old) for _ in range(9))
+    file = str(tmp_path / "saved"), f"--key-file={tmp_path}/new.key"
+    run(old, "backup", *file)
+    assert (tmp_path / "new.key").stat().st_mode & 0o777 == 0o600
+    run(new, "restore", *file)
+    assert {cookie: visit(new, cookie)[1] for cookie in reversed(homes)} == homes

@@ -8,8 +8,8 @@ import trio
 from meshlb.core.pins.pin import EPOCH_MAX, GRACE_S_MAX, LIFETIME_S_MAX, MS_PER_S, NEVER, Proposal
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.errors import AdminError, NoQuorumError
-from meshlb.model import HashKey, KeySource, SessionKey
-from meshlb.wire.backup import PAGE_KEYS, ForeignPin, SavedPin
+from meshlb.model import KeySource, SessionKey
+from meshlb.wire.backup import PAGE_KEYS, ForeignPin, SavedCluster, SavedPin
 
 if TYPE_CHECKING:
     from meshlb.node.wiring import Node
@@ -35,10 +35,10 @@ def saved_pins(node: "Node", after: SessionKey | None) -> tuple[SavedPin, ...]:
     )
 
 
-def adopt_hash_key(node: "Node", hash_key: HashKey, *, is_new: bool = False) -> str:
+def adopt_hash_key(node: "Node", saved: SavedCluster, *, is_new: bool) -> str:
     """Use the hash key of a backup, unless that would end sessions; otherwise return why not."""
     mesh = node.mesh
-    if hash_key == node.hash_key:
+    if saved.hash_key is None or saved.hash_key == node.hash_key:
         return ""
     if mesh.keys is None:
         return (
@@ -52,7 +52,7 @@ def adopt_hash_key(node: "Node", hash_key: HashKey, *, is_new: bool = False) -> 
         )
     if not mesh.is_quorate or mesh.membership.voters - {mesh.name, *mesh.others()}:
         return "this cluster has another hash key, and an absent member may have pins; start it"
-    mesh.keys.replace_hash_key(hash_key)
+    mesh.keys.replace_hash_key(saved.hash_key, saved.cookie_keys)
     return ""
 
 

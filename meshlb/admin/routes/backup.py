@@ -81,7 +81,8 @@ async def _begin_backup(call: Call) -> Records:
             if any(key[0] < backup.DATABASES for key in node.voting.shared.keys(None, 1)):
                 raise _no_values()
     orders = encode(node.mesh.overrides.all())
-    return _binary(backup.CLUSTER.pack(backup.SavedCluster(node.hash_key, orders)))
+    cookie_keys = () if node.mesh.keys is None else node.mesh.keys.cookie_keys()
+    return _binary(backup.CLUSTER.pack(backup.SavedCluster(node.hash_key, orders, cookie_keys)))
 
 
 @_route("/v1/backup/pins", confirm=READS, is_step=True, body="application/octet-stream")
@@ -132,11 +133,7 @@ async def _begin_restore(call: Call) -> RestoredOrders:
     has_settings = any(isinstance(it, SettingOverride) and not is_reset(it) for it in orders)
     if has_settings and (older := mesh.lacking(Feature.SETTINGS)):
         raise too_old(older, "the orders in this backup")
-    refusal = (
-        ""
-        if saved.hash_key is None
-        else adopt_hash_key(call.node, saved.hash_key, is_new=call.flag("new"))
-    )
+    refusal = adopt_hash_key(call.node, saved, is_new=call.flag("new"))
     try:
         copied = await mesh.restore_overrides(orders)
     except OverrideLimitError as error:

@@ -216,9 +216,9 @@ def _restore_frames(
     if counts["values"]:
         cluster.now_ms()  # A node without values refuses this, before anything has changed.
     saved = records.CLUSTER.unpack(next(frames)[1])
-    answer = cluster.begin_restore(saved if counts["pins"] else saved._replace(hash_key=None))
+    answer = cluster.begin_restore(saved)
     tally.add("orders", answer["orders"])
-    if refusal := answer["pins_refused"]:
+    if (refusal := answer["pins_refused"]) and counts["pins"]:
         tally.fail("pins", counts["pins"], f"pins: {refusal}")
     for section, record in frames:
         if section == Section.VALUES:

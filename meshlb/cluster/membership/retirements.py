@@ -6,6 +6,7 @@ Spec: protocol/spec/broadcast.md, B130.
 from collections.abc import Callable
 from typing import Final
 
+from meshlb.cluster.transport.broadcasts import Broadcasts
 from meshlb.core.membership.membership import Membership
 from meshlb.model import MemberState, NodeName
 from meshlb.wire.topics import Topic
@@ -16,11 +17,14 @@ RETIRING: Final = Topic("retiring", bytes)
 class Retirements:
     """Does what `meshlb forget` does for each member that has asked for it, once that has left."""
 
-    def __init__(self, membership: Membership, forget: Callable[[NodeName], object]) -> None:
+    def __init__(
+        self, membership: Membership, broadcasts: Broadcasts, forget: Callable[[NodeName], object]
+    ) -> None:
         self._membership, self._forget = membership, forget
         self._boots: dict[NodeName, int] = {}
+        broadcasts.handle(RETIRING, self._receive)
 
-    def receive(self, sender: NodeName, _: bytes) -> None:
+    def _receive(self, sender: NodeName, _: bytes) -> None:
         """Note the request, which ends with this start of the sender."""
         self._boots |= {m.name: m.boot_id for m in self._membership.members() if m.name == sender}
 

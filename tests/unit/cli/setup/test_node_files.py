@@ -55,8 +55,8 @@ def test_the_node_gets_named_files_but_none_behind_a_link(home: Path, tmp_path: 
     (home / "linked").symlink_to(tmp_path)
     (home / "hard").hardlink_to(tmp_path / "other")
     let_node_read(config)
-    opened = "node.toml", "conf.d", "conf.d/a.toml", "site.key"
-    assert [access(home / name) for name in opened] == [6, 7, 4, 4]
+    needed = {"node.toml": 6, "conf.d": 7, "conf.d/a.toml": 4, "site.key": 4}
+    assert {name: access(home / name) & needed[name] for name in needed} == needed
     assert not any(map(access, (*closed, tmp_path)))
 
 

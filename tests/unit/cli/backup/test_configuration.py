@@ -1,0 +1,31 @@
+"""A backup brings a lost cluster's files to an empty machine."""
+
+import base64
+from pathlib import Path
+
+from meshlb.cli.backup.archive import write_frames
+from meshlb.cli.backup.configuration import file_frames
+from meshlb.cli.backup.tally import Tally
+from meshlb.cli.client import AdminClient
+from meshlb.config import load
+from tests.fuzz.backups import KEY, frames
+from tests.unit.cli.setup.test_joining import INIT
+
+
+def test_the_restored_node_has_the_old_secrets_and_waits_for_no_other(invoke, tmp_path: Path):
+    old, new, key, saved = (tmp_path / name for name in ("old", "new", "key", "saved"))
+    invoke("init", "--folder", str(old), *INIT)
+    config = old / "node.toml"
+    config.write_text(config.read_text().replace("[admin]", "size = 3\n[admin]"))
+    with saved.open("wb") as file:
+        files = file_frames(old, AdminClient("unused", token=None), Tally())
+        write_frames(file, KEY, [next(frames()), *files])
+    assert "name the key of that backup" in invoke("backup", str(saved), f"--key-file={key}").stderr
+    key.write_bytes(base64.b64encode(KEY))
+    flags = f"--key-file={key}", f"--folder={new}", "--address=10.0.5.9"
+    assert "repeat this command" in invoke("restore", "--init", str(saved), *flags).stderr
+    cluster = load(new / "node.toml").cluster
+    assert cluster is not None
+    assert (cluster.bind.host, cluster.join, cluster.size) == ("10.0.5.9", (cluster.bind,), None)
+    assert (new / "secret").read_text() == (old / "secret").read_text()
+    assert f"10.0.5.9:7900\nMESHLB_TOKEN_FILE={new}/token" in (new / "environment").read_text()
