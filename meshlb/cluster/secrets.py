@@ -278,18 +278,22 @@ class ClusterKeys:
         """Use other configured secrets; operators' commands take precedence over them."""
         self._secrets_file = file
         self._is_saved &= theft is None and tuple(map(key_id_of, secrets)) == self.state.in_file
-        self._adopt(self._configured(secrets, theft), "configured")
+        # Settings that are applied again may be older than the node's update of the file.
+        gone = {*self._book.stale()} - {*self.state.in_file}
+        self._adopt(self._configured(secrets, theft, gone), "configured")
         self.state = self._for_peers(self.state, self.state.in_file)
         self.save()
 
-    def _configured(self, secrets: tuple[bytes, ...], theft: Theft | None) -> KeyBook:
+    def _configured(
+        self, secrets: tuple[bytes, ...], theft: Theft | None, gone: Collection[KeyId] = ()
+    ) -> KeyBook:
         book = replace(self._book, configured=secrets)
         self.theft = None if theft is None or self._is_over(book, theft) else theft
         if self.theft is not None:
             self.is_guarded = self._has_stolen_links = True
             if self._end_mark(book, self.theft):
                 book = book.without_removal(self.theft.new_id)
-        for key_id in book.stale():
+        for key_id in (each for each in book.stale() if each not in gone):
             _log.warning(
                 "the configuration still lists a secret that an operator removed from the keyring",
                 key=key_id.hex(),

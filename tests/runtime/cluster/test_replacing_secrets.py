@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
 from meshlb.admin.commands.keys import KeyCommands
 from meshlb.config.loader import read_secrets
@@ -52,6 +53,10 @@ async def test_a_rotation_updates_the_files_and_leaves_only_the_old_cookies(tmp_
         await until(lambda: [*map(read_secrets, files)] == [[new], [new, NEW]])
         assert "# of the shop" in files[0].read_text()
         assert files[0].stat().st_mode & 0o777 == 0o640
+        await nodes[0].mesh.disk.wait()
+        with capture_logs() as lines:  # A renewed certificate applies the old settings again.
+            nodes[0].keys.configure((SECRET,), files[0])
+        assert lines == []
 
         empty = Node("c", join=[nodes[1].address], secrets=(new,))
         await nursery.start(empty.run)

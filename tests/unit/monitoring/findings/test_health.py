@@ -16,7 +16,7 @@ def test_findings_include_certificate_files_that_have_expired_or_soon_will() -> 
     lists = TrustWarning(Path("ca.crl"), "revocation list expired", "renew it", is_error=True)
     node = SimpleNamespace(
         voting=None,
-        mesh=SimpleNamespace(fitness=SimpleNamespace(diagnoses=list)),
+        mesh=SimpleNamespace(keys=None, fitness=SimpleNamespace(diagnoses=list)),
         parts=SimpleNamespace(onsets={}),
         serving=SimpleNamespace(
             plane=SimpleNamespace(pools={}, tracers=SimpleNamespace(failure=""))
