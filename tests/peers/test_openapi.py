@@ -79,6 +79,7 @@ class Api:
             "pool": "app",
             "backend": "s1",
             "key": "k",
+            "pid": 1,
             "member": "lb-2",
             "split": "app+canary",
             "target": "backends_down",
@@ -147,6 +148,8 @@ def test_nodes_respond_as_the_document_says(mesh: Mesh) -> None:
     for path in (f"{BACKEND}/weight", "/v1/splits/{split}", "/v1/mutes/{target}", "/v1/pins"):
         api.ask("delete", path)
     api.ask("put", "/v1/pools/{pool}/state", {"state": "up"})
+    answer = api.ask("post", "/v1/upgrades/{member}")["upgrades"][1]
+    assert "upgrade" not in answer["not_ready"], "the order was for another process"
     api.ask("delete", "/v1/rebalance", error="not_running")
     api.ask("delete", "/v1/members/{member}", error="not_dead")
     api.ask("put", "/v1/configuration", b"[nodes]", error="faulty_configuration")
@@ -158,6 +161,7 @@ def test_nodes_respond_as_the_document_says(mesh: Mesh) -> None:
     wait_until(lambda: not other.is_running and node.members()["lb-2"] == "left", "it has left")
     wait_until(lambda: api.ask("get", "/v1/status")["findings"], "a finding")
     api.ask("delete", "/v1/members/{member}")
+    wait_until(lambda: node.status()["quorate"], "the majority")
     file = base64.b64encode(node.config.read_bytes()).decode()
     pushed = {"configuration": file, "files": {}}
     api.ask("post", "/v1/configuration/preview", pushed, force="true")
