@@ -14,6 +14,7 @@ from meshlb.errors import AdminError, ConfigError
 from meshlb.monitoring.views import (
     PushPreviewView,
     PushView,
+    RotationView,
 )
 
 BY_CHARACTERS_MAX: Final = 100
@@ -110,6 +111,37 @@ def _author(call: Call) -> str:
 def _no_cluster() -> AdminError:
     message = "this node is not in a cluster: edit its file and run `meshlb reload`"
     return AdminError(409, "no_cluster", message)
+
+
+@route(
+    "POST",
+    "/v1/rotations",
+    role=EVERYTHING,
+    confirm=Change(exempt="each node reports whether it has applied the step"),
+    body=[
+        Parameter(
+            "credential", str, "`token`, `token NAME`, `redis-password` or `ca`.", is_required=True
+        ),
+        Parameter("finish", bool, "End the old credential, instead of making a new one."),
+    ],
+    errors={
+        404: "unknown_credential",
+        409: "no_cluster no_majority not_begun rotation_refused stolen",
+    },
+)
+async def _rotate(call: Call) -> RotationView:
+    """Begin or finish the rotation of an admin token, the Redis password or the CA."""
+    body = await call.body()
+    label, finish = body.pop("credential", None), body.pop("finish", False)
+    if body or not (isinstance(label, str) and label.isprintable() and isinstance(finish, bool)):
+        raise bad_request(
+            'the body must have "credential": "token", "token NAME", "redis-password" or "ca", and'
+            ' may have "finish": true'
+        )
+    if call.node.rotator is None:
+        message = "this node is a witness or in no cluster: replace its file, and send it a SIGHUP"
+        raise AdminError(409, "no_cluster", message)
+    return await call.node.rotator.rotate(label, finish=finish)
 
 
 def _with_files(call: Call, body: bytes) -> tuple[bytes, dict[str, bytes]]:
