@@ -60,7 +60,7 @@ controller:
     enabled: false
     pathOverride: ""
 
-  # Keys of ingress-nginx's ConfigMap; docs/kubernetes.md lists those that apply.
+  # Keys of ingress-nginx's ConfigMap; docs/annotations.md lists those that apply.
   config: {}
   # NAMESPACE/NAME of the old controller's ConfigMap, to use in place of `config`.
   existingConfigMap: ""

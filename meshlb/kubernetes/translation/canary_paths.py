@@ -1,8 +1,8 @@
 """Finds the locations whose Services each canary splits; `canaries` says how it splits them.
 
 A canary splits the Service that another object of its namespace has at the same host, path and
-`pathType`, at all of that host's paths. A canary without pods gets nothing. The least share is 0.1
-%. After a promotion, sessions stay with their pods until neither Service selects these.
+`pathType`, at all of that host's paths. A canary without pods gets nothing. The least share is
+0.1 %. After a promotion, sessions stay with their pods until neither Service selects these.
 """
 
 from collections.abc import Mapping, Sequence
