@@ -384,7 +384,7 @@ def test_a_new_cluster_opens_the_cookies_from_before_and_after_a_rotation(
     backends = start_backends("plain", 3)
     (old,), (new,) = (new_cluster(tmp_path / n, backends, 1, sticky=[COOKIE]).nodes for n in "ab")
     homes = dict(visit(old) for _ in range(9))
-    run(old, "keys", "rotate", "secret")
+    run(old, "keys", "rotate", "secret", "--force")  # It has no `secrets_file`.
     homes |= dict(visit(old) for _ in range(9))
     file = str(tmp_path / "saved"), f"--key-file={tmp_path}/new.key"
     run(old, "backup", *file)
