@@ -186,11 +186,14 @@ def _tables(old: Table, new: Table, place: Place) -> Iterator[Difference]:
         before, after = getattr(old, name), getattr(new, name)
         if before == after:
             continue
-        option = paths.option(field)
-        if isinstance(option, ValueKind) and not option.is_public:
+        if _is_private(paths.option(field)):
             yield Difference(here, "changed")
         else:
             yield from _values(name, before, after, here)
+
+
+def _is_private(option: object) -> bool:
+    return isinstance(option, ValueKind) and not option.is_public
 
 
 def _values(name: str, old: Any, new: Any, place: Place) -> Iterator[Difference]:
@@ -256,8 +259,8 @@ def _shown(name: str, value: Any) -> str:
             return f"[{', '.join(_shown(name, item) for item in value)}]"
         case Table():
             # The first option identifies the table: a source, a certificate, server names.
-            first = next(iter(type(value).model_fields))
-            return _shown(first, getattr(value, first))
+            first, field = next(iter(type(value).model_fields.items()))
+            return "…" if _is_private(paths.option(field)) else _shown(first, getattr(value, first))
         case float() if name.endswith("_s"):
             return f"{value:g}s"
         case int() if name.endswith("_bytes"):

@@ -1,9 +1,10 @@
 """The options that a release lacks, so that nodes can name them before going back to it.
 
-A test compares this list with the schema of each release in it.
+A test compares this list with the schema of each release in it. A release lists itself, because
+newer members of its cluster ask for it.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -12,7 +13,7 @@ from meshlb.config import paths
 from meshlb.config.checks import Document
 from meshlb.config.loader import read_token
 
-UNKNOWN_TO: Final = {
+UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
     "0.4.1": (
         "pool.*.health.standby_expect",
         "pool.*.health.standby_path",
@@ -22,6 +23,7 @@ UNKNOWN_TO: Final = {
         "webhook.heartbeat",
         "webhook.heartbeat_url",
     ),
+    "0.5.0": (),
 }
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from meshlb.config.json_schema import render
 from meshlb.config.releases import UNKNOWN_TO
+from meshlb.version import NEXT_RELEASE
 from tests.peers.harness.commands import outputs
 from tests.peers.harness.history import RELEASES, compiled
 
@@ -32,9 +33,13 @@ def options_in(text: str) -> set[str]:
     return set(below(root, ""))
 
 
-@pytest.mark.parametrize("release", UNKNOWN_TO)
+@pytest.mark.parametrize("release", sorted(UNKNOWN_TO.keys() & RELEASES))
 def test_every_option_since_a_release_is_listed(release: str) -> None:
     old = options_in(*outputs(["options", "--schema"], folder=compiled(RELEASES[release])))
     added = options_in(render()) - old
     outermost = {each for each in added if each.rpartition(".")[0] not in added}
     assert outermost == {*UNKNOWN_TO[release]}, "see meshlb/config/releases.py"
+
+
+def test_a_release_can_check_files_for_itself() -> None:
+    assert "dev" in NEXT_RELEASE or NEXT_RELEASE in UNKNOWN_TO, "see meshlb/config/releases.py"

@@ -4,7 +4,7 @@ import shutil
 import socket
 from pathlib import Path
 
-from tests.peers.harness.child import REPOSITORY
+from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.history import RELEASES, extract
 from tests.peers.harness.mesh import START_PATIENCE_S, Mesh, Plan, new_secret, replace_in_file
@@ -40,6 +40,19 @@ def test_one_node_upgrades_all_and_takes_them_back(tmp_path: Path) -> None:
         assert f"lb-3: cannot listen on 127.0.0.1:{port}" in upgrade("--all", status=1)
     assert upgrade("--all", status=0).endswith("done: upgraded lb-3\n")
     witness.admin_port = port
+
+    # While the new process of one member is starting, another refuses its order.
+    main, gate = installed / "__main__.py", tmp_path / "gate"
+    program = main.read_text()
+    main.write_text(f"import os, time\nwhile not os.path.exists('{gate}'): time.sleep(0.1)")
+    try:
+        for node in (second, witness):
+            node.ask(f"/v1/upgrades/{node.name}?pid={node.status()['pid']}", method="POST")
+        wait_until(lambda: "upgraded too" in str(first.ask("/v1/upgrades")), "a refusal")
+    finally:
+        gate.touch()
+    wait_until(lambda: "under way" not in str(first.ask("/v1/upgrades")), "the other has failed")
+    main.write_text(program)
 
     text = second.config.read_text()
     second.config.write_text(text + NEWER.format(second))

@@ -32,7 +32,10 @@ def upgrade_node(client: AdminClient) -> tuple[Any, AdminClient, str]:
         time.sleep(UPGRADE_POLL_S)
         # The new configuration may move the admin API; after a failed upgrade it has not moved.
         for known in (client, admin and client.moved_to(admin)):
-            if known and (version := _version_of(known, pid, failed_before)) is not None:
+            if not known:
+                continue
+            version = _version_of(known, pid, failed_before, has_worked=known is client)
+            if version is not None:
                 return answer, known, f"process {pid}{version}"
     where = f", whose admin API is at {admin}" if admin else ""
     raise NodeRefusedError(
@@ -61,8 +64,13 @@ def wait_for_earlier(client: AdminClient) -> None:
         time.sleep(EARLIER_POLL_S)
 
 
-def _version_of(client: AdminClient, pid: int, failed_before: str | None) -> str | None:
+def _version_of(
+    client: AdminClient, pid: int, failed_before: str | None, *, has_worked: bool
+) -> str | None:
     """Return the version of process `pid` as a suffix for the output; None until it is ready.
+
+    A failed TLS handshake shows a new process only if the client `has_worked` with the old one: the
+    certificate need not name the address to which the API is bound.
 
     Raises:
         NodeRefusedError: the upgrade failed, and the old process keeps running.
@@ -70,7 +78,7 @@ def _version_of(client: AdminClient, pid: int, failed_before: str | None) -> str
     try:
         status = client.ask("/v1/status")
     except NodeRefusedError as refusal:
-        if refusal.code in ("tls_required", "tls_failed"):  # The old process accepted this client.
+        if refusal.code == "tls_required" or (refusal.code == "tls_failed" and has_worked):
             return ", whose admin API has other TLS settings; check it with `meshlb status`"
         if refusal.code != "unauthorized":
             return None  # The admin API is briefly unavailable during the handover.

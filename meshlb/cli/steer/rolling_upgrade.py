@@ -80,20 +80,23 @@ class RollingUpgrade:
                     f"the release at {own['name']} cannot upgrade other nodes: run `meshlb upgrade`"
                     " on each of them, one after the other"
                 )
-        self.check_ready(names)
+        self._when_ready()
         members = self._ask(check="true")
         members = {name: each for name, each in members.items() if names is None or name in names}
         refuse_if_any("the check failed, so these nodes keep running as they are", _faults(members))
+        due = [n for n, m in members.items() if m["installed"] != m["version"] or m["has_changes"]]
+        self.check_ready(names if all(each["is_container"] for each in members.values()) else due)
         for name, each in sorted(members.items(), key=lambda item: item[1]["is_self"]):
             is_other = each["installed"] != each["version"]
             if name in self.upgraded:
                 continue
             if each["is_older"]:
                 self.by_hand.append(name)
-            elif is_other or each["has_changes"]:
+            elif name in due:
                 goal = f"from {each['version']} to {each['installed']}"
                 self._say(f"{name}: upgrading {goal if is_other else 'to apply its file'}")
-                self._when_ready()
+                if self._when_ready().get(name, {}).get("pid") != each["pid"]:
+                    raise self._stopped(f"{name}: something else has just upgraded or stopped it")
                 self._upgrade_own(name) if each["is_self"] else self._upgrade_other(each)
             else:
                 self._say(f"{name}: already runs the installed meshlb {each['version']}")

@@ -440,7 +440,7 @@ class CommonFile:
                 self._refuse_if_guarded()  # A reload may have come first.
                 settings = self.file.load(file.content, has_drafts=bool(new))
                 check_push(self._reloader.settings, settings, self.file.path, new)
-                self._effects = effects_of(file, self.file, self._reloader.settings, settings, new)
+                self._effects = effects_of(file, self.file, self._reloader, settings, new)
                 return settings
 
             await self._reloader.try_out(load, may_begin, is_for_upgrade=is_for_upgrade)

@@ -10,10 +10,10 @@ from typing import Final, NamedTuple
 
 from meshlb.cluster.asking import shortened
 from meshlb.config import Settings
-from meshlb.config.changes import differences
 from meshlb.config.drafts import FileChange, SetAside
 from meshlb.config.file import COPY, ConfigFile
 from meshlb.core.common_file import PushedFile
+from meshlb.node.config.reloading import Reloader
 from meshlb.node.upgrade.obstacles import obstacles
 from meshlb.wire.topics import Topic
 
@@ -34,12 +34,12 @@ EFFECTS: Final = Topic("configuration-effects", PushEffects)
 def effects_of(
     pushed: PushedFile,
     own: ConfigFile,
-    old: Settings,
+    reloader: Reloader,
     new: Settings,
     files: Mapping[Path, FileChange],
 ) -> PushEffects:
-    """Compare the settings of a push, which also writes `files`, with `old`. Reads the disk."""
-    found = differences(old, new)
+    """Compare a push, which also writes `files`, with the settings in force. Reads the disk."""
+    old, found = reloader.settings, reloader.changes_to(new)
     changes = [*map(str, found), *_of_files(files, own.path.absolute().parent)]
     if not own.has(pushed.content):
         changes.append(f"file {own.path.name}: replaced")

@@ -328,12 +328,16 @@ class Reloader:
             credentials = NodeSecrets.read(settings)
         except ValueError as error:  # The file has changed since `load`.
             raise ConfigError([str(error)]) from None
-        before, keys = self.settings, self._mesh.keys
+        return settings, options, credentials, self.changes_to(settings)
+
+    def changes_to(self, settings: Settings) -> tuple[Difference, ...]:
+        """Compare `settings` with those in force."""
+        before, keys, cluster = self.settings, self._mesh.keys, settings.cluster
         if cluster and before.cluster and keys and cluster.secrets == keys.keyring.secrets:
             # The file has only followed the keyring.
             followed = before.cluster.model_copy(update={"secrets": cluster.secrets})
             before = before.model_copy(update={"cluster": followed})
-        return settings, options, credentials, differences(before, settings)
+        return differences(before, settings)
 
 
 async def _at_once() -> bool:

@@ -7,7 +7,7 @@ Spec: protocol/spec/broadcast.md, B120.
 """
 
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -50,6 +50,7 @@ class RequestedUpgrades:
         self._mesh, self._upgrader, self._reloader, self._path = mesh, upgrader, reloader, path
         self._upgrade, self._why_not_ready = upgrade, why_not_ready
         self._ordered, self._one_check = trio.Event(), trio.Lock()
+        self._refusals: Sequence[str] = ()
         self._inquiry = Inquiry(
             mesh,
             "upgrade",
@@ -66,8 +67,15 @@ class RequestedUpgrades:
             nursery.start_soon(self._inquiry.run)
             while True:
                 await self._ordered.wait()
-                with suppress(UpgradeError):  # The log and the next report have the reason.
-                    await self._upgrade()
+                # This node already reports its own order, so one of two nodes sees the other's.
+                self._refusals = tuple(
+                    f"{name} is being upgraded too; run only one upgrade at a time"
+                    for name, each in (await self.ask(UpgradeQuestion())).items()
+                    if each.not_ready == UPGRADING and name != self._mesh.name
+                )
+                if not self._refusals and not self._is_guarded():
+                    with suppress(UpgradeError):  # The log and the next report have the reason.
+                        await self._upgrade()
                 self._ordered = trio.Event()
 
     async def ask(self, question: UpgradeQuestion) -> dict[NodeName, UpgradeReport]:
@@ -81,13 +89,15 @@ class RequestedUpgrades:
             self._ordered.set()
         is_busy = self._ordered.is_set() or upgrader.is_under_way
         state = os.getpid(), UPGRADING if is_busy else self._why_not_ready(), upgrader.is_container
-        found = obstacles.Prospect(faults=upgrader.faults)
+        found = obstacles.Prospect(faults=self._refusals or upgrader.faults)
         if question.checks:
             async with self._one_check:
                 if question.release:
                     found = await obstacles.of_release(self._path, question.release)
                 else:
                     found = await obstacles.of_installed(self._path, self._reloader.settings)
-        is_guarded = self._mesh.keys is not None and self._mesh.keys.is_guarded
-        faults = (GUARDED,) if is_guarded else shortened(found.faults)  # These quote the files.
+        faults = (GUARDED,) if self._is_guarded() else shortened(found.faults)  # They quote files.
         return UpgradeReport(*state, found.installed, found.has_changes, faults)
+
+    def _is_guarded(self) -> bool:
+        return self._mesh.keys is not None and self._mesh.keys.is_guarded

@@ -4,10 +4,12 @@ import time
 from dataclasses import asdict
 from itertools import count
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from meshlb.cli.exit_codes import NodeRefusedError
+from meshlb.cli.steer.own_upgrade import upgrade_node
 from meshlb.cli.steer.rolling_upgrade import RollingUpgrade
 from meshlb.monitoring.views import MemberUpgradeView
 
@@ -75,3 +77,21 @@ def test_no_member_is_upgraded_if_one_has_an_obstacle(state: Any, said: str) -> 
     with pytest.raises(NodeRefusedError, match=said):
         api.upgrade_all()
     assert api.ordered == ""
+
+
+def test_a_container_that_needs_no_upgrade_does_not_hold_up_the_others() -> None:
+    api = Api()
+    api.members["d"] |= {"is_container": True, "installed": "1"}
+    api.upgrade_all()
+    assert api.ordered == "bca"
+
+
+def test_a_certificate_without_the_bound_address_does_not_hide_a_failed_upgrade() -> None:
+    client = Mock()
+    client.send.return_value = {"pid": 2, "admin": "10.0.0.1:9901"}
+    client.moved_to().ask.side_effect = NodeRefusedError("mismatch", code="tls_failed")
+    client.ask.side_effect = [
+        {"pid": 1, "upgrade": {"failed_at": at, "reason": "no memory"}} for at in (None, None, "1")
+    ]
+    with pytest.raises(NodeRefusedError, match="no memory"):
+        upgrade_node(client)

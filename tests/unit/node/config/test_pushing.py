@@ -14,6 +14,7 @@ from trio.testing import MockClock
 
 from meshlb.cluster.asking import FAULT_CHARACTERS_MAX, FAULTS_BYTES_MAX
 from meshlb.config import Settings
+from meshlb.config.changes import differences
 from meshlb.config.file import ConfigFile
 from meshlb.core.common_file import AgreedFile, PushedFile, digest_of, proposed, unpack
 from meshlb.core.consensus.value import Change, Value
@@ -62,6 +63,7 @@ class Member:
         self.is_cut_off = self.is_deaf = False
         self.credentials = SimpleNamespace(admin_token="first")
         self.keys = None
+        self.changes_to = lambda new: differences(self.settings, new)
         self.refusal: list[str] = []
         self.best_effort = self.broadcasts = self
         self.handlers: dict[Topic[Any], Callable[[NodeName, Any], None]] = {}
@@ -218,11 +220,12 @@ async def test_a_dry_run_lists_the_changes_without_secrets_and_changes_nothing(
 ) -> None:
     first, _, third = cluster.members.values()
     hook = '[webhook]\nurl = "https://hooks.example/{}"\n'
-    await first.push((MINIMAL + hook.format("old-secret")).encode())
+    step = '[[pool.app.health.step]]\nsend = "AUTH redis-secret"\nexpect = "OK"\n'
+    await first.push((MINIMAL + step + hook.format("old-secret")).encode())
     for member in cluster.members.values():
         member.settings = member.file.load()
     files = files_below(tmp_path)
-    text = MINIMAL + hook.format("new-secret") + '[admin]\ntoken_file = "../token"\n'
+    text = MINIMAL + 2 * step + hook.format("new-secret") + '[admin]\ntoken_file = "../token"\n'
     text += 'tokens = [{ name = "ci", role = "read", token_file = "tokens/ci" }]\n'
     (tmp_path / "token").write_text("main-secret")
     beside = {"tokens/ci": b"ci-secret"}
@@ -233,6 +236,7 @@ async def test_a_dry_run_lists_the_changes_without_secrets_and_changes_nothing(
     assert preview.nodes["lb-2"].changes[1:] == (
         "admin.tokens.ci: added",
         "webhook.url: changed",
+        "pool.app.health.step: […] → […, …]",
         "file tokens/ci: added",
         "file node.toml: replaced",
     )
