@@ -1,7 +1,8 @@
 """Settings whose files keep the contents that they had when the settings were applied.
 
 Settings are applied again long after that: by a worker that replaces another one, and when a
-certificate is replaced. By then other files may be gone, or be staged for the next reload.
+certificate or a credential is replaced. By then other files may be gone, or be staged for the next
+reload.
 
 Owns which files are kept. Must not know what they contain.
 """
@@ -12,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path, PosixPath
 from typing import Any, Final
 
+from meshlb.config.credential_files import credential_paths
 from meshlb.config.schema import Settings, Table
 
 OF_TLS: Final = frozenset(("ca", "cert", "client_ca", "client_crl", "issuer_file", "key"))
@@ -90,9 +92,10 @@ def with_contents(settings: Settings, contents: Mapping[Path, bytes]) -> Setting
     return settings.model_copy(update=sections)
 
 
-def kept_if_watched(settings: Settings) -> Settings:
-    """Return `settings` with the present contents of their files, if certificates are watched."""
-    if not settings.node.watch_certificates:
+def kept_if_needed(settings: Settings) -> Settings:
+    """Return `settings` with the present contents of their files, if one may change alone."""
+    may_rotate = settings.cluster is not None and any(credential_paths(settings))
+    if not (may_rotate or settings.node.watch_certificates):
         return settings
     return with_contents(settings, contents_of(settings, OF_NODE))
 

@@ -18,7 +18,7 @@ import trio
 from meshlb.config import Settings
 from meshlb.config.changes import differences
 from meshlb.config.file import ConfigFile
-from meshlb.config.kept_files import kept_if_watched
+from meshlb.config.kept_files import kept_if_needed
 from meshlb.errors import ConfigError, HandOverError, UpgradeError, first_of
 from meshlb.files import kept_program
 from meshlb.logs.recent_events import recent
@@ -143,7 +143,7 @@ async def _run(
                 async with trio.open_nursery() as as_node:
                     as_node.start_soon(sd_notify.feed_watchdog)
                     as_node.start_soon(kubernetes.run)
-                    heir, lingers = await _live(kept_if_watched(settings), parts)
+                    heir, lingers = await _live(kept_if_needed(settings), parts)
                     as_node.cancel_scope.cancel()
                 await _wind_down(parts, heir, lingers=lingers)
                 nursery.cancel_scope.cancel()

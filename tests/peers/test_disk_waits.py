@@ -121,6 +121,7 @@ bind = "127.0.0.1:{port}"
 [redis]
 bind = "{redis}"
 access_log = "redis.log"
+password_file = "password"
 """
 
 LARGE_BYTES = 8 << 20
@@ -192,6 +193,7 @@ def configure(folder: Path, authority: Authority, port: int, webhook: str) -> Me
         own += OWN.format(port=free_port(), redis=f"{node.redis_host}:{mesh.plan.redis_port}")
         (node.folder / "own.toml").write_text(own)
         (node.folder / "missing.html").write_text("missing")
+        (node.folder / "password").write_text("hush")
     return mesh
 
 
@@ -202,6 +204,7 @@ def visit(mesh: Mesh) -> None:
         assert request(node, f"/large?size={LARGE_BYTES}") == 200
         assert request(node, "/digest", bytes(LARGE_BYTES)) == 200
         with mesh.redis(node) as client:
+            client.get_connection_kwargs()["password"] = "hush"
             assert client.eval("return redis.call('incr', KEYS[1])", 1, "visits")
         for page in PAGES.split():
             assert node.ask(page)[0] == 200, page
@@ -226,6 +229,7 @@ def operate(mesh: Mesh, authority: Authority) -> None:
     old, new = (key["id"] for key in first.ask("/v1/keys")[1]["keys"])
     order(second, "keys", "use", new)
     order(first, "keys", "remove", old, "--force")
+    order(first, "keys", "rotate", "redis-password")
 
 
 def hang(mesh: Mesh, disk: WatchedDisk) -> None:

@@ -19,7 +19,7 @@ from meshlb.config import Settings
 from meshlb.config.certificates.dates import Lifetime, utc_now
 from meshlb.config.certificates.trust import TrustFact
 from meshlb.config.changes import Difference, differences
-from meshlb.config.kept_files import kept_if_watched, with_contents
+from meshlb.config.kept_files import kept_if_needed, with_contents
 from meshlb.errors import ConfigError, ListenError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.node.config.warnings import CertificateDates, advise
@@ -321,7 +321,7 @@ class Reloader:
 
         This runs in a thread, as it takes a while with thousands of backends.
         """
-        settings = kept_if_watched(load())
+        settings = kept_if_needed(load())
         cluster = settings.cluster
         options = None if cluster is None else ClusterOptions.of(cluster)
         try:

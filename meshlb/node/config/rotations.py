@@ -106,7 +106,8 @@ class Rotation(NamedTuple):
 
 
 def _cipher(file: CredentialFile) -> AESGCM:
-    return AESGCM(hmac.digest(normalized(file.content), b"meshlb rotation", "sha256"))
+    # As the key of the HMAC, a long credential would equal its SHA-256, which all members know.
+    return AESGCM(hmac.digest(b"meshlb rotation", normalized(file.content), "sha256"))
 
 
 Rotations = tuple[Rotation, ...]
@@ -335,12 +336,17 @@ class CredentialRotator:
                 if fault and fault != self.faults.get(label):
                     log.error("cannot apply a rotated credential", credential=label, reason=fault)
             self.faults = {label: fault for label, fault in faults.items() if fault}
-            self._followed = state
+            self._followed = None if self._is_guarded else state
+
+    @property
+    def _is_guarded(self) -> bool:
+        """Whether a thief's rotation could overwrite what `keys rotate --stolen` is writing."""
+        return self._mesh.keys is not None and self._mesh.keys.is_guarded
 
     async def _apply(self, label: str, rotations: Rotations, *, is_trial: bool = False) -> str:
         """Apply the rotations of one credential; return why that has failed, if it has."""
         settings, file = self._reloader.settings, self._files.get(label)
-        if file is None or not (rotations or label == CA):
+        if file is None or self._is_guarded or not (rotations or label == CA):
             return ""
         write = partial(write_rotated, self._common.file.path, settings, is_trial=is_trial)
         try:
@@ -360,7 +366,8 @@ def write_rotated(
 ) -> CredentialFile:
     """Write the files that follow from `file`, which is in force, and return its successor.
 
-    Without a rotation this only updates `ca.pem`, if it can: a push may have brought another CA.
+    If the right credentials are in force, this only updates the history and `ca.pem`, if it can:
+    a push may have brought another CA.
 
     Raises:
         ConfigError: the files cannot be written, or the node could not use them.
@@ -368,8 +375,10 @@ def write_rotated(
     is_due = True
     try:
         after, coming = rotated(file, rotations)
-        is_due = after != file or bool(coming)
-        if (is_due or file.label == CA) and (why := why_irreplaceable(config, settings, file)):
+        if after == file and file.label != CA:
+            return file
+        is_due = (after.content, after.earlier) != (file.content, file.earlier) or bool(coming)
+        if why := why_irreplaceable(config, settings, file):
             raise ValueError(why)
         if files := changed_files(file, after, coming):
             if digest_of(read_content(file.path)) not in (file.digest, after.digest):

@@ -11,7 +11,7 @@ import trio
 from trio.testing import MockClock
 
 from meshlb.config import Settings, parse
-from meshlb.config.kept_files import contents_of, kept_if_watched, with_contents
+from meshlb.config.kept_files import contents_of, kept_if_needed, with_contents
 from meshlb.node.config.certificate_watch import CertificateWatch
 from tests.fakes.certificates import Authority
 
@@ -34,7 +34,7 @@ class Node:
         self.files, self.cas, self.crl = self.one.sign("a"), folder / "cas", folder / "crl"
         self.cas.write_bytes(self.one.ca.read_bytes() + self.two.ca.read_bytes())
         self.crl.write_bytes(self.one.revoking() + self.two.revoking())
-        self.settings = kept_if_watched(parse(CONFIG, directory=folder))
+        self.settings = kept_if_needed(parse(CONFIG, directory=folder))
         self.watch = CertificateWatch(self)
 
     async def use_files(self, basis: Settings, contents: Mapping[Path, bytes]) -> bool:
@@ -99,7 +99,7 @@ async def test_a_file_that_was_gone_for_a_moment_of_a_reload_is_watched(
 ) -> None:
     settings = parse(CONFIG, directory=node.crl.parent)
     moved = node.crl.rename(node.crl.with_name("moved"))
-    node.settings = kept_if_watched(settings)
+    node.settings = kept_if_needed(settings)
     moved.rename(node.crl)
     async with node.watching():
         node.crl.unlink()

@@ -1,16 +1,20 @@
 """What rotations, and the step after a theft, make of one node's files."""
 
+import hmac
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from meshlb.config import load
 from meshlb.config.certificates.issuer import new_authority
 from meshlb.config.credential_changes import after_theft
 from meshlb.config.credential_files import HISTORY_MAX, CredentialFile
 from meshlb.config.drafts import drafts
+from meshlb.config.kept_files import kept_if_needed
 from meshlb.core.common_file import AttachedFile, PushedFile
 from meshlb.core.consensus.value import Value
 from meshlb.errors import AdminError, ConfigError
@@ -27,6 +31,7 @@ from meshlb.node.config.rotations import (
 )
 from meshlb.node.credentials import NodeSecrets
 from meshlb.wire.topics import pack
+from tests.peers.harness.mesh import new_secret
 from tests.unit.node.test_credentials import SOME
 
 TLS = '[admin.tls]\nissuer_file = "issuer.pem"\n'
@@ -98,6 +103,35 @@ def test_a_token_of_its_own_stays_and_cannot_open_the_new_one(config: Path) -> N
         rotation.content_after(own)
 
 
+def test_the_digest_of_a_long_credential_does_not_open_its_successor(config: Path) -> None:
+    rotation = Rotation.of(file := in_force(config, "ca"), 1)
+
+    def opened(key: bytes, message: bytes) -> bytes:
+        cipher = AESGCM(hmac.digest(key, message, "sha256"))
+        return cipher.decrypt(rotation.sealed[:12], rotation.sealed[12:], None)
+
+    with pytest.raises(InvalidTag):
+        opened(rotation.old, b"meshlb rotation")
+    assert b"PRIVATE KEY" in opened(b"meshlb rotation", file.content.strip())
+
+
+def test_a_read_only_file_that_has_the_new_token_is_not_a_fault(config: Path) -> None:
+    rotation = Rotation.of(file := in_force(config, "token"), 1)._replace(is_finished=True)
+    file.path.write_bytes(rotation.content_after(file))
+    file.path.chmod(0o440)
+    before = contents(config)
+    follow(config, "token", rotation)
+    assert contents(config) == before
+
+
+def test_a_member_keeps_its_files_so_that_a_rotation_applies_no_staged_one(config: Path) -> None:
+    cluster = f'[cluster]\nname = "c"\nbind = "127.0.0.1:7946"\nsecrets = ["{new_secret()}"]'
+    config.write_text(SOME + cluster)
+    settings = kept_if_needed(load(config))
+    config.with_name("password").write_text("staged")
+    assert NodeSecrets.read(settings).redis_password == "hush"
+
+
 def test_the_first_of_two_rotations_stays_and_the_oldest_is_forgotten(config: Path) -> None:
     first, second = (Rotation.of(in_force(config, "token"), 1) for _ in range(2))
     assert with_rotation(second, (first,)) == (first,)
@@ -160,17 +194,15 @@ def test_no_push_brings_a_replaced_password_back_and_none_needs_force(config: Pa
     assert with_present_credentials(config, {"password": b"hush"}) == {}
 
 
-async def test_a_forgotten_or_failed_rotation_is_a_finding_and_an_older_member_stops_one(
-    config: Path,
-) -> None:
-    value = Value(pack([Rotation.of(in_force(config, each), 1) for each in ("ca", "token")]), 0)
-    config.with_name("token").chmod(0o440)
+def node_with_rotations(config: Path, *labels: str) -> Any:
+    """Return all that a rotator needs, in a cluster that has begun to replace these credentials."""
+    value = Value(pack([Rotation.of(in_force(config, each), 1) for each in labels]), 0)
 
     async def change(key: bytes, step: Any) -> Any:
         return step(value)[1]
 
     silence = SimpleNamespace(handle=lambda *given: None, watch=lambda **given: None)
-    node: Any = SimpleNamespace(
+    return SimpleNamespace(
         broadcasts=silence,
         best_effort=silence,
         keys=None,
@@ -183,6 +215,24 @@ async def test_a_forgotten_or_failed_rotation_is_a_finding_and_an_older_member_s
         is_alone=False,
         clock_ms=lambda: OVERDUE_MS,
     )
+
+
+async def test_no_rotation_is_followed_while_a_thief_may_be_a_member(config: Path) -> None:
+    node, before = node_with_rotations(config, "ca"), contents(config)
+    node.keys = SimpleNamespace(is_guarded=True)
+    CredentialRotator(node, node, values=node, reloader=node)
+    await node.follow_rotations()
+    assert contents(config) == before
+    node.keys.is_guarded = False
+    await node.follow_rotations()
+    assert contents(config) != before
+
+
+async def test_a_forgotten_or_failed_rotation_is_a_finding_and_an_older_member_stops_one(
+    config: Path,
+) -> None:
+    node = node_with_rotations(config, "ca", "token")
+    config.with_name("token").chmod(0o440)
     rotator = CredentialRotator(node, node, values=node, reloader=node)
     await node.follow_rotations()
     assert rotator.overdue() == ()
