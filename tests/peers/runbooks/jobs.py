@@ -66,6 +66,11 @@ def install(release: str, site: Site, terminal: Terminal) -> None:
     site.release = release
 
 
+def go_back(site: Site, terminal: Terminal) -> None:
+    site.traffic.renew_cookies()  # As UPGRADING.md says, 0.4.1 cannot open those of an old secret.
+    install(EARLIER, site, terminal)
+
+
 # Machines
 
 
@@ -78,7 +83,8 @@ def replace(site: Site, terminal: Terminal) -> None:
     dead = terminal.roles["lb-3"]
     site.destroy(dead)
     terminal.roles["lb-1"].wait_for("meshlb status", "1 dead")
-    terminal.roles["lb-3"] = site.new_server(dead.name)
+    keeps_address = dead.host.number % 2 == 0
+    terminal.roles["lb-3"] = site.new_server(dead.name, dead.host.address if keeps_address else "")
     terminal.next_block()
 
 
@@ -213,7 +219,7 @@ CHAINS = [
     [Job("reloading: Changes that need an upgrade", change_file_with_upgrade)],
     [Job("upgrading: All nodes with one command", partial(install, LATER))],
     [
-        Job("upgrading: Go back", partial(install, EARLIER)),
+        Job("upgrading: Go back", go_back),
         Job("upgrading: With the Debian package", partial(install, THIS)),
     ],
     [Job("operating: Members", only_type)],

@@ -98,7 +98,7 @@ class Server(Machine):
 
         def is_printed() -> bool:
             outputs.append(self.shell(line).stdout)
-            return all(each in outputs[-1] for each in expected)
+            return all(each in " ".join(outputs[-1].split()) for each in expected)
 
         wait_until(is_printed, lambda: f"{expected} from {self.name}# {line}\n{outputs[-1]}")
 
@@ -202,9 +202,10 @@ class Site:
     def check(self) -> None:
         """Check that all is well on every machine, and that every user has its session."""
         names = sorted(each.name for each in self.servers)
-        expected = "All is well", f"{len(names)} alive", ", ".join(names), self.release
+        voters = f"voters {', '.join(names)} "
+        expected = "All is well", f"{len(names)} alive", voters, f"meshlb {self.release}"
         for server in self.servers:
-            server.wait_for("COLUMNS=500 meshlb status", *expected)
+            server.wait_for("meshlb status", *expected)
             log = server.output()
             assert "Traceback" not in log, log
             secret = r"-regex '.*/\(secret\|token\|redis-password\|issuer.pem\|member.key\)'"

@@ -27,6 +27,9 @@ KINDS = ("cookie", "header", "value")
 FIRST_USERS = 16
 """For each kind. With two backends, a lost session finds its own again half of the time."""
 
+OLD_COOKIE_S = 600.0
+"""Every second user ignores new cookies for this long, like one who is away for several jobs."""
+
 PAUSE_S = 0.1
 NEWCOMER_EVERY = 50
 CONNECT_S, ANSWER_S = 2.0, 30.0
@@ -67,6 +70,7 @@ class User:
     key: str
     backend: str = ""
     cookie: str = ""
+    keeps_cookie_until: float = 0.0
     confirmed: int = 0
     """The last number that the Redis port has confirmed."""
 
@@ -131,6 +135,11 @@ class Traffic:
             users = random.sample(self.users, len(self.users))
             return all(map(self._visit, users, itertools.cycle(addresses)))
 
+    def renew_cookies(self) -> None:
+        for user in self.users:
+            user.keeps_cookie_until = 0.0
+        assert self.visit_all(), self.last_error
+
     def _disconnect(self) -> None:
         while self._clients:
             self._clients.popitem()[1].close()
@@ -160,7 +169,10 @@ class Traffic:
         if user.backend not in ("", backend):
             self.lost.append(f"{user.kind} of {user.key}: moved to {backend} at {address}")
         user.backend = backend
-        user.cookie = response.getheader("Set-Cookie", user.cookie).partition(";")[0]
+        if time.monotonic() >= user.keeps_cookie_until:
+            user.cookie = response.getheader("Set-Cookie", user.cookie).partition(";")[0]
+            if user in self.users[1::2]:
+                user.keeps_cookie_until = time.monotonic() + OLD_COOKIE_S
 
     def _count_up(self, user: User, address: str) -> None:
         if address not in self._clients:
