@@ -1,4 +1,4 @@
-"""Each block of the runbooks is typed by tests/peers/test_runbooks.py, or listed with a reason."""
+"""Each block of the runbooks is typed by a job of tests/peers/runbooks, or listed with a reason."""
 
 from collections import Counter
 from pathlib import Path

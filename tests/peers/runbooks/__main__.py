@@ -22,7 +22,8 @@ def print_table(site: Site, seed: int, only: list[str]) -> None:
     """Print a row for each job, and its commands except those that only look."""
     print(LINE.format("job", "commands", "seconds", *VISITS, "lost"))
     begin, before = time.monotonic(), site.traffic.counts.copy()
-    for job, typed in jobs.run(site, seed, only):
+    order = [job for word in only for job in jobs.chain_with(word)] or jobs.drawn_order(seed)
+    for job, typed in jobs.run(site, order, seed):
         now, counts = time.monotonic(), site.traffic.counts.copy()
         commands = [each for each in typed if not ONLY_LOOKS.match(each.line)]
         visits = [counts[each] - before[each] for each in VISITS]

@@ -1,6 +1,5 @@
 """The job of each section of the runbooks: its steps in prose, and a check of its effect."""
 
-import itertools
 import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -53,7 +52,7 @@ def change_file_with_upgrade(site: Site, terminal: Terminal) -> None:
     terminal.roles["lb-1"].edit("[node]\n", "[node]\nworkers = 1\n")
     terminal.next_block()
     for server in site.servers:
-        server.wait_for("meshlb status", "1 of 1 accepting")
+        server.wait_for_status("1 of 1 accepting")
 
 
 def install(release: str, site: Site, terminal: Terminal) -> None:
@@ -82,7 +81,7 @@ def add(site: Site, terminal: Terminal) -> None:
 def replace(site: Site, terminal: Terminal) -> None:
     dead = terminal.roles["lb-3"]
     site.destroy(dead)
-    terminal.roles["lb-1"].wait_for("meshlb status", "1 dead")
+    terminal.roles["lb-1"].wait_for_status("1 dead")
     keeps_address = dead.host.number % 2 == 0
     terminal.roles["lb-3"] = site.new_server(dead.name, dead.host.address if keeps_address else "")
     terminal.next_block()
@@ -107,8 +106,9 @@ def remove(site: Site, terminal: Terminal) -> None:
 
 
 def forget(site: Site, terminal: Terminal) -> None:
+    terminal.roles["lb-4"] = terminal.roles.pop("lb-3")
     site.destroy(terminal.roles["lb-4"])
-    terminal.roles["lb-1"].wait_for("meshlb status", "1 dead")
+    terminal.roles["lb-1"].wait_for_status("1 dead")
     terminal.next_block()
 
 
@@ -224,7 +224,6 @@ CHAINS = [
     ],
     [Job("operating: Members", only_type)],
     [Job(ADD, add), Job("operating: Remove a machine", remove)],
-    [Job(ADD, add), Job("operating: Forget a dead machine", forget)],
     [Job("operating: Replace a dead machine", replace)],
     [Job("operating: Change addresses", partial(renumber, [1, 2, 3]), interrupts=True)],
     [Job("operating: One machine", partial(renumber, [3]))],
@@ -234,19 +233,22 @@ CHAINS = [
     [Job("secrets: The CA", partial(rotate, "ca.pem"))],
     [Job("secrets: After a theft", after_theft, interrupts=True)],
     [Job(BACK_UP, back_up), Job("backups: Restore into a running cluster", restore_deleted)],
-    [Job("backups: Restore after all machines were lost", restore_everything)],
+    [
+        Job("operating: Forget a dead machine", forget),
+        Job("backups: Restore after all machines were lost", restore_everything),
+    ],
 ]
 """Each chain begins and ends with three machines that run this checkout."""
 
 
-def run(site: Site, seed: int, only: Sequence[str] = ()) -> Iterator[tuple[Job, list[Command]]]:
-    """Do the jobs, and yield each with its commands. The seed draws their order and machines.
+def drawn_order(seed: int) -> list[Job]:
+    return [job for chain in random.Random(seed).sample(CHAINS, len(CHAINS)) for job in chain]
 
-    With `only`, do the first chain that has each of these words in a heading, in that order.
-    """
+
+def run(site: Site, order: Sequence[Job], seed: int) -> Iterator[tuple[Job, list[Command]]]:
+    """Do the jobs, and yield each with its commands. The seed draws the machines' roles."""
     draw = random.Random(seed)
-    chains = [chain_with(word) for word in only] or draw.sample(CHAINS, len(CHAINS))
-    for job in itertools.chain(*chains):
+    for job in order:
         unserved = site.traffic.counts["unserved"]
         terminal = Terminal(site, job.section, draw.sample(site.servers, len(site.servers)))
         try:
@@ -256,7 +258,7 @@ def run(site: Site, seed: int, only: Sequence[str] = ()) -> Iterator[tuple[Job, 
             if not job.interrupts:
                 assert site.traffic.counts["unserved"] == unserved, site.traffic.last_error
         except BaseException as error:
-            error.add_note(f"in `{job.section}`; to repeat it: make runbooks SEED={seed}")
+            error.add_note(f"in `{job.section}`, with seed {seed}")
             raise
         yield job, terminal.typed
 

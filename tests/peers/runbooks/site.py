@@ -15,6 +15,7 @@ from pathlib import Path
 from tests.fakes.certificates import DAY, Authority
 from tests.peers.harness import backends, history
 from tests.peers.harness.child import REPOSITORY, Child, wait_until
+from tests.peers.harness.commands import command
 from tests.peers.harness.machine import Machine
 from tests.peers.harness.network import Host, Network
 from tests.peers.harness.package import built_package, later_version
@@ -92,15 +93,26 @@ class Server(Machine):
         assert before in text, f"{before} is not in:\n{text}"
         self.write(f"{ETC}/node.toml", text.replace(before, after, 1).encode())
 
-    def wait_for(self, line: str, *expected: str) -> None:
-        """Repeat a command until it prints all that is expected."""
+    def wait_for_status(self, *expected: str) -> None:
+        """Repeat `meshlb status` with this machine's credentials until it prints these words.
+
+        It is forked from the tests, for a fraction of the CPU time of the installed command.
+        """
+        for name in ("ca.pem", "token"):
+            (self.folder / name).write_text(self.read(name))
+        options = (
+            f"--admin=https://{self.host.address}:7900",
+            f"--admin-ca={self.folder}/ca.pem",
+            f"--token-file={self.folder}/token",
+        )
         outputs = []
 
         def is_printed() -> bool:
-            outputs.append(self.shell(line).stdout)
+            done = command("status", *options, place=self.host)
+            outputs.append(done.stdout + done.stderr)
             return all(each in " ".join(outputs[-1].split()) for each in expected)
 
-        wait_until(is_printed, lambda: f"{expected} from {self.name}# {line}\n{outputs[-1]}")
+        wait_until(is_printed, lambda: f"{expected} in the status of {self.name}:\n{outputs[-1]}")
 
 
 def set_address(host: Host, address: str) -> Host:
@@ -205,7 +217,7 @@ class Site:
         voters = f"voters {', '.join(names)} "
         expected = "All is well", f"{len(names)} alive", voters, f"meshlb {self.release}"
         for server in self.servers:
-            server.wait_for("meshlb status", *expected)
+            server.wait_for_status(*expected)
             log = server.output()
             assert "Traceback" not in log, log
             secret = r"-regex '.*/\(secret\|token\|redis-password\|issuer.pem\|member.key\)'"

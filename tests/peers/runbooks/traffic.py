@@ -30,8 +30,8 @@ FIRST_USERS = 16
 OLD_COOKIE_S = 600.0
 """Every second user ignores new cookies for this long, like one who is away for several jobs."""
 
-PAUSE_S = 0.1
-NEWCOMER_EVERY = 50
+PAUSE_S = 0.2
+NEWCOMER_EVERY = 25
 CONNECT_S, ANSWER_S = 2.0, 30.0
 
 NOTICE_DEAD_MACHINES = {
