@@ -10,7 +10,7 @@ import json
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from glob import escape
+from glob import escape, glob
 from pathlib import Path, PosixPath
 from typing import Final, NamedTuple
 
@@ -49,7 +49,8 @@ class NewFile(NamedTuple):
             about = path.stat()
         except FileNotFoundError:
             return cls(content, mode)
-        return cls(content, about.st_mode & 0o7777, (about.st_uid, about.st_gid))
+        # No setuid bit: for a moment, `path` may have been another user's link to a program.
+        return cls(content, about.st_mode & 0o777, (about.st_uid, about.st_gid))
 
 
 class SetAside(NamedTuple):
@@ -131,6 +132,7 @@ class Drafts:
     def _make_folder(self, folder: Path, owner: tuple[int, int] | None) -> None:
         if self._first.parent in folder.parents and not folder.exists():
             self._make_folder(folder.parent, owner)
+            target_to_write(folder)
             folder.mkdir(mode=FOLDER_MODE)
             self._folders.append(folder)
             if owner is not None:  # Root creates it for a node, which has to write pushes there.
@@ -189,7 +191,8 @@ def drafts(first: Path, files: Mapping[Path, NewFile]) -> Iterator[Drafts]:
 def recover(first: Path) -> None:
     """Complete a `commit` that was interrupted, if there was one.
 
-    Root leaves that of another user alone: its journal could name any files.
+    Root leaves that of another user alone: its journal could name any files. That user can also
+    rename a file of root to the journal, so only files with a draft are touched.
 
     Raises:
         OSError: this has failed.
@@ -197,8 +200,16 @@ def recover(first: Path) -> None:
     journal = Path(_beside(os.path.realpath(str(first)), JOURNAL))
     with suppress(FileNotFoundError), open_to_read(journal) as file:
         if os.geteuid() != 0 or is_trusted(os.fstat(file.fileno()).st_uid):
-            _take_places(json.load(file))
+            _take_places({old: new for old, new in json.load(file).items() if _is_due(old, new)})
             journal.unlink()
+
+
+def _is_due(old: str, new: str) -> bool:
+    """Return whether `old` is a draft of `new`, or is marked to be set aside in its folder."""
+    if os.path.dirname(old) != os.path.dirname(new):
+        return False
+    is_draft = old.startswith(_beside(new, ".")) and old.endswith(NEW)
+    return is_draft or (new.startswith(old) and any(glob(f"{escape(_beside(old, '.'))}*{NEW}")))
 
 
 def write_new(path: Path, new: NewFile) -> None:
@@ -229,13 +240,15 @@ def _beside(place: str, ending: str) -> str:
 
 
 def _take_places(places: Mapping[str, str]) -> None:
-    """Rename drafts, and sync that to the disk."""
-    for draft, place in places.items():
-        with suppress(FileNotFoundError):  # It was renamed before.
-            os.replace(draft, place)
-    for folder in {os.path.dirname(place) for place in places.values()}:
+    """Rename drafts, each within its folder, and sync that to the disk."""
+    for folder in dict.fromkeys(map(os.path.dirname, places.values())):
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
         try:
+            for draft, place in places.items():
+                if os.path.dirname(place) == folder:
+                    old, new = os.path.basename(draft), os.path.basename(place)
+                    with suppress(FileNotFoundError):  # It was renamed before.
+                        os.replace(old, new, src_dir_fd=descriptor, dst_dir_fd=descriptor)
             os.fsync(descriptor)
         finally:
             os.close(descriptor)

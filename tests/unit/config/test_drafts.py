@@ -1,5 +1,6 @@
 """Several files change together, and can be looked at before."""
 
+import json
 import os
 import subprocess
 import sys
@@ -7,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.config.drafts import DraftPath, NewFile, drafts, recover
+from meshlb.config.drafts import DraftPath, Drafts, NewFile, SetAside, drafts, recover
 
 
 def new(**files: str) -> dict[str, NewFile]:
@@ -62,12 +63,12 @@ from pathlib import Path
 from meshlb.config.drafts import NewFile, drafts
 folder, count = Path(sys.argv[1]), int(sys.argv[2])
 replace = os.replace
-def replace_some(source, target):
+def replace_some(source, target, **folders):
     global count
     if not count:
         os._exit(9)
     count -= 1
-    replace(source, target)
+    replace(source, target, **folders)
 os.replace = replace_some
 with drafts(folder / "conf", {folder / n: NewFile(b"new", 0o600) for n in "abc"}) as made:
     made.commit()
@@ -97,3 +98,21 @@ def test_a_name_that_begins_another_one_leaves_its_draft_alone(tmp_path: Path):
     with drafts(tmp_path / "conf", {tmp_path / n: f for n, f in new(**texts).items()}) as made:
         made.commit()
     assert content(tmp_path) == texts
+
+
+def test_a_journal_renames_only_files_that_have_a_draft(tmp_path: Path):
+    (tmp_path / "far").mkdir()
+    moves = {"a": "b", "b": "b.old", ".c.0.meshlb-new": "far/c", "surplus": "surplus.old"}
+    for name in moves:
+        (tmp_path / name).touch()
+    Drafts(tmp_path / "conf", {tmp_path / "surplus": SetAside(tmp_path / "surplus.old")}).write()
+    journal = {str(tmp_path / old): str(tmp_path / new) for old, new in moves.items()}
+    (tmp_path / ".conf.meshlb-files").write_text(json.dumps(journal))
+    recover(tmp_path / "conf")
+    assert [name for name in moves if not (tmp_path / name).exists()] == ["surplus"]
+
+
+def test_new_content_inherits_no_setuid_bit(tmp_path: Path):
+    (path := tmp_path / "program").touch()
+    path.chmod(0o4755)
+    assert NewFile.in_place_of(path, b"").mode == 0o755
