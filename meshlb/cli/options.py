@@ -91,7 +91,7 @@ def token_in(file: Path) -> str:
     return token
 
 
-def _with_own_certificate(tls: ClientTls) -> ClientTls:
+def with_own_certificate(tls: ClientTls) -> ClientTls:
     """Add the client certificate that the local node's environment file names, if none is given.
 
     `systemctl reload` and the upgrade of a package have no other way to get one.
@@ -151,7 +151,7 @@ def _with_admin_options(function: Callable[..., R], *, are_several: bool) -> Cal
     def wrapper(*args: Any, admin: Any, token_file: Path | None, **kwargs: Any) -> R:
         token = None if token_file is None else token_in(token_file)
         tls = ClientTls(*(kwargs.pop(f"admin_{name}") for name in ClientTls._fields))
-        tls = _with_own_certificate(tls)
+        tls = with_own_certificate(tls)
         if tls.key and not tls.cert:
             raise CommandUsageError("--admin-key needs --admin-cert")
         client = functools.partial(

@@ -145,10 +145,10 @@ def missing_addresses(settings: Settings) -> list[str]:
     """
     hosts = {address.host: address for address, _ in binds_of(settings)}
     hosts = {host: address for host, address in hosts.items() if not settings.floats(address)}
-    return [host for host, address in hosts.items() if not _is_here(address)]
+    return [host for host, address in hosts.items() if not can_bind(address)]
 
 
-def _is_here(address: Address) -> bool:
+def can_bind(address: Address) -> bool:
     """Return whether the kernel allows binding this address, at any port."""
     try:
         with socket(family_of(address.host), SOCK_DGRAM) as sock:

@@ -12,7 +12,9 @@ with the files.
 import base64
 import hmac
 import os
+import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -158,7 +160,7 @@ def files_beside(config: Path, own: str) -> InvitationFiles:
     """
     config = config.absolute()
     content = dict[str, tuple[int, bytes]]()
-    for name in (config.name, *needed_by(config), *FOR_COMMANDS):
+    for name in (config.name, *needed_by(config), *FOR_COMMANDS, *_ca_of_commands(config.parent)):
         for path in (config.parent / name, history_path(config.parent / name)):
             if path == config or (path.is_file() and _is_wanted(path)):
                 with open_to_read(path) as file:
@@ -168,6 +170,15 @@ def files_beside(config: Path, own: str) -> InvitationFiles:
     for name in files.own_keys(config.parent):
         content.pop(name, None)
     return files
+
+
+def _ca_of_commands(folder: Path) -> list[str]:
+    """Return the CA that the file `environment` names, if it is readable and in `folder`."""
+    with suppress(OSError, UnicodeError), open_to_read(folder / "environment") as file:
+        for name in re.findall(r"""(?m)^MESHLB_ADMIN_CA=["']?([^"'\n]+)""", file.read().decode()):
+            if (place := place_of(name, folder)) and os.access(place, os.R_OK):
+                return [str(place.relative_to(folder))]
+    return []
 
 
 def _is_wanted(path: Path) -> bool:

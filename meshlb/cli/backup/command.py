@@ -22,7 +22,14 @@ from meshlb.cli.client import AdminClient, ClientTls
 from meshlb.cli.exit_codes import CommandUsageError, echo
 from meshlb.cli.options import admin_options
 from meshlb.cli.setup.keygen import new_secret
-from meshlb.cli.setup.node_files import CONFIG, HOME, PRIVATE, local_folder, write_files
+from meshlb.cli.setup.node_files import (
+    CONFIG,
+    HOME,
+    PRIVATE,
+    local_folder,
+    node_folder_of,
+    write_files,
+)
 from meshlb.model import CLUSTER_SECRET_BYTES
 from meshlb.text.saved_files import text_of
 from meshlb.wire import backup as records
@@ -48,7 +55,7 @@ class CopyOptions(NamedTuple):
 
 def _copy_options(function: Callable[..., None]) -> Callable[..., None]:
     files = {
-        "--key-file": "For a FILE: the key that encrypts it. `backup` makes it if it is missing.",
+        "--key-file": "For a FILE: the key that encrypts it. `backup` makes it for a new FILE.",
         "--state": "For Redis: the file that remembers what was copied. Use the same one for all"
         " passes, in both directions.",
         "--password-file": "The file with the password of Redis.",
@@ -94,7 +101,7 @@ def backup(
     if "://" in place:
         _copy_redis(client, place, options, tally, is_backup=True)
     else:
-        key = _key(options, may_be_new=not os.path.lexists(place))
+        key = _key(options, may_be_new=place != "-" and not os.path.lexists(place))
         if place == "-" and sys.stdout.isatty():
             raise CommandUsageError("a backup is not text; name a file, or redirect the output")
         cluster = ClusterStore(client, force=options.force)
@@ -104,7 +111,7 @@ def backup(
         if folder := folder or local_folder():
             from meshlb.cli.backup.configuration import file_frames  # It is slow to import.
 
-            files = file_frames(folder, client, tally)
+            files = file_frames(folder, tally)
         total = cluster.count() + cluster.status["pins"]
         with _file_errors(place), output as file, tally.progress(total):
             archive.write_frames(file, key, _frames(cluster, files, tally))
@@ -161,7 +168,7 @@ def restore(
     elif pool is not None:
         raise CommandUsageError("--pool needs --haproxy-table")
     elif "://" not in place:
-        key = _key(options)
+        key, folder = _key(options), (folder or HOME).absolute()
         with _file_errors(place), _opened(place) as file:
             try:
                 counts = archive.verify(file, key)
@@ -171,8 +178,8 @@ def restore(
                 for subject, count in counts.items():
                     tally.add(subject, {"checked": count})
             else:
-                folder = (folder or HOME).absolute()
-                if is_new := init and not os.path.exists(folder / CONFIG):
+                is_new = init and not os.path.exists(folder / CONFIG)
+                if init:
                     from meshlb.cli.backup.configuration import first_node  # It is slow to import.
 
                     client = first_node(archive.saved_files(file, key), folder, address, client)
@@ -288,7 +295,12 @@ def _key(options: CopyOptions, *, may_be_new: bool = False) -> bytes:
         )
     if (path := options.key_file) is not None and not os.path.lexists(path):
         if not may_be_new:
-            raise CommandUsageError(f"{path}: there is no such file; name the key of that backup")
+            raise CommandUsageError(
+                f"{path}: there is no such file; name the key of that backup, or for a new one run"
+                f" `meshlb keygen --output {path}`"
+            )
+        if home := node_folder_of(path.parent):
+            raise CommandUsageError(f"{path}: the node could get this key; keep it outside {home}")
         write_files(path.parent, {path.name: (PRIVATE, f"{new_secret()}\n".encode())})
         echo(f"{path}: made a new key; keep a copy apart from the backups", err=True)
     if options.key_file is not None:

@@ -1,7 +1,11 @@
 """The node's files in a backup: the same ones as in an invitation, read from this machine."""
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
+
+import click
+from click.core import ParameterSource
 
 from meshlb.admin.commands.invitations import InvitationFiles, files_beside, pack_files
 from meshlb.cli import own_node
@@ -9,7 +13,7 @@ from meshlb.cli.backup.archive import ArchiveError, Section
 from meshlb.cli.backup.tally import Tally
 from meshlb.cli.client import AdminClient, ClientTls
 from meshlb.cli.exit_codes import IncompleteChangeError
-from meshlb.cli.options import token_in
+from meshlb.cli.options import token_in, with_own_certificate
 from meshlb.cli.setup.joining import init_from
 from meshlb.cli.setup.new_node import is_service
 from meshlb.cli.setup.node_files import CONFIG, ENVIRONMENT
@@ -17,18 +21,16 @@ from meshlb.config import load
 from meshlb.errors import ConfigError
 from meshlb.wire.backup import PAGE_BYTES, CopyOutcome
 
-_TLS = (own_node.CA, *own_node.CERT_AND_KEY)
 
-
-def file_frames(folder: Path, client: AdminClient, tally: Tally) -> Iterator[tuple[Section, bytes]]:
-    """Yield the frames with the files of the member in `folder`; warn if they are unusable."""
+def file_frames(folder: Path, tally: Tally) -> Iterator[tuple[Section, bytes]]:
+    """Yield the frames with the files of the member in `folder`, unless they are unusable."""
     try:
         cluster = load(folder / CONFIG, guarded=True).cluster
         if cluster is None:
             return
         files = files_beside(folder / CONFIG, (cluster.advertise or cluster.bind).host)
     except (ConfigError, OSError) as error:
-        client.warn(f"the backup lacks the configuration: {error}")
+        tally.fail("files", 1, f"the backup lacks the configuration: {error}")
         return
     packed = pack_files(files)
     for start in range(0, len(packed), PAGE_BYTES):
@@ -39,7 +41,10 @@ def file_frames(folder: Path, client: AdminClient, tally: Tally) -> Iterator[tup
 def first_node(
     files: InvitationFiles | None, folder: Path, address: str | None, client: AdminClient
 ) -> AdminClient:
-    """Set up and start a node with these files; return a client for it, by default `client`."""
+    """Start a node with these files, unless `folder` has one; return a client for that node."""
+    if os.path.exists(folder / CONFIG):
+        sources = map(click.get_current_context().get_parameter_source, ("admin", "token_file"))
+        return client if ParameterSource.COMMANDLINE in sources else _client_of(folder) or client
     if files is None:
         raise ArchiveError(
             "this backup has no configuration; start a node with its old files, and restore there"
@@ -47,9 +52,15 @@ def first_node(
     init_from(files, folder, address)
     if not is_service(folder / CONFIG):
         raise IncompleteChangeError("once the node runs, repeat this command to load the sessions")
-    stated = own_node.stated(str(folder / ENVIRONMENT), (*own_node.PLACES, *_TLS))
+    return _client_of(folder) or client
+
+
+def _client_of(folder: Path) -> AdminClient | None:
+    stated = own_node.stated(str(folder / ENVIRONMENT))
     admin, token = map(stated.get, own_node.PLACES)
     if admin is None:
-        return client
-    tls = ClientTls(*(Path(stated[name]) if name in stated else None for name in _TLS))
+        return None
+    click.get_current_context().meta[own_node.NAMED_IN] = folder / ENVIRONMENT
+    ca = stated.get(own_node.CA)
+    tls = with_own_certificate(ClientTls(Path(ca) if ca else None))
     return AdminClient(admin, token=token and token_in(Path(token)), tls=tls)

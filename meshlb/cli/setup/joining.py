@@ -26,7 +26,6 @@ import click
 from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
 from meshlb.cli.options import secret_argument
-from meshlb.cli.own_node import CERT_AND_KEY
 from meshlb.cli.setup.authority import CA, ISSUER, authority_files
 from meshlb.cli.setup.new_node import (
     is_service,
@@ -321,7 +320,7 @@ def init_from(files: "InvitationFiles", folder: Path, address: str | None) -> No
     """Set up the first node of a cluster with the files of a member that no longer exists."""
     own = _own(address, to=files.own)
     with new_node(folder, _member_files(files, own, folder, is_first=True)):
-        pass
+        _warn_of_copied_options(files, folder)
 
 
 def _member_files(files: "InvitationFiles", own: str, folder: Path, *, is_first: bool) -> Files:
@@ -339,7 +338,7 @@ def _member_files(files: "InvitationFiles", own: str, folder: Path, *, is_first:
         if name in (own_file, ENVIRONMENT):
             text = adapt_own_file(text, in_brackets(files.own), own, socket.gethostname())
         if name == ENVIRONMENT:
-            return _with_paths_in(folder, text, files)
+            return _with_paths_in(folder, _leading_to(own, text), files)
         if is_first:
             return as_first_node(text, f"{own}:{port}")
         return with_seeds(without_size(text), _seeds(files, port), are_all=True)
@@ -363,12 +362,21 @@ def _seeds(files: "InvitationFiles", port: str) -> list[str]:
     return live or [f"{in_brackets(files.own)}:{port}"]
 
 
+def _leading_to(own: str, environment: str) -> str:
+    """Replace the member's host name, or commands such as `leave` would go to that machine."""
+    found = re.search(r"""(?m)^(MESHLB_ADMIN=["']?https?://)(\[.*\]|[\w.-]+)""", environment)
+    if found is None or found[2] in (own, "localhost", "127.0.0.1", "[::1]"):
+        return environment
+    echo(f"meshlb: warning: commands use {own}, not {found[2]}; see {ENVIRONMENT}", err=True)
+    return environment.replace(found[0], found[1] + own)
+
+
 def _with_paths_in(folder: Path, environment: str, files: "InvitationFiles") -> str:
     """Make the variables name this machine's copies of the member's files."""
-    for variable, path in re.findall(r"(?m)^(MESHLB_\w+)=(/.*)$", environment):
+    for path in re.findall(r"(?m)^MESHLB_\w+=(/.*)$", environment):
         if names := [name for name in files.content if path.endswith(f"/{name}")]:
             environment = environment.replace(f"={path}\n", f"={folder / max(names, key=len)}\n")
-        elif variable in CERT_AND_KEY and not os.path.exists(path):
+        elif not os.path.exists(path):
             echo(f"meshlb: warning: commands need {path}, which was not copied", err=True)
     return environment
 

@@ -85,6 +85,7 @@ def node_folder_of(folder: Path) -> Path | None:
     folder = Path(os.path.abspath(folder))
     for each in (folder, *folder.parents):
         is_made = all(os.path.exists(each / name) for name in (CONFIG, ENVIRONMENT))
+        is_made = is_made and not each.stat().st_mode & stat.S_IWOTH  # Anybody can fill /tmp.
         if os.path.realpath(each) == os.path.realpath(HOME) or is_made:
             return each
     return None
@@ -102,11 +103,12 @@ def let_node_read(config: Path | None = None) -> None:
     """Give this machine's node the files in its folder that its configuration, or `config`, names.
 
     Editors and `openssl` often make files that only root can read. Links are left alone, because
-    the node's user may have made them. If something stays closed, the node reports that.
+    the node's user may have made them. If something stays closed, the node reports that. Only
+    the push of a `config` opens what is merely read-only, as that is a way to refuse pushes.
     """
     folder = (config and node_folder_of(config.parent)) or local_folder()
     if folder is not None:
-        share_named_files(folder, config or folder / CONFIG)
+        share_named_files(folder, config or folder / CONFIG, is_for_push=config is not None)
 
 
 def refresh_schema() -> None:
@@ -120,22 +122,25 @@ def refresh_schema() -> None:
                 write_files(folder, {json_schema.FILE_NAME: (PUBLIC, content)})
 
 
-def share_named_files(folder: Path, config: Path) -> None:
+def share_named_files(folder: Path, config: Path, *, is_for_push: bool = True) -> None:
     """Do the work of `let_node_read` in a node's `folder`."""
     with suppress(OSError):
         about = folder.stat()
         if (about.st_uid, about.st_gid) == (os.geteuid(), os.getegid()):
             return  # The node runs as the caller.
-        _share(folder, folder / CONFIG)
-        if any(_lacking(each.lstat(), about) for each in folder.rglob("*")):
+        wanted = 0o070 if is_for_push else 0o050
+        _share(folder, folder / CONFIG, wanted)
+        if any(_lacking(each.lstat(), about, wanted) for each in folder.rglob("*")):
             from meshlb.config.common_files import needed_by  # Slow.
 
             for name in dict.fromkeys([*needed_by(folder / CONFIG), *needed_by(config)]):
-                _share(folder, folder / name)
+                _share(folder, folder / name, wanted)
 
 
-def _lacking(about: os.stat_result, folder: os.stat_result, *, is_config: bool = False) -> int:
-    """Return the access, as bits of a group, that the node needs to one of the caller's files."""
+def _lacking(
+    about: os.stat_result, folder: os.stat_result, wanted: int, *, is_config: bool = False
+) -> int:
+    """Return the node's due access to a file, as bits of a group, if it lacks a `wanted` one."""
     is_folder = stat.S_ISDIR(about.st_mode)
     if not (is_folder or (stat.S_ISREG(about.st_mode) and about.st_nlink == 1)):
         return 0
@@ -144,10 +149,10 @@ def _lacking(about: os.stat_result, folder: os.stat_result, *, is_config: bool =
     granted = folder.st_mode if folder.st_uid in (0, about.st_uid) else folder.st_mode >> 3
     needed = granted & (0o070 if is_folder else 0o060 if is_config else 0o040)
     present = about.st_mode if about.st_gid == folder.st_gid else about.st_mode << 3
-    return needed if needed & ~present else 0
+    return needed if needed & wanted & ~present else 0
 
 
-def _share(folder: Path, path: Path) -> None:
+def _share(folder: Path, path: Path, wanted: int) -> None:
     """Open `path`, and the folders on the way to it, to the node; follow no link."""
     with suppress(OSError), ExitStack() as stack:
         stack.callback(os.close, descriptor := os.open(folder, os.O_RDONLY | os.O_DIRECTORY))
@@ -156,7 +161,7 @@ def _share(folder: Path, path: Path) -> None:
             flags, reached = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, reached / part
             stack.callback(os.close, descriptor := os.open(part, flags, dir_fd=descriptor))
             about = os.fstat(descriptor)
-            if needed := _lacking(about, top, is_config=reached == folder / CONFIG):
+            if needed := _lacking(about, top, wanted, is_config=reached == folder / CONFIG):
                 os.fchown(descriptor, *_owner_in(top))
                 os.fchmod(descriptor, about.st_mode & ~stat.S_ISUID | needed)
                 echo(f"{reached}: gave the node access to it", err=True)

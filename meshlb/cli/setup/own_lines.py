@@ -14,13 +14,14 @@ from meshlb.config.own_file import ADDED_SEEDS
 
 Renumbering = Mapping[IPv4Address | IPv6Address, IPv4Address | IPv6Address]
 
+_LIST: Final = r"""\[(?:"[^"]*"|'[^']*'|#.*\n|[\s,])*\]"""
 _IN_CLUSTER: Final = r"(?m)^([ \t]*\[cluster\].*\n(?:(?![ \t]*\[).*\n)*?)[ \t]*"
 
-_own_lines = re.compile(r"(?m)^\s*(?:\w+\.)*(?:bind|advertise|addresses|names|MESHLB_ADMIN)\b.*$")
-_name_line = re.compile(r'(?ms)(^\[node\][^\[]*?^name\s*=\s*)"[^"]*"')
-_join_line = re.compile(
-    r"""(?m)^([ \t]*(?:cluster\.)?join\s*=\s*)(\[(?:"[^"]*"|'[^']*'|#.*\n|[\s,])*\])(.*)"""
+_own_lines = re.compile(
+    rf"(?m)^\s*(?:\w+\.)*(?:bind|advertise|addresses|names|MESHLB_ADMIN)\b(?:\s*=\s*{_LIST})?.*$"
 )
+_name_line = re.compile(r'(?ms)(^\[node\][^\[]*?^name\s*=\s*)"[^"]*"')
+_join_line = re.compile(rf"(?m)^([ \t]*(?:cluster\.)?join\s*=\s*)({_LIST})(.*)")
 _size_line = re.compile(_IN_CLUSTER + r"size\s*=.*\n?")
 _bind_line = re.compile(_IN_CLUSTER + r"(?:bind|advertise)\b.*")
 _dotted_bind_line = re.compile(r"(?m)^[ \t]*cluster\.(?:bind|advertise)\b.*")
@@ -31,6 +32,8 @@ def adapt_own_file(text: str, before: str, own: str, name: str) -> str:
     """Adapt the file of the member at `before` for the machine `name` with the address `own`."""
     is_before = re.compile(rf"(?<![\w.]){re.escape(before)}(?![\w.])")
     text = _own_lines.sub(lambda line: is_before.sub(own, line[0]), text)
+    bare = {ip_address(before.strip("[]")): ip_address(own.strip("[]"))}  # IPv6 without a port.
+    text = _own_lines.sub(lambda line: renumbered(line[0], bare), text)
     return _name_line.sub(rf'\g<1>"{name}"', text)
 
 

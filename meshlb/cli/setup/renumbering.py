@@ -22,7 +22,7 @@ from meshlb.config.loader import read_content
 from meshlb.errors import ConfigError
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.model import Address
-from meshlb.node.listening import binds_of, missing_addresses
+from meshlb.node.listening import binds_of, can_bind, missing_addresses
 from meshlb.text.saved_files import text_of
 
 
@@ -41,9 +41,11 @@ def renumber(folder: Path, pairs: Sequence[str]) -> None:
         report(config, error)
     if before.node.own_file and (left := mentioned(_text(config), changes)):
         echo(f"meshlb: warning: {config} still names {', '.join(left)}; edit and push it", err=True)
+    if after.node.data_dir is None:  # It forgets the voters, and then counts the seeds.
+        echo("meshlb: warning: list only present nodes in `join`, or set `cluster.size`", err=True)
     name, host = after.node.name, _address_of(after).host
     if not {*changes.values()} & {*map(ip_address, _hosts(after))}:
-        echo(f"{name} stays at {host}, and has noted the new addresses")
+        echo(f"{name} stays at {host}, and has noted the new addresses for its next reload")
     elif after.node.data_dir is None:
         echo(f"{name} is now at {host}; run `meshlb upgrade`, as a restart would lose its sessions")
     elif is_service(config):
@@ -86,7 +88,17 @@ def _new_files(
 
 
 def _check_addresses(before: Settings, after: Settings, changes: Renumbering) -> None:
-    """Refuse files with which the node could not start."""
+    """Refuse files with which the node could not start, or not be reached."""
+    old, new = _address_of(before), _address_of(after)
+    if after.floats(new):
+        raise NodeRefusedError(
+            f"{new.host} is a floating address, which moves. Nothing was written"
+        )
+    if can_bind(old) and not can_bind(new):  # Also behind a wildcard, as when a swap is repeated.
+        raise NodeRefusedError(
+            f"this machine has {old.host}, and not {new.host}; if it is still to move, give it that"
+            " address first. Nothing was written"
+        )
     if missing := missing_addresses(after):
         is_new = {*map(ip_address, missing)} <= {*changes.values()}
         remedy = "give it that address first" if is_new else f"add {missing[0]}=NEW"

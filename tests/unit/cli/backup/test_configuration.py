@@ -3,10 +3,12 @@
 import base64
 from pathlib import Path
 
+import pytest
+
 from meshlb.cli.backup.archive import write_frames
 from meshlb.cli.backup.configuration import file_frames
 from meshlb.cli.backup.tally import Tally
-from meshlb.cli.client import AdminClient
+from meshlb.cli.exit_codes import IncompleteChangeError
 from meshlb.config import load
 from tests.fuzz.backups import KEY, frames
 from tests.unit.cli.setup.test_joining import INIT
@@ -18,7 +20,7 @@ def test_the_restored_node_has_the_old_secrets_and_waits_for_no_other(invoke, tm
     config = old / "node.toml"
     config.write_text(config.read_text().replace("[admin]", "size = 3\n[admin]"))
     with saved.open("wb") as file:
-        files = file_frames(old, AdminClient("unused", token=None), Tally())
+        files = file_frames(old, Tally())
         write_frames(file, KEY, [next(frames()), *files])
     assert "name the key of that backup" in invoke("backup", str(saved), f"--key-file={key}").stderr
     key.write_bytes(base64.b64encode(KEY))
@@ -29,3 +31,19 @@ def test_the_restored_node_has_the_old_secrets_and_waits_for_no_other(invoke, tm
     assert (cluster.bind.host, cluster.join, cluster.size) == ("10.0.5.9", (cluster.bind,), None)
     assert (new / "secret").read_text() == (old / "secret").read_text()
     assert f"10.0.5.9:7900\nMESHLB_TOKEN_FILE={new}/token" in (new / "environment").read_text()
+    (new / "environment").write_text(f"MESHLB_ADMIN=unix:{new}/admin\n")
+    assert f"{new}/admin" in invoke("restore", "--init", str(saved), *flags).stderr
+
+
+def test_no_key_is_made_for_a_pipe_or_in_the_folder_of_a_node(invoke, ask, tmp_path: Path):
+    invoke("init", "--folder", str(tmp_path / "node"), *INIT)
+    for place, key in (("-", tmp_path / "key"), (tmp_path / "saved", tmp_path / "node/key")):
+        done = ask("backup", str(place), f"--key-file={key}")
+        assert (done.exit_code, key.exists()) == (2, False), done.stderr
+
+
+def test_a_backup_without_its_configuration_is_incomplete(tmp_path: Path):
+    tally = Tally()
+    assert not [*file_frames(tmp_path, tally)]
+    with pytest.raises(IncompleteChangeError, match="lacks the configuration"):
+        tally.report(as_json=False)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.admin.commands.invitations import InvitationFiles
+from meshlb.admin.commands.invitations import InvitationFiles, files_beside
 from meshlb.cli.client import ClientTls
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.own_node import stated
@@ -209,3 +209,19 @@ def test_a_witness_refuses_a_faulty_member_file(tmp_path: Path, text: str):
     files = InvitationFiles("10.0.0.1", "node.toml", {"node.toml": (0o640, text.encode())})
     with pytest.raises(NodeRefusedError, match="meshlb check"):
         dict(_witness_files(files, "10.0.0.9", tmp_path))
+
+
+def test_commands_of_a_new_machine_reach_its_own_node(invoke, tmp_path: Path):
+    invoke("init", "--folder", str(tmp_path), *INIT)
+    (tmp_path / "company.pem").touch()
+    lines = "MESHLB_ADMIN=https://{}:7900\nMESHLB_ADMIN_CA={}/company.pem\n"
+    (tmp_path / "environment").write_text(lines.format("lb-1.example", tmp_path))
+    files = files_beside(tmp_path / "node.toml", "10.0.0.1")
+    made = _member_files(files, "10.0.0.4", tmp_path / "new", is_first=False)
+    assert made["environment"][1].decode() == lines.format("10.0.0.4", tmp_path / "new")
+    assert "company.pem" in made
+
+
+def test_dns_answers_with_the_address_of_the_new_machine():
+    text = '[dns]\nbind = [\n  "[fd00::1]:53",\n]\naddresses = ["fd00::1"]\n'
+    assert adapt_own_file(text, "[fd00::1]", "[fd00::4]", "d") == text.replace("::1", "::4")

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from meshlb.cli.setup import node_files
 from meshlb.cli.setup.node_files import let_node_read
 from tests.unit.cli.setup.test_joining import INIT
 
@@ -62,7 +63,25 @@ def test_the_node_gets_named_files_but_none_behind_a_link(home: Path, tmp_path: 
 
 def test_a_key_elsewhere_is_private_and_never_overwritten(invoke, tmp_path: Path):
     key = tmp_path / "key"
+    tmp_path.chmod(0o1777)
+    for planted in ("node.toml", "environment"):
+        (tmp_path / planted).touch()
     assert invoke("keygen", "--output", str(key)).stdout == f"{key}: written\n"
     first = key.read_text()
     assert invoke("keygen", "--output", str(key)).exit_code == 2
     assert (key.read_text(), key.stat().st_mode & 0o777) == (first, 0o600)
+
+
+def test_a_reload_leaves_a_read_only_configuration_so(home: Path, monkeypatch):
+    monkeypatch.setattr(node_files, "local_folder", lambda: home)
+    os.chown(config := home / "node.toml", 0, NODE)
+    config.chmod(0o640)
+    let_node_read()
+    assert access(config) == os.R_OK
+
+
+def test_no_folder_is_made_behind_a_link_of_the_node(invoke, home: Path, tmp_path: Path):
+    (home / "tokens").symlink_to(tmp_path)
+    os.lchown(home / "tokens", NODE, NODE)
+    assert "refusing" in invoke("keygen", "--output", str(home / "tokens/new/ci")).stderr
+    assert not (tmp_path / "new").exists()

@@ -52,3 +52,14 @@ def test_whole_addresses_are_exchanged_in_one_step():
     changes = {ip_address(old): ip_address(new) for old, new in pairs}
     text = renumbered("10.0.0.1:1 10.0.0.2 10.0.0.11 [FD00:0::1]:1 fd00::1:1", changes)
     assert text == "10.0.0.2:1 10.0.0.1 10.0.0.11 [fd05::1]:1 fd00::1:1"
+
+
+def test_a_node_advertises_no_address_of_another_one(renumber, tmp_path: Path):
+    (tmp_path / "own.toml").write_text(
+        '[cluster]\nbind = "0.0.0.0:7946"\nadvertise = "192.0.2.7:7946"\n'
+        'addresses = ["192.0.2.100/24"]\n'
+    )
+    assert "floating address" in renumber("192.0.2.7=192.0.2.100").stderr
+    swap = "192.0.2.7=127.0.0.5 127.0.0.5=192.0.2.7"
+    assert "is now at 127.0.0.5" in renumber(swap).stdout
+    assert "Nothing was written" in renumber(swap).stderr
