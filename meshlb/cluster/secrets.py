@@ -181,7 +181,7 @@ class ClusterKeys:
             return
         before, self._book = self._latest, book
         state = self._latest = book.state(self.known())
-        if state == before:
+        if state == before and keyring == self.keyring:
             return
         self.keyring, self._is_saved = keyring, False
         is_restored = state.hash_key_born_ms == before.hash_key_born_ms - 1

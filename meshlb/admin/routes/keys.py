@@ -94,7 +94,7 @@ async def _rotate(call: Call) -> KeyStep:
     role=EVERYTHING,
     confirm=Change(exempt="it returns its progress"),
     query=[Parameter("force", bool, "Drop the stolen secrets although members lack the new one.")],
-    errors={409: "other_node", 422: "faulty_configuration"},
+    errors={409: "busy other_node", 422: "faulty_configuration"},
 )
 async def _theft(call: Call) -> TheftView:
     """Reload the files that `meshlb keys rotate --stolen` has written for the new secret."""
@@ -104,6 +104,8 @@ async def _theft(call: Call) -> TheftView:
     except ConfigError as error:
         message = "the node cannot reload; correct this, and run the command again"
         raise AdminError(422, "faulty_configuration", message, faults=tuple(error.faults)) from None
+    if pushing is not None:  # A push from before the guard could still read the new files.
+        await pushing.wait_until_idle()
     push = None if pushing is None else pushing.common.running.number
     return await call.parts.keys.theft(key_id, force=force, push=push)
 

@@ -44,7 +44,8 @@ NEVER_SENT: Final = (
 
 REMAINS: Final = (
     "Give your applications the new password, tokens and CA. Then replace the keys of your sites'"
-    " and members' certificates, and other passwords in the configuration."
+    " and members' certificates, and other passwords in the configuration. When all machines are"
+    " done, push your own file with --force: a new node applies the last push, even a thief's."
 )
 
 
@@ -110,7 +111,7 @@ def replace_stolen(
         kept = keyring_file(settings.node.data_dir, cluster_label(cluster.name)).peek()
         if kept and cookie_key_of(secret) in (each.key for each in kept.cookie_keys):
             raise NodeRefusedError("this code is from an earlier theft; begin again without one")
-        _write(config, {file: with_secrets(file, cluster.secrets, theft)})
+        _write(config, {file: with_secrets(file, _stolen(cluster, theft), theft)})
         try:
             before = reload()
         except NodeRefusedError:
@@ -144,7 +145,8 @@ def _replace_files(
     except ValueError as error:
         raise NodeRefusedError(f"{error}; no credential was replaced") from None
     # The first secret goes on sealing, and the second one is held even if the keyring is full.
-    secrets = (cluster.secrets[0], secret, *cluster.secrets[1:])[:KEYRING_SECRETS_MAX]
+    first, *others = _stolen(cluster, theft)
+    secrets = (first, secret, *others)[:KEYRING_SECRETS_MAX]
     files[file] = with_secrets(file, secrets, theft)
     doubts = [*_doubts(settings, config.parent, files)]
     if push is not None and code.push is not None and push > code.push:
@@ -157,6 +159,12 @@ def _replace_files(
         )
     _write(config, files)
     return remains
+
+
+def _stolen(cluster: ClusterSettings, theft: Theft) -> list[bytes]:
+    """Return the secrets to keep for now: not one that a thief has made to have the new id."""
+    others = [each for each in cluster.secrets if key_id_of(each) != theft.new_id]
+    return others or [os.urandom(CLUSTER_SECRET_BYTES)]  # The file must have a secret.
 
 
 def _doubts(settings: Settings, folder: Path, files: Collection[Path]) -> Iterator[str]:

@@ -207,7 +207,14 @@ class Links:
             task_status.started()
 
     def set_keyring(self, keyring: Keyring) -> None:
-        """Use `keyring` in handshakes from now on; open links stay open."""
+        """Use `keyring` in handshakes from now on; close links whose id now names a new secret.
+
+        Ids are short, so a thief can make a secret with the id of the one that is to lock it out.
+        """
+        for link in self.all():
+            before = self._credentials.keyring.secret(link.key_id)
+            if keyring.secret(link.key_id) not in (None, before):
+                link.close("key-removed")
         self._credentials = replace(self._credentials, keyring=keyring)
 
     def set_tls(self, tls: MutualTls | None) -> None:
@@ -295,9 +302,15 @@ class Links:
     async def _greet(self, raw: trio.SocketStream, side: type[Side], judge: Judge) -> Greeted:
         """Run the handshake, and close the connection unless it establishes a stream."""
         greeted: Greeted | None = None
+        keyring = self._credentials.keyring
         try:
             with own_time.fail_after(HANDSHAKE_S):
-                greeted = await self._channel.greet(raw, self._side(side), judge)
+                stream, outcome = await self._channel.greet(raw, self._side(side), judge)
+                if isinstance(outcome, SecureStream):
+                    key_id = outcome.key_id
+                    if self._credentials.keyring.secret(key_id) != keyring.secret(key_id):
+                        raise trio.BrokenResourceError("the secret was removed meanwhile")
+                greeted = stream, outcome
                 if side is Responder and isinstance(greeted[1], RefusePeer):
                     await self._turn_away(raw, greeted[1])
         finally:
@@ -383,11 +396,8 @@ class Links:
     async def _run_link(
         self, stream: MemberStream, established: SecureStream, *, dialled: Address | None
     ) -> None:
-        if established.key_id not in self._credentials.keyring.key_ids:
-            await trio.aclose_forcefully(stream)  # The secret was removed during the handshake.
-            return
         if not self._channel.accepts(stream, established.peer.name):
-            await trio.aclose_forcefully(stream)  # So was the certificate authority.
+            await trio.aclose_forcefully(stream)  # The CA was removed during the handshake.
             return
         link = self._link(stream, established, dialled)
         current = self._by_name.get(link.name)

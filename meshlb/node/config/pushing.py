@@ -159,6 +159,13 @@ class ConfigPusher:
         }
         return PushPreviewView(nodes=nodes, away=self._away(), faults=tuple(faults))
 
+    async def wait_until_idle(self) -> None:
+        """Wait for the end of this node's push or dry run; raise `AdminError` if it goes on."""
+        if not await self._waiter.until(
+            lambda: self.waiting_for is None, timeout_s=TRIAL_S_MAX, poll_s=ASK_EVERY_S
+        ):
+            raise _busy(self.common.name)
+
     @contextlib.contextmanager
     def _turn(self, **options: bool) -> Iterator[None]:
         """Be the only push at this node, and ask the members with these `options`."""

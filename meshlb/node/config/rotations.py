@@ -222,8 +222,7 @@ class CredentialRotator:
         Raises:
             AdminError: nothing has changed, unless the error says so.
         """
-        if self._mesh.keys is not None:
-            self._mesh.keys.refuse_if_guarded()
+        self._refuse_if_guarded()
         if older := self._mesh.lacking(Feature.ROTATION):
             raise _refused(
                 f"{name}: its release cannot do this; upgrade it first" for name in older
@@ -246,6 +245,10 @@ class CredentialRotator:
             away=away,
             failed=faults,
         )
+
+    def _refuse_if_guarded(self) -> None:
+        if self._mesh.keys is not None:
+            self._mesh.keys.refuse_if_guarded()
 
     async def _next_step(self, label: str, *, finish: bool) -> tuple[CredentialFile, Rotation]:
         if (file := self._files.get(label)) is None:
@@ -271,6 +274,7 @@ class CredentialRotator:
         self, rotation: Rotation, *, is_trial: bool
     ) -> tuple[dict[NodeName, RotationReport], dict[str, str], tuple[NodeName, ...]]:
         """Return the reports, the faults of live members, and the members that are away."""
+        self._refuse_if_guarded()  # With a new digest, a thief could make any token its old one.
         question = RotationQuestion(rotation, is_trial)
         reports, missing, _ = await self._inquiry.ask(question, timeout_s=ANSWER_S_MAX)
         live = {member.name for member in self._mesh.proxies() if member.is_live}
@@ -305,8 +309,7 @@ class CredentialRotator:
     async def _report(self, question: RotationQuestion) -> RotationReport:
         rotation, is_trial = question
         try:
-            if self._mesh.keys is not None:
-                self._mesh.keys.refuse_if_guarded()
+            self._refuse_if_guarded()
             await self._follow()
         except (AdminError, ValuesError, StoreError) as error:
             return RotationReport(False, str(error))

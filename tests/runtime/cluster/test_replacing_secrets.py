@@ -4,11 +4,13 @@ import base64
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
 
 from meshlb.admin.commands.keys import KeyCommands
+from meshlb.cli.setup.theft import TheftCode, replace_stolen
 from meshlb.config.loader import read_secrets
 from meshlb.config.secrets_file import Theft, theft_in, with_secrets
 from meshlb.core.affinity.cookie import CookieSealer
@@ -17,6 +19,7 @@ from meshlb.errors import AdminError
 from meshlb.model import BackendName, ClusterSecret, NodeName, PoolName, SessionKey
 from meshlb.wire.seal import key_id_of
 from tests.runtime.cluster.kit import SECRET, Node, cluster, until
+from tests.unit.config.test_loader import MINIMAL
 
 NEW, PLANTED = ClusterSecret(b"n" * 32), ClusterSecret(b"p" * 32)
 THEFT = Theft(key_id_of(NEW), (NodeName("a"), NodeName("b")))
@@ -116,3 +119,42 @@ async def test_a_member_without_the_code_is_left_with_no_secret_of_the_cluster(
 
         reload(a, tmp_path, SECRET, NEW, theft=THEFT)  # A tool has put an older file back.
         assert (a.keys.is_guarded, a.keys.keyring.secrets) == (False, (NEW,))
+
+
+async def test_a_planted_secret_with_the_id_of_the_new_one_does_not_stay(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    codes = [TheftCode(number.to_bytes(32)) for number in (53_608, 62_758)]
+    new, planted = (code.derive(b"meshlb theft secret") for code in codes)
+    assert key_id_of(new) == key_id_of(planted)
+    config = tmp_path / "node.toml"
+    monkeypatch.setattr("meshlb.cli.setup.theft._is_bound", lambda address: False)
+    config.write_text(
+        f'{MINIMAL}[cluster]\nname = "shop"\nbind = "127.0.0.1:7946"\nsecrets_file = "a"\n'
+    )
+    async with cluster("a") as ((a,), nursery):
+        file = reload(a, tmp_path, SECRET, planted)
+        late = Node("late", join=[a.address], secrets=(planted,))
+        await nursery.start(late.run)
+        await until(lambda: bool(a.part.links.all()))
+        (link,) = a.part.links.all()
+        client: Any = None
+        replace_stolen(client, config, str(codes[0]), force=False, is_reviewed=False, as_json=False)
+        reload(a, tmp_path, *read_secrets(file), theft=theft_in(file))
+        assert a.keys.keyring.secrets == (SECRET, new)
+        assert not link.is_open
+
+
+async def test_a_secret_that_goes_during_a_handshake_opens_no_link(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with cluster("a") as ((a,), nursery):
+
+        def admit(peer: object) -> None:
+            reload(a, tmp_path, SECRET)
+
+        reload(a, tmp_path, SECRET, PLANTED)
+        monkeypatch.setattr(a.part.links, "_judge_accepted", admit)
+        await nursery.start(Node("late", join=[a.address], secrets=(PLANTED,)).run)
+        await until(lambda: a.mesh.counters.handshakes_failed["broken"] > 0)
+        assert a.mesh.counters.links_opened == 0

@@ -12,6 +12,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from meshlb.admin.routes.keys import _theft
 from meshlb.cluster.asking import FAULT_CHARACTERS_MAX, FAULTS_BYTES_MAX
 from meshlb.config import Settings
 from meshlb.config.changes import differences
@@ -244,6 +245,30 @@ async def test_a_dry_run_lists_the_changes_without_secrets_and_changes_nothing(
     await trio.sleep(5)
     assert files_below(tmp_path) == files
     assert (cluster.agreed.number, cluster.agreed.proposed) == (1, None)
+
+
+async def test_stolen_credentials_are_not_replaced_while_a_push_could_read_the_new_ones(
+    clock: MockClock, cluster: Cluster, nursery: trio.Nursery
+) -> None:
+    first = cluster.members[NAMES[0]]
+    first.closed(NAMES[2])
+
+    async def push() -> None:
+        with pytest.raises(AdminError, match="not pushed"):
+            await first.push()
+
+    async def is_pushing(*_: object, **__: object) -> bool:
+        return first.pushing.waiting_for is not None
+
+    nursery.start_soon(push)
+    reloader = SimpleNamespace(reload=partial(trio.sleep, 1))
+    call: Any = SimpleNamespace(
+        path={"key": "00000000"},
+        flag=bool,
+        node=SimpleNamespace(pushing=first.pushing, reloader=reloader),
+        parts=SimpleNamespace(keys=SimpleNamespace(theft=is_pushing)),
+    )
+    assert not await _theft.handler(call)
 
 
 async def test_a_push_names_members_that_are_unreachable_or_too_old(

@@ -4,6 +4,7 @@ import hmac
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from cryptography.exceptions import InvalidTag
@@ -245,3 +246,9 @@ async def test_a_forgotten_or_failed_rotation_is_a_finding_and_an_older_member_s
     with pytest.raises(AdminError) as refusal:
         await rotator.rotate("ca", finish=True)
     assert refusal.value.faults == ("lb-3: its release cannot do this; upgrade it first",)
+
+    refusals = [None, AdminError(409, "stolen", "the guard has begun meanwhile")]
+    node.keys = SimpleNamespace(refuse_if_guarded=Mock(side_effect=refusals))
+    node.lacking = lambda feature: []
+    with pytest.raises(AdminError, match="meanwhile"):
+        await rotator.rotate("redis-password", finish=False)
