@@ -12,9 +12,10 @@ FROM ${DEBIAN} AS built
 RUN apt-get update && apt-get install --yes --no-install-recommends \
     binutils gcc libc6-dev python3-dev python3-venv
 WORKDIR /build
-COPY requirements-dev.lock pyproject.toml setup.py README.md LICENSE CHANGELOG.md ./
+COPY requirements-dev.lock pyproject.toml setup.py README.md LICENSE CHANGELOG.md UPGRADING.md ./
 COPY meshlb ./meshlb
-COPY docs/meshlb.service ./docs/
+COPY docs ./docs
+COPY protocol ./protocol
 COPY docker/components.py ./docker/
 COPY docker/debian ./docker/debian
 RUN docker/debian/build

@@ -40,6 +40,7 @@ def page() -> str:
                 usage = " ".join(command.collect_usage_pieces(context))
                 parts.append(f".SS meshlb {text(name)} {text(usage)}\n{text(command.help or '')}")
                 parts.append(options(command, context))
+    parts.append(".SH SEE ALSO\nThe manual is in /usr/share/doc/meshlb/docs.")
     return "\n".join(parts)
 
 

@@ -3,10 +3,28 @@
 import inspect
 import json
 import re
+import subprocess
+
+import pytest
 
 from meshlb.admin.api import ROUTES
 from tests.manual.openapi import document
 from tests.manual.pages import DOCS
+from tests.peers.harness import history
+from tests.peers.harness.backends import require
+
+
+def test_each_route_of_the_last_release_is_still_there() -> None:
+    """The manual is generated, so it would follow the loss of a route."""
+    commit = history.RELEASES[history.LATEST_RELEASE]
+    require("git")
+    command = ["git", "show", f"{commit}:docs/admin-api.md"]
+    page = subprocess.run(command, cwd=DOCS, capture_output=True, encoding="utf-8", timeout=120)
+    if page.returncode:
+        pytest.skip("the history is not here")
+    released = set(re.findall(r"^\| ([A-Z]+) \| `(/[^`]*)` \|", page.stdout, re.MULTILINE))
+    assert len(released) > 30
+    assert sorted(released - {(it.method, it.path) for it in ROUTES}) == []
 
 
 def test_each_route_has_a_docstring_and_a_return_type() -> None:

@@ -7,6 +7,7 @@ import pytest
 
 from tests.manual.pages import DOCS
 from tests.peers.harness import history
+from tests.peers.harness.backends import require
 
 PRINTED = {
     "configuration.md": "\n## `[node]`\n",
@@ -25,7 +26,7 @@ PRINTED = {
 ONLY_IN_THE_SOURCE = {
     *("admin-api.md", "annotations.md", "architecture.md", "commands.md", "steering.md"),
     *("stickiness.md", "monitoring/metrics.md", "monitoring/outages.md"),
-    *("CHANGELOG.md", "replication.md", "TransportProtocols.md"),
+    *("CHANGELOG.md", "UPGRADING.md", "replication.md", "TransportProtocols.md"),
 }
 """Names in the docstrings and build scripts of releases, which users do not see."""
 
@@ -43,6 +44,7 @@ def test_a_page_that_a_release_names_is_there(page: str) -> None:
 
 @pytest.mark.parametrize("commit", [*COMMITS, *history.RELEASES.values(), "HEAD"])
 def test_a_release_names_no_other_page_and_no_anchor(commit: str) -> None:
+    require("git")
     command = ["git", "grep", "-h", "-F", ".md", commit, "--", *SHIPPED]
     found = subprocess.run(command, cwd=DOCS.parent, capture_output=True, text=True, timeout=120)
     if found.returncode > 1:

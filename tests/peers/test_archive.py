@@ -65,6 +65,7 @@ def test_the_installer_changes_nothing_unless_the_archive_and_the_place_are_good
     assert {"python", "openssl", "libstdcxx", "trio", "zstandard"} <= names
     assert not {"pip", "readline", "tk"} & names
     assert "PYTHON SOFTWARE FOUNDATION LICENSE" in (release / "LICENSES.txt").read_text()
+    assert (release / "docs/troubleshooting.md").is_file()
     # No node needs SQLite, but a copy from Redis does.
     copying = run(release / "bin/python3", "-I", "-c", "import meshlb.cli.backup.copy_state")
     assert copying.returncode == 0, copying.stderr
