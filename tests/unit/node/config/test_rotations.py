@@ -248,7 +248,7 @@ async def test_a_forgotten_or_failed_rotation_is_a_finding_and_an_older_member_s
     assert refusal.value.faults == ("lb-3: its release cannot do this; upgrade it first",)
 
     refusals = [None, AdminError(409, "stolen", "the guard has begun meanwhile")]
-    node.keys = SimpleNamespace(refuse_if_guarded=Mock(side_effect=refusals))
+    node.keys = SimpleNamespace(is_guarded=False, refuse_if_guarded=Mock(side_effect=refusals))
     node.lacking = lambda feature: []
     with pytest.raises(AdminError, match="meanwhile"):
         await rotator.rotate("redis-password", finish=False)
