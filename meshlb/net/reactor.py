@@ -17,7 +17,7 @@ The events that one call of epoll reports are a *batch*:
   get their turn.
 - Closing a connection costs as much as several requests, and clients may leave in crowds. So only
   `ENDS_MAX` connections end in a batch; the kernel reports the others again, after newer events.
-- Work that costs as much as hundreds of events, such as a handshake, is limited by the `ration`.
+- Work that costs as much as hundreds of events, such as a handshake, is limited by the `scheduler`.
 - After a long batch, trio's tasks may run for as long. An answer to a probe or to a member takes
   dozens of passes of trio's loop, and must not wait for a batch in each of them.
 - A client must not be timed out because this process reads late. So a time-out takes effect only
@@ -39,7 +39,7 @@ from meshlb.net.deadlines import end_failed as end_failed
 from meshlb.net.direct_poll import DirectPoll, clock_offset_s
 from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.pipe import Pipe
-from meshlb.net.ration import Ration, Stage
+from meshlb.net.scheduler import Scheduler, Stage
 
 READ: Final = select.EPOLLIN
 WRITE: Final = select.EPOLLOUT
@@ -167,14 +167,14 @@ class FastPath(Protocol):
 
 
 class Reactor:
-    """Owns the epoll descriptor, the timer wheel, the ration and a pipe; `close` releases them.
+    """Owns the epoll descriptor, the timer wheel, the scheduler and a pipe; `close` releases them.
 
     Attributes:
         batch: the number of the current batch; its events happened before it began.
         events: how many events the current batch had, for callbacks that run after them.
         now: trio's clock in seconds, read once for each batch.
         deadlines: the timer wheel.
-        ration: gives expensive work its turns.
+        scheduler: gives expensive work its turns.
         pipe: moves bulk data from socket to socket.
         on_next_event: called once, after the next event or time-out; periodic work can sleep until
             then.
@@ -195,7 +195,7 @@ class Reactor:
         self.events = 0
         self.now = trio.current_time()
         self.deadlines = Deadlines()
-        self.ration = Ration(self)
+        self.scheduler = Scheduler(self)
         self.pipe = Pipe()
         self.on_next_event: Callable[[], None] | None = None
         self._were_alarms_slow = False
@@ -291,7 +291,7 @@ class Reactor:
             self._asleep.cancel()
 
     def in_turns(self, subjects: Iterable[A], act: Callable[[A], None]) -> None:
-        """Call `act` with each of `subjects`: the first few at once, others in the `ration`.
+        """Call `act` with each of `subjects`: the first few at once, others in the `scheduler`.
 
         If `act` raises for a subject, that subject is aborted.
         """
@@ -307,12 +307,12 @@ class Reactor:
         def take_turn() -> None:
             act_on_next()
             if left:
-                self.ration.enqueue(take_turn, Stage.BEGUN)
+                self.scheduler.enqueue(take_turn, Stage.BEGUN)
 
         for _ in range(min(ENDS_MAX, len(left))):
             act_on_next()
         if left:
-            self.ration.enqueue(take_turn, Stage.BEGUN)
+            self.scheduler.enqueue(take_turn, Stage.BEGUN)
 
     def catch_up(self) -> None:
         """Update `now`, for a task that has waited and continues with a connection."""
@@ -321,7 +321,7 @@ class Reactor:
     def close(self) -> None:
         """Release its descriptors; registered sockets stay open."""
         self._handlers.clear()
-        self.ration.close()
+        self.scheduler.close()
         self._epoll.close()
         self.pipe.close()
 
@@ -337,7 +337,7 @@ class Reactor:
                 if is_busy and self.now < yielded_at + YIELD_S_MAX:
                     continue
                 is_crowded = done >= CROWDED_EVENTS_MIN or self._were_alarms_slow
-                if is_crowded or not (self.ration.is_idle or self.now < free_until):
+                if is_crowded or not (self.scheduler.is_idle or self.now < free_until):
                     await self._let_tasks_run(poll)
                 elif self.now < free_until:
                     continue

@@ -3,7 +3,7 @@
  * A result of None means that the fast path would leave the input to Python.
  */
 
-#include "flights.h"
+#include "in_flight.h"
 #include "http1_syntax.h"
 #include "http2/control.h"
 #include "http2/hpack_syntax.h"

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import trio
 
-from meshlb.net.ration import Ration, Stage
+from meshlb.net.scheduler import Scheduler, Stage
 from meshlb.net.tls.channel import RECORD_BYTES, openssl_of_python
 from meshlb.net.tls.to_clients import ServerTls, TlsProof, late_refusal, proof_of
 
@@ -32,10 +32,10 @@ class PortStream:
         self.channel = server.wrap(sock.dup().detach())
         self.proof: TlsProof | None = None
 
-    async def shake_hands(self, ration: Ration | None = None) -> None:
-        """Complete the handshake, or raise `OSError`; each step waits for its turn in `ration`."""
+    async def shake_hands(self, scheduler: Scheduler | None = None) -> None:
+        """Complete the handshake, or raise `OSError`; `scheduler` gives each step its turn."""
         step, stage = self.channel.shake_hands, Stage.NEW
-        while awaited := step() if ration is None else await ration.run(step, stage):
+        while awaited := step() if scheduler is None else await scheduler.run(step, stage):
             stage = Stage.BEGUN
             if awaited == select.EPOLLIN:
                 await trio.lowlevel.wait_readable(self.channel)

@@ -26,7 +26,7 @@ from meshlb.config.schema import PoolTlsSettings
 from meshlb.errors import ConfigError, UpstreamError
 from meshlb.model import Address
 from meshlb.net import own_time
-from meshlb.net.ration import Ration, Stage
+from meshlb.net.scheduler import Scheduler, Stage
 from meshlb.net.sockets.connecting import First, connect_tcp, describe_address
 from meshlb.net.tls.channel import (
     TLS_VERSIONS,
@@ -117,7 +117,7 @@ class ClientTls:
         *,
         timeout_s: float,
         first: First,
-        ration: Ration | None = None,
+        scheduler: Scheduler | None = None,
         host: str = "",
     ) -> TlsChannel:
         """Return a TLS connection to a backend; see `connect` for arguments and errors."""
@@ -126,7 +126,7 @@ class ClientTls:
         sock = await connect_tcp(address, timeout_s=timeout_s, first=first)
         left_s = until - own_time.current_time()
         try:
-            channel = await _in_turn(ration, partial(self._wrap, sock, place))
+            channel = await _in_turn(scheduler, partial(self._wrap, sock, place))
         except (OSError, ValueError) as error:
             sock.close()
             raise UpstreamError(
@@ -139,7 +139,7 @@ class ClientTls:
             raise
         try:
             with own_time.fail_after(left_s):
-                await _shake_hands(channel, ration, self._settings.alt_names)
+                await _shake_hands(channel, scheduler, self._settings.alt_names)
         except trio.TooSlowError:
             channel.close()
             fault = f"{describe_address(address)}: no TLS handshake within {timeout_s:g} s"
@@ -213,21 +213,23 @@ async def connect(
     *,
     timeout_s: float,
     first: First = b"",
-    ration: Ration | None = None,
+    scheduler: Scheduler | None = None,
     host: str = "",
 ) -> socket.socket:
     """Return a connection to a backend, in plain text or with TLS; see `connect_tcp`.
 
     Args:
-        ration: gives each step its turn; these waits are not part of `timeout_s`. None is for
+        scheduler: gives each step its turn; these waits are not part of `timeout_s`. None is for
             probes, which a crowd does not multiply and must not delay.
         host: the server name that a request has chosen; see `ServerNameError`. Empty: the pool's.
     """
-    if ration is not None:
-        await ration.wait_turn(Stage.ADMITTED)
+    if scheduler is not None:
+        await scheduler.wait_turn(Stage.ADMITTED)
     if tls is None:
         return await connect_tcp(address, timeout_s=timeout_s, first=first)
-    return await tls.connect(address, timeout_s=timeout_s, first=first, ration=ration, host=host)
+    return await tls.connect(
+        address, timeout_s=timeout_s, first=first, scheduler=scheduler, host=host
+    )
 
 
 def _check_alt_names(channel: TlsChannel, wanted: Collection[str]) -> None:
@@ -310,16 +312,16 @@ def _context(settings: PoolTlsSettings, *, is_http2: bool) -> _BackendContext:
     return context
 
 
-async def _in_turn(ration: Ration | None, step: Callable[[], T]) -> T:
-    return step() if ration is None else await ration.run(step, Stage.BEGUN)
+async def _in_turn(scheduler: Scheduler | None, step: Callable[[], T]) -> T:
+    return step() if scheduler is None else await scheduler.run(step, Stage.BEGUN)
 
 
 async def _shake_hands(
-    channel: TlsChannel, ration: Ration | None, alt_names: Collection[str]
+    channel: TlsChannel, scheduler: Scheduler | None, alt_names: Collection[str]
 ) -> None:
     while True:
         try:
-            await _in_turn(ration, channel.do_handshake)
+            await _in_turn(scheduler, channel.do_handshake)
         except ssl.SSLWantReadError:
             await trio.lowlevel.wait_readable(channel)
         except ssl.SSLWantWriteError:

@@ -268,7 +268,7 @@ class Guards:
             await trio.lowlevel.checkpoint()
             while isinstance(verdict := self._judge_request(admission), PasswordCheck):
                 try:
-                    await verdict.users.check(verdict.credentials, self._context.reactor.ration)
+                    await verdict.users.check(verdict.credentials, self._context.reactor.scheduler)
                 except UpstreamError:
                     await trio.sleep(BUSY_S)
             self._context.reactor.catch_up()

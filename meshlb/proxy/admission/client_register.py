@@ -17,8 +17,8 @@ from meshlb.counters import ListenerCounters
 from meshlb.native import c_struct
 from meshlb.net.deadlines import Abortable
 from meshlb.net.owned_clients import OwnedClient, take_from_c
-from meshlb.net.ration import Stage
 from meshlb.net.reactor import ENDS_MAX, Reactor
+from meshlb.net.scheduler import Stage
 from meshlb.net.sockets.tcp import local_host
 from meshlb.net.stream import ReactorStream
 from meshlb.outcomes import Reason
@@ -247,7 +247,7 @@ class ListenerClients:
         self.allows_first_request = False
         take_from_c(list(islice(self.owned, ENDS_MAX)))  # Thousands at once would stall the node.
         if self.owned:
-            self._reactor.ration.enqueue(self._dismiss, Stage.BEGUN)
+            self._reactor.scheduler.enqueue(self._dismiss, Stage.BEGUN)
         else:
             self._reactor.in_turns(list(self._open), lambda client: client.drain())
 

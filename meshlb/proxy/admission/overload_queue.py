@@ -14,8 +14,8 @@ from typing import Protocol
 from meshlb.core.adaptive_queue import LONG_S, AdaptiveQueue
 from meshlb.counters import ListenerCounters
 from meshlb.net.deadlines import Abortable, end_failed
-from meshlb.net.ration import Stage
 from meshlb.net.reactor import Reactor
+from meshlb.net.scheduler import Stage
 from meshlb.outcomes import WAITED_S, Reason
 
 LEFT, NO_ROOM, TOO_LONG = SHED_REASONS = ("left", "no-room", "waited-too-long")
@@ -48,7 +48,7 @@ class OverloadQueue:
 
     def __init__(self, reactor: Reactor, counters: ListenerCounters) -> None:
         self._reactor = reactor
-        self._ration = reactor.ration
+        self._scheduler = reactor.scheduler
         self._counters = counters
         self._queue: AdaptiveQueue[Newcomer] = AdaptiveQueue()
         self._gone_on_arrival: set[int] = set()
@@ -66,7 +66,7 @@ class OverloadQueue:
         """
         if _has_hung_up(client.fd):
             self._gone_on_arrival.add(client.fd)
-        self._ration.watch_hang_up(client.fd, client.on_left)
+        self._scheduler.watch_hang_up(client.fd, client.on_left)
         self._queue.join(client, self._reactor.now, is_preferred=resumes)
         self._counters.waiting += 1
         if not self._is_enqueued:
@@ -77,7 +77,7 @@ class OverloadQueue:
         since = self._queue.leave(client)
         if since is None:
             return 0.0
-        self._ration.forget_hang_up(client.fd)
+        self._scheduler.forget_hang_up(client.fd)
         self._gone_on_arrival.discard(client.fd)
         self._counters.waiting -= 1
         waited_s = max(0.0, self._reactor.now - since)
@@ -107,9 +107,9 @@ class OverloadQueue:
         return client is not None
 
     def _ask_for_turn(self) -> None:
-        """Wait in the ration with one step at a time, so that listeners take turns."""
+        """Wait in the scheduler with one step at a time, so that listeners take turns."""
         self._is_enqueued = True
-        self._ration.enqueue(self._serve_next, Stage.NEW)
+        self._scheduler.enqueue(self._serve_next, Stage.NEW)
 
     def _serve_next(self) -> None:
         if self._queue.size:

@@ -65,7 +65,7 @@ class Login(Filter):
                 fd=waiting.fd,
                 ends=waiting.ends,
                 now=state.table_now,
-                ration=waiting.reactor.ration,
+                scheduler=waiting.reactor.scheduler,
                 asker=waiting.receiver,
                 hand_over=waiting.hand_over,
                 traced=partial(with_trace, state, request),

@@ -28,7 +28,7 @@ from meshlb.core.protocols.http2.translation import (
 )
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.net.deadlines import TICK_S
-from meshlb.net.ration import Stage
+from meshlb.net.scheduler import Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.to_clients import client_at
 from meshlb.proxy.admission.client_guards import Admission, Farewell, Guards, admission_of
@@ -183,9 +183,9 @@ class Http2Connection(ReactorStream):
     def check_deadline(self, now: float) -> float | None:
         """Act on the time-outs of each request, and of a client without one."""
         self.cancel_check()
-        flights_at = math.inf
+        exchanges_at = math.inf
         if self.session.lent_streams:
-            flights_at = self._reactor.check_fast_path(self.fd, now)
+            exchanges_at = self._reactor.check_fast_path(self.fd, now)
         self._look_at_download()
         if now >= self._idle_at and not self.closed and self.owed_bytes:
             self.abort()  # The kernel would keep them for a client that reads nothing.
@@ -205,7 +205,7 @@ class Http2Connection(ReactorStream):
         if now >= self._idle_at and self.session.is_idle:
             self.drain()
         self._departure.go_on(self, now)
-        due = [self._idle_at, self._head_due_at, flights_at]
+        due = [self._idle_at, self._head_due_at, exchanges_at]
         due += [stream.due_at() for stream in self._python_streams]
         self.check_by(min([now + self.context.recheck_s, *(at for at in due if at > now)]))
         return None
@@ -329,7 +329,7 @@ class Http2Connection(ReactorStream):
                 self.asking.append((stream, request))
         self._will_begin = bool(self.asking)
         if self._will_begin:
-            self._reactor.ration.enqueue(self._begin_exchanges, Stage.NEW)
+            self._reactor.scheduler.enqueue(self._begin_exchanges, Stage.NEW)
 
     def log_violation(self, reason: str, *, status: int = 400) -> None:
         """Log that a client violates the protocol; `status` is the equivalent in HTTP/1.1."""

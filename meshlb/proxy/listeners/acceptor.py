@@ -211,7 +211,7 @@ class Acceptor:
         if turn is not None and sock is not None and turn.yields():
             self._reactor.watch(sock.fileno(), 0)
             turn.later(partial(self._resume, sock))
-        elif self._is_late or self._context.newcomers or self._reactor.ration.is_behind:
+        elif self._is_late or self._context.newcomers or self._reactor.scheduler.is_behind:
             self._accept(ACCEPTS_BEHIND_MAX, is_behind=True)
         else:
             self._accept(self._accepts_max)

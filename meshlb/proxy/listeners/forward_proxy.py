@@ -289,7 +289,7 @@ class ForwardExchange(Exchange):
 
     async def _check_password(self, users: Users, credentials: bytes, request: RequestHead) -> None:
         try:
-            user = await users.check(credentials, self.context.reactor.ration)
+            user = await users.check(credentials, self.context.reactor.scheduler)
         except UpstreamError as error:
             self._fail(error)
             return

@@ -32,8 +32,8 @@ from meshlb.core.protocols.tls.names_and_tickets import (
 )
 from meshlb.errors import DownstreamError
 from meshlb.net.deadlines import TICK_S
-from meshlb.net.ration import Stage
 from meshlb.net.reactor import BROKEN, READ, WRITE
+from meshlb.net.scheduler import Stage
 from meshlb.net.sockets.tcp import has_hung_up, is_receive_queue_empty, silent_s
 from meshlb.net.stream import ReactorStream
 from meshlb.net.tls.channel import TlsChannel, handshake_fault, openssl_of_python, was_broken_off
@@ -211,7 +211,7 @@ class WaitingClient(ReactorStream):
             context.newcomers.shed(self, LEFT)
         else:
             context.newcomers.note_loss(self)
-            self._reactor.ration.forget_hang_up(self.fd)
+            self._reactor.scheduler.forget_hang_up(self.fd)
 
     def shed(self) -> None:
         """Reset the connection of a client that has not been served."""
@@ -371,7 +371,7 @@ class TlsHandshake(Handshake[TlsResult]):
     """Performs a TLS handshake, unless the client names a server to which TLS is passed through.
 
     A signature takes more CPU time than hundreds of requests, so handshakes are limited in three
-    ways: in number, in time, and by the reactor's ration in how many advance in one turn. While a
+    ways: in number, in time, and by the scheduler in how many advance in one turn. While a
     step waits for its turn, the socket is not in the reactor. Every failure ends the connection and
     is counted.
     """
@@ -416,7 +416,7 @@ class TlsHandshake(Handshake[TlsResult]):
             if not self._is_waiting:
                 self.open()
         # In a crowd, the ClientHello is here already, and the reactor would only report that.
-        elif self._reactor.ration.is_idle or not self._join_newcomers():
+        elif self._reactor.scheduler.is_idle or not self._join_newcomers():
             self.open()
 
     @property
@@ -456,12 +456,15 @@ class TlsHandshake(Handshake[TlsResult]):
         return super().check_deadline(now)
 
     def _read(self) -> None:
-        ration, is_new = self._reactor.ration, self._channel is None and not self._peeked_bytes
-        if ration.try_now(self.advance, Stage.NEW if is_new else Stage.BEGUN):
+        scheduler, is_new = (
+            self._reactor.scheduler,
+            self._channel is None and not self._peeked_bytes,
+        )
+        if scheduler.try_now(self.advance, Stage.NEW if is_new else Stage.BEGUN):
             return
         if not is_new:
             self._begin_waiting()
-            ration.enqueue(self.take_turn, Stage.BEGUN)
+            scheduler.enqueue(self.take_turn, Stage.BEGUN)
         elif not self._join_newcomers():
             self.advance()  # It ends without a handshake.
 
@@ -514,7 +517,7 @@ class TlsHandshake(Handshake[TlsResult]):
             self.fail(BROKEN_OFF)
 
     def advance(self) -> None:
-        """Take the next step now, without asking the ration."""
+        """Take the next step now, without asking the scheduler."""
         try:
             if self._channel is None and not self._begin():
                 return

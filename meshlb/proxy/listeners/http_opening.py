@@ -17,7 +17,7 @@ from meshlb.core.protocols.http2.session import Http2Session
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.native import c_struct
 from meshlb.net.owned_clients import OwnedClient
-from meshlb.net.ration import Ration, Stage
+from meshlb.net.scheduler import Scheduler, Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.channel import TlsChannel
 from meshlb.net.tls.to_clients import ServerTls, client_at
@@ -42,7 +42,7 @@ from meshlb.upstream.backend import Backend
 
 FIRST_STEP: Final = Stage.NEW
 NEXT_STEP: Final = Stage.BEGUN
-"""The stages in which C asks the ration for the steps of a handshake."""
+"""The stages in which C asks the scheduler for the steps of a handshake."""
 
 S = TypeVar("S", bound=ReactorStream)
 
@@ -83,7 +83,7 @@ class HttpOpening:
 
     context: ListenerContext
     owned: Sequence[OwnedClient]
-    ration: Ration
+    scheduler: Scheduler
     newcomers: OverloadQueue
     has_tls: bool
     idle_s: float
@@ -93,12 +93,12 @@ class HttpOpening:
 
     __slots__ = (
         *("_is_for_http", "_steps", "_tls", "brief_s", "context", "handshakes", "has_tls"),
-        *("_websocket_plans", "idle_s", "newcomers", "owned", "ration", "recheck_s"),
+        *("_websocket_plans", "idle_s", "newcomers", "owned", "scheduler", "recheck_s"),
     )
 
     def __init__(self, context: ListenerContext, tls: ServerTls | None, steps: FirstSteps) -> None:
         self.context, self._tls, self._steps = context, tls, steps
-        self.owned, self.ration = context.clients.owned, context.reactor.ration
+        self.owned, self.scheduler = context.clients.owned, context.reactor.scheduler
         self.has_tls = tls is not None
         self.idle_s, self.recheck_s = context.settings.timeouts.idle_s, context.recheck_s
         self.brief_s = min(STALLED_S, self.idle_s) / 2

@@ -15,8 +15,8 @@ from meshlb.core.affinity.split import Split
 from meshlb.core.connection_line import ConnectionLine, EndedBy
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import Cause, UpstreamError
-from meshlb.net.ration import Stage
 from meshlb.net.reactor import end_failed
+from meshlb.net.scheduler import Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.to_clients import client_at
 from meshlb.outcomes import WAITED_S, Reason
@@ -119,7 +119,9 @@ class TcpClient(ReactorStream):
 
     def claimed(self) -> None:
         """Connect after the first claim, but in turns: a crowd's claims are decided together."""
-        if not (self.closed or self._reactor.ration.try_now(self._follow_decision, Stage.ADMITTED)):
+        if not (
+            self.closed or self._reactor.scheduler.try_now(self._follow_decision, Stage.ADMITTED)
+        ):
             self._start_task()
 
     def _follow_decision(self) -> None:

@@ -654,7 +654,7 @@ class UdpFlow:
         if self._failed or self._failed_endpoints or self._failed_pools:
             return
         # Work that takes turns, such as a review, may have this object on its list.
-        if listener.clients.draining or not listener.reactor.ration.is_idle:
+        if listener.clients.draining or not listener.reactor.scheduler.is_idle:
             return
         self._count_bytes()
         plan = listener.plan_for(self._current_pool, backend)

@@ -2,8 +2,8 @@
 
 Owns the password hashes, and the results of earlier checks. A hash is slow to compute on purpose.
 So only a few are computed at a time: bcrypt in a thread, and the others, which need the
-interpreter, in steps of the ration. The result is cached under a keyed hash that is useless outside
-this process. Passwords are never stored.
+interpreter, in steps of the scheduler. The result is cached under a keyed hash that is useless
+outside this process. Passwords are never stored.
 """
 
 import base64
@@ -23,7 +23,7 @@ from meshlb.config.loader import read_users
 from meshlb.core.adaptive_queue import AdaptiveQueue
 from meshlb.core.password_hashes import is_bcrypt, match_in_steps, matches
 from meshlb.errors import UpstreamError
-from meshlb.net.ration import Ration, Stage
+from meshlb.net.scheduler import Scheduler, Stage
 
 CHECKS_MAX: Final = 2
 """The most passwords that are checked at a time; the rest of the CPU is left to known users."""
@@ -113,7 +113,7 @@ class Users:
         digest = self._digest(credentials)
         return self._known.get(digest) or self._wrong.get(digest)
 
-    async def check(self, credentials: bytes, ration: Ration) -> str:
+    async def check(self, credentials: bytes, scheduler: Scheduler) -> str:
         """Do as `recall`, however long that takes; equal credentials are checked only once.
 
         Raises:
@@ -130,7 +130,7 @@ class Users:
             self._checks[digest] = trio.Event()
             try:
                 async with self._places.hold():
-                    name = await self._user_of(credentials, ration)
+                    name = await self._user_of(credentials, scheduler)
                 keep_newest(self._known if name else self._wrong, digest, name, REMEMBERED_MAX)
             finally:
                 self._checks.pop(digest).set()
@@ -158,7 +158,7 @@ class Users:
     def _digest(self, credentials: bytes) -> bytes:
         return hashlib.blake2b(credentials, key=self._key, digest_size=16).digest()
 
-    async def _user_of(self, credentials: bytes, ration: Ration) -> str:
+    async def _user_of(self, credentials: bytes, scheduler: Scheduler) -> str:
         """Return the user with this name and password, or `ANONYMOUS`."""
         scheme, _, token = credentials.partition(b" ")
         if scheme.lower() != b"basic":
@@ -167,18 +167,18 @@ class Users:
             name, _, password = base64.b64decode(token.strip(), validate=True).partition(b":")
             user = name.decode()
             hashed = self.hashes.get(user)
-            is_right = await self._matches(hashed or self._unknown, password, ration)
+            is_right = await self._matches(hashed or self._unknown, password, scheduler)
         except (binascii.Error, ValueError):
             return ANONYMOUS
         return user if is_right and hashed is not None else ANONYMOUS
 
-    async def _matches(self, hashed: bytes, password: bytes, ration: Ration) -> bool:
+    async def _matches(self, hashed: bytes, password: bytes, scheduler: Scheduler) -> bool:
         if is_bcrypt(hashed):
             return await trio.to_thread.run_sync(
                 matches, hashed, password, abandon_on_cancel=True, limiter=self._threads
             )
         # In a thread, these would hold the interpreter lock after each system call of the reactor.
         steps = match_in_steps(hashed, password)
-        while (is_right := await ration.run(steps.__next__, Stage.ADMITTED)) is None:
+        while (is_right := await scheduler.run(steps.__next__, Stage.ADMITTED)) is None:
             pass
         return is_right

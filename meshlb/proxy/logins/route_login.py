@@ -13,7 +13,7 @@ from meshlb.core.protocols.http.placeholders import RequestVariables
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import DownstreamError, UpstreamError
-from meshlb.net.ration import Ration
+from meshlb.net.scheduler import Scheduler
 from meshlb.proxy.logins.password_check import ANONYMOUS, PasswordCheck, Users
 from meshlb.records import dataclass
 from meshlb.upstream.connections.http1 import ResponseReceiver, Upstream
@@ -56,7 +56,7 @@ class LoginRequest:
         variables: the values that header fields may refer to.
         fd, ends: describe the client's connection; see `ClientConnection`.
         now: table time.
-        ration: gives expensive work its turns.
+        scheduler: gives expensive work its turns.
         asker: gets the response of a login service that does not admit the request.
         hand_over: makes the asker take the response that a connection of a pool is about to begin.
         traced: returns a head with the request's `traceparent`, if the route is traced.
@@ -70,7 +70,7 @@ class LoginRequest:
     fd: int
     ends: AddressPair | None
     now: float
-    ration: Ration
+    scheduler: Scheduler
     asker: ResponseReceiver
     hand_over: Callable[[Upstream, Pool], None]
     traced: Callable[[bytes], bytes]
@@ -160,7 +160,7 @@ class PasswordLogin:
         """Check the password, and decide; see `RouteLogin`."""
         credentials = question.request.field(b"authorization") or b""
         try:
-            user = await self._users.check(credentials, question.ration)
+            user = await self._users.check(credentials, question.scheduler)
         except UpstreamError as error:
             return LoginDecision(status=error.status, error=error)
         return self._rule(user, has_tried=True)

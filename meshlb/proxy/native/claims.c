@@ -7,64 +7,66 @@
 #include "http2/exchange.h"
 
 int
-pause_for_claim(FastPath *self, Flight *flight)
+pause_for_claim(FastPath *self, Exchange *exchange)
 {
-    flight->is_paused_for_claim = 1;
-    return call(self, flight->upstream, "watch_reading", Py_False);
+    exchange->is_paused_for_claim = 1;
+    return call(self, exchange->upstream, "watch_reading", Py_False);
 }
 
 /* For the results of this function and the next, see `exchange.h`. */
 static int
-send_held_request(FastPath *self, Flight *flight, PyObject *session)
+send_held_request(FastPath *self, Exchange *exchange, PyObject *session)
 {
-    Py_SETREF(flight->session, Py_NewRef(session));
+    Py_SETREF(exchange->session, Py_NewRef(session));
     if (has_room(self, GET(backend, whole, PyTuple_GET_ITEM(session, BACKEND))))
-        return take_turn(self, flight);
+        return take_turn(self, exchange);
     return PyErr_Occurred() ? -1 : 0;
 }
 
 static int
-send_held_response(FastPath *self, Flight *flight, Span received)
+send_held_response(FastPath *self, Exchange *exchange, Span received)
 {
     Piece piece;
     assert(received.size <= (size_t)READ_BYTES);
-    if (flight->is_paused_for_claim && call(self, flight->upstream, "watch_reading", Py_True) < 0)
+    if (exchange->is_paused_for_claim &&
+        call(self, exchange->upstream, "watch_reading", Py_True) < 0)
         return -1;
     append(self->in, received.at, received.size);
-    if (read_piece(self, flight, received.size, &piece))
-        return (flight->stream.id ? deliver_by_http2 : deliver_by_http1)(self, flight, &piece);
+    if (read_piece(self, exchange, received.size, &piece))
+        return (exchange->stream.id ? deliver_by_http2 : deliver_by_http1)(self, exchange, &piece);
     return PyErr_Occurred() ? -1 : 0;
 }
 
-static Flight *
+static Exchange *
 find_claiming(FastPath *self, int client_fd, PyObject *claim)
 {
-    Flight *flight = flight_at(self, client_fd);
-    while (flight != NULL && flight->claim != claim)
-        flight = flight->next;
-    return flight;
+    Exchange *exchange = exchange_at(self, client_fd);
+    while (exchange != NULL && exchange->claim != claim)
+        exchange = exchange->next;
+    return exchange;
 }
 
 int
 continue_after_claim(FastPath *self, int client_fd, PyObject *claim, PyObject *result)
 {
-    Flight *flight = find_claiming(self, client_fd, claim);
-    if (flight == NULL)
+    Exchange *exchange = find_claiming(self, client_fd, claim);
+    if (exchange == NULL)
         return 0; /* The client has gone. */
     if (result != Py_None) {
-        double earlier_s = flight->pin_s;
-        flight->pin_s += self->now_s - flight->claimed_at;
-        Py_CLEAR(flight->claim);
+        double earlier_s = exchange->pin_s;
+        exchange->pin_s += self->now_s - exchange->claimed_at;
+        Py_CLEAR(exchange->claim);
         /* No event's handler keeps them alive, and an object may replace the client's struct. */
-        PyObject *client = Py_NewRef(flight->connection), *upstream = Py_XNewRef(flight->upstream);
-        int done = PyBytes_Check(result) ? send_held_response(self, flight, span_of(result))
-                                         : send_held_request(self, flight, result);
+        PyObject *client = Py_NewRef(exchange->connection),
+                 *upstream = Py_XNewRef(exchange->upstream);
+        int done = PyBytes_Check(result) ? send_held_response(self, exchange, span_of(result))
+                                         : send_held_request(self, exchange, result);
         Py_DECREF(client);
         Py_XDECREF(upstream);
         if (done)
             return Py_MIN(done, 0);
-        flight->claim = Py_NewRef(claim);
-        flight->pin_s = earlier_s;
+        exchange->claim = Py_NewRef(claim);
+        exchange->pin_s = earlier_s;
     }
-    return resume_python(self, flight);
+    return resume_python(self, exchange);
 }

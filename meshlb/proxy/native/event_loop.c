@@ -6,7 +6,7 @@
 #include "backend/responses.h"
 #include "claims.h"
 #include "exchange.h"
-#include "flights.h"
+#include "in_flight.h"
 #include "http1_exchange.h"
 #include "http2/connection.h"
 #include "http2/exchange.h"
@@ -79,15 +79,15 @@ FastPath_traverse(FastPath *self, visitproc visit, void *arg)
     Py_VISIT(self->failed);
     Py_VISIT(self->writers);
     for (size_t fd = 0; fd < self->room; fd++) {
-        for (Flight *flight = self->flights[fd]; flight != NULL && (size_t)flight->client_fd == fd;
-             flight = flight->next) {
-            Py_VISIT(flight->waiting.turn);
-            Py_VISIT(flight->context);
-            Py_VISIT(flight->connection);
-            Py_VISIT(flight->upstream);
-            Py_VISIT(flight->session);
-            Py_VISIT(flight->claim);
-            Py_VISIT(flight->facts.route);
+        for (Exchange *exchange = self->exchanges[fd];
+             exchange != NULL && (size_t)exchange->client_fd == fd; exchange = exchange->next) {
+            Py_VISIT(exchange->waiting.turn);
+            Py_VISIT(exchange->context);
+            Py_VISIT(exchange->connection);
+            Py_VISIT(exchange->upstream);
+            Py_VISIT(exchange->session);
+            Py_VISIT(exchange->claim);
+            Py_VISIT(exchange->facts.route);
         }
     }
     return 0;
@@ -97,8 +97,8 @@ static int
 FastPath_clear(FastPath *self)
 {
     for (size_t fd = 0; fd < self->room; fd++)
-        while (self->flights[fd] != NULL)
-            end_flight(self, self->flights[fd]);
+        while (self->exchanges[fd] != NULL)
+            release_exchange(self, self->exchanges[fd]);
     Py_CLEAR(self->reactor);
     Py_CLEAR(self->clock);
     Py_CLEAR(self->handlers);
@@ -116,12 +116,12 @@ FastPath_dealloc(FastPath *self)
     PyObject_GC_UnTrack(self);
     FastPath_clear(self);
     while (self->unused != NULL) {
-        Flight *flight = self->unused;
-        self->unused = flight->next;
-        PyMem_Free(flight->head);
-        PyMem_Free(flight);
+        Exchange *exchange = self->unused;
+        self->unused = exchange->next;
+        PyMem_Free(exchange->head);
+        PyMem_Free(exchange);
     }
-    PyMem_Free(self->flights);
+    PyMem_Free(self->exchanges);
     free_buffers(self);
     Py_CLEAR(self->no_bytes);
     Py_CLEAR(self->now);
@@ -129,34 +129,34 @@ FastPath_dealloc(FastPath *self)
     Py_TYPE(self)->tp_free((PyObject *)self);
 }
 
-/* Reads from the backend of a flight. For the result, see `exchange.h`. */
+/* Reads from the backend of an exchange. For the result, see `exchange.h`. */
 static int
-receive_response(FastPath *self, Flight *flight)
+receive_response(FastPath *self, Exchange *exchange)
 {
-    if (flight->batch == self->batch) /* The bytes had arrived before the request was sent. */
-        return resume_python(self, flight);
-    PyObject *upstream = flight->upstream; /* The handler of the event keeps it alive. */
+    if (exchange->batch == self->batch) /* The bytes had arrived before the request was sent. */
+        return resume_python(self, exchange);
+    PyObject *upstream = exchange->upstream; /* The handler of the event keeps it alive. */
     ssize_t size = receive_from(upstream, self->in);
     if (is_early(size))
         return 1;
     if (size < 0) {
         PyObject *error = read_error(records_of(upstream));
-        int failed = error == NULL || resume_python(self, flight) < 0 ||
+        int failed = error == NULL || resume_python(self, exchange) < 0 ||
                      call(self, upstream, "broke_off", error) < 0;
         Py_XDECREF(error);
         return failed ? -1 : 1;
     }
     Piece piece;
     int done = 0;
-    if (flight->opens_websocket)
-        done = switch_to_websocket(self, flight, size);
-    else if (read_piece(self, flight, size, &piece))
-        done = (flight->stream.id ? deliver_by_http2 : deliver_by_http1)(self, flight, &piece);
+    if (exchange->opens_websocket)
+        done = switch_to_websocket(self, exchange, size);
+    else if (read_piece(self, exchange, size, &piece))
+        done = (exchange->stream.id ? deliver_by_http2 : deliver_by_http1)(self, exchange, &piece);
     else
-        done = flight->claim != NULL;
+        done = exchange->claim != NULL;
     if (done)
         return done;
-    int failed = PyErr_Occurred() || resume_python(self, flight) < 0 ||
+    int failed = PyErr_Occurred() || resume_python(self, exchange) < 0 ||
                  call_with_bytes(self, upstream, "received", (Span){self->in, size}) < 0;
     return failed ? -1 : 1;
 }
@@ -184,7 +184,7 @@ take_event(FastPath *self, int fd, uint32_t mask, PyObject *handler)
     PyObject *owner = PyMethod_Check(handler) ? PyMethod_GET_SELF(handler) : handler;
     PyObject *kind = (PyObject *)Py_TYPE(owner);
     if (kind == (PyObject *)&Owned_Type || (kind == (PyObject *)&HttpClient_Type &&
-                                            (flight_at(self, fd) == NULL || speaks_http2(owner))))
+                                            (exchange_at(self, fd) == NULL || speaks_http2(owner))))
         return ((Owned *)owner)->kind->on_event(self, (Owned *)owner, fd, mask) < 0 ? -1 : 1;
     if (kind == UdpPlan_class)
         return receive_datagrams(self, owner);
@@ -194,21 +194,23 @@ take_event(FastPath *self, int fd, uint32_t mask, PyObject *handler)
         return take_http2_event(self, fd, mask, owner);
     if (kind == shared_class)
         return mask == EPOLLIN ? receive_backend_frames(self, fd, owner) : 0;
-    Flight *flight = flight_at(self, fd);
-    if (flight != NULL && !is_sent(flight) && fd == flight->upstream_fd)
-        return take_writable(self, flight, mask);
+    Exchange *exchange = exchange_at(self, fd);
+    if (exchange != NULL && !is_sent(exchange) && fd == exchange->upstream_fd)
+        return take_writable(self, exchange, mask);
     /* Python must not read behind a held response either. An error is reported again. */
-    if (flight != NULL && flight->claim != NULL && fd == flight->upstream_fd && mask & EPOLLIN)
-        return pause_for_claim(self, flight) < 0 ? -1 : 1;
-    if (flight != NULL && is_stalled(flight))
-        return take_stalled_event(self, flight, fd, mask);
-    if (flight != NULL) {
-        if (fd == flight->upstream_fd && flight->claim == NULL)
+    if (exchange != NULL && exchange->claim != NULL && fd == exchange->upstream_fd &&
+        mask & EPOLLIN)
+        return pause_for_claim(self, exchange) < 0 ? -1 : 1;
+    if (exchange != NULL && is_stalled(exchange))
+        return take_stalled_event(self, exchange, fd, mask);
+    if (exchange != NULL) {
+        if (fd == exchange->upstream_fd && exchange->claim == NULL)
             mask &= ~(uint32_t)EPOLLHUP; /* A Unix socket reports that with its last bytes. */
-        int awaited_fd = flight->rest.is_over ? flight->upstream_fd : flight->client_fd;
+        int awaited_fd = exchange->rest.is_over ? exchange->upstream_fd : exchange->client_fd;
         if (fd != awaited_fd || mask != EPOLLIN)
-            return resume_python(self, flight);
-        return flight->rest.is_over ? receive_response(self, flight) : receive_body(self, flight);
+            return resume_python(self, exchange);
+        return exchange->rest.is_over ? receive_response(self, exchange)
+                                      : receive_body(self, exchange);
     }
     if (mask != EPOLLIN)
         return 0;
@@ -386,15 +388,15 @@ FastPath_leave(FastPath *self, PyObject *number)
     Py_RETURN_NONE;
 }
 
-/* Continues with the flight whose `turn` has ended; this is its `QueuedRequest.on_end`. */
+/* Continues with the exchange whose `turn` has ended; this is its `QueuedRequest.on_end`. */
 static PyObject *
 FastPath_after_queue(FastPath *self, PyObject *turn)
 {
-    Flight *flight = find_queued(self, turn);
-    if (flight == NULL)
-        return PyErr_Format(PyExc_ValueError, "expected the turn of a flight, found %R", turn);
-    int done = AS(QueuedRequest, turn)->result == ROOM_OBJECT ? take_turn(self, flight) : 0;
-    if (done < 0 || (!done && resume_python(self, flight) < 0) || send_all_frames(self) < 0)
+    Exchange *exchange = find_queued(self, turn);
+    if (exchange == NULL)
+        return PyErr_Format(PyExc_ValueError, "expected the turn of an exchange, found %R", turn);
+    int done = AS(QueuedRequest, turn)->result == ROOM_OBJECT ? take_turn(self, exchange) : 0;
+    if (done < 0 || (!done && resume_python(self, exchange) < 0) || send_all_frames(self) < 0)
         return NULL;
     Py_RETURN_NONE;
 }
@@ -429,7 +431,7 @@ static PyMethodDef FastPath_methods[] = {
 static PyMemberDef FastPath_members[] = {
     {"ends", T_INT, offsetof(FastPath, ends), READONLY,
      "Connections that have ended in the last batch."},
-    {"stalled", T_INT, offsetof(FastPath, stalled_flights), READONLY,
+    {"stalled", T_INT, offsetof(FastPath, stalled_exchanges), READONLY,
      "Exchanges that wait for a slow client or backend."},
     {"failed", T_OBJECT, offsetof(FastPath, failed), READONLY, "Descriptor and handler."},
     {NULL, 0, 0, 0, NULL},

@@ -22,31 +22,31 @@ find_client(Client *client, int fd, PyObject *connection, PyObject *context, PyO
             (may_add_to_backlog(connection) && is_usable(connection)));
 }
 
-Flight *
+Exchange *
 begin_request(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
 {
     const Request *request = &outgoing->request;
-    Flight *flight = outgoing->flight = begin_flight(self, client->fd, outgoing->head);
-    flight->body_bytes = request->body.size;
-    flight->rest = request->rest;
-    flight->is_last = request->is_last;
-    flight->is_head = request->is_head;
-    flight->opens_websocket = request->opens_websocket;
-    flight->connection = client->connection;
-    struct_in(&flight->connection); /* A step of the plan may have needed its successor. */
-    Py_INCREF(flight->connection);
-    flight->context = Py_NewRef(client->context);
-    flight->session = Py_NewRef(session);
-    flight->facts = copy_facts(outgoing->facts);
-    flight->facts.head.at = flight->head;
-    return flight;
+    Exchange *exchange = outgoing->exchange = new_exchange(self, client->fd, outgoing->head);
+    exchange->body_bytes = request->body.size;
+    exchange->rest = request->rest;
+    exchange->is_last = request->is_last;
+    exchange->is_head = request->is_head;
+    exchange->opens_websocket = request->opens_websocket;
+    exchange->connection = client->connection;
+    struct_in(&exchange->connection); /* A step of the plan may have needed its successor. */
+    Py_INCREF(exchange->connection);
+    exchange->context = Py_NewRef(client->context);
+    exchange->session = Py_NewRef(session);
+    exchange->facts = copy_facts(outgoing->facts);
+    exchange->facts.head.at = exchange->head;
+    return exchange;
 }
 
 void
 begin_exchange(FastPath *self, const Client *client, PyObject *session, PyObject *upstream,
                int upstream_fd, Outgoing *outgoing)
 {
-    if (outgoing->flight == NULL)
+    if (outgoing->exchange == NULL)
         begin_request(self, client, session, outgoing);
-    attach_upstream(self, outgoing->flight, upstream, upstream_fd);
+    attach_upstream(self, outgoing->exchange, upstream, upstream_fd);
 }

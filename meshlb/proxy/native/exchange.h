@@ -6,7 +6,7 @@
 
 #pragma once
 
-#include "flights.h"
+#include "in_flight.h"
 #include "http1_syntax.h"
 #include "plan/facts.h"
 #include "span.h"
@@ -28,9 +28,9 @@ int find_client(Client *client, int fd, PyObject *connection, PyObject *context,
 /* A request on its way to a backend. */
 typedef struct {
     Request request;
-    Span head;      /* As the client has sent it, or its translation. */
-    Span unsent;    /* What the backend is to get, and in the end what it has not taken. */
-    Flight *flight; /* Set once the request waits, or the backend has taken some of it. */
+    Span head;          /* As the client has sent it, or its translation. */
+    Span unsent;        /* What the backend is to get, and in the end what it has not taken. */
+    Exchange *exchange; /* Set once the request waits, or the backend has taken some of it. */
     const Facts *facts;
     int may_await_body;  /* The caller can keep a head until its body begins. */
     int must_await_body; /* Otherwise the request is for Python. */
@@ -39,11 +39,12 @@ typedef struct {
         answer_body_bytes; /* If this node answers, `unsent` is the response, with such a body. */
 } Outgoing;
 
-/* Begins the flight of `outgoing`, after `reserve_flight`. */
-Flight *begin_request(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing);
+/* Begins the exchange of `outgoing`, after `reserve_exchange`. */
+Exchange *begin_request(FastPath *self, const Client *client, PyObject *session,
+                        Outgoing *outgoing);
 
-/* Gives `outgoing` the reference to `upstream`, after `reserve_flight`. If it has waited in a
- * queue, it has a flight already. */
+/* Gives `outgoing` the reference to `upstream`, after `reserve_exchange`. If it has waited in a
+ * queue, it has an exchange already. */
 void begin_exchange(FastPath *self, const Client *client, PyObject *session, PyObject *upstream,
                     int upstream_fd, Outgoing *outgoing);
 

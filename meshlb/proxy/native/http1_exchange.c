@@ -132,37 +132,37 @@ receive_request(FastPath *self, int fd, PyObject *connection)
     int done = forward_request(self, &client, &outgoing);
     if (owned != NULL && outgoing.awaits_body)
         return keep_head(self, owned, outgoing.head);
-    if (done > 0 && outgoing.flight == NULL)
+    if (done > 0 && outgoing.exchange == NULL)
         return answer_by_http1(self, &client, outgoing.unsent, outgoing.request.is_last);
     if (done <= 0)
         return done < 0 ? -1 : pass_read_to_python(self, connection, size);
     enter_phase(self, connection, FAST_OBJECT);
-    return outgoing.unsent.size && resume_python_with(self, outgoing.flight, outgoing.unsent) < 0
+    return outgoing.unsent.size && resume_python_with(self, outgoing.exchange, outgoing.unsent) < 0
                ? -1
                : 1;
 }
 
 int
-receive_body(FastPath *self, Flight *flight)
+receive_body(FastPath *self, Exchange *exchange)
 {
-    assert(!flight->rest.is_over);
-    PyObject *connection = flight->connection; /* The handler of the event keeps it alive. */
+    assert(!exchange->rest.is_over);
+    PyObject *connection = exchange->connection; /* The handler of the event keeps it alive. */
     ssize_t size = receive_from(connection, self->in);
     if (is_early(size))
         return 1;
-    if (size <= 0 || !takes_body(flight, size) ||
-        !read_body(&flight->rest, self->in, self->in + size, NULL))
-        return resume_python(self, flight) < 0 ? -1 : pass_read_to_python(self, connection, size);
+    if (size <= 0 || !takes_body(exchange, size) ||
+        !read_body(&exchange->rest, self->in, self->in + size, NULL))
+        return resume_python(self, exchange) < 0 ? -1 : pass_read_to_python(self, connection, size);
     note_progress(self, connection);
-    return forward_body(self, flight, (Span){self->in, size}) < 0 ? -1 : 1;
+    return forward_body(self, exchange, (Span){self->in, size}) < 0 ? -1 : 1;
 }
 
 int
-deliver_by_http1(FastPath *self, Flight *flight, const Piece *piece)
+deliver_by_http1(FastPath *self, Exchange *exchange, const Piece *piece)
 {
-    assert(flight->stream.id == 0);
+    assert(exchange->stream.id == 0);
     assert(!piece->head.size || piece->head.size + piece->body.size <= out_bytes());
-    int takes_chunks = !flight->facts.is_http10;
+    int takes_chunks = !exchange->facts.is_http10;
     Span chunk =
         takes_chunks ? piece->body : content_of(piece->body, piece->before, self->translated);
     if (piece->before.is_until_close && takes_chunks) {
@@ -174,16 +174,16 @@ deliver_by_http1(FastPath *self, Flight *flight, const Piece *piece)
         append(self->out + piece->head.size, chunk.at, chunk.size);
         chunk = (Span){self->out, piece->head.size + chunk.size};
     }
-    Span unsent = chunk.size ? send_some(flight->connection, chunk) : chunk;
-    note_piece(self, flight, piece, chunk.size - piece->head.size);
+    Span unsent = chunk.size ? send_some(exchange->connection, chunk) : chunk;
+    note_piece(self, exchange, piece, chunk.size - piece->head.size);
     if (!piece->rest.is_over)
-        return unsent.size && stall(self, flight, unsent) < 0 ? -1 : 1;
-    PyObject *connection = Py_NewRef(flight->connection);
-    int is_last = flight->is_last, may_send_more = flight->body_bytes > 0;
+        return unsent.size && stall(self, exchange, unsent) < 0 ? -1 : 1;
+    PyObject *connection = Py_NewRef(exchange->connection);
+    int is_last = exchange->is_last, may_send_more = exchange->body_bytes > 0;
     /* If the end of the connection may be that of the body, TLS has to send its close_notify. */
     may_send_more |= !takes_chunks && records_of(connection) != NULL;
     enter_phase(self, connection, HEAD_OBJECT);
-    int failed = end_exchange(self, flight, piece->counts) < 0 ||
+    int failed = end_exchange(self, exchange, piece->counts) < 0 ||
                  (unsent.size && call_with_bytes(self, connection, "send_rest", unsent) < 0) ||
                  (is_last && end_after_response(self, connection, may_send_more) < 0);
     Py_DECREF(connection);

@@ -17,7 +17,7 @@
  *     plan/                              carries out what Python has decided about a request
  *     backend/                           sends requests and reads responses
  *     timeouts, back_pressure            keep exchanges that last, or wait for a slow peer
- *     exchange, flights                  hold the state of exchanges
+ *     exchange, in_flight                hold the state of exchanges
  *     sockets, tls, tls_callbacks        read and write connections
  *     structs/, slots                    hold the state that Python works on too
  *     python_objects, span, *syntax      give access to Python's objects, and parse bytes

@@ -5,7 +5,7 @@
 
 #pragma once
 
-#include "flights.h"
+#include "in_flight.h"
 
 /* Reads from a `TunnelEnd`, and sends the bytes to its peer. */
 int relay_read(FastPath *self, PyObject *end);

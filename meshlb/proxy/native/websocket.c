@@ -19,16 +19,16 @@
 
 /* Writes to `out` what the client gets of the `size` bytes in `in`; NULL: for Python. */
 static char *
-write_switch(FastPath *self, Flight *flight, size_t size, Switch *accepted)
+write_switch(FastPath *self, Exchange *exchange, size_t size, Switch *accepted)
 {
     Head head = {.begin = self->out, .end = read_switch(self->in, size, self->out, accepted)};
-    Span cookie_lines = span_at(flight->session, COOKIE_LINES);
+    Span cookie_lines = span_at(exchange->session, COOKIE_LINES);
     if (head.end == NULL || cookie_lines.size > (size_t)READ_BYTES)
         return NULL;
     head.limit = head.end; /* A step that lengthens the head leaves the response to Python. */
-    flight->response = (Response){.status = SWITCHING_PROTOCOLS, .may_begin_login = 1};
-    PyObject *steps = AS(Plan, GET(route, plan, flight->facts.route))->switching;
-    if (take_response_steps(self, flight, &head, steps) <= 0 || head.is_for_python)
+    exchange->response = (Response){.status = SWITCHING_PROTOCOLS, .may_begin_login = 1};
+    PyObject *steps = AS(Plan, GET(route, plan, exchange->facts.route))->switching;
+    if (take_response_steps(self, exchange, &head, steps) <= 0 || head.is_for_python)
         return NULL;
     for (Span lines = lines_of(&head), value;
          cookie_lines.size && (value = next_set_cookie(&lines)).at != NULL;)
@@ -36,48 +36,48 @@ write_switch(FastPath *self, Flight *flight, size_t size, Switch *accepted)
     return end_switch(append(head.end, cookie_lines.at, cookie_lines.size), accepted);
 }
 
-/* Returns the `OpenedWebSocket` of `flight`; NULL with an exception. */
+/* Returns the `OpenedWebSocket` of `exchange`; NULL with an exception. */
 static PyObject *
-describe_websocket(const Flight *flight, size_t early_bytes)
+describe_websocket(const Exchange *exchange, size_t early_bytes)
 {
-    const Facts *facts = &flight->facts;
+    const Facts *facts = &exchange->facts;
     return PyObject_CallFunction(
-        OpenedWebSocket_OBJECT, "OOOy#y#dy#n", PyTuple_GET_ITEM(flight->session, BACKEND),
-        PyTuple_GET_ITEM(flight->session, DECISION), facts->route, flight->head,
-        (Py_ssize_t)flight->head_bytes, user_of(facts).at, (Py_ssize_t)user_of(facts).size,
-        flight->asked_at, facts->request_id, (Py_ssize_t)facts->request_id_bytes,
+        OpenedWebSocket_OBJECT, "OOOy#y#dy#n", PyTuple_GET_ITEM(exchange->session, BACKEND),
+        PyTuple_GET_ITEM(exchange->session, DECISION), facts->route, exchange->head,
+        (Py_ssize_t)exchange->head_bytes, user_of(facts).at, (Py_ssize_t)user_of(facts).size,
+        exchange->asked_at, facts->request_id, (Py_ssize_t)facts->request_id_bytes,
         (Py_ssize_t)early_bytes);
 }
 
-/* Returns the origin and the tally for the tunnel of `flight`; see `WebSocketPlan`. */
+/* Returns the origin and the tally for the tunnel of `exchange`; see `WebSocketPlan`. */
 static PyObject *
-origin_and_tally(FastPath *self, const Flight *flight, size_t early_bytes)
+origin_and_tally(FastPath *self, const Exchange *exchange, size_t early_bytes)
 {
-    const HttpClient *client = (HttpClient *)flight->connection;
+    const HttpClient *client = (HttpClient *)exchange->connection;
     PyObject *channel = or_none(client->channel), *secure = boolean(client->is_secure);
-    if (!flight->bare.plan->is_logged && flight->facts.user == NULL) {
-        PyObject *origin = Py_BuildValue("OOOy#", channel, client->address, secure, flight->head,
-                                         (Py_ssize_t)flight->head_bytes);
+    if (!exchange->bare.plan->is_logged && exchange->facts.user == NULL) {
+        PyObject *origin = Py_BuildValue("OOOy#", channel, client->address, secure, exchange->head,
+                                         (Py_ssize_t)exchange->head_bytes);
         if (client->channel == NULL)
-            origin = call_method((PyObject *)flight->bare.plan, "shared", "(N)", origin);
+            origin = call_method((PyObject *)exchange->bare.plan, "shared", "(N)", origin);
         return Py_BuildValue("NO", origin, Py_None);
     }
     if (sync_reactor(self) < 0)
         return NULL;
-    return call_method((PyObject *)flight->bare.plan, "describe_now", "NOOO",
-                       describe_websocket(flight, early_bytes), channel, client->address, secure);
+    return call_method((PyObject *)exchange->bare.plan, "describe_now", "NOOO",
+                       describe_websocket(exchange, early_bytes), channel, client->address, secure);
 }
 
 /* Does as `begin_tunnel` if neither connection has an object. */
 static int
-begin_bare_tunnel(FastPath *self, Flight *flight, size_t early_bytes)
+begin_bare_tunnel(FastPath *self, Exchange *exchange, size_t early_bytes)
 {
-    HttpClient *client = (HttpClient *)flight->connection; /* It is the handler of the event. */
-    TunnelPlan *plan = flight->bare.plan;
-    PyObject *both = origin_and_tally(self, flight, early_bytes);
+    HttpClient *client = (HttpClient *)exchange->connection; /* It is the handler of the event. */
+    TunnelPlan *plan = exchange->bare.plan;
+    PyObject *both = origin_and_tally(self, exchange, early_bytes);
     if (both == NULL)
         return -1;
-    PyObject *key = PyTuple_GET_ITEM(flight->session, SESSION_KEY);
+    PyObject *key = PyTuple_GET_ITEM(exchange->session, SESSION_KEY);
     Relay *relay =
         make_relay(plan->tunnels, &RELAY, (PyObject *)plan, PyBytes_GET_SIZE(key) ? key : Py_None,
                    PyTuple_GET_ITEM(both, 0), PyTuple_GET_ITEM(both, 1));
@@ -85,11 +85,11 @@ begin_bare_tunnel(FastPath *self, Flight *flight, size_t early_bytes)
     if (relay == NULL)
         return -1;
     relay->ends[CLIENT_END] = (RelayEnd){.channel = Py_XNewRef(client->channel), .fd = client->fd};
-    relay->ends[BACKEND_END].fd = flight->bare.fd;
+    relay->ends[BACKEND_END].fd = exchange->bare.fd;
     relay->seen = early_bytes ? BACKEND_SENT : 0;
     relay->lacks_keep_alive = 1;
     plan->connects++;
-    end_flight(self, flight);
+    release_exchange(self, exchange);
     spend_http_client(client);
     Py_INCREF(relay);
     int failed = take_events(self, &relay->owned, client->fd) < 0 ||
@@ -99,20 +99,20 @@ begin_bare_tunnel(FastPath *self, Flight *flight, size_t early_bytes)
     return failed ? -1 : 0;
 }
 
-/* Ends `flight`, and gives its connections to a tunnel; -1 with an exception. */
+/* Ends `exchange`, and gives its connections to a tunnel; -1 with an exception. */
 static int
-begin_tunnel(FastPath *self, Flight *flight, Span unsent, size_t early_bytes)
+begin_tunnel(FastPath *self, Exchange *exchange, Span unsent, size_t early_bytes)
 {
-    if (flight->bare.plan != NULL && !unsent.size)
-        return begin_bare_tunnel(self, flight, early_bytes);
-    if (as_python(self, flight->connection) == NULL)
+    if (exchange->bare.plan != NULL && !unsent.size)
+        return begin_bare_tunnel(self, exchange, early_bytes);
+    if (as_python(self, exchange->connection) == NULL)
         return -1;
-    PyObject *connection = Py_NewRef(flight->connection);
-    PyObject *arguments = Py_BuildValue("NOy#", describe_websocket(flight, early_bytes),
-                                        flight->upstream, unsent.at, (Py_ssize_t)unsent.size);
+    PyObject *connection = Py_NewRef(exchange->connection);
+    PyObject *arguments = Py_BuildValue("NOy#", describe_websocket(exchange, early_bytes),
+                                        exchange->upstream, unsent.at, (Py_ssize_t)unsent.size);
     SET(connection, phase, connection, HEAD_OBJECT);
-    SET(stream, progress_at, flight->upstream, self->now);
-    end_flight(self, flight);
+    SET(stream, progress_at, exchange->upstream, self->now);
+    release_exchange(self, exchange);
     int result = arguments == NULL ? -1 : call(self, connection, "begin_websocket", arguments);
     Py_XDECREF(arguments);
     Py_DECREF(connection);
@@ -120,42 +120,42 @@ begin_tunnel(FastPath *self, Flight *flight, Span unsent, size_t early_bytes)
 }
 
 int
-switch_to_websocket(FastPath *self, Flight *flight, size_t size)
+switch_to_websocket(FastPath *self, Exchange *exchange, size_t size)
 {
-    PyObject *counts = counts_to_end(flight);
+    PyObject *counts = counts_to_end(exchange);
     if (!size || counts == NULL)
         return 0;
     Span id; /* The line at the tunnel's end must have the same one, even if Python logs the 101. */
-    if (AS(Plan, GET(route, plan, flight->facts.route))->log != Py_None &&
-        !read_request_id(&self->scratch, &flight->facts, &id))
+    if (AS(Plan, GET(route, plan, exchange->facts.route))->log != Py_None &&
+        !read_request_id(&self->scratch, &exchange->facts, &id))
         return 0;
     Switch accepted;
-    char *end = write_switch(self, flight, size, &accepted);
+    char *end = write_switch(self, exchange, size, &accepted);
     if (end == NULL)
-        return count(&flight->facts, COUNT_RESPONSE);
-    flight->answered_at = self->now_s;
-    if (count_exchange(self, flight, counts) < 0 || log_exchange(self, flight) < 0)
+        return count(&exchange->facts, COUNT_RESPONSE);
+    exchange->answered_at = self->now_s;
+    if (count_exchange(self, exchange, counts) < 0 || log_exchange(self, exchange) < 0)
         return -1;
-    Span unsent = send_some(flight->connection, (Span){self->out, end - self->out});
-    return begin_tunnel(self, flight, unsent, accepted.early.size) < 0 ? -1 : 1;
+    Span unsent = send_some(exchange->connection, (Span){self->out, end - self->out});
+    return begin_tunnel(self, exchange, unsent, accepted.early.size) < 0 ? -1 : 1;
 }
 
 int
-take_bare_event(FastPath *self, Flight *flight, uint32_t mask)
+take_bare_event(FastPath *self, Exchange *exchange, uint32_t mask)
 {
-    assert(flight != NULL && flight->bare.plan != NULL);
+    assert(exchange != NULL && exchange->bare.plan != NULL);
     ssize_t size = 0;
     int done = 0;
-    if (!is_sent(flight))
-        done = mask == EPOLLOUT ? send_by_bare_connection(self, flight) : 0;
-    else if (mask == EPOLLIN && (size = recv(flight->bare.fd, self->in, READ_BYTES, 0)) > 0)
-        done = switch_to_websocket(self, flight, size);
-    if (done || PyErr_Occurred() || make_upstream(self, flight) < 0)
+    if (!is_sent(exchange))
+        done = mask == EPOLLOUT ? send_by_bare_connection(self, exchange) : 0;
+    else if (mask == EPOLLIN && (size = recv(exchange->bare.fd, self->in, READ_BYTES, 0)) > 0)
+        done = switch_to_websocket(self, exchange, size);
+    if (done || PyErr_Occurred() || make_upstream(self, exchange) < 0)
         return done > 0 ? 0 : -1;
     if (size <= 0)
         return 0; /* The next batch has the event again. */
-    PyObject *upstream = Py_NewRef(flight->upstream);
-    int failed = resume_python(self, flight) < 0 ||
+    PyObject *upstream = Py_NewRef(exchange->upstream);
+    int failed = resume_python(self, exchange) < 0 ||
                  call_with_bytes(self, upstream, "received", (Span){self->in, size}) < 0;
     Py_DECREF(upstream);
     return failed ? -1 : 0;

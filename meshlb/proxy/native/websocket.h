@@ -5,10 +5,10 @@
 
 #pragma once
 
-#include "flights.h"
+#include "in_flight.h"
 
 /* Handles the response to a request for a WebSocket, `size` bytes in `in`. */
-int switch_to_websocket(FastPath *self, Flight *flight, size_t size);
+int switch_to_websocket(FastPath *self, Exchange *exchange, size_t size);
 
-/* Handles an event of the `bare` connection of `flight`; -1 with an exception. */
-int take_bare_event(FastPath *self, Flight *flight, uint32_t mask);
+/* Handles an event of the `bare` connection of `exchange`; -1 with an exception. */
+int take_bare_event(FastPath *self, Exchange *exchange, uint32_t mask);

@@ -470,7 +470,7 @@ class RedisServer:
                 self._strangers.add(place)
             try:
                 stream = await self._tls.accept(
-                    plain, self._reactor.ration, self._arrivals, refused
+                    plain, self._reactor.scheduler, self._arrivals, refused
                 )
             finally:
                 self._handshakes -= 1

@@ -13,7 +13,7 @@ import trio
 
 from meshlb.config import Settings
 from meshlb.net import own_time
-from meshlb.net.ration import Ration
+from meshlb.net.scheduler import Scheduler
 from meshlb.net.tls.channel import RECORD_BYTES, was_broken_off
 from meshlb.net.tls.client_chains import take_refused
 from meshlb.net.tls.failures import reason_with_client
@@ -147,7 +147,7 @@ class RedisTls:
     async def accept(
         self,
         plain: trio.SocketStream,
-        ration: Ration,
+        scheduler: Scheduler,
         arrivals: Arrivals,
         refused: Callable[[Reason], None],
     ) -> trio.SocketStream | RedisTlsStream | None:
@@ -160,7 +160,7 @@ class RedisTls:
             first = await plain.socket.recv(1, socket.MSG_PEEK)
             if begins_tls(first):
                 stream = RedisTlsStream(plain.socket, self.server, arrivals)
-                if await self._shake_hands(stream, ration, refused):
+                if await self._shake_hands(stream, scheduler, refused):
                     return stream
                 await wait_for_end(plain.socket)
             elif first and not self.allows_plain:
@@ -170,11 +170,11 @@ class RedisTls:
         return plain if self.allows_plain and not begins_tls(first) else None
 
     async def _shake_hands(
-        self, stream: RedisTlsStream, ration: Ration, refused: Callable[[Reason], None]
+        self, stream: RedisTlsStream, scheduler: Scheduler, refused: Callable[[Reason], None]
     ) -> bool:
         reason = Reason.CLIENT_SLOW
         try:
-            await stream.shake_hands(ration)
+            await stream.shake_hands(scheduler)
         except OSError as error:
             take_refused(stream.channel.tls)
             reason = Reason.TLS_BROKEN_OFF if was_broken_off(error) else reason_with_client(error)

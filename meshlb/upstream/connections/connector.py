@@ -747,9 +747,9 @@ class Connector:
         host: str = "",
     ) -> socket.socket:
         self._counters.connects += 1
-        address, ration = backend.address, self._reactor.ration
+        address, scheduler = backend.address, self._reactor.scheduler
         sock = await connect(
-            address, tls, timeout_s=timeout_s, first=announcement, ration=ration, host=host
+            address, tls, timeout_s=timeout_s, first=announcement, scheduler=scheduler, host=host
         )
         if sock.fileno() >= left_to_requests():
             sock.close()

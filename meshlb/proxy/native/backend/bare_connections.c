@@ -7,25 +7,26 @@
 
 #include <sys/socket.h>
 
-/* Begins the flight of `outgoing` at the new connection `bare`, which the caller closes after 0. */
+/* Begins the exchange of `outgoing` at the new connection `bare`, which the caller closes after 0.
+ */
 static int
-begin_bare_flight(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing,
-                  BareConnection bare)
+begin_bare_exchange(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing,
+                    BareConnection bare)
 {
     HttpClient *owned = (HttpClient *)client->connection;
     Span request = outgoing->unsent;
     char *held = NULL;
-    if (!reserve_flight(self, client->fd, bare.fd, outgoing->head.size))
+    if (!reserve_exchange(self, client->fd, bare.fd, outgoing->head.size))
         return 0;
     ssize_t sent = send(bare.fd, request.at, request.size, MSG_NOSIGNAL);
     if (sent != (ssize_t)request.size && (!is_early(sent) || !(held = PyMem_Malloc(request.size))))
         return 0;
-    Flight *flight = begin_request(self, client, session, outgoing);
-    flight->bare = bare;
-    flight->batch = self->batch;
+    Exchange *exchange = begin_request(self, client, session, outgoing);
+    exchange->bare = bare;
+    exchange->batch = self->batch;
     Py_INCREF(bare.plan);
     if (held != NULL)
-        flight->waiting.held = (Span){memcpy(held, request.at, request.size), request.size};
+        exchange->waiting.held = (Span){memcpy(held, request.at, request.size), request.size};
     outgoing->unsent.size = 0;
     int failed = count_use(bare.plan->backend, 1) < 0 ||
                  watch_owned(self, &owned->owned, bare.fd, held ? EPOLLOUT : EPOLLIN) < 0 ||
@@ -38,7 +39,7 @@ open_bare_connection(FastPath *self, const Client *client, PyObject *session, Ou
 {
     PyObject *connection = client->connection, *backend = PyTuple_GET_ITEM(session, BACKEND);
     const HttpClient *owned = struct_in(&connection);
-    if (owned == NULL || outgoing->flight != NULL ||
+    if (owned == NULL || outgoing->exchange != NULL ||
         GET(backend, announces, GET(backend, whole, backend)) != Py_None)
         return 0;
     PyObject *plan =
@@ -47,7 +48,7 @@ open_bare_connection(FastPath *self, const Client *client, PyObject *session, Ou
     if (plan == NULL || plan == Py_None)
         return succeeded(plan);
     BareConnection bare = {AS(TunnelPlan, plan), connect_by_plan(self, AS(TunnelPlan, plan))};
-    int done = bare.fd < 0 ? 0 : begin_bare_flight(self, client, session, outgoing, bare);
+    int done = bare.fd < 0 ? 0 : begin_bare_exchange(self, client, session, outgoing, bare);
     if (!done && bare.fd >= 0)
         close(bare.fd);
     Py_DECREF(plan);
@@ -55,18 +56,18 @@ open_bare_connection(FastPath *self, const Client *client, PyObject *session, Ou
 }
 
 int
-send_by_bare_connection(FastPath *self, Flight *flight)
+send_by_bare_connection(FastPath *self, Exchange *exchange)
 {
-    Span held = flight->waiting.held;
-    ssize_t sent = send(flight->bare.fd, held.at, held.size, MSG_NOSIGNAL);
+    Span held = exchange->waiting.held;
+    ssize_t sent = send(exchange->bare.fd, held.at, held.size, MSG_NOSIGNAL);
     if (sent <= 0)
         return 0;
-    flight->waiting.held = (Span){NULL, 0};
-    flight->connect_s = self->now_s - flight->asked_at;
-    flight->batch = self->batch;
+    exchange->waiting.held = (Span){NULL, 0};
+    exchange->connect_s = self->now_s - exchange->asked_at;
+    exchange->batch = self->batch;
     int result = (size_t)sent < held.size
-                     ? resume_python_with(self, flight, without_first(held, sent))
-                     : watch_owned(self, (Owned *)flight->connection, flight->bare.fd, EPOLLIN);
+                     ? resume_python_with(self, exchange, without_first(held, sent))
+                     : watch_owned(self, (Owned *)exchange->connection, exchange->bare.fd, EPOLLIN);
     PyMem_Free((void *)held.at);
     return result < 0 ? -1 : 1;
 }

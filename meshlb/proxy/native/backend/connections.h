@@ -6,7 +6,7 @@
 #pragma once
 
 #include "../exchange.h"
-#include "../flights.h"
+#include "../in_flight.h"
 #include "../http1_syntax.h"
 
 /* Changes how many exchanges use a backend; -1 with an exception. */

@@ -135,22 +135,22 @@ release_place(FastPath *self, PyObject *backend, PyObject *place)
 /* The request -------------------------------------------------------------------------------- */
 
 long
-upload_room(const Flight *flight)
+upload_room(const Exchange *exchange)
 {
-    PyObject *shared = shared_of(flight);
+    PyObject *shared = shared_of(exchange);
     if (GET(stream, backlog, shared) != Py_None)
         return 0;
     long window = session_of(shared)->_send_window;
-    return Py_MAX(0, Py_MIN(window, flight->backend.stream.send_window));
+    return Py_MAX(0, Py_MIN(window, exchange->backend.stream.send_window));
 }
 
 /* Keeps the latest `piece` of a body as `Retries.keep` does, because the backend may still refuse
  * the request; -1 with an exception. */
 static int
-keep_for_retry(Flight *flight, Span piece)
+keep_for_retry(Exchange *exchange, Span piece)
 {
-    PyObject **kept = &flight->backend.kept_body;
-    if (flight->is_answering || flight->body_bytes > (size_t)REPEATED_BYTES_MAX) {
+    PyObject **kept = &exchange->backend.kept_body;
+    if (exchange->is_answering || exchange->body_bytes > (size_t)REPEATED_BYTES_MAX) {
         Py_CLEAR(*kept);
         return 0;
     }
@@ -164,21 +164,21 @@ keep_for_retry(Flight *flight, Span piece)
 }
 
 int
-send_body_by_http2(FastPath *self, Flight *flight, Span piece)
+send_body_by_http2(FastPath *self, Exchange *exchange, Span piece)
 {
-    assert(flight->backend.stream.id != 0);
-    BackendStream *backend = &flight->backend;
+    assert(exchange->backend.stream.id != 0);
+    BackendStream *backend = &exchange->backend;
     Span content = content_of(piece, backend->unsent, self->content);
-    if (keep_for_retry(flight, piece) < 0)
+    if (keep_for_retry(exchange, piece) < 0)
         return -1;
-    if ((long)content.size > upload_room(flight))
+    if ((long)content.size > upload_room(exchange))
         return 0;
-    PyObject *shared = shared_of(flight);
-    backend->unsent = flight->rest;
+    PyObject *shared = shared_of(exchange);
+    backend->unsent = exchange->rest;
     backend->stream.send_window -= content.size;
     session_of(shared)->_send_window -= (long)content.size;
     return add_message_frames(self, shared, backend->stream.id, TEXT(""), content,
-                              flight->rest.is_over) < 0
+                              exchange->rest.is_over) < 0
                ? -1
                : 1;
 }
@@ -197,22 +197,23 @@ list_fields_for(PyObject *shared, const Outgoing *outgoing, RequestFields *list)
     return size <= REQUEST_BLOCK_ROOM && size <= session->fields_bytes_max;
 }
 
-/* Opens the stream of the flight of `outgoing`, and adds the frames for the fields in `list` and
+/* Opens the stream of the exchange of `outgoing`, and adds the frames for the fields in `list` and
  * for the start of the body; -1 with an exception. */
 static int
 begin_backend_stream(FastPath *self, const RequestFields *list, Outgoing *outgoing)
 {
-    Flight *flight = outgoing->flight;
-    PyObject *shared = shared_of(flight);
+    Exchange *exchange = outgoing->exchange;
+    PyObject *shared = shared_of(exchange);
     Http2Session *session = session_of(shared);
     Span body = outgoing->request.body;
-    Rest whole = {.is_chunked = flight->rest.is_chunked,
-                  .is_over = flight->rest.is_over && !body.size,
-                  .left_bytes = flight->rest.is_chunked ? 0 : body.size + flight->rest.left_bytes};
+    Rest whole = {.is_chunked = exchange->rest.is_chunked,
+                  .is_over = exchange->rest.is_over && !body.size,
+                  .left_bytes =
+                      exchange->rest.is_chunked ? 0 : body.size + exchange->rest.left_bytes};
     uint32_t id = (uint32_t)session->_next;
-    flight->backend = (BackendStream){.stream = open_stream(session, id),
-                                      .unsent = whole,
-                                      .wants_trailers = list->wants_trailers};
+    exchange->backend = (BackendStream){.stream = open_stream(session, id),
+                                        .unsent = whole,
+                                        .wants_trailers = list->wants_trailers};
     char room[REQUEST_BLOCK_ROOM];
     Span block = {room,
                   encode_fields(begin_block(session, room), list->fields, list->count) - room};
@@ -220,7 +221,7 @@ begin_backend_stream(FastPath *self, const RequestFields *list, Outgoing *outgoi
     session->lent_streams++;
     if (add_message_frames(self, shared, id, block, TEXT(""), whole.is_over) < 0)
         return -1;
-    int is_sent = body.size ? send_body_by_http2(self, flight, body) : 1;
+    int is_sent = body.size ? send_body_by_http2(self, exchange, body) : 1;
     outgoing->unsent = is_sent ? TEXT("") : body;
     return is_sent < 0 ? -1 : 0;
 }
@@ -239,7 +240,7 @@ send_in_place(FastPath *self, const Client *client, PyObject *key, PyObject *ses
     int fd = (int)INTEGER(stream, fd, shared);
     RequestFields list;
     if (!takes_bodies(shared) || !list_fields_for(shared, outgoing, &list) ||
-        !reserve_flight(self, client->fd, fd, outgoing->head.size))
+        !reserve_exchange(self, client->fd, fd, outgoing->head.size))
         return 0;
     PyObject *place = own != NULL ? join_connection(self, own) : take_idle_place(backend, key);
     if (place == NULL)

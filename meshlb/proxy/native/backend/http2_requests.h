@@ -1,6 +1,6 @@
 /* Sends requests to backends that speak HTTP/2; see `upstream/connections/http2.py`.
  *
- * A flight has a place on a `SharedConnection`, as an exchange in Python has, by the rules 12 to 14
+ * An exchange has a place on a `SharedConnection`, as one in Python has, by the rules 12 to 14
  * of `reuse.py`. The session of that connection only counts its stream. Python opens the
  * connections. For the results of functions, see `../exchange.h`.
  */
@@ -8,14 +8,14 @@
 #pragma once
 
 #include "../exchange.h"
-#include "../flights.h"
+#include "../in_flight.h"
 #include "../python_objects.h"
 #include "../span.h"
 
 static inline PyObject *
-shared_of(const Flight *flight)
+shared_of(const Exchange *exchange)
 {
-    return GET(place, shared, flight->upstream);
+    return GET(place, shared, exchange->upstream);
 }
 
 /* Returns the idle place of `backend` that was used last; NULL if it has none. */
@@ -28,16 +28,16 @@ has_http2_connections(PyObject *backend)
     return PyDict_GET_SIZE(GET(backend, reserved, backend)) || find_idle_place(backend) != NULL;
 }
 
-/* Does as `reuse._release_place` for the `place` of a flight that has ended; -1 with an
+/* Does as `reuse._release_place` for the `place` of an exchange that has ended; -1 with an
  * exception. */
 int release_place(FastPath *self, PyObject *backend, PyObject *place);
 
-/* Returns how much content the backend of `flight` would accept now. */
-long upload_room(const Flight *flight);
+/* Returns how much content the backend of `exchange` would accept now. */
+long upload_room(const Exchange *exchange);
 
 /* Adds the frames for the latest `piece` of a request's body, which is text of HTTP/1.1. If the
  * windows have no room for all of it, Python has to send it. */
-int send_body_by_http2(FastPath *self, Flight *flight, Span piece);
+int send_body_by_http2(FastPath *self, Exchange *exchange, Span piece);
 
 /* Sends a request to the backend of `session` after this batch, if a connection has room for it. */
 int send_by_http2(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing);

@@ -14,13 +14,13 @@
 #include "http2_requests.h"
 #include "responses.h"
 
-static Flight *
+static Exchange *
 find_backend_stream(FastPath *self, int fd, uint32_t stream_id)
 {
-    Flight *flight = flight_at(self, fd);
-    while (flight != NULL && flight->backend.stream.id != stream_id)
-        flight = flight->sibling;
-    return flight;
+    Exchange *exchange = exchange_at(self, fd);
+    while (exchange != NULL && exchange->backend.stream.id != stream_id)
+        exchange = exchange->sibling;
+    return exchange;
 }
 
 /* Responses ---------------------------------------------------------------------------------- */
@@ -46,18 +46,18 @@ gather_fields(Decoder *decoder, Span *frames, ResponseFrames *taken)
     return list_bytes(taken->block.fields, taken->block.count) <= (size_t)FRAME_BYTES_MAX;
 }
 
-/* Takes the frames of the response of `flight` that `*frames` begins with; 0: for Python. */
+/* Takes the frames of the response of `exchange` that `*frames` begins with; 0: for Python. */
 static int
-gather_response(FastPath *self, const Flight *flight, Span *frames, ResponseFrames *taken)
+gather_response(FastPath *self, const Exchange *exchange, Span *frames, ResponseFrames *taken)
 {
-    Http2Session *session = session_of(shared_of(flight));
+    Http2Session *session = session_of(shared_of(exchange));
     Decoder *decoder = decoder_of(session);
-    const Stream *stream = &flight->backend.stream;
+    const Stream *stream = &exchange->backend.stream;
     Block *block = &taken->block;
     begin_decoding(decoder, self->backend_strings, block);
     block->is_of_backend = 1;
     taken->body = (BodyPiece){TEXT(""), 0, 0};
-    int has_head = flight->is_answering || flight->backend.last_piece != NULL;
+    int has_head = exchange->is_answering || exchange->backend.last_piece != NULL;
     if (!has_head && !gather_fields(decoder, frames, taken))
         return 0;
     taken->head_count = block->count;
@@ -73,24 +73,24 @@ gather_response(FastPath *self, const Flight *flight, Span *frames, ResponseFram
         frame.stream_id != stream->id)
         return 1;
     /* A client of HTTP/1.1 gets trailers from Python. */
-    return flight->stream.id && gather_fields(decoder, frames, taken) && taken->body.is_last &&
+    return exchange->stream.id && gather_fields(decoder, frames, taken) && taken->body.is_last &&
            are_plain_trailers(block->fields + taken->head_count, block->count - taken->head_count);
 }
 
 /* Writes the head in `taken` with the field about its framing, and sets `*rest` to all of its body.
  * Returns the end; NULL: for Python, or an exception. */
 static char *
-write_response_head(const Flight *flight, const ResponseFrames *taken, char *to, Rest *rest)
+write_response_head(const Exchange *exchange, const ResponseFrames *taken, char *to, Rest *rest)
 {
     StatedBody stated;
     if ((to = write_response_lines(taken->block.fields, taken->head_count, to, &stated)) == NULL)
         return NULL;
     *rest = (Rest){0};
-    if (flight->is_head || stated.is_bodiless)
+    if (exchange->is_head || stated.is_bodiless)
         return APPEND(to, "\r\n");
     if (stated.length >= 0) {
         /* Python hides the length from a client of HTTP/1.1 that expects trailers. */
-        if (!flight->stream.id && (flight->backend.wants_trailers || stated.announces_trailers))
+        if (!exchange->stream.id && (exchange->backend.wants_trailers || stated.announces_trailers))
             return NULL;
         rest->left_bytes = stated.length;
     }
@@ -108,18 +108,18 @@ write_response_head(const Flight *flight, const ResponseFrames *taken, char *to,
 /* Writes `taken` to `in` as HTTP/1.1, without trailers. Returns its size; 0: for Python, or an
  * exception. `*is_complete` says whether that text completes the response. */
 static size_t
-write_response_text(FastPath *self, const Flight *flight, const ResponseFrames *taken,
+write_response_text(FastPath *self, const Exchange *exchange, const ResponseFrames *taken,
                     int *is_complete)
 {
     Span content = taken->body.text;
     *is_complete = taken->body.is_last;
-    if (flight->backend.last_piece != NULL) {
-        Span text = span_of(flight->backend.last_piece);
+    if (exchange->backend.last_piece != NULL) {
+        Span text = span_of(exchange->backend.last_piece);
         return content.size || !*is_complete ? 0 : append(self->in, text.at, text.size) - self->in;
     }
-    Rest rest = flight->response.rest;
+    Rest rest = exchange->response.rest;
     char *to =
-        flight->is_answering ? self->in : write_response_head(flight, taken, self->in, &rest);
+        exchange->is_answering ? self->in : write_response_head(exchange, taken, self->in, &rest);
     if (to == NULL)
         return 0;
     if (rest.is_chunked)
@@ -133,88 +133,89 @@ write_response_text(FastPath *self, const Flight *flight, const ResponseFrames *
 /* Holds the `size` bytes in `in` until the stream ends, as `StreamChannel.recv` does: trailers may
  * still follow. Node.js and Hypercorn end a stream with a frame of its own. */
 static int
-hold_last_piece(FastPath *self, Flight *flight, const ResponseFrames *taken, size_t size)
+hold_last_piece(FastPath *self, Exchange *exchange, const ResponseFrames *taken, size_t size)
 {
-    flight->backend.last_content_bytes = taken->body.text.size;
-    flight->backend.last_piece = PyBytes_FromStringAndSize(self->in, size);
-    return flight->backend.last_piece == NULL ? -1 : 1;
+    exchange->backend.last_content_bytes = taken->body.text.size;
+    exchange->backend.last_piece = PyBytes_FromStringAndSize(self->in, size);
+    return exchange->backend.last_piece == NULL ? -1 : 1;
 }
 
-/* Sends the client of `flight` the frames in `taken`, of which `in` has `size` bytes of text. */
+/* Sends the client of `exchange` the frames in `taken`, of which `in` has `size` bytes of text. */
 static int
-deliver_frames(FastPath *self, Flight *flight, const ResponseFrames *taken, size_t size)
+deliver_frames(FastPath *self, Exchange *exchange, const ResponseFrames *taken, size_t size)
 {
     Piece piece;
-    if (!read_piece(self, flight, size, &piece))
+    if (!read_piece(self, exchange, size, &piece))
         return PyErr_Occurred() ? -1 : 0;
     char *end = encode_fields(self->content, taken->block.fields + taken->head_count,
                               taken->block.count - taken->head_count);
     piece.trailers = (Span){self->content, end - self->content};
-    return (flight->stream.id ? deliver_by_http2 : deliver_by_http1)(self, flight, &piece);
+    return (exchange->stream.id ? deliver_by_http2 : deliver_by_http1)(self, exchange, &piece);
 }
 
 /* Passes on the frames in `taken`. */
 static int
-forward_frames(FastPath *self, Flight *flight, const ResponseFrames *taken)
+forward_frames(FastPath *self, Exchange *exchange, const ResponseFrames *taken)
 {
     /* With HTTP/2 on both sides, a response may flow while its request does. */
-    if (!flight->rest.is_over && (taken->body.is_last || !flight->stream.id))
+    if (!exchange->rest.is_over && (taken->body.is_last || !exchange->stream.id))
         return 0;
     int is_complete;
-    size_t size = write_response_text(self, flight, taken, &is_complete);
+    size_t size = write_response_text(self, exchange, taken, &is_complete);
     if (!size)
         return PyErr_Occurred() ? -1 : 0;
-    /* The flight may end in the delivery, or go to Python with these numbers. */
-    Stream *stream = &flight->backend.stream, before = *stream;
+    /* The exchange may end in the delivery, or go to Python with these numbers. */
+    Stream *stream = &exchange->backend.stream, before = *stream;
     stream->receive_window -= taken->body.content_bytes;
     stream->unacknowledged_bytes += taken->body.content_bytes;
-    int done = is_complete && !taken->body.is_last ? hold_last_piece(self, flight, taken, size)
-                                                   : deliver_frames(self, flight, taken, size);
+    int done = is_complete && !taken->body.is_last ? hold_last_piece(self, exchange, taken, size)
+                                                   : deliver_frames(self, exchange, taken, size);
     if (!done)
         *stream = before;
     return done;
 }
 
-/* Forwards the frames of the response of `flight` that `*frames` begins with, and takes them
+/* Forwards the frames of the response of `exchange` that `*frames` begins with, and takes them
  * off. */
 static int
-take_response(FastPath *self, Flight *flight, Span *frames)
+take_response(FastPath *self, Exchange *exchange, Span *frames)
 {
-    PyObject *shared = shared_of(flight);
+    PyObject *shared = shared_of(exchange);
     Http2Session *session = session_of(shared);
-    uint32_t id = flight->backend.stream.id;
-    int fd = flight->upstream_fd;
+    uint32_t id = exchange->backend.stream.id;
+    int fd = exchange->upstream_fd;
     ResponseFrames taken;
     Span rest = *frames;
-    if (!gather_response(self, flight, &rest, &taken))
+    if (!gather_response(self, exchange, &rest, &taken))
         return PyErr_Occurred() ? -1 : 0;
-    int done = forward_frames(self, flight, &taken);
+    int done = forward_frames(self, exchange, &taken);
     if (done <= 0)
         return done;
     *frames = rest;
     long content_bytes = taken.body.content_bytes;
-    flight = taken.body.is_last ? NULL : find_backend_stream(self, fd, id);
+    exchange = taken.body.is_last ? NULL : find_backend_stream(self, fd, id);
     session->_receive_window -= content_bytes;
     int failed =
         commit_block(decoder_of(session), &taken.block) < 0 ||
-        (flight != NULL && reopen_stream_window(self, shared, &flight->backend.stream) < 0) ||
+        (exchange != NULL && reopen_stream_window(self, shared, &exchange->backend.stream) < 0) ||
         give_back(self, shared, content_bytes) < 0;
     return failed ? -1 : 1;
 }
 
 /* The connection ----------------------------------------------------------------------------- */
 
-/* Applies a WINDOW_UPDATE of `flight`, or else of the connection or of a stream that has ended. */
+/* Applies a WINDOW_UPDATE of `exchange`, or else of the connection or of a stream that has ended.
+ */
 static int
-take_backend_window_update(Http2Session *session, Flight *flight, const Frame *frame)
+take_backend_window_update(Http2Session *session, Exchange *exchange, const Frame *frame)
 {
     long long by = increment_of(frame);
     if (!by)
         return 0;
-    if (flight != NULL) {
-        if (flight->backend.stream.send_window + by > WINDOW_MAX)
+    if (exchange != NULL) {
+        if (exchange->backend.stream.send_window + by > WINDOW_MAX)
             return 0;
-        flight->backend.stream.send_window += by;
+        exchange->backend.stream.send_window += by;
         return 1;
     }
     if (PyDict_GET_SIZE(session->streams)) /* One of Python's may wait for it. */
@@ -229,16 +230,16 @@ take_backend_window_update(Http2Session *session, Flight *flight, const Frame *f
 
 /* Takes `frame`, which `*frames` begins with, off `*frames`; perhaps with some frames behind it. */
 static int
-take_backend_frame(FastPath *self, PyObject *shared, const Frame *frame, Flight *flight,
+take_backend_frame(FastPath *self, PyObject *shared, const Frame *frame, Exchange *exchange,
                    Span *frames)
 {
     Http2Session *session = session_of(shared);
     if (session->_block_of)
         return 0;
     if (!is_ping(frame) && frame->kind != WINDOW_UPDATE)
-        return flight == NULL ? 0 : take_response(self, flight, frames);
+        return exchange == NULL ? 0 : take_response(self, exchange, frames);
     int done = is_ping(frame) ? acknowledge_frame(self, shared, frame)
-                              : take_backend_window_update(session, flight, frame);
+                              : take_backend_window_update(session, exchange, frame);
     if (done > 0)
         *frames = without_first(*frames, frame->whole.size);
     return done;
@@ -257,8 +258,8 @@ take_backend_frames(FastPath *self, int fd, PyObject *shared, Span frames)
             return -1;
         if (GET(stream, closed, shared) != Py_False)
             return 0;
-        Flight *flight = find_backend_stream(self, fd, frame.stream_id);
-        int done = is_ours ? take_backend_frame(self, shared, &frame, flight, &frames) : 0;
+        Exchange *exchange = find_backend_stream(self, fd, frame.stream_id);
+        int done = is_ours ? take_backend_frame(self, shared, &frame, exchange, &frames) : 0;
         if (done < 0)
             return -1;
         if (done) {
@@ -266,7 +267,7 @@ take_backend_frames(FastPath *self, int fd, PyObject *shared, Span frames)
             continue;
         }
         int concerns_all = frame.kind == GOAWAY || (frame.kind == SETTINGS && !(frame.flags & ACK));
-        if ((flight != NULL && resume_python(self, flight) < 0) ||
+        if ((exchange != NULL && resume_python(self, exchange) < 0) ||
             (concerns_all && resume_python_with_all(self, fd) < 0))
             return -1;
         frames = behind;

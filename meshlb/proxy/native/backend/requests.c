@@ -45,13 +45,13 @@ static int
 send_by_http1(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
 {
     PyObject *upstream =
-        take_connection(self, client, session, &outgoing->request, outgoing->flight != NULL);
+        take_connection(self, client, session, &outgoing->request, outgoing->exchange != NULL);
     if (upstream == NULL)
         return PyErr_Occurred() ? -1 : 0;
     int upstream_fd = (int)INTEGER(stream, fd, upstream), result = 1;
     Span held = {NULL, 0};
     size_t sent = 0;
-    if (!reserve_flight(self, client->fd, upstream_fd, outgoing->head.size) ||
+    if (!reserve_exchange(self, client->fd, upstream_fd, outgoing->head.size) ||
         !((sent = send_start(self, upstream, outgoing->unsent)) || hold(&held, outgoing->unsent)))
         result = call(self, upstream, "close", NULL) < 0
                      ? -1
@@ -64,29 +64,29 @@ send_by_http1(FastPath *self, const Client *client, PyObject *session, Outgoing 
         return result;
     }
     begin_exchange(self, client, session, upstream, upstream_fd, outgoing);
-    outgoing->flight->waiting.held = held;
+    outgoing->exchange->waiting.held = held;
     outgoing->unsent = without_first(outgoing->unsent, sent + held.size);
     return 1;
 }
 
 int
-take_writable(FastPath *self, Flight *flight, uint32_t mask)
+take_writable(FastPath *self, Exchange *exchange, uint32_t mask)
 {
-    assert(!is_sent(flight) && flight->upstream != NULL);
-    Span held = flight->waiting.held;
+    assert(!is_sent(exchange) && exchange->upstream != NULL);
+    Span held = exchange->waiting.held;
     size_t sent = 0;
     if ((mask & (EPOLLOUT | EPOLLERR | EPOLLHUP)) == EPOLLOUT) {
-        if (call(self, flight->upstream, "flush", NULL) < 0)
+        if (call(self, exchange->upstream, "flush", NULL) < 0)
             return -1;
-        sent = send_start(self, flight->upstream, held);
+        sent = send_start(self, exchange->upstream, held);
     }
     if (!sent)
-        return resume_python(self, flight) < 0 ? -1 : 1;
-    flight->waiting.held = (Span){NULL, 0};
-    flight->connect_s = self->now_s - flight->asked_at - flight->pin_s - flight->queue_s;
-    flight->batch = self->batch;
+        return resume_python(self, exchange) < 0 ? -1 : 1;
+    exchange->waiting.held = (Span){NULL, 0};
+    exchange->connect_s = self->now_s - exchange->asked_at - exchange->pin_s - exchange->queue_s;
+    exchange->batch = self->batch;
     int failed =
-        sent < held.size && resume_python_with(self, flight, without_first(held, sent)) < 0;
+        sent < held.size && resume_python_with(self, exchange, without_first(held, sent)) < 0;
     PyMem_Free((void *)held.at);
     return failed ? -1 : 1;
 }
@@ -118,7 +118,7 @@ join_queue(FastPath *self, const Client *client, PyObject *session, Outgoing *ou
     PyObject *connection = as_python(self, client->connection);
     if (connection == NULL || sync_reactor(self) < 0)
         return -1;
-    if (!reserve_flight(self, client->fd, -1, outgoing->head.size) ||
+    if (!reserve_exchange(self, client->fd, -1, outgoing->head.size) ||
         !hold(&waiting.held, outgoing->unsent))
         return 0;
     waiting.turn =
@@ -134,60 +134,60 @@ join_queue(FastPath *self, const Client *client, PyObject *session, Outgoing *ou
     return 1;
 }
 
-Flight *
+Exchange *
 hold_request(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
 {
     Waiting waiting = {.is_repeatable = outgoing->request.is_repeatable};
-    if (!reserve_flight(self, client->fd, -1, outgoing->head.size) ||
+    if (!reserve_exchange(self, client->fd, -1, outgoing->head.size) ||
         !hold(&waiting.held, outgoing->unsent))
         return NULL;
     begin_request(self, client, session, outgoing)->waiting = waiting;
     outgoing->unsent.size = 0;
-    return outgoing->flight;
+    return outgoing->exchange;
 }
 
-Flight *
+Exchange *
 find_queued(FastPath *self, PyObject *turn)
 {
     PyObject *owner =
         (PyObject *)Py_TYPE(turn) == QueuedRequest_class ? AS(QueuedRequest, turn)->owner : Py_None;
     if (!PyObject_TypeCheck(owner, (PyTypeObject *)stream_class))
         return NULL;
-    Flight *flight = flight_at(self, INTEGER(stream, fd, owner));
-    while (flight != NULL && flight->waiting.turn != turn)
-        flight = flight->next;
-    return flight;
+    Exchange *exchange = exchange_at(self, INTEGER(stream, fd, owner));
+    while (exchange != NULL && exchange->waiting.turn != turn)
+        exchange = exchange->next;
+    return exchange;
 }
 
 int
-take_turn(FastPath *self, Flight *flight)
+take_turn(FastPath *self, Exchange *exchange)
 {
-    assert(!is_sent(flight) && flight->upstream == NULL);
-    PyObject *connection = flight->connection;
-    flight->queue_s = self->now_s - flight->asked_at - flight->pin_s;
-    if (GET(backend, takes_pinned, PyTuple_GET_ITEM(flight->session, BACKEND)) != Py_True)
+    assert(!is_sent(exchange) && exchange->upstream == NULL);
+    PyObject *connection = exchange->connection;
+    exchange->queue_s = self->now_s - exchange->asked_at - exchange->pin_s;
+    if (GET(backend, takes_pinned, PyTuple_GET_ITEM(exchange->session, BACKEND)) != Py_True)
         return 0; /* The backend's name no longer has this address. */
-    Client client = {.fd = flight->client_fd,
+    Client client = {.fd = exchange->client_fd,
                      .connection = connection,
-                     .context = flight->context,
-                     .address = flight->facts.peer};
-    Waiting waiting = flight->waiting;
-    Outgoing outgoing = {.request = {.body = held_body(flight),
-                                     .rest = flight->rest,
-                                     .opens_websocket = flight->opens_websocket,
+                     .context = exchange->context,
+                     .address = exchange->facts.peer};
+    Waiting waiting = exchange->waiting;
+    Outgoing outgoing = {.request = {.body = held_body(exchange),
+                                     .rest = exchange->rest,
+                                     .opens_websocket = exchange->opens_websocket,
                                      .is_repeatable = waiting.is_repeatable},
-                         .head = {flight->head, flight->head_bytes},
+                         .head = {exchange->head, exchange->head_bytes},
                          .unsent = waiting.held,
-                         .flight = flight,
-                         .facts = &flight->facts};
-    flight->waiting = (Waiting){0};
-    int done = send_request(self, &client, flight->session, &outgoing);
-    if (flight->upstream == NULL) {
-        flight->waiting = waiting;
+                         .exchange = exchange,
+                         .facts = &exchange->facts};
+    exchange->waiting = (Waiting){0};
+    int done = send_request(self, &client, exchange->session, &outgoing);
+    if (exchange->upstream == NULL) {
+        exchange->waiting = waiting;
         return done;
     }
-    SET(stream, progress_at, flight->upstream, self->now); /* The response's time-out begins. */
-    if (done > 0 && outgoing.unsent.size && resume_python_with(self, flight, outgoing.unsent) < 0)
+    SET(stream, progress_at, exchange->upstream, self->now); /* The response's time-out begins. */
+    if (done > 0 && outgoing.unsent.size && resume_python_with(self, exchange, outgoing.unsent) < 0)
         done = -1;
     PyMem_Free((void *)waiting.held.at);
     Py_XDECREF(waiting.turn);
@@ -200,7 +200,7 @@ int
 send_to_backend(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
 {
     PyObject *backend = PyTuple_GET_ITEM(session, BACKEND);
-    outgoing->flight = NULL;
+    outgoing->exchange = NULL;
     if (GET(backend, takes_pinned, backend) != Py_True)
         return 0;
     if (has_room(self, GET(backend, whole, backend)))
@@ -213,27 +213,27 @@ send_to_backend(FastPath *self, const Client *client, PyObject *session, Outgoin
 /* Holds a piece of the body of a request that waits. Python continues with a body of more than one
  * read, and pauses the client. -1 with an exception. */
 static int
-hold_body(FastPath *self, Flight *flight, Span piece)
+hold_body(FastPath *self, Exchange *exchange, Span piece)
 {
-    if (!hold(&flight->waiting.held, piece)) {
+    if (!hold(&exchange->waiting.held, piece)) {
         PyErr_NoMemory();
         return -1;
     }
-    flight->body_bytes += piece.size;
-    return flight->body_bytes > (size_t)READ_BYTES ? resume_python(self, flight) : 0;
+    exchange->body_bytes += piece.size;
+    return exchange->body_bytes > (size_t)READ_BYTES ? resume_python(self, exchange) : 0;
 }
 
 int
-forward_body(FastPath *self, Flight *flight, Span piece)
+forward_body(FastPath *self, Exchange *exchange, Span piece)
 {
-    flight->progress_at = flight->received_at = self->now_s;
-    if (!is_sent(flight))
-        return hold_body(self, flight, piece);
-    flight->body_bytes += piece.size;
-    if (flight->backend.stream.id) {
-        int done = send_body_by_http2(self, flight, piece);
-        return done ? Py_MIN(done, 0) : resume_python_with(self, flight, piece);
+    exchange->progress_at = exchange->received_at = self->now_s;
+    if (!is_sent(exchange))
+        return hold_body(self, exchange, piece);
+    exchange->body_bytes += piece.size;
+    if (exchange->backend.stream.id) {
+        int done = send_body_by_http2(self, exchange, piece);
+        return done ? Py_MIN(done, 0) : resume_python_with(self, exchange, piece);
     }
-    Span unsent = piece.size ? send_some(flight->upstream, piece) : piece;
-    return unsent.size ? stall(self, flight, unsent) : 0;
+    Span unsent = piece.size ? send_some(exchange->upstream, piece) : piece;
+    return unsent.size ? stall(self, exchange, unsent) : 0;
 }

@@ -13,20 +13,20 @@
 #include "http2_requests.h"
 
 PyObject *
-counts_to_end(const Flight *flight)
+counts_to_end(const Exchange *exchange)
 {
-    PyObject *context = flight->context, *backend = PyTuple_GET_ITEM(flight->session, BACKEND);
+    PyObject *context = exchange->context, *backend = PyTuple_GET_ITEM(exchange->session, BACKEND);
     PyObject *counts = PyDict_GetItemWithError(
         AS(RequestCounts, recorder_of(context)->requests)->latest, GET(backend, whole, backend));
     if (counts == NULL && !PyErr_Occurred()) {
-        counts = PyObject_CallFunctionObjArgs(begin_counts_OBJECT, context, flight->facts.route,
+        counts = PyObject_CallFunctionObjArgs(begin_counts_OBJECT, context, exchange->facts.route,
                                               backend, NULL);
         Py_XDECREF(counts); /* `latest` keeps it. */
     }
     int may_end = counts != NULL && PyList_GET_SIZE(AS(Latest, counts)->ended) < ENDED_MAX &&
                   !clients_of(context)->draining && !clients_of(context)->parking &&
                   GET(backend, takes_pinned, backend) == Py_True &&
-                  (!flight->backend.stream.id ||
+                  (!exchange->backend.stream.id ||
                    PyList_GET_SIZE(GET(backend, idle, backend)) < IDLE_CONNECTIONS_MAX);
     return may_end ? counts : NULL;
 }
@@ -34,53 +34,54 @@ counts_to_end(const Flight *flight)
 /* Returns whether the end of the backend's stream, which has just been read, completes the
  * response. With TLS, that takes a close_notify. */
 static int
-is_completed_by_close(const Flight *flight)
+is_completed_by_close(const Exchange *exchange)
 {
-    const TlsRecords *records = records_of(flight->upstream);
-    return flight->is_answering && flight->response.rest.is_until_close &&
+    const TlsRecords *records = records_of(exchange->upstream);
+    return exchange->is_answering && exchange->response.rest.is_until_close &&
            (records == NULL || !records->was_cut);
 }
 
 int
-read_piece(FastPath *self, Flight *flight, size_t size, Piece *piece)
+read_piece(FastPath *self, Exchange *exchange, size_t size, Piece *piece)
 {
-    assert(is_sent(flight) && size <= (size_t)READ_BYTES);
-    if (!(size || is_completed_by_close(flight)) || (piece->counts = counts_to_end(flight)) == NULL)
+    assert(is_sent(exchange) && size <= (size_t)READ_BYTES);
+    if (!(size || is_completed_by_close(exchange)) ||
+        (piece->counts = counts_to_end(exchange)) == NULL)
         return 0;
     piece->head = piece->trailers = (Span){"", 0};
     piece->body = (Span){self->in, size};
-    piece->before = piece->rest = flight->response.rest;
-    if (flight->is_answering ? !read_body(&piece->rest, self->in, self->in + size, NULL)
-                             : !read_first_piece(self, flight, size, piece))
+    piece->before = piece->rest = exchange->response.rest;
+    if (exchange->is_answering ? !read_body(&piece->rest, self->in, self->in + size, NULL)
+                               : !read_first_piece(self, exchange, size, piece))
         return 0;
-    if (flight->awaits_first_event && watch_events(flight, piece) <= 0)
+    if (exchange->awaits_first_event && watch_events(exchange, piece) <= 0)
         return 0;
     /* A large read may have left bytes that follow the response, out of turn. */
-    if (piece->rest.is_over && !flight->response.closes && !flight->backend.stream.id &&
+    if (piece->rest.is_over && !exchange->response.closes && !exchange->backend.stream.id &&
         size >= (size_t)RECORD_BYTES)
-        flight->response.closes = !is_silent(flight->upstream);
+        exchange->response.closes = !is_silent(exchange->upstream);
     piece->rest.is_over |= !size;
-    return flight->compressor == NULL || compress_piece(self, flight, piece) > 0;
+    return exchange->compressor == NULL || compress_piece(self, exchange, piece) > 0;
 }
 
 void
-note_piece(FastPath *self, Flight *flight, const Piece *piece, size_t body_bytes)
+note_piece(FastPath *self, Exchange *exchange, const Piece *piece, size_t body_bytes)
 {
-    if (!flight->is_answering)
-        flight->answered_at = self->now_s;
-    flight->is_answering = 1;
-    flight->response.rest = piece->rest;
-    flight->response.body_bytes += body_bytes;
-    SET(stream, progress_at, flight->upstream, self->now);
+    if (!exchange->is_answering)
+        exchange->answered_at = self->now_s;
+    exchange->is_answering = 1;
+    exchange->response.rest = piece->rest;
+    exchange->response.body_bytes += body_bytes;
+    SET(stream, progress_at, exchange->upstream, self->now);
 }
 
 /* Counts the outcome of a complete response, as `RequestState.finish` does; -1 with an exception.
  */
 static int
-count_outcome(const Flight *flight, PyObject *counts)
+count_outcome(const Exchange *exchange, PyObject *counts)
 {
-    PyObject *route = GET(route, name, flight->facts.route);
-    const int status = flight->response.status;
+    PyObject *route = GET(route, name, exchange->facts.route);
+    const int status = exchange->response.status;
     PyObject *by_key =
         status < ERRORS_FROM ? AS(Latest, counts)->served : AS(Latest, counts)->errors;
     PyObject *key = status < ERRORS_FROM ? Py_NewRef(route) : Py_BuildValue("Oi", route, status);
@@ -96,30 +97,30 @@ count_outcome(const Flight *flight, PyObject *counts)
 
 /* Does as `RequestState._offer_sample`; -1 with an exception. */
 static int
-offer_sample(const Flight *flight, PyObject *counts)
+offer_sample(const Exchange *exchange, PyObject *counts)
 {
-    const int status = flight->response.status;
+    const int status = exchange->response.status;
     PyObject *some =
         status < ERRORS_FROM ? AS(Latest, counts)->some_served : AS(Latest, counts)->some_refused;
-    if (PyList_GET_SIZE(some) >= CANDIDATES_MAX || flight->opens_websocket)
+    if (PyList_GET_SIZE(some) >= CANDIDATES_MAX || exchange->opens_websocket)
         return 0;
-    double took_s = flight->answered_at - Py_MAX(flight->asked_at, flight->received_at);
+    double took_s = exchange->answered_at - Py_MAX(exchange->asked_at, exchange->received_at);
     PyObject *candidate =
-        Py_BuildValue("(OOidny#O)", GET(route, name, flight->facts.route), Py_None, status,
-                      Py_MAX(0.0, took_s), (Py_ssize_t)flight->body_bytes, flight->head,
-                      (Py_ssize_t)flight->head_bytes, flight->facts.peer);
+        Py_BuildValue("(OOidny#O)", GET(route, name, exchange->facts.route), Py_None, status,
+                      Py_MAX(0.0, took_s), (Py_ssize_t)exchange->body_bytes, exchange->head,
+                      (Py_ssize_t)exchange->head_bytes, exchange->facts.peer);
     int result = candidate == NULL ? -1 : PyList_Append(some, candidate);
     Py_XDECREF(candidate);
     return result;
 }
 
 int
-count_exchange(FastPath *self, const Flight *flight, PyObject *counts)
+count_exchange(FastPath *self, const Exchange *exchange, PyObject *counts)
 {
-    const Response *response = &flight->response;
-    double took_s = self->now_s - flight->asked_at;
-    if (response->status == QUICK_STATUS && took_s <= QUICK_S && !flight->body_bytes &&
-        flight->answered_at == self->now_s) {
+    const Response *response = &exchange->response;
+    double took_s = self->now_s - exchange->asked_at;
+    if (response->status == QUICK_STATUS && took_s <= QUICK_S && !exchange->body_bytes &&
+        exchange->answered_at == self->now_s) {
         Latest *latest = AS(Latest, counts);
         latest->quick++;
         latest->quick_s += took_s;
@@ -127,28 +128,30 @@ count_exchange(FastPath *self, const Flight *flight, PyObject *counts)
         return 0;
     }
     PyObject *all = AS(Latest, counts)->ended;
-    PyObject *ended =
-        Py_BuildValue("(iddOnn)", response->status, flight->asked_at, flight->answered_at,
-                      self->now, (Py_ssize_t)flight->body_bytes, (Py_ssize_t)response->body_bytes);
+    PyObject *ended = Py_BuildValue(
+        "(iddOnn)", response->status, exchange->asked_at, exchange->answered_at, self->now,
+        (Py_ssize_t)exchange->body_bytes, (Py_ssize_t)response->body_bytes);
     int result = ended == NULL ? -1 : PyList_Append(all, ended);
     Py_XDECREF(ended);
     if (result < 0 || PyList_GET_SIZE(all) < ENDED_MAX)
         return result;
-    return succeeded(call_method(recorder_of(flight->context)->requests, "take", "O", counts));
+    return succeeded(call_method(recorder_of(exchange->context)->requests, "take", "O", counts));
 }
 
 int
-end_exchange(FastPath *self, Flight *flight, PyObject *counts)
+end_exchange(FastPath *self, Exchange *exchange, PyObject *counts)
 {
-    assert(flight->is_answering && flight->response.rest.is_over);
-    PyObject *connection = Py_NewRef(flight->connection), *upstream = Py_NewRef(flight->upstream);
-    PyObject *backend = Py_NewRef(PyTuple_GET_ITEM(flight->session, BACKEND));
-    const Response response = flight->response;
-    int is_place = flight->backend.stream.id != 0;
-    int failed = count_outcome(flight, counts) < 0 || count_exchange(self, flight, counts) < 0 ||
-                 offer_sample(flight, counts) < 0 || log_exchange(self, flight) < 0;
+    assert(exchange->is_answering && exchange->response.rest.is_over);
+    PyObject *connection = Py_NewRef(exchange->connection),
+             *upstream = Py_NewRef(exchange->upstream);
+    PyObject *backend = Py_NewRef(PyTuple_GET_ITEM(exchange->session, BACKEND));
+    const Response response = exchange->response;
+    int is_place = exchange->backend.stream.id != 0;
+    int failed = count_outcome(exchange, counts) < 0 ||
+                 count_exchange(self, exchange, counts) < 0 || offer_sample(exchange, counts) < 0 ||
+                 log_exchange(self, exchange) < 0;
     note_progress(self, connection);
-    end_flight(self, flight);
+    release_exchange(self, exchange);
     failed = failed ||
              (is_place ? release_place(self, backend, upstream)
                        : release(self, connection, upstream, &response)) < 0 ||

@@ -14,13 +14,13 @@
 
 #include <time.h>
 
-static Flight *
+static Exchange *
 find_stream(FastPath *self, int fd, uint32_t stream_id)
 {
-    Flight *flight = flight_at(self, fd);
-    while (flight != NULL && flight->stream.id != stream_id)
-        flight = flight->next;
-    return flight;
+    Exchange *exchange = exchange_at(self, fd);
+    while (exchange != NULL && exchange->stream.id != stream_id)
+        exchange = exchange->next;
+    return exchange;
 }
 
 /* Fills `client`; 0 if Python has to read all frames of `connection`. */
@@ -67,36 +67,37 @@ take_goaway(FastPath *self, PyObject *connection, Span *frames)
     return close_http_client(self, owned, 0) < 0 ? -1 : 1;
 }
 
-/* Applies a WINDOW_UPDATE of `flight`. */
+/* Applies a WINDOW_UPDATE of `exchange`. */
 static int
-take_window_update(PyObject *connection, Flight *flight, const Frame *frame)
+take_window_update(PyObject *connection, Exchange *exchange, const Frame *frame)
 {
     Http2Session *session = session_of(connection);
     long by = increment_of(frame);
-    long long window = (long long)by + flight->stream.send_window;
+    long long window = (long long)by + exchange->stream.send_window;
     if (!by || window > WINDOW_MAX)
         return 0;
     /* Firefox widens the window of each request at once. */
     int done = window > session->_first_send_window ? count_useless(session) : 1;
     if (done > 0)
-        flight->stream.send_window = window;
+        exchange->stream.send_window = window;
     return done;
 }
 
 /* Takes `frame`, which `*frames` begins with, off `*frames`; perhaps with some frames behind it. */
 static int
-take_frame(FastPath *self, const Client *client, const Frame *frame, Flight *flight, Span *frames)
+take_frame(FastPath *self, const Client *client, const Frame *frame, Exchange *exchange,
+           Span *frames)
 {
     if (frame->kind == GOAWAY)
         return take_goaway(self, client->connection, frames);
     if (frame->kind == DATA)
-        return flight != NULL ? take_data(self, flight, frames)
-                              : take_message(self, client, frame, frames);
+        return exchange != NULL ? take_data(self, exchange, frames)
+                                : take_message(self, client, frame, frames);
     Span behind = without_first(*frames, frame->whole.size);
     int done = frame->kind == HEADERS ? take_headers(self, client, frame, &behind)
-               : flight == NULL       ? take_control_frame(self, client->connection, frame)
+               : exchange == NULL     ? take_control_frame(self, client->connection, frame)
                : frame->kind == WINDOW_UPDATE
-                   ? take_window_update(client->connection, flight, frame)
+                   ? take_window_update(client->connection, exchange, frame)
                    : 0;
     if (done > 0)
         *frames = behind;
@@ -114,7 +115,7 @@ cancels_new_request(const Http2Session *session, Span frames)
     return 0;
 }
 
-/* Passes everything from `begin` to `end` to Python, after all flights; -1 with an exception. */
+/* Passes everything from `begin` to `end` to Python, after all exchanges; -1 with an exception. */
 static int
 pass_everything(FastPath *self, int fd, PyObject *connection, const char *begin, const char *end)
 {
@@ -174,10 +175,11 @@ take_frames(FastPath *self, Client *client, Span bytes)
         int is_new = frame.kind == HEADERS && frame.stream_id > session->_latest;
         if (is_new && coarse_time() >= until) /* Python lets the other requests wait. */
             return pass_everything(self, fd, connection, for_python, end);
-        int has_flight = is_of_stream && !is_new && find_stream(self, fd, frame.stream_id) != NULL;
+        int has_exchange =
+            is_of_stream && !is_new && find_stream(self, fd, frame.stream_id) != NULL;
         /* Behind a frame for Python, a control frame goes there too, which saves a call. */
         int is_control = frame.kind != DATA && frame.kind != HEADERS && for_python == frames.at;
-        int is_ours = is_new || has_flight || is_control ||
+        int is_ours = is_new || has_exchange || is_control ||
                       (frame.kind == DATA && find_websocket(session, frame.stream_id) != NULL);
         if (is_ours && for_python < frames.at) {
             if (pass_frames(self, connection, &for_python, frames.at) < 0)
@@ -185,10 +187,10 @@ take_frames(FastPath *self, Client *client, Span bytes)
             if (!find_http2_client(client, fd, connection))
                 return pass_everything(self, fd, connection, for_python, end);
         }
-        Flight *flight = has_flight ? find_stream(self, fd, frame.stream_id) : NULL;
+        Exchange *exchange = has_exchange ? find_stream(self, fd, frame.stream_id) : NULL;
         int done = 0;
-        if (is_ours && (flight != NULL) == has_flight && (session->has_settings || is_control))
-            done = take_frame(self, client, &frame, flight, &frames);
+        if (is_ours && (exchange != NULL) == has_exchange && (session->has_settings || is_control))
+            done = take_frame(self, client, &frame, exchange, &frames);
         if (done < 0)
             return -1;
         if (done) {
@@ -198,7 +200,7 @@ take_frames(FastPath *self, Client *client, Span bytes)
                 return pass_everything(self, fd, connection, for_python, end);
             continue;
         }
-        if ((flight != NULL && resume_python(self, flight) < 0) ||
+        if ((exchange != NULL && resume_python(self, exchange) < 0) ||
             (frame.kind == SETTINGS && !(frame.flags & ACK) &&
              resume_python_with_all(self, fd) < 0))
             return -1;

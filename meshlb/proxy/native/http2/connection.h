@@ -1,12 +1,12 @@
 /* Reads the frames of a client, and takes the ordinary ones; see `proxy/http2/connection.py`.
  *
- * Any other frame goes to Python, after the flights that it concerns. For the results of
+ * Any other frame goes to Python, after the exchanges that it concerns. For the results of
  * functions, see `../exchange.h`.
  */
 
 #pragma once
 
-#include "../flights.h"
+#include "../in_flight.h"
 #include "../owned/http_client.h"
 
 /* Reads from a client. */

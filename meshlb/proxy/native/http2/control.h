@@ -21,7 +21,8 @@ PyObject *find_python_stream(const Http2Session *session, uint32_t stream_id);
 /* Counts a frame without effect; 0: the client has sent too many, and Python judges it. */
 int count_useless(Http2Session *session);
 
-/* Applies `frame`, whose stream is not a flight; 0: it is for Python, and nothing has changed. */
+/* Applies `frame`, whose stream is not an exchange; 0: it is for Python, and nothing has changed.
+ */
 int apply_control_frame(Http2Session *session, const Frame *frame);
 
 /* Returns whether the client awaits a frame of the same kind with ACK, and finds its payload. */

@@ -14,15 +14,15 @@
 
 /* The request --------------------------------------------------------------------------------- */
 
-/* Accounts for `size` bytes of a flight's request, which go to its backend; -1 with an
+/* Accounts for `size` bytes of an exchange's request, which go to its backend; -1 with an
  * exception. */
 static int
-account_upload(FastPath *self, Flight *flight, long size)
+account_upload(FastPath *self, Exchange *exchange, long size)
 {
     if (!size)
         return 0;
-    use_receive_windows(flight->connection, &flight->stream, size);
-    return acknowledge(self, flight->connection, &flight->stream, size, flight->rest.is_over);
+    use_receive_windows(exchange->connection, &exchange->stream, size);
+    return acknowledge(self, exchange->connection, &exchange->stream, size, exchange->rest.is_over);
 }
 
 /* Reads the request of a HEADERS frame, and takes the start of its body off `*later_frames` into
@@ -96,89 +96,91 @@ take_headers(FastPath *self, const Client *client, const Frame *frame, Span *lat
     if (done <= 0)
         return done;
     *later_frames = rest;
-    Flight *flight = outgoing.flight;
-    if (flight == NULL)
+    Exchange *exchange = outgoing.exchange;
+    if (exchange == NULL)
         return commit_block(decoder_of(session), &block) < 0
                    ? -1
                    : answer_by_http2(self, client->connection, frame->stream_id, &outgoing);
-    flight->stream = open_stream(session, frame->stream_id);
+    exchange->stream = open_stream(session, frame->stream_id);
     session->lent_streams++;
     session->_latest = frame->stream_id;
     int failed = commit_block(decoder_of(session), &block) < 0 ||
-                 account_upload(self, flight, body.content_bytes) < 0 ||
-                 (outgoing.unsent.size && resume_python_with(self, flight, outgoing.unsent) < 0);
+                 account_upload(self, exchange, body.content_bytes) < 0 ||
+                 (outgoing.unsent.size && resume_python_with(self, exchange, outgoing.unsent) < 0);
     return failed ? -1 : 1;
 }
 
 int
-take_data(FastPath *self, Flight *flight, Span *frames)
+take_data(FastPath *self, Exchange *exchange, Span *frames)
 {
     BodyRoom room = {self->translated, READ_BYTES,
-                     receive_room(session_of(flight->connection), &flight->stream),
-                     flight->rest.is_chunked};
+                     receive_room(session_of(exchange->connection), &exchange->stream),
+                     exchange->rest.is_chunked};
     if (!room.is_chunked)
         room.content_bytes_max =
-            Py_MIN((long long)room.content_bytes_max, (long long)flight->rest.left_bytes);
+            Py_MIN((long long)room.content_bytes_max, (long long)exchange->rest.left_bytes);
     /* Once a response has begun, Python cannot take over with a piece that is yet to be sent. */
-    if (flight->backend.stream.id)
-        room.content_bytes_max = Py_MIN(room.content_bytes_max, upload_room(flight));
+    if (exchange->backend.stream.id)
+        room.content_bytes_max = Py_MIN(room.content_bytes_max, upload_room(exchange));
     Span rest = *frames;
-    BodyPiece body = gather_body(&rest, flight->stream.id, room);
-    if (flight->rest.is_over || rest.size == frames->size || !takes_body(flight, body.text.size) ||
-        (body.is_last && body.text.size < flight->rest.left_bytes))
+    BodyPiece body = gather_body(&rest, exchange->stream.id, room);
+    if (exchange->rest.is_over || rest.size == frames->size ||
+        !takes_body(exchange, body.text.size) ||
+        (body.is_last && body.text.size < exchange->rest.left_bytes))
         return 0;
     *frames = rest;
     if (!room.is_chunked)
-        flight->rest.left_bytes -= body.text.size;
-    flight->rest.is_over = body.is_last;
-    return account_upload(self, flight, body.content_bytes) < 0 ||
-                   forward_body(self, flight, body.text) < 0
+        exchange->rest.left_bytes -= body.text.size;
+    exchange->rest.is_over = body.is_last;
+    return account_upload(self, exchange, body.content_bytes) < 0 ||
+                   forward_body(self, exchange, body.text) < 0
                ? -1
                : 1;
 }
 
 /* The response -------------------------------------------------------------------------------- */
 
-/* Does for the stream of `flight` what `Http2Session._sent_end` does. */
+/* Does for the stream of `exchange` what `Http2Session._sent_end` does. */
 static void
-end_stream(Http2Session *session, const Flight *flight)
+end_stream(Http2Session *session, const Exchange *exchange)
 {
     session->lent_streams--;
     session->resets -= session->resets > 0;
-    session->_spare_window_bytes += flight->stream.window_bytes - session->_window_bytes;
+    session->_spare_window_bytes += exchange->stream.window_bytes - session->_window_bytes;
 }
 
-/* Returns how much content the windows of `flight` have room for. */
+/* Returns how much content the windows of `exchange` have room for. */
 static size_t
-window_room(const Flight *flight)
+window_room(const Exchange *exchange)
 {
-    long long window = session_of(flight->connection)->_send_window;
-    return Py_MAX(0, Py_MIN(window, flight->stream.send_window));
+    long long window = session_of(exchange->connection)->_send_window;
+    return Py_MAX(0, Py_MIN(window, exchange->stream.send_window));
 }
 
 /* Adds the frames of a header `block` and of `content`; -1 with an exception. */
 static int
-add_response_frames(FastPath *self, Flight *flight, Span block, Span content, int is_last)
+add_response_frames(FastPath *self, Exchange *exchange, Span block, Span content, int is_last)
 {
-    flight->stream.send_window -= (long)content.size;
-    session_of(flight->connection)->_send_window -= (long)content.size;
-    note_progress(self, flight->connection);
-    return add_message_frames(self, flight->connection, flight->stream.id, block, content, is_last);
+    exchange->stream.send_window -= (long)content.size;
+    session_of(exchange->connection)->_send_window -= (long)content.size;
+    note_progress(self, exchange->connection);
+    return add_message_frames(self, exchange->connection, exchange->stream.id, block, content,
+                              is_last);
 }
 
-/* Ends `flight` if its client has been given everything, or stalls it with `unsent`. Sends the
+/* Ends `exchange` if its client has been given everything, or stalls it with `unsent`. Sends the
  * frames if there are many. -1 with an exception. */
 static int
-finish_delivery(FastPath *self, Flight *flight, Span unsent, PyObject *counts)
+finish_delivery(FastPath *self, Exchange *exchange, Span unsent, PyObject *counts)
 {
-    PyObject *connection = Py_NewRef(flight->connection);
+    PyObject *connection = Py_NewRef(exchange->connection);
     Http2Session *session = session_of(connection);
     int result = 0;
     if (unsent.size)
-        result = stall(self, flight, unsent);
-    else if (flight->response.rest.is_over && !is_stalled(flight)) {
-        end_stream(session, flight);
-        result = end_exchange(self, flight, counts);
+        result = stall(self, exchange, unsent);
+    else if (exchange->response.rest.is_over && !is_stalled(exchange)) {
+        end_stream(session, exchange);
+        result = end_exchange(self, exchange, counts);
     }
     if (result == 0 && PyByteArray_GET_SIZE(session->_out) >= READ_BYTES)
         result = send_frames(self, connection);
@@ -189,81 +191,83 @@ finish_delivery(FastPath *self, Flight *flight, Span unsent, PyObject *counts)
 /* Returns whether Python would read the whole response ahead of its client, which frees the
  * backend. `size` bytes of it have just arrived. */
 static int
-is_small_response(const Flight *flight, const Piece *piece, size_t size)
+is_small_response(const Exchange *exchange, const Piece *piece, size_t size)
 {
-    return flight->response.body_bytes + size + piece->rest.left_bytes < (size_t)BACKLOG_BYTES_MAX;
+    return exchange->response.body_bytes + size + piece->rest.left_bytes <
+           (size_t)BACKLOG_BYTES_MAX;
 }
 
 int
-deliver_by_http2(FastPath *self, Flight *flight, const Piece *piece)
+deliver_by_http2(FastPath *self, Exchange *exchange, const Piece *piece)
 {
-    assert(flight->stream.id != 0 && !is_stalled(flight));
-    PyObject *connection = flight->connection;
+    assert(exchange->stream.id != 0 && !is_stalled(exchange));
+    PyObject *connection = exchange->connection;
     Span content = content_of(piece->body, piece->before, self->translated);
     Span block = {self->strings, 0}, trailers = piece->trailers;
-    int is_small = is_small_response(flight, piece, content.size);
+    int is_small = is_small_response(exchange, piece, content.size);
     int is_blocked = has_backlog(connection) && !(is_small && may_add_to_backlog(connection));
-    Span taken = {content.at, is_blocked ? 0 : Py_MIN(content.size, window_room(flight))};
+    Span taken = {content.at, is_blocked ? 0 : Py_MIN(content.size, window_room(exchange))};
     Span unsent = without_first(content, taken.size);
     if (piece->head.size > (size_t)FRAME_BYTES_MAX / 2 ||
         (piece->head.size && !may_add_to_backlog(connection)) ||
-        (unsent.size && (flight->backend.stream.id || (is_small && piece->head.size))))
+        (unsent.size && (exchange->backend.stream.id || (is_small && piece->head.size))))
         return 0;
     if (piece->head.size)
         block.size =
             translate_response(piece->head, begin_block(session_of(connection), self->strings)) -
             block.at;
-    note_piece(self, flight, piece, content.size);
+    note_piece(self, exchange, piece, content.size);
     int is_last = piece->rest.is_over && !unsent.size && !trailers.size;
-    if (add_response_frames(self, flight, block, taken, is_last) < 0 ||
-        (trailers.size && add_response_frames(self, flight, trailers, TEXT(""), 1) < 0))
+    if (add_response_frames(self, exchange, block, taken, is_last) < 0 ||
+        (trailers.size && add_response_frames(self, exchange, trailers, TEXT(""), 1) < 0))
         return -1;
     if (unsent.size && is_small)
-        return resume_python_with(self, flight, unsent) < 0 ? -1 : 1;
-    return finish_delivery(self, flight, unsent, piece->counts) < 0 ? -1 : 1;
+        return resume_python_with(self, exchange, unsent) < 0 ? -1 : 1;
+    return finish_delivery(self, exchange, unsent, piece->counts) < 0 ? -1 : 1;
 }
 
-/* Returns the stalled flight that may send and has waited longest; NULL if there is none. */
-static Flight *
+/* Returns the stalled exchange that may send and has waited longest; NULL if there is none. */
+static Exchange *
 next_to_continue(FastPath *self, int fd)
 {
-    Flight *found = NULL;
-    for (Flight *flight = flight_at(self, fd); flight != NULL; flight = flight->next)
-        if (is_stalled(flight) && flight->stream.id && flight->client_fd == fd &&
-            flight->stream.send_window > 0 &&
-            (found == NULL || flight->progress_at <= found->progress_at))
-            found = flight;
+    Exchange *found = NULL;
+    for (Exchange *exchange = exchange_at(self, fd); exchange != NULL; exchange = exchange->next)
+        if (is_stalled(exchange) && exchange->stream.id && exchange->client_fd == fd &&
+            exchange->stream.send_window > 0 &&
+            (found == NULL || exchange->progress_at <= found->progress_at))
+            found = exchange;
     return found;
 }
 
-/* Sends as much of what `flight` has kept as its windows allow; -1 with an exception. */
+/* Sends as much of what `exchange` has kept as its windows allow; -1 with an exception. */
 static int
-continue_stream(FastPath *self, Flight *flight)
+continue_stream(FastPath *self, Exchange *exchange)
 {
-    PyObject *counts = counts_to_end(flight);
+    PyObject *counts = counts_to_end(exchange);
     if (counts == NULL)
-        return PyErr_Occurred() ? -1 : resume_python(self, flight);
-    Span *unsent = &flight->stall.unsent;
-    Span taken = {unsent->at, Py_MIN(unsent->size, window_room(flight))};
+        return PyErr_Occurred() ? -1 : resume_python(self, exchange);
+    Span *unsent = &exchange->stall.unsent;
+    Span taken = {unsent->at, Py_MIN(unsent->size, window_room(exchange))};
     *unsent = without_first(*unsent, taken.size);
-    flight->progress_at = self->now_s;
-    int is_last = flight->response.rest.is_over && !unsent->size;
-    if (add_response_frames(self, flight, TEXT(""), taken, is_last) < 0 ||
-        (!unsent->size && end_stall(self, flight) < 0))
+    exchange->progress_at = self->now_s;
+    int is_last = exchange->response.rest.is_over && !unsent->size;
+    if (add_response_frames(self, exchange, TEXT(""), taken, is_last) < 0 ||
+        (!unsent->size && end_stall(self, exchange) < 0))
         return -1;
-    return finish_delivery(self, flight, TEXT(""), counts);
+    return finish_delivery(self, exchange, TEXT(""), counts);
 }
 
 int
 continue_stalled_streams(FastPath *self, int fd)
 {
-    for (Flight *flight; self->stalled_flights && (flight = next_to_continue(self, fd)) != NULL;) {
-        PyObject *connection = flight->connection;
+    for (Exchange *exchange;
+         self->stalled_exchanges && (exchange = next_to_continue(self, fd)) != NULL;) {
+        PyObject *connection = exchange->connection;
         /* If streams wait in Python too, it has to share the line among all of them. */
         int is_for_python = has_python_writers(connection);
-        if (!is_for_python && (has_backlog(connection) || !window_room(flight)))
+        if (!is_for_python && (has_backlog(connection) || !window_room(exchange)))
             break;
-        if ((is_for_python ? resume_python : continue_stream)(self, flight) < 0)
+        if ((is_for_python ? resume_python : continue_stream)(self, exchange) < 0)
             return -1;
     }
     return 0;

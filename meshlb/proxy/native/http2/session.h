@@ -5,7 +5,7 @@
 
 #pragma once
 
-#include "../flights.h"
+#include "../in_flight.h"
 #include "../owned/http_client.h"
 #include "../python_objects.h"
 #include "../span.h"

@@ -7,7 +7,7 @@
 #pragma once
 
 #include "../exchange.h"
-#include "../flights.h"
+#include "../in_flight.h"
 #include "../span.h"
 #include "syntax.h"
 

@@ -9,7 +9,7 @@
 
 #pragma once
 
-#include "../flights.h"
+#include "../in_flight.h"
 
 typedef struct Owned Owned;
 

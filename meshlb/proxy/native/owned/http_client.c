@@ -47,14 +47,14 @@ pass_kept_head(FastPath *self, HttpClient *client)
     return result;
 }
 
-/* Ends the flights of a connection that an internal error has closed, and keeps the exception.
+/* Ends the exchanges of a connection that an internal error has closed, and keeps the exception.
  * Otherwise the next client with the same descriptor would inherit them. */
 static void
-drop_flights(FastPath *self, int fd)
+drop_exchanges(FastPath *self, int fd)
 {
     PyObject *kind, *error, *traceback;
     PyErr_Fetch(&kind, &error, &traceback);
-    while (resume_python_with_all(self, fd) < 0) /* Each failure ends one flight. */
+    while (resume_python_with_all(self, fd) < 0) /* Each failure ends one exchange. */
         PyErr_Clear();
     PyErr_Restore(kind, error, traceback);
 }
@@ -63,17 +63,18 @@ int
 http_client_to_python(FastPath *self, Owned *owned)
 {
     HttpClient *client = (HttpClient *)owned;
-    if (make_upstream(self, flight_at(self, client->fd)) < 0 || sync_reactor(self) < 0)
+    if (make_upstream(self, exchange_at(self, client->fd)) < 0 || sync_reactor(self) < 0)
         return -1;
     if ((client->owned.successor = make_successor(client)) == NULL) {
-        drop_flights(self, client->fd);
+        drop_exchanges(self, client->fd);
         return -1;
     }
-    for (Flight *flight = flight_at(self, client->fd); flight != NULL; flight = flight->next) {
+    for (Exchange *exchange = exchange_at(self, client->fd); exchange != NULL;
+         exchange = exchange->next) {
         if (client->session == NULL)
             SET(connection, phase, client->owned.successor, FAST_OBJECT);
-        Py_SETREF(flight->connection, Py_NewRef(client->owned.successor));
-        if (is_stalled(flight) && watch_stalled_client(self, flight) < 0)
+        Py_SETREF(exchange->connection, Py_NewRef(client->owned.successor));
+        if (is_stalled(exchange) && watch_stalled_client(self, exchange) < 0)
             return -1;
     }
     if (client->kept_head != NULL)
@@ -89,7 +90,7 @@ as_python(FastPath *self, PyObject *connection)
         return connection;
     if (client->owned.among == NULL)
         return PyErr_Format(PyExc_AttributeError, "the client's connection is closed");
-    Py_INCREF(client); /* If the caller has no reference, a flight keeps the successor alive. */
+    Py_INCREF(client); /* If the caller has no reference, an exchange keeps the successor alive. */
     connection = http_client_to_python(self, &client->owned) < 0 ? NULL : client->owned.successor;
     Py_DECREF(client);
     return connection;
@@ -98,7 +99,7 @@ as_python(FastPath *self, PyObject *connection)
 int
 close_http_client(FastPath *self, HttpClient *client, int with_reset)
 {
-    assert(flight_at(self, client->fd) == NULL);
+    assert(exchange_at(self, client->fd) == NULL);
     if (unwatch(self, client->fd) < 0)
         return -1;
     spend_http_client(client);
@@ -115,7 +116,7 @@ int
 abort_http_client(FastPath *self, Owned *owned)
 {
     HttpClient *client = (HttpClient *)owned;
-    if (flight_at(self, client->fd) == NULL && client->stage != AWAITS_TURN)
+    if (exchange_at(self, client->fd) == NULL && client->stage != AWAITS_TURN)
         return close_http_client(self, client, 1);
     return http_client_to_python(self, owned) < 0
                ? -1
@@ -177,7 +178,7 @@ check_requests_of(FastPath *self, HttpClient *client, double now)
 {
     double next_at = Py_HUGE_VAL;
     client->check_at = now; /* If Python gets a request, it has to act on its time-out. */
-    if (check_flights(self, client->fd, now, &next_at) < 0)
+    if (check_exchanges(self, client->fd, now, &next_at) < 0)
         return -1;
     client->check_at = next_at;
     return client->owned.among == NULL ? 0 : check_with_others(client, now);
@@ -199,9 +200,9 @@ int
 http_client_is_due(FastPath *self, Owned *owned, double now)
 {
     HttpClient *client = (HttpClient *)owned;
-    if (make_upstream(self, flight_at(self, client->fd)) < 0)
+    if (make_upstream(self, exchange_at(self, client->fd)) < 0)
         return -1;
-    if (flight_at(self, client->fd) != NULL)
+    if (exchange_at(self, client->fd) != NULL)
         return check_requests_of(self, client, now);
     if (now < client->check_at)
         return check_with_others(client, now);

@@ -1,7 +1,7 @@
 /* The struct of a client in its TLS handshake, or of one that speaks HTTP; see `HttpOpening`.
  *
- * It takes the place of an `Http1Connection` or `Http2Connection` in a `Client` and a `Flight`. If
- * an attribute of that class is looked up in the struct, Python makes the object, which is its
+ * It takes the place of an `Http1Connection` or `Http2Connection` in a `Client` and a `Exchange`.
+ * If an attribute of that class is looked up in the struct, Python makes the object, which is its
  * `successor` from then on.
  *
  * Functions that return an int return -1 with an exception.
@@ -67,7 +67,7 @@ is_in_handshake(const HttpClient *client)
 }
 
 /* Returns Python's object for a client's connection, and has it made if there is none; NULL with an
- * exception. The reference is borrowed. A flight of the client goes on here. */
+ * exception. The reference is borrowed. An exchange of the client goes on here. */
 PyObject *as_python(FastPath *self, PyObject *connection);
 
 /* Notes that a client's connection has moved bytes. */
@@ -96,7 +96,7 @@ note_request(FastPath *self, HttpClient *client)
 /* Takes `client` out of its set, and leaves its socket to the caller. */
 void spend_http_client(HttpClient *client);
 
-/* Closes the connection of a client that has no flight. */
+/* Closes the connection of a client that has no exchange. */
 int close_http_client(FastPath *self, HttpClient *client, int with_reset);
 
 /* Does as `Http1Connection.end_after_response`. */

@@ -101,26 +101,26 @@ join_newcomers(FastPath *self, HttpClient *client)
     return failed ? -1 : 1;
 }
 
-/* Calls a method of the ration with the client's next step. */
+/* Calls a method of the scheduler with the client's next step. */
 static PyObject *
-ask_ration(HttpClient *client, const char *method)
+ask_scheduler(HttpClient *client, const char *method)
 {
-    return call_method(client->opening->ration, method, "NO",
+    return call_method(client->opening->scheduler, method, "NO",
                        get_attribute((PyObject *)client, "take_turn"),
                        client->channel == NULL ? FIRST_STEP_OBJECT : NEXT_STEP_OBJECT);
 }
 
-/* Takes the next step now, or when the ration allows it. */
+/* Takes the next step now, or when the scheduler allows it. */
 static int
 continue_handshake(FastPath *self, HttpClient *client)
 {
     client->progress_at = self->now_s;
-    PyObject *is_done = sync_reactor(self) < 0 ? NULL : ask_ration(client, "try_now");
+    PyObject *is_done = sync_reactor(self) < 0 ? NULL : ask_scheduler(client, "try_now");
     if (is_done != Py_False)
         return succeeded(is_done);
     Py_DECREF(is_done);
     if (client->channel != NULL)
-        return await_turn(self, client) < 0 ? -1 : succeeded(ask_ration(client, "enqueue"));
+        return await_turn(self, client) < 0 ? -1 : succeeded(ask_scheduler(client, "enqueue"));
     int waits = join_newcomers(self, client);
     return waits ? Py_MIN(waits, 0) : take_handshake_step(self, client);
 }
@@ -131,9 +131,9 @@ static int
 on_http_event(FastPath *self, Owned *owned, int fd, uint32_t mask)
 {
     HttpClient *client = (HttpClient *)owned;
-    assert(flight_at(self, fd) == NULL || client->session != NULL);
+    assert(exchange_at(self, fd) == NULL || client->session != NULL);
     if (fd != client->fd)
-        return take_bare_event(self, flight_at(self, client->fd), mask);
+        return take_bare_event(self, exchange_at(self, client->fd), mask);
     int done = 0;
     if ((mask & EPOLLIN) && is_in_handshake(client))
         return continue_handshake(self, client);
@@ -166,7 +166,7 @@ enter_http_client(FastPath *self, HttpClient *client)
 {
     int has_tls = client->opening->has_tls;
     int is_secure = has_tls || client->ends == Py_None ? has_tls : is_set(client->ends, "secure");
-    int is_calm = has_tls ? is_set(client->opening->ration, "is_idle") : 1;
+    int is_calm = has_tls ? is_set(client->opening->scheduler, "is_idle") : 1;
     if (is_secure < 0 || is_calm < 0)
         return -1;
     client->is_secure = (char)is_secure;
@@ -256,7 +256,7 @@ HttpClient_is_idle(HttpClient *client, void *Py_UNUSED(closure))
     const OwnedClients *among = client->owned.among;
     return PyBool_FromLong(among != NULL && client->stage == SPEAKS_HTTP &&
                            client->kept_head == NULL &&
-                           flight_at(among->fast_path, client->fd) == NULL);
+                           exchange_at(among->fast_path, client->fd) == NULL);
 }
 
 /* Looks for all that the struct lacks in its successor. */

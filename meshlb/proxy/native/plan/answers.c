@@ -47,17 +47,17 @@ log_ending(FastPath *self, Facts *facts, Ending ending, double ago_s)
 }
 
 inline int
-log_exchange(FastPath *self, Flight *flight)
+log_exchange(FastPath *self, Exchange *exchange)
 {
-    Ending ending = {.session = flight->session,
-                     .status = flight->response.status,
-                     .sent_bytes = flight->response.body_bytes,
-                     .pin_s = flight->pin_s,
-                     .queue_s = flight->queue_s,
-                     .connect_s = flight->connect_s,
-                     .first_byte_s = flight->answered_at - flight->asked_at,
-                     .total_s = self->now_s - flight->asked_at};
-    return log_ending(self, &flight->facts, ending, self->now_s - flight->answered_at);
+    Ending ending = {.session = exchange->session,
+                     .status = exchange->response.status,
+                     .sent_bytes = exchange->response.body_bytes,
+                     .pin_s = exchange->pin_s,
+                     .queue_s = exchange->queue_s,
+                     .connect_s = exchange->connect_s,
+                     .first_byte_s = exchange->answered_at - exchange->asked_at,
+                     .total_s = self->now_s - exchange->asked_at};
+    return log_ending(self, &exchange->facts, ending, self->now_s - exchange->answered_at);
 }
 
 /* Returns whether `client` can take a whole response of this size at once. */
@@ -90,7 +90,7 @@ answer(FastPath *self, const Client *client, Facts *facts, Outgoing *outgoing, P
         size_t head_bytes = said.text.size - ending.sent_bytes;
         char *end = end_head(append(self->out, said.text.at, head_bytes - 2), request->is_last);
         end = append(end, said.text.at + head_bytes, ending.sent_bytes);
-        outgoing->flight = NULL;
+        outgoing->exchange = NULL;
         outgoing->unsent = (Span){self->out, end - self->out};
         outgoing->answer_body_bytes = ending.sent_bytes;
         numbers_of(PyTuple_GET_ITEM(repeated, REPEATED_TIMES))[0]++;

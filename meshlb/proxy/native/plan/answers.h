@@ -6,12 +6,12 @@
 #pragma once
 
 #include "../exchange.h"
-#include "../flights.h"
+#include "../in_flight.h"
 #include "facts.h"
 #include "steps.h"
 
-/* Logs a flight that has ended; -1 with an exception. */
-int log_exchange(FastPath *self, Flight *flight);
+/* Logs an exchange that has ended; -1 with an exception. */
+int log_exchange(FastPath *self, Exchange *exchange);
 
 /* Lets `outgoing` have the response that `question` decides on, and counts and logs it. If that is
  * for Python, `reason` is counted. */

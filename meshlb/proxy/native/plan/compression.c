@@ -11,10 +11,10 @@ enum { CODING_LINES, CODING_PACK, CODING_BEGIN };
 /* Returns a new reference to the item of `codings` for a response; NULL with an exception. `names`
  * are those of the fields on which it depends. */
 static PyObject *
-find_coding(FastPath *self, const Flight *flight, const Head *head, PyObject *codings,
+find_coding(FastPath *self, const Exchange *exchange, const Head *head, PyObject *codings,
             PyObject *names)
 {
-    Span accepted = accepted_codings(flight->facts.head, self->scratch.value);
+    Span accepted = accepted_codings(exchange->facts.head, self->scratch.value);
     Span lines = lines_of(head), line;
     PyObject *key = PyBytes_FromStringAndSize(NULL, accepted.size + (head->end - head->begin));
     if (key == NULL)
@@ -45,22 +45,22 @@ describe_compressed(Head *head, PyObject *names, char *room)
 }
 
 int
-plan_compression(FastPath *self, const Flight *flight, Head *head, PyObject *step)
+plan_compression(FastPath *self, const Exchange *exchange, Head *head, PyObject *step)
 {
-    const Response *response = &flight->response;
+    const Response *response = &exchange->response;
     if (response->is_coded ||
-        (!flight->is_head && has_length(response->rest) &&
+        (!exchange->is_head && has_length(response->rest) &&
          response->body_bytes + response->rest.left_bytes < (size_t)LEAST_BYTES))
         return 1;
     PyObject *names = PyTuple_GET_ITEM(step, STEP_SECOND);
-    PyObject *coding = find_coding(self, flight, head, PyTuple_GET_ITEM(step, STEP_FIRST),
+    PyObject *coding = find_coding(self, exchange, head, PyTuple_GET_ITEM(step, STEP_FIRST),
                                    PyTuple_GET_ITEM(names, 0));
     if (coding == NULL || coding == Py_None)
         return succeeded(coding) < 0 ? -1 : 1;
     Py_XSETREF(head->coding, coding);
     Span added = span_at(coding, CODING_LINES);
     head->is_for_python |=
-        flight->is_head || head->limit - head->end < (ptrdiff_t)added.size + 2 * SHORT_LINE_ROOM;
+        exchange->is_head || head->limit - head->end < (ptrdiff_t)added.size + 2 * SHORT_LINE_ROOM;
     if (head->is_for_python)
         return 1;
     if (PyTuple_GET_ITEM(coding, CODING_PACK) != Py_None)
@@ -81,12 +81,12 @@ use_compressed(FastPath *self, PyObject *packed, Span *body)
 }
 
 int
-begin_compression(FastPath *self, Flight *flight, Head *head, Span *body)
+begin_compression(FastPath *self, Exchange *exchange, Head *head, Span *body)
 {
     PyObject *pack = PyTuple_GET_ITEM(head->coding, CODING_PACK);
     if (pack == Py_None)
         return 1;
-    if (is_whole(&flight->response)) {
+    if (is_whole(&exchange->response)) {
         PyObject *packed = PyObject_CallFunction(pack, "y#", body->at, (Py_ssize_t)body->size);
         if (use_compressed(self, packed, body) < 0)
             return -1;
@@ -95,21 +95,21 @@ begin_compression(FastPath *self, Flight *flight, Head *head, Span *body)
                replace_chunked_line(head,
                                     (Span){line, write_content_length(line, body->size) - line});
     }
-    if (flight->backend.stream.id) /* Python may have to read any of its frames once more. */
+    if (exchange->backend.stream.id) /* Python may have to read any of its frames once more. */
         return 0;
-    Py_XSETREF(flight->compressor,
-               PyObject_CallFunctionObjArgs(PyTuple_GET_ITEM(head->coding, CODING_BEGIN),
-                                            boolean(has_length(flight->response.rest)),
-                                            boolean(!flight->stream.id && !flight->facts.is_http10),
-                                            NULL));
-    return flight->compressor == NULL ? -1 : 1;
+    Py_XSETREF(exchange->compressor,
+               PyObject_CallFunctionObjArgs(
+                   PyTuple_GET_ITEM(head->coding, CODING_BEGIN),
+                   boolean(has_length(exchange->response.rest)),
+                   boolean(!exchange->stream.id && !exchange->facts.is_http10), NULL));
+    return exchange->compressor == NULL ? -1 : 1;
 }
 
 int
-compress_piece(FastPath *self, Flight *flight, Piece *piece)
+compress_piece(FastPath *self, Exchange *exchange, Piece *piece)
 {
     Span content = content_of(piece->body, piece->before, self->translated);
-    PyObject *packed = call_method(flight->compressor, "pass_on", "y#O", content.at,
+    PyObject *packed = call_method(exchange->compressor, "pass_on", "y#O", content.at,
                                    (Py_ssize_t)content.size, boolean(piece->rest.is_over));
     if (use_compressed(self, packed, &piece->body) < 0)
         return -1;

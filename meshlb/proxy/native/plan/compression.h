@@ -8,10 +8,11 @@
 #include "heads.h"
 
 /* Changes the fields of a response that is compressed for some clients, and sets `head->coding`. */
-int plan_compression(FastPath *self, const Flight *flight, Head *head, PyObject *step);
+int plan_compression(FastPath *self, const Exchange *exchange, Head *head, PyObject *step);
 
-/* Compresses a whole `body`, or else gives `flight` a compressor; states the framing in `head`. */
-int begin_compression(FastPath *self, Flight *flight, Head *head, Span *body);
+/* Compresses a whole `body`, or else gives `exchange` a compressor; states the framing in `head`.
+ */
+int begin_compression(FastPath *self, Exchange *exchange, Head *head, Span *body);
 
-/* Replaces the body of `piece` by what the flight's compressor makes of it, with its framing. */
-int compress_piece(FastPath *self, Flight *flight, Piece *piece);
+/* Replaces the body of `piece` by what the exchange's compressor makes of it, with its framing. */
+int compress_piece(FastPath *self, Exchange *exchange, Piece *piece);

@@ -6,7 +6,7 @@
 
 #pragma once
 
-#include "../flights.h"
+#include "../in_flight.h"
 #include "../python_objects.h"
 #include "../span.h"
 #include "facts.h"

@@ -180,16 +180,16 @@ static int
 claim_and_hold(FastPath *self, Passage *passage, PyObject *session)
 {
     const Facts *facts = passage->facts;
-    Flight *flight = hold_request(self, passage->client, session, passage->outgoing);
-    if (flight == NULL)
+    Exchange *exchange = hold_request(self, passage->client, session, passage->outgoing);
+    if (exchange == NULL)
         return count(facts, COUNT_NEW_PIN);
-    flight->claimed_at = self->now_s;
-    flight->claim = PyObject_CallFunction(
-        claim_for_request_OBJECT, CLAIMING "y#O", CLAIMING_OF(flight, after_claim_of(self)),
+    exchange->claimed_at = self->now_s;
+    exchange->claim = PyObject_CallFunction(
+        claim_for_request_OBJECT, CLAIMING "y#O", CLAIMING_OF(exchange, after_claim_of(self)),
         facts->lb_cookies.at, (Py_ssize_t)facts->lb_cookies.size, boolean(is_secure(facts)));
-    if (flight->claim != NULL)
+    if (exchange->claim != NULL)
         return 1;
-    end_flight(self, flight);
+    release_exchange(self, exchange);
     return -1;
 }
 

@@ -3,12 +3,12 @@
 #pragma once
 
 #include "../exchange.h"
-#include "../flights.h"
+#include "../in_flight.h"
 #include "../span.h"
 
 /* Reads `message`, a head with the start of its body, into `outgoing`; 0: for Python. */
 int read_outgoing(FastPath *self, const Client *client, Span message, Outgoing *outgoing);
 
 /* Forwards the request that `read_outgoing` has read.
- * If `outgoing` has no flight after that, the caller has to send its answer. */
+ * If `outgoing` has no exchange after that, the caller has to send its answer. */
 int forward_request(FastPath *self, const Client *client, Outgoing *outgoing);

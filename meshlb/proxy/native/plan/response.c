@@ -22,9 +22,9 @@ may_be_stream(const Response *response, Span lines, PyObject *kinds, PyObject *n
 }
 
 int
-take_response_steps(FastPath *self, Flight *flight, Head *head, PyObject *steps)
+take_response_steps(FastPath *self, Exchange *exchange, Head *head, PyObject *steps)
 {
-    const Response *response = &flight->response;
+    const Response *response = &exchange->response;
     int done = 1;
     for (Py_ssize_t i = 0; done > 0 && i < PyTuple_GET_SIZE(steps); i++) {
         PyObject *step = PyTuple_GET_ITEM(steps, i), *first = PyTuple_GET_ITEM(step, STEP_FIRST);
@@ -33,21 +33,21 @@ take_response_steps(FastPath *self, Flight *flight, Head *head, PyObject *steps)
             done = 0;
             break;
         case DO_WATCH_EVENTS:
-            flight->awaits_first_event =
-                is_get(flight->facts.head) &&
+            exchange->awaits_first_event =
+                is_get(exchange->facts.head) &&
                 begins_in_lower_case(response->kind, span_of(EVENT_STREAM_OBJECT));
-            done =
-                !flight->awaits_first_event || (response->rest.is_chunked && !response->is_coded &&
-                                                response->status == PyLong_AsLong(first));
+            done = !exchange->awaits_first_event ||
+                   (response->rest.is_chunked && !response->is_coded &&
+                    response->status == PyLong_AsLong(first));
             break;
         case DO_LEAVE_IF_STREAM:
-            flight->is_buffered = !response->is_events;
+            exchange->is_buffered = !response->is_events;
             done = response->rest.is_over || response->is_events ||
                    !may_be_stream(response, lines_of(head), first,
                                   PyTuple_GET_ITEM(step, STEP_SECOND));
             break;
         case DO_COMPRESS:
-            done = plan_compression(self, flight, head, step);
+            done = plan_compression(self, exchange, head, step);
             break;
         case DO_ASK_IF_COOKIE_SET:
             head->is_for_python |= sets_cookie(lines_of(head), span_of(first));
@@ -56,18 +56,18 @@ take_response_steps(FastPath *self, Flight *flight, Head *head, PyObject *steps)
             head->is_for_python |=
                 response->may_begin_login &&
                 self->now_s >
-                    PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(flight->session, CHECK_LOGINS_FROM));
+                    PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(exchange->session, CHECK_LOGINS_FROM));
             break;
         case DO_BY_STATUS: {
             PyObject *status = PyLong_FromLong(response->status);
             PyObject *chosen = status == NULL ? NULL : PyObject_GetItem(first, status);
-            done = chosen == NULL ? -1 : take_response_steps(self, flight, head, chosen);
+            done = chosen == NULL ? -1 : take_response_steps(self, exchange, head, chosen);
             Py_XDECREF(status);
             Py_XDECREF(chosen);
             break;
         }
         default:
-            done = change_head(&self->scratch, &flight->facts, head, step) < 0 ? -1 : 1;
+            done = change_head(&self->scratch, &exchange->facts, head, step) < 0 ? -1 : 1;
         }
     }
     return done;
@@ -75,58 +75,58 @@ take_response_steps(FastPath *self, Flight *flight, Head *head, PyObject *steps)
 
 /* Lets Python write `head` for the response with `received_head`, and perhaps change `body`. */
 static int
-ask_for_response(FastPath *self, Flight *flight, Span received_head, Head *head, Span *body)
+ask_for_response(FastPath *self, Exchange *exchange, Span received_head, Head *head, Span *body)
 {
-    Facts *facts = &flight->facts;
+    Facts *facts = &exchange->facts;
     Span id;
     int done = read_request_id(&self->scratch, facts, &id);
     if (done <= 0 || sync_reactor(self) < 0)
         return done ? -1 : 0;
     PyObject *answer = PyObject_CallFunction(
         response_head_OBJECT, ASKING VARIABLES "Oy#y#O", ASKING_OF(facts), VARIABLES_OF(facts),
-        flight->session, received_head.at, (Py_ssize_t)received_head.size, body->at,
-        (Py_ssize_t)body->size, boolean(is_whole(&flight->response)));
+        exchange->session, received_head.at, (Py_ssize_t)received_head.size, body->at,
+        (Py_ssize_t)body->size, boolean(is_whole(&exchange->response)));
     Py_XSETREF(self->scratch.head, answer);
     if (answer == NULL)
         return -1;
-    flight->response.status = (int)integer_at(answer, 0);
+    exchange->response.status = (int)integer_at(answer, 0);
     *body = span_at(answer, 2);
     return body->size <= (size_t)READ_BYTES && use_text(head, span_at(answer, 1));
 }
 
 /* Adds this node's lines to `head` after the steps, or lets Python write all of it. */
 static int
-complete_head(FastPath *self, Flight *flight, Span received_head, Head *head, Span *body)
+complete_head(FastPath *self, Exchange *exchange, Span received_head, Head *head, Span *body)
 {
-    const Response *response = &flight->response;
-    Span cookie_lines = span_at(flight->session, COOKIE_LINES);
+    const Response *response = &exchange->response;
+    Span cookie_lines = span_at(exchange->session, COOKIE_LINES);
     if (head->is_for_python || (ptrdiff_t)cookie_lines.size > head->limit - head->end)
         return head->coding == NULL || is_whole(response)
-                   ? ask_for_response(self, flight, received_head, head, body)
+                   ? ask_for_response(self, exchange, received_head, head, body)
                    : 0;
-    int done = head->coding == NULL ? 1 : begin_compression(self, flight, head, body);
+    int done = head->coding == NULL ? 1 : begin_compression(self, exchange, head, body);
     head->end = write_own_lines(head->end, lines_of(head), cookie_lines, response, time(NULL));
     return done;
 }
 
 static int
-take_sample(FastPath *self, const Flight *flight, Span lines)
+take_sample(FastPath *self, const Exchange *exchange, Span lines)
 {
     if (sync_reactor(self) < 0)
         return -1;
     PyObject *result = PyObject_CallFunction(
-        take_sample_OBJECT, ASKING "Oiy#", ASKING_OF(&flight->facts), flight->session,
-        flight->response.status, lines.at, (Py_ssize_t)lines.size);
+        take_sample_OBJECT, ASKING "Oiy#", ASKING_OF(&exchange->facts), exchange->session,
+        exchange->response.status, lines.at, (Py_ssize_t)lines.size);
     return succeeded(result) < 0 ? -1 : 1;
 }
 
 int
-read_first_piece(FastPath *self, Flight *flight, size_t size, Piece *piece)
+read_first_piece(FastPath *self, Exchange *exchange, size_t size, Piece *piece)
 {
-    Response *response = &flight->response;
-    char *end = read_response(self->in, size, !flight->is_head, self->out, response);
+    Response *response = &exchange->response;
+    char *end = read_response(self->in, size, !exchange->is_head, self->out, response);
     if (end == NULL)
-        return count(&flight->facts, COUNT_RESPONSE);
+        return count(&exchange->facts, COUNT_RESPONSE);
     response->is_events = !response->rest.is_over &&
                           begins_in_lower_case(response->kind, span_of(EVENT_STREAM_OBJECT));
     Span received_head = {self->in, size - response->body_bytes};
@@ -134,20 +134,20 @@ read_first_piece(FastPath *self, Flight *flight, size_t size, Piece *piece)
                  .end = end,
                  .limit = self->out + out_bytes() - READ_BYTES - ENDING_ROOM};
     piece->body = (Span){self->in + received_head.size, response->body_bytes};
-    PyObject *plan = GET(route, plan, flight->facts.route);
-    int done = take_response_steps(self, flight, &head, AS(Plan, plan)->response);
-    if (done > 0 && !flight->has_learned)
-        done = look_for_session(self, flight, (Span){self->in, size}, AS(Plan, plan)->learning);
+    PyObject *plan = GET(route, plan, exchange->facts.route);
+    int done = take_response_steps(self, exchange, &head, AS(Plan, plan)->response);
+    if (done > 0 && !exchange->has_learned)
+        done = look_for_session(self, exchange, (Span){self->in, size}, AS(Plan, plan)->learning);
     if (done > 0)
-        done = complete_head(self, flight, received_head, &head, &piece->body);
-    if (done > 0 && self->now_s >= meter_of(flight->session)->sample_at)
-        done = take_sample(self, flight, lines_of(&head));
+        done = complete_head(self, exchange, received_head, &head, &piece->body);
+    if (done > 0 && self->now_s >= meter_of(exchange->session)->sample_at)
+        done = take_sample(self, exchange, lines_of(&head));
     Py_XDECREF(head.coding);
     if (done <= 0)
-        return done < 0 || flight->claim != NULL ? 0 : count(&flight->facts, COUNT_RESPONSE);
-    if (flight->facts.is_http10)
+        return done < 0 || exchange->claim != NULL ? 0 : count(&exchange->facts, COUNT_RESPONSE);
+    if (exchange->facts.is_http10)
         replace_chunked_line(&head, TEXT(""));
-    piece->head = (Span){self->out, end_head(head.end, flight->is_last) - self->out};
+    piece->head = (Span){self->out, end_head(head.end, exchange->is_last) - self->out};
     piece->rest = response->rest;
     piece->before = (Rest){.is_chunked = response->rest.is_chunked,
                            .is_until_close = response->rest.is_until_close};

@@ -6,12 +6,12 @@
 #pragma once
 
 #include "../exchange.h"
-#include "../flights.h"
+#include "../in_flight.h"
 #include "heads.h"
 
-/* Carries out `steps` on the `head` of the response of `flight`. */
-int take_response_steps(FastPath *self, Flight *flight, Head *head, PyObject *steps);
+/* Carries out `steps` on the `head` of the response of `exchange`. */
+int take_response_steps(FastPath *self, Exchange *exchange, Head *head, PyObject *steps);
 
 /* Reads the first piece of a response, which has its head; 0: for Python, or an exception, or it
- * waits for `flight->claim`. */
-int read_first_piece(FastPath *self, Flight *flight, size_t size, Piece *piece);
+ * waits for `exchange->claim`. */
+int read_first_piece(FastPath *self, Exchange *exchange, size_t size, Piece *piece);

@@ -80,35 +80,35 @@ read_soap_header(FastPath *self, Facts *facts, Outgoing *outgoing, PyObject *nam
 /* Returns whether a response gives the key whose pin its request has followed. Many servers repeat
  * that in each response. */
 static int
-repeats_key(FastPath *self, const Flight *flight, Span name, Span sent, Span given)
+repeats_key(FastPath *self, const Exchange *exchange, Span name, Span sent, Span given)
 {
     return sent.size && equals(sent, given) &&
-           equals(name, span_at(flight->session, PINNED_NAME)) &&
-           session_holds(self, &flight->facts, flight->session);
+           equals(name, span_at(exchange->session, PINNED_NAME)) &&
+           session_holds(self, &exchange->facts, exchange->session);
 }
 
 static int
-has_new_key_field(FastPath *self, const Flight *flight, Span head, Span name)
+has_new_key_field(FastPath *self, const Exchange *exchange, Span head, Span name)
 {
     Span given = field_value(head, name, self->scratch.value);
     return given.size &&
-           !repeats_key(self, flight, name,
-                        field_value(flight->facts.head, name, self->scratch.path), given);
+           !repeats_key(self, exchange, name,
+                        field_value(exchange->facts.head, name, self->scratch.path), given);
 }
 
 static int
-has_new_soap_key(FastPath *self, const Flight *flight, Span head, Span body, PyObject *names)
+has_new_soap_key(FastPath *self, const Exchange *exchange, Span head, Span body, PyObject *names)
 {
-    PyObject *elements = flight->facts.soap_elements;
+    PyObject *elements = exchange->facts.soap_elements;
     Span all_sent = elements == NULL ? NO_SPAN : span_of(elements), xml;
-    int done = find_xml(&self->scratch, head, body, flight->response.rest, &xml);
+    int done = find_xml(&self->scratch, head, body, exchange->response.rest, &xml);
     if (done <= 0)
         return done < 0 ? -1 : 1;
     for (Py_ssize_t i = 0; xml.at != NULL && i < PyTuple_GET_SIZE(names); i++) {
         Span name = span_at(names, i), sent = NO_SPAN, given;
         next_part(&all_sent, '\0', &sent);
         if (!find_soap_element(xml, name, &given) ||
-            (given.size && !repeats_key(self, flight, name, sent, given)))
+            (given.size && !repeats_key(self, exchange, name, sent, given)))
             return 1;
     }
     return 0;
@@ -137,68 +137,68 @@ asks_for_id(Span target, Span hint, Span unless)
 
 /* Returns -1 with an exception. */
 static int
-may_begin_session(FastPath *self, const Flight *flight, Span received, PyObject *steps)
+may_begin_session(FastPath *self, const Exchange *exchange, Span received, PyObject *steps)
 {
-    Span head = {received.at, received.size - flight->response.body_bytes};
+    Span head = {received.at, received.size - exchange->response.body_bytes};
     int may = 0;
     for (Py_ssize_t i = 0; !may && i < PyTuple_GET_SIZE(steps); i++) {
         PyObject *step = PyTuple_GET_ITEM(steps, i), *first = PyTuple_GET_ITEM(step, STEP_FIRST);
         switch ((Do)integer_at(step, STEP_DO)) {
         case DO_LEARN_IF_FIELD:
-            may = has_new_key_field(self, flight, head, span_of(first));
+            may = has_new_key_field(self, exchange, head, span_of(first));
             break;
         case DO_LEARN_IF_COOKIE_SET:
-            may =
-                flight->response.may_begin_login && sets_cookie(field_lines(head), span_of(first));
+            may = exchange->response.may_begin_login &&
+                  sets_cookie(field_lines(head), span_of(first));
             break;
         case DO_LEARN_IF_TARGET_HAS:
-            may = asks_for_id(target_of(flight->facts.head), span_of(first),
+            may = asks_for_id(target_of(exchange->facts.head), span_of(first),
                               span_at(step, STEP_SECOND));
             break;
         default:
             assert(integer_at(step, STEP_DO) == DO_LEARN_IF_SOAP);
-            may = has_new_soap_key(self, flight, head, without_first(received, head.size), first);
+            may = has_new_soap_key(self, exchange, head, without_first(received, head.size), first);
         }
     }
     return may;
 }
 
 int
-look_for_session(FastPath *self, Flight *flight, Span received, PyObject *steps)
+look_for_session(FastPath *self, Exchange *exchange, Span received, PyObject *steps)
 {
-    int may = may_begin_session(self, flight, received, steps);
+    int may = may_begin_session(self, exchange, received, steps);
     if (may <= 0)
         return may < 0 ? -1 : 1;
     /* A connection that many streams share cannot pause. */
-    int can_wait = !flight->backend.stream.id && !flight->awaits_first_event;
+    int can_wait = !exchange->backend.stream.id && !exchange->awaits_first_event;
     if (sync_reactor(self) < 0)
         return -1;
     PyObject *claim = PyObject_CallFunction(
         claim_for_response_OBJECT, CLAIMING "y#nO",
-        CLAIMING_OF(flight, can_wait ? after_claim_of(self) : Py_NewRef(Py_None)), received.at,
-        (Py_ssize_t)received.size, (Py_ssize_t)(received.size - flight->response.body_bytes),
-        boolean(flight->response.rest.is_over));
+        CLAIMING_OF(exchange, can_wait ? after_claim_of(self) : Py_NewRef(Py_None)), received.at,
+        (Py_ssize_t)received.size, (Py_ssize_t)(received.size - exchange->response.body_bytes),
+        boolean(exchange->response.rest.is_over));
     if (claim == NULL || PyBool_Check(claim)) {
         int done = claim == Py_True;
         return succeeded(claim) < 0 ? -1 : done;
     }
-    flight->claim = claim;
-    flight->claimed_at = self->now_s;
-    flight->has_learned = 1;
-    SET(stream, progress_at, flight->upstream, self->now);
+    exchange->claim = claim;
+    exchange->claimed_at = self->now_s;
+    exchange->has_learned = 1;
+    SET(stream, progress_at, exchange->upstream, self->now);
     return 0;
 }
 
 int
-watch_events(Flight *flight, const Piece *piece)
+watch_events(Exchange *exchange, const Piece *piece)
 {
     if (!piece->body.size)
         return 1;
     PyObject *issues = PyObject_CallFunction(may_issue_id_OBJECT, "y#", piece->body.at,
                                              (Py_ssize_t)piece->body.size);
     int done = issues == Py_False || (issues == Py_None && !piece->rest.left_bytes);
-    flight->awaits_first_event = issues != Py_False;
+    exchange->awaits_first_event = issues != Py_False;
     if (succeeded(issues) < 0)
         return -1;
-    return done ? 1 : count(&flight->facts, COUNT_RESPONSE);
+    return done ? 1 : count(&exchange->facts, COUNT_RESPONSE);
 }

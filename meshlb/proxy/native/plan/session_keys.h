@@ -6,7 +6,7 @@
 #pragma once
 
 #include "../exchange.h"
-#include "../flights.h"
+#include "../in_flight.h"
 
 /* Sets `facts->soap_elements`, for the elements with `names`. `is_needed`: no earlier rule can
  * decide. */
@@ -14,20 +14,20 @@ int read_soap_header(FastPath *self, Facts *facts, Outgoing *outgoing, PyObject 
                      int is_needed);
 
 /* Lets Python pin the session that the response in `received` may begin, by the `steps` of
- * `Plan.learning`. 0 with `flight->claim`: the response waits for the cluster. */
-int look_for_session(FastPath *self, Flight *flight, Span received, PyObject *steps);
+ * `Plan.learning`. 0 with `exchange->claim`: the response waits for the cluster. */
+int look_for_session(FastPath *self, Exchange *exchange, Span received, PyObject *steps);
 
 /* Returns whether the field `lines` of a response set a cookie that may be called `name`. */
 int sets_cookie(Span lines, Span name);
 
 /* Checks that a `piece` of an event stream that `awaits_first_event` issues no session id. */
-int watch_events(Flight *flight, const Piece *piece);
+int watch_events(Exchange *exchange, const Piece *piece);
 
 /* The arguments with which the functions for claims begin, for `Py_BuildValue`. */
 #define CLAIMING "OOy#OiN"
-#define CLAIMING_OF(flight, after) \
-    (flight)->context, (flight)->facts.route, (flight)->head, (Py_ssize_t)(flight)->head_bytes, \
-        (flight)->session, (flight)->client_fd, (after)
+#define CLAIMING_OF(exchange, after) \
+    (exchange)->context, (exchange)->facts.route, (exchange)->head, (Py_ssize_t)(exchange)->head_bytes, \
+        (exchange)->session, (exchange)->client_fd, (after)
 
 /* Returns a new reference to the `AfterClaim`; NULL with an exception. */
 static inline PyObject *

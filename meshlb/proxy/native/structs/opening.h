@@ -7,7 +7,7 @@
 #define HttpOpening_FIELDS(F) \
     F(object, context) \
     F(object, owned) \
-    F(object, ration) \
+    F(object, scheduler) \
     F(object, newcomers) \
     F(bool, has_tls) \
     F(float, idle_s) \

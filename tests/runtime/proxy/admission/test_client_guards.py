@@ -18,8 +18,8 @@ import trio
 
 from meshlb.config.loader import load
 from meshlb.core.protocols.http2.frames import PREFACE
-from meshlb.net.ration import Stage
 from meshlb.net.reactor import ENDS_MAX
+from meshlb.net.scheduler import Stage
 from meshlb.proxy.admission.client_guards import GRACE_S, Admission
 from meshlb.proxy.upgrade import handover
 from meshlb.proxy.upgrade.staying_connections import judge
@@ -528,7 +528,7 @@ async def test_a_client_cannot_evade_its_check_by_changing_its_protocol(tmp_path
         stricter = await rig.plane.prepare(load(path))
         context = rig.plane.stream_listeners[0].context
         for _ in range(50_000):  # The last client waits for its check, as it would in a crowd.
-            context.reactor.ration.enqueue(lambda: None, Stage.BEGUN)
+            context.reactor.scheduler.enqueue(lambda: None, Stage.BEGUN)
         rig.plane.commit(stricter)
         opening = get(b"/", *WEBSOCKET)
         for client in clients:

@@ -53,7 +53,7 @@ class Line:
     async def serve(self) -> list[int]:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.reactor.run)
-            while not self.reactor.ration.is_idle:
+            while not self.reactor.scheduler.is_idle:
                 await trio.lowlevel.checkpoint()
             nursery.cancel_scope.cancel()
         return self.served

@@ -58,7 +58,7 @@ class Site:
         self._channels: dict[Http2Upstream, object] = {}
 
     @property
-    def flights(self) -> int:
+    def in_flight(self) -> int:
         return self.shared.session.lent_streams
 
     @property
@@ -72,7 +72,7 @@ class Site:
     async def arrival(self) -> int:
         """Wait until the backend has the head of a request of the fast path; return its stream."""
         stream, _ = await self.backend.request()
-        assert self.flights, "expected the request on the fast path"
+        assert self.in_flight, "expected the request on the fast path"
         self.note_places()
         return stream
 
@@ -189,7 +189,7 @@ async def test_both_ways_give_a_client_of_http2_the_same(site: Site, name: str):
     for more in ([], [UNUSUAL], []):
         asked = await site.client.ask("GET", "/a?b", ("cookie", "a=b"), site.cookie, *CALL, *more)
         stream, request = await site.whole_request()
-        assert site.flights == (not more)
+        assert site.in_flight == (not more)
         await site.say(stream, *RESPONSES[name])
         seen.append((request, await site.client.answer(asked)))
         assert site.has_stayed == (not more and name not in FOR_PYTHON)
@@ -205,7 +205,7 @@ async def test_both_ways_give_a_client_of_http1_the_same(site: Site, name, field
     for more in ([], [b"Proxy: x"], []):
         await site.old_client.say(get(b"/", site.cookie_line, b"X-Odd:  a ", *fields, *more))
         stream, request = await site.whole_request()
-        assert site.flights == (not more)
+        assert site.in_flight == (not more)
         await site.say(stream, *RESPONSES[name])
         seen.append((request, (await site.old_client.message()).raw))
         assert fields or site.has_stayed == (not more and name in ORDINARY)
@@ -243,7 +243,7 @@ async def test_both_ways_forward_the_same_body_of_http1(site: Site, upload: byte
         line, _, rest = upload.partition(b"\r\n")
         await site.old_client.say(b"\r\n".join([line, site.cookie_line, *more, rest]))
         stream, request = await site.whole_request()
-        assert site.flights == (not more)
+        assert site.in_flight == (not more)
         await site.say(stream, OK)
         await site.old_client.message()
         seen.append(request)
@@ -264,7 +264,7 @@ async def test_both_ways_forward_and_count_the_same_body_of_http2(site: Site, fi
             site.client.h2.send_data(asked, piece, end_stream=not piece)
         await site.client.flush()
         stream, request = await site.whole_request()
-        assert site.flights == (not more)
+        assert site.in_flight == (not more)
         before = site.uploaded_bytes
         await site.say(stream, OK, b"hi", DONE)
         seen.append((request, await site.client.answer(asked), site.uploaded_bytes - before))
@@ -287,7 +287,7 @@ async def test_a_call_over_tls_stays_in_c(tmp_path: Path):
         asked = await site.client.ask("POST", "/", site.cookie, *CALL, ends=False)
         await site.client.send(asked, b"hello", ends=True)
         stream, (fields, _, body) = await site.whole_request()
-        assert (dict(fields)[b":scheme"], site.flights) == (b"https", 1)
+        assert (dict(fields)[b":scheme"], site.in_flight) == (b"https", 1)
         await site.say(stream, OK, body, DONE)
         answer = await site.client.answer(asked)
         assert (answer.body, answer.trailers, site.has_stayed) == (b"hello", DONE, True)
@@ -298,7 +298,7 @@ async def test_the_requests_of_a_client_share_a_connection_and_one_write(site: S
     await site.client.flush()
     arrived = site.backend.frames.receive_data(await site.backend.wire.some(65_536))
     requests = [each for each in arrived if isinstance(each, events.RequestReceived)]
-    assert len(requests) == site.flights == len(site.shared.occupancy.places) == 5
+    assert len(requests) == site.in_flight == len(site.shared.occupancy.places) == 5
     site.note_places()
     for request in requests:
         site.prepare(request.stream_id, OK, ends=False)
@@ -321,7 +321,7 @@ async def test_a_connection_serves_one_client_at_a_time(site: Site, other: str):
     else:
         await (await Http2Client.at(site.rig)).ask("GET", "/", site.cookie)
     await (await accepted(site.rig)).request()
-    assert site.flights == len(site.shared.occupancy.places) == 1
+    assert site.in_flight == len(site.shared.occupancy.places) == 1
 
 
 async def test_clients_behind_a_trusted_proxy_share_no_connection(tmp_path: Path):
@@ -333,7 +333,7 @@ async def test_clients_behind_a_trusted_proxy_share_no_connection(tmp_path: Path
             await site.ask(*first)
         await site.client.ask("GET", "/", site.cookie, *second)
         await (await accepted(site.rig)).request()
-        assert site.flights == 2
+        assert site.in_flight == 2
 
 
 async def test_a_connection_gets_no_more_requests_than_the_backend_allows(tmp_path: Path):
@@ -351,7 +351,7 @@ async def test_a_head_that_the_backend_would_not_take_is_not_sent(tmp_path: Path
         await site.goes_on()
 
 
-async def test_a_connection_with_a_cancelled_request_closes_after_the_last_flight(site: Site):
+async def test_a_connection_with_a_cancelled_request_closes_after_the_last_exchange(site: Site):
     cancelled, stream = await site.ask()
     await site.ask()
     site.client.h2.reset_stream(cancelled, ErrorCodes.CANCEL)
@@ -372,7 +372,7 @@ async def test_a_refused_request_is_sent_again_with_its_body(site: Site, how: st
     for piece in (b"one", b"two"):
         await site.client.send(asked, piece)
         await site.backend.body(stream, size=3)
-    assert site.flights == 1
+    assert site.in_flight == 1
     if how == "reset":
         site.backend.frames.reset_stream(stream, ErrorCodes.REFUSED_STREAM)
         await site.backend.flush()
@@ -394,7 +394,7 @@ async def test_a_refused_request_is_sent_again_only_up_to_the_limit(tmp_path: Pa
         asked, stream = await site.ask(length(size), ends=False)
         await site.client.send(asked, b"x" * size, ends=True)
         await site.backend.body(stream)
-        assert site.flights == 1
+        assert site.in_flight == 1
         await site.backend.leave(last_stream_id=stream - 2)
         if size > REPEATED_BYTES_MAX:
             assert (await site.client.answer(asked)).reset == ErrorCodes.REFUSED_STREAM
@@ -430,7 +430,7 @@ async def test_python_continues_both_bodies_in_their_middle(site: Site, fields, 
     await site.client.send(asked, b"one")
     await site.say(stream, [*OK, *stated], b"uno", ends=False)
     await site.client.until(lambda: site.client.answers[asked].body == b"uno")
-    assert site.flights == 1
+    assert site.in_flight == 1
     if by == "time":
         for client in site.rig.downstreams:
             client._reactor.leave_fast_path(client.fd)
@@ -439,7 +439,7 @@ async def test_python_continues_both_bodies_in_their_middle(site: Site, fields, 
         end.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 99_999})
         await site.client.flush()
         await site.backend.flush()
-    await eventually(lambda: not site.flights)
+    await eventually(lambda: not site.in_flight)
     await site.client.send(asked, b"two", ends=True)
     assert await site.backend.body(stream) == b"onetwo"
     await site.say(stream, b"dos", DONE)
@@ -475,13 +475,13 @@ async def test_a_large_response_waits_for_its_client(site: Site, client: str):
         asked, stream = await site.ask()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(site.backend.say_all, stream, body)
-        await eventually(lambda: not site.flights)
+        await eventually(lambda: not site.in_flight)
         heard = site.old_client.message() if client == "http1" else site.client.answer(asked)
         assert (await heard).body == body
     await site.goes_on()
 
 
-async def test_python_ends_its_stream_among_the_frames_of_flights(site: Site):
+async def test_python_ends_its_stream_among_the_frames_of_exchanges(site: Site):
     """It sets the flag on its latest frame, unless the fast path has sent that."""
     upload = await site.client.ask("POST", "/", site.cookie, UNUSUAL, ends=False)
     stream, _ = await site.backend.request()
@@ -497,7 +497,7 @@ async def test_python_ends_its_stream_among_the_frames_of_flights(site: Site):
         site.client.begin([*asks(), site.cookie])
     await site.client.send(upload, b"", ends=True)
     assert await site.backend.body(stream) == b""
-    assert site.flights == 4
+    assert site.in_flight == 4
 
 
 async def test_a_response_may_end_before_its_request(site: Site):
@@ -529,7 +529,7 @@ async def test_the_end_of_a_stream_may_follow_its_last_byte(site: Site, name: st
         asked = await site.client.ask("GET", "/", site.cookie, *[UNUSUAL] * (way == "Python"))
         stream, _ = await site.whole_request()
         await say_apart(site, stream, COMPLETE[name])
-        assert site.flights == (way != "Python")
+        assert site.in_flight == (way != "Python")
         if way == "both":
             site.backend.frames.update_settings({SettingCodes.MAX_FRAME_SIZE: 20_000})
         await site.say(stream, end)
@@ -614,7 +614,7 @@ async def test_frames_may_arrive_byte_by_byte(site: Site):
     await site.goes_on()
 
 
-async def test_a_ping_and_late_window_updates_leave_flights_alone(site: Site):
+async def test_a_ping_and_late_window_updates_leave_exchanges_alone(site: Site):
     asked, stream = await site.ask()
     room = site.shared.session.connection_room
     site.backend.frames.increment_flow_control_window(7)
@@ -626,13 +626,13 @@ async def test_a_ping_and_late_window_updates_leave_flights_alone(site: Site):
     assert site.has_stayed
 
 
-async def test_a_backend_that_dies_fails_or_repeats_each_flight_as_python_does(site: Site):
+async def test_a_backend_that_dies_fails_or_repeats_each_exchange_as_python_does(site: Site):
     begun, stream = await site.ask()
     await site.say(stream, OK, b"half", ends=False)
     await site.client.until(lambda: site.client.answers[begun].body)
     upload, _ = await site.ask(*CALL, ends=False)
     repeatable, _ = await site.ask()
-    assert site.flights == 3
+    assert site.in_flight == 3
     await site.backend.wire.stream.aclose()
     backend = await accepted(site.rig)
     await backend.say((await backend.request())[0], b"again")
@@ -641,14 +641,14 @@ async def test_a_backend_that_dies_fails_or_repeats_each_flight_as_python_does(s
     assert (await site.client.answer(begun)).reset == ErrorCodes.INTERNAL_ERROR
 
 
-async def test_a_client_that_leaves_has_its_flights_reset(site: Site):
+async def test_a_client_that_leaves_has_its_exchanges_reset(site: Site):
     streams = {(await site.ask())[1] for _ in range(2)}
     await site.client.stream.aclose()
     assert {(await site.backend.next(events.StreamReset)).stream_id for _ in streams} == streams
     await eventually(lambda: site.shared.closed and not site.rig.backend().connections)
 
 
-async def test_a_flight_times_out(tmp_path: Path, unhurried):
+async def test_an_exchange_in_c_times_out(tmp_path: Path, unhurried):
     async with site_of(tmp_path, pool='response_timeout = "2s"') as site:
         asked, stream = await site.ask()
         assert (await site.client.answer(asked)).status == 504
@@ -658,7 +658,7 @@ async def test_a_flight_times_out(tmp_path: Path, unhurried):
 async def test_a_call_outlives_a_reload(site: Site, tmp_path: Path):
     asked, stream = await site.ask(*CALL, ends=False)
     await Scene(site.rig, tmp_path).change(("http2 = true", 'http2 = true\nmax_head = "8KiB"'))
-    assert not site.flights
+    assert not site.in_flight
     await site.client.send(asked, b"hello", ends=True)
     await site.say(stream, OK, await site.backend.body(stream), DONE)
     answer = await site.client.answer(asked)

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was n
 ONE = 'max_connections = 1\nqueue_timeout = "1m"'
 
 
-def flights(rig: Rig) -> int:
+def in_flight(rig: Rig) -> int:
     """Return how many requests of HTTP/1.1 the fast path has."""
     clients = [each for each in rig.downstreams if isinstance(each, Http1Connection)]
     return sum(each.phase is ConnectionPhase.FAST for each in clients)
@@ -113,10 +113,10 @@ async def full(directory: Path, *names: str, pool: str = ONE) -> AsyncIterator[K
 async def join(session: Known, request: bytes) -> Wire:
     """Return a new client whose `request` waits on the fast path."""
     rig = session.rig
-    before = session.queue.waiting, flights(rig)
+    before = session.queue.waiting, in_flight(rig)
     client = await rig.exchange(request)
     await queued(rig, before[0] + 1)
-    assert flights(rig) == before[1] + 1
+    assert in_flight(rig) == before[1] + 1
     return client
 
 
@@ -132,7 +132,7 @@ async def test_requests_wait_in_c_and_in_python_in_one_order(tmp_path):
         await session.answered()
         for number, client, in_c in ((1, first, 2), (2, second, 1), (3, third, 1)):
             assert (await backend.message()).line == b"GET /%d HTTP/1.1" % number
-            assert flights(rig) == in_c
+            assert in_flight(rig) == in_c
             await backend.answer(client)
         assert session.queue == QueueCounters(0, 3, 0)
         assert rig.plane.counters.connects == 1
@@ -143,7 +143,7 @@ async def test_an_exchange_ends_in_c_while_others_wait(tmp_path):
         waiting = await join(session, session.asks())
         await session.backend.say(ok(b"ab")[:-1])
         await session.client.until(b"\r\n\r\na")
-        assert flights(session.rig) == 2
+        assert in_flight(session.rig) == 2
         await session.backend.say(b"b")
         await session.backend.message()
         await session.backend.answer(waiting)
@@ -157,7 +157,7 @@ async def test_a_body_that_arrives_during_the_wait_reaches_the_backend(tmp_path,
         waiting = await join(session, request[: 2 - size])
         session.rig.nursery.start_soon(waiting.say, request[2 - size :])
         await waiting.silent()
-        await eventually(lambda: flights(session.rig) == 1 + in_c)
+        await eventually(lambda: in_flight(session.rig) == 1 + in_c)
         await session.answered()
         assert (await session.backend.message()).body == body
         await session.backend.answer(waiting)
@@ -227,7 +227,7 @@ async def test_a_request_whose_turn_has_come_opens_a_connection_in_c(tmp_path):
         waiting = await join(session, session.asks())
         await session.backend.answer(session.client, b"", b"Connection: close")
         backend = await session.rig.accept_request()
-        assert flights(session.rig) == 1
+        assert in_flight(session.rig) == 1
         await backend.answer(waiting)
 
 
@@ -257,6 +257,6 @@ async def test_a_request_for_a_backend_of_http2_waits_in_c(tmp_path):
         await backend.say(stream)
         stream = (await backend.next(events.RequestReceived)).stream_id
         assert await backend.body(stream) == b"hello"
-        assert flights(rig) == 1
+        assert in_flight(rig) == 1
         await backend.say(stream, b"done")
         assert (await second.message()).status == 200

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from meshlb.core.adaptive_queue import LONG_S
-from meshlb.net import ration
+from meshlb.net import scheduler
 from meshlb.proxy.admission.overload_queue import LEFT, NO_ROOM
 from meshlb.proxy.listeners.acceptor import ACCEPTS_PER_EVENT_MAX
 from meshlb.proxy.listeners.handshakes import BROKEN_OFF
@@ -25,15 +25,15 @@ Busy = Callable[[Rig], AbstractAsyncContextManager[None]]
 @pytest.fixture
 def busy(monkeypatch: pytest.MonkeyPatch) -> Busy:
     """A block during which more urgent work takes all turns."""
-    monkeypatch.setattr(ration, "PASSED_OVER_MAX", math.inf)
+    monkeypatch.setattr(scheduler, "PASSED_OVER_MAX", math.inf)
 
     @asynccontextmanager
     async def block(rig: Rig) -> AsyncIterator[None]:
-        turns, is_over = rig.plane._reactor.ration, trio.Event()
+        turns, is_over = rig.plane._reactor.scheduler, trio.Event()
 
         def work() -> None:
             if not is_over.is_set():
-                turns.enqueue(work, ration.Stage.BEGUN)
+                turns.enqueue(work, scheduler.Stage.BEGUN)
 
         work()
         try:

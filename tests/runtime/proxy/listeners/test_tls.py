@@ -9,7 +9,7 @@ import pytest
 import structlog
 import trio
 
-from meshlb.net.ration import STEPS_MAX
+from meshlb.net.scheduler import STEPS_MAX
 from meshlb.net.sockets.tcp import is_receive_queue_empty
 from meshlb.proxy.listeners import handshakes as tls_handshake
 from meshlb.proxy.logs import failure_log

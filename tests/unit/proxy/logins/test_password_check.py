@@ -6,8 +6,8 @@ import trio
 
 from meshlb.core.adaptive_queue import LONG_S
 from meshlb.errors import UpstreamError
-from meshlb.net.ration import Ration
 from meshlb.net.reactor import Reactor
+from meshlb.net.scheduler import Scheduler
 from meshlb.proxy.logins import password_check
 from meshlb.proxy.logins.password_check import ANONYMOUS, CHECKS_MAX, Users
 from tests.runtime.net.test_reactor import reactor
@@ -49,12 +49,12 @@ async def test_credentials_resolve_to_their_user_or_to_anonymous_and_are_cached(
 ) -> None:
     known = Users(HASHES)
     assert known.recall(credentials) is None
-    assert await known.check(credentials, reactor.ration) == user
+    assert await known.check(credentials, reactor.scheduler) == user
     assert known.recall(credentials) == user
 
 
 async def test_an_empty_user_list_admits_no_client(reactor: Reactor) -> None:
-    assert await Users({}).check(basic("ali:"), reactor.ration) == ANONYMOUS
+    assert await Users({}).check(basic("ali:"), reactor.scheduler) == ANONYMOUS
 
 
 async def test_missing_credentials_are_anonymous_without_a_check(reactor: Reactor) -> None:
@@ -67,23 +67,23 @@ async def test_equal_credentials_share_one_check_and_a_full_queue_gives_503(
     may_go_on, checked = trio.Event(), []
 
     class Slow(Users):
-        async def _user_of(self, credentials: bytes, ration: Ration) -> str:
+        async def _user_of(self, credentials: bytes, scheduler: Scheduler) -> str:
             checked.append(credentials)
             await may_go_on.wait()
-            return await super()._user_of(credentials, ration)
+            return await super()._user_of(credentials, scheduler)
 
     monkeypatch.setattr(password_check, "WAITING_MAX", 1)
     known, found = Slow(HASHES), []
 
     async def check() -> None:
-        found.append(await known.check(basic("ali:open sesame"), reactor.ration))
+        found.append(await known.check(basic("ali:open sesame"), reactor.scheduler))
 
     async with trio.open_nursery() as nursery:
         for _ in range(3):
             nursery.start_soon(check)
         await trio.testing.wait_all_tasks_blocked()
         with pytest.raises(UpstreamError) as refused:
-            await known.check(basic("ali:other"), reactor.ration)
+            await known.check(basic("ali:other"), reactor.scheduler)
         may_go_on.set()
     assert refused.value.status == 503
     assert (found, len(checked)) == (["ali"] * 3, 1)
@@ -93,8 +93,8 @@ async def test_a_cancelled_check_does_not_block_the_next_one(reactor: Reactor) -
     known = Users(HASHES)
     with trio.CancelScope() as scope:
         scope.cancel()
-        await known.check(basic("ali:open sesame"), reactor.ration)
-    assert await known.check(basic("ali:open sesame"), reactor.ration) == "ali"
+        await known.check(basic("ali:open sesame"), reactor.scheduler)
+    assert await known.check(basic("ali:open sesame"), reactor.scheduler) == "ali"
 
 
 async def test_the_oldest_results_are_forgotten(
@@ -104,16 +104,16 @@ async def test_the_oldest_results_are_forgotten(
     known = Users(HASHES)
     wrong = [basic(f"ali:{number}") for number in range(3)]
     for credentials in (basic("ali:open sesame"), *wrong):
-        await known.check(credentials, reactor.ration)
+        await known.check(credentials, reactor.scheduler)
     assert known.recall(basic("ali:open sesame")) == "ali"
     assert [known.recall(credentials) for credentials in wrong] == [None, ANONYMOUS, ANONYMOUS]
 
 
 async def test_a_hash_that_needs_the_interpreter_is_spread_over_batches(reactor: Reactor) -> None:
     known, first = Users({"ali": WRITTEN["mkpasswd -m sha-512"].encode()}), reactor.batch
-    assert await known.check(basic("ali:open sesame"), reactor.ration) == "ali"
+    assert await known.check(basic("ali:open sesame"), reactor.scheduler) == "ali"
     assert reactor.batch > first
-    assert await known.check(basic("ali:other"), reactor.ration) == ANONYMOUS
+    assert await known.check(basic("ali:other"), reactor.scheduler) == ANONYMOUS
 
 
 async def test_the_newest_passwords_are_checked_first_once_clients_give_up(
@@ -122,7 +122,7 @@ async def test_the_newest_passwords_are_checked_first_once_clients_give_up(
     may_go_on, checked = trio.Event(), []
 
     class Slow(Users):
-        async def _user_of(self, credentials: bytes, ration: Ration) -> str:
+        async def _user_of(self, credentials: bytes, scheduler: Scheduler) -> str:
             checked.append(int(credentials))
             await may_go_on.wait()
             return ANONYMOUS
@@ -130,10 +130,10 @@ async def test_the_newest_passwords_are_checked_first_once_clients_give_up(
     known, count = Slow(HASHES), CHECKS_MAX + 2 * CHECKS_MAX
     async with trio.open_nursery() as nursery:
         for number in range(count):
-            nursery.start_soon(known.check, b"%d" % number, reactor.ration)
+            nursery.start_soon(known.check, b"%d" % number, reactor.scheduler)
             await trio.testing.wait_all_tasks_blocked()
         with trio.move_on_after(LONG_S):
-            await known.check(b"99", reactor.ration)
+            await known.check(b"99", reactor.scheduler)
         may_go_on.set()
     assert set(checked[CHECKS_MAX : 2 * CHECKS_MAX]) == set(range(count - CHECKS_MAX, count))
     assert sorted(checked) == [*range(count)]

@@ -1,7 +1,7 @@
-/* The state of the fast path in one reactor, and its flights: the exchanges that it carries.
+/* The state of the fast path in one reactor, and the exchanges that it has in flight.
  *
- * Python has no object for a flight. Before it looks at a connection's requests, it takes them
- * over: see `resume_python`.
+ * Python has no object for such an exchange. Before it looks at a connection's requests, it takes
+ * them over: see `resume_python`.
  */
 
 #pragma once
@@ -38,18 +38,18 @@ typedef struct {
 
 /* The bytes that a slow client or backend has yet to take; see `back_pressure.h`. */
 typedef struct {
-    char *memory; /* NULL unless the flight is stalled. */
+    char *memory; /* NULL unless the exchange is stalled. */
     Span unsent;
     int has_changed_backend; /* The backend's socket is watched for other events than usual. */
 } Stall;
 
 /* A backend's connection without an `upstream`; see `backend/bare_connections.h`. */
 typedef struct {
-    TunnelPlan *plan; /* A `WebSocketPlan`; NULL: the flight has no such connection. */
+    TunnelPlan *plan; /* A `WebSocketPlan`; NULL: the exchange has no such connection. */
     int fd;
 } BareConnection;
 
-typedef struct Flight {
+typedef struct Exchange {
     PyObject *connection, *context, *upstream, *session;
     Facts facts;
     Stream stream;
@@ -80,9 +80,10 @@ typedef struct Flight {
     Rest rest;         /* What is still to come of the request's body. */
     char *head;        /* The head of the request, as HTTP/1.1. */
     size_t head_bytes, room_bytes;
-    struct Flight *next, *previous; /* The other flights of the client; or the next unused one. */
-    struct Flight *sibling;         /* The next earlier flight on the backend's connection. */
-} Flight;
+    struct Exchange *next,
+        *previous;            /* The other exchanges of the client; or the next unused one. */
+    struct Exchange *sibling; /* The next earlier exchange on the backend's connection. */
+} Exchange;
 
 typedef struct {
     PyObject_HEAD
@@ -97,11 +98,11 @@ typedef struct {
     int is_synced;      /* The reactor knows the batch and its time: a handler has been called. */
     int has_other_work; /* Tasks, or work that takes turns, wait for the end of this batch. */
     int ready, next, ends;
-    /* By descriptor: the latest flight of a client's, or of a backend's. */
-    Flight **flights;
+    /* By descriptor: the latest exchange of a client's, or of a backend's. */
+    Exchange **exchanges;
     size_t room;
-    Flight *unused;
-    int stalled_flights;
+    Exchange *unused;
+    int stalled_exchanges;
     struct epoll_event *events;
     char *before_in;  /* Room for the start of a frame that an earlier read has brought. */
     char *in;         /* What has been read; it follows `before_in`. */
@@ -130,25 +131,26 @@ int make_buffers(FastPath *self);
 /* Frees the buffers, also after `make_buffers` has failed. */
 void free_buffers(FastPath *self);
 
-static inline Flight *
-flight_at(FastPath *self, long fd)
+static inline Exchange *
+exchange_at(FastPath *self, long fd)
 {
-    return (size_t)fd < self->room ? self->flights[fd] : NULL;
+    return (size_t)fd < self->room ? self->exchanges[fd] : NULL;
 }
 
-/* Makes sure that `begin_flight` cannot fail for these descriptors and a head of `head_bytes`; 0:
+/* Makes sure that `new_exchange` cannot fail for these descriptors and a head of `head_bytes`; 0:
  * there is no memory. */
-int reserve_flight(FastPath *self, int client_fd, int upstream_fd, size_t head_bytes);
+int reserve_exchange(FastPath *self, int client_fd, int upstream_fd, size_t head_bytes);
 
-/* Returns a new flight with a copy of `head`. Call `reserve_flight` first. */
-Flight *begin_flight(FastPath *self, int client_fd, Span head);
+/* Returns a new exchange with a copy of `head`. Call `reserve_exchange` first. */
+Exchange *new_exchange(FastPath *self, int client_fd, Span head);
 
-/* Gives `flight` its backend's connection, and the reference to that. */
-void attach_upstream(FastPath *self, Flight *flight, PyObject *upstream, int upstream_fd);
+/* Gives `exchange` its backend's connection, and the reference to that. */
+void attach_upstream(FastPath *self, Exchange *exchange, PyObject *upstream, int upstream_fd);
 
-/* Takes `flight` off its connections, releases its objects, and keeps its memory for the next one.
+/* Takes `exchange` off its connections, releases its objects, and keeps its memory for the next
+ * one.
  */
-void end_flight(FastPath *self, Flight *flight);
+void release_exchange(FastPath *self, Exchange *exchange);
 
 /* Tells the reactor of the batch, before any code of Python runs that may use it; -1 with an
  * exception. */
@@ -165,53 +167,54 @@ int call_with_bytes(FastPath *self, PyObject *object, const char *method, Span b
 double idle_s_max(const Response *response);
 
 static inline int
-is_sent(const Flight *flight)
+is_sent(const Exchange *exchange)
 {
-    return flight->waiting.held.at == NULL;
+    return exchange->waiting.held.at == NULL;
 }
 
 static inline int
-is_stalled(const Flight *flight)
+is_stalled(const Exchange *exchange)
 {
-    return flight->stall.memory != NULL;
+    return exchange->stall.memory != NULL;
 }
 
-/* The events for which the sockets of a flight are watched unless it is stalled. */
+/* The events for which the sockets of an exchange are watched unless it is stalled. */
 #define READABLE (EPOLLIN | EPOLLRDHUP)
 
-/* Watches a socket of a flight for `events`; -1 with an exception. */
+/* Watches a socket of an exchange for `events`; -1 with an exception. */
 int watch_for(FastPath *self, int fd, uint32_t events);
 
-/* Watches the client of a stalled flight of HTTP/1.1; -1 with an exception. */
-int watch_stalled_client(FastPath *self, const Flight *flight);
+/* Watches the client of a stalled exchange of HTTP/1.1; -1 with an exception. */
+int watch_stalled_client(FastPath *self, const Exchange *exchange);
 
-/* Drops what `flight` has kept, and reads its sockets again; -1 with an exception. */
-int end_stall(FastPath *self, Flight *flight);
+/* Drops what `exchange` has kept, and reads its sockets again; -1 with an exception. */
+int end_stall(FastPath *self, Exchange *exchange);
 
 /* Returns whether the body of the request may grow by `size` without Python. */
 static inline int
-takes_body(const Flight *flight, size_t size)
+takes_body(const Exchange *exchange, size_t size)
 {
-    return flight->body_bytes + size <= flight->facts.body_bytes_max;
+    return exchange->body_bytes + size <= exchange->facts.body_bytes_max;
 }
 
 /* Returns the body of a request that is not sent yet, as far as it has come. */
 static inline Span
-held_body(const Flight *flight)
+held_body(const Exchange *exchange)
 {
-    assert(!is_sent(flight));
-    return without_first(flight->waiting.held, flight->waiting.held.size - flight->body_bytes);
+    assert(!is_sent(exchange));
+    return without_first(exchange->waiting.held,
+                         exchange->waiting.held.size - exchange->body_bytes);
 }
 
-/* Makes the `upstream` for a `bare` connection, if `flight` has one; -1 with an exception. */
-int make_upstream(FastPath *self, Flight *flight);
+/* Makes the `upstream` for a `bare` connection, if `exchange` has one; -1 with an exception. */
+int make_upstream(FastPath *self, Exchange *exchange);
 
-/* Ends `flight` and lets Python continue with it; -1 with an exception. `unsent` is for the
+/* Ends `exchange` and lets Python continue with it; -1 with an exception. `unsent` is for the
  * backend, or for the client once the response has begun. */
-int resume_python_with(FastPath *self, Flight *flight, Span unsent);
+int resume_python_with(FastPath *self, Exchange *exchange, Span unsent);
 
 /* Does as `resume_python_with`, with only the bytes of a stall unsent. */
-int resume_python(FastPath *self, Flight *flight);
+int resume_python(FastPath *self, Exchange *exchange);
 
-/* Lets Python continue with all flights of the connection at `fd`; -1 with an exception. */
+/* Lets Python continue with all exchanges of the connection at `fd`; -1 with an exception. */
 int resume_python_with_all(FastPath *self, long fd);

@@ -62,7 +62,7 @@ class Stage(IntEnum):
 
 
 class Batches(Protocol):
-    """The part of the reactor that a ration uses."""
+    """The part of the reactor that a scheduler uses."""
 
     batch: int
     events: int
@@ -72,7 +72,7 @@ class Batches(Protocol):
         """Call `callback` once, after the events of this batch or the next."""
 
 
-class Ration:
+class Scheduler:
     """The expensive work of one process; `close` releases its epoll descriptor.
 
     Attributes:
@@ -96,9 +96,9 @@ class Ration:
         return not self.is_idle and self._reactor.now >= self._busy_since + BEHIND_S
 
     def try_now(self, step: Step, stage: Stage) -> bool:
-        """Call `step`, unless this batch has had its ration or other work comes first.
+        """Call `step`, unless this batch has had its share or other work comes first.
 
-        Work that has begun has a larger ration: it would be the first of the next round anyway.
+        Work that has begun has a larger share: it would be the first of the next round anyway.
 
         Returns:
             Whether it was called.

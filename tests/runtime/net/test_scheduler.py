@@ -1,4 +1,4 @@
-"""The ration: how much expensive work is done between two batches, and in which order."""
+"""The scheduler: how much expensive work is done between two batches, and in which order."""
 
 import math
 import socket
@@ -14,24 +14,24 @@ import trio
 from structlog.testing import capture_logs
 
 from meshlb.net import own_time
-from meshlb.net.ration import (
+from meshlb.net.reactor import Reactor
+from meshlb.net.scheduler import (
     EVENTS_OF_NEW,
     HANG_UPS_MAX,
     PASSED_OVER_MAX,
     ROUND_S_MAX,
     ROUND_S_MIN,
     STEPS_MAX,
-    Ration,
+    Scheduler,
     Stage,
 )
-from meshlb.net.reactor import Reactor
 from tests.runtime.net.test_reactor import Party, fail, reactor
 
 __all__ = ["reactor"]
 
 
 async def until_idle(reactor: Reactor) -> None:
-    while not reactor.ration.is_idle:
+    while not reactor.scheduler.is_idle:
         await trio.lowlevel.checkpoint()
 
 
@@ -44,28 +44,28 @@ async def test_a_round_is_limited_in_steps_and_in_time(reactor: Reactor, cost_s,
         time.sleep(cost_s)
 
     for _ in range(3 * most):
-        reactor.ration.enqueue(step, Stage.NEW)
+        reactor.scheduler.enqueue(step, Stage.NEW)
     await until_idle(reactor)
     assert steps.total() == 3 * most
     assert max(steps.values()) <= most
 
 
 async def test_work_is_done_on_the_spot_until_the_batch_has_had_its_time(reactor: Reactor):
-    assert reactor.ration.try_now(partial(time.sleep, ROUND_S_MAX), Stage.NEW)
-    assert not reactor.ration.try_now(pytest.fail, Stage.BEGUN)
+    assert reactor.scheduler.try_now(partial(time.sleep, ROUND_S_MAX), Stage.NEW)
+    assert not reactor.scheduler.try_now(pytest.fail, Stage.BEGUN)
 
 
 async def test_a_handshake_that_has_begun_needs_no_turn_after_many_new_ones(reactor: Reactor):
-    while reactor.ration.try_now(lambda: None, Stage.NEW):
+    while reactor.scheduler.try_now(lambda: None, Stage.NEW):
         pass
-    assert reactor.ration.try_now(lambda: None, Stage.BEGUN)
+    assert reactor.scheduler.try_now(lambda: None, Stage.BEGUN)
 
 
 async def test_work_that_has_come_further_goes_first(reactor: Reactor):
     order: list[Stage] = []
     for stage in reversed(Stage):
-        reactor.ration.enqueue(partial(order.append, stage), stage)
-    assert not reactor.ration.try_now(pytest.fail, Stage.NEW)
+        reactor.scheduler.enqueue(partial(order.append, stage), stage)
+    assert not reactor.scheduler.try_now(pytest.fail, Stage.NEW)
     await until_idle(reactor)
     assert order == [*Stage]
 
@@ -75,11 +75,11 @@ async def test_endless_urgent_work_does_not_starve_new_clients(reactor: Reactor)
 
     def urgent() -> None:
         if not served:
-            reactor.ration.enqueue(urgent, Stage.BEGUN)
+            reactor.scheduler.enqueue(urgent, Stage.BEGUN)
 
     urgent()
     first = reactor.batch
-    reactor.ration.enqueue(lambda: served.append(reactor.batch), Stage.NEW)
+    reactor.scheduler.enqueue(lambda: served.append(reactor.batch), Stage.NEW)
     await until_idle(reactor)
     assert served == [first + PASSED_OVER_MAX + 1]
 
@@ -91,27 +91,27 @@ async def test_a_step_that_raises_costs_its_owner_and_nobody_else(reactor: React
 
     bad, done = Broken(reactor), trio.Event()
     with capture_logs():
-        reactor.ration.enqueue(bad.step, Stage.NEW)
-        reactor.ration.enqueue(done.set, Stage.NEW)
+        reactor.scheduler.enqueue(bad.step, Stage.NEW)
+        reactor.scheduler.enqueue(done.set, Stage.NEW)
         await done.wait()
     assert bad.aborted
 
 
 async def test_a_task_gets_the_result_or_the_error_of_work_that_has_waited(reactor: Reactor):
-    reactor.ration.enqueue(lambda: None, Stage.BEGUN)
-    assert await reactor.ration.run(lambda: 7, Stage.BEGUN) == 7
-    reactor.ration.enqueue(lambda: None, Stage.BEGUN)
+    reactor.scheduler.enqueue(lambda: None, Stage.BEGUN)
+    assert await reactor.scheduler.run(lambda: 7, Stage.BEGUN) == 7
+    reactor.scheduler.enqueue(lambda: None, Stage.BEGUN)
     with pytest.raises(ZeroDivisionError):
-        await reactor.ration.run(lambda: 1 / 0, Stage.BEGUN)
+        await reactor.scheduler.run(lambda: 1 / 0, Stage.BEGUN)
 
 
 async def test_the_work_of_a_cancelled_task_is_not_done(reactor: Reactor):
     done: list[bool] = []
     for _ in range(100 * STEPS_MAX):
-        reactor.ration.enqueue(partial(time.sleep, 0), Stage.BEGUN)
+        reactor.scheduler.enqueue(partial(time.sleep, 0), Stage.BEGUN)
     with trio.CancelScope() as scope:
         scope.cancel()
-        await reactor.ration.run(partial(done.append, True), Stage.BEGUN)
+        await reactor.scheduler.run(partial(done.append, True), Stage.BEGUN)
     await until_idle(reactor)
     assert not done
 
@@ -119,15 +119,15 @@ async def test_the_work_of_a_cancelled_task_is_not_done(reactor: Reactor):
 async def test_a_task_gets_many_passes_between_two_long_rounds(reactor: Reactor):
     passes: Counter[int] = Counter()
     for _ in range(5):
-        reactor.ration.enqueue(partial(time.sleep, ROUND_S_MAX), Stage.NEW)
-    while not reactor.ration.is_idle:
+        reactor.scheduler.enqueue(partial(time.sleep, ROUND_S_MAX), Stage.NEW)
+    while not reactor.scheduler.is_idle:
         passes[reactor.batch] += 1
         await trio.lowlevel.checkpoint()
     assert max(passes.values()) > 3
 
 
 async def test_only_a_few_cheap_steps_of_a_batch_are_done_on_the_spot(reactor: Reactor):
-    done = [reactor.ration.try_now(lambda: None, Stage.NEW) for _ in range(2 * STEPS_MAX)]
+    done = [reactor.scheduler.try_now(lambda: None, Stage.NEW) for _ in range(2 * STEPS_MAX)]
     assert 0 < sum(done) <= STEPS_MAX
 
 
@@ -140,7 +140,7 @@ async def test_a_very_long_batch_does_not_earn_an_equally_long_round(mock_clock,
 
     reactor.call_after_batch(partial(mock_clock.jump, 10))
     for _ in range(2):
-        reactor.ration.enqueue(step, Stage.NEW)
+        reactor.scheduler.enqueue(step, Stage.NEW)
     await until_idle(reactor)
     assert len(batches) == 2
 
@@ -150,15 +150,15 @@ async def test_a_crowd_that_hangs_up_is_handled_over_several_rounds(reactor: Rea
 
     def on_hang_up(fd: int, event: int) -> None:
         handled[reactor.batch] += 1
-        reactor.ration.forget_hang_up(fd)
+        reactor.scheduler.forget_hang_up(fd)
 
     with ExitStack() as stack:
         for _ in range(HANG_UPS_MAX + 1):
             ours, theirs = map(stack.enter_context, socket.socketpair())
             theirs.close()
-            reactor.ration.watch_hang_up(ours.fileno(), partial(on_hang_up, ours.fileno()))
+            reactor.scheduler.watch_hang_up(ours.fileno(), partial(on_hang_up, ours.fileno()))
         for _ in range(2):
-            reactor.ration.enqueue(lambda: None, Stage.NEW)
+            reactor.scheduler.enqueue(lambda: None, Stage.NEW)
             await until_idle(reactor)
     assert list(handled.values()) == [HANG_UPS_MAX, 1]
 
@@ -169,9 +169,9 @@ async def test_the_events_that_new_clients_cause_earn_the_next_round_no_time(is_
     batches = SimpleNamespace(batch=0, events=0, now=math.inf, call_after_batch=rounds.append)
     steps: list[None] = []
     counts: set[int] = set()
-    with closing(Ration(batches)) as ration:
+    with closing(Scheduler(batches)) as scheduler:
         for _ in range(20 * STEPS_MAX):
-            ration.enqueue(lambda: steps.append(time.sleep(ROUND_S_MIN)), Stage.NEW)
+            scheduler.enqueue(lambda: steps.append(time.sleep(ROUND_S_MIN)), Stage.NEW)
         for _ in range(20):
             rounds.pop()()
             counts.add(len(steps))
@@ -182,6 +182,6 @@ async def test_the_events_that_new_clients_cause_earn_the_next_round_no_time(is_
 
 
 async def test_time_outs_stand_still_during_the_wait_for_a_turn(reactor: Reactor):
-    reactor.ration.enqueue(lambda: None, Stage.BEGUN)
+    reactor.scheduler.enqueue(lambda: None, Stage.BEGUN)
     with own_time.move_on_after(60.0) as timeout:
-        assert await reactor.ration.run(lambda: timeout.deadline, Stage.BEGUN) == math.inf
+        assert await reactor.scheduler.run(lambda: timeout.deadline, Stage.BEGUN) == math.inf

@@ -1,0 +1,334 @@
+#include "in_flight.h"
+
+int
+make_buffers(FastPath *self)
+{
+    size_t frame_bytes = FRAME_HEAD_BYTES + FRAME_BYTES_MAX;
+    self->before_in = PyMem_Malloc(frame_bytes + READ_BYTES);
+    self->out = PyMem_Malloc(out_bytes());
+    self->translated = PyMem_Malloc(READ_BYTES);
+    self->strings = PyMem_Malloc(2 * frame_bytes);
+    self->key = PyMem_Malloc(SESSION_BYTES_MAX);
+    self->before_backend_in = PyMem_Malloc(frame_bytes + READ_BYTES);
+    self->backend_strings = PyMem_Malloc(4 * frame_bytes); /* For a head and its trailers. */
+    self->content = PyMem_Malloc(READ_BYTES);
+    self->events = PyMem_Calloc(BATCH_EVENTS_MAX, sizeof(*self->events));
+    if (self->before_in == NULL || self->out == NULL || self->translated == NULL ||
+        self->strings == NULL || self->key == NULL || self->before_backend_in == NULL ||
+        self->backend_strings == NULL || self->content == NULL || self->events == NULL ||
+        !make_scratch(&self->scratch)) {
+        PyErr_NoMemory();
+        return -1;
+    }
+    self->in = self->before_in + frame_bytes;
+    self->backend_in = self->before_backend_in + frame_bytes;
+    return 0;
+}
+
+void
+free_buffers(FastPath *self)
+{
+    void *all[] = {self->before_in,       self->out,     self->translated,
+                   self->strings,         self->key,     self->before_backend_in,
+                   self->backend_strings, self->content, self->events};
+    for (size_t i = 0; i < Py_ARRAY_LENGTH(all); i++)
+        PyMem_Free(all[i]);
+    free_scratch(&self->scratch);
+}
+
+static int
+make_room(FastPath *self, int fd)
+{
+    if ((size_t)fd < self->room)
+        return 0;
+    size_t room = (size_t)fd * 2 + 64;
+    Exchange **exchanges = PyMem_Realloc(self->exchanges, room * sizeof(*exchanges));
+    if (exchanges == NULL)
+        return -1;
+    memset(exchanges + self->room, 0, (room - self->room) * sizeof(*exchanges));
+    self->exchanges = exchanges;
+    self->room = room;
+    return 0;
+}
+
+int
+reserve_exchange(FastPath *self, int client_fd, int upstream_fd, size_t head_bytes)
+{
+    if (make_room(self, Py_MAX(client_fd, upstream_fd)) < 0 ||
+        (self->unused == NULL && (self->unused = PyMem_Calloc(1, sizeof(Exchange))) == NULL))
+        return 0;
+    Exchange *exchange = self->unused;
+    if (exchange->room_bytes < head_bytes) {
+        char *head = PyMem_Realloc(exchange->head, head_bytes);
+        if (head == NULL)
+            return 0;
+        exchange->head = head;
+        exchange->room_bytes = head_bytes;
+    }
+    return 1;
+}
+
+Exchange *
+new_exchange(FastPath *self, int client_fd, Span head)
+{
+    assert((size_t)client_fd < self->room);
+    assert(self->unused != NULL && head.size <= self->unused->room_bytes);
+    Exchange *exchange = self->unused, *earlier = self->exchanges[client_fd];
+    self->unused = exchange->next;
+    *exchange = (Exchange){.asked_at = self->now_s,
+                           .progress_at = self->now_s,
+                           .client_fd = client_fd,
+                           .upstream_fd = -1,
+                           .head = exchange->head,
+                           .head_bytes = head.size,
+                           .room_bytes = exchange->room_bytes,
+                           .next = earlier};
+    memcpy(exchange->head, head.at, head.size);
+    if (earlier != NULL)
+        earlier->previous = exchange;
+    return self->exchanges[client_fd] = exchange;
+}
+
+void
+attach_upstream(FastPath *self, Exchange *exchange, PyObject *upstream, int upstream_fd)
+{
+    assert(exchange->upstream == NULL);
+    assert((size_t)upstream_fd < self->room && upstream_fd != exchange->client_fd);
+    exchange->upstream = upstream;
+    exchange->upstream_fd = upstream_fd;
+    exchange->batch = self->batch;
+    exchange->sibling = self->exchanges[upstream_fd];
+    self->exchanges[upstream_fd] = exchange;
+}
+
+static void
+forget_stall(FastPath *self, Exchange *exchange)
+{
+    assert(is_stalled(exchange) && self->stalled_exchanges > 0);
+    PyMem_Free(exchange->stall.memory);
+    exchange->stall = (Stall){0};
+    self->stalled_exchanges--;
+}
+
+int
+watch_for(FastPath *self, int fd, uint32_t events)
+{
+    struct epoll_event event = {events, {.u64 = 0}};
+    event.data.fd = fd;
+    if (epoll_ctl(self->epoll_fd, EPOLL_CTL_MOD, fd, &event) == 0)
+        return 0;
+    PyErr_SetFromErrno(PyExc_OSError);
+    return -1;
+}
+
+int
+watch_stalled_client(FastPath *self, const Exchange *exchange)
+{
+    assert(is_stalled(exchange));
+    if (exchange->stream.id)
+        return 0;
+    return watch_for(self, exchange->client_fd,
+                     exchange->is_answering ? READABLE | EPOLLOUT : EPOLLRDHUP);
+}
+
+int
+end_stall(FastPath *self, Exchange *exchange)
+{
+    int has_changed_backend = exchange->stall.has_changed_backend;
+    forget_stall(self, exchange);
+    if (has_changed_backend && watch_for(self, exchange->upstream_fd, READABLE) < 0)
+        return -1;
+    return exchange->stream.id ? 0 : watch_for(self, exchange->client_fd, READABLE);
+}
+
+void
+release_exchange(FastPath *self, Exchange *exchange)
+{
+    assert(exchange->connection != NULL);
+    assert(exchange == (exchange->previous == NULL ? self->exchanges[exchange->client_fd]
+                                                   : exchange->previous->next));
+    if (exchange->upstream != NULL) {
+        Exchange **link = &self->exchanges[exchange->upstream_fd];
+        while (*link != exchange)
+            link = &(*link)->sibling;
+        *link = exchange->sibling;
+    }
+    *(exchange->previous == NULL ? &self->exchanges[exchange->client_fd]
+                                 : &exchange->previous->next) = exchange->next;
+    if (exchange->next != NULL)
+        exchange->next->previous = exchange->previous;
+    Py_CLEAR(exchange->connection);
+    Py_CLEAR(exchange->context);
+    Py_CLEAR(exchange->upstream);
+    Py_CLEAR(exchange->bare.plan);
+    Py_CLEAR(exchange->session);
+    Py_CLEAR(exchange->claim);
+    Py_CLEAR(exchange->backend.kept_body);
+    Py_CLEAR(exchange->backend.last_piece);
+    Py_CLEAR(exchange->waiting.turn);
+    Py_CLEAR(exchange->compressor);
+    if (is_stalled(exchange))
+        forget_stall(self, exchange);
+    PyMem_Free((void *)exchange->waiting.held.at);
+    clear_facts(&exchange->facts);
+    exchange->next = self->unused;
+    self->unused = exchange;
+}
+
+int
+sync_reactor(FastPath *self)
+{
+    if (self->is_synced)
+        return 0;
+    self->is_synced = 1;
+    PyObject *batch = PyLong_FromUnsignedLong(self->batch);
+    int failed = batch == NULL || set_attribute(self->reactor, "batch", batch) < 0 ||
+                 set_attribute(self->reactor, "now", self->now) < 0;
+    Py_XDECREF(batch);
+    return failed ? -1 : 0;
+}
+
+int
+call(FastPath *self, PyObject *object, const char *method, PyObject *argument)
+{
+    if (sync_reactor(self) < 0)
+        return -1;
+    return succeeded(argument == NULL ? call_method(object, method, NULL)
+                                      : call_method(object, method, "O", argument));
+}
+
+int
+call_with_bytes(FastPath *self, PyObject *object, const char *method, Span bytes)
+{
+    PyObject *argument = PyBytes_FromStringAndSize(bytes.at, bytes.size);
+    int result = argument == NULL ? -1 : call(self, object, method, argument);
+    Py_XDECREF(argument);
+    return result;
+}
+
+double
+idle_s_max(const Response *response)
+{
+    return response->idle_s ? response->idle_s - IDLE_MARGIN_S : Py_HUGE_VAL;
+}
+
+/* Returns a new reference to `BegunExchange.kept_body`; NULL with an exception. */
+static PyObject *
+kept_body_of(const Exchange *exchange)
+{
+    return is_sent(exchange)
+               ? Py_NewRef(or_none(exchange->backend.kept_body))
+               : PyByteArray_FromStringAndSize(held_body(exchange).at, exchange->body_bytes);
+}
+
+/* Returns `exchange` as a `BegunExchange`; NULL with an exception. */
+static PyObject *
+describe_exchange(const Exchange *exchange, Span unsent)
+{
+    const Response *response = &exchange->response;
+    const Facts *facts = &exchange->facts;
+    PyObject *begun = Py_NewRef(Py_None);
+    if (exchange->is_answering)
+        Py_SETREF(begun,
+                  PyObject_CallFunction(
+                      BegunResponse_OBJECT, "idnOndOOOO", response->status, exchange->answered_at,
+                      (Py_ssize_t)response->body_bytes, boolean(response->rest.is_chunked),
+                      (Py_ssize_t)response->rest.left_bytes, idle_s_max(response),
+                      boolean(!response->closes), boolean(response->is_events),
+                      boolean(response->rest.is_until_close), boolean(response->rest.is_over)));
+    return begun == NULL
+               ? NULL
+               : PyObject_CallFunction(
+                     BegunExchange_OBJECT, "y#nOOny#OOdkNNOOOy#y#ddy#OdOOOO", exchange->head,
+                     (Py_ssize_t)exchange->head_bytes, (Py_ssize_t)exchange->body_bytes,
+                     boolean(!exchange->rest.is_over), boolean(exchange->rest.is_chunked),
+                     (Py_ssize_t)exchange->rest.left_bytes, unsent.at, (Py_ssize_t)unsent.size,
+                     or_none(exchange->upstream), exchange->session, exchange->asked_at,
+                     exchange->batch, begun, kept_body_of(exchange), boolean(is_sent(exchange)),
+                     or_none(exchange->waiting.turn), facts->route, facts->request_id,
+                     (Py_ssize_t)facts->request_id_bytes, user_of(facts).at,
+                     (Py_ssize_t)user_of(facts).size, exchange->queue_s, exchange->connect_s,
+                     facts->trace.own, (Py_ssize_t)facts->trace.own_bytes, or_none(exchange->claim),
+                     exchange->pin_s, boolean(exchange->awaits_first_event),
+                     boolean(exchange->is_overdue), boolean(is_stalled(exchange)),
+                     or_none(exchange->compressor));
+}
+
+/* Lets the place of `exchange` take its stream back, if it has one; -1 with an exception. */
+static int
+return_backend_stream(const Exchange *exchange)
+{
+    const BackendStream *backend = &exchange->backend;
+    const Stream *stream = &backend->stream;
+    if (!stream->id)
+        return 0;
+    PyObject *begun = PyObject_CallFunction(
+        BegunStream_OBJECT, "klllOOnOOOn", (unsigned long)stream->id, stream->send_window,
+        stream->receive_window, stream->unacknowledged_bytes, boolean(backend->unsent.is_over),
+        boolean(backend->unsent.is_chunked), (Py_ssize_t)backend->unsent.left_bytes,
+        boolean(exchange->is_head), boolean(backend->wants_trailers), or_none(backend->last_piece),
+        (Py_ssize_t)backend->last_content_bytes);
+    return succeeded(call_method(exchange->upstream, "take_back", "(N)", begun));
+}
+
+int
+make_upstream(FastPath *self, Exchange *exchange)
+{
+    if (exchange == NULL || exchange->bare.plan == NULL)
+        return 0;
+    if (sync_reactor(self) < 0)
+        return -1;
+    Py_CLEAR(exchange->bare.plan);
+    PyObject *upstream =
+        call_method(PyTuple_GET_ITEM(exchange->session, CONNECTOR), "adopt", "OidO",
+                    PyTuple_GET_ITEM(exchange->session, BACKEND), exchange->bare.fd,
+                    exchange->asked_at + exchange->connect_s, boolean(is_sent(exchange)));
+    if (upstream == NULL) {
+        release_exchange(self, exchange);
+        return -1;
+    }
+    unsigned long sent_in = exchange->batch;
+    attach_upstream(self, exchange, upstream, exchange->bare.fd);
+    exchange->batch = sent_in;
+    return 0;
+}
+
+int
+resume_python_with(FastPath *self, Exchange *exchange, Span unsent)
+{
+    if (make_upstream(self, exchange) < 0)
+        return -1;
+    const Stream *stream = &exchange->stream;
+    PyObject *connection = Py_NewRef(exchange->connection);
+    PyObject *begun =
+        return_backend_stream(exchange) < 0 ? NULL : describe_exchange(exchange, unsent);
+    if (begun != NULL && stream->id)
+        begun = Py_BuildValue("(Nklllld)", begun, (unsigned long)stream->id, stream->send_window,
+                              stream->receive_window, stream->window_bytes,
+                              stream->unacknowledged_bytes, exchange->progress_at);
+    else if (begun != NULL)
+        begun = Py_BuildValue("(N)", begun);
+    if (begun != NULL && is_stalled(exchange) && end_stall(self, exchange) < 0)
+        Py_CLEAR(begun);
+    release_exchange(self, exchange);
+    int result = begun == NULL ? -1 : call(self, connection, "resume_exchange", begun);
+    Py_XDECREF(begun);
+    Py_DECREF(connection);
+    return result;
+}
+
+int
+resume_python(FastPath *self, Exchange *exchange)
+{
+    return resume_python_with(self, exchange,
+                              is_stalled(exchange) ? exchange->stall.unsent : TEXT(""));
+}
+
+int
+resume_python_with_all(FastPath *self, long fd)
+{
+    for (Exchange *exchange; (exchange = exchange_at(self, fd)) != NULL;)
+        if (resume_python(self, exchange) < 0)
+            return -1;
+    return 0;
+}
