@@ -51,14 +51,14 @@ find_http1_client(Client *client, int fd, PyObject *connection)
     if (owned != NULL)
         return find_client(client, fd, connection, owned->opening->context, owned->address,
                            boolean(owned->is_secure));
-    PyObject *exchange = GET(connection, exchange, connection);
+    PyObject *in_python = GET(connection, exchange, connection);
     return find_client(client, fd, connection, GET(connection, _context, connection),
                        GET(connection, client, connection), GET(connection, secure, connection)) &&
            GET(connection, phase, connection) == HEAD_OBJECT &&
            !PyBytes_GET_SIZE(GET(connection, _buffer, connection)) &&
            GET(connection, _ended, connection) == Py_False &&
            GET(stream, closed, connection) == Py_False &&
-           (exchange == NULL || GET(exchange, kept, exchange) == Py_None);
+           (in_python == NULL || GET(exchange, kept, in_python) == Py_None);
 }
 
 /* Keeps the `head` of a request that `awaits_body`. Many SOAP clients send the two apart. */

@@ -1,6 +1,7 @@
 /* Forwards the 101 that accepts a WebSocket of HTTP/1.1, and lets Python begin the tunnel.
  *
- * This is the ordinary case of `Exchange.switch`. For the results of functions, see `exchange.h`.
+ * This is the ordinary case of Python's `Exchange.switch`. For the results of functions, see
+ * `exchange.h`.
  */
 
 #pragma once

@@ -1,6 +1,6 @@
 /* The struct of a client in its TLS handshake, or of one that speaks HTTP; see `HttpOpening`.
  *
- * It takes the place of an `Http1Connection` or `Http2Connection` in a `Client` and a `Exchange`.
+ * It takes the place of an `Http1Connection` or `Http2Connection` in a `Client` and an `Exchange`.
  * If an attribute of that class is looked up in the struct, Python makes the object, which is its
  * `successor` from then on.
  *
