@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from meshlb.config import paths
-from meshlb.config.paths import Place
+from meshlb.config.paths import OptionPath
 from meshlb.config.redaction import redact
 from meshlb.config.schema import BackendSettings, ListenerSettings, PoolSettings, Settings, Table
 from meshlb.config.schema.listener import SCOPE_MARK
@@ -22,7 +22,7 @@ from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.model import PoolName
 from meshlb.records import dataclass
 
-CHANGEABLE: Final[tuple[Place, ...]] = (
+CHANGEABLE: Final[tuple[OptionPath, ...]] = (
     ("include",),
     ("node", "shutdown_timeout"),
     ("node", "linger_timeout"),
@@ -53,10 +53,14 @@ CHANGEABLE: Final[tuple[Place, ...]] = (
 )
 """Places at which a reload can change all options, including those below."""
 
-IDENTITY: Final[tuple[Place, ...]] = (("node", "name"), ("node", "data_dir"), ("cluster", "name"))
+IDENTITY: Final[tuple[OptionPath, ...]] = (
+    ("node", "name"),
+    ("node", "data_dir"),
+    ("cluster", "name"),
+)
 """The options that make a new process the same node as the previous process."""
 
-RESTART_STEPS: Final[Mapping[Place, str]] = {
+RESTART_STEPS: Final[Mapping[OptionPath, str]] = {
     ("node", "name"): "stop this node, set the name in its own file, and start it",
     ("node", "data_dir"): (
         "on one node after the other, stop it, move the folder, edit its file, and start it"
@@ -73,7 +77,7 @@ RESTART_STEPS: Final[Mapping[Place, str]] = {
 }
 """How to make the changes that upgrades of one node after the other cannot."""
 
-OWN: Final[tuple[Place, ...]] = (
+OWN: Final[tuple[OptionPath, ...]] = (
     ("node", "name"),
     ("node", "zone"),
     ("cluster", "bind"),
@@ -93,7 +97,7 @@ class Difference:
     Tables in lists are identified by their names.
     """
 
-    place: Place
+    place: OptionPath
     what: str
     """`added`, `removed`, or the old value and the new one; only `changed` if these may be
     secrets."""
@@ -180,7 +184,7 @@ def differences(old: Settings, new: Settings) -> tuple[Difference, ...]:
     return tuple(_tables(old, new, ()))
 
 
-def _tables(old: Table, new: Table, place: Place) -> Iterator[Difference]:
+def _tables(old: Table, new: Table, place: OptionPath) -> Iterator[Difference]:
     for name, field in type(new).model_fields.items():
         here = (*place, paths.toml_key(name, field))
         before, after = getattr(old, name), getattr(new, name)
@@ -196,7 +200,7 @@ def _is_private(option: object) -> bool:
     return isinstance(option, ValueKind) and not option.is_public
 
 
-def _values(name: str, old: Any, new: Any, place: Place) -> Iterator[Difference]:
+def _values(name: str, old: Any, new: Any, place: OptionPath) -> Iterator[Difference]:
     if isinstance(old, Table) and isinstance(new, Table):
         yield from _tables(old, new, place)
     elif isinstance(old, Table) or isinstance(new, Table):
@@ -213,7 +217,7 @@ def _values(name: str, old: Any, new: Any, place: Place) -> Iterator[Difference]
 
 
 def _named(
-    old: Mapping[str, Table], new: Mapping[str, Table], place: Place
+    old: Mapping[str, Table], new: Mapping[str, Table], place: OptionPath
 ) -> Iterator[Difference]:
     for name in old:
         if name not in new:

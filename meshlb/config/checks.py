@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from meshlb.config import paths
 from meshlb.config.faults.wording import nearest, show_value
-from meshlb.config.paths import Place
+from meshlb.config.paths import OptionPath
 from meshlb.config.schema import ADMIN_ADDRESS, ListenerSettings, RouteSettings, Settings
 from meshlb.config.schema.declarations import ALL_PROTOCOLS, Declaration, Elsewhere, declarations
 from meshlb.config.schema.pool import StickySettings
@@ -47,7 +47,7 @@ def faults(document: Document) -> Iterator[str]:
         yield from check(document)
 
 
-def _value(place: Place, raw: Any) -> Any:
+def _value(place: OptionPath, raw: Any) -> Any:
     """Return the value that the schema reads from `raw` at `place`; None if it refuses it."""
     try:
         return paths.at(Settings, place).read(raw, Path())
@@ -196,8 +196,8 @@ def _routes(document: Document) -> Iterator[str]:
         ):
             other = "split" if listener.get("protocol") in ("tcp", "udp") else "routes"
             yield f"{paths.show(place, 'pool')}: required, unless the listener has `{other}`"
-        seen: dict[tuple[object, ...], Place] = {}
-        whole: dict[tuple[str, str], Place] = {}
+        seen: dict[tuple[object, ...], OptionPath] = {}
+        whole: dict[tuple[str, str], OptionPath] = {}
         for index, route in enumerate(map(_keys, routes)):
             here = (*place, "routes", index)
             yield from _route(here, route)
@@ -219,7 +219,7 @@ def _routes(document: Document) -> Iterator[str]:
                 )
 
 
-def _ingress_listener(place: Place, listener: Document, document: Document) -> Iterator[str]:
+def _ingress_listener(place: OptionPath, listener: Document, document: Document) -> Iterator[str]:
     shown = paths.show(place, "ingress")
     if "ingress_class" not in _keys(document.get("kubernetes")):
         yield f'{shown}: requires `ingress_class` in [kubernetes], such as "nginx"'
@@ -268,7 +268,7 @@ def _places_around(host: str, path: str) -> Iterator[tuple[str, str]]:
             yield from ((host, text[:end]), ("", text[:end]))
 
 
-def _route(place: Place, route: Mapping[str, Any]) -> Iterator[str]:
+def _route(place: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
     answers = [f"`{key}`" for key in ACTIONS if key in route]
     if len(answers) != 1 and answers not in (["`pool`", "`files`"], ["`split`", "`files`"]):
         expected = f"expected one of {', '.join(f'`{key}`' for key in ACTIONS)}"
@@ -311,14 +311,14 @@ def _route(place: Place, route: Mapping[str, Any]) -> Iterator[str]:
             yield f'{shown}: expected the beginning of `path`, which is "{path}"'
 
 
-def _one_kind_of_place(place: Place, table: Mapping[str, Any]) -> Iterator[str]:
+def _one_kind_of_place(place: OptionPath, table: Mapping[str, Any]) -> Iterator[str]:
     for option in ("host", "path"):
         if option in table and f"{option}_regex" in table:
             shown = paths.show(place, f"{option}_regex")
             yield f"{shown}: cannot be combined with `{option}`; move one of them to `also`"
 
 
-def _stars(place: Place, route: Mapping[str, Any]) -> Iterator[str]:
+def _stars(place: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
     """Check that placeholders such as `{1}` refer to a `*` or a group in the path."""
     stars = 0 if route.get("exact") else str(route.get("path", "")).count("*")
     found = f"`path` has {stars or 'no'} `*`"
@@ -339,14 +339,14 @@ def _stars(place: Place, route: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _empty_conditions(
-    place: Place, table: Mapping[str, Any], options: Iterable[str]
+    place: OptionPath, table: Mapping[str, Any], options: Iterable[str]
 ) -> Iterator[str]:
     for option in options:
         if table.get(option) == []:
             yield f"{paths.show(place, option)}: is empty; to match everything, remove it"
 
 
-def _login(place: Place, route: Mapping[str, Any]) -> Iterator[str]:
+def _login(place: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
     logins = [f"`{key}`" for key in ("users_file", "auth") if key in route]
     if len(logins) > 1:
         yield f"{paths.show(place)}: has both {' and '.join(logins)}; expected only one of them"
@@ -430,7 +430,7 @@ def _old_proxies(document: Document) -> Iterator[str]:
             yield f"{shown}.server: required in a pool that lists no backends"
 
 
-def _sticky_name(place: Place, by: object, name: object) -> Iterator[str]:
+def _sticky_name(place: OptionPath, by: object, name: object) -> Iterator[str]:
     shown, source = paths.show(place, "name"), SOURCES.get(str(by))
     if source is None:
         return
@@ -443,7 +443,7 @@ def _sticky_name(place: Place, by: object, name: object) -> Iterator[str]:
         yield f"{shown} = {show_value(name)}: expected {source.names.expected}"
 
 
-def _sticky_times(place: Place, rule: Mapping[str, Any]) -> Iterator[str]:
+def _sticky_times(place: OptionPath, rule: Mapping[str, Any]) -> Iterator[str]:
     if "max_age" not in rule:
         return
     max_age_s = _value((*place, "max_age"), rule["max_age"])
@@ -522,7 +522,7 @@ def _delegated_names(document: Document) -> Iterator[str]:
         yield "dns.addresses: required without [cluster]: this node's addresses for clients"
     known = [_value(("dns", "names", 0), raw) for raw in _list(table.get("names"))]
     for index, raw in enumerate(_list(table.get("nameservers"))):
-        place: Place = ("dns", "nameservers", index)
+        place: OptionPath = ("dns", "nameservers", index)
         server = str(_value(place, raw))
         above = next((name for name in known if name and f".{server}".endswith(f".{name}")), None)
         if above is not None:
@@ -554,7 +554,7 @@ def _floating_addresses(document: Document) -> Iterator[str]:
 
 
 def _addresses_are_unique(document: Document) -> Iterator[str]:
-    bound: list[tuple[Place, Address, str]] = []
+    bound: list[tuple[OptionPath, Address, str]] = []
     admin = {"admin": {"bind": str(ADMIN_ADDRESS), **_keys(document.get("admin"))}}
     for pattern in BINDS:
         for place, raw in paths.find({**document, **admin}, pattern):
@@ -572,7 +572,7 @@ def _addresses_are_unique(document: Document) -> Iterator[str]:
             bound.append((place, address, transports))
 
 
-def _transports(document: Document, place: Place) -> str:
+def _transports(document: Document, place: OptionPath) -> str:
     """Return the transports that `place` binds: `t` for TCP, `u` for UDP."""
     if place[0] in ("cluster", "dns"):
         return "tu"
@@ -644,7 +644,7 @@ def _fault_of_parent(parent: Document, pools: Document) -> str:
     return ""
 
 
-def _forward_access(place: Place, listener: Mapping[str, Any]) -> Iterator[str]:
+def _forward_access(place: OptionPath, listener: Mapping[str, Any]) -> Iterator[str]:
     has_users = "users_file" in listener
     if _keys(listener.get("request_limit")).get("by") == "user" and not has_users:
         yield f'{paths.show(place, "request_limit")}: `by = "user"` requires `users_file`'

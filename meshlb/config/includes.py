@@ -137,7 +137,7 @@ class Merger:
                     self._pool_files[name] = file.path
 
     def _add_routes(
-        self, file: IncludedFile, here: paths.Place, stated: Mapping[str, Any]
+        self, file: IncludedFile, here: paths.OptionPath, stated: Mapping[str, Any]
     ) -> Iterator[str]:
         yield from _misplaced(here, stated, ("name", "routes"))
         name, added = stated.get("name"), stated.get("routes", [])
@@ -157,7 +157,9 @@ class Merger:
                     routes.append(route)
 
 
-def _misplaced(place: paths.Place, keys: Iterable[str], allowed: tuple[str, ...]) -> Iterator[str]:
+def _misplaced(
+    place: paths.OptionPath, keys: Iterable[str], allowed: tuple[str, ...]
+) -> Iterator[str]:
     for key in keys:
         if key not in allowed:
             yield f"{paths.show(place, key)}: {_ONLY}; other settings belong in the main file"

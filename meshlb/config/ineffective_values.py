@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from meshlb.config import paths
-from meshlb.config.paths import Place
+from meshlb.config.paths import OptionPath
 from meshlb.config.schema import HeaderSettings, ListenerSettings, RouteSettings, Settings
 from meshlb.config.schema.cors import ANY_ORIGIN
 from meshlb.config.schema.declarations import Elsewhere, declarations, keys_in_use
@@ -18,7 +18,7 @@ from meshlb.config.schema.route import UnlessSettings
 from meshlb.core.protocols.http.placeholders import IN_FIELDS, IN_SIGN_IN, USER
 from meshlb.model import StickyBy
 
-Mistakes = Iterator[tuple[Place, str]]
+Mistakes = Iterator[tuple[OptionPath, str]]
 """The place of each mistake within a table, and what is wrong there."""
 
 _foreign_group = re.compile(r"\$\{([1-9])\}|[$\\]([1-9])").search
@@ -60,7 +60,7 @@ def warnings(settings: Settings) -> Iterator[str]:
         yield f"{paths.show(place)}: {advice}"
 
 
-def _within(place: Place, *found: Mistakes) -> Mistakes:
+def _within(place: OptionPath, *found: Mistakes) -> Mistakes:
     return (((*place, *below), advice) for each in found for below, advice in each)
 
 
@@ -128,7 +128,7 @@ def _of_conditions(table: RouteSettings | UnlessSettings) -> Mistakes:
                 yield from _within((option, index), _of_conditions(other))
 
 
-def _of_variables(place: Place, text: str | None) -> Mistakes:
+def _of_variables(place: OptionPath, text: str | None) -> Mistakes:
     if text and (found := _foreign_variable(text)):
         yield place, f"`{found[0]}` is sent as it is; `meshlb options` lists meshlb's placeholders"
 

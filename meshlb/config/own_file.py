@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from meshlb.config.paths import Place, find, show
+from meshlb.config.paths import OptionPath, find, show
 
 NAMED: Final = ("listener", "backend")
 """Lists of tables that are identified by their `name`."""
@@ -68,8 +68,8 @@ def keep_common_seeds(common: Mapping[str, Any], own: Mapping[str, Any], own_tex
 def _merge(
     under: dict[str, Any],
     over: Mapping[str, Any],
-    place: Place,
-    stated_at: Place,
+    place: OptionPath,
+    stated_at: OptionPath,
     origins: dict[str, str],
 ) -> None:
     for key, value in over.items():
@@ -84,7 +84,11 @@ def _merge(
 
 
 def _merge_named(
-    under: list[Any], over: list[Any], place: Place, stated_at: Place, origins: dict[str, str]
+    under: list[Any],
+    over: list[Any],
+    place: OptionPath,
+    stated_at: OptionPath,
+    origins: dict[str, str],
 ) -> None:
     known = {str(each.get("name")): i for i, each in enumerate(under) if isinstance(each, dict)}
     for index, table in enumerate(over):

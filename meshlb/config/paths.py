@@ -16,10 +16,10 @@ from pydantic.fields import FieldInfo
 from meshlb.config.schema import Table
 from meshlb.config.values.kinds import ValueKind, choice
 
-Place = tuple[str | int, ...]
+OptionPath = tuple[str | int, ...]
 
 
-def show(place: Place, *below: str | int) -> str:
+def show(place: OptionPath, *below: str | int) -> str:
     """Format a place, or one `below` it, in the usual notation: `pool.app.backend[1].address`."""
     shown = ""
     for part in (*place, *below):
@@ -72,17 +72,17 @@ def is_many(field: FieldInfo) -> str:
     return "list" if origin is tuple else "map" if origin is Mapping else ""
 
 
-def at(table: type[Table], place: Place) -> Any:
+def at(table: type[Table], place: OptionPath) -> Any:
     """Return the `ValueKind` or `Table` class at `place`; None if the schema has no such place."""
     return _walk(table, place)[0]
 
 
-def many_at(table: type[Table], place: Place) -> str:
+def many_at(table: type[Table], place: OptionPath) -> str:
     """Return `"list"` or `"map"` if `place` is a whole collection, else the empty string."""
     return _walk(table, place)[1]
 
 
-def _walk(table: type[Table], place: Place) -> tuple[Any, str]:
+def _walk(table: type[Table], place: OptionPath) -> tuple[Any, str]:
     current: Any = table
     many = ""
     for part in place:
@@ -104,7 +104,7 @@ def known_keys(table: type[Table]) -> list[str]:
     return [toml_key(name, field) for name, field in table.model_fields.items()]
 
 
-def find(document: object, pattern: str) -> Iterator[tuple[Place, Any]]:
+def find(document: object, pattern: str) -> Iterator[tuple[OptionPath, Any]]:
     """Yield every value in a document that matches `pattern`, such as `pool.*.backend.*.name`.
 
     `*` stands for every key of a table and every index of a list. Values of another type than the
@@ -113,7 +113,7 @@ def find(document: object, pattern: str) -> Iterator[tuple[Place, Any]]:
     yield from _find(document, pattern.split("."), ())
 
 
-def _find(value: object, rest: list[str], place: Place) -> Iterator[tuple[Place, Any]]:
+def _find(value: object, rest: list[str], place: OptionPath) -> Iterator[tuple[OptionPath, Any]]:
     if not rest:
         yield place, value
     elif rest[0] == "*":

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from meshlb.config import paths
-from meshlb.config.paths import Place
+from meshlb.config.paths import OptionPath
 from meshlb.config.schema import Settings
 from meshlb.config.values.kinds import ValueKind
 
@@ -42,7 +42,7 @@ def _without_values(query: re.Match[str]) -> str:
     return query[0][0] + "&".join(told)
 
 
-def redact_settings(document: Any, directory: Path, place: Place = ()) -> Any:
+def redact_settings(document: Any, directory: Path, place: OptionPath = ()) -> Any:
     """Return a parsed TOML configuration with `LEFT_OUT` in place of everything private.
 
     Names remain, including those of header fields. Relative paths start at `directory`.

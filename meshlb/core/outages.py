@@ -1,7 +1,8 @@
 """Decides from counts of served and failed clients whether there is an outage, and where.
 
-Counts arrive every few seconds, from all nodes, for each `Place`. They are added to each scope that
-contains the place: its pool, its backend, its route and so on. A scope has three detectors:
+Counts arrive every few seconds, from all nodes, for each `TrafficScope`. They are added to each
+scope that contains the place: its pool, its backend, its route and so on. A scope has three
+detectors:
 
 * Failures that are the fault of the node or a backend begin an `Episode`. It becomes an outage if
   they go on, and is forgotten if clients are served.
@@ -135,7 +136,7 @@ PLACES_MAX: Final = 32
 """The most places, and the most reasons, that an episode remembers; only few are ever shown."""
 
 
-class Place(NamedTuple):
+class TrafficScope(NamedTuple):
     """Where clients were served or failed; a name is empty if they did not get that far."""
 
     node: str = ""
@@ -145,13 +146,17 @@ class Place(NamedTuple):
     backend: str = ""
 
     @property
-    def service(self) -> "Place":
+    def service(self) -> "TrafficScope":
         """The pool, or else the route or listener. A service has one outage at a time."""
-        return Place(pool=self.pool) if self.pool else Place("", self.listener, self.route)
+        return (
+            TrafficScope(pool=self.pool)
+            if self.pool
+            else TrafficScope("", self.listener, self.route)
+        )
 
 
 Scope = tuple[str, ...]
-"""The fields of a `Place`, of which the empty ones match everything."""
+"""The fields of a `TrafficScope`, of which the empty ones match everything."""
 
 EVERY_ROUTE: Final = "\0"
 """The route of the scope that has all failures of a listener, including those of its pools."""
@@ -160,7 +165,7 @@ EVERY_ROUTE: Final = "\0"
 class ClientCounts(NamedTuple):
     """What has become of the clients of one place during one step."""
 
-    place: Place
+    place: TrafficScope
     served: int
     failed: Mapping[str, int]
     refused: Mapping[str, int]
@@ -172,10 +177,10 @@ class ClientCounts(NamedTuple):
 class Outage(NamedTuple):
     """Clients of one service that fail."""
 
-    service: Place
-    scopes: tuple[Place, ...]
+    service: TrafficScope
+    scopes: tuple[TrafficScope, ...]
     """The most telling scope, or several of one kind, such as two backends."""
-    places: tuple[Place, ...]
+    places: tuple[TrafficScope, ...]
     reasons: tuple[str, ...]
     """The reasons, commonest first."""
     failed: int
@@ -204,11 +209,13 @@ class Episode:
     """The part of the clients that failed in the latest steps."""
     is_outage: bool = False
     reasons: dict[str, float] = field(default_factory=dict)
-    places: dict[Place, float] = field(default_factory=dict)
+    places: dict[TrafficScope, float] = field(default_factory=dict)
 
-    def add(self, failures: Iterable[tuple[Place, str, int]], served: int, now: float) -> None:
+    def add(
+        self, failures: Iterable[tuple[TrafficScope, str, int]], served: int, now: float
+    ) -> None:
         """Add a step with failures."""
-        reasons, places = Counter[str](), Counter[Place]()
+        reasons, places = Counter[str](), Counter[TrafficScope]()
         for place, reason, count in failures:
             reasons[reason] += count
             places[place] += count
@@ -390,7 +397,7 @@ def _by_reason(episode: Episode) -> dict[str, float]:
     return {reason: weight * scale for reason, weight in episode.reasons.items()}
 
 
-def _scopes_of_failure(place: Place) -> set[Scope]:
+def _scopes_of_failure(place: TrafficScope) -> set[Scope]:
     """Return the scopes that a failure at `place` speaks against."""
     node, listener, route, pool, backend = place
     if not pool:
@@ -403,7 +410,7 @@ def _scopes_of_failure(place: Place) -> set[Scope]:
     }
 
 
-def _scopes_of_success(place: Place) -> set[Scope]:
+def _scopes_of_success(place: TrafficScope) -> set[Scope]:
     """Return the scopes that a served client has passed."""
     node, listener, route, _, _ = place
     return _scopes_of_failure(place) | {
@@ -415,7 +422,7 @@ def _scopes_of_success(place: Place) -> set[Scope]:
     }
 
 
-Failures = dict[Scope, list[tuple[Place, str, int]]]
+Failures = dict[Scope, list[tuple[TrafficScope, str, int]]]
 
 
 class OutageDetector:
@@ -429,7 +436,7 @@ class OutageDetector:
         self._mixes: dict[Scope, _Mix] = {}
         self._mixes_before: dict[Scope, _Mix] = {}
         """The mix with which each episode in `_partial` has begun."""
-        self._proofs: dict[tuple[Place, str], list[float]] = {}
+        self._proofs: dict[tuple[TrafficScope, str], list[float]] = {}
         self._reloaded_at = self._started_at = -math.inf
 
     def note_reload(self, now: float) -> None:
@@ -449,7 +456,7 @@ class OutageDetector:
         served = Counter[Scope]()
         failed: Failures = {}
         refused: Failures = {}
-        proofs = Counter[tuple[Place, str]]()
+        proofs = Counter[tuple[TrafficScope, str]]()
         for each in counts:
             place = each.place
             for scope in _scopes_of_success(place) if each.served else ():
@@ -480,7 +487,7 @@ class OutageDetector:
         for episodes, total in zip(tables, before, strict=True):
             self._end(episodes, total, now)
 
-    def _was_never_open(self, place: Place) -> bool:
+    def _was_never_open(self, place: TrafficScope) -> bool:
         """Return whether a route has served nobody, and has not just got the clients of another."""
         listener = self._habits.get(("", place.listener, "", "", ""))
         return (
@@ -492,7 +499,7 @@ class OutageDetector:
 
     def _proven(self, scope: Scope, episode: Episode, needed: int = STEPS_MIN) -> set[str]:
         """Return the reasons of `episode` for which its clients are known not to be at fault."""
-        service, since = Place(*scope).service, max(episode.first, episode.last - PROOF_S)
+        service, since = TrafficScope(*scope).service, max(episode.first, episode.last - PROOF_S)
         return {
             reason
             for reason in episode.reasons
@@ -500,7 +507,11 @@ class OutageDetector:
         }
 
     def _add_to_mix(
-        self, service: Scope, served: int, refusals: Iterable[tuple[Place, str, int]], now: float
+        self,
+        service: Scope,
+        served: int,
+        refusals: Iterable[tuple[TrafficScope, str, int]],
+        now: float,
     ) -> None:
         """Compare a step with the past of a service, to which no outage is ever added."""
         refusals = [each for each in refusals if each[1] != WAITING]  # Their ends count.
@@ -526,9 +537,9 @@ class OutageDetector:
         elif episode and (episode.steps > PARTIAL_STEPS_MAX or before.served < STEPS_MIN):
             del self._partial[service]
 
-    def _scopes_of_refusal(self, place: Place) -> set[Scope]:
+    def _scopes_of_refusal(self, place: TrafficScope) -> set[Scope]:
         """Return the scopes of `place`; for a new pool or route, those of its route or listener."""
-        for each in (place, Place(*place[:3]), Place(*place[:2])):
+        for each in (place, TrafficScope(*place[:3]), TrafficScope(*place[:2])):
             if each.service in self._habits:
                 return _scopes_of_failure(each)
         return set()
@@ -555,12 +566,12 @@ class OutageDetector:
                 ):
                     episode.is_outage = True
                     episode.reasons = {reason: episode.reasons[reason] for reason in reasons}
-                elif scope == Place(*scope).service:
+                elif scope == TrafficScope(*scope).service:
                     proven = self._proven(scope, episode, STEPS_MIN - 1)
                     episode.is_outage = habit.has_lost_pages(episode, proven)
         for scope, episode in self._refusals.items():
             if (habit := self._habits.get(scope)) is not None and habit.is_stuck(episode, now):
-                episode.is_outage |= scope == Place(*scope).service
+                episode.is_outage |= scope == TrafficScope(*scope).service
 
     def _add_failures(self, served: Counter[Scope], failed: Failures, now: float) -> None:
         for scope, failures in failed.items():
@@ -577,13 +588,13 @@ class OutageDetector:
     def _end(self, episodes: dict[Scope, Episode], total: dict[Scope, Episode], now: float) -> None:
         """Drop the episodes that are over; `total` are the total outages before this step."""
         for scope, episode in list(episodes.items()):
-            unvisited_s = UNVISITED_S if scope == Place(*scope).service else FORGET_S
+            unvisited_s = UNVISITED_S if scope == TrafficScope(*scope).service else FORGET_S
             if episode.is_over(now, unvisited_s) or self._is_bypassed(episode, now):
                 del episodes[scope]
         # When a whole service is back, do not wait for clients to try each node, route and backend.
         ended = {scope: each for scope, each in total.items() if episodes.get(scope) is not each}
         for scope, episode in list(episodes.items()) if ended else ():
-            whole = ended.get(Place(*scope).service)
+            whole = ended.get(TrafficScope(*scope).service)
             if whole is not None and episode.last <= whole.last:
                 del episodes[scope]
 
@@ -615,13 +626,13 @@ class OutageDetector:
         self._mixes_before = {scope: self._mixes_before[scope] for scope in self._partial}
         self._proofs = {key: at for key, at in self._proofs.items() if now - at[-1] < PROOF_S}
 
-    def suspects(self) -> set[Place]:
+    def suspects(self) -> set[TrafficScope]:
         """Return the services whose verdict depends on prompt counts of served clients."""
-        return {Place(*scope).service for scope in (*self._failures, *self._refusals)}
+        return {TrafficScope(*scope).service for scope in (*self._failures, *self._refusals)}
 
     def _is_minor(self, scope: Scope, episode: Episode) -> bool:
         """Return whether the usual clients may still get what they came for, despite an outage."""
-        service, reasons = Place(*scope).service, set(_common(episode.reasons))
+        service, reasons = TrafficScope(*scope).service, set(_common(episode.reasons))
         if reasons <= MISSING:
             return episode.steps < STEPS_MIN and episode.failed < THRONG
         habit, mix = self._habits.get(service), self._mixes.get(service)
@@ -635,14 +646,14 @@ class OutageDetector:
 
     def outages(self) -> list[Outage]:
         """Return one outage for each service whose clients fail."""
-        by_service: dict[Place, list[tuple[Place, Episode]]] = {}
+        by_service: dict[TrafficScope, list[tuple[TrafficScope, Episode]]] = {}
         serious = set()
         for episodes in (self._failures, self._refusals, self._partial):
             for scope, episode in episodes.items():
                 if not episode.is_outage:
                     continue
-                service = Place(*scope).service
-                by_service.setdefault(service, []).append((Place(*scope), episode))
+                service = TrafficScope(*scope).service
+                by_service.setdefault(service, []).append((TrafficScope(*scope), episode))
                 if not self._is_minor(scope, episode):
                     serious.add(service)
                 # One node or backend may only be the first to reach a threshold.
@@ -679,11 +690,11 @@ class OutageDetector:
             for scope, *plain, reasons, places in packed.get(name, ()):
                 episode = table[tuple(scope)] = Episode(*plain)
                 episode.reasons = dict(reasons)
-                episode.places = {Place(*place): weight for place, weight in places}
+                episode.places = {TrafficScope(*place): weight for place, weight in places}
 
     def habits(self) -> list[Any]:
         """Return how services and routes are usually served, for a process with another clock."""
-        wide = (each for each in self._habits.items() if each[0] == Place(*each[0]).service)
+        wide = (each for each in self._habits.items() if each[0] == TrafficScope(*each[0]).service)
         return [
             [scope, *_packed(habit)[1:], *self._mixes.get(scope, _Mix(0))[1:]]
             for scope, habit in islice(wide, HABITS_SAVED_MAX)
@@ -705,7 +716,7 @@ def _total_outages(episodes: Mapping[Scope, Episode]) -> dict[Scope, Episode]:
     return {
         scope: episode
         for scope, episode in episodes.items()
-        if episode.is_outage and episode.share >= ALIKE and scope == Place(*scope).service
+        if episode.is_outage and episode.share >= ALIKE and scope == TrafficScope(*scope).service
     }
 
 
@@ -714,17 +725,17 @@ def _packed(record: Any) -> list[Any]:
     return [list(value.items()) if isinstance(value, dict) else value for value in values]
 
 
-def _narrowness(scope: Place) -> tuple[bool, ...]:
+def _narrowness(scope: TrafficScope) -> tuple[bool, ...]:
     return bool(scope.node), bool(scope.listener), bool(scope.backend)
 
 
-def _most_telling(service: Place, failing: Sequence[tuple[Place, Episode]]) -> Outage:
+def _most_telling(service: TrafficScope, failing: Sequence[tuple[TrafficScope, Episode]]) -> Outage:
     """Return the outage of the widest scopes that fail about as badly as the worst one."""
     worst = max(episode.share for _, episode in failing)
     alike = {scope: episode for scope, episode in failing if episode.share >= ALIKE * worst}
     widest = min(map(_narrowness, alike))
     chosen = {scope: each for scope, each in alike.items() if _narrowness(scope) == widest}
-    reasons, places = Counter[str](), Counter[Place]()
+    reasons, places = Counter[str](), Counter[TrafficScope]()
     for episode in chosen.values():
         reasons.update(episode.reasons)
         places.update(episode.places)

@@ -24,7 +24,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from meshlb.core.comparison import is_slow
-from meshlb.core.outages import FADING, MISSING, Place
+from meshlb.core.outages import FADING, MISSING, TrafficScope
 from meshlb.outcomes import PROVOKABLE, Blame, ClientSample, Reason, Remark, labels
 from meshlb.records import dataclass
 
@@ -142,12 +142,12 @@ class ServedBefore:
         self._addresses = OrderedDict[tuple[str, int], None]()
         self._queries = OrderedDict[tuple[int, int], None]()
         self._crowds = OrderedDict[tuple[str, str, int], dict[int, float]]()
-        self._symptoms = OrderedDict[Place, set[Remark]]()
-        self._users = OrderedDict[Place, set[int]]()
+        self._symptoms = OrderedDict[TrafficScope, set[Remark]]()
+        self._users = OrderedDict[TrafficScope, set[int]]()
         """Up to two addresses that each service has served."""
-        self._streaks = OrderedDict[tuple[Place, str], _Streak]()
-        self._latest: dict[tuple[Place, str], tuple[float, list[Remarks]]] = {}
-        self._in_outage: Collection[Place] = ()
+        self._streaks = OrderedDict[tuple[TrafficScope, str], _Streak]()
+        self._latest: dict[tuple[TrafficScope, str], tuple[float, list[Remarks]]] = {}
+        self._in_outage: Collection[TrafficScope] = ()
         self._now = 0.0
 
     def remarked(
@@ -156,7 +156,7 @@ class ServedBefore:
         samples: Collection[tuple[str, ClientSample]],
         now: float,
         *,
-        in_outage: Collection[Place] = (),
+        in_outage: Collection[TrafficScope] = (),
         false_claims: Collection[str] = (),
     ) -> Counter[RowKey]:
         """Return the `counts` of one step, with remarks added to their outcomes.
@@ -171,7 +171,7 @@ class ServedBefore:
         by_row, by_service = defaultdict(list), defaultdict(list)
         looping = _looping(sample for _, sample in samples)
         for listener, sample in samples:
-            place = Place("", listener, sample.route, sample.pool, sample.backend)
+            place = TrafficScope("", listener, sample.route, sample.pool, sample.backend)
             if sample.outcome == SERVED:
                 loops = (sample.pool, sample.address) in looping
                 remarks = self._of_served(place, sample, loops=loops)
@@ -191,7 +191,7 @@ class ServedBefore:
         self._latest |= {key: (now, each) for key, each in by_service.items()}
         found = Counter[RowKey]()
         for key, count in counts.items():
-            place, outcome, rest = Place("", *key[:4]), key[4], count
+            place, outcome, rest = TrafficScope("", *key[:4]), key[4], count
             if outcome == Remark.BRIEF:
                 continue
             _, of_service = self._latest.get((place.service, outcome), (now, []))
@@ -206,7 +206,7 @@ class ServedBefore:
                 found[*key[:4], ":".join((outcome, *remarks))] += (rest + turn) // len(votes)
         return +found
 
-    def _known(self, place: Place, checksum: int) -> _Page | None:
+    def _known(self, place: TrafficScope, checksum: int) -> _Page | None:
         """Return a page, unless it was never served, or has been worse for long."""
         page = self._pages.get((place.listener, checksum))
         settled_s = SETTLED_IN_OUTAGE_S if place.service in self._in_outage else SETTLED_S
@@ -216,7 +216,7 @@ class ServedBefore:
             return None
         return page and self._page(place, checksum)
 
-    def _page(self, place: Place, checksum: int) -> _Page:
+    def _page(self, place: TrafficScope, checksum: int) -> _Page:
         page = self._pages.setdefault((place.listener, checksum), _Page(pool=place.pool))
         self._pages.move_to_end((place.listener, checksum))
         if len(self._pages) > REMEMBERED_MAX:
@@ -232,11 +232,11 @@ class ServedBefore:
         for key in sorted(ranks, key=ranks.__getitem__)[-DROPPED_AT_ONCE:]:
             del self._pages[key]
 
-    def _family(self, place: Place, sample: ClientSample) -> _Page | None:
+    def _family(self, place: TrafficScope, sample: ClientSample) -> _Page | None:
         family = self._known(place, sample.family)
         return family if family and family.good >= FAMILY_MIN else None
 
-    def _are_cut_short(self, place: Place, lasting: int, brief: int) -> bool:
+    def _are_cut_short(self, place: TrafficScope, lasting: int, brief: int) -> bool:
         checksum = crc32(f"{place.pool}/{place.route}".encode())
         page = self._known(place, checksum) or self._page(place, checksum)
         if lasting:
@@ -244,7 +244,7 @@ class ServedBefore:
         learns, times = place.service not in self._in_outage, max(1, min(lasting, brief))
         return brief > 0 and page.add_lapse(Remark.BRIEF, self._now, learns=learns, times=times)
 
-    def _is_alone(self, place: Place, sample: ClientSample, trouble: str) -> bool:
+    def _is_alone(self, place: TrafficScope, sample: ClientSample, trouble: str) -> bool:
         """Return whether a stranger repeats a trouble that nobody else has; it counts only once.
 
         An address may be many clients. So it is not a stranger if no other one was served, if it
@@ -270,7 +270,7 @@ class ServedBefore:
             and not (is_usual and (place.listener, sample.address) in self._addresses)
         )
 
-    def _of_served(self, place: Place, sample: ClientSample, *, loops: bool) -> Remarks:
+    def _of_served(self, place: TrafficScope, sample: ClientSample, *, loops: bool) -> Remarks:
         own, took_s = self._known(place, sample.page), sample.took_ms / 1000
         page = own or self._family(place, sample)
         symptoms = _used(self._symptoms, place.service, set())
@@ -313,7 +313,7 @@ class ServedBefore:
         )
         return (symptom, Remark.LOST) if is_lost else (symptom,)
 
-    def _of_refused(self, place: Place, sample: ClientSample, *, is_false: bool) -> Remarks:
+    def _of_refused(self, place: TrafficScope, sample: ClientSample, *, is_false: bool) -> Remarks:
         outcome, has_pages = sample.outcome, (place.listener, 0) in self._pages
         page = self._known(place, sample.page) if sample.page else None
         if sample.page and has_pages and not (page or self._family(place, sample)):
@@ -338,7 +338,7 @@ class ServedBefore:
         is_lost = page and (outcome in MISSING or (is_regular and outcome not in LOGINS))
         return (Remark.LOST,) if is_lost else ()
 
-    def _crowd(self, place: Place, sample: ClientSample) -> int:
+    def _crowd(self, place: TrafficScope, sample: ClientSample) -> int:
         """Add a client, and return how many addresses have lately fared like it."""
         crowd = _used(self._crowds, (place.listener, sample.outcome, sample.page), {})
         crowd[sample.address] = self._now

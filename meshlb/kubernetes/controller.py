@@ -36,7 +36,7 @@ from meshlb.kubernetes.kinds import (
     gateway_places,
     without_status,
 )
-from meshlb.kubernetes.mirror import Mirror, Place
+from meshlb.kubernetes.mirror import Mirror, WatchScope
 from meshlb.kubernetes.reports import IngressReports
 from meshlb.kubernetes.secret_files import SecretFiles
 from meshlb.kubernetes.translation.config_map import ControllerConfig
@@ -55,7 +55,7 @@ ROUND_CERTIFICATES_MAX: Final = 50
 log = structlog.get_logger()
 
 
-def _places(settings: KubernetesSettings) -> list[Place]:
+def _places(settings: KubernetesSettings) -> list[WatchScope]:
     """Return the collections that a controller needs."""
     kinds = (INGRESSES, SERVICES, SLICES, SECRETS)
     places = [(kind, namespace) for namespace in settings.namespaces or [""] for kind in kinds]

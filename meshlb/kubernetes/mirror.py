@@ -61,7 +61,7 @@ UNDEFINED_S_MIN: Final = 30.0
 """How long a kind must be undefined before its objects are dropped: an API server that is starting
 may not know it yet."""
 
-Place = tuple[Kind, str]
+WatchScope = tuple[Kind, str]
 """A kind of object in a namespace; the empty namespace stands for all."""
 
 Listener = Callable[[Kind, Name, Object | None, Object | None], None]
@@ -161,10 +161,10 @@ class Mirror:
         self.api, self._folder = api, folder
         self.listeners: list[Listener] = []
         self.on_unlisted: Callable[[], None] = lambda: None
-        self.lasting: set[Place] = set()
+        self.lasting: set[WatchScope] = set()
         self.retained: set[tuple[Kind, Name]] = set()
         self.deleted: set[tuple[Kind, Name]] = set()
-        self._collections: dict[Place, MirroredCollection] = {}
+        self._collections: dict[WatchScope, MirroredCollection] = {}
         self._used_secrets: Collection[Name] | None = None
         self._unsaved: set[MirroredCollection] = set()
         self._has_unsaved = trio.Event()
@@ -218,7 +218,7 @@ class Mirror:
             if collection.kind is kind:
                 yield from collection.objects.items()
 
-    def follow(self, places: Iterable[Place]) -> list[MirroredCollection]:
+    def follow(self, places: Iterable[WatchScope]) -> list[MirroredCollection]:
         """Follow these collections too, and return them."""
         found = {}
         for kind, namespace in places:
@@ -233,7 +233,7 @@ class Mirror:
             found[id(collection)] = collection
         return list(found.values())
 
-    def forget(self, places: Iterable[Place]) -> None:
+    def forget(self, places: Iterable[WatchScope]) -> None:
         """Stop following these collections, unless they are `lasting`."""
         for place in set(places) - self.lasting:
             if (collection := self._collections.pop(place, None)) is not None:
@@ -241,7 +241,7 @@ class Mirror:
                 self._replace(collection, {})
                 self._unsaved.discard(collection)
 
-    async def wait_for(self, places: Iterable[Place]) -> None:
+    async def wait_for(self, places: Iterable[WatchScope]) -> None:
         """Follow these collections, and wait until each is listed, or a saved copy has to do."""
         collections = self.follow(places)
         with trio.move_on_after(FRESH_S_MAX):

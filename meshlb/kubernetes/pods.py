@@ -17,7 +17,7 @@ import trio
 from meshlb.config.values.kinds import ServicePort
 from meshlb.kubernetes.api import ApiError, Object
 from meshlb.kubernetes.kinds import SERVICE_LABEL, SERVICES, SLICES, Kind, Name
-from meshlb.kubernetes.mirror import Mirror, Place
+from meshlb.kubernetes.mirror import Mirror, WatchScope
 from meshlb.kubernetes.terminating_pods import as_backends
 from meshlb.upstream.discovery.pod_source import Pod
 
@@ -43,7 +43,7 @@ class ServicePods:
     def __init__(self, mirror: Mirror) -> None:
         """Use `mirror`, which must not follow anything yet."""
         self.mirror = mirror
-        self._followed: set[Place] = set()
+        self._followed: set[WatchScope] = set()
         self._slices: dict[Name, dict[str, Object]] = {}
         """The slices of each Service, by their names."""
         self._changed: set[tuple[str, str]] = set()
@@ -172,6 +172,6 @@ def _is_ip(text: str) -> bool:
     return True
 
 
-def _places(sources: Iterable[ServicePort]) -> set[Place]:
+def _places(sources: Iterable[ServicePort]) -> set[WatchScope]:
     namespaces = {source.namespace for source in sources}
     return {(kind, namespace) for namespace in namespaces for kind in (SERVICES, SLICES)}

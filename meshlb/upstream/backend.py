@@ -28,7 +28,7 @@ from meshlb.core.affinity.address_pins import code_of
 from meshlb.core.protocols.proxy_protocol import ProxyVersion
 from meshlb.core.rate_limits import LimitSharing
 from meshlb.model import Address, BackendName, BackendState, PoolName
-from meshlb.net.dns.host_names import Place, ResolvedAddress, UnixPlace
+from meshlb.net.dns.host_names import ResolvedAddress, SocketAddress, UnixSocketAddress
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.connecting import known_place
 from meshlb.net.stream import ReactorStream, close_in_turns
@@ -225,7 +225,7 @@ class Backend:
         self.stands_by, self.starts_until = False, time.monotonic() + STARTING_S
         self.idle = []
         self.reserved = {}
-        self.place: Place | UnixPlace | None = known_place(settings.address)
+        self.place: SocketAddress | UnixSocketAddress | None = known_place(settings.address)
         self.is_named = self.place is None
         self.endpoints: list[Endpoint] = []
         self.spreads = False

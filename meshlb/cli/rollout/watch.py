@@ -12,7 +12,7 @@ from typing import Final
 
 from meshlb.cli.rollout.cluster import POLL_S, RolloutCluster
 from meshlb.cli.rollout.report import BadReleaseError, Narrator, RolloutStopError
-from meshlb.cli.steer.backend_waiting import Place
+from meshlb.cli.steer.backend_waiting import BackendKey
 from meshlb.core.comparison import Comparison, Tally, Thresholds, compare, summed
 from meshlb.outcomes import SILENT_S
 
@@ -39,14 +39,14 @@ class Meter:
         self._last: dict[tuple[str, str], dict[str, Tally]] = {}
         self.missing = ""
         self.read()
-        self.earlier = defaultdict[Place, Tally](Tally)
+        self.earlier = defaultdict[BackendKey, Tally](Tally)
         for (pool, _), counts in self._last.items():
             for name, tally in counts.items():
                 self.earlier[pool, name] = summed((self.earlier[pool, name], tally))
 
-    def read(self) -> defaultdict[Place, Tally]:
+    def read(self) -> defaultdict[BackendKey, Tally]:
         """Return what has been counted since the previous reading."""
-        grown, self.missing = defaultdict[Place, Tally](Tally), ""
+        grown, self.missing = defaultdict[BackendKey, Tally](Tally), ""
         for pool in self._pools:
             nodes, missing = self._cluster.results(pool)
             self.missing = self.missing or missing
@@ -119,10 +119,10 @@ class ReleaseWatch:
         step: str,
         meter: Meter,
         *,
-        new: Collection[Place],
-        old: Collection[Place],
+        new: Collection[BackendKey],
+        old: Collection[BackendKey],
         tend: Callable[[bool], bool],
-        passed: Collection[Place] = (),
+        passed: Collection[BackendKey] = (),
         excuse: Callable[[int, bool], bool] = lambda served, is_over: False,
         handicap: float = 1.0,
     ) -> Comparison:
@@ -199,7 +199,7 @@ class ReleaseWatch:
             )
 
     def _check_passed(
-        self, since: dict[Place, Tally], grown: dict[Place, Tally], old: Sequence[Tally]
+        self, since: dict[BackendKey, Tally], grown: dict[BackendKey, Tally], old: Sequence[Tally]
     ) -> None:
         """Add to the counts of the backends that have passed, and fail if one is broken now."""
         for place, before in since.items():
@@ -207,7 +207,7 @@ class ReleaseWatch:
             if (late := compare([since[place]], [summed(old)], self.limits)).result == "broken":
                 raise BadReleaseError("failed", late.found, backend=place[1])
 
-    def _may_hang(self, places: Collection[Place]) -> bool:
+    def _may_hang(self, places: Collection[BackendKey]) -> bool:
         """Return whether requests or tunnels are open whose outcome the step has to wait for."""
         cluster = self._cluster
         lefts = (

@@ -42,7 +42,7 @@ from meshlb.text.host_port import in_brackets
 if TYPE_CHECKING:
     from meshlb.admin.commands.invitations import InvitationFiles
     from meshlb.config import Settings
-    from meshlb.config.paths import Place
+    from meshlb.config.paths import OptionPath
 
 CLUSTER_PORT: Final = 7946
 ADMIN_PORT: Final = 7900
@@ -513,7 +513,7 @@ def own_address(to: str | None = None) -> str:
         ) from None
 
 
-def _check_option(option: str, place: "Place", given: str | None) -> None:
+def _check_option(option: str, place: "OptionPath", given: str | None) -> None:
     """Refuse a value that the configuration does not allow at `place`.
 
     Raises:

@@ -13,7 +13,7 @@ from meshlb.cli.client import AdminClient, in_path, show_json, state_path, the_p
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.identifiers import the_backends
 from meshlb.cli.options import admin_options, duration_option, pool_option
-from meshlb.cli.steer.backend_waiting import BackendWait, Place
+from meshlb.cli.steer.backend_waiting import BackendKey, BackendWait
 
 NODE_STATE_S_MAX: Final = 3_660.0
 """Clients get `shutdown_timeout` to disconnect before floating addresses move."""
@@ -184,7 +184,7 @@ def _waits(wait: bool, timeout_s: float | None, ignored: Sequence[str], *, is_no
 
 def _places(
     client: AdminClient, pool: str | None, backends: Sequence[str], *, are_all: bool
-) -> list[Place]:
+) -> list[BackendKey]:
     """Return the backends that a command is about."""
     if bool(backends) == are_all:
         raise CommandUsageError("give either a BACKEND or --all")
@@ -202,7 +202,7 @@ def _backends_of(client: AdminClient, pool: str) -> list[Any]:
     return [each for known in listed if known["name"] == pool for each in known["backends"]]
 
 
-def _has_room(client: AdminClient, pool: str, leaving: Sequence[Place] = ()) -> bool:
+def _has_room(client: AdminClient, pool: str, leaving: Sequence[BackendKey] = ()) -> bool:
     """Return whether a backend of `pool` or its splits takes new sessions, besides `leaving`."""
     heirs = {pool}
     for split in client.ask("/v1/status").get("splits", ()):  # Nodes up to 0.2.0 have none.
@@ -258,7 +258,7 @@ def _set_state(
 
 
 def _set_each(
-    client: AdminClient, state: str, places: Sequence[Place], *, is_quiet: bool
+    client: AdminClient, state: str, places: Sequence[BackendKey], *, is_quiet: bool
 ) -> list[Any]:
     """Set the state of these backends, and return the node's answers."""
     answers = []
@@ -277,7 +277,7 @@ def _show_receipt(answer: Any) -> None:
     plain_text.line(f"{who}: {answer['state']}{plain_text.unacknowledged(answer)}")
 
 
-def _warn(client: AdminClient, places: Sequence[Place], *, is_draining: bool) -> None:
+def _warn(client: AdminClient, places: Sequence[BackendKey], *, is_draining: bool) -> None:
     """Print what operators may not expect once these backends are out of service."""
     for pool in client.ask("/v1/pools")["pools"]:
         if pool["name"] not in dict(places):

@@ -16,7 +16,7 @@ from meshlb.cli.client import AdminClient, backend_path, show_json, state_path
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, print_error
 from meshlb.errors import too_old
 
-Place: TypeAlias = tuple[str, str]
+BackendKey: TypeAlias = tuple[str, str]
 """The pool and the name of a backend."""
 
 EXIT_CODES: Final = {"done": 0, "timeout": 3, "unknown": 4}
@@ -88,7 +88,12 @@ class BackendWait:
     """One wait for several backends."""
 
     def __init__(
-        self, client: AdminClient, places: Sequence[Place], *, ignored: Sequence[str], as_json: bool
+        self,
+        client: AdminClient,
+        places: Sequence[BackendKey],
+        *,
+        ignored: Sequence[str],
+        as_json: bool,
     ) -> None:
         """Take a first look at the backends, which changes nothing.
 
@@ -98,7 +103,7 @@ class BackendWait:
         self._client, self._places, self._as_json = client, places, as_json
         self._ignored = ",".join(ignored)
         self._moved = 0
-        self._held_back: dict[Place, str] = {}
+        self._held_back: dict[BackendKey, str] = {}
         """The backends that are not in service yet, with the order that each had at first."""
         self._printed: tuple[object, float] = None, -math.inf
         self._describe = what_is_left
@@ -108,7 +113,7 @@ class BackendWait:
         if ignored:
             _check_members(client, ignored)
 
-    def in_service(self) -> list[Place]:
+    def in_service(self) -> list[BackendKey]:
         """Return the backends that were neither draining nor in maintenance at the last look."""
         return [_place(left) for left in self._left if left["order"] == "up"]
 
@@ -188,7 +193,7 @@ class BackendWait:
         passed = [self._passes_probes(left) for left in self._left]
         return all(passed)
 
-    def _admit(self) -> dict[Place, Any]:
+    def _admit(self) -> dict[BackendKey, Any]:
         """Put backends into service, and return the probes of those that have to stay out."""
         faults = {}
         for left in self._left:
@@ -229,7 +234,7 @@ class BackendWait:
             raise NodeRefusedError(f"another command has put {names} back into service")
         return self._left
 
-    def _remainder(self, place: Place, send: Callable[..., Any]) -> Any:
+    def _remainder(self, place: BackendKey, send: Callable[..., Any]) -> Any:
         return send("GET", f"{backend_path(*place)}/remainder", ignore=self._ignored)
 
     def _send(self, method: str, path: str, **more: Any) -> Any:
@@ -315,7 +320,7 @@ def _check_members(client: AdminClient, names: Sequence[str]) -> None:
         raise CommandUsageError(f"--ignore: there is no node {unknown[0]!r}; there are: {there}")
 
 
-def _place(left: Any) -> Place:
+def _place(left: Any) -> BackendKey:
     return left["pool"], left["backend"]
 
 

@@ -14,7 +14,7 @@ from typing import Any
 from pydantic_core import ErrorDetails
 
 from meshlb.config import paths
-from meshlb.config.paths import Place
+from meshlb.config.paths import OptionPath
 from meshlb.config.redaction import redact
 from meshlb.config.schema import LABEL, Settings, Table
 from meshlb.config.values.kinds import FAULTY_ENTRY, FAULTY_PART, SECRET, ValueKind
@@ -73,7 +73,7 @@ def show_value(value: object) -> str:
 
 def from_error(details: ErrorDetails) -> str:
     """Return the line for one error of pydantic."""
-    place: Place = details["loc"]
+    place: OptionPath = details["loc"]
     if details["type"] == "extra_forbidden":
         return _unknown(place)
     if place[-1] == "[key]":
@@ -119,12 +119,12 @@ def combined(found: list[str], errors: Iterable[ErrorDetails]) -> list[str]:
     ]
 
 
-def _is_table(place: Place) -> bool:
+def _is_table(place: OptionPath) -> bool:
     option = paths.at(Settings, place)
     return isinstance(option, type) and issubclass(option, Table)
 
 
-def _correction(place: Place, given: Any) -> str:
+def _correction(place: OptionPath, given: Any) -> str:
     """Return a proposal for the value, if there is one."""
     # Imported here, as it is needed only for a fault.
     from meshlb.config.faults.corrections import as_table, corrected, with_wildcard
@@ -152,7 +152,7 @@ def _correction(place: Place, given: Any) -> str:
     return f"; write {written if isinstance(last, int) else f'{last} = {written}'}{how}"
 
 
-def _unknown(place: Place) -> str:
+def _unknown(place: OptionPath) -> str:
     """Return the line for an unknown key, without its value: that might be a misspelt secret."""
     if place[-1] == "include":
         return f"{paths.show(place)}: move `include` to the top of the main file, above all tables"
@@ -163,7 +163,7 @@ def _unknown(place: Place) -> str:
     return f"{paths.show(place)}: unknown key; {hint}"
 
 
-def _allowed(place: Place) -> str:
+def _allowed(place: OptionPath) -> str:
     many = paths.many_at(Settings, place)
     option: Any = paths.at(Settings, place)
     if many == "list":
@@ -182,6 +182,6 @@ def _allowed(place: Place) -> str:
     return f"a table, [{_header(place)}]"
 
 
-def _header(place: Place) -> str:
+def _header(place: OptionPath) -> str:
     """Return the table header for a place: without indices, as in TOML."""
     return paths.show(tuple(part for part in place if isinstance(part, str)))

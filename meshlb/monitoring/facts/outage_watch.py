@@ -10,7 +10,7 @@ from zlib import crc32
 
 from meshlb.config.certificates.dates import utc_now
 from meshlb.config.schema import Table
-from meshlb.core.outages import Outage, Place
+from meshlb.core.outages import Outage, TrafficScope
 from meshlb.core.served_before import RowKey, ServedBefore
 from meshlb.counters import ProxyCounters
 from meshlb.files.disk_threads import in_own_thread
@@ -158,7 +158,7 @@ class OutageWatch:
             if any(self._can_recur(outage, place) for place in outage.places)
         ]
 
-    def _can_recur(self, outage: Outage, place: Place) -> bool:
+    def _can_recur(self, outage: Outage, place: TrafficScope) -> bool:
         """Return False if `place` is another node's, or is known to be repaired or removed."""
         listeners = (each.name for each in self._node.serving.plane.settings.listeners)
         if place.node != self._node.mesh.name or place.listener not in (
@@ -176,7 +176,7 @@ class OutageWatch:
             )
         return True
 
-    def tls_files(self, place: Place) -> set[Path]:
+    def tls_files(self, place: TrafficScope) -> set[Path]:
         """Return the files for TLS of the pool at `place`, or else of its listener."""
         settings = self._node.reloader.settings
         if (pool := settings.pools.get(PoolName(place.pool))) is not None:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from meshlb.cluster.mesh import Mesh
-from meshlb.core.outages import OutageDetector, Place
+from meshlb.core.outages import OutageDetector, TrafficScope
 from meshlb.core.served_before import RowKey
 from meshlb.model import NodeName
 from meshlb.monitoring.facts.response_statistics import LATELY_S
@@ -93,15 +93,15 @@ class RecentClients:
             if len(period) < ROWS_MAX or row[:5] in period:
                 period[row[:5]] += row.clients
         self._detector.step(
-            (counts_of(Place(node, *row[:4]), *row[4:]) for node, row in arrived), now
+            (counts_of(TrafficScope(node, *row[:4]), *row[4:]) for node, row in arrived), now
         )
 
     def _take_due(self) -> Iterator[OutcomeRow]:
         """Yield the rows of the places that have waited longest, healthy ones and others."""
         share = max(ROWS_PER_NODE_MIN, ROWS_PER_STEP // (1 + len(self._mesh.others())))
-        by_service: dict[Place, list[RowKey]] = {}
+        by_service: dict[TrafficScope, list[RowKey]] = {}
         for key in self._unreported:
-            by_service.setdefault(Place("", *key[:4]).service, []).append(key)
+            by_service.setdefault(TrafficScope("", *key[:4]).service, []).append(key)
         suspects, taken = self._detector.suspects(), Counter[bool]()
         # A service's rows stay together: failures without the successes would look like an outage.
         for service, keys in by_service.items():

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from meshlb.core.outages import STEPS_MIN, ClientCounts, Place
+from meshlb.core.outages import STEPS_MIN, ClientCounts, TrafficScope
 from meshlb.core.served_before import REFUSALS
 from meshlb.outcomes import Blame, Reason, Remark
 
@@ -33,7 +33,7 @@ def is_failure(outcome: str) -> bool:
     return (reason := Reason.find(outcome)) is not None and reason.blame is Blame.SERVICE
 
 
-def counts_of(place: Place, outcome: str, clients: int) -> ClientCounts:
+def counts_of(place: TrafficScope, outcome: str, clients: int) -> ClientCounts:
     """Return what the detector is told of clients with this outcome, which may have remarks."""
     label, *remarks = outcome.split(":")
     if Remark.STRANGER in remarks:

@@ -5,7 +5,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from meshlb.core.fitness.checks import Diagnosis
-from meshlb.core.outages import Outage, Place
+from meshlb.core.outages import Outage, TrafficScope
 from meshlb.monitoring.findings.finding import Fields, Finding
 from meshlb.monitoring.views import EventView
 
@@ -59,7 +59,7 @@ class Evidence(NamedTuple):
     trust: Sequence["TrustWarning"] = ()
     """The warnings about CAs, revocation lists, tokens and backends' certificates."""
     outages: Sequence[Outage] = ()
-    tls_files: Callable[[Place], Iterable[object]] = lambda place: ()
+    tls_files: Callable[[TrafficScope], Iterable[object]] = lambda place: ()
     """The certificates, CAs and revocation lists on which the clients of a place depend."""
     changes: Sequence[EventView] = ()
     """The recent reloads, upgrades and orders, oldest first."""

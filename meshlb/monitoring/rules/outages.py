@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from meshlb.core.outages import EVERY_ROUTE, Outage, Place
+from meshlb.core.outages import EVERY_ROUTE, Outage, TrafficScope
 from meshlb.monitoring.findings.finding import ERROR, NAMES_SHOWN, WARNING, Finding, Trouble, some
 from meshlb.monitoring.rules.blame import describe
 from meshlb.monitoring.rules.evidence import Evidence
@@ -73,7 +73,7 @@ def of_outages(evidence: Evidence, others: Sequence[Finding]) -> Iterator[Findin
         )
 
 
-def _subject(scopes: Sequence[Place]) -> str:
+def _subject(scopes: Sequence[TrafficScope]) -> str:
     """Return, for instance, "backends s1, s2 of pool app"."""
 
     def named(part: str) -> str:

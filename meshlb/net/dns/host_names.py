@@ -27,10 +27,10 @@ ONLY_LOOPBACK: Final = "it leads to the node's loopback, which this pool may not
 THREADS_MAX: Final = 64
 """How many threads do look-ups, which merely wait. Equal look-ups at the same time share one."""
 
-Place = tuple[socket.AddressFamily, tuple[str, int]]
+SocketAddress = tuple[socket.AddressFamily, tuple[str, int]]
 """An address family, and the address that `connect` takes."""
 
-UnixPlace = tuple[socket.AddressFamily, str]
+UnixSocketAddress = tuple[socket.AddressFamily, str]
 """The address family of a Unix socket, and its path."""
 
 
@@ -119,7 +119,7 @@ class _Resolver(trio.abc.HostnameResolver):
             question.answered.set()
 
 
-async def look_up(address: Address) -> list[Place]:
+async def look_up(address: Address) -> list[SocketAddress]:
     """Return the addresses of a host name, in the order of the resolver.
 
     Raises:

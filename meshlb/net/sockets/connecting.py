@@ -17,7 +17,7 @@ import trio
 from meshlb.errors import UpstreamError
 from meshlb.model import Address, UnixAddress
 from meshlb.net import own_time
-from meshlb.net.dns.host_names import Place, ResolvedAddress, UnixPlace
+from meshlb.net.dns.host_names import ResolvedAddress, SocketAddress, UnixSocketAddress
 from meshlb.net.sockets.local_ports import connect_from_free_port
 from meshlb.net.sockets.tcp import (
     OUT_OF_RESOURCES,
@@ -100,7 +100,7 @@ def describe_address(address: Address) -> str:
     return f"{address} at {address.ip}" if isinstance(address, ResolvedAddress) else str(address)
 
 
-def known_place(address: Address) -> Place | UnixPlace | None:
+def known_place(address: Address) -> SocketAddress | UnixSocketAddress | None:
     """Return where to connect; None if the host is a name that has to be looked up."""
     if isinstance(address, ResolvedAddress):
         return family_of(address.ip), (address.ip, address.port)
@@ -111,7 +111,7 @@ def known_place(address: Address) -> Place | UnixPlace | None:
     return None
 
 
-def packed_place(place: Place | UnixPlace) -> bytes:
+def packed_place(place: SocketAddress | UnixSocketAddress) -> bytes:
     """Return `place` as a `struct sockaddr`; nothing if it names a network interface."""
     family, target = place
     start = struct.pack("H", family)
@@ -124,7 +124,7 @@ def packed_place(place: Place | UnixPlace) -> bytes:
     return start + struct.pack(form, port, socket.inet_pton(family, host))
 
 
-def begin_connecting(place: Place | UnixPlace) -> socket.socket:
+def begin_connecting(place: SocketAddress | UnixSocketAddress) -> socket.socket:
     """Return a non-blocking stream socket that is being connected; see `local_ports`.
 
     A write tells the outcome: it raises `BlockingIOError` while the connection is pending.
@@ -163,7 +163,7 @@ BACKLOG_PAUSE_S: Final = 0.01
 """The pause before the next attempt while the accept queue of a Unix socket is full."""
 
 
-async def _reach(place: Place | UnixPlace) -> socket.socket:
+async def _reach(place: SocketAddress | UnixSocketAddress) -> socket.socket:
     """Connect without trio's own sockets, which take a third more time."""
     while True:
         try:

@@ -144,7 +144,7 @@ def _unescaped(text: bytes) -> str:
 NOTHING: Final = FieldConditions()
 
 
-class Place(Protocol):
+class HostAndPath(Protocol):
     """A host and a path; `paths` matches the latter."""
 
     paths: Any
@@ -162,7 +162,7 @@ class UnlessConditions:
 
     def __init__(
         self,
-        place: Place,
+        place: HostAndPath,
         methods: Iterable[str],
         on_fields: FieldConditions,
         *,

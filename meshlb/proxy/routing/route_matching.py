@@ -550,7 +550,7 @@ def _is_path_for(text: list[bytes] | Expression | bytes, kind: int, path: bytes)
 
 
 class PlaceMatcher:
-    """The host and the path of a route; implements `conditions.Place`."""
+    """The host and the path of a route; implements `conditions.HostAndPath`."""
 
     def __init__(self, route: Route) -> None:
         self._host, self.expression = route.place.host, route.place.expression

@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 import trio
 
-Place: TypeAlias = tuple[int, bytes]
+DatabaseKey: TypeAlias = tuple[int, bytes]
 """A database and a key."""
 
 
@@ -18,15 +18,15 @@ class TransactionQueue:
     """The queue of a node's transactions."""
 
     def __init__(self) -> None:
-        self._last: dict[Place, trio.Event] = {}
+        self._last: dict[DatabaseKey, trio.Event] = {}
         """The event that the latest transaction for each place sets at its end."""
 
-    def is_wanted(self, places: Collection[Place]) -> bool:
+    def is_wanted(self, places: Collection[DatabaseKey]) -> bool:
         """Return whether a transaction that uses one of `places` is waiting or running."""
         return not self._last.keys().isdisjoint(places)
 
     @asynccontextmanager
-    async def turn(self, places: Collection[Place]) -> AsyncIterator[None]:
+    async def turn(self, places: Collection[DatabaseKey]) -> AsyncIterator[None]:
         """Wait for earlier transactions that use one of `places`; later ones wait for this one."""
         before = {self._last[place] for place in places if place in self._last}
         end = trio.Event()

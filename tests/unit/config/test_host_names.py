@@ -39,7 +39,7 @@ TLS = ("listener", 0, "tls")
         (("dns", "names", 0), "{}"),
     ],
 )
-def test_an_option_reads_a_name_as_browsers_send_it(place: paths.Place, form: str) -> None:
+def test_an_option_reads_a_name_as_browsers_send_it(place: paths.OptionPath, form: str) -> None:
     read = paths.at(Settings, place).read
     assert read(form.format(TYPED), Path()) == read(form.format(SENT), Path())
 

@@ -12,23 +12,23 @@ from meshlb.core.outages import (
     SCOPES_MAX,
     ClientCounts,
     OutageDetector,
-    Place,
+    TrafficScope,
 )
 
-APP = Place("n1", "web", "/", "app", "s1")
-DOOR = Place("n1", "web")
+APP = TrafficScope("n1", "web", "/", "app", "s1")
+DOOR = TrafficScope("n1", "web")
 Clients = Callable[[int], Iterable[ClientCounts]]
 
 
-def served(count: int = 1, place: Place = APP) -> ClientCounts:
+def served(count: int = 1, place: TrafficScope = APP) -> ClientCounts:
     return ClientCounts(place, count, {}, {})
 
 
-def failed(count: int = 1, place: Place = APP, reason: str = "5xx") -> ClientCounts:
+def failed(count: int = 1, place: TrafficScope = APP, reason: str = "5xx") -> ClientCounts:
     return ClientCounts(place, 0, {reason: count}, {})
 
 
-def refused(count: int = 1, place: Place = APP, reason: str = "404") -> ClientCounts:
+def refused(count: int = 1, place: TrafficScope = APP, reason: str = "404") -> ClientCounts:
     return ClientCounts(place, 0, {}, {reason: count})
 
 
@@ -65,7 +65,7 @@ def test_clients_that_take_turns_at_three_nodes_give_one_steady_outage(
     assert not any(scene.run(10 * period_s, clients(served)))
     assert scene.run(within_s, clients(outcome))[-1] == 1
     assert set(scene.run(20 * period_s, clients(outcome))) == {1}
-    assert scene.detector.outages()[0].scopes == (Place(pool="app"),)
+    assert scene.detector.outages()[0].scopes == (TrafficScope(pool="app"),)
     assert scene.run(10 + 2 * period_s, clients(served))[-1] == 0
 
 
@@ -73,14 +73,16 @@ def test_clients_that_take_turns_at_three_nodes_give_one_steady_outage(
 @pytest.mark.parametrize(
     ("broken", "scope"),
     [
-        (APP._replace(pool="canary"), Place(pool="canary")),
-        (APP._replace(backend="s2"), Place(pool="app", backend="s2")),
-        (APP._replace(route="/pay"), Place("", "web", "/pay", "app")),
-        (APP._replace(node="n2"), Place("n2", pool="app")),
-        (Place("n2", "web"), Place("n2", "web")),
+        (APP._replace(pool="canary"), TrafficScope(pool="canary")),
+        (APP._replace(backend="s2"), TrafficScope(pool="app", backend="s2")),
+        (APP._replace(route="/pay"), TrafficScope("", "web", "/pay", "app")),
+        (APP._replace(node="n2"), TrafficScope("n2", pool="app")),
+        (TrafficScope("n2", "web"), TrafficScope("n2", "web")),
     ],
 )
-def test_the_part_that_fails_is_named(broken: Place, scope: Place, others: int) -> None:
+def test_the_part_that_fails_is_named(
+    broken: TrafficScope, scope: TrafficScope, others: int
+) -> None:
     scene = Scene()
     scene.run(10, every(1, served(others), failed(1, broken)))
     assert [each.scopes for each in scene.detector.outages()] == [(scope,)]
@@ -147,7 +149,9 @@ def test_a_scanner_does_not_hide_that_users_are_locked_out() -> None:
 
 
 @pytest.mark.parametrize("new", [APP._replace(pool="green"), DOOR._replace(route="/new")])
-def test_a_new_pool_or_route_that_refuses_the_regular_clients_is_an_outage(new: Place) -> None:
+def test_a_new_pool_or_route_that_refuses_the_regular_clients_is_an_outage(
+    new: TrafficScope,
+) -> None:
     scene = Scene()
     scene.run(10, USERS)
     scene.detector.note_reload(scene.now)
@@ -166,7 +170,7 @@ def test_the_node_whose_clients_are_overdue_first_is_not_blamed() -> None:
     scene.run(10, every(1, served(), served(1, other)))
     scene.run(2, every(1, refused(), served(1, other)))
     scene.run(10, every(1, refused(), refused(1, other)))
-    assert [each.scopes for each in scene.detector.outages()] == [(Place(pool="app"),)]
+    assert [each.scopes for each in scene.detector.outages()] == [(TrafficScope(pool="app"),)]
 
 
 def test_many_pools_that_fail_alike_are_one_outage_of_their_listener() -> None:
@@ -186,7 +190,7 @@ def test_another_process_continues_an_outage() -> None:
 
 def test_scopes_are_bounded_and_forgotten() -> None:
     detector = OutageDetector()
-    places = (Place("n1", str(n), "/", str(n), "s1") for n in range(SCOPES_MAX // 8))
+    places = (TrafficScope("n1", str(n), "/", str(n), "s1") for n in range(SCOPES_MAX // 8))
     detector.step((served(1, place) for place in places), 0)
     assert len(detector.pack()["habits"]) == SCOPES_MAX
     detector.forget_idle(FORGET_S)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from meshlb.core.outages import OutageDetector, Place
+from meshlb.core.outages import OutageDetector, TrafficScope
 from meshlb.core.served_before import REMEMBERED_MAX, ServedBefore
 from meshlb.monitoring.rules.blame import counts_of
 from meshlb.monitoring.rules.evidence import Evidence
@@ -54,7 +54,7 @@ class Site:
                 in_outage=[each.service for each in self.detector.outages()],
                 false_claims=["own_cert_expired"],
             )
-            counts = [counts_of(Place("n1", *key[:4]), key[4], n) for key, n in rows.items()]
+            counts = [counts_of(TrafficScope("n1", *key[:4]), key[4], n) for key, n in rows.items()]
             self.detector.step(counts, self.now)
             self.detector.forget_idle(self.now)
             found.append(bool(self.detector.outages()))

@@ -24,14 +24,14 @@ from meshlb.kubernetes.api import (
 )
 from meshlb.kubernetes.ingresses import IngressFindings
 from meshlb.kubernetes.kinds import INGRESS_CLASSES, INGRESSES, Name
-from meshlb.kubernetes.mirror import FAULTS_SHOWN_MAX, Mirror, Place, summarize
+from meshlb.kubernetes.mirror import FAULTS_SHOWN_MAX, Mirror, WatchScope, summarize
 from meshlb.kubernetes.reports import REPEAT_S_MAX, REPEATS_MAX, REQUESTS_MAX, IngressReports
 
 Answer = Callable[[httpx.Request], Awaitable[httpx.Response | None]]
 
 pytestmark = pytest.mark.usefixtures("no_threads")
 
-EVERYWHERE: list[Place] = [(INGRESSES, ""), (INGRESS_CLASSES, "")]
+EVERYWHERE: list[WatchScope] = [(INGRESSES, ""), (INGRESS_CLASSES, "")]
 
 
 def refusal(code: int, retry_after: str = "", **details: Any) -> httpx.Response:
@@ -99,7 +99,7 @@ class Server(Api):
 
 
 @asynccontextmanager
-async def mirrored(server: Server, places: list[Place]) -> AsyncIterator[Mirror]:
+async def mirrored(server: Server, places: list[WatchScope]) -> AsyncIterator[Mirror]:
     mirror = Mirror(server, None)
     mirror.lasting.update(places)
     mirror.follow(places)
@@ -124,7 +124,7 @@ async def reporting(server: Server) -> AsyncIterator[IngressReports]:
         nursery.cancel_scope.cancel()
 
 
-async def is_ready(mirror: Mirror, places: list[Place]) -> bool:
+async def is_ready(mirror: Mirror, places: list[WatchScope]) -> bool:
     with trio.move_on_after(20) as scope:
         await mirror.wait_for(places)
     return not scope.cancelled_caught

@@ -357,7 +357,7 @@ def _faults_of_loader(document: Document, folder: Path) -> list[str]:
     return []
 
 
-def _remove(document: Document, place: paths.Place) -> bool:
+def _remove(document: Document, place: paths.OptionPath) -> bool:
     """Remove a value, and a list that it leaves empty; return whether it was there."""
     try:
         above = document
@@ -369,7 +369,7 @@ def _remove(document: Document, place: paths.Place) -> bool:
     return above != [] or _remove(document, place[:-1])
 
 
-def places(value: Any, place: paths.Place = ()) -> Iterator[paths.Place]:
+def places(value: Any, place: paths.OptionPath = ()) -> Iterator[paths.OptionPath]:
     """Yield the places of all values in a document, tables before their options."""
     if isinstance(value, dict | list):
         for key, each in value.items() if isinstance(value, dict) else enumerate(value):

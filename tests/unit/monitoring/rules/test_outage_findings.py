@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.config.certificates.dates import Lifetime
 from meshlb.config.changes import Difference
-from meshlb.core.outages import Outage, Place
+from meshlb.core.outages import Outage, TrafficScope
 from meshlb.monitoring.findings.finding import ERROR, Finding
 from meshlb.monitoring.rules.backends import DOWN, with_grace
 from meshlb.monitoring.rules.blame import counts_of, is_failure
@@ -18,9 +18,9 @@ from meshlb.monitoring.rules.symptoms import of_clients
 from meshlb.monitoring.rules.unserved import NONE_UP, POOL_FULL, why_node
 from meshlb.monitoring.views import EventView, iso_time
 
-POOL = Place(pool="app")
+POOL = TrafficScope(pool="app")
 OUTAGE = Outage(
-    POOL, (POOL,), (Place("n1", "web", "/", "app", "s1"),), ("rate_limit",), 9, 1, 900, 910
+    POOL, (POOL,), (TrafficScope("n1", "web", "/", "app", "s1"),), ("rate_limit",), 9, 1, 900, 910
 )
 
 
@@ -28,7 +28,7 @@ def test_the_text_names_the_scope_and_the_id_stays() -> None:
     scopes = {
         "pool app": (POOL,),
         "backends a, b of pool app": (POOL._replace(backend="a"), POOL._replace(backend="b")),
-        "pool app at route /pay of listener web": (Place("", "web", "/pay", "app"),),
+        "pool app at route /pay of listener web": (TrafficScope("", "web", "/pay", "app"),),
         "pool app at node n1": (POOL._replace(node="n1"),),
     }
     outages = [OUTAGE._replace(scopes=each) for each in scopes.values()]
@@ -41,7 +41,7 @@ def test_requests_without_a_route_are_a_finding_only_in_an_outage() -> None:
     (unrouted,) = why_node(is_strict=False, minority="", addresses={}, unrouted={"web": 9})
     evidence = Evidence({"ready": True}, (), unserved=[unrouted], outages=[OUTAGE])
     assert not list(of_clients(evidence))
-    evidence = evidence._replace(outages=[OUTAGE._replace(service=Place(listener="web"))])
+    evidence = evidence._replace(outages=[OUTAGE._replace(service=TrafficScope(listener="web"))])
     assert [each.kind for each in of_clients(evidence)] == ["not_served"]
 
 
