@@ -6,7 +6,8 @@ Owns how a command ends: an error is one clear line on stderr, and `MEANINGS` ha
 import errno
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Final, NoReturn
 
 import click
@@ -86,6 +87,17 @@ def end_with(work: Callable[[], object]) -> NoReturn:
         _discard_stdout()
         print_error("the disk is full: the output could not be written")
         sys.exit(1)
+
+
+@contextmanager
+def repeatable() -> Iterator[None]:
+    """After Ctrl-C, say that running the command again completes its job."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        print(file=sys.stderr)  # The terminal has echoed ^C.
+        print_error("interrupted, perhaps halfway; to complete the job, run this command again")
+        raise click.Abort from None
 
 
 def print_error(message: str) -> None:

@@ -133,6 +133,11 @@ class ClusterKeys:
         """The secrets that open cookies; the first one seals them."""
         return (*self.keyring.secrets, *self._book.replaced_secrets())
 
+    @property
+    def retired_at_s(self) -> int:
+        """When the last of the secrets that only open cookies was retired; 0 if there is none."""
+        return max((each.until_s for each in self._book.cookie_keys), default=0)
+
     def report(self, name: NodeName) -> KeyringState | None:
         """Return the latest report of a member about its own keyring, or None."""
         return self.state if name == self._me else self._reports.get(name)

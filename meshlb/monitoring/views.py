@@ -153,7 +153,7 @@ class PushView:
     removed: tuple[str, ...] = ()
     """The included files of the previous push that this one lacks."""
     changed: tuple[str, ...] = ()
-    """The files that are new, or differ from those of the previous push."""
+    """The files that are new or changed since the previous push, unless all members had them."""
     other_admin_token: tuple[str, ...] = ()
     """Members whose `admin.token_file` has another token than this node's."""
 
@@ -204,6 +204,8 @@ class MemberUpgradeView:
     """After a check, whether its files have changes that need an upgrade."""
     faults: tuple[str, ...] = ()
     """After a check, what is in the way. Otherwise, why its last upgrade has failed."""
+    warnings: tuple[str, ...] = ()
+    """After a check for a release, what clients would lose by going back to it now."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -69,6 +69,7 @@ from meshlb.node.serving import Serving, workers_wanted
 from meshlb.node.supervision import sd_notify
 from meshlb.node.supervision.signals import Supervision
 from meshlb.node.upgrade.handoff import NodeState
+from meshlb.node.upgrade.obstacles import losses
 from meshlb.node.upgrade.on_request import UPGRADING, RequestedUpgrades
 from meshlb.node.upgrade.upgrading import ANSWER_S, REDIS_S_MAX, NodeHandoff, Successor, Upgrader
 from meshlb.node.upkeep import (
@@ -458,6 +459,12 @@ class Node:
             self.parts.config.path.absolute(),
             upgrade=self.upgrade,
             why_not_ready=why_not_ready,
+            losses=lambda release: losses(
+                release,
+                self.mesh.keys,
+                self.serving.cookies_last_s,
+                self.rotator.unfinished() if self.rotator else (),
+            ),
         )
 
     def _new_rebalancer(self) -> Rebalancer:

@@ -27,3 +27,4 @@ class UpgradeReport(NamedTuple):
     installed: str = ""
     has_changes: bool = False
     faults: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()

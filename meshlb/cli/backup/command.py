@@ -101,7 +101,7 @@ def backup(
     if "://" in place:
         _copy_redis(client, place, options, tally, is_backup=True)
     else:
-        key = _key(options, may_be_new=place != "-" and not os.path.lexists(place))
+        key = _key(options, is_backup=True, may_be_new=place != "-" and not os.path.lexists(place))
         if place == "-" and sys.stdout.isatty():
             raise CommandUsageError("a backup is not text; name a file, or redirect the output")
         cluster = ClusterStore(client, force=options.force)
@@ -288,16 +288,16 @@ def _copy_redis(
         raise click.ClickException(f"--state {options.state}: {reason}") from None
 
 
-def _key(options: CopyOptions, *, may_be_new: bool = False) -> bytes:
+def _key(options: CopyOptions, *, is_backup: bool = False, may_be_new: bool = False) -> bytes:
     if any(options._replace(force=False, key_file=None)):
         raise CommandUsageError(
             "--state, --trust-state, --password-file and --redis-… need a redis:// URL"
         )
     if (path := options.key_file) is not None and not os.path.lexists(path):
         if not may_be_new:
+            advice = f", or for a new one run `meshlb keygen --output {path}`" if is_backup else ""
             raise CommandUsageError(
-                f"{path}: there is no such file; name the key of that backup, or for a new one run"
-                f" `meshlb keygen --output {path}`"
+                f"{path}: there is no such file; name the key of that backup{advice}"
             )
         if home := node_folder_of(path.parent):
             raise CommandUsageError(f"{path}: the node could get this key; keep it outside {home}")
@@ -308,9 +308,11 @@ def _key(options: CopyOptions, *, may_be_new: bool = False) -> bytes:
             key = base64.b64decode(_secret_in(options.key_file), validate=True)
             if len(key) == CLUSTER_SECRET_BYTES:
                 return key
+    if not is_backup:
+        raise CommandUsageError("expected --key-file with the key that `meshlb backup` was given")
+    advice = "; for a first backup, name a new file" if may_be_new else ""
     raise CommandUsageError(
-        "expected --key-file with the key of the backup, as from `meshlb keygen`; for a first"
-        " backup, name a new file"
+        f"expected --key-file with the key of the backup, as from `meshlb keygen`{advice}"
     )
 
 

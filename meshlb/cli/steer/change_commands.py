@@ -10,7 +10,7 @@ import click
 
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, in_path, show_json
-from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
+from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo, print_error, repeatable
 from meshlb.cli.identifiers import the_member, the_pool_of_key
 from meshlb.cli.options import admin_options, pool_option, secret_argument
 from meshlb.cli.setup.new_node import disable_service, is_service
@@ -128,7 +128,8 @@ def reload(client: AdminClient, as_json: bool) -> None:
 @click.option(
     "--check-for",
     metavar="VERSION",
-    help="Only list the options, on all nodes, that you must remove to go back to VERSION.",
+    help="Only list the options, on all nodes, that you must remove to go back to VERSION. If"
+    " there are none, warn of what clients would lose.",
 )
 @admin_options
 def upgrade(
@@ -154,14 +155,17 @@ def upgrade(
         raise CommandUsageError("--check-for needs a version, such as 0.4.1")
     rolling = RollingUpgrade(client, as_json=as_json)
     if check_for:
-        names = rolling.check_for(check_for)
-        good = f"meshlb {check_for} has all options in use at {', '.join(names)}"
-        show_json({"checked": names}) if as_json else plain_text.line(good)
+        result = rolling.check_for(check_for)
+        good = f"meshlb {check_for} has all options in use at {', '.join(result['checked'])}"
+        show_json(result) if as_json else plain_text.line(good)
+        for warning in result["warnings"]:
+            print_error(f"warning: {warning}")
         return
     let_node_read()
     refresh_schema()
     if is_for_all:
-        rolling.run()
+        with repeatable():
+            rolling.run()
         if as_json:
             show_json(rolling.result)
         rolling.finish()

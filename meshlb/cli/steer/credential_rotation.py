@@ -10,7 +10,7 @@ import click
 
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, show_json
-from meshlb.cli.exit_codes import NodeRefusedError
+from meshlb.cli.exit_codes import NodeRefusedError, repeatable
 from meshlb.cli.options import admin_options
 
 ROTATE_S_MAX: Final = 100.0
@@ -62,6 +62,7 @@ def ca(client: AdminClient, as_json: bool, finish: bool) -> None:
 COMMANDS: Final = (token, redis_password, ca)
 
 
+@repeatable()
 def _rotate(client: AdminClient, label: str, noun: str, *, finish: bool, as_json: bool) -> None:
     body = {"credential": label, "finish": finish}
     answer = client.send("POST", "/v1/rotations", body=body, timeout_s=ROTATE_S_MAX)

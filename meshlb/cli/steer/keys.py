@@ -17,7 +17,7 @@ from click.core import ParameterSource
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.commands import CommandGroup
-from meshlb.cli.exit_codes import NodeRefusedError
+from meshlb.cli.exit_codes import NodeRefusedError, repeatable
 from meshlb.cli.inspect import show
 from meshlb.cli.options import admin_options, secret_argument
 from meshlb.cli.setup.node_files import CONFIG, HOME
@@ -135,6 +135,7 @@ def _without_subcommand(function: Callable[..., None]) -> Callable[..., None]:
     is_flag=True,
     help="Go on although the configuration looks as if a thief changed it.",
 )
+@repeatable()
 def rotate(
     client: AdminClient,
     code: str | None,
@@ -172,6 +173,7 @@ for _command in credential_rotation.COMMANDS:
     " when it returns or loses its data_dir, until it gets that file from another member.",
 )
 @click.argument("key", metavar="[SECRET]", required=False, callback=secret_argument)
+@repeatable()
 def rotate_secret(client: AdminClient, as_json: bool, force: bool, key: str | None) -> None:
     """Replace the cluster's secret on all members; no session is lost.
 

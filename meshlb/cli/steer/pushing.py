@@ -16,7 +16,13 @@ import click
 
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, show_json
-from meshlb.cli.exit_codes import CommandUsageError, IncompleteChangeError, NodeRefusedError, echo
+from meshlb.cli.exit_codes import (
+    CommandUsageError,
+    IncompleteChangeError,
+    NodeRefusedError,
+    echo,
+    repeatable,
+)
 from meshlb.cli.options import admin_options
 from meshlb.cli.setup.node_files import let_node_read
 from meshlb.cli.steer.rolling_upgrade import RollingUpgrade, by_line, own_member, refuse_if_any
@@ -118,6 +124,7 @@ def push(
         _apply(client, send, as_json=as_json, upgrade=upgrade, for_upgrade=for_upgrade)
 
 
+@repeatable()
 def _apply(
     client: AdminClient,
     send: Callable[..., Any],

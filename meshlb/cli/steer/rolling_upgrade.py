@@ -53,11 +53,12 @@ class RollingUpgrade:
         """The attributes, for `--json`."""
         return {"upgraded": self.upgraded, "by_hand": self.by_hand}
 
-    def check_for(self, release: str) -> list[str]:
-        """Make sure that an earlier `release` knows all options in use; return the members."""
+    def check_for(self, release: str) -> dict[str, list[str]]:
+        """Make sure that `release` knows all options in use; return the result for `--json`."""
         members = self._ask(release=release)
         refuse_if_any(f"not ready for meshlb {release}", _faults(members))
-        return [*members]
+        warnings = by_line({name: each["warnings"] for name, each in members.items()})
+        return {"checked": [*members], "warnings": [*warnings]}
 
     def check_ready(self, names: Collection[str] | None = None) -> None:
         """Make sure that all members are ready, and that none of `names` is a container."""

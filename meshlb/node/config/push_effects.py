@@ -17,6 +17,8 @@ from meshlb.node.config.reloading import Reloader
 from meshlb.node.upgrade.obstacles import obstacles
 from meshlb.wire.topics import Topic
 
+MORE: Final = "… and more"
+
 
 class PushEffects(NamedTuple):
     """The effects of the proposal `ident`; see `NodeChangesView`."""
@@ -26,6 +28,11 @@ class PushEffects(NamedTuple):
     changes: tuple[str, ...] = ()
     obstacles: tuple[str, ...] = ()
     """Why an upgrade would fail, although the node can save the file."""
+
+    def may_write(self, name: str) -> bool:
+        """Return False if the node is known to leave this file of its folder as it is."""
+        lines, starts = (*self.obstacles, *self.changes), (f"file {name}: ", MORE)
+        return not self.ident or any(line.startswith(starts) for line in lines)
 
 
 EFFECTS: Final = Topic("configuration-effects", PushEffects)
@@ -48,7 +55,7 @@ def effects_of(
         needs = "restart" if any(each.restart_steps for each in late) else "upgrade"
         # The node's vote already names the changes that it cannot even save.
         faults = [*obstacles(old, new, (each for each in late if not each.needs_another_node))]
-    lines = shortened([*faults, *changes], "… and more")
+    lines = shortened([*faults, *changes], MORE)
     return PushEffects(pushed.ident, needs, lines[len(faults) :], lines[: len(faults)])
 
 

@@ -10,6 +10,7 @@ Decision: docs/adr/0039-the-nodes-agree-on-one-file.md.
 
 import contextlib
 import math
+import os
 import secrets
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -135,7 +136,20 @@ class ConfigPusher:
             )
             removed = (await trio.to_thread.run_sync(included_in, former)).keys() - included
             changed = await trio.to_thread.run_sync(file.changes_from, former)
-            return await self._follow(agreed, tuple(sorted(removed)), tuple(changed.values()))
+            names = tuple(
+                name
+                for key, name in changed.items()
+                if key in agreed.replaced or not self._all_had(name)
+            )
+            return await self._follow(agreed, tuple(sorted(removed)), names)
+
+    def _all_had(self, name: str) -> bool:
+        """Return whether no live member has to write this file of the push."""
+        effects = [self._effects.get(member, PushEffects()) for member in self._live()]
+        if name == common_file.MAIN or len(effects) == 1:  # A lone node may be where it was edited.
+            return False
+        folder = self.common.file.path.absolute().parent
+        return not any(each.may_write(os.path.relpath(folder / name, folder)) for each in effects)
 
     async def preview(
         self, content: bytes, *, beside: Mapping[str, bytes], by: str, is_forced: bool

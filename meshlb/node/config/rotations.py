@@ -47,7 +47,7 @@ from meshlb.config.credential_files import (
     normalized,
 )
 from meshlb.config.dns_command import check_push
-from meshlb.config.drafts import drafts
+from meshlb.config.drafts import drafts, recover
 from meshlb.config.file import why_not_written
 from meshlb.config.kept_files import with_contents
 from meshlb.config.loader import read_content
@@ -196,14 +196,17 @@ class CredentialRotator:
     def _files(self) -> dict[str, CredentialFile]:
         return {each.label: each for each in self._reloader.credentials.files}
 
+    def unfinished(self) -> dict[str, Rotation]:
+        """Return the rotations that wait for `--finish`, by the labels of their credentials."""
+        latest = filter(None, map(self._latest, self._files.values()))
+        return {each.label: each for each in latest if not each.is_finished}
+
     def overdue(self) -> tuple[str, ...]:
         """Return the credentials whose rotation should have been finished by now."""
         return tuple(
             label
-            for label, file in self._files.items()
-            if (latest := self._latest(file))
-            and not latest.is_finished
-            and 0 < latest.begun_ms < self._values.clock_ms() - OVERDUE_MS
+            for label, each in self.unfinished().items()
+            if 0 < each.begun_ms < self._values.clock_ms() - OVERDUE_MS
         )
 
     def _latest(self, file: CredentialFile) -> Rotation | None:
@@ -316,7 +319,7 @@ class CredentialRotator:
         file, fault = self._files.get(rotation.label), self.faults.get(rotation.label, "")
         if file is None or file.digest not in (rotation.old, rotation.new):
             return RotationReport(False, fault)
-        if is_trial and not fault:
+        if is_trial and (not fault or file.digest == rotation.new):  # Finishing may end the fault.
             async with self._turn:
                 planned = with_rotation(rotation, self._rotations)
                 fault = await self._apply(rotation.label, planned, is_trial=True)
@@ -383,6 +386,7 @@ def write_rotated(
         is_due = (after.content, after.earlier) != (file.content, file.earlier) or bool(coming)
         if why := why_irreplaceable(config, settings, file):
             raise ValueError(why)
+        recover(file.path)  # A crash may have left the old CA in `ca.pem`.
         if files := changed_files(file, after, coming):
             if digest_of(read_content(file.path)) not in (file.digest, after.digest):
                 raise ValueError(

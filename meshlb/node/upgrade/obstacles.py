@@ -5,6 +5,7 @@ Changes nothing. Must not know who asks.
 
 import subprocess
 import sys
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -13,6 +14,7 @@ from typing import Final, NamedTuple
 import trio
 
 from meshlb import __version__
+from meshlb.cluster.secrets import ClusterKeys
 from meshlb.config import Settings, load
 from meshlb.config.changes import Difference, differences
 from meshlb.config.releases import UNKNOWN_TO, unknown_options
@@ -74,6 +76,27 @@ async def of_release(path: Path, release: str) -> Prospect:
     except ConfigError as error:
         return Prospect(faults=_in_file(path, error))
     return Prospect()
+
+
+def losses(
+    release: str, keys: ClusterKeys | None, cookies_last_s: float, unfinished: Iterable[str]
+) -> Iterator[str]:
+    """Yield what going back to `release` now would cost, with these `unfinished` rotations."""
+    if release != "0.4.1":
+        return
+    if keys is not None and keys.retired_at_s and cookies_last_s:
+        now_s = keys.clock_ms() / 1_000
+        if (until_s := min(keys.retired_at_s, now_s + 1) + cookies_last_s) > now_s:
+            until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(until_s + 60))
+            yield (
+                f"meshlb {release} cannot read the cookies of a replaced secret, so clients that"
+                f" have not been back since may lose their backend; if you can, wait until {until}"
+            )
+    for label in unfinished:
+        yield (
+            f"meshlb {release} cannot continue a rotation, so clients may be locked out; first run"
+            f" `meshlb keys rotate {label} --finish`"
+        )
 
 
 def _in_file(path: Path, error: ConfigError) -> list[str]:

@@ -7,7 +7,7 @@ Spec: protocol/spec/broadcast.md, B120.
 """
 
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -45,10 +45,11 @@ class RequestedUpgrades:
         *,
         upgrade: Callable[[], Awaitable[object]],
         why_not_ready: Callable[[], str],
+        losses: Callable[[str], Iterable[str]],
     ) -> None:
         """`upgrade` begins the upgrade of this node, whose configuration is at `path`."""
         self._mesh, self._upgrader, self._reloader, self._path = mesh, upgrader, reloader, path
-        self._upgrade, self._why_not_ready = upgrade, why_not_ready
+        self._upgrade, self._why_not_ready, self._losses = upgrade, why_not_ready, losses
         self._ordered, self._one_check = trio.Event(), trio.Lock()
         self._refusals: Sequence[str] = ()
         self._inquiry = Inquiry(
@@ -97,7 +98,8 @@ class RequestedUpgrades:
                 else:
                     found = await obstacles.of_installed(self._path, self._reloader.settings)
         faults = (GUARDED,) if self._is_guarded() else shortened(found.faults)  # They quote files.
-        return UpgradeReport(*state, found.installed, found.has_changes, faults)
+        warnings = () if faults else shortened(self._losses(question.release), "… and more")
+        return UpgradeReport(*state, found.installed, found.has_changes, faults, warnings)
 
     def _is_guarded(self) -> bool:
         return self._mesh.keys is not None and self._mesh.keys.is_guarded

@@ -66,6 +66,7 @@ async def test_a_rotation_updates_the_files_and_leaves_only_the_old_cookies(tmp_
         await until(lambda: empty.is_synced)
         secrets = empty.keys.cookie_secrets
         assert SECRET not in secrets
+        assert empty.keys.retired_at_s == 5_001
         assert empty.keys.hash_key == nodes[0].keys.hash_key
         opened = [sealer(secrets).open(cookie(SECRET, at)) for at in (4_000, 9_000)]
         assert [each and each.refreshed_at for each in opened] == [4_000, 5_001]

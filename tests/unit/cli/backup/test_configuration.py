@@ -47,3 +47,10 @@ def test_a_backup_without_its_configuration_is_incomplete(tmp_path: Path):
     assert not [*file_frames(tmp_path, tally)]
     with pytest.raises(IncompleteChangeError, match="lacks the configuration"):
         tally.report(as_json=False)
+
+
+def test_only_a_backup_suggests_a_new_key(ask, tmp_path: Path):
+    saved = str(tmp_path / "saved")
+    assert "name a new file" in ask("backup", saved).stderr
+    assert ask("restore", saved).stderr.endswith("that `meshlb backup` was given\n")
+    assert ask("restore", saved, f"--key-file={saved}.key").stderr.endswith("of that backup\n")

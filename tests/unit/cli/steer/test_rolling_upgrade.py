@@ -1,5 +1,6 @@
 """The order in which members are upgraded, and where the command stops."""
 
+import socket
 import time
 from dataclasses import asdict
 from itertools import count
@@ -12,6 +13,7 @@ from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.steer.own_upgrade import upgrade_node
 from meshlb.cli.steer.rolling_upgrade import RollingUpgrade
 from meshlb.monitoring.views import MemberUpgradeView
+from meshlb.node.upgrade.obstacles import losses
 
 
 @pytest.fixture(autouse=True)
@@ -95,3 +97,26 @@ def test_a_certificate_without_the_bound_address_does_not_hide_a_failed_upgrade(
     ]
     with pytest.raises(NodeRefusedError, match="no memory"):
         upgrade_node(client)
+
+
+def test_going_back_warns_until_old_cookies_have_expired_and_rotations_are_finished() -> None:
+    api, keys = Api(), Mock(retired_at_s=3_600, clock_ms=lambda: 4_000_000)
+    for name in "bc":
+        api.members[name]["warnings"] = [*losses("0.4.1", keys, 1_800, ["token ci"])]
+    cookies, token = RollingUpgrade(api, as_json=False).check_for("0.4.1")["warnings"]
+    assert cookies.endswith("wait until 1970-01-01 01:31 UTC")
+    assert token.endswith("`meshlb keys rotate token ci --finish`")
+    assert not [*losses("0.4.1", keys, 399, ()), *losses("0.5.0", keys, 1_800, ["ca"])]
+
+
+@pytest.mark.parametrize(
+    "line", ["upgrade --all", "push -", "keys rotate secret", "keys rotate ca"]
+)
+def test_an_interrupted_job_says_that_it_can_be_run_again(
+    invoke: Any, admin: str, line: str
+) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(socket, "getaddrinfo", Mock(side_effect=KeyboardInterrupt))
+        done = invoke(*line.split(), "--admin", admin)
+    assert done.exit_code == 130, done.stderr
+    assert done.stderr.endswith("run this command again\n")

@@ -44,6 +44,8 @@ from meshlb.wire.topics import Topic
 from meshlb.wire.versions import NO_FEATURES, OURS, Feature, Versions
 from tests.fakes.mesh import a_member
 from tests.unit.config.test_loader import MINIMAL
+from tests.unit.node.config.test_rotations import replace_all
+from tests.unit.node.test_credentials import SOME
 
 NAMES = [NodeName(f"lb-{number}") for number in (1, 2, 3)]
 OLD = Versions(2, 2, NO_FEATURES)
@@ -690,6 +692,41 @@ async def test_replaced_content_returns_only_by_force(
         await stale()
     assert "outdated" in f"{caught.value.code} {caught.value.faults}"
     assert (await stale(is_forced=True)).changed == ("the main file", "lists/users")
+
+
+async def test_a_file_that_all_members_have_is_not_listed_as_changed(
+    clock: MockClock, cluster: Cluster
+) -> None:
+    first, *_ = members = [*cluster.members.values()]
+    for users, have_it, changed in ((ALI, members, "the main file"), (BEA, [first], "lists/users")):
+        for member in have_it:
+            (member.file.path.parent / "lists").mkdir(exist_ok=True)
+            (member.file.path.parent / "lists/users").write_bytes(users)
+        assert (await first.push(WITH_USERS, beside={"lists/users": users})).changed == (changed,)
+
+
+async def test_after_a_theft_no_old_checkout_brings_its_password_back(
+    clock: MockClock, cluster: Cluster
+) -> None:
+    async def push(password: bytes, edit: bytes = b"") -> None:
+        await cluster.members[NAMES[0]].push(SOME.encode() + edit, beside={"password": password})
+
+    configs = [each.file.path for each in cluster.members.values()]
+    for config in configs:
+        config.with_name("token").write_text("first")
+        config.with_name("password").write_text("from init")
+    await push(b"replaced")
+    await push(b"stolen")
+    for config in configs:
+        replace_all(config)
+    new = configs[0].with_name("password").read_text()
+    for edit in (b"# one", b"# two"):
+        for password in (b"from init", b"replaced"):
+            with pytest.raises(AdminError) as caught:
+                await push(password, edit)
+            assert "outdated" in f"{caught.value.code} {caught.value.faults}"
+        await push(b"stolen", edit)
+    assert {config.with_name("password").read_text() for config in configs} == {new}
 
 
 async def test_a_push_names_members_with_another_admin_token(

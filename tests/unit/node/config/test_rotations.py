@@ -1,6 +1,7 @@
 """What rotations, and the step after a theft, make of one node's files."""
 
 import hmac
+import os
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -26,6 +27,7 @@ from meshlb.node.config.rotations import (
     OVERDUE_MS,
     CredentialRotator,
     Rotation,
+    RotationQuestion,
     rotated,
     with_rotation,
     write_rotated,
@@ -147,6 +149,26 @@ def test_an_edit_that_is_not_in_force_is_not_overwritten(config: Path) -> None:
         write_rotated(config, load(config), file, (Rotation.of(file, 1),), is_trial=False)
 
 
+@pytest.mark.parametrize("renames", [1, 2, 3])
+def test_a_crash_while_finishing_leaves_only_the_new_ca(config: Path, renames: int) -> None:
+    follow(config, "ca", rotation := Rotation.of(in_force(config, "ca"), 1))
+    finished, rename, disks = rotation._replace(is_finished=True), os.replace, []
+
+    def recorded(*names: str, **folders: int) -> None:
+        disks.append(contents(config))
+        rename(*names, **folders)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "replace", recorded)
+        follow(config, "ca", finished)
+    whole = contents(config)
+    config.with_name("issuer.pem.replaced").unlink()
+    for name, content in disks[renames].items():
+        config.with_name(name).write_bytes(content)
+    follow(config, "ca", finished)
+    assert contents(config) == whole
+
+
 def test_the_file_for_clients_follows_a_ca_that_was_pushed(config: Path) -> None:
     made = new_authority()
     config.with_name("issuer.pem").write_bytes(made.chain + made.key)
@@ -216,6 +238,24 @@ def node_with_rotations(config: Path, *labels: str) -> Any:
         is_alone=False,
         clock_ms=lambda: OVERDUE_MS,
     )
+
+
+async def test_a_read_only_file_with_the_new_token_does_not_block_the_finish(config: Path) -> None:
+    node = node_with_rotations(config, "token")
+    rotator, file = (
+        CredentialRotator(node, node, values=node, reloader=node),
+        node.credentials.files[0],
+    )
+    file.path.chmod(0o440)
+    await node.follow_rotations()
+    rotation = rotator.unfinished()["token"]
+    finish = RotationQuestion(rotation._replace(is_finished=True), is_trial=True)
+    assert "read-only" in (await rotator._report(finish)).fault
+    file.path.chmod(0o640)
+    file.path.write_bytes(rotation.content_after(file))
+    file.path.chmod(0o440)
+    node.credentials = NodeSecrets.read(load(config))
+    assert await rotator._report(finish) == (True, "")
 
 
 async def test_no_rotation_is_followed_while_a_thief_may_be_a_member(config: Path) -> None:
