@@ -2,6 +2,7 @@
 
 import http.client
 import re
+import secrets
 import shlex
 import time
 from contextlib import closing, suppress
@@ -65,7 +66,11 @@ def _offer(site: Site, server: Server) -> Server:
     for release in (EARLIER, THIS, LATER):
         site.download(server, release)
     shell = shlex.join([*server.entry(), "bash", "-c", LOGIN])
-    _script(site, server.name, f'exec {shell}"${{*:-exec bash}}"\n')
+    # Once the machine is gone, its pid may belong to a process of this system.
+    mark = server.path(f"/run/{secrets.token_hex()}")
+    mark.touch()
+    guard = f"test -e {mark} || {{ echo {server.name} is switched off >&2; exit 1; }}"
+    _script(site, server.name, f'{guard}\nexec {shell}"${{*:-exec bash}}"\n')
     return server
 
 
