@@ -1,8 +1,7 @@
 """Decides from counts of served and failed clients whether there is an outage, and where.
 
 Counts arrive every few seconds, from all nodes, for each `TrafficScope`. They are added to each
-scope that contains the place: its pool, its backend, its route and so on. A scope has three
-detectors:
+wider scope too: its pool, its backend, its route and so on. A scope has three detectors:
 
 * Failures that are the fault of the node or a backend begin an `Episode`. It becomes an outage if
   they go on, and is forgotten if clients are served.
