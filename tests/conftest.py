@@ -47,6 +47,12 @@ WITH_PEERS = ("tests/browser/", "tests/peers/")
 WAITING = (*WITH_PEERS, "tests/runtime/")
 """Folders of tests that wait much: for time-outs and other processes."""
 
+LONGEST = (
+    "test_the_runbooks_in_a_drawn_order_lose_no_session",
+    "test_it_does_so_under_address_sanitizer",
+)
+"""Tests that take some ten minutes next to others. Begun late, they would end the run alone."""
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
@@ -99,6 +105,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     spread(items)
     if "extended" not in chosen:  # One process runs these few, and loads the program for them once.
         items.sort(key=lambda item: not item.nodeid.startswith(WITH_PEERS))
+    begin_with_longest(items, getattr(config, "workerinput", {}).get("workercount", 1))
+
+
+def begin_with_longest(items: list[pytest.Item], workers: int) -> None:
+    """Put the `LONGEST` first in the equal shares of the list that the workers get."""
+    share = len(items) // workers
+    longest = [item for item in items if item.name in LONGEST]
+    items[:] = [item for item in items if item.name not in LONGEST]
+    for number, item in enumerate(longest):
+        items.insert(number * share, item)
 
 
 def spread(items: list[pytest.Item]) -> None:
