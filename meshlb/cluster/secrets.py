@@ -5,7 +5,8 @@ refusing an operator's command. Once a change is on disk, a node sends its state
 and on each new one: this is its acknowledgement. Must not know streams or datagrams: code that
 seals is notified of each change.
 
-The keyring owns the secrets. The `secrets_file` can add to them, and follows each change.
+The keyring owns the secrets. The `secrets_file` can add to them. It follows each change from the
+first whole rotation on: in releases up to 0.4.1 only operators write it, and clusters may share it.
 
 After a theft, a node goes through three stages, in all of which it `is_guarded`:
 
@@ -26,7 +27,7 @@ from typing import Final
 import structlog
 
 from meshlb.bounded import keep_newest
-from meshlb.config.secrets_file import Theft, update
+from meshlb.config.secrets_file import Theft, theft_in, update
 from meshlb.core.keyring import KeyBook
 from meshlb.core.membership.membership import Membership
 from meshlb.errors import AdminError, KeyCommandError, StoreError
@@ -39,6 +40,9 @@ from meshlb.wire.seal import Keyring, key_id_of
 
 PEERS_MAX: Final = 1_024
 """The number of peers whose report is remembered; beyond it, the oldest report is forgotten."""
+
+FILES_FOLLOW: Final = KeyId(b"file")
+"""The id whose removal tells the members to keep their `secrets_file` up to date."""
 
 GUARDED: Final = (
     "refused while stolen secrets still work; first run `meshlb keys rotate --stolen` on every"
@@ -174,10 +178,14 @@ class ClusterKeys:
         """Return what opens all cookies that the cluster has made so far."""
         return self._book.all_cookie_keys(self.clock_ms() // 1_000 + 1)
 
-    def replace_hash_key(self, hash_key: HashKey, cookie_keys: Collection[CookieKey]) -> None:
+    def replace_hash_key(self, hash_key: HashKey) -> None:
         """Make all members use the hash key of a backup; pins under the present one are lost."""
         book = self._book.serve(wall_ms=self._wall_ms()).with_hash_key(hash_key)
-        self._adopt(book.with_restored_cookies(cookie_keys), "command at this node")
+        self._adopt(book, "command at this node")
+
+    def restore_cookie_keys(self, cookie_keys: Collection[CookieKey]) -> None:
+        """Make all members open the cookies of a backup."""
+        self._adopt(self._book.with_restored_cookies(cookie_keys), "command at this node")
 
     def _adopt(self, book: KeyBook, reason: str) -> None:
         keyring = book.keyring()
@@ -226,7 +234,7 @@ class ClusterKeys:
 
         listed, path = book.configured, self._secrets_file
         try:
-            if path is not None and (book.installed or book.removed or book.use):
+            if path is not None and (book.has_removed(FILES_FOLLOW) or theft_in(path)):
                 listed = update(path, change, partial(self._is_over, book))
         except (OSError, ValueError) as error:
             _log.warning("cannot update the secrets_file", reason=str(error))
@@ -417,6 +425,11 @@ class ClusterKeys:
                 " `meshlb forget` for those that will not return",
             )
         book = self._book.remove(key_id, by=self._me, wall_ms=self._wall_ms())
+        self._adopt(book, "command at this node")
+
+    def take_over_files(self) -> None:
+        """Make all members keep their `secrets_file` up to date from now on."""
+        book = self._book.remove(FILES_FOLLOW, by=self._me, wall_ms=self._wall_ms())
         self._adopt(book, "command at this node")
 
     def retire(self, secrets: Iterable[bytes]) -> None:

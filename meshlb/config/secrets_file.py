@@ -18,7 +18,7 @@ from meshlb.files.foreign_paths import open_to_read
 from meshlb.model import KeyId, NodeName
 from meshlb.text.saved_files import text_of
 
-HEADER: Final = "# meshlb updates this file when the cluster's secrets change."
+HEADER: Final = "# `meshlb keys rotate` updates this file."
 
 _THEFT: Final = re.compile(r"# Stolen, except for ([0-9a-f]{8})\. Waiting for:(.*)")
 

@@ -142,7 +142,7 @@ class AgreedFile:
     number: int = 0
     """How many files have been applied, including this one."""
     file: PushedFile | None = None
-    """The file in force."""
+    """The file in force; None before the first push, and after a theft."""
     at_ms: int = 0
     """Since when it has been in force."""
     proposed: PushedFile | None = None
@@ -223,3 +223,8 @@ def dropped(agreed: AgreedFile, ident: bytes) -> AgreedFile:
     if agreed.proposed is None or agreed.proposed.ident != ident:
         return agreed
     return replace(agreed, proposed=None, until_ms=0)
+
+
+def withdrawn(agreed: AgreedFile) -> AgreedFile:
+    """Forget all pushes, as they may be a thief's; each node keeps the files that it has."""
+    return AgreedFile(agreed.number, proposed=agreed.proposed, until_ms=agreed.until_ms)

@@ -39,6 +39,8 @@ def adopt_hash_key(node: "Node", saved: SavedCluster, *, is_new: bool) -> str:
     """Use the hash key of a backup, unless that would end sessions; otherwise return why not."""
     mesh = node.mesh
     if saved.hash_key is None or saved.hash_key == node.hash_key:
+        if mesh.keys is not None:  # The hash key outlives the secret that it was made from.
+            mesh.keys.restore_cookie_keys(saved.cookie_keys)
         return ""
     if mesh.keys is None:
         return (
@@ -52,7 +54,8 @@ def adopt_hash_key(node: "Node", saved: SavedCluster, *, is_new: bool) -> str:
         )
     if not mesh.is_quorate or mesh.membership.voters - {mesh.name, *mesh.others()}:
         return "this cluster has another hash key, and an absent member may have pins; start it"
-    mesh.keys.replace_hash_key(saved.hash_key, saved.cookie_keys)
+    mesh.keys.replace_hash_key(saved.hash_key)
+    mesh.keys.restore_cookie_keys(saved.cookie_keys)
     return ""
 
 

@@ -84,7 +84,7 @@ class Inviter:
             if {*cluster.secrets}.isdisjoint(secrets):
                 message = (
                     "the member's `cluster.secrets` were all replaced; move them into a"
-                    " `secrets_file`, which the node updates, and reload"
+                    " `secrets_file`, and reload"
                 )
                 raise AdminError(409, "not_in_file", message)
         elif (

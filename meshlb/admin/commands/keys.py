@@ -15,7 +15,7 @@ from typing import Final
 
 from meshlb.cluster.asking import Waiter
 from meshlb.cluster.mesh import Mesh
-from meshlb.cluster.secrets import ClusterKeys, members_with_secret
+from meshlb.cluster.secrets import FILES_FOLLOW, ClusterKeys, members_with_secret
 from meshlb.errors import AdminError, KeyCommandError
 from meshlb.model import CLUSTER_SECRET_BYTES, ClusterSecret, KeyId, MemberState, NodeName
 from meshlb.monitoring.views import KeyStep, KeyView, TheftView
@@ -105,8 +105,9 @@ class KeyCommands:
         older = {key_id_of(each): each for each in keys.keyring.secrets if each != secret}
         with _refusals():
             new = keys.install(secret, self._expected())
+            keys.take_over_files()
             try:
-                await self._require(lambda report: new in report.held)
+                await self._require(lambda report: new in report.held and _updates_file(report))
                 if not force:
                     self._refuse_unless_in_files(new)
             except AdminError:
@@ -250,6 +251,10 @@ def _refusals() -> Iterator[None]:
 
 def _stopped(code: str, members: Iterable[NodeName], reason: str) -> AdminError:
     return AdminError(409, code, f"the rotation stopped at {', '.join(sorted(members))}: {reason}")
+
+
+def _updates_file(report: KeyringState) -> bool:
+    return any(each.key_id == FILES_FOLLOW for each in report.removed)
 
 
 def _use_of(report: KeyringState | None, key_id: KeyId) -> str:

@@ -8,6 +8,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
@@ -108,10 +109,11 @@ def backup(
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # It removes the partial file.
         output = nullcontext(sys.stdout.buffer) if place == "-" else archive.replacing(Path(place))
         files: Iterable[tuple[Section, bytes]] = ()
+        complain = partial(tally.fail, "files", 1) if folder else client.warn
         if folder := folder or local_folder():
             from meshlb.cli.backup.configuration import file_frames  # It is slow to import.
 
-            files = file_frames(folder, tally)
+            files = file_frames(folder, tally, complain)
         total = cluster.count() + cluster.status["pins"]
         with _file_errors(place), output as file, tally.progress(total):
             archive.write_frames(file, key, _frames(cluster, files, tally))

@@ -1,7 +1,7 @@
 """The node's files in a backup: the same ones as in an invitation, read from this machine."""
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import click
@@ -22,15 +22,17 @@ from meshlb.errors import ConfigError
 from meshlb.wire.backup import PAGE_BYTES, CopyOutcome
 
 
-def file_frames(folder: Path, tally: Tally) -> Iterator[tuple[Section, bytes]]:
+def file_frames(
+    folder: Path, tally: Tally, complain: Callable[[str], None]
+) -> Iterator[tuple[Section, bytes]]:
     """Yield the frames with the files of the member in `folder`, unless they are unusable."""
     try:
         cluster = load(folder / CONFIG, guarded=True).cluster
         if cluster is None:
             return
         files = files_beside(folder / CONFIG, (cluster.advertise or cluster.bind).host)
-    except (ConfigError, OSError) as error:
-        tally.fail("files", 1, f"the backup lacks the configuration: {error}")
+    except (ConfigError, OSError, ValueError) as error:
+        complain(f"the backup lacks the configuration: {error}")
         return
     packed = pack_files(files)
     for start in range(0, len(packed), PAGE_BYTES):

@@ -311,7 +311,7 @@ def secrets(
         yield problem(
             f"the cluster's secret was rotated, but the new one is not in"
             f" {cluster.secrets_file or config}: a node that has lost its disk would be refused",
-            "add the new secret to that file on every node, or let the node write it and reload",
+            "add the new secret to that file on every node, or run `meshlb keys rotate secret`",
         )
 
 

@@ -44,8 +44,7 @@ NEVER_SENT: Final = (
 
 REMAINS: Final = (
     "Give your applications the new password, tokens and CA. Then replace the keys of your sites'"
-    " and members' certificates, and other passwords in the configuration. When all machines are"
-    " done, push your own file with --force: a new node applies the last push, even a thief's."
+    " and members' certificates, and other passwords in the configuration."
 )
 
 
@@ -128,6 +127,8 @@ def replace_stolen(
     try:
         after = reload(force=force)
     except NodeRefusedError as error:
+        if given is None and as_json:  # The other machines need it all the same.
+            show_json({"id": theft.new_id.hex(), "done": False, "code": str(code)})
         raise NodeRefusedError(f"{error}. The new files are written: restart the node") from None
     if as_json:
         show_json({**after, "code": str(code)} if given is None else after)

@@ -129,7 +129,7 @@ class ClusterSettings(Table):
     secrets_file: Annotated[Path, FILE_PATH] | None = None
     """A file with one secret per line; empty lines and lines that begin with `#` are skipped. Set
     either this or `secrets`. Prefer the file, because you can make it readable by the node only.
-    The node updates it when `meshlb keys` changes the secrets, unless it is read-only."""
+    From the first `meshlb keys rotate secret` on, the node updates it, unless it is read-only."""
 
     tls: ClusterTlsSettings | None = None
     """Certificates that members present to each other, in addition to the secret."""

@@ -197,7 +197,7 @@ class CommonFile:
         """
         self.name, self.file, self._values = mesh.name, file, values
         self._reloader, self._kept, self._folder, self._mesh = reloader, kept, folder, mesh
-        self._taken = _loaded(kept)
+        self._taken, self._is_doubted = _loaded(kept), False
         self._faults: tuple[str, ...] = ()
         self._answers: dict[bytes, ProposalReply] = {}
         self._effects, self._drafting = PushEffects(), trio.Lock()
@@ -241,15 +241,11 @@ class CommonFile:
             self._nursery = None
 
     async def _follow(self) -> None:
-        is_doubted = False
         while True:
-            news, wait_s, was_guarded = self._news, CHECK_EVERY_S, self._is_guarded
-            is_doubted |= was_guarded
+            news = self._news
             try:
                 agreed = await self.read_agreed()
-                if is_doubted:  # It stays so until a read that began after the thief had gone.
-                    self._skip(agreed)
-                    is_doubted, wait_s = was_guarded, UNSEEN_S
+                wait_s = UNSEEN_S if self._is_doubted else CHECK_EVERY_S
                 if self._is_behind(agreed) and not await self._catch_up(agreed):
                     wait_s = AGAIN_S
                 await self.follow_rotations()
@@ -267,16 +263,6 @@ class CommonFile:
         if self._is_guarded:
             raise ConfigError([GUARDED])
 
-    def _skip(self, agreed: AgreedFile) -> None:
-        """Never apply a missed push that may be a thief's; a finding shows that files differ."""
-        if agreed.number > self._taken[0] and (self._is_guarded or self._is_behind(agreed)):
-            self._taken = taken = agreed.number, self.file.digest
-            self._mesh.disk.submit(
-                "pushed",
-                lambda: self._kept.try_to_save(taken, _log.error, "cannot record a skipped push"),
-            )
-            self._broadcast_running()
-
     async def catch_up(self) -> None:
         """Wait until this node uses the file that others have applied, for a limited time."""
         is_behind = any(other.number > self._taken[0] for other in self.others.values())
@@ -291,22 +277,27 @@ class CommonFile:
     async def change(self, step: Callable[[AgreedFile], AgreedFile | None]) -> AgreedFile | None:
         """Change what the nodes agree on, and return the result; None if `step` returned None.
 
-        A minority can neither read nor change anything.
+        A minority can neither read nor change anything. After a theft, each change first withdraws
+        the last push, until one has succeeded that began after the thief had gone.
 
         Raises:
             ValuesError: the change is impossible now, but may still take effect later.
         """
+        was_guarded = self._is_guarded
+        self._is_doubted |= was_guarded
 
         def change(present: Value | None) -> tuple[Value | None, AgreedFile | None]:
             if self._values.is_alone:
                 raise NoMajorityError("this node is cut off from the majority")
             before = AgreedFile() if present is None else common_file.unpack(present.data)
-            after = step(before)
-            if after is None or after == before:
-                return present, after
-            return Value(common_file.pack(after), 0), after
+            trusted = common_file.withdrawn(before) if self._is_doubted else before
+            after = step(trusted)
+            kept = after or trusted
+            return present if kept == before else Value(common_file.pack(kept), 0), after
 
-        return await self._values.change(KEY, change)
+        agreed = await self._values.change(KEY, change)
+        self._is_doubted = (self._is_doubted and was_guarded) or self._is_guarded
+        return agreed
 
     async def read_agreed(self) -> AgreedFile:
         """Return the file that the nodes have agreed on.
@@ -502,7 +493,7 @@ class CommonFile:
         if why_unwritable := self.file.why_unwritable:
             raise ConfigError([why_unwritable])
         is_known = self._is_known(agreed, self.file.digest_now(), file)
-        if agreed.number > 0 and not is_known and not is_forced:
+        if agreed.file is not None and not is_known and not is_forced:
             raise ConfigError(
                 [
                     f"{path} was edited on that node after push {agreed.number}; --force"

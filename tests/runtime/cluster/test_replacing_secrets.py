@@ -1,15 +1,19 @@
 """A whole rotation, and a theft, at members whose secrets are in files."""
 
 import base64
+import json
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from structlog.testing import capture_logs
 
+from meshlb.admin.commands.backup import adopt_hash_key
 from meshlb.admin.commands.keys import KeyCommands
+from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.setup.theft import TheftCode, replace_stolen
 from meshlb.config.loader import read_secrets
 from meshlb.config.secrets_file import Theft, theft_in, with_secrets
@@ -17,6 +21,7 @@ from meshlb.core.affinity.cookie import CookieSealer
 from meshlb.core.protocols.tls.names_and_tickets import TicketKeys
 from meshlb.errors import AdminError
 from meshlb.model import BackendName, ClusterSecret, NodeName, PoolName, SessionKey
+from meshlb.wire.backup import SavedCluster
 from meshlb.wire.seal import key_id_of
 from tests.runtime.cluster.kit import SECRET, Node, cluster, until
 from tests.unit.config.test_loader import MINIMAL
@@ -159,3 +164,42 @@ async def test_a_secret_that_goes_during_a_handshake_opens_no_link(
         await nursery.start(Node("late", join=[a.address], secrets=(PLANTED,)).run)
         await until(lambda: a.mesh.counters.handshakes_failed["broken"] > 0)
         assert a.mesh.counters.links_opened == 0
+
+
+async def test_single_steps_leave_the_file_alone_as_another_cluster_may_use_it(
+    tmp_path: Path,
+) -> None:
+    async with cluster("a", "b") as (nodes, _):
+        files = [reload(node, tmp_path, SECRET) for node in nodes]
+        commands = KeyCommands(nodes[0].mesh)
+        await commands.install(NEW)
+        await commands.use(key_id_of(NEW), force=True)
+        await commands.remove(key_id_of(SECRET), force=True)
+        assert [*map(read_secrets, files)] == [[SECRET], [SECRET]]
+        await commands.rotate(NEW, force=False)
+        await until(lambda: [*map(read_secrets, files)] == [[NEW], [NEW]])
+
+
+async def test_a_restore_under_the_first_secret_opens_the_cookies_of_a_later_one() -> None:
+    async with cluster("a") as ((lost,), _):
+        await KeyCommands(lost.mesh).rotate(NEW, force=True)
+        saved = SavedCluster(lost.keys.hash_key, b"", lost.keys.cookie_keys())
+    async with cluster("a") as ((a,), _):
+        assert a.keys.hash_key == saved.hash_key
+        assert not adopt_hash_key(Mock(mesh=a.mesh, hash_key=a.keys.hash_key), saved, is_new=True)
+        assert sealer(a.keys.cookie_secrets).open(cookie(NEW, 4_000))
+
+
+def test_the_code_is_in_the_json_although_the_last_reload_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("meshlb.cli.setup.theft._is_bound", lambda address: True)
+    (file := tmp_path / "a").write_bytes(base64.b64encode(SECRET))
+    (config := tmp_path / "node.toml").write_text(
+        f'{MINIMAL}[cluster]\nname = "shop"\nbind = "127.0.0.1:7946"\nsecrets_file = "a"\n'
+    )
+    client = Mock(send=Mock(side_effect=[{"push": 0, "waiting_for": []}, NodeRefusedError("no")]))
+    with pytest.raises(NodeRefusedError, match="restart the node"):
+        replace_stolen(client, config, None, force=False, is_reviewed=False, as_json=True)
+    code = TheftCode.parse(json.loads(capsys.readouterr().out)["code"])
+    assert code.derive(b"meshlb theft secret") in read_secrets(file)

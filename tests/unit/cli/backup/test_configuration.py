@@ -2,14 +2,16 @@
 
 import base64
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 
+from meshlb.cli.backup import command
 from meshlb.cli.backup.archive import write_frames
 from meshlb.cli.backup.configuration import file_frames
 from meshlb.cli.backup.tally import Tally
-from meshlb.cli.exit_codes import IncompleteChangeError
 from meshlb.config import load
+from meshlb.wire.backup import CLUSTER
 from tests.fuzz.backups import KEY, frames
 from tests.unit.cli.setup.test_joining import INIT
 
@@ -20,7 +22,7 @@ def test_the_restored_node_has_the_old_secrets_and_waits_for_no_other(invoke, tm
     config = old / "node.toml"
     config.write_text(config.read_text().replace("[admin]", "size = 3\n[admin]"))
     with saved.open("wb") as file:
-        files = file_frames(old, Tally())
+        files = file_frames(old, Tally(), pytest.fail)
         write_frames(file, KEY, [next(frames()), *files])
     assert "name the key of that backup" in invoke("backup", str(saved), f"--key-file={key}").stderr
     key.write_bytes(base64.b64encode(KEY))
@@ -42,11 +44,19 @@ def test_no_key_is_made_for_a_pipe_or_in_the_folder_of_a_node(invoke, ask, tmp_p
         assert (done.exit_code, key.exists()) == (2, False), done.stderr
 
 
-def test_a_backup_without_its_configuration_is_incomplete(tmp_path: Path):
-    tally = Tally()
-    assert not [*file_frames(tmp_path, tally)]
-    with pytest.raises(IncompleteChangeError, match="lacks the configuration"):
-        tally.report(as_json=False)
+@pytest.mark.parametrize("is_named", [False, True])
+def test_a_half_edited_file_fails_only_a_backup_that_names_its_folder(
+    ask, tmp_path: Path, monkeypatch, is_named: bool
+):
+    (tmp_path / "node.toml").write_text("[cluster")
+    store = MagicMock(status={"pins": 0}, count=int)
+    store.begin_backup.return_value = CLUSTER.unpack(next(frames())[1])
+    monkeypatch.setattr(command, "ClusterStore", lambda client, force: store)
+    monkeypatch.setattr(command, "local_folder", lambda: tmp_path)
+    flags = [f"--folder={tmp_path}"] if is_named else []
+    done = ask("backup", str(tmp_path / "saved"), f"--key-file={tmp_path}/key", *flags)
+    assert "lacks the configuration" in done.stderr
+    assert done.exit_code == (4 if is_named else 0)
 
 
 def test_only_a_backup_suggests_a_new_key(ask, tmp_path: Path):

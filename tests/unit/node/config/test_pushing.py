@@ -273,6 +273,36 @@ async def test_stolen_credentials_are_not_replaced_while_a_push_could_read_the_n
     assert not await _theft.handler(call)
 
 
+async def test_no_push_from_before_the_end_of_a_theft_reaches_an_empty_disk(
+    clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery
+) -> None:
+    first, own = cluster.members[NAMES[0]], MINIMAL.replace("s1", "s3").encode()
+    await first.push(own)
+    await first.push(OTHER)
+    planted = cluster.value
+
+    async def theft() -> None:
+        keys: Any = SimpleNamespace(is_guarded=True, refuse_if_guarded=lambda: None)
+        for member in cluster.members.values():
+            member.keys = keys
+            member.common.wake()
+        await trio.sleep(3)
+        cluster.value, keys.is_guarded = planted, False  # A member can write until the end.
+
+    await theft()
+    await trio.sleep(3)
+    empty = Member(NodeName("lb-4"), cluster, tmp_path / "lb-4")
+    nursery.start_soon(empty.common.run)
+    await trio.sleep(3)
+    assert empty.file.path.read_text() == MINIMAL
+
+    await theft()
+    first.file.path.write_text(f"{MINIMAL}# corrected\n")
+    assert (await first.push(own)).number == 3  # At once, and without force.
+    await trio.sleep(common_file.CHECK_EVERY_S + 3)
+    assert empty.file.path.read_bytes() == own
+
+
 async def test_a_push_names_members_that_are_unreachable_or_too_old(
     clock: MockClock, cluster: Cluster
 ) -> None:
