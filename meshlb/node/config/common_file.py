@@ -11,6 +11,7 @@ Spec: protocol/spec/broadcast.md, B19 to B21, and B121.
 
 import enum
 import hmac
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
@@ -134,6 +135,9 @@ TRIED: Final = Topic("configuration-tried", ProposalReply)
 
 _TAKEN: Final = PayloadCodec(tuple[int, bytes])
 
+_DOUBTED: Final = b"doubted "
+"""Precedes the saved digest from a theft until this node has withdrawn the last push."""
+
 
 def taken_file(folder: Path, label: ClusterLabel) -> "ClusterFile[tuple[int, bytes]]":
     """Return the file that holds the number and the digest of the last applied push."""
@@ -197,7 +201,10 @@ class CommonFile:
         """
         self.name, self.file, self._values = mesh.name, file, values
         self._reloader, self._kept, self._folder, self._mesh = reloader, kept, folder, mesh
-        self._taken, self._is_doubted = _loaded(kept), False
+        number, digest = _loaded(kept)
+        self._taken = number, digest.removeprefix(_DOUBTED)
+        self._is_doubted, self._saving = digest.startswith(_DOUBTED), threading.Lock()
+        self._update_doubt()
         self._faults: tuple[str, ...] = ()
         self._answers: dict[bytes, ProposalReply] = {}
         self._effects, self._drafting = PushEffects(), trio.Lock()
@@ -259,6 +266,25 @@ class CommonFile:
     def _is_guarded(self) -> bool:
         return self._mesh.keys is not None and self._mesh.keys.is_guarded
 
+    def _update_doubt(self, *, is_withdrawn: bool = False) -> None:
+        """Record whether the last push may be a thief's; the guard itself may end much earlier."""
+
+        def save() -> None:
+            try:
+                self._save_taken()
+            except StoreError as error:
+                _log.error("cannot record whether the last push is trusted", reason=str(error))
+
+        is_doubted = self._is_guarded or (self._is_doubted and not is_withdrawn)
+        if is_doubted != self._is_doubted:
+            self._is_doubted = is_doubted
+            self._mesh.disk.submit("pushed", save)
+
+    def _save_taken(self) -> None:
+        with self._saving:  # A push saves in another thread.
+            number, digest = self._taken
+            self._kept.save((number, _DOUBTED + digest if self._is_doubted else digest))
+
     def _refuse_if_guarded(self) -> None:
         if self._is_guarded:
             raise ConfigError([GUARDED])
@@ -283,8 +309,8 @@ class CommonFile:
         Raises:
             ValuesError: the change is impossible now, but may still take effect later.
         """
-        was_guarded = self._is_guarded
-        self._is_doubted |= was_guarded
+        self._update_doubt()
+        ends_doubt = self._is_doubted and not self._is_guarded
 
         def change(present: Value | None) -> tuple[Value | None, AgreedFile | None]:
             if self._values.is_alone:
@@ -296,7 +322,7 @@ class CommonFile:
             return present if kept == before else Value(common_file.pack(kept), 0), after
 
         agreed = await self._values.change(KEY, change)
-        self._is_doubted = (self._is_doubted and was_guarded) or self._is_guarded
+        self._update_doubt(is_withdrawn=ends_doubt)
         return agreed
 
     async def read_agreed(self) -> AgreedFile:
@@ -317,6 +343,7 @@ class CommonFile:
 
     def file_changed(self) -> None:
         """Report that the node has switched to another file, or has reloaded the same one."""
+        self._update_doubt()
         self.file.came_into_force()
         self.tables.use(self.file.tables)
         self._faults = ()
@@ -612,4 +639,4 @@ class CommonFile:
                 by=file.by,
             )
         self._taken = agreed.number, file.digest
-        self._kept.save(self._taken)
+        self._save_taken()

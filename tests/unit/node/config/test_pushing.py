@@ -39,6 +39,7 @@ from meshlb.node.config.pushing import (
     ConfigPusher,
     ValuesError,
 )
+from meshlb.store.disk_queue import DiskQueue
 from meshlb.wire.seal import cluster_label
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import NO_FEATURES, OURS, Feature, Versions
@@ -56,8 +57,8 @@ LABEL = cluster_label("shop")
 class Member:
     """One node: its file, what it goes by, and its part in pushes."""
 
-    def __init__(self, name: NodeName, cluster: "Cluster", folder: Path) -> None:
-        folder.mkdir()
+    def __init__(self, name: NodeName, cluster: "Cluster", folder: Path, keys: Any = None) -> None:
+        folder.mkdir(exist_ok=True)
         (folder / "node.toml").write_text(MINIMAL)
         self.name, self.cluster = name, cluster
         self.file = ConfigFile(folder / "node.toml")
@@ -65,7 +66,7 @@ class Member:
         self.file.came_into_force()
         self.is_cut_off = self.is_deaf = False
         self.credentials = SimpleNamespace(admin_token="first")
-        self.keys = None
+        self.keys, self.disk = keys, DiskQueue()
         self.changes_to = lambda new: differences(self.settings, new)
         self.refusal: list[str] = []
         self.best_effort = self.broadcasts = self
@@ -301,6 +302,25 @@ async def test_no_push_from_before_the_end_of_a_theft_reaches_an_empty_disk(
     assert (await first.push(own)).number == 3  # At once, and without force.
     await trio.sleep(common_file.CHECK_EVERY_S + 3)
     assert empty.file.path.read_bytes() == own
+
+
+@pytest.mark.parametrize("was_stopped", [False, True])
+async def test_a_thiefs_push_is_withdrawn_although_the_node_restarts_first(
+    clock: MockClock, cluster: Cluster, tmp_path: Path, was_stopped: bool
+) -> None:
+    await cluster.members[NAMES[0]].push(OTHER)
+    keys = SimpleNamespace(is_guarded=was_stopped)
+    start = partial(Member, NodeName("lb-4"), cluster, tmp_path / "lb-4", keys)
+    member = start()
+    if not was_stopped:
+        keys.is_guarded = True
+        member.common.file_changed()
+    keys.is_guarded = False
+    assert (await start().common.read_agreed()).file is None
+    assert cluster.agreed.file is None
+
+    await cluster.members[NAMES[0]].push(MINIMAL.encode())
+    assert (await start().common.read_agreed()).file is not None
 
 
 async def test_a_push_names_members_that_are_unreachable_or_too_old(
