@@ -95,6 +95,13 @@ def test_ci_passes_and_says_so_where_no_second_debian_can_be_installed(tmp_path:
     assert "left out, as its root cannot be made here" in ran.stdout
 
 
+def test_ci_names_what_it_leaves_out_for_lack_of_time(tmp_path: Path) -> None:
+    ran = run(tmp_path, "run", {}, CI_SECONDS_MAX="290")
+    assert ran.returncode == 0
+    assert "make fuzz: left out, as only " in ran.stdout
+    assert (tmp_path / "targets").read_text().split()[-2:] == ["test-alone", "test-extended"]
+
+
 def test_the_tests_of_make_test_get_no_second_run(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(FAILS_ONCE)
     ran = run(tmp_path, "test test", {"bin/make": MAKE_WITH_PYTEST})
