@@ -129,7 +129,7 @@ class HeaderSettings(Table):
     backslash and two hexadecimal digits. `{cert_names}` has the percent-encoded alternative names
     (`DNS:a.example,URI:spiffe://shop/a`). `{cert_serial}` is hexadecimal in upper case,
     `{cert_fingerprint}` (SHA-256) and `{cert_sha1}` in lower case. `{cert_pem}` is percent-encoded
-    PEM, and `:{cert_base64}:` is the `Client-Cert` of RFC 9440.
+    PEM. `{cert_base64}` between two colons is the `Client-Cert` of RFC 9440.
     """
 
     add_request: Annotated[HeaderFields, _VALUES] = NO_HEADERS

@@ -18,7 +18,7 @@ from tests.fuzz.backups import KEY
         ("redis://127.0.0.1/16", "from 0 to 15"),
         ("http://127.0.0.1", "expected redis://"),
         ("redis://127.0.0.1", "needs --state"),
-        ("saved", "meshlb keygen"),
+        ("saved", "the key that `meshlb backup` was given"),
         ("saved --state file", "need a redis:// URL"),
     ],
 )
