@@ -5,13 +5,12 @@ used. Reads files, opens no port, and never shows a key. Cannot tell whether oth
 or backends trust a certificate, nor whether it has expired (see `advice`).
 """
 
-# Nodes up to 0.3.1 import this module late, next to a `paths` without `OptionPath`.
 from __future__ import annotations
 
 import ssl
 from collections.abc import Callable, Generator, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
@@ -34,6 +33,9 @@ from meshlb.config.certificates.loading import (
     server_names,
     subject_of,
 )
+
+if TYPE_CHECKING:  # Nodes up to 0.3.1 import this module late, and their `paths` lacks the name.
+    from meshlb.config.paths import OptionPath
 
 ACME_NAMES_MAX: Final = 100
 """The most names in one certificate; Let's Encrypt accepts no more."""
@@ -80,7 +82,7 @@ def faults(document: Document, directory: Path, *, node_name: str) -> Iterator[s
 
 
 def _cluster(table: Mapping[str, Any], directory: Path, node_name: str) -> Iterator[str]:
-    place: paths.OptionPath = ("cluster", "tls")
+    place: OptionPath = ("cluster", "tls")
     chain = yield from _pair(place, table, directory)
     authorities = yield from _read(_authorities, (*place, "ca"), table, directory)
     for each in authorities or ():
@@ -115,9 +117,7 @@ def _cluster(table: Mapping[str, Any], directory: Path, node_name: str) -> Itera
         )
 
 
-def _listener(
-    place: paths.OptionPath, listener: Mapping[str, Any], directory: Path
-) -> Iterator[str]:
+def _listener(place: OptionPath, listener: Mapping[str, Any], directory: Path) -> Iterator[str]:
     protocol, tls = listener.get("protocol", "http"), listener.get("tls")
     shown = paths.show(place)
     if listener.get("sni") and protocol == "http" and tls is None:
@@ -143,7 +143,7 @@ def _listener(
             yield from _client_check((*place, *below), host, directory)
 
 
-def _own_port(place: paths.OptionPath, table: Mapping[str, Any], directory: Path) -> Iterator[str]:
+def _own_port(place: OptionPath, table: Mapping[str, Any], directory: Path) -> Iterator[str]:
     if ("issuer_file" in table) == bool(table.keys() & {"cert", "key"}):
         yield (
             f"{paths.show(place)}: expected either `cert` and `key`, or `issuer_file`, which"
@@ -156,9 +156,7 @@ def _own_port(place: paths.OptionPath, table: Mapping[str, Any], directory: Path
     yield from _client_check(place, table, directory)
 
 
-def _client_check(
-    place: paths.OptionPath, table: Mapping[str, Any], directory: Path
-) -> Iterator[str]:
+def _client_check(place: OptionPath, table: Mapping[str, Any], directory: Path) -> Iterator[str]:
     yield from _read(_authorities, (*place, "client_ca"), table, directory)
     yield from _read(read_revocation_lists, (*place, "client_crl"), table, directory)
     for option in ("client_crl", "client_verify", "client_verify_depth"):
@@ -211,7 +209,7 @@ def _serves_plain_http(document: Document, *, at: str = "") -> bool:
 def _names_are_unique(document: Document) -> Iterator[str]:
     tables = (paths.find(document, f"listener.*.{each}") for each in ("sni", "tls.hosts"))
     for place, routes in (found for each in tables for found in each):
-        seen: dict[str, paths.OptionPath] = {}
+        seen: dict[str, OptionPath] = {}
         for below, name in paths.find({"sni": routes}, "sni.*.names.*"):
             here = (*place, *below[1:])
             if not isinstance(name, str):
@@ -230,9 +228,7 @@ def _pools_are_known(document: Document) -> Iterator[str]:
 # Files -------------------------------------------------------------------------------------
 
 
-def _optional_pair(
-    place: paths.OptionPath, table: Mapping[str, Any], directory: Path
-) -> Iterator[str]:
+def _optional_pair(place: OptionPath, table: Mapping[str, Any], directory: Path) -> Iterator[str]:
     """Do the same as `_pair`, for tables whose schema does not require a certificate."""
     for option, other in (("cert", "key"), ("key", "cert")):
         if option not in table and other in table:
@@ -241,7 +237,7 @@ def _optional_pair(
 
 
 def _pair(
-    place: paths.OptionPath, table: Mapping[str, Any], directory: Path
+    place: OptionPath, table: Mapping[str, Any], directory: Path
 ) -> Generator[str, None, Certificates]:
     """Yield faults of `cert` and `key`, as a node would find them. Return the chain."""
     chain: Certificates | None
@@ -270,7 +266,7 @@ def _authorities(path: Path) -> Certificates:
 
 def _read(
     reader: Callable[[Path], Any],
-    place: paths.OptionPath,
+    place: OptionPath,
     table: Mapping[str, Any],
     directory: Path,
 ) -> Generator[str, None, Any]:

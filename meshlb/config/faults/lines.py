@@ -4,17 +4,19 @@
 if there is a fault to report. Must not know what any option means.
 """
 
-# Nodes up to 0.3.1 import this module late, next to a `paths` without `OptionPath`.
 from __future__ import annotations
 
 import re
 import tomllib
 from collections.abc import Iterator
 from operator import itemgetter
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from meshlb.config import paths
 from meshlb.config.own_file import LAST_PART, OwnFile
+
+if TYPE_CHECKING:  # Nodes up to 0.3.1 import this module late, and their `paths` lacks the name.
+    from meshlb.config.paths import OptionPath
 
 _TOKEN: Final = re.compile(
     r"""
@@ -76,7 +78,7 @@ class _Walk:
     def __init__(self, text: str) -> None:
         self._tokens = self._read(text)
         self._token, self._line = "\n", 1
-        self._lists: dict[paths.OptionPath, int] = {}
+        self._lists: dict[OptionPath, int] = {}
 
     def _read(self, text: str) -> Iterator[tuple[str, int]]:
         line = 1
@@ -88,9 +90,9 @@ class _Walk:
     def _next(self) -> None:
         self._token, self._line = next(self._tokens, ("", self._line))
 
-    def places(self) -> Iterator[tuple[paths.OptionPath, int]]:
+    def places(self) -> Iterator[tuple[OptionPath, int]]:
         """Yield every table, key and list item, with its line."""
-        table: paths.OptionPath = ()
+        table: OptionPath = ()
         self._next()
         while self._token:
             line = self._line
@@ -103,14 +105,14 @@ class _Walk:
                 self._next()
             self._next()
 
-    def _header(self) -> paths.OptionPath:
+    def _header(self) -> OptionPath:
         """Return the place of the table that begins here; `[[x]]` begins the next one of a list."""
         self._next()
         is_list = self._token == "["
         if is_list:
             self._next()
         *parents, last = self._key()
-        place: paths.OptionPath = ()
+        place: OptionPath = ()
         for part in parents:
             place = self._latest((*place, part))
         place = (*place, last)
@@ -119,10 +121,10 @@ class _Walk:
             self._lists[place] = self._lists.get(place, -1) + 1
         return self._latest(place)
 
-    def _latest(self, place: paths.OptionPath) -> paths.OptionPath:
+    def _latest(self, place: OptionPath) -> OptionPath:
         return (*place, self._lists[place]) if place in self._lists else place
 
-    def _key(self) -> paths.OptionPath:
+    def _key(self) -> OptionPath:
         """Return the parts of a dotted key; stop at the token after it."""
         parts: list[str] = []
         while self._token not in ("=", "]", ""):
@@ -133,14 +135,14 @@ class _Walk:
             self._next()
         return tuple(parts)
 
-    def _pair(self, table: paths.OptionPath) -> Iterator[tuple[paths.OptionPath, int]]:
+    def _pair(self, table: OptionPath) -> Iterator[tuple[OptionPath, int]]:
         line = self._line
         place = (*table, *self._key())
         yield place, line
         self._next()
         yield from self._value(place)
 
-    def _value(self, place: paths.OptionPath) -> Iterator[tuple[paths.OptionPath, int]]:
+    def _value(self, place: OptionPath) -> Iterator[tuple[OptionPath, int]]:
         """Yield the places within a value; stop at its last token."""
         if self._token == "[":
             index = 0

@@ -5,14 +5,13 @@ Owns the sentence and the order of the faults. The option's kind says what is al
 no file.
 """
 
-# Nodes up to 0.3.1 import this module late, next to a `paths` without `OptionPath`.
 from __future__ import annotations
 
 import difflib
 import re
 import unicodedata
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pydantic_core import ErrorDetails
 
@@ -20,6 +19,9 @@ from meshlb.config import paths
 from meshlb.config.redaction import redact
 from meshlb.config.schema import LABEL, Settings, Table
 from meshlb.config.values.kinds import FAULTY_ENTRY, FAULTY_PART, SECRET, ValueKind
+
+if TYPE_CHECKING:  # Nodes up to 0.3.1 import this module late, and their `paths` lacks the name.
+    from meshlb.config.paths import OptionPath
 
 SHOWN_CHARACTERS_MAX = 80
 """How much of a wrong value a fault shows."""
@@ -75,7 +77,7 @@ def show_value(value: object) -> str:
 
 def from_error(details: ErrorDetails) -> str:
     """Return the line for one error of pydantic."""
-    place: paths.OptionPath = details["loc"]
+    place: OptionPath = details["loc"]
     if details["type"] == "extra_forbidden":
         return _unknown(place)
     if place[-1] == "[key]":
@@ -121,12 +123,12 @@ def combined(found: list[str], errors: Iterable[ErrorDetails]) -> list[str]:
     ]
 
 
-def _is_table(place: paths.OptionPath) -> bool:
+def _is_table(place: OptionPath) -> bool:
     option = paths.at(Settings, place)
     return isinstance(option, type) and issubclass(option, Table)
 
 
-def _correction(place: paths.OptionPath, given: Any) -> str:
+def _correction(place: OptionPath, given: Any) -> str:
     """Return a proposal for the value, if there is one."""
     # Imported here, as it is needed only for a fault.
     from meshlb.config.faults.corrections import as_table, corrected, with_wildcard
@@ -154,7 +156,7 @@ def _correction(place: paths.OptionPath, given: Any) -> str:
     return f"; write {written if isinstance(last, int) else f'{last} = {written}'}{how}"
 
 
-def _unknown(place: paths.OptionPath) -> str:
+def _unknown(place: OptionPath) -> str:
     """Return the line for an unknown key, without its value: that might be a misspelt secret."""
     if place[-1] == "include":
         return f"{paths.show(place)}: move `include` to the top of the main file, above all tables"
@@ -165,7 +167,7 @@ def _unknown(place: paths.OptionPath) -> str:
     return f"{paths.show(place)}: unknown key; {hint}"
 
 
-def _allowed(place: paths.OptionPath) -> str:
+def _allowed(place: OptionPath) -> str:
     many = paths.many_at(Settings, place)
     option: Any = paths.at(Settings, place)
     if many == "list":
@@ -184,6 +186,6 @@ def _allowed(place: paths.OptionPath) -> str:
     return f"a table, [{_header(place)}]"
 
 
-def _header(place: paths.OptionPath) -> str:
+def _header(place: OptionPath) -> str:
     """Return the table header for a place: without indices, as in TOML."""
     return paths.show(tuple(part for part in place if isinstance(part, str)))
