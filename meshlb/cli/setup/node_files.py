@@ -104,7 +104,7 @@ def let_node_read(config: Path | None = None) -> None:
 
     Editors and `openssl` often make files that only root can read. Links are left alone, because
     the node's user may have made them. If something stays closed, the node reports that. Only
-    the push of a `config` opens what is merely read-only, as that is a way to refuse pushes.
+    the push of a `config` opens folders that are merely read-only.
     """
     folder = (config and node_folder_of(config.parent)) or local_folder()
     if folder is not None:
@@ -149,6 +149,8 @@ def _lacking(
     granted = folder.st_mode if folder.st_uid in (0, about.st_uid) else folder.st_mode >> 3
     needed = granted & (0o070 if is_folder else 0o060 if is_config else 0o040)
     present = about.st_mode if about.st_gid == folder.st_gid else about.st_mode << 3
+    if is_config:  # Making it read-only is the way to refuse pushes.
+        wanted &= ~0o020
     return needed if needed & wanted & ~present else 0
 
 

@@ -72,11 +72,12 @@ def test_a_key_elsewhere_is_private_and_never_overwritten(invoke, tmp_path: Path
     assert (key.read_text(), key.stat().st_mode & 0o777) == (first, 0o600)
 
 
-def test_a_reload_leaves_a_read_only_configuration_so(home: Path, monkeypatch):
+def test_a_reload_and_a_push_leave_a_read_only_configuration_so(home: Path, monkeypatch):
     monkeypatch.setattr(node_files, "local_folder", lambda: home)
     os.chown(config := home / "node.toml", 0, NODE)
     config.chmod(0o640)
     let_node_read()
+    let_node_read(config)
     assert access(config) == os.R_OK
 
 
