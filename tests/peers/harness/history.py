@@ -27,6 +27,7 @@ RELEASES = {
     "0.3.2": "46c256f7",
     "0.4.0": "f1ff7b82",
     "0.4.1": "64a67b95",
+    "0.5.0": "f0e27dfb",
 }
 """The commit of each release that has a number."""
 
