@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from importlib.machinery import ModuleSpec, SourceFileLoader
+from operator import attrgetter
 from types import ModuleType
 from typing import Any, Final
 
@@ -26,7 +27,7 @@ UNUSED: Final[Mapping[str, Mapping[str, str]]] = {
         "http.server": "BaseHTTPRequestHandler",
         "socketserver": "ThreadingMixIn",
         "urllib.request": "BaseHandler HTTPHandler HTTPRedirectHandler HTTPSHandler Request"
-        " build_opener",
+        " build_opener HTTPRedirectHandler.http_error_302",
         "wsgiref.simple_server": "WSGIRequestHandler WSGIServer make_server",
     },
     "pydantic._internal._generate_schema": {"zoneinfo": "ZoneInfo"},
@@ -59,12 +60,14 @@ class _Placeholder:
     def __init__(self, load: Callable[[], ModuleType], names: Sequence[str]) -> None:
         self.__load = load
         for name in names:  # A class also passes as a function, a base class and an annotation.
+            owner, _, method = name.rpartition(".")
             call = staticmethod(partial(self.__call, name))
-            setattr(self, name, type(name, (), {"__new__": call}))
+            placeholder = type(name, (), {"__new__": call})
+            setattr(getattr(self, owner) if owner else self, method, placeholder)
 
     def __call(self, name: str, cls: type, /, *args: object, **kwargs: object) -> object:
-        assert cls is getattr(self, name), f"{cls} needs the real {name}; remove it from UNUSED"
-        return getattr(self.__load(), name)(*args, **kwargs)
+        assert cls is attrgetter(name)(self), f"{cls} needs the real {name}; remove it from UNUSED"
+        return attrgetter(name)(self.__load())(*args, **kwargs)
 
     def __getattr__(self, name: str) -> object:
         return getattr(self.__load(), name)

@@ -7,6 +7,7 @@ from pathlib import Path
 LIBRARY = """
 import colorsys, xml.dom
 from fractions import Fraction
+from_float = Fraction.from_float
 from graphlib import CycleError  # As if a later release had added this.
 from asyncio import iscoroutinefunction
 from heapq import heapify
@@ -26,6 +27,7 @@ PROGRAM = """
 import inspect, sys
 from meshlb.files.lean_libraries import REPLACED, UNUSED, skip_unused_imports
 UNUSED["library"] = {"colorsys": "", "xml.dom": "", "fractions": "Fraction", "graphlib": ""}
+UNUSED["library"]["fractions"] += " Fraction.from_float"
 REPLACED["library"] = {"asyncio": "inspect", "heapq": "inspect", "rich": None}
 skip_unused_imports()
 import library
@@ -34,7 +36,7 @@ assert library.rich is None and library.iscoroutinefunction is inspect.iscorouti
 
 assert library.colorsys.rgb_to_hsv(0, 0, 0) == (0, 0, 0)
 assert library.xml.dom.Node.ELEMENT_NODE == 1
-assert library.Fraction(1, denominator=2) == 0.5
+assert library.Fraction(1, denominator=2) == library.from_float(0.5) == 0.5
 
 import fractions, graphlib, heapq, rich
 assert isinstance(library.Fraction(), fractions.Fraction)
