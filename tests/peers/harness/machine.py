@@ -25,6 +25,9 @@ PATHS: Final = "PATH=/usr/sbin:/usr/bin:/sbin:/bin"
 class Machine(Child):
     """One machine; tests that need one are skipped where it cannot be."""
 
+    _has_any_booted = False
+    """Whether this system has shown that it can boot one; a failure is then no reason to skip."""
+
     def __init__(self, name: str, host: Host, folder: Path) -> None:
         require("unshare", "nsenter", "setpriv")
         if os.geteuid() != 0 or not SYSTEMD.exists():
@@ -42,7 +45,9 @@ class Machine(Child):
         self.start()
         wait_until(lambda: not self.is_running or self._is_up(), f"{self.name} is up")
         if not self.is_running:
+            assert not Machine._has_any_booted, f"{self.name} did not boot: {self.output()}"
             pytest.skip(f"no machine can be booted here: {self.output().strip()}")
+        Machine._has_any_booted = True
 
     def _is_up(self) -> bool:
         if self._first() is None:
