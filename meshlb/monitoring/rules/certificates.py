@@ -8,9 +8,15 @@ from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, Trouble
 from meshlb.monitoring.rules.evidence import Evidence
 
 EXPIRING: Final = Trouble(
-    "certificates", WARNING, "The certificate {file} expires soon", detail="{condition}"
+    "certificates",
+    WARNING,
+    "The certificate {file} expires soon",
+    detail="at {ends:%Y-%m-%d %H:%M} UTC",
 )
-INVALID: Final = EXPIRING.stage(ERROR, "The certificate {file} is not valid")
+INVALID: Final = EXPIRING.stage(ERROR, "The certificate {file} is not valid", detail="{condition}")
+EARLY: Final = EXPIRING.stage(
+    ERROR, INVALID.text, detail="it begins at {begins:%Y-%m-%d %H:%M} UTC"
+)
 TRUST: Final = Trouble("certificates", WARNING, "The {what}", detail="{file}: {remedy}")
 EXPIRY: Final = Trouble(
     "certificates",
@@ -29,8 +35,9 @@ def of_certificates(evidence: Evidence) -> Iterator[Finding]:
     today = datetime.fromtimestamp(evidence.now, UTC)
     for lifetime in evidence.certificates:
         if condition := lifetime.condition(today):
-            trouble = INVALID if lifetime.fault(today) else EXPIRING
-            yield trouble(file=lifetime.path, condition=condition)
+            begins, ends = lifetime.begins, lifetime.ends
+            trouble = INVALID if today > ends else EARLY if today < begins else EXPIRING
+            yield trouble(file=lifetime.path, condition=condition, begins=begins, ends=ends)
     for it in evidence.trust:
         severity = ERROR if it.is_error else WARNING
         yield (EXPIRY if it.ends else TRUST)(severity=severity, file=it.path, **it._asdict())

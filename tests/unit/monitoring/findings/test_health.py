@@ -35,3 +35,4 @@ def test_findings_include_certificate_files_that_have_expired_or_soon_will() -> 
         ("error", "The revocation list expired"),
         ("warning", "The certificate 3.pem expires soon"),
     ]
+    assert found[-1].sentence.count("expires soon") == 1
