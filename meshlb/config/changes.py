@@ -86,6 +86,9 @@ OWN: Final[tuple[OptionPath, ...]] = (
 )
 """The options that always differ between the nodes of a cluster."""
 
+WITNESS_KEEPS: Final = ("name", "secrets", "secrets_file", "tls", "mode", "profile")
+"""The options of `[cluster]` that a witness copies from a member, in addition to `join`."""
+
 NAMED: Final = (ListenerSettings, BackendSettings, AdminTokenSettings)
 """Tables in lists that have a name of their own."""
 

@@ -18,6 +18,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
@@ -41,6 +42,7 @@ from meshlb.text.host_port import in_brackets
 
 if TYPE_CHECKING:
     from meshlb.admin.commands.invitations import InvitationFiles
+    from meshlb.cli.setup.own_lines import Renumbering
     from meshlb.config import Settings
     from meshlb.config.paths import OptionPath
 
@@ -97,9 +99,6 @@ watch_certificates = true
 witness = true
 bind = {bind}    # where members reach it
 """
-
-WITNESS_KEEPS: Final = ("name", "secrets", "secrets_file", "tls", "mode", "profile")
-"""The options of `[cluster]` that a witness copies from a member, in addition to `join`."""
 
 SEEDS_MAX: Final = 7
 """How many members a new node lists in its `join`."""
@@ -272,7 +271,8 @@ def join(
 
     The machine gets its files from a member, and puts its own name and addresses into them; a file
     that all nodes share stays unchanged. If machines have certificates and keys of their own, as
-    for `[cluster.tls]`, put them into the folder first.
+    for `[cluster.tls]`, put them into the folder first. If the member has further addresses, such
+    as a public one, add OLD=NEW after TOKEN for each: the member's address, and this machine's.
 
     Other users of the machine can see arguments, so `-` reads TOKEN from standard input, and
     without TOKEN it is taken from $MESHLB_JOIN.
@@ -281,16 +281,16 @@ def join(
     small machine will do for that.
     """
     from meshlb.admin.commands.invitations import InvitationError, JoinToken, open_sealed, proof_of
+    from meshlb.cli.setup import own_facts, renumbering
 
     if renumber:
-        from meshlb.cli.setup import renumbering
-
         if address is not None:
             raise CommandUsageError("--renumber takes OLD=NEW, and no --address")
         renumbering.renumber(folder, words)
         return
-    if words[1:]:
+    if any(witness or "=" not in each for each in words[1:]):
         raise CommandUsageError("expected one TOKEN, or --renumber with pairs of addresses")
+    changes = renumbering.parse_pairs(words[1:])
     refuse_second(folder)
     try:
         invitation = JoinToken.parse(secret_argument(None, None, words[0]) or "")
@@ -308,8 +308,9 @@ def join(
             f"this machine is a witness of {invitation.cluster}; `meshlb members` lists the members"
         )
         return
-    with new_node(folder, _member_files(files, own, folder, is_first=False)) as settings:
-        _warn_of_copied_options(files, folder)
+    made = _member_files(files, own, folder, is_first=False, changes=changes)
+    with new_node(folder, made) as settings:
+        own_facts.warn_of_copied_options(files, folder)
         _refuse_duplicate_name(
             files, settings.node.name, own, will_start=is_service(folder / CONFIG)
         )
@@ -318,14 +319,30 @@ def join(
 
 def init_from(files: "InvitationFiles", folder: Path, address: str | None) -> None:
     """Set up the first node of a cluster with the files of a member that no longer exists."""
+    from meshlb.cli.setup.own_facts import warn_of_copied_options
+
     own = _own(address, to=files.own)
     with new_node(folder, _member_files(files, own, folder, is_first=True)):
-        _warn_of_copied_options(files, folder)
+        warn_of_copied_options(files, folder, "dns.addresses")
 
 
-def _member_files(files: "InvitationFiles", own: str, folder: Path, *, is_first: bool) -> Files:
+def _member_files(
+    files: "InvitationFiles",
+    own: str,
+    folder: Path,
+    *,
+    is_first: bool,
+    changes: "Renumbering" = MappingProxyType({}),
+) -> Files:
     """Return a member's files, adapted to this machine with the address `own`."""
-    from meshlb.cli.setup.own_lines import adapt_own_file, as_first_node, with_seeds, without_size
+    from meshlb.cli.setup.own_facts import refuse_copied_addresses, without_local_backends
+    from meshlb.cli.setup.own_lines import (
+        adapt_own_file,
+        as_first_node,
+        with_own_addresses,
+        with_seeds,
+        without_size,
+    )
     from meshlb.config import json_schema, paths
     from meshlb.text.saved_files import text_of
 
@@ -336,11 +353,14 @@ def _member_files(files: "InvitationFiles", own: str, folder: Path, *, is_first:
 
     def adapted(name: str, text: str) -> str:
         if name in (own_file, ENVIRONMENT):
+            text = with_own_addresses(text, changes)
             text = adapt_own_file(text, in_brackets(files.own), own, socket.gethostname())
         if name == ENVIRONMENT:
             return _with_paths_in(folder, _leading_to(own, text), files)
         if is_first:
             return as_first_node(text, f"{own}:{port}")
+        refuse_copied_addresses(text, own, changes)
+        text = without_local_backends(files, name, text)
         return with_seeds(without_size(text), _seeds(files, port), are_all=True)
 
     made = {}
@@ -389,16 +409,6 @@ def _require(folder: Path, own_keys: set[str]) -> None:
         )
 
 
-def _warn_of_copied_options(files: "InvitationFiles", folder: Path) -> None:
-    """Name the member's own options for which only the operator knows this machine's value."""
-    from meshlb.config import paths
-
-    name = files.own_file(folder)
-    for option in ("node.zone", "dns.addresses", "admin.tls.names", "redis.tls.names"):
-        if any(paths.find(files.document(name), option)):
-            echo(f"meshlb: warning: `{option}` is from {files.own}; check it in {name}", err=True)
-
-
 def _refuse_duplicate_name(
     files: "InvitationFiles", name: str, own: str, *, will_start: bool
 ) -> None:
@@ -422,6 +432,7 @@ def _witness_files(
     Raises:
         NodeRefusedError: the member's files have become invalid since its node read them.
     """
+    from meshlb.config.changes import WITNESS_KEEPS
     from meshlb.config.json_schema import LINK
     from meshlb.config.own_file import lay_over
     from meshlb.text.saved_files import text_of

@@ -142,12 +142,15 @@ def _is_active() -> bool:
 def _check_ports(settings: "Settings") -> None:
     """Refuse addresses that this machine does not have, and ports that are in use."""
     from meshlb.errors import ListenError
-    from meshlb.node.listening import try_out
+    from meshlb.node.listening import missing_addresses, try_out
 
     try:
         try_out(settings)
     except ListenError as error:
         who = "; `ss -ltnup` shows which process has it" if "in use" in str(error) else ""
+        is_join = click.get_current_context().command.name == "join"
+        if is_join and (missing := missing_addresses(settings)):
+            who += f"; if it is a member's address, use `meshlb join TOKEN {missing[0]}=NEW`"
         raise NodeRefusedError(f"{error}{who}. Nothing was written") from None
 
 

@@ -15,12 +15,14 @@ from meshlb.config.own_file import ADDED_SEEDS
 Renumbering = Mapping[IPv4Address | IPv6Address, IPv4Address | IPv6Address]
 
 _LIST: Final = r"""\[(?:"[^"]*"|'[^']*'|#.*\n|[\s,])*\]"""
+_OWN_KEY: Final = r"(?:\w+\.)*(?:bind|advertise|addresses|names|MESHLB_ADMIN)\b"
 _IN_CLUSTER: Final = r"(?m)^([ \t]*\[cluster\].*\n(?:(?![ \t]*\[).*\n)*?)[ \t]*"
 
 _own_lines = re.compile(
-    rf"(?m)^\s*(?:\w+\.)*(?:bind|advertise|addresses|names|MESHLB_ADMIN)\b(?:\s*=\s*{_LIST})?.*$"
+    rf"(?m)^\s*{_OWN_KEY}(?:\s*=\s*{_LIST})?.*$"
+    rf"""|[{{,]\s*{_OWN_KEY}\s*=\s*(?:{_LIST}|["'].*?["'])"""  # In an inline table.
 )
-_name_line = re.compile(r'(?ms)(^\[node\][^\[]*?^name\s*=\s*)"[^"]*"')
+_name_line = re.compile(r"""(?m)^((?:\[node\][^\[]*?^[ \t]*|node\.)name\s*=\s*)["'].*?["']""")
 _join_line = re.compile(rf"(?m)^([ \t]*(?:cluster\.)?join\s*=\s*)({_LIST})(.*)")
 _size_line = re.compile(_IN_CLUSTER + r"size\s*=.*\n?")
 _bind_line = re.compile(_IN_CLUSTER + r"(?:bind|advertise)\b.*")
@@ -33,8 +35,19 @@ def adapt_own_file(text: str, before: str, own: str, name: str) -> str:
     is_before = re.compile(rf"(?<![\w.]){re.escape(before)}(?![\w.])")
     text = _own_lines.sub(lambda line: is_before.sub(own, line[0]), text)
     bare = {ip_address(before.strip("[]")): ip_address(own.strip("[]"))}  # IPv6 without a port.
-    text = _own_lines.sub(lambda line: renumbered(line[0], bare), text)
+    text = with_own_addresses(text, bare)
     return _name_line.sub(rf'\g<1>"{name}"', text)
+
+
+def with_own_addresses(text: str, changes: Renumbering) -> str:
+    """Replace addresses in the lines that say where this machine is reached."""
+    return _own_lines.sub(lambda line: renumbered(line[0], changes), text)
+
+
+def without_address(text: str, address: str) -> str:
+    """Remove the option `address` with this value, from a line or an inline table."""
+    option = rf"""\baddress\s*=\s*["']{re.escape(address)}["']"""
+    return re.sub(rf",[ \t]*{option}|{option}[ \t]*,?", "", text)
 
 
 def with_seeds(text: str, seeds: Iterable[str], *, are_all: bool = False) -> str:

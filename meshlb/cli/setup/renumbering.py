@@ -28,7 +28,7 @@ from meshlb.text.saved_files import text_of
 
 def renumber(folder: Path, pairs: Sequence[str]) -> None:
     """Put the new addresses into the node's files, and restart it if one of them is its own."""
-    changes, config = _parsed(pairs), folder / CONFIG
+    changes, config = parse_pairs(pairs), folder / CONFIG
     if not os.path.exists(config):
         raise CommandUsageError(f"{config}: there is no such file; {next_step(folder)}")
     ConfigFile(config).recover()
@@ -45,7 +45,12 @@ def renumber(folder: Path, pairs: Sequence[str]) -> None:
         echo("meshlb: warning: list only present nodes in `join`, or set `cluster.size`", err=True)
     name, host = after.node.name, _address_of(after).host
     if not {*changes.values()} & {*map(ip_address, _hosts(after))}:
-        echo(f"{name} stays at {host}, and has noted the new addresses for its next reload")
+        # Those that have moved may not know this node's address. A witness has no staged edits.
+        if after.cluster and after.cluster.witness and is_service(config):
+            start_service(config, "try-reload-or-restart")
+            echo(f"{name} stays at {host}, and now uses the new addresses")
+        else:
+            echo(f"{name} stays at {host}; run `meshlb reload`, so that it finds the others")
     elif after.node.data_dir is None:
         echo(f"{name} is now at {host}; run `meshlb upgrade`, as a restart would lose its sessions")
     elif is_service(config):
@@ -55,7 +60,8 @@ def renumber(folder: Path, pairs: Sequence[str]) -> None:
         echo(f"{name} is now at {host}; restart its node")
 
 
-def _parsed(pairs: Sequence[str]) -> Renumbering:
+def parse_pairs(pairs: Sequence[str]) -> Renumbering:
+    """Parse words of the form OLD=NEW, or raise `CommandUsageError`."""
     changes = {}
     for pair in pairs:
         try:

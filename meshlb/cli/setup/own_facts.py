@@ -1,0 +1,64 @@
+"""Keeps the options that are true only of the inviting machine from reaching a new one.
+
+Owns which options these are, and whether each is left out, refused or only reported.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Any, Final
+
+from meshlb.admin.commands.invitations import InvitationFiles
+from meshlb.cli.exit_codes import NodeRefusedError, echo
+from meshlb.cli.setup.own_lines import Renumbering, without_address
+from meshlb.config import includes, paths
+
+MAY_BE_SHARED: Final = ("node.zone", "admin.tls.names", "redis.tls.names", "pubsub.tls.names")
+"""These may also be true of a whole site, which only the operator knows."""
+
+LOCAL: Final = ("unix:", "127.", "[::1]:", "localhost:")
+
+
+def refuse_copied_addresses(text: str, own: str, changes: Renumbering) -> None:
+    """Raise `NodeRefusedError` if DNS would name the new machine by an address of the member.
+
+    Leaving the option out would be no better, as its default is usually a private address.
+    """
+    chosen, pairs = {ip_address(own.strip("[]")), *changes.values()}, []
+    for _, address in paths.find(includes.document_of(text.encode()), "dns.addresses.*"):
+        with suppress(ValueError):  # The check of the new files names the fault.
+            if ip_address(address) not in chosen:
+                pairs.append(f"{address}=NEW")
+    if pairs:
+        raise NodeRefusedError(
+            f"each machine has its own `dns.addresses`: run `meshlb join TOKEN {' '.join(pairs)}`,"
+            " where NEW is the address at which clients reach this one. Nothing was written"
+        )
+
+
+def without_local_backends(files: InvitationFiles, name: str, text: str) -> str:
+    """Remove the addresses by which the member reaches common backends on its own machine."""
+    others = (files.document(each) for each in files.content if each != name)
+    remote = {key for each in others for key, at in _backends(each) if not at.startswith(LOCAL)}
+    for key, address in _backends(files.document(name)):
+        if key in remote and address.startswith(LOCAL):
+            echo(f"the address {address} of backend {key} was not copied to {name}", err=True)
+            text = without_address(text, address)
+    return text
+
+
+def _backends(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    for place, table in paths.find(document, "pool.*.backend.*"):
+        if isinstance(table, dict) and "address" in table:
+            yield f"{place[1]}/{table.get('name')}", str(table["address"])
+
+
+def warn_of_copied_options(files: InvitationFiles, folder: Path, *also: str) -> None:
+    """Name the member's options for which only the operator knows this machine's value."""
+    name = files.own_file(folder)
+    for option in (*MAY_BE_SHARED, *also):
+        if any(paths.find(files.document(name), option)):
+            echo(f"meshlb: warning: `{option}` is from {files.own}; check it in {name}", err=True)
+    if name != files.config and any(paths.find(files.document(files.config), "dns.addresses")):
+        echo(f"meshlb: warning: all nodes share `dns.addresses`; set it in each {name}", err=True)

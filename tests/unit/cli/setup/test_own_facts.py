@@ -1,0 +1,48 @@
+"""A new machine gets none of the options that are true only of the inviting one."""
+
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from meshlb.admin.commands.invitations import InvitationFiles
+from meshlb.cli.exit_codes import NodeRefusedError
+from meshlb.cli.setup.joining import _member_files
+from meshlb.cli.setup.renumbering import parse_pairs
+
+
+def joined(own: str, *pairs: str) -> dict:
+    """Return what 10.0.0.4 makes of the own file of 10.0.0.1."""
+    common = b'node.own_file = "own.toml"\npool.app.backend = [{ name = "s1", address = "a:80" }]'
+    content = {"node.toml": (0o640, common), "own.toml": (0o640, own.encode())}
+    files = InvitationFiles("10.0.0.1", "node.toml", content)
+    made = _member_files(files, "10.0.0.4", Path("/x"), is_first=False, changes=parse_pairs(pairs))
+    return tomllib.loads(made["own.toml"][1].decode())
+
+
+@pytest.mark.parametrize(
+    "own",
+    [
+        '[dns]\nbind = ["203.0.113.1:53"]\naddresses = [\n"203.0.113.1",\n"10.0.0.1"]',
+        "dns = { bind = ['10.0.0.1:53'], addresses = ['203.0.113.1'] }",
+    ],
+)
+def test_a_public_address_is_never_copied_unasked(own: str):
+    with pytest.raises(NodeRefusedError, match=r"join TOKEN 203\.0\.113\.1=NEW"):
+        joined(own)
+    expected = own.replace("113.1", "113.4").replace("0.0.1", "0.0.4")
+    assert joined(own, "203.0.113.1=203.0.113.4") == tomllib.loads(expected)
+    assert "203.0.113.1" in str(joined(own, "203.0.113.1=203.0.113.1"))
+
+
+@pytest.mark.parametrize(
+    "own",
+    [
+        "[node]\nname = 'theirs'\n[[pool.app.backend]]\nname = 's1'\naddress = 'unix:/run/app'",
+        'node.name = "theirs"\npool.app.backend = [{ name = "s1", address = "127.0.0.1:80" }]',
+    ],
+)
+def test_a_members_name_and_its_way_to_a_local_backend_are_not_copied(own: str):
+    made = joined(own)
+    assert made["node"]["name"] != "theirs"
+    assert made["pool"]["app"]["backend"] == [{"name": "s1"}]
