@@ -11,7 +11,7 @@ from typing import Final
 import structlog
 
 from meshlb.cluster.mesh import Mesh
-from meshlb.model import MemberState
+from meshlb.model import Address, MemberState
 from meshlb.monitoring.findings.earlier_releases import as_muted
 from meshlb.monitoring.findings.finding import WARNING, Finding, Trouble
 from meshlb.monitoring.findings.finding_reports import FindingReports, age_s
@@ -53,6 +53,7 @@ class ClusterVerdict:
         self._own: list[Finding] = []
         self._reported: dict[str, list[Finding]] = {}
         self._left_behind: dict[str, list[Finding]] = {}
+        self._sick_at: dict[tuple[str, str], Address | None] = {}
         self._subscribers: list[Callable[[list[Finding]], None]] = []
 
     def report(self, own: Iterable[Finding]) -> None:
@@ -83,7 +84,7 @@ class ClusterVerdict:
 
     def _elsewhere(self) -> dict[str, list[Finding]]:
         """Return the members' findings, with those that absent members had on their machines."""
-        before, self._reported = self._reported, dict(self._reports.elsewhere())
+        before, self._reported = self._reported, self._without_ended(self._reports.elsewhere())
         for name in before.keys() - self._reported.keys():
             # A certificate that others report too may be the cluster's, and is left to them.
             others = (each for found in (self._own, *self._reported.values()) for each in found)
@@ -95,6 +96,27 @@ class ClusterVerdict:
         for name in [each for each in self._left_behind if not self._is_expected_back(each)]:
             del self._left_behind[name]
         return self._left_behind | self._reported
+
+    def _without_ended(self, reported: dict[str, list[Finding]]) -> dict[str, list[Finding]]:
+        """Leave out a member's sickness once it has stopped or moved, as reports lag behind."""
+        addresses = {
+            str(each.name): None if each.state is MemberState.LEFT else each.address
+            for each in self._mesh.members()
+        }
+        now = {
+            (name, each.id): addresses[each.about.get("member", name)]
+            for name, found in reported.items()
+            for each in found
+            if each.kind == "sick" and each.about.get("member", name) in addresses
+        }
+        self._sick_at = {
+            key: at if self._sick_at.get(key, at) == at else None for key, at in now.items()
+        }
+        ended = {key for key, at in self._sick_at.items() if at is None}
+        return {
+            name: [each for each in found if (name, each.id) not in ended]
+            for name, found in reported.items()
+        }
 
     def _is_expected_back(self, name: str) -> bool:
         state = next((each.state for each in self._mesh.members() if each.name == name), None)

@@ -1,12 +1,15 @@
 """Findings on their way between two nodes."""
 
 import time
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 import trio
 from trio.testing import MockClock
 
+from meshlb.model import Address, MemberState
 from meshlb.monitoring.findings.finding import ERROR, Finding
 from meshlb.monitoring.findings.finding_reports import (
     DETAILS_EVERY_S,
@@ -23,6 +26,7 @@ from meshlb.monitoring.findings.verdict import (
 from meshlb.monitoring.views import iso_time
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 from meshlb.wire.topics import pack
+from tests.fakes.mesh import a_member
 
 FULL = Finding(ERROR, "disk", "The disk is full")
 
@@ -95,10 +99,16 @@ def test_a_finding_may_lack_its_grade_or_have_further_fields() -> None:
     assert [each.grade for each in page.findings] == [0, 2, 2]
 
 
-def verdict_with(echo: Echo) -> ClusterVerdict:
+def verdict_with(echo: Echo, members: Any = ()) -> ClusterVerdict:
     overrides = SimpleNamespace(settings=lambda _: [])
     return ClusterVerdict(
-        SimpleNamespace(name="a", broadcasts=echo, best_effort=echo, overrides=overrides)
+        SimpleNamespace(
+            name="a",
+            broadcasts=echo,
+            best_effort=echo,
+            overrides=overrides,
+            members=lambda: members,
+        )
     )
 
 
@@ -124,3 +134,13 @@ async def test_a_failed_evaluation_keeps_the_findings_and_adds_one() -> None:
     verdict.report([FULL])
     verdict.report_failure(KeyError("a bug"))
     assert [each.kind for each in verdict.current()] == ["disk", "unknown"]
+
+
+@pytest.mark.parametrize("change", [{"state": MemberState.LEFT}, {"address": Address("::5", 1)}])
+async def test_a_sickness_ends_when_its_member_stops_or_moves(change: dict[str, Any]) -> None:
+    echo, members = Echo(), [sick := a_member("b", MemberState.ALIVE)]
+    verdict = verdict_with(echo, members)
+    echo.reports.send([FULL, Finding(ERROR, "sick", "UDP does not pass", about={"member": "b"})])
+    assert len(verdict.current()) == 2
+    for members[0] in replace(sick, **change), sick:
+        assert [each.id for each in verdict.current()] == [FULL.id]

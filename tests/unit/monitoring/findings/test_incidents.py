@@ -188,7 +188,10 @@ def test_a_mute_of_release_0_4_holds_until_things_get_worse(
 async def test_a_full_disk_outlasts_its_node_until_that_is_back_or_forgotten(
     fate: MemberState, autojump_clock: object
 ) -> None:
-    verdict, other = verdict_with(echo := Echo()), SimpleNamespace(name="b", state=MemberState.DEAD)
+    verdict, other = (
+        verdict_with(echo := Echo()),
+        SimpleNamespace(name="b", address="10.0.0.2:7946", state=MemberState.DEAD),
+    )
     vars(verdict._mesh).update(members=lambda: [other], membership=SimpleNamespace(voters=()))
     echo.reports.send([FULL, Finding(ERROR, "backends_down", "Others can judge this")])
     assert len(verdict.current()) == 2
