@@ -156,6 +156,8 @@ class PushView:
     """The files that are new or changed since the previous push, unless all members had them."""
     other_admin_token: tuple[str, ...] = ()
     """Members whose `admin.token_file` has another token than this node's."""
+    for_witnesses: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """By witness, the changes that an operator has to repeat there."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -178,6 +180,8 @@ class PushPreviewView:
     """The members that are dead, and have not checked the file."""
     faults: tuple[str, ...]
     """Why the push or the upgrades after it would fail, each with its node."""
+    for_witnesses: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """By witness, the changes that an operator would have to repeat there."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -82,6 +82,11 @@ def test_of_two_nodes_and_a_witness_any_may_be_lost(machines):
     where = ("--admin", f"http://{first.host.address}:7900")
     told = first.says("status", *where, "--token-file", str(first.folder / "token")).stdout
     assert "lb-1, lb-2, lb-3 (witness)" in told
+    config = first.folder / "node.toml"
+    config.write_text(config.read_text().replace("[cluster]", '[cluster]\nprofile = "wan"'))
+    push = ("push", "--dry-run", str(config), *where, f"--token-file={first.folder}/token")
+    assert re.search(r"witness lb-3 .* cluster.profile: lan → wan", first.says(*push).stderr)
+    config.write_text(config.read_text().replace('\nprofile = "wan"', ""))
     for lost, left in ((witness, first), (first, second)):
         lost.node.kill()
         away = f"{'the witness ' if lost is witness else ''}{lost.node.name} is missing"
@@ -96,7 +101,7 @@ def test_a_machine_with_a_node_or_with_the_name_of_a_member_cannot_join(machines
     token = first.begins("init", "--listen", "8080", "--backend", "127.0.0.1:9001").split()[-1]
     wait_until(lambda: first.members() == 1, "the first node runs")
     own = first.folder / "own.toml"
-    own.write_text(own.read_text().replace('"lb-1"', "'lb-1'"))  # `join` then keeps that name.
+    own.write_text(own.read_text().replace("name =", '"name" ='))  # `join` then keeps that name.
     twin = second.says("join", token, "--folder", str(second.folder))
     assert "is already called lb-1" in twin.stderr
     again = first.says("join", token, "--folder", str(first.folder))

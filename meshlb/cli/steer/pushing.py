@@ -190,6 +190,7 @@ def _show_preview(preview: Mapping[str, Any], *, as_json: bool) -> None:
             echo(f"{', '.join(names)}: {NEEDS.get(need, need)}")
         if preview["away"]:
             echo(f"{', '.join(preview['away'])}: away, so not checked")
+    _name_witnesses(preview)
     refuse_if_any("the push would be refused; nothing was changed", preview["faults"])
     echo("dry run: every live node accepts the file; nothing was changed", err=as_json)
 
@@ -199,10 +200,20 @@ def _report(answer: Mapping[str, Any], *, as_json: bool, upgrades: bool) -> None
         plain_text.line(_summary(answer, upgrades=upgrades))
     if not as_json and (changed := answer.get("changed")):
         echo(f"changed: {', '.join(changed)}", err=True)
+    _name_witnesses(answer)
     if others := answer.get("other_admin_token"):
         echo(
             f"another admin token is still valid at {', '.join(others)}: a push does not carry"
             " `admin.token_file`. `meshlb keys rotate token` at those nodes replaces it",
+            err=True,
+        )
+
+
+def _name_witnesses(answer: Mapping[str, Any]) -> None:
+    for name, changes in answer.get("for_witnesses", {}).items():
+        echo(
+            f"meshlb: warning: the witness {name} takes no pushes, and may lose contact. Repeat"
+            f" this in its files, and restart it: {'; '.join(changes)}",
             err=True,
         )
 

@@ -122,8 +122,8 @@ class ClusterSettings(Table):
     this or `secrets_file`.
 
     Changes by [`meshlb keys`](secrets.md) take precedence over this list, which no node updates.
-    To rotate by reloads alone, append the new secret on every node, then move it to the front on
-    every node, and remove the old one after the longest `ttl` of a cookie.
+    To rotate by reloads alone, append the new secret on every node and witness, then move it to the
+    front on each, and remove the old one after the longest `ttl` of a cookie.
     """
 
     secrets_file: Annotated[Path, FILE_PATH] | None = None

@@ -29,6 +29,10 @@ class PushEffects(NamedTuple):
     obstacles: tuple[str, ...] = ()
     """Why an upgrade would fail, although the node can save the file."""
 
+    def lines(self, *starts: str) -> list[str]:
+        """Return the changes that begin in one of these ways."""
+        return [line for line in self.changes if line.startswith(starts)]
+
     def may_write(self, name: str) -> bool:
         """Return False if the node is known to leave this file of its folder as it is."""
         lines, starts = (*self.obstacles, *self.changes), (f"file {name}: ", MORE)

@@ -13,6 +13,7 @@ import math
 import os
 import secrets
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final
@@ -25,6 +26,7 @@ from meshlb.cluster.membership.member_changes import why_minority
 from meshlb.cluster.membership.tags import Tag
 from meshlb.cluster.mesh import Mesh
 from meshlb.config import includes, paths
+from meshlb.config.changes import WITNESS_KEEPS
 from meshlb.config.common_files import named_in
 from meshlb.core import common_file
 from meshlb.core.common_file import AgreedFile, AttachedFile, PushedFile
@@ -119,10 +121,13 @@ class ConfigPusher:
             AdminError: nothing has changed; or the outcome is unknown, if the error says so.
         """
         with self._turn(is_forced=is_forced, is_for_upgrade=is_for_upgrade):
-            file, included = await self._checked(content, beside, by=by, is_forced=is_forced)
+            file, included, documents = await self._checked(
+                content, beside, by=by, is_forced=is_forced
+            )
             former = await self._propose(file, is_forced=is_forced)
             try:
                 await self._hear_all()
+                self._refuse_shared_address(documents)
             except BaseException:
                 await self._drop(file)
                 raise
@@ -141,7 +146,30 @@ class ConfigPusher:
                 for key, name in changed.items()
                 if key in agreed.replaced or not self._all_had(name)
             )
-            return await self._follow(agreed, tuple(sorted(removed)), names)
+            view = await self._follow(agreed, tuple(sorted(removed)), names)
+            return replace(view, for_witnesses=self._for_witnesses(documents[0], names))
+
+    def _refuse_shared_address(self, documents: Iterable[Mapping[str, Any]]) -> None:
+        """Raise `AdminError` if DNS would name other nodes by the addresses in the common file."""
+        is_stated = any(it for each in documents for _, it in paths.find(each, "dns.addresses"))
+        others = (each for name, each in self._effects.items() if name != self.common.name)
+        if is_stated and any(each.lines("dns.addresses:", "dns: added") for each in others):
+            raise _refused(["dns.addresses: each node has its own; move it to each `own_file`"])
+
+    def _for_witnesses(
+        self, document: Mapping[str, Any], changed: Iterable[str]
+    ) -> dict[str, tuple[str, ...]]:
+        """Return by witness which of its copies a push outdates, with these `changed` files."""
+        options = [f"cluster.{key}" for key in WITNESS_KEEPS]
+        lines = {line for each in self._effects.values() for line in each.lines(*options)}
+        authorities = {name for _, name in paths.find(document, "cluster.tls.ca")}
+        lines |= {f"file {name}: replaced" for name in changed if name in authorities}
+        return {
+            each.name: tuple(sorted(lines))
+            for each in (self._mesh.members() if lines else ())
+            if each.is_witness
+            and (each.state is not MemberState.LEFT or each.name in self._mesh.membership.voters)
+        }
 
     def _all_had(self, name: str) -> bool:
         """Return whether no live member has to write this file of the push."""
@@ -156,22 +184,30 @@ class ConfigPusher:
     ) -> PushPreviewView:
         """Have all live members try out a file as `push` does, and then withdraw it."""
         with self._turn(is_forced=is_forced, is_for_upgrade=True):
-            file, _ = await self._checked(content, beside, by=by, is_forced=is_forced)
-            await self._propose(file, is_forced=is_forced)
+            file, _, documents = await self._checked(content, beside, by=by, is_forced=is_forced)
+            former = await self._propose(file, is_forced=is_forced)
             faults: list[str] = []
             try:
                 await self._hear_all()
+                self._refuse_shared_address(documents)
             except AdminError as error:
                 faults += error.faults
             finally:
                 await self._drop(file)
+            changed = await trio.to_thread.run_sync(file.changes_from, former)
+        written = [name for name in changed.values() if not self._all_had(name)]
         older = dict.fromkeys(self._mesh.lacking(Feature.UPGRADES), PushEffects())
         effects = sorted((older | self._effects).items())
         faults += [f"{name}: {fault}" for name, each in effects for fault in each.obstacles]
         nodes = {
             str(name): NodeChangesView(needs=it.needs, changes=it.changes) for name, it in effects
         }
-        return PushPreviewView(nodes=nodes, away=self._away(), faults=tuple(faults))
+        return PushPreviewView(
+            nodes=nodes,
+            away=self._away(),
+            faults=tuple(faults),
+            for_witnesses=self._for_witnesses(documents[0], written),
+        )
 
     async def wait_until_idle(self) -> None:
         """Wait for the end of this node's push or dry run; raise `AdminError` if it goes on."""
@@ -196,8 +232,8 @@ class ConfigPusher:
 
     async def _checked(
         self, content: bytes, beside: Mapping[str, bytes], *, by: str, is_forced: bool
-    ) -> tuple[PushedFile, list[str]]:
-        """Check a push at this node; return it, and the names of the files that it includes."""
+    ) -> tuple[PushedFile, list[str], list[dict[str, Any]]]:
+        """Check a push at this node; return it, and the result of `_parts_of`."""
         if self._mesh.keys is not None:
             self._mesh.keys.refuse_if_guarded()
         if minority := why_minority(self._mesh.membership):
@@ -234,7 +270,7 @@ class ConfigPusher:
         self._answers.clear()
         self._effects.clear()
         self._ident = file.ident
-        return file, included
+        return file, included, documents
 
     async def _with_kept(
         self, named: list[str], beside: Mapping[str, bytes]

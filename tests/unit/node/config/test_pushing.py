@@ -118,6 +118,8 @@ class Member:
             for name, state in states.items()
         ]
 
+    members = proxies
+
     def lacking(self, feature: Feature) -> list[NodeName]:
         return [each.name for each in self.proxies() if feature not in each.versions.features]
 
@@ -195,6 +197,14 @@ async def cluster(tmp_path: Path, clock: MockClock, nursery: trio.Nursery) -> Cl
         nursery.start_soon(member.common.run)
     await trio.sleep(1)
     return made
+
+
+async def test_a_push_does_not_give_all_nodes_the_address_of_one(cluster: Cluster) -> None:
+    dns = b'[dns]\nbind = []\nnames = ["a.test"]\nnameservers = ["n.s"]\naddresses = ["10.0.0.1"]'
+    with pytest.raises(AdminError) as caught:
+        await cluster.members[NAMES[0]].push(OTHER + dns)
+    assert "move it to each `own_file`" in caught.value.faults[0]
+    assert cluster.all_run_by(MINIMAL.encode())
 
 
 async def test_all_members_take_a_file_or_none(clock: MockClock, cluster: Cluster) -> None:
