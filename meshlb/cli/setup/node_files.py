@@ -147,7 +147,8 @@ def _lacking(
     if about.st_uid != os.geteuid() or about.st_gid not in (folder.st_gid, os.getegid()):
         return 0  # Somebody has chosen its owner.
     granted = folder.st_mode if folder.st_uid in (0, about.st_uid) else folder.st_mode >> 3
-    needed = granted & (0o070 if is_folder else 0o060 if is_config else 0o040)
+    is_pushed = is_config and about.st_mode & stat.S_IWUSR
+    needed = granted & (0o070 if is_folder else 0o060 if is_pushed else 0o040)
     present = about.st_mode if about.st_gid == folder.st_gid else about.st_mode << 3
     if is_config:  # Making it read-only is the way to refuse pushes.
         wanted &= ~0o020

@@ -86,3 +86,10 @@ def test_no_folder_is_made_behind_a_link_of_the_node(invoke, home: Path, tmp_pat
     os.lchown(home / "tokens", NODE, NODE)
     assert "refusing" in invoke("keygen", "--output", str(home / "tokens/new/ci")).stderr
     assert not (tmp_path / "new").exists()
+
+
+def test_a_read_only_configuration_of_root_becomes_readable_and_no_more(home: Path):
+    os.chown(config := home / "node.toml", 0, 0)
+    config.chmod(0o400)
+    let_node_read(config)
+    assert access(config) == os.R_OK
