@@ -168,15 +168,32 @@ def _remove_old(given_up: Path, tables: Path) -> None:
                     " had replaced",
                     folder=str(folder),
                 )
-                shutil.rmtree(folder)
+                shutil.rmtree(folder, ignore_errors=True)  # One must not keep the others.
 
 
 def _keys_in(given_up: Path, keyring: Keyring) -> Iterator[ValueKey]:
     """Yield the keys of given-up values that `keyring` decrypts, and encrypt them with it."""
-    with contextlib.suppress(OSError):
-        for path in given_up.glob(f"*/{DIRECTORY}/{KEY_FILE}"):
-            with contextlib.suppress(StoreError):
-                yield ValueKey(path.parent, keyring)
+    with _reencrypting(given_up):
+        for folder in given_up.iterdir():
+            with _reencrypting(folder):
+                (folder / DIRECTORY / KEY_FILE).stat()  # `ValueKey` would make a missing one.
+                yield ValueKey(folder / DIRECTORY, keyring)
+
+
+@contextlib.contextmanager
+def _reencrypting(folder: Path) -> Iterator[None]:
+    """Log why given-up values cannot follow the keyring, unless an operator has removed them."""
+    try:
+        yield
+    except (OSError, StoreError) as error:
+        if not isinstance(error.__cause__ or error, FileNotFoundError | NotADirectoryError):
+            is_unusable = isinstance(error, UnusableStoreError)  # Its remedy is for a store in use.
+            _log.warning(
+                "cannot re-encrypt given-up key-value data, so an earlier secret may still decrypt"
+                " it; delete this folder unless you need it",
+                folder=str(folder),
+                reason="no secret of this node decrypts it" if is_unusable else str(error),
+            )
 
 
 def _size_bytes(record: Record) -> int:
@@ -339,7 +356,7 @@ class LmdbValues:
         self._key.set_keyring(keyring, keeps_others=keeps_others)
         self._keyring = keyring
         for key in self._given_up_keys:
-            with contextlib.suppress(StoreError):  # An operator may have removed the folder.
+            with _reencrypting(key.directory.parent):
                 key.set_keyring(keyring, keeps_others=keeps_others)
 
     # Reading -----------------------------------------------------------------------------

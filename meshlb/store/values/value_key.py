@@ -52,7 +52,7 @@ class ValueKey:
             UnusableStoreError: none of the secrets in `keyring` decrypts the key.
             StoreError: the file cannot be read or written.
         """
-        self._path = directory / KEY_FILE
+        self.directory, self._path = directory, directory / KEY_FILE
         content = read_private(self._path)
         if content is not None and not _sealed_in(content):
             raise UnusableStoreError(

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from structlog.testing import capture_logs
 
 from meshlb.core.consensus.value import Record
 from meshlb.errors import StoreError, UnusableStoreError
@@ -413,6 +414,21 @@ def test_damaged_or_removed_set_aside_values_do_not_stop_a_change_of_the_secret(
         shutil.rmtree(tmp_path / GIVEN_UP / "removed")
         store.set_keyring(new)
     LmdbValues(tmp_path / "values", new).close()
+
+
+def test_set_aside_values_that_keep_an_old_secret_are_logged_then_and_at_each_start(
+    tmp_path: Path,
+) -> None:
+    new, stuck = Keyring((os.urandom(32),)), tmp_path / GIVEN_UP / "stuck"
+    for name in ("stuck", "removed", "sound"):
+        LmdbValues(tmp_path / GIVEN_UP / name / "values", KEYRING).close()
+    (stuck / "values/key.new").mkdir()  # Not even root can write the draft now.
+    with capture_logs() as lines:
+        with closing(LmdbValues(tmp_path / "values", KEYRING)) as store:
+            shutil.rmtree(tmp_path / GIVEN_UP / "removed")
+            store.set_keyring(new)
+        LmdbValues(tmp_path / "values", new).close()
+    assert [line["folder"] for line in lines] == [str(stuck)] * 2
 
 
 def test_look_ups_of_missing_keys_cannot_fill_the_memory(tmp_path: Path) -> None:
