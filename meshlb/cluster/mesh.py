@@ -573,6 +573,7 @@ def _keys(
         on_change=on_keys,
         secrets_file=cluster.secrets_file,
         theft=cluster.theft,
+        is_witness=cluster.is_witness,
         disk=mesh.disk,
     )
 

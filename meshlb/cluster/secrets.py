@@ -15,6 +15,9 @@ After a theft, a node goes through three stages, in all of which it `is_guarded`
 2. It has dropped all other secrets, but still has links that they opened, which it treats as above.
 3. It waits for its peers to close such links too.
 
+The note of the theft stays in the `secrets_file` for longer, until the last push is withdrawn: a
+node with an empty disk has no other way to know that this push may be the thief's.
+
 Spec: protocol/spec/sealing.md, "Keyring" and "After a theft".
 """
 
@@ -64,6 +67,7 @@ class ClusterKeys:
         reencrypt: `set_keyring` of the store of values; it is called in the disk's thread.
         clock_ms: reads the clock that dates cookies.
         theft: the theft whose secrets this node still holds, if any.
+        note: that theft, or one that is over, until `drop_note`.
         is_guarded: whether a thief may be a member, so that no credential or file may travel.
     """
 
@@ -78,6 +82,7 @@ class ClusterKeys:
         disk: DiskQueue | None = None,
         secrets_file: Path | None = None,
         theft: Theft | None = None,
+        is_witness: bool = False,
     ) -> None:
         """Merge the configured secrets with those of the last start.
 
@@ -90,6 +95,7 @@ class ClusterKeys:
             disk: writes `file`.
             secrets_file: the file that `configured` comes from.
             theft: the note in that file.
+            is_witness: whether this node takes no pushes, and so needs no note after the theft.
 
         Raises:
             StoreError: the saved keyring cannot be read, or leaves no secret to start with.
@@ -105,8 +111,9 @@ class ClusterKeys:
         latest = {record.key_id for record in kept.removed}
         earlier = (record for record in file.removals(by=me) if record.key_id not in latest)
         self._book = self._book.merge(replace(kept, removed=(*kept.removed, *earlier)))
-        self._secrets_file = secrets_file
+        self._secrets_file, self._is_witness = secrets_file, is_witness
         self.theft: Theft | None = None
+        self.note: Theft | None = None
         self.is_guarded = self._has_stolen_links = False
         self._book = self._configured(configured, theft)
         keyring = self._book.keyring()
@@ -235,7 +242,7 @@ class ClusterKeys:
         listed, path = book.configured, self._secrets_file
         try:
             if path is not None and (book.has_removed(FILES_FOLLOW) or theft_in(path)):
-                listed = update(path, change, partial(self._is_over, book))
+                listed = update(path, change, partial(self._is_over, book), self.note_for)
         except (OSError, ValueError) as error:
             _log.warning("cannot update the secrets_file", reason=str(error))
         return tuple(map(key_id_of, listed))
@@ -302,6 +309,7 @@ class ClusterKeys:
     ) -> KeyBook:
         book = replace(self._book, configured=secrets)
         self.theft = None if theft is None or self._is_over(book, theft) else theft
+        self.note = None if self._is_witness else theft
         if self.theft is not None:
             self.is_guarded = self._has_stolen_links = True
             if self._end_mark(book, self.theft):
@@ -324,6 +332,22 @@ class ClusterKeys:
         """Raise `AdminError` while a thief may be a member."""
         if self.is_guarded:
             raise AdminError(409, "stolen", GUARDED)
+
+    def note_for(self, secrets: tuple[bytes, ...]) -> Theft | None:
+        """Return the note for a file of `secrets`; none if it would call the first one stolen."""
+        note = self.note
+        return note if note and note.new_id == key_id_of(secrets[0]) else None
+
+    def drop_note(self) -> None:
+        """Remove the note of a theft from the `secrets_file`, as the last push is trusted."""
+        if self.note is not None:
+            self.note, self._is_saved = None, False
+            self.save()
+
+    @property
+    def unstolen_secret(self) -> bytes | None:
+        """The new secret that `note` names, once this node has it."""
+        return Keyring(self._book.configured).secret(self.note.new_id) if self.note else None
 
     def _is_over(self, book: KeyBook, theft: Theft) -> bool:
         """Return whether this node has dropped the secrets of `theft`, whatever its file says."""

@@ -60,8 +60,11 @@ def update(
     path: Path,
     change: Callable[[tuple[bytes, ...]], tuple[bytes, ...]],
     is_over: Callable[[Theft], bool],
+    note_for: Callable[[tuple[bytes, ...]], Theft | None],
 ) -> tuple[bytes, ...]:
     """Apply `change` to the secrets in the file, which may have some that await a reload.
+
+    The note of a theft that `is_over` stays as long as `note_for` returns it for the new secrets.
 
     Returns:
         The secrets in the file. It stays as it is if its mode is read-only, or during a theft.
@@ -71,10 +74,11 @@ def update(
     """
     listed, theft = tuple(read_secrets(path)), theft_in(path)
     wanted, about = change(listed), path.stat()
-    is_due = wanted != listed if theft is None else is_over(theft)
+    note = theft and note_for(wanted)
+    is_due = (wanted, note) != (listed, theft) and (theft is None or is_over(theft))
     if not (is_due and about.st_mode & stat.S_IWUSR):
         return listed
-    new = with_secrets(path, wanted)
+    new = with_secrets(path, wanted, note)
     try:
         _replace(path, new)
     except PermissionError:  # Only root can give a file away. No other group may get to read it.

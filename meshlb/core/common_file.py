@@ -12,6 +12,7 @@ Spec: protocol/spec/broadcast.md, B19 to B21.
 """
 
 import hashlib
+import hmac
 import posixpath
 import zlib
 from collections.abc import Callable, Iterable, Mapping
@@ -40,6 +41,9 @@ EARLIER_MAX: Final = 64
 REPLACED_MAX: Final = 1_024
 """The most replaced contents of single files that are remembered; an older one is taken as new."""
 
+SIGNATURE_BYTES: Final = 8
+"""Half of the identifier of a push."""
+
 MAIN: Final = "the main file"
 """The name of the configuration itself among the files of a push."""
 
@@ -56,7 +60,7 @@ class PushedFile(NamedTuple):
     """The content of a pushed file, and its origin."""
 
     ident: bytes
-    """The identifier of the proposal, drawn at random."""
+    """The identifier of the proposal: one half is drawn at random, the other is `signed`."""
     packed: bytes
     """The compressed content, followed by the attached files, if there are any.
 
@@ -97,6 +101,12 @@ class PushedFile(NamedTuple):
             )
         parts = {name: beside[name].content for name in included}
         return cls(ident, packed, digest_of(content, parts), by, asked)
+
+    def signed(self, secret: bytes) -> "PushedFile":
+        """Put a signature into `ident`, as earlier releases would drop a field of its own."""
+        drawn = self.ident[:SIGNATURE_BYTES]
+        signature = hmac.digest(secret, b"meshlb push" + drawn + self.packed, "sha256")
+        return self._replace(ident=drawn + signature[:SIGNATURE_BYTES])
 
     @property
     def content(self) -> bytes:
@@ -225,6 +235,9 @@ def dropped(agreed: AgreedFile, ident: bytes) -> AgreedFile:
     return replace(agreed, proposed=None, until_ms=0)
 
 
-def withdrawn(agreed: AgreedFile) -> AgreedFile:
-    """Forget all pushes, as they may be a thief's; each node keeps the files that it has."""
+def withdrawn(agreed: AgreedFile, unstolen: bytes | None) -> AgreedFile:
+    """Forget all pushes, as they may be a thief's, unless the secret `unstolen` signed the last."""
+    file = agreed.file
+    if file and unstolen and hmac.compare_digest(file.signed(unstolen).ident, file.ident):
+        return agreed
     return AgreedFile(agreed.number, proposed=agreed.proposed, until_ms=agreed.until_ms)

@@ -19,6 +19,7 @@ from meshlb.admin.commands.invitations import (
     key_of,
     seal,
 )
+from meshlb.cluster.secrets import ClusterKeys
 from meshlb.config.secrets_file import with_secrets
 from meshlb.errors import AdminError
 from meshlb.monitoring.status import member_views
@@ -69,17 +70,18 @@ class Inviter:
         except ValueError as error:
             raise AdminError(500, "unreadable", str(error)) from None
         alive = [(each.name, each.address) for each in members if each.state == "alive"]
-        files = self._with_secrets(files._replace(members=tuple(alive)), keys.keyring.secrets)
+        files = self._with_secrets(files._replace(members=tuple(alive)), keys)
         keys.refuse_if_guarded()  # Only now, as the files may have been replaced meanwhile.
         key = key_of(secret, cluster.name, until)
         valid = proof if is_proof(proof, key) else None
         trio.from_thread.run_sync(self._log.sent, until, valid)
         return seal(files, key)
 
-    def _with_secrets(self, files: InvitationFiles, secrets: tuple[bytes, ...]) -> InvitationFiles:
+    def _with_secrets(self, files: InvitationFiles, keys: ClusterKeys) -> InvitationFiles:
         """Put the keyring's secrets in place of a `secrets_file` that could not follow it."""
         cluster, folder = self._node.reloader.settings.cluster, self._node.parts.config.path.parent
         assert cluster is not None
+        secrets = keys.keyring.secrets
         if (path := cluster.secrets_file) is None:
             if {*cluster.secrets}.isdisjoint(secrets):
                 message = (
@@ -90,6 +92,7 @@ class Inviter:
         elif (
             name := os.path.relpath(path, folder)
         ) in files.content and cluster.secrets != secrets:
-            file = files.content[name][0], with_secrets(path, secrets).content
+            new = with_secrets(path, secrets, keys.note_for(secrets))
+            file = files.content[name][0], new.content
             return files._replace(content={**files.content, name: file})
         return files

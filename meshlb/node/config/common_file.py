@@ -151,16 +151,16 @@ def taken_file(folder: Path, label: ClusterLabel) -> "ClusterFile[tuple[int, byt
     )
 
 
-def _loaded(kept: "ClusterFile[tuple[int, bytes]]") -> tuple[int, bytes]:
+def _loaded(kept: "ClusterFile[tuple[int, bytes]]") -> tuple[int, bytes] | None:
     """Return the last applied push; if the file is damaged, the node just reads the value again."""
     try:
-        return kept.load() or (0, b"")
+        return kept.load()
     except StoreError as error:
         _log.warning(
             "cannot read the record of the last push; fetching the pushed configuration again",
             reason=str(error),
         )
-        return 0, b""
+        return None
 
 
 class CommonFile:
@@ -201,7 +201,7 @@ class CommonFile:
         """
         self.name, self.file, self._values = mesh.name, file, values
         self._reloader, self._kept, self._folder, self._mesh = reloader, kept, folder, mesh
-        number, digest = _loaded(kept)
+        number, digest = _loaded(kept) or (0, _DOUBTED if mesh.keys and mesh.keys.note else b"")
         self._taken = number, digest.removeprefix(_DOUBTED)
         self._is_doubted, self._saving = digest.startswith(_DOUBTED), threading.Lock()
         self._update_doubt()
@@ -304,25 +304,29 @@ class CommonFile:
         """Change what the nodes agree on, and return the result; None if `step` returned None.
 
         A minority can neither read nor change anything. After a theft, each change first withdraws
-        the last push, until one has succeeded that began after the thief had gone.
+        a push that may be the thief's, until one has succeeded that began after the thief had gone.
 
         Raises:
             ValuesError: the change is impossible now, but may still take effect later.
         """
         self._update_doubt()
-        ends_doubt = self._is_doubted and not self._is_guarded
+        keys, ends_doubt = self._mesh.keys, self._is_doubted and not self._is_guarded
 
         def change(present: Value | None) -> tuple[Value | None, AgreedFile | None]:
             if self._values.is_alone:
                 raise NoMajorityError("this node is cut off from the majority")
             before = AgreedFile() if present is None else common_file.unpack(present.data)
-            trusted = common_file.withdrawn(before) if self._is_doubted else before
+            trusted = before
+            if keys is not None and self._is_doubted:
+                trusted = common_file.withdrawn(before, keys.unstolen_secret)
             after = step(trusted)
             kept = after or trusted
             return present if kept == before else Value(common_file.pack(kept), 0), after
 
         agreed = await self._values.change(KEY, change)
         self._update_doubt(is_withdrawn=ends_doubt)
+        if keys is not None and not self._is_doubted:
+            keys.drop_note()
         return agreed
 
     async def read_agreed(self) -> AgreedFile:
@@ -560,7 +564,7 @@ class CommonFile:
     # The agreed file -----------------------------------------------------------------------
 
     def _is_behind(self, agreed: AgreedFile) -> bool:
-        file = agreed.file
+        file = None if self._is_guarded else agreed.file
         return (
             file is not None and agreed.number > self._taken[0] and file.ident not in self._on_trial
         )

@@ -234,8 +234,10 @@ class ConfigPusher:
         self, content: bytes, beside: Mapping[str, bytes], *, by: str, is_forced: bool
     ) -> tuple[PushedFile, list[str], list[dict[str, Any]]]:
         """Check a push at this node; return it, and the result of `_parts_of`."""
+        secret = None
         if self._mesh.keys is not None:
             self._mesh.keys.refuse_if_guarded()
+            secret = self._mesh.keys.keyring.secrets[0]  # Now, as a guard may begin and end.
         if minority := why_minority(self._mesh.membership):
             raise _cut_off(minority)
         await self._know_all()
@@ -253,6 +255,8 @@ class ConfigPusher:
                     ident, content, by=by, asked=name, beside=files, included=included
                 )
             )
+            if secret is not None:
+                file = file.signed(secret)
             await self.common.check(file, is_forced=is_forced)
             for document in documents:
                 self._refuse_unknown_rules(document)

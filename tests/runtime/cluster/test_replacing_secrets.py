@@ -119,6 +119,9 @@ async def test_a_member_without_the_code_is_left_with_no_secret_of_the_cluster(
         for node, file in zip((a, b), files, strict=True):
             await node.mesh.disk.wait()
             assert node.keys.keyring.secrets == (NEW,)
+            assert (read_secrets(file), theft_in(file)) == ([NEW], THEFT)
+            node.keys.drop_note()
+            await node.mesh.disk.wait()
             assert (read_secrets(file), theft_in(file)) == ([NEW], None)
             assert "late" not in [link.name for link in node.part.links.all()]
             assert sealer(node.keys.cookie_secrets).open(cookie(SECRET, 4_000))

@@ -7,21 +7,26 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
 from trio.testing import MockClock
 
+from meshlb.admin.commands.inviting import Inviter
 from meshlb.admin.routes.keys import _theft
 from meshlb.cluster.asking import FAULT_CHARACTERS_MAX, FAULTS_BYTES_MAX
+from meshlb.cluster.secrets import ClusterKeys
 from meshlb.config import Settings
 from meshlb.config.changes import differences
 from meshlb.config.file import ConfigFile
-from meshlb.core.common_file import AgreedFile, PushedFile, digest_of, proposed, unpack
+from meshlb.config.loader import read_secrets
+from meshlb.config.secrets_file import Theft, theft_in, with_secrets
+from meshlb.core.common_file import AgreedFile, PushedFile, digest_of, proposed, unpack, withdrawn
 from meshlb.core.consensus.value import Change, Value
 from meshlb.core.membership.members import Member as ClusterMember
 from meshlb.errors import AdminError, ConfigError
-from meshlb.model import MemberState, NodeName
+from meshlb.model import ClusterSecret, MemberState, NodeName
 from meshlb.monitoring.views import PushView
 from meshlb.node.config import common_file, pushing
 from meshlb.node.config.common_file import (
@@ -40,7 +45,8 @@ from meshlb.node.config.pushing import (
     ValuesError,
 )
 from meshlb.store.disk_queue import DiskQueue
-from meshlb.wire.seal import cluster_label
+from meshlb.store.files import keyring_file
+from meshlb.wire.seal import cluster_label, key_id_of
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import NO_FEATURES, OURS, Feature, Versions
 from tests.fakes.mesh import a_member
@@ -52,6 +58,30 @@ NAMES = [NodeName(f"lb-{number}") for number in (1, 2, 3)]
 OLD = Versions(2, 2, NO_FEATURES)
 OTHER = MINIMAL.replace("s1", "s2").encode()
 LABEL = cluster_label("shop")
+STOLEN, NEW = b"s" * 32, b"n" * 32
+THEFT = Theft(key_id_of(NEW))
+
+
+def keys_in(folder: Path, *secrets: bytes, theft: Theft | None = None) -> ClusterKeys:
+    """Start from the file of secrets in `folder`, after writing `secrets` there, if any."""
+    folder.mkdir(exist_ok=True)
+    path = folder / "secret"
+    if secrets:
+        path.write_bytes(with_secrets(path, secrets, theft).content)
+    return ClusterKeys(
+        NodeName(folder.name),
+        tuple(read_secrets(path)),
+        file=keyring_file(folder, LABEL),
+        wall_ms=lambda: 1,
+        secrets_file=path,
+        theft=theft_in(path),
+    )
+
+
+def end_guard(keys: ClusterKeys) -> ClusterKeys:
+    keys.end_theft(needed_by=())
+    keys.review_links({})
+    return keys
 
 
 class Member:
@@ -293,7 +323,8 @@ async def test_no_push_from_before_the_end_of_a_theft_reaches_an_empty_disk(
     planted = cluster.value
 
     async def theft() -> None:
-        keys: Any = SimpleNamespace(is_guarded=True, refuse_if_guarded=lambda: None)
+        keys = keys_in(tmp_path / "keys", STOLEN)
+        keys.is_guarded = True
         for member in cluster.members.values():
             member.keys = keys
             member.common.wake()
@@ -319,7 +350,8 @@ async def test_a_thiefs_push_is_withdrawn_although_the_node_restarts_first(
     clock: MockClock, cluster: Cluster, tmp_path: Path, was_stopped: bool
 ) -> None:
     await cluster.members[NAMES[0]].push(OTHER)
-    keys = SimpleNamespace(is_guarded=was_stopped)
+    keys = keys_in(tmp_path / "keys", STOLEN)
+    keys.is_guarded = was_stopped
     start = partial(Member, NodeName("lb-4"), cluster, tmp_path / "lb-4", keys)
     member = start()
     if not was_stopped:
@@ -331,6 +363,56 @@ async def test_a_thiefs_push_is_withdrawn_although_the_node_restarts_first(
 
     await cluster.members[NAMES[0]].push(MINIMAL.encode())
     assert (await start().common.read_agreed()).file is not None
+
+
+@pytest.mark.parametrize("start", ["without the record", "with an empty disk", "by invitation"])
+async def test_a_node_that_starts_between_guard_and_withdrawal_ignores_the_thiefs_push(
+    clock: MockClock, cluster: Cluster, tmp_path: Path, start: str
+) -> None:
+    first, old, new = cluster.members[NAMES[0]], tmp_path / "old", tmp_path / "new"
+    first.keys = keys_in(tmp_path / "lb-1", STOLEN)
+    await first.push(OTHER)
+    keys = end_guard(keys_in(old, STOLEN, NEW, theft=THEFT))
+    content = (old / "secret").read_bytes()
+    if start == "by invitation":
+        node = Mock()
+        node.parts.config.path = old / "node.toml"
+        node.reloader.settings.cluster.secrets_file = old / "secret"
+        files = Mock(content={"secret": (0o640, b"")}, _replace=SimpleNamespace)
+        content = Inviter(node)._with_secrets(files, keys).content["secret"][1]
+    folder = old if start == "without the record" else new
+    folder.mkdir(exist_ok=True)
+    (folder / "secret").write_bytes(content)
+
+    member = Member(NodeName("lb-4"), cluster, folder, keys_in(folder))
+    end_guard(member.keys)
+    assert (await member.common.read_agreed()).file is None
+    assert (read_secrets(folder / "secret"), theft_in(folder / "secret")) == ([NEW], None)
+
+
+def test_the_note_of_a_theft_never_calls_a_later_secret_stolen(tmp_path: Path) -> None:
+    keys = end_guard(keys_in(tmp_path / "lb-1", STOLEN, NEW, theft=THEFT))
+    keys.use(keys.install(ClusterSecret(b"l" * 32)), live=(), force=False)
+    assert theft_in(tmp_path / "lb-1/secret") is None
+
+
+async def test_a_node_that_gets_the_code_late_applies_the_push_from_after_the_theft(
+    clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery
+) -> None:
+    first, folder = cluster.members[NAMES[0]], tmp_path / "lb-4"
+    first.keys = keys_in(tmp_path / "lb-1", NEW)
+    await first.push(OTHER)
+    late = Member(NodeName("lb-4"), cluster, folder, keys_in(folder, STOLEN, NEW, theft=THEFT))
+    nursery.start_soon(late.common.run)
+    await trio.sleep(3)
+    assert late.file.path.read_text() == MINIMAL
+    end_guard(late.keys)
+    await trio.sleep(3)
+    assert late.file.path.read_bytes() == OTHER
+
+    file = cluster.agreed.file
+    assert file is not None
+    assert withdrawn(AgreedFile(1, file._replace(packed=b"other")), NEW).file is None
 
 
 async def test_a_push_names_members_that_are_unreachable_or_too_old(
@@ -612,7 +694,7 @@ async def test_a_damaged_record_of_the_last_push_is_treated_as_empty(
     path = tmp_path / NAMES[0] / "pushed"
     assert taken_file(path.parent, LABEL).load() == (1, digest_of(OTHER))
     path.write_bytes(path.read_bytes()[:-40])
-    assert common_file._loaded(taken_file(path.parent, LABEL)) == (0, b"")
+    assert common_file._loaded(taken_file(path.parent, LABEL)) is None
 
 
 async def test_a_stopped_member_does_not_check_proposals(clock: MockClock, tmp_path: Path) -> None:
