@@ -103,7 +103,7 @@ class PushedFile(NamedTuple):
         return cls(ident, packed, digest_of(content, parts), by, asked)
 
     def signed(self, secret: bytes) -> "PushedFile":
-        """Put a signature into `ident`, as earlier releases would drop a field of its own."""
+        """Put a signature into `ident`, as releases up to 0.5.0 would drop a field of its own."""
         drawn = self.ident[:SIGNATURE_BYTES]
         signature = hmac.digest(secret, b"meshlb push" + drawn + self.packed, "sha256")
         return self._replace(ident=drawn + signature[:SIGNATURE_BYTES])
