@@ -18,6 +18,7 @@ import trio
 
 from meshlb.config.schema import Settings
 from meshlb.core.acme_schedule import IssuedCertificates
+from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.affinity.split import SplitOverride
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.rebalancing import ConnectionKind
@@ -305,10 +306,15 @@ class Serving:
         return " and ".join(f"its worker {n} does not answer" for n in self._workers.overdue())
 
     @property
+    def cookie_rules(self) -> list[KeyRule]:
+        """The rules of all pools that set a load-balancer cookie."""
+        rules = (rule for pool in self.plane.pools.values() for rule in pool.rules)
+        return [rule for rule in rules if rule.by is KeySource.COOKIE]
+
+    @property
     def cookies_last_s(self) -> float:
         """How long a load-balancer cookie stays valid after it is sealed; 0 if there are none."""
-        rules = (rule for pool in self.plane.pools.values() for rule in pool.rules)
-        return max((r.ttl_s + r.reseal_s for r in rules if r.by is KeySource.COOKIE), default=0.0)
+        return max((rule.ttl_s + rule.reseal_s for rule in self.cookie_rules), default=0.0)
 
     def commit(self, change: PreparedChange) -> None:
         """Apply a prepared change, see `DataPlane.commit`; `caught_up` waits for all processes."""

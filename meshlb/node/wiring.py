@@ -462,7 +462,7 @@ class Node:
             losses=lambda release: losses(
                 release,
                 self.mesh.keys,
-                self.serving.cookies_last_s,
+                self.serving.cookie_rules,
                 self.rotator.unfinished() if self.rotator else (),
             ),
         )

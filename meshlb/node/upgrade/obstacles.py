@@ -3,6 +3,7 @@
 Changes nothing. Must not know who asks.
 """
 
+import math
 import subprocess
 import sys
 import time
@@ -18,6 +19,7 @@ from meshlb.cluster.secrets import ClusterKeys
 from meshlb.config import Settings, load
 from meshlb.config.changes import Difference, differences
 from meshlb.config.releases import UNKNOWN_TO, unknown_options
+from meshlb.core.affinity.session_key import KeyRule
 from meshlb.errors import ConfigError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.node.listening import unusable_new_ports
@@ -79,24 +81,46 @@ async def of_release(path: Path, release: str) -> Prospect:
 
 
 def losses(
-    release: str, keys: ClusterKeys | None, cookies_last_s: float, unfinished: Iterable[str]
+    release: str, keys: ClusterKeys | None, cookies: Iterable[KeyRule], unfinished: Iterable[str]
 ) -> Iterator[str]:
     """Yield what going back to `release` now would cost, with these `unfinished` rotations."""
     if release != "0.4.1":
         return
-    if keys is not None and keys.retired_at_s and cookies_last_s:
+    if keys is not None and keys.retired_at_s:
         now_s = keys.clock_ms() / 1_000
-        if (until_s := min(keys.retired_at_s, now_s + 1) + cookies_last_s) > now_s:
-            until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(until_s + 60))
-            yield (
-                f"meshlb {release} cannot read the cookies of a replaced secret, so clients that"
-                f" have not been back since may lose their backend; if you can, wait until {until}"
-            )
+        for advice in _cookie_advice(cookies, min(keys.retired_at_s, now_s + 1), now_s):
+            yield f"meshlb {release} cannot read the cookies of a replaced secret, so {advice}"
     for label in unfinished:
         yield (
             f"meshlb {release} cannot continue a rotation, so clients may be locked out; first run"
             f" `meshlb keys rotate {label} --finish`"
         )
+
+
+def _cookie_advice(rules: Iterable[KeyRule], retired_at_s: float, now_s: float) -> Iterator[str]:
+    """Yield which clients may still depend on a retired secret's cookies, and what helps them."""
+    valid = [rule for rule in rules if retired_at_s + (rule.max_age_s or math.inf) > now_s]
+    if not valid:
+        return
+    until_s = retired_at_s + max(
+        min(
+            rule.max_age_s or math.inf,
+            math.inf if rule.outlives_pin else rule.ttl_s + rule.reseal_s,
+        )
+        for rule in valid
+    )
+    idle = "clients that have not been back since may lose their backend"
+    if until_s == math.inf:
+        yield f"{idle}; some sessions never expire, so wait until your clients have been back"
+    elif until_s > now_s:
+        until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(until_s + 60))
+        yield f"{idle}; if you can, wait until {until}"
+    # Such clients keep their pins alive, and no node knows which cookie they have.
+    yield (
+        "clients that ignore new cookies, or have only kept a WebSocket or stream open since, may"
+        " lose their backend however long you wait; to make the latter reconnect, first restart"
+        " each node once"
+    )
 
 
 def _in_file(path: Path, error: ConfigError) -> list[str]:

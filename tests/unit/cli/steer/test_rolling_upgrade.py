@@ -12,6 +12,8 @@ import pytest
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.steer.own_upgrade import upgrade_node
 from meshlb.cli.steer.rolling_upgrade import RollingUpgrade
+from meshlb.core.affinity.session_key import KeyRule
+from meshlb.model import KeySource
 from meshlb.monitoring.views import MemberUpgradeView
 from meshlb.node.upgrade.obstacles import losses
 
@@ -99,14 +101,31 @@ def test_a_certificate_without_the_bound_address_does_not_hide_a_failed_upgrade(
         upgrade_node(client)
 
 
+def losses_after_400_s(release: str, *unfinished: str, **rule: Any) -> list[str]:
+    keys = Mock(retired_at_s=3_600, clock_ms=lambda: 4_000_000)
+    rules = [KeyRule(by=KeySource.COOKIE, name="LB", **rule)] if rule else []
+    return [*losses(release, keys, rules, unfinished)]
+
+
 def test_going_back_warns_until_old_cookies_have_expired_and_rotations_are_finished() -> None:
-    api, keys = Api(), Mock(retired_at_s=3_600, clock_ms=lambda: 4_000_000)
+    api = Api()
     for name in "bc":
-        api.members[name]["warnings"] = [*losses("0.4.1", keys, 1_800, ["token ci"])]
-    cookies, token = RollingUpgrade(api, as_json=False).check_for("0.4.1")["warnings"]
-    assert cookies.endswith("wait until 1970-01-01 01:31 UTC")
+        api.members[name]["warnings"] = losses_after_400_s("0.4.1", "token ci", ttl_s=1_440)
+    idle, connected, token = RollingUpgrade(api, as_json=False).check_for("0.4.1")["warnings"]
+    assert idle.endswith("wait until 1970-01-01 01:31 UTC")
+    assert connected.endswith("restart each node once")
     assert token.endswith("`meshlb keys rotate token ci --finish`")
-    assert not [*losses("0.4.1", keys, 399, ()), *losses("0.5.0", keys, 1_800, ["ca"])]
+    assert not losses_after_400_s("0.4.1", ttl_s=1_440, max_age_s=399)
+    assert not losses_after_400_s("0.4.1")
+    assert not losses_after_400_s("0.5.0", "ca", ttl_s=1_440)
+
+
+def test_going_back_warns_of_sessions_that_outlast_their_ttl() -> None:
+    (connected,) = losses_after_400_s("0.4.1", ttl_s=319)
+    assert "WebSocket" in connected
+    assert "never expire" in losses_after_400_s("0.4.1", ttl_s=60, outlives_pin=True)[0]
+    idle, _ = losses_after_400_s("0.4.1", ttl_s=60, outlives_pin=True, max_age_s=7_200)
+    assert idle.endswith("wait until 1970-01-01 03:01 UTC")
 
 
 @pytest.mark.parametrize(
