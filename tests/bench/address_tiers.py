@@ -133,7 +133,7 @@ class Machine:
 
     def signal(self, number: signal.Signals) -> None:
         for program in self.programs.values():
-            for pid in (program.pid, *children(program)):
+            for pid in (program.pid, *children(program)) if program.is_running else ():
                 os.kill(pid, number)
 
 

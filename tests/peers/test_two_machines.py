@@ -3,9 +3,11 @@
 `make bench BENCH=addresses BENCH_ARGS='--machines 2'` measures the same, beside keepalived.
 """
 
+import os
 import random
+import threading
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from tests.bench.address_tiers import Machine
@@ -16,6 +18,7 @@ from tests.peers.harness.mesh import Node
 from tests.peers.harness.network import Network
 
 FAULTS = {"killed": killed("meshlb"), "stopped": stopped, "gone": gone, "cut off": cut()}
+NICENESS = -15
 
 
 def rest(tier: Tier, machine: Machine) -> set[str]:
@@ -25,11 +28,28 @@ def rest(tier: Tier, machine: Machine) -> set[str]:
     return held
 
 
+def prioritize(tier: Tier, watchers: set[threading.Thread]) -> None:
+    """Give the nodes and `watchers` the CPU before other tests.
+
+    A node that waits for the CPU for most of a second rightly loses its addresses to the other.
+    """
+    threads = [each.native_id for each in watchers if each.native_id]
+    for machine in tier.machines:
+        threads += map(int, os.listdir(f"/proc/{machine.programs['meshlb'].pid}/task"))
+    for thread in threads:
+        with suppress(PermissionError, ProcessLookupError):
+            os.setpriority(os.PRIO_PROCESS, thread, NICENESS)
+
+
 def test_one_of_two_nodes_has_all_addresses_until_the_other_is_back(tmp_path: Path) -> None:
     require("tc")
     with ExitStack() as stack:
+        earlier = {*threading.enumerate()}
         tier = Tier("meshlb", 2, tmp_path, stack)
+        watchers = {*threading.enumerate()} - earlier
+        tier.settle()
         for name, fault in FAULTS.items():
+            prioritize(tier, watchers)
             tier.settle()
             tier.kernels.doubles.clear()
             lost, began_at = tier.holder(random.Random(1)), time.monotonic()
