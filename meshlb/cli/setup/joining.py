@@ -335,7 +335,7 @@ def _member_files(
     changes: "Renumbering" = MappingProxyType({}),
 ) -> Files:
     """Return a member's files, adapted to this machine with the address `own`."""
-    from meshlb.cli.setup.own_facts import refuse_copied_addresses, without_local_backends
+    from meshlb.cli.setup.own_facts import warn_of_copied_addresses, without_local_backends
     from meshlb.cli.setup.own_lines import (
         adapt_own_file,
         as_first_node,
@@ -359,7 +359,7 @@ def _member_files(
             return _with_paths_in(folder, _leading_to(own, text), files)
         if is_first:
             return as_first_node(text, f"{own}:{port}")
-        refuse_copied_addresses(text, own, changes)
+        warn_of_copied_addresses(name, text, own, changes)
         text = without_local_backends(files, name, text)
         return with_seeds(without_size(text), _seeds(files, port), are_all=True)
 

@@ -1,6 +1,6 @@
-"""Keeps the options that are true only of the inviting machine from reaching a new one.
+"""Handles the options that are true only of the inviting machine, when a new one joins.
 
-Owns which options these are, and whether each is left out, refused or only reported.
+Owns which options these are, and whether each is left out or only reported.
 """
 
 from collections.abc import Iterator, Mapping
@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from meshlb.admin.commands.invitations import InvitationFiles
-from meshlb.cli.exit_codes import NodeRefusedError, echo
+from meshlb.cli.exit_codes import echo
 from meshlb.cli.setup.own_lines import Renumbering, without_address
 from meshlb.config import includes, paths
 
@@ -20,8 +20,8 @@ MAY_BE_SHARED: Final = ("node.zone", "admin.tls.names", "redis.tls.names", "pubs
 LOCAL: Final = ("unix:", "127.", "[::1]:", "localhost:")
 
 
-def refuse_copied_addresses(text: str, own: str, changes: Renumbering) -> None:
-    """Raise `NodeRefusedError` if DNS would name the new machine by an address of the member.
+def warn_of_copied_addresses(name: str, text: str, own: str, changes: Renumbering) -> None:
+    """Warn if DNS would name the new machine by an address of the member.
 
     Leaving the option out would be no better, as its default is usually a private address.
     """
@@ -31,9 +31,11 @@ def refuse_copied_addresses(text: str, own: str, changes: Renumbering) -> None:
             if ip_address(address) not in chosen:
                 pairs.append(f"{address}=NEW")
     if pairs:
-        raise NodeRefusedError(
-            f"each machine has its own `dns.addresses`: run `meshlb join TOKEN {' '.join(pairs)}`,"
-            " where NEW is the address at which clients reach this one. Nothing was written"
+        echo(
+            f"meshlb: warning: `dns.addresses` is copied from the member; correct it in {name} and"
+            " reload, unless clients reach both machines there."
+            f" `meshlb join TOKEN {' '.join(pairs)}` sets it when a machine joins",
+            err=True,
         )
 
 
@@ -41,8 +43,10 @@ def without_local_backends(files: InvitationFiles, name: str, text: str) -> str:
     """Remove the addresses by which the member reaches common backends on its own machine."""
     others = (files.document(each) for each in files.content if each != name)
     remote = {key for each in others for key, at in _backends(each) if not at.startswith(LOCAL)}
-    for key, address in _backends(files.document(name)):
-        if key in remote and address.startswith(LOCAL):
+    own = list(_backends(files.document(name)))
+    needed = {address for key, address in own if key not in remote}  # These have no other address.
+    for key, address in own:
+        if address not in needed and address.startswith(LOCAL):
             echo(f"the address {address} of backend {key} was not copied to {name}", err=True)
             text = without_address(text, address)
     return text
@@ -51,7 +55,7 @@ def without_local_backends(files: InvitationFiles, name: str, text: str) -> str:
 def _backends(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     for place, table in paths.find(document, "pool.*.backend.*"):
         if isinstance(table, dict) and "address" in table:
-            yield f"{place[1]}/{table.get('name')}", str(table["address"])
+            yield f"{place[1]}/{table.get('name', table['address'])}", str(table["address"])
 
 
 def warn_of_copied_options(files: InvitationFiles, folder: Path, *also: str) -> None:

@@ -7,6 +7,7 @@ node remembers may all be gone.
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -47,10 +48,11 @@ def renumber(folder: Path, pairs: Sequence[str]) -> None:
     if not {*changes.values()} & {*map(ip_address, _hosts(after))}:
         # Those that have moved may not know this node's address. A witness has no staged edits.
         if after.cluster and after.cluster.witness and is_service(config):
-            start_service(config, "try-reload-or-restart")
-            echo(f"{name} stays at {host}, and now uses the new addresses")
-        else:
-            echo(f"{name} stays at {host}; run `meshlb reload`, so that it finds the others")
+            with suppress(NodeRefusedError):  # It runs on as before, and its log has been shown.
+                start_service(config, "try-reload-or-restart")
+                echo(f"{name} stays at {host}, and now uses the new addresses")
+                return
+        echo(f"{name} stays at {host}; run `meshlb reload`, so that it finds the others")
     elif after.node.data_dir is None:
         echo(f"{name} is now at {host}; run `meshlb upgrade`, as a restart would lose its sessions")
     elif is_service(config):

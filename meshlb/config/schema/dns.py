@@ -38,7 +38,7 @@ class DnsSettings(Table):
         default=(), json_schema_extra={"shown": "the address of `cluster.advertise` or `bind`"}
     )
     """The IPv4 and IPv6 addresses at which clients reach this node. Set it if members use a private
-    address and clients a public one. In a cluster it belongs in the `own_file`."""
+    address and clients a public one. If nodes differ in it, set it in each `own_file`."""
 
     ttl_s: Annotated[float, duration("1s", "1h")] = Field(default=5.0, alias="ttl")
     """How long resolvers may cache an answer, in whole seconds. Clients may still be sent to a dead

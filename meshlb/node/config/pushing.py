@@ -127,7 +127,6 @@ class ConfigPusher:
             former = await self._propose(file, is_forced=is_forced)
             try:
                 await self._hear_all()
-                self._refuse_shared_address(documents)
             except BaseException:
                 await self._drop(file)
                 raise
@@ -148,13 +147,6 @@ class ConfigPusher:
             )
             view = await self._follow(agreed, tuple(sorted(removed)), names)
             return replace(view, for_witnesses=self._for_witnesses(documents[0], names))
-
-    def _refuse_shared_address(self, documents: Iterable[Mapping[str, Any]]) -> None:
-        """Raise `AdminError` if DNS would name other nodes by the addresses in the common file."""
-        is_stated = any(it for each in documents for _, it in paths.find(each, "dns.addresses"))
-        others = (each for name, each in self._effects.items() if name != self.common.name)
-        if is_stated and any(each.lines("dns.addresses:", "dns: added") for each in others):
-            raise _refused(["dns.addresses: each node has its own; move it to each `own_file`"])
 
     def _for_witnesses(
         self, document: Mapping[str, Any], changed: Iterable[str]
@@ -189,7 +181,6 @@ class ConfigPusher:
             faults: list[str] = []
             try:
                 await self._hear_all()
-                self._refuse_shared_address(documents)
             except AdminError as error:
                 faults += error.faults
             finally:

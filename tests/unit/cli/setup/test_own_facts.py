@@ -1,4 +1,4 @@
-"""A new machine gets none of the options that are true only of the inviting one."""
+"""What a new machine makes of the options that are true only of the inviting one."""
 
 import tomllib
 from pathlib import Path
@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from meshlb.admin.commands.invitations import InvitationFiles
-from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.setup.joining import _member_files
 from meshlb.cli.setup.renumbering import parse_pairs
 
@@ -27,12 +26,13 @@ def joined(own: str, *pairs: str) -> dict:
         "dns = { bind = ['10.0.0.1:53'], addresses = ['203.0.113.1'] }",
     ],
 )
-def test_a_public_address_is_never_copied_unasked(own: str):
-    with pytest.raises(NodeRefusedError, match=r"join TOKEN 203\.0\.113\.1=NEW"):
-        joined(own)
+def test_a_public_address_is_replaced_or_copied_with_a_warning(own: str, capsys):
+    assert joined(own) == tomllib.loads(own.replace("0.0.1", "0.0.4"))
+    assert "join TOKEN 203.0.113.1=NEW`" in capsys.readouterr().err
     expected = own.replace("113.1", "113.4").replace("0.0.1", "0.0.4")
     assert joined(own, "203.0.113.1=203.0.113.4") == tomllib.loads(expected)
     assert "203.0.113.1" in str(joined(own, "203.0.113.1=203.0.113.1"))
+    assert not capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -46,3 +46,11 @@ def test_a_members_name_and_its_way_to_a_local_backend_are_not_copied(own: str):
     made = joined(own)
     assert made["node"]["name"] != "theirs"
     assert made["pool"]["app"]["backend"] == [{"name": "s1"}]
+
+
+def test_a_backend_that_only_the_own_file_has_keeps_its_address():
+    own = """
+    pool.app.backend = [{ name = "s1", address = "127.0.0.1:80" }]
+    pool.local.backend = [{ name = "s1", address = "127.0.0.1:80" }]
+    """
+    assert joined(own)["pool"]["local"] == tomllib.loads(own)["pool"]["local"]

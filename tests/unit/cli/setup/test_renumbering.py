@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.setup.own_lines import renumbered
 from meshlb.config import load
 from tests.unit.cli.setup.test_joining import INIT
@@ -63,3 +64,18 @@ def test_a_node_advertises_no_address_of_another_one(renumber, tmp_path: Path):
     swap = "192.0.2.7=127.0.0.5 127.0.0.5=192.0.2.7"
     assert "is now at 127.0.0.5" in renumber(swap).stdout
     assert "Nothing was written" in renumber(swap).stderr
+
+
+def test_a_witness_that_cannot_reload_is_still_renumbered(renumber, tmp_path: Path, monkeypatch):
+    def fail(*_: object) -> None:
+        raise NodeRefusedError("the node did not start")
+
+    monkeypatch.setattr("meshlb.cli.setup.renumbering.is_service", lambda _: True)
+    monkeypatch.setattr("meshlb.cli.setup.renumbering.start_service", fail)
+    (tmp_path / "node.toml").write_text(
+        f'[cluster]\nname = "shop"\nwitness = true\nsecrets = ["{"abcdefg" * 6}A="]\n'
+        'bind = "127.0.0.5:7946"\njoin = ["127.0.0.6:7946"]\n'
+    )
+    result = renumber("127.0.0.6=127.0.0.7")
+    assert result.exit_code == 0, result.stderr
+    assert "run `meshlb reload`" in result.stdout

@@ -229,12 +229,10 @@ async def cluster(tmp_path: Path, clock: MockClock, nursery: trio.Nursery) -> Cl
     return made
 
 
-async def test_a_push_does_not_give_all_nodes_the_address_of_one(cluster: Cluster) -> None:
+async def test_a_push_may_give_all_nodes_one_public_address(cluster: Cluster) -> None:
     dns = b'[dns]\nbind = []\nnames = ["a.test"]\nnameservers = ["n.s"]\naddresses = ["10.0.0.1"]'
-    with pytest.raises(AdminError) as caught:
-        await cluster.members[NAMES[0]].push(OTHER + dns)
-    assert "move it to each `own_file`" in caught.value.faults[0]
-    assert cluster.all_run_by(MINIMAL.encode())
+    told = await cluster.members[NAMES[0]].push(OTHER + dns)
+    assert sorted(told.taken_by) == sorted(NAMES)
 
 
 async def test_all_members_take_a_file_or_none(clock: MockClock, cluster: Cluster) -> None:
