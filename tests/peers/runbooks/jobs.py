@@ -170,6 +170,10 @@ def after_theft(site: Site, terminal: Terminal) -> None:
     with replacing(site, "secret", "token", "redis-password", "issuer.pem", "ca.pem"):
         terminal.next_block()
         site.give_credentials(terminal.roles["lb-1"])
+        wait_until(
+            lambda: not any("# Stolen" in each.read("secret") for each in site.servers),
+            "each node has withdrawn the last push, and has removed its note of the theft",
+        )
 
 
 # Backups
