@@ -7,6 +7,7 @@ import trio
 
 from meshlb.core.consensus.value import SharedValues
 from meshlb.model import Address
+from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_of, bind_tcp
 from meshlb.redis.clients.server import RedisServer
 from meshlb.redis.clients.tls import RedisTls
@@ -74,10 +75,11 @@ async def serving(
     password: str | None = None,
     values: SharedValues | None = None,
     tls: RedisTls | None = None,
+    reactor: Reactor | None = None,
 ) -> AsyncIterator[Address]:
     """A server; without a `hub` that of a node that stands alone."""
     alone = Hub(lambda topic, *payloads, to=None: None)
-    reactor = patient_reactor()
+    reactor = patient_reactor() if reactor is None else reactor
     with bind_tcp(FREE) as sock, closing(reactor):
         server = RedisServer(hub or alone, values, reactor=reactor, password=password)
         server.use_tls(tls)

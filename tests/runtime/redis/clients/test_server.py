@@ -320,12 +320,16 @@ async def test_a_client_with_many_requests_lets_others_have_their_turn() -> None
     assert await most_publications_in_a_turn(turns, 400) <= 2 * connection.REQUESTS_PER_TURN_MAX
 
 
-async def test_pipelined_publications_share_batches_of_a_limited_size(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("meshlb.net.reactor.YIELD_S_MAX", 0)  # Each batch is a turn.
-    most = await most_publications_in_a_turn(Turns(), 2_000)
-    assert 2 < most <= 2 * connection.REQUESTS_PER_TURN_MAX
+async def test_pipelined_publications_share_batches_of_a_limited_size() -> None:
+    reactor, batches = patient_reactor(), Counter[int]()
+
+    def post(topic: object, *told: Any, to: NodeName | None = None) -> None:
+        batches[reactor.batch] += topic == PUBLICATIONS
+
+    async with serving(Hub(post), reactor=reactor) as address, connected(address) as client:
+        await client.stream.send_all(request("PUBLISH", "a", "") * 2_000)
+        await until(lambda: batches.total() == 2_000)
+    assert 2 < max(batches.values()) <= 2 * connection.REQUESTS_PER_TURN_MAX
 
 
 async def test_a_client_with_many_subscriptions_lets_others_have_their_turn() -> None:
