@@ -67,7 +67,7 @@ class ClusterKeys:
         reencrypt: `set_keyring` of the store of values; it is called in the disk's thread.
         clock_ms: reads the clock that dates cookies.
         theft: the theft whose secrets this node still holds, if any.
-        note: that theft, or one that is over, until `drop_note`.
+        note: the theft that the `secrets_file` records; it stays until the last push is trusted.
         is_guarded: whether a thief may be a member, so that no credential or file may travel.
     """
 

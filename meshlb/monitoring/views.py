@@ -157,7 +157,7 @@ class PushView:
     other_admin_token: tuple[str, ...] = ()
     """Members whose `admin.token_file` has another token than this node's."""
     for_witnesses: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """By witness, the changes that an operator has to repeat there."""
+    """The changes that an operator has to repeat on each witness."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -181,7 +181,7 @@ class PushPreviewView:
     faults: tuple[str, ...]
     """Why the push or the upgrades after it would fail, each with its node."""
     for_witnesses: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """By witness, the changes that an operator would have to repeat there."""
+    """The changes that an operator would have to repeat on each witness."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

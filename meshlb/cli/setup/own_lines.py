@@ -20,7 +20,7 @@ _IN_CLUSTER: Final = r"(?m)^([ \t]*\[cluster\].*\n(?:(?![ \t]*\[).*\n)*?)[ \t]*"
 
 _own_lines = re.compile(
     rf"(?m)^\s*{_OWN_KEY}(?:\s*=\s*{_LIST})?.*$"
-    rf"""|[{{,]\s*{_OWN_KEY}\s*=\s*(?:{_LIST}|["'].*?["'])"""  # In an inline table.
+    rf"""|[{{,]\s*{_OWN_KEY}\s*=\s*(?:{_LIST}|["'].*?["'])"""  # This matches in inline tables.
 )
 _name_line = re.compile(r"""(?m)^((?:\[node\][^\[]*?^[ \t]*|node\.)name\s*=\s*)["'].*?["']""")
 _join_line = re.compile(rf"(?m)^([ \t]*(?:cluster\.)?join\s*=\s*)({_LIST})(.*)")

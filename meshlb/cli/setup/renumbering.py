@@ -46,7 +46,8 @@ def renumber(folder: Path, pairs: Sequence[str]) -> None:
         echo("meshlb: warning: list only present nodes in `join`, or set `cluster.size`", err=True)
     name, host = after.node.name, _address_of(after).host
     if not {*changes.values()} & {*map(ip_address, _hosts(after))}:
-        # Those that have moved may not know this node's address. A witness has no staged edits.
+        # Renumbered members may not know this node's address, so it has to reload and find them.
+        # Only a witness reloads unasked, as another node's file may hold edits for a later push.
         if after.cluster and after.cluster.witness and is_service(config):
             with suppress(NodeRefusedError):  # It runs on as before, and its log has been shown.
                 start_service(config, "try-reload-or-restart")
