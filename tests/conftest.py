@@ -34,6 +34,8 @@ pytest.register_assert_rewrite(
     *(f"tests.{each.name}" for each in Path(__file__).parent.iterdir() if each.is_dir())
 )
 
+pytest_plugins = ["tests.ci.meter"]
+
 HEADLINE_CHARACTERS_MAX = 300
 
 COLLECT_AFTER_OBJECTS = 10_000

@@ -1,0 +1,1 @@
+"""Decides which tests CI runs, from their recorded costs, and runs them within its budget."""
