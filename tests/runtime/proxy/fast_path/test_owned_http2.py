@@ -20,6 +20,7 @@ from hyperframe.frame import (
 from meshlb.native import is_compiled
 from meshlb.proxy.http2.flood_limits import USELESS_FRAMES_MAX
 from tests.runtime.proxy.fast_path.test_fast_http2 import UNUSUAL
+from tests.runtime.proxy.fast_path.test_owned_http_clients import keep_slow_clients_in_c
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.listeners.test_reload import Scene
 from tests.runtime.proxy.messages import ok
@@ -66,6 +67,7 @@ async def visiting(folder, listener="", version=None, **settings) -> AsyncIterat
     site = Site(folder)
     listener = f"http2 = true\n{site.listener}\n{listener}"
     async with scripted(folder, listener=listener, **settings) as rig:
+        keep_slow_clients_in_c(rig)
         visit = Visit(rig, site)
         await visit.connect()
         await visit.exchange(UNUSUAL)  # Python carries a backend's first response.

@@ -8,6 +8,7 @@ import pytest
 import trio
 from hypothesis import given
 from hypothesis import strategies as st
+from trio.testing import MockClock
 
 from meshlb.config.loader import load
 from meshlb.core.protocols.tls.names_and_tickets import EXTENSIONS_MAX, offers_ticket
@@ -22,6 +23,7 @@ from tests.runtime.proxy.fast_path.test_lasting_exchanges_in_c import EVENTS
 from tests.runtime.proxy.fast_path.test_websockets_in_c import WEBSOCKET, switching, talk
 from tests.runtime.proxy.listeners.test_overload import busy as busy
 from tests.runtime.proxy.messages import get, ok, post
+from tests.runtime.proxy.patience import SHORT_S
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.tls import NAME, Site, exchange
 from tests.runtime.proxy.wire import Wire
@@ -37,11 +39,22 @@ def structs(rig: Rig) -> list:
     return list(rig.plane.stream_listeners[0].clients.owned)
 
 
+def keep_slow_clients_in_c(rig: Rig) -> None:
+    """Keep a busy machine from deciding who owns a client, unless the test is about time-outs.
+
+    After half a second, C gives Python a client that has not finished its handshake or its close.
+    """
+    opening = rig.plane.stream_listeners[0].clients.opening_plan
+    if opening.idle_s > SHORT_S and not isinstance(trio.lowlevel.current_clock(), MockClock):
+        opening.brief_s = opening.idle_s / 2
+
+
 @asynccontextmanager
 async def connected(tmp_path, has_tls: bool, more: str = "") -> AsyncIterator[tuple[Rig, Wire]]:
     """Yield a client that C owns."""
     site = Site(tmp_path)
     async with scripted(tmp_path, listener=site.listener * has_tls + "\n" + more) as rig:
+        keep_slow_clients_in_c(rig)
         while not structs(rig):  # Python gets a slow handshake, and a backend's first response.
             client = await (site.client(rig) if has_tls else rig.client())
             await exchange(rig, client)
