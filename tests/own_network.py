@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from meshlb.admin.local_users import UNNAMED
 from meshlb.net.addresses.namespaces import enter
 
 MACHINE = "MESHLB_TEST_MACHINE_NETWORK"
@@ -30,6 +31,17 @@ exec "$@"
 """Makes the network of a usual machine, with an address and a route; its cable leads nowhere."""
 
 
+def user_mapping() -> list[str]:
+    """Return the options of `unshare` that give a plain user an id in a new user namespace.
+
+    There, all other users appear with the id of `nobody`, so a node trusts no client with that id.
+    `nobody` therefore takes the id of another account, which has a name as some programs require.
+    """
+    if os.geteuid() != UNNAMED:
+        return ["--map-current-user"]
+    return ["--map-user=daemon", "--map-group=daemon"]
+
+
 def isolated_python(*, may_download: bool) -> str | None:
     """Return a command that runs Python in a new namespace, or None if tests have to share one.
 
@@ -38,7 +50,7 @@ def isolated_python(*, may_download: bool) -> str | None:
     is_root = os.geteuid() == 0
     if os.environ.get("MESHLB_TEST_NETWORK") == "shared" or (may_download and not is_root):
         return None
-    user = [] if is_root else ["--map-current-user", "--keep-caps"]
+    user = [] if is_root else [*user_mapping(), "--keep-caps"]
     plain = [] if is_root else ["setpriv", "--ambient-caps=-all", "--inh-caps=-all"]
     command = ["unshare", "--net", *user, "sh", "-ec", SET_UP, "-", *plain]
     try:

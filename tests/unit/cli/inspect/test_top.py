@@ -1,6 +1,7 @@
 import json
 import os
 import pty
+import select
 import subprocess
 import sys
 import termios
@@ -67,13 +68,20 @@ def test_q_ends_top_and_leaves_the_terminal_as_it_was(admin: str) -> None:
         open(terminal, "r+b", buffering=0) as line,
         subprocess.Popen(argv, stdin=line, stdout=line, env=environment) as top,
     ):
-        try:
+
+        def read_until(text: bytes) -> None:
             drawn = b""
-            while b"q quits" not in drawn:
-                drawn += user.read(65_536)
+            while text not in drawn:
+                has_ended = top.poll() is not None  # No read tells, as we hold the terminal open.
+                if select.select([user], [], [], 1)[0]:
+                    drawn += user.read(65_536)
+                else:
+                    assert not has_ended, f"expected {text}, but top ended after {drawn}"
+
+        try:
+            read_until(b"q quits")
             user.write(b"q")
-            while b"\x1b[?1049l" not in drawn:  # It leaves the alternate screen.
-                drawn += user.read(65_536)
+            read_until(b"\x1b[?1049l")  # It leaves the alternate screen.
             assert top.wait() == 0
         finally:
             top.kill()
