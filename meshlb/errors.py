@@ -9,7 +9,6 @@ MeshlbError
 ├── NoQuorumError        the cluster: this node is in a minority, and must not decide alone
 ├── HandOverError        the other process of an upgrade: gone, late, or not a meshlb process
 │   └── UpgradeError         the new process does not take over
-├── RelayError           this machine: it lacks the kernel relay that the operator requires
 ├── ListenError          an address that cannot be bound
 ├── NameServerError      a name server: silent, failing, or it does not know the name
 ├── AuthorityError       a certificate authority: unreachable, or it refuses  (says what to do)
@@ -78,10 +77,6 @@ class AdminError(MeshlbError):
 
 class NoQuorumError(MeshlbError):
     """`mode = "strict"`: a new session was refused for lack of a majority; nothing was changed."""
-
-
-class RelayError(MeshlbError):
-    """`kernel_relay = "required"`, but it is not available here; the message says why."""
 
 
 class ListenError(MeshlbError):

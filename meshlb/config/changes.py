@@ -29,6 +29,7 @@ CHANGEABLE: Final[tuple[OptionPath, ...]] = (
     ("node", "own_file"),
     ("node", "dns_command"),
     ("node", "buffers"),
+    ("node", "kernel_relay"),
     ("node", "watch_certificates"),
     ("cluster", "join"),
     ("cluster", "size"),

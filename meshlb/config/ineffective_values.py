@@ -65,6 +65,8 @@ def _within(place: OptionPath, *found: Mistakes) -> Mistakes:
 
 
 def _of_settings(settings: Settings) -> Mistakes:
+    if settings.node.kernel_relay != "off":
+        yield ("node", "kernel_relay"), 'has no effect, as the kernel relay was removed; set "off"'
     for place, table in settings.logging_tables.items():
         given = table.model_fields_set
         for option in ("access_log_format", "access_log_only"):

@@ -101,10 +101,7 @@ def status_view(
         splits=tuple(split_views(node).values()),
         kubernetes=_kubernetes(node),
         config=_configuration(node),
-        kernel_relay=KernelRelayView(
-            active=node.serving.plane.relay_choice.active,
-            reason=node.serving.plane.relay_choice.reason,
-        ),
+        kernel_relay=KernelRelayView(reason="this release has no kernel relay"),
         pubsub=node.redis.view(),
         values=None if node.values is None else node.values.view(),
         certificates=tuple(map(_certificate, node.certificates.known())),

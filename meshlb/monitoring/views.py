@@ -232,7 +232,7 @@ class RotationView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KernelRelayView:
-    """Whether the kernel relays the bytes of tunnels."""
+    """Whether the kernel relays the bytes of tunnels, which only releases up to 0.5.0 can do."""
 
     active: bool = False
     reason: str = ""

@@ -3,7 +3,7 @@
 - `reactor` calls the handlers of ready sockets, `deadlines` keeps their time-outs, `stream` is one
   socket in the reactor, `direct_poll` saves it passes of trio's loop, and `pipe` moves bulk data
   from socket to socket. `alarms` are the timers of periodic work.
-- `sockets`, `tls`, `dns` and `addresses` each have one subject, and `bpf` has the kernel relay.
+- `sockets`, `tls`, `dns` and `addresses` each have one subject.
 - `fd_passing` sends descriptors to another process, and `descriptors` limits how many are open.
 - `acme_client`, `websocket_client` and `callbacks` serve trio tasks.
 

@@ -1,8 +1,8 @@
-"""Tunnels forward bytes both ways between a client and a backend, in user space or in the kernel.
+"""Tunnels forward bytes both ways between a client and a backend.
 
 `registry` holds all tunnels of a process; `tunnel` defines a tunnel and its two ends.
-`kernel_relay`, `relays` and `relay_check` let the kernel forward the bytes. `websocket_closing`
-ends WebSockets with a Close frame, and `surplus_closing` chooses some for a rebalance.
+`websocket_closing` ends WebSockets with a Close frame, and `surplus_closing` chooses some for a
+rebalance. `inherited_sockmaps` continues the tunnels of releases up to 0.5.0.
 
 `proxy` handles what comes before a tunnel (an upgrade request or a TCP connection), and
 `proxy.upgrade.handover` sends tunnels to another process.

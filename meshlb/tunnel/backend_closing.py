@@ -63,7 +63,7 @@ class BackendClosing:
         while True:
             await self._has_order.wait()
             while self._due or self._closing.unanswered:
-                self._reactor.catch_up()  # Its clock stands still while the kernel relays.
+                self._reactor.catch_up()  # Its clock stands still between events.
                 self._closing.end_unanswered()
                 self._sweep()
                 await trio.sleep(SWEEP_S)

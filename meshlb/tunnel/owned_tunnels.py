@@ -21,7 +21,6 @@ from meshlb.net.reactor import ENDS_MAX, Reactor
 from meshlb.net.stream import READ_BYTES
 from meshlb.outcomes import WAITED_S
 from meshlb.tunnel.opening import WAS_BRIEF, is_cut_short, judge
-from meshlb.tunnel.relays import KernelRelays
 from meshlb.tunnel.tally import TunnelTally
 from meshlb.tunnel.tunnel import Tunnel, TunnelHost, TunnelState, TunnelTerms
 from meshlb.upstream.backend import Backend
@@ -66,7 +65,6 @@ class Registry(Protocol):
     """The part of `Tunnels` that the owned tunnels use."""
 
     counters: ProxyCounters
-    relays: KernelRelays
 
     def renew_pins(self, session_key: SessionKey, ttl_s: float) -> None: ...
 
@@ -96,7 +94,7 @@ class TunnelPlan:
     Attributes:
         tunnels: those that are open.
         backend: the backend, or the endpoint of it, that they lead to.
-        messages_max: after this many messages from one end, the kernel relay gets a tunnel.
+        messages_max: after this many messages from one end, Python gets a tunnel.
         evidence: how many tunnels are to be judged by each combination of the bits of `opening`.
         address, connect_s, short_of_ports_until, take_back: set if the C code also connects; see
             `proxy.listeners.tcp_plan`.
@@ -147,8 +145,7 @@ class TunnelPlan:
         self.owner, self.terms, self.backend, self.host = owner, terms, backend, terms.host
         self.tunnels = owner.reactor.owned_clients()
         self.idle_s, self.renew_every_s = terms.idle_s, terms.renew_every_s
-        relay = owner.registry.relays.own
-        self.messages_max = _NEVER if relay is None else relay.messages_min
+        self.messages_max = _NEVER
         self.is_websocket, self.is_logged = terms.is_websocket, is_logged
         self.up_bytes = self.down_bytes = self.connects = 0
         self.evidence = {}
@@ -225,8 +222,6 @@ class TunnelPlan:
             elif now >= progress_at + self.idle_s:
                 tunnel.check_deadline(now)
             else:
-                for end, (_, _, messages) in zip(ends, (down, up), strict=True):
-                    end.note_messages(messages)
                 tunnel.rest_soon()
         except Exception:
             end_failed(tunnel)

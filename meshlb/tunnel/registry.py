@@ -1,13 +1,12 @@
 """Holds all tunnels of one process: starts them, keeps their pins alive, counts and closes them.
 
-Owns which tunnels are open. Must not know how a tunnel moves its bytes (`tunnel`), nor which kernel
-relay it belongs to (`relays`).
+Owns which tunnels are open. Must not know how a tunnel moves its bytes (`tunnel`).
 """
 
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
 from functools import lru_cache, partial
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -20,9 +19,9 @@ from meshlb.model import SessionKey
 from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.reactor import Reactor
 from meshlb.net.stream import ReactorStream
+from meshlb.tunnel.inherited_sockmaps import Sockmap, SockmapEnd
 from meshlb.tunnel.opening import BACKEND_SENT, CLIENT_SENT_LAST, ENDED, is_cut_short, judge
 from meshlb.tunnel.owned_tunnels import OwnedTunnels, TunnelPlan
-from meshlb.tunnel.relays import KernelRelays
 from meshlb.tunnel.tally import TunnelTally
 from meshlb.tunnel.tunnel import Tunnel, TunnelEnd, TunnelHost, TunnelState, TunnelTerms
 from meshlb.upstream.backend import Backend
@@ -76,7 +75,7 @@ class Tunnels:
 
     Attributes:
         counters: the counters of the process.
-        relays: the kernel relays, which carry the bytes of tunnels where possible.
+        sockmaps: the inherited sockmaps that are still in use, by name.
         owned: the tunnels that the C code owns.
         terms_of, plan_of: return `_terms_of` and a `TunnelPlan`, which equal arguments share.
         shared: returns an admission, or an equal one of another tunnel, which saves memory.
@@ -91,12 +90,11 @@ class Tunnels:
         table_now: Callable[[], float],
     ) -> None:
         self.counters = counters
-        self.relays = KernelRelays(reactor)
+        self.sockmaps: WeakValueDictionary[str, Sockmap] = WeakValueDictionary()
         self.owned = OwnedTunnels(reactor, self)
         self._websockets = 0
         self._streams_at: Counter[TunnelHost] = Counter()
         self.carriers: dict[Tunnel, Callable[[], None]] = {}
-        self._arriving = 0
         self._reactor = reactor
         self._table = table
         self._table_now = table_now
@@ -213,7 +211,8 @@ class Tunnels:
             ends = downstream.leave_to_c(), upstream.leave_to_c()
             fast_path.relay(plan, *ends, key, kept, tally, seen)
             return None
-        tunnel = self._join(terms, key, *self.relays.pair(downstream, upstream), kept)
+        down, up = TunnelEnd.of(self._reactor, downstream), TunnelEnd.of(self._reactor, upstream)
+        tunnel = self._join(terms, key, down, up, kept)
         if place:
             self._open[tunnel] = seen
         tunnel.tally = tally
@@ -229,12 +228,12 @@ class Tunnels:
         admission: Hashable = None,
         tally: TunnelTally | None = None,
     ) -> Tunnel:
-        """Continue a tunnel that another process has sent, after its relay has been adopted."""
+        """Continue a tunnel that another process has sent."""
         terms.backend.enter()
-        ends, kept = self.relays.resumed(downstream, upstream), self.shared(admission)
-        tunnel = self._join(terms, key, *ends, kept)
+        down, up = map(self._end_of, (downstream, upstream))
+        tunnel = self._join(terms, key, down, up, self.shared(admission))
         tunnel.tally = tally
-        tunnel.resume()
+        tunnel.open_ends()
         return tunnel
 
     def take_over(
@@ -248,11 +247,16 @@ class Tunnels:
         renew_at: float,
     ) -> Tunnel:
         """Enter a tunnel of the C code, without opening it; `seen` is None once it is judged."""
-        ends = self.relays.resumed(*states)
-        tunnel = self._join(terms, key, *ends, self.shared(admission), renew_at)
+        down, up = map(self._end_of, states)
+        tunnel = self._join(terms, key, down, up, self.shared(admission), renew_at)
         self._open[tunnel] = seen
         terms.host.tunnel_began()
         return tunnel
+
+    def _end_of(self, state: TunnelState) -> TunnelEnd:
+        if state.slot is None:
+            return TunnelEnd.adopted(self._reactor, state)
+        return SockmapEnd.inherited(self._reactor, state, self.sockmaps[state.slot.sockmap])
 
     def _join(
         self,
@@ -329,22 +333,7 @@ class Tunnels:
         self.carriers.pop(tunnel, None)
         if not self._open:
             self._emptied.set()
-        self._drop_unneeded()
         tunnel.terms.host.tunnel_ended()
-
-    @contextmanager
-    def arriving(self) -> Iterator[None]:
-        """Keep another process's relays while it sends tunnels, even if they are still empty."""
-        self._arriving += 1
-        try:
-            yield
-        finally:
-            self._arriving -= 1
-            self._drop_unneeded()
-
-    def _drop_unneeded(self) -> None:
-        if not self._arriving:
-            self.relays.drop_empty()
 
     async def wait_empty(self) -> None:
         """Return when no tunnel is left."""

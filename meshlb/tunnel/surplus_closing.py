@@ -110,7 +110,7 @@ class SurplusClosing:
         while True:
             await self._has_order.wait()
             while self._sweeps_left or self._closing.unanswered:
-                self._reactor.catch_up()  # Its clock stands still while the kernel relays.
+                self._reactor.catch_up()  # Its clock stands still between events.
                 self._tunnels.counters.websockets_rebalanced += self._closing.end_unanswered()
                 if self._sweeps_left:
                     self._sweep()
@@ -178,7 +178,6 @@ def _is_silent(end: TunnelEnd) -> bool:
 
     An end that has sent its FIN waits for an answer, and the tunnel ends after that anyway.
     """
-    end.count_redirected()
     return (
         trio.current_time() >= end.progress_at + QUIET_S
         and not (end.ended or end.owed_bytes)

@@ -36,7 +36,7 @@ class TunnelTally:
     def __init__(self, line: ConnectionLine, write: WriteLine) -> None:
         """Go on from the bytes and the duration in `line`; `finish` calls `write`."""
         self._line, self._write = line, write
-        # The reactor's clock stands still while the kernel relays.
+        # The reactor's clock stands still between events.
         self._began_at = time.monotonic() - line.duration_s
         self.received_bytes, self.sent_bytes = line.received_bytes, line.sent_bytes
         self._has_end, self._ended_by, self._error = False, line.ended_by, line.error

@@ -3,8 +3,7 @@
 A tunnel begins after an upgrade, for example to WebSocket, or at a TCP listener.
 
 Owns what concerns both ends (`Tunnel`: start, close, idle time-out, renewal of the pin) and how
-user space moves the bytes (`TunnelEnd`). Must not know what the bytes mean, nor how the kernel
-moves them: that is in `kernel_relay`.
+the bytes move (`TunnelEnd`). Must not know what the bytes mean.
 
 Two `TunnelEnd`s refer to each other as `peer`. Bytes that are read from one socket are written to
 the other one immediately. While the peer has a backlog, this end is not read, which creates
@@ -51,14 +50,14 @@ if TYPE_CHECKING:
 
 
 class SockmapSlot(NamedTuple):
-    """The slot of a socket in a kernel relay's sockmap, with which another process can continue."""
+    """The slot of a socket in a sockmap of releases up to 0.5.0; see `inherited_sockmaps`."""
 
-    relay: str
-    """The name of the kernel relay."""
+    sockmap: str
+    """The name of the sockmap."""
     number: int
     """The number of the slot."""
-    passed_bytes: int
-    """How much the BPF program has passed to user space from this socket; all of it was read."""
+    read_bytes: int
+    """How many bytes have been read from the socket since it entered the sockmap."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +79,7 @@ BULKY_BYTES_MIN = READ_BYTES // 2
 
 
 class TunnelEnd(ReactorStream):
-    """One of the two ends of a tunnel, in user space; `peer` is the other one.
+    """One of the two ends of a tunnel; `peer` is the other one.
 
     Attributes:
         deaf: the connection is gone, so nothing can be sent there; see the module's docstring.
@@ -121,7 +120,7 @@ class TunnelEnd(ReactorStream):
 
     @classmethod
     def adopted(cls, reactor: Reactor, state: TunnelState) -> Self:
-        """Return an end that another process has sent; bytes flow after `Tunnel.resume`."""
+        """Return an end that another process has sent; bytes flow after `Tunnel.open_ends`."""
         end = cls(reactor, state.sock)
         end.ended, end.shut = state.ended, state.shut
         end.backlog = bytearray(state.backlog) or None
@@ -163,16 +162,6 @@ class TunnelEnd(ReactorStream):
         del self.peer, self.tunnel
 
     @property
-    def sockmap_slot(self) -> "tuple[Relay | None, int]":
-        """The kernel relay that may carry this end, and the slot in its sockmap; -1: none yet."""
-        return None, -1
-
-    @property
-    def is_in_user_space(self) -> bool:
-        """Whether user space alone moves the bytes that come from this end."""
-        return True
-
-    @property
     def is_receive_queue_empty(self) -> bool:
         """Whether the receive queue of the socket is empty."""
         return is_receive_queue_empty(self.fd)
@@ -180,7 +169,7 @@ class TunnelEnd(ReactorStream):
     @property
     def may_move(self) -> bool:
         """Whether another process could take over this end."""
-        return self.is_plain and self.is_in_user_space and not (self.deaf or self.lost)
+        return self.is_plain and not (self.deaf or self.lost)
 
     def state_to_move(self) -> TunnelState:
         """Return everything that another process needs to continue with this end."""
@@ -268,9 +257,6 @@ class TunnelEnd(ReactorStream):
         else:
             self._end()
 
-    def note_messages(self, count: int) -> None:
-        """Note the small reads in a row that the C code has made; only a kernel relay cares."""
-
     def _pass_on(self, chunk: bytes) -> None:
         if not self.peer.send(chunk):
             self.watch_reading(False)
@@ -337,15 +323,6 @@ class TunnelEnd(ReactorStream):
         """End the whole tunnel with a reset; the reactor calls this when a handler has raised."""
         self.tunnel.abort()
 
-    def pause(self) -> None:
-        """Take the bytes back from the kernel relay until `offload`; nothing in user space."""
-
-    def offload(self) -> None:
-        """Let the kernel relay take over if it can. An end in user space does nothing."""
-
-    def count_redirected(self) -> None:
-        """Add the bytes that the kernel relay has moved to `moved_bytes`: none in user space."""
-
 
 @dataclass(slots=True, eq=False)
 class TunnelTerms:
@@ -405,20 +382,6 @@ After that, it is reset anyway.
 """
 
 
-class Relay(Protocol):
-    """The part of a kernel relay that a tunnel at rest needs."""
-
-    def rest(self, tunnel: "Tunnel", slot: int) -> None:
-        """Wake `tunnel` at a notice for the slots of its ends; `slot` is the downstream one."""
-        ...
-
-    def awake(
-        self, slot: int, downstream_fd: int, upstream_fd: int, silent_since: float
-    ) -> tuple[TunnelEnd, TunnelEnd]:
-        """Return the ends of a tunnel that was at rest."""
-        ...
-
-
 class TunnelOwner(Protocol):
     """The part of the registry that a tunnel needs."""
 
@@ -460,10 +423,8 @@ class Tunnel:
         "_downstream",
         "_owner",
         "_reactor",
-        "_relay",
         "_renew_at",
         "_silent_since",
-        "_slot",
         "_upstream",
         "admission",
         "closed",
@@ -476,10 +437,6 @@ class Tunnel:
     """The end towards the client; at rest, its descriptor."""
     _upstream: TunnelEnd | int
     """The end towards the backend; at rest, its descriptor."""
-    _relay: "Relay | None"
-    """At rest: the kernel relay that may carry the ends."""
-    _slot: int
-    """At rest: the slot of the downstream end in the sockmap; -1: none."""
     _silent_since: float
     """At rest: when the last byte was seen."""
 
@@ -497,8 +454,6 @@ class Tunnel:
         """Join two ends, which may already have a backlog."""
         self._owner = owner
         self._reactor = reactor
-        self._relay = None
-        self._slot = -1
         self._silent_since = 0.0
         self.admission: Hashable = None
         self.tally: TunnelTally | None = None
@@ -544,9 +499,6 @@ class Tunnel:
             return
         self.count_bytes()
         self._silent_since = self._progress_at
-        self._relay, self._slot = down.sockmap_slot
-        if self._relay is not None:
-            self._relay.rest(self, self._slot)
         self._downstream, self._upstream = down.rest(), up.rest()
 
     def rest_soon(self) -> None:
@@ -563,13 +515,10 @@ class Tunnel:
         """Recreate both ends if the tunnel is at rest."""
         down, up, since = self._downstream, self._upstream, self._silent_since
         if isinstance(down, int) and isinstance(up, int):
-            if self._relay is None:
-                self._join(
-                    TunnelEnd.awake(self._reactor, down, since),
-                    TunnelEnd.awake(self._reactor, up, since),
-                )
-            else:
-                self._join(*self._relay.awake(self._slot, down, up, since))
+            self._join(
+                TunnelEnd.awake(self._reactor, down, since),
+                TunnelEnd.awake(self._reactor, up, since),
+            )
 
     def __call__(self, event: int) -> None:
         """Wake up at an event. Epoll is level-triggered, so the new end gets the event as well."""
@@ -584,11 +533,6 @@ class Tunnel:
             up.start()
         if down.is_plain:
             self.rest_soon()
-
-    def resume(self) -> None:
-        """Continue forwarding bytes after another process has sent both ends."""
-        for end in self.open_ends():
-            end.offload()
 
     def open_ends(self) -> tuple[TunnelEnd, TunnelEnd]:
         """Register both adopted ends with the reactor, and return them; the client's is first."""
@@ -739,11 +683,9 @@ class Tunnel:
 
     def count_bytes(self) -> None:
         """Add the bytes that have moved since the last call to the counters."""
-        if self._is_at_rest and self._slot < 0:
-            return  # User space has moved nothing: any byte would have woken the tunnel.
+        if self._is_at_rest:
+            return  # Nothing has moved: any byte would have woken the tunnel.
         down, up = self.downstream, self.upstream
-        down.count_redirected()
-        up.count_redirected()
         counters = self._owner.counters
         counters.relayed_up_bytes += down.moved_bytes
         counters.relayed_down_bytes += up.moved_bytes

@@ -5,9 +5,9 @@ answers with a Close frame of its own, which is forwarded to the backend like al
 backend has therefore received everything that came before, and closes as if the client had wanted
 it. The client ignores what the backend still sends after our Close (RFC 6455 section 1.4).
 
-Nothing on the way parses the frames, least of all the kernel. So a backend that has sent nothing
-for a while, and whose bytes have all been forwarded, is assumed to be between two frames. A backend
-that never pauses cannot be interrupted: its tunnel is cut at the end of the drain.
+Nothing on the way parses the frames. So a backend that has sent nothing for a while, and whose
+bytes have all been forwarded, is assumed to be between two frames. A backend that never pauses
+cannot be interrupted: its tunnel is cut at the end of the drain.
 """
 
 import math
@@ -47,7 +47,6 @@ async def close_websockets(
         only: the tunnels to end; None: all.
     """
     goodbye = WebSocketClosing(CloseCode.GOING_AWAY, spread_s=within_s * SPREAD_FRACTION)
-    tunnels.relays.pause()
     if only is None:
         await tunnels.owned.give_up_in_turns()
     while True:
@@ -120,19 +119,9 @@ class WebSocketClosing:
 
 
 def _is_between_frames(end: TunnelEnd, now: float, quiet_s: float) -> bool:
-    """Return whether all bytes from `end` were forwarded, and it has been silent for `quiet_s`.
-
-    If so, the kernel relay no longer carries them, and cannot overtake a Close frame.
-    """
-    end.count_redirected()
-    if now < end.progress_at + quiet_s:
-        return False
-    end.pause()
-    if not end.closed:
-        end.count_redirected()
+    """Return whether all bytes from `end` were forwarded, and it has been silent for `quiet_s`."""
     return (
         not (end.ended or end.closed or end.peer.ended or end.peer.backlog)
         and now >= end.progress_at + quiet_s
-        and end.is_in_user_space
         and end.is_receive_queue_empty
     )

@@ -12,8 +12,8 @@ run, unless another peer is named. `frame` says what a bench is.
   without it, unless it has to compress, read a file or ask a service (`options`).
 - Whole visits at three nodes (`visits`): CPU of each kind 1.0, of HAProxy, nginx or Squid.
 - With buffers, another request waits 1.0 of its time behind nginx (`slow_clients`).
-- WebSockets: added round trip 0.25; CPU at 4,000 messages a second 0.4, saturated 0.9; bulk for a
-  second of CPU 2; memory of an idle one with a pin, in the kernel relay, 1,000 bytes.
+- WebSockets: added round trip and CPU of a message 1.0; bulk for a second of CPU 2; memory of an
+  idle one with a pin 1,000 bytes.
 - When a node dies (`storm`): CPU of a reconnect, time until 99 % are back, and the worst delay of
   a client that stayed 1.0.
 - At 3 and 10 times its capacity, a node serves 80 and 50 % of it, and answers `/readyz` within 1 s

@@ -3,11 +3,11 @@
     --tunnels N --proxies haproxy,meshlb
 
 Resident bytes of all of a proxy for each of N tunnels that are open and idle: `silent` ones, which
-have said nothing since they were opened; and those that `have talked`, a few messages each way,
-after which meshlb's sit in the kernel relay. Each burst meets a proxy that was just started;
+have said nothing since they were opened; and those that `have talked`, a few messages each way.
+Each burst meets a proxy that was just started;
 `second burst` is what one more of the kind takes after the first has gone: a proxy may have
 memory left over from it. Sessions are sticky, by a pin each in meshlb, but for the rows
-`not sticky`; `user space` has the kernel relay switched off.
+`not sticky`.
 """
 
 import os
@@ -18,24 +18,19 @@ from pathlib import Path
 
 from tests.bench.echo import FROM_CLIENT
 from tests.bench.frame import chosen, counts, ending, print_table
-from tests.bench.proxies import Start, meshlb, side_by_side
+from tests.bench.proxies import PROXIES, Start, meshlb, side_by_side
 from tests.bench.tunnel_load import Work, receive_message, start_echo, stay_silent, under_load
-from tests.bench.websocket import TUNNEL_PROXIES
 from tests.peers.harness.backends import Backend
 from tests.peers.harness.child import wait_until
 
 MESSAGES = 10
-"""Enough for the kernel relay to take a tunnel."""
 
 SETTLE_S = 1.0
 
 SPARE_DESCRIPTORS = 16
 """Health checks and kept connections to backends come and go."""
 
-IDLE_PROXIES = TUNNEL_PROXIES | {
-    "meshlb (not sticky)": partial(meshlb, sticky=""),
-    "meshlb (user space and not sticky)": partial(meshlb, relay="off", sticky=""),
-}
+IDLE_PROXIES = PROXIES | {"meshlb (not sticky)": partial(meshlb, sticky="")}
 
 COLUMNS = counts("silent", "have talked", "have talked, second burst")
 

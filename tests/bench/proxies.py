@@ -97,7 +97,6 @@ MESHLB_CONFIG = """
 [node]
 name = "bench"
 workers = {workers}
-kernel_relay = "{relay}"
 {data_dir}
 [admin]
 bind = "127.0.0.1:{admin_port}"
@@ -219,7 +218,6 @@ def meshlb(
     backends: Sequence[Backend],
     files: Files | None = None,
     *,
-    relay: str = "auto",
     sticky: str = '{ by = "cookie", name = "LB" }',
     workers: int = 0,
     clients: int = CLIENTS,
@@ -246,7 +244,6 @@ def meshlb(
             admin_port=free_port(),
             servers=servers,
             tls=tls,
-            relay=relay,
             data_dir='data_dir = "state"' if has_disk else "",
             workers=workers,
             clients=clients,

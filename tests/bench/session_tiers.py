@@ -139,9 +139,7 @@ def _meshlb(tier: Tier) -> Sequence[Child]:
                 lines.append(f'address = "127.0.0.1:{port}"')
         return "\n".join(lines)
 
-    plan = Plan(
-        tables=tables, secret=new_secret(), workers=0, kernel_relay="off", authority=tier.authority
-    )
+    plan = Plan(tables=tables, secret=new_secret(), workers=0, authority=tier.authority)
     nodes = Mesh(tier.folder, plan).nodes
     if tier.name == "beside":
         for node in nodes:

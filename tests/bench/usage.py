@@ -96,9 +96,9 @@ class Scheduling:
 def used_cpu_s() -> float:
     """CPU seconds of this process, its descendants and the kernel's threads until now.
 
-    What the kernel relay costs is charged to whoever sends, to the kernel's threads, and to whoever
-    is interrupted: so all that belong to a bench are added up, with load and backends. Other
-    processes of the machine do not count, though they blur the figures.
+    The kernel's network work is charged to whoever sends, to the kernel's threads, and to
+    whoever is interrupted: so all that belong to a bench are added up, with load and backends.
+    Other processes of the machine do not count, though they blur the figures.
     """
     used_ns = 0
     for pid in (*family(os.getpid()), *family(KERNEL_THREADS)):

@@ -4,8 +4,7 @@
 
 Clients (`visits.js`) arrive at random, far below the capacity, each at a random node. HTTP is over
 TLS and has an access log, and its backends take 2 to 32 ms. HAProxy shares its table by `peers`.
-The CPU that idle nodes take is subtracted. The kernel relay is off, because its work would not be
-counted. The rows of UDP need Debian's `libnginx-mod-stream`.
+The CPU that idle nodes take is subtracted. The rows of UDP need Debian's `libnginx-mod-stream`.
 """
 
 import json
@@ -209,7 +208,7 @@ def measure(site: Site, visit: Visit, tier: Tier, idle_cores: float, **job: floa
 
 def start_meshlb(site: Site, visit: Visit) -> Sequence[Node]:
     tables = partial(_tables, site, visit)
-    plan = Plan(tables=tables, secret=new_secret(), workers=site.workers, kernel_relay="off")
+    plan = Plan(tables=tables, secret=new_secret(), workers=site.workers)
     mesh = Mesh(site.new_folder(), plan, size=site.nodes)
     for node in mesh.nodes:
         node.pin(PROXY_CORE)

@@ -3,12 +3,11 @@
     --rounds N --seconds N --proxies haproxy,meshlb
 
 Messages have 64 bytes and are echoed by a backend. CPU is that of everybody who takes part, the
-kernel's threads too, since the kernel relay works outside of its process, less what the same load
-costs without a proxy. `added round trip`: one message at a time, the proxy on a core of its own.
+kernel's threads too, less what the same load costs without a proxy.
+`added round trip`: one message at a time, the proxy on a core of its own.
 `at 4,000/s`: 64 connections in all, paced. `saturated`: 64 connections from two processes, each
 with a message under way, to two backends; both cores are busy. `bulk`: what 8 tunnels carry from
-the backends, in MB for each second of CPU that the proxy adds. `meshlb (user space)` has its kernel
-relay switched off.
+the backends, in MB for each second of CPU that the proxy adds.
 """
 
 import os
@@ -16,12 +15,11 @@ import statistics
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 
 from tests.bench.echo import FROM_CLIENT
 from tests.bench.frame import LOAD_CORE, PROXY_CORE, Column, chosen, in_turn, print_table
-from tests.bench.proxies import PROXIES, meshlb, side_by_side
+from tests.bench.proxies import PROXIES, side_by_side
 from tests.bench.tunnel_load import (
     Spent,
     echo_at,
@@ -37,7 +35,6 @@ CONNECTIONS = 64
 RATE = 4_000
 BULK_CONNECTIONS = 8
 
-TUNNEL_PROXIES = PROXIES | {"meshlb (user space)": partial(meshlb, relay="off")}
 
 COLUMNS = [
     Column("added round trip µs"),
@@ -50,7 +47,7 @@ COLUMNS = [
 
 def bench(root: Path, rounds: int = 5, seconds: float = 2.0, proxies: str = "") -> None:
     backends = start_echo(root)
-    started = side_by_side(root, chosen(proxies, TUNNEL_PROXIES), backends)
+    started = side_by_side(root, chosen(proxies, PROXIES), backends)
 
     def measure(proxy: Backend) -> list[float]:
         direct = Figures.of([backend.port for backend in backends], seconds, backends)

@@ -1,26 +1,13 @@
-"""What only a privileged process may do: skip where it is missing, and do without it on purpose."""
+"""Runs a call without the privileges that the tests may have."""
 
 import os
 import pickle
 from collections.abc import Callable
 from typing import TypeVar
 
-import pytest
-
-from meshlb.net.bpf.calls import BpfError
-from meshlb.tunnel.relay_check import check_kernel
-
 NOBODY = 65_534
 
 T = TypeVar("T")
-
-
-def need_kernel_relay() -> None:
-    """Skip the test where tunnels cannot be relayed by the kernel."""
-    try:
-        check_kernel()
-    except BpfError as error:
-        pytest.skip(f"no kernel relay: {error}")
 
 
 def as_nobody(call: Callable[[], T]) -> T:

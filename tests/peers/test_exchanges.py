@@ -10,12 +10,10 @@ import os
 import ssl
 import threading
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tests.fakes.certificates import Authority
-from tests.fakes.privileges import need_kernel_relay
 from tests.peers.conftest import StartMesh
 from tests.peers.harness.exchanges import Exchanges, Way
 from tests.peers.harness.mesh import Mesh, Node
@@ -100,32 +98,25 @@ class Site:
 
 NUMBERS = range(SEED * 1_000_000, SEED * 1_000_000 + COUNT)
 
-
-@pytest.fixture(params=[("required", 0), ("off", 2)])
-def manner(request: pytest.FixtureRequest) -> dict[str, Any]:
-    """How the node relays, and by how many workers."""
-    kernel_relay, workers = request.param
-    if kernel_relay == "required":
-        need_kernel_relay()
-    return {"kernel_relay": kernel_relay, "workers": workers}
+pytestmark = pytest.mark.parametrize("workers", [0, 2])
 
 
 def test_what_is_said_arrives_whole_however_an_exchange_ends(
-    manner: dict[str, Any], start_mesh: StartMesh, tmp_path: Path
+    workers: int, start_mesh: StartMesh, tmp_path: Path
 ) -> None:
     site = Site(tmp_path)
-    start_mesh(size=1, tables=site.tables, **manner)
-    # What is encrypted costs much more, and is nothing for the kernel.
+    start_mesh(size=1, tables=site.tables, workers=workers)
+    # What is encrypted costs much more.
     ways = [*site.ways.values(), *site.plain_ways * 8]
     site.exchanges.run(ways, NUMBERS, at_a_time=AT_A_TIME)
     site.judge()
 
 
 def test_what_is_said_arrives_whole_while_the_node_changes_its_process(
-    manner: dict[str, Any], start_mesh: StartMesh, tmp_path: Path
+    workers: int, start_mesh: StartMesh, tmp_path: Path
 ) -> None:
     site = Site(tmp_path)
-    mesh: Mesh = start_mesh(size=1, tables=site.tables, **manner)
+    mesh: Mesh = start_mesh(size=1, tables=site.tables, workers=workers)
     clients = threading.Thread(
         target=site.exchanges.run, args=(site.plain_ways, NUMBERS), kwargs={"at_a_time": AT_A_TIME}
     )

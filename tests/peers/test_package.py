@@ -136,7 +136,6 @@ def test_encrypted_connections_outlast_apt_and_end_with_the_unit(
 
 
 def test_the_unit_has_all_rights_that_a_node_needs(network: Network, machine: Machine) -> None:
-    assert "relayed by the kernel" in machine.meshlb("status")
     configure(machine, ("[cluster]", f'[cluster]\naddresses = ["{FLOATING}"]'))
     machine.says("systemctl", "restart", "meshlb")
     wait_until(lambda: FLOATING in machine.says("ip", "address"), "it has the floating address")

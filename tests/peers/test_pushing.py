@@ -250,7 +250,7 @@ def test_a_change_by_hand_is_named_everywhere_and_not_lost(cluster: Cluster) -> 
 
 def test_settings_that_need_an_upgrade_wait_for_it(cluster: Cluster) -> None:
     first, _, third = cluster.nodes
-    later = cluster.text("s1").replace("[node]", '[node]\nkernel_relay = "off"')
+    later = cluster.text("s1").replace("[node]", '[node]\nflush = "second"')
     pushed = cluster.push(later, "--for-upgrade")
     assert "lb-1, lb-2, lb-3 will apply it after `meshlb upgrade` there" in pushed.stdout, pushed
     assert {node.config.read_text() for node in cluster.nodes} == {later}
@@ -258,7 +258,7 @@ def test_settings_that_need_an_upgrade_wait_for_it(cluster: Cluster) -> None:
     assert first.ask("/v1/upgrade", method="POST", timeout_s=START_PATIENCE_S)[0] == 202
     wait_until(lambda: [*differing(third)] == ["lb-2", "lb-3"], "lb-1 goes by the file")
     preview = cluster.push(later, "--dry-run", at=2).stdout
-    assert "node.kernel_relay: auto → off (at lb-2, lb-3)\nlb-1: no change\n" in preview
+    assert "node.flush: always → second (at lb-2, lb-3)\nlb-1: no change\n" in preview
     pushed = cluster.push(later, "--upgrade", at=2)
     assert pushed.stdout.endswith("done: upgraded lb-2, lb-3\n"), pushed
     wait_until(lambda: not differing(third), "all use the file")

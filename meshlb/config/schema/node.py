@@ -113,12 +113,10 @@ class NodeSettings(Table):
     it is replaced at once. UDP is always served by the main process. A change needs an upgrade or a
     restart; a reload is not enough."""
 
-    kernel_relay: Literal["auto", "off", "required"] = "auto"
-    """Whether the kernel relays the bytes of tunnels (WebSockets, and connections to listeners with
-    `protocol = "tcp"`) without waking a process, which saves CPU time. It needs Linux and the
-    capabilities CAP_BPF and CAP_NET_ADMIN, and is tested at the start. `"auto"` uses it if it
-    works; if not, `meshlb status` says why. With `"required"` the node does not start without it.
-    `"off"` relays in user space, as is always done for tunnels with TLS."""
+    kernel_relay: Literal["auto", "off", "required"] = "off"
+    """This option has no effect; `"auto"` and `"required"` give a warning. In releases up to 0.5.0
+    the default is `"auto"`, and their kernel relay can deliver a tunnel's bytes twice. Keep `"off"`
+    in the file as long as such a release may read it."""
 
     shutdown_timeout_s: Annotated[float, duration("0s", "1h")] = Field(
         default=10.0, alias="shutdown_timeout"

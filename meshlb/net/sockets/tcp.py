@@ -206,11 +206,6 @@ def accept(listening: socket.socket, family: socket.AddressFamily) -> tuple[sock
     return sock, peer[0]
 
 
-def is_unix(sock: socket.socket) -> bool:
-    """Return whether this is a Unix socket; `family` may be wrong if made from a descriptor."""
-    return sock.getsockopt(socket.SOL_SOCKET, socket.SO_DOMAIN) == socket.AF_UNIX
-
-
 def no_delay(sock: socket.socket) -> None:
     """Make the kernel send small writes at once; do nothing if the connection is gone.
 

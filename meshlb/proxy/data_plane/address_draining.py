@@ -53,7 +53,6 @@ def close_after_response(plane: DataPlane) -> None:
 def keep_connections(plane: DataPlane) -> None:
     """Undo `close_after_response`, unless the node has begun to leave."""
     if not plane.draining:
-        plane.tunnels.relays.resume()
         for listener in plane.stream_listeners:
             listener.clients.keep_connections()
 

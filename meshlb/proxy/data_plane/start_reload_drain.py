@@ -61,7 +61,6 @@ from meshlb.proxy.routing.route_matching import RouteTable
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.proxy.traces.tracers import Tracers
 from meshlb.tunnel.backend_closing import BackendClosing
-from meshlb.tunnel.kernel_relay import PAIRS_MAX, RelayChoice, open_relay
 from meshlb.tunnel.registry import Tunnels
 from meshlb.tunnel.surplus_closing import SurplusClosing
 from meshlb.tunnel.websocket_closing import close_websockets
@@ -90,7 +89,6 @@ class DataPlane:
         accepting: set once clients are accepted.
         table: the stick table, for all parts.
         clients: all connections, flows and tunnels.
-        relay_choice: whether tunnels are relayed in the kernel; known once `run` has begun.
         surplus: closes tunnels for a rebalance.
         backend_closing: closes the tunnels to a drained backend.
         limits: count clients' requests for routes with a rate limit.
@@ -203,7 +201,6 @@ class DataPlane:
         """Called when the certificate of a client that the guards have judged may have expired."""
         self.on_cut_off: Callable[[CutOffServer], None] = lambda server: None
         """Called when the connections to a server have to be reset."""
-        self.relay_choice = RelayChoice(False, "the node has not started yet")
         self.accepting, self.draining = trio.Event(), False
 
     @property
@@ -247,11 +244,9 @@ class DataPlane:
 
         Raises:
             ListenError: an address cannot be bound; nothing is left open.
-            RelayError: the kernel relay is required, but not available.
         """
         speed_up(self._reactor)
         try:
-            self._open_relay()
             self._idle_reaper.watch()
             async with trio.open_nursery() as self._nursery:
                 limits = self.limits.plan(contested(self._settings.listeners))
@@ -262,7 +257,6 @@ class DataPlane:
                     pools = self._pools_of(settings, limits)
                     self.listeners.current.append(self._make_listener(settings, sock, pools))
                 limits.apply()
-                self._nursery.start_soon(self.tunnels.relays.run)
                 self._nursery.start_soon(self.surplus.run)
                 self._nursery.start_soon(self.backend_closing.run)
                 resolved = self.backend_watch.inherit()
@@ -510,14 +504,6 @@ class DataPlane:
         if self.accepting.is_set():
             listener.acceptor.listen()
         return listener
-
-    def _open_relay(self) -> None:
-        clients_max = sum(listener.max_connections for listener in self._settings.listeners)
-        self.tunnels.relays.own, self.relay_choice = open_relay(
-            self._settings.node.kernel_relay,
-            self._reactor,
-            pairs_max=min(PAIRS_MAX, clients_max) if self._role.accepts_max else 0,
-        )
 
     def _make_listener(
         self, settings: ListenerSettings, sock: socket.socket, pools: ListenerPools
@@ -849,6 +835,5 @@ class DataPlane:
         self._close_given()
         for backend in self._backends():
             backend.close_idle()
-        self.tunnels.relays.close()
         self._access_logs.close()
         self._factory.tracers.close()

@@ -9,7 +9,7 @@ know how parcels are sent.
 
 The messages that both processes exchange over the line between them:
 
-    giver   keep              the kernel relays that tunnels are in
+    giver   keep              the sockmaps that tunnels of releases up to 0.5.0 are in
             load, load …      some connections; each once the one before has been taken
     taker   taken, taken …
     giver   done
@@ -22,9 +22,8 @@ line. The code that exchanges these messages must not depend on the content of a
 import contextlib
 import math
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import field
-from io import FileIO
 from itertools import islice
 from socket import socket
 from typing import Any, Final, TypeAlias
@@ -42,7 +41,7 @@ from meshlb.proxy.admission.client_guards import Admission
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.records import dataclass
-from meshlb.tunnel.relays import RelayState
+from meshlb.tunnel.inherited_sockmaps import Sockmap
 from meshlb.tunnel.tunnel import SockmapSlot, Tunnel, TunnelState, TunnelTerms
 from meshlb.tunnel.websocket_closing import WebSocketClosing
 from meshlb.upstream.backend import Backend
@@ -77,42 +76,32 @@ def pause(plane: DataPlane) -> None:
             client.give_back_request()
 
 
-def release_relays(plane: DataPlane, *, heirs: int) -> tuple[list[Facts], list[FileIO]]:
-    """Take tunnels out of kernel relays, as far as the kernel releases them immediately.
-
-    Returns:
-        The arguments for `keep`: the relays that each of the other processes needs for its tunnels.
-    """
-    left = plane.tunnels.relays.pause(heirs=heirs)
+def _packed_sockmaps(sockmaps: Mapping[str, Sockmap]) -> Parcel:
+    """Return the message `keep`; `is_shared` stops an older release from redirecting again."""
     facts = [
-        {
-            "name": one.name,
-            "pairs_max": one.pairs_max,
-            "is_shared": one.is_shared,
-            "files": len(one.files),
-        }
-        for one in left
+        {"name": name, "pairs_max": each.pairs_max, "is_shared": True, "files": len(each.files)}
+        for name, each in sockmaps.items()
     ]
-    return facts, [file for one in left for file in one.files]
+    return Parcel("keep", facts, [], [file for each in sockmaps.values() for file in each.files])
 
 
-def adopt_relays(plane: DataPlane, all_facts: Sequence[Facts], files: Sequence[FileIO]) -> None:
-    """Take over the relays that another process has left; its tunnels follow.
-
-    Raises:
-        BpfError: this process cannot use them, and so cannot take the tunnels.
-    """
-    left = iter(files)
-    for facts in all_facts:
-        taken = list(islice(left, facts["files"]))
-        plane.tunnels.relays.adopt(
-            RelayState(facts["name"], facts["pairs_max"], facts["is_shared"], taken)
-        )
+def _adopt_sockmaps(plane: DataPlane, parcel: Parcel) -> list[Sockmap]:
+    """Return the sockmaps of the message `keep`; hold them until their tunnels have arrived."""
+    left, adopted = iter(parcel.files), []
+    try:
+        for facts in parcel.facts:
+            sockmap = Sockmap(facts["pairs_max"], list(islice(left, facts["files"])))
+            # Several workers may each send the same one.
+            adopted.append(plane.tunnels.sockmaps.setdefault(facts["name"], sockmap))
+    except OSError as error:
+        for file in left:
+            file.close()
+        raise HandOverError(f"cannot take over a sockmap: {error.strerror}") from error
+    return adopted
 
 
 def resume(plane: DataPlane) -> None:
-    """Undo `pause` and `release_relays`."""
-    plane.tunnels.relays.resume()
+    """Undo `pause`."""
     for listener in plane.listeners:
         listener.unpark()
 
@@ -259,7 +248,10 @@ def _adopt_client(plane: DataPlane, facts: Facts, sock: socket) -> None:
 def _adopt_tunnel(plane: DataPlane, facts: Facts, downstream: socket, upstream: socket) -> None:
     by_name = {listener.name: listener for listener in reversed(plane.stream_listeners)}
     listener = by_name.get(facts["listener"]) or next(iter(by_name.values()), None)
-    if listener is None:
+    down, up = map(_carried, (downstream, upstream), facts["tunnel"])
+    # Releases up to 0.5.0 may omit a sockmap that they got twice; its sockets would lose bytes.
+    slot = down.slot or up.slot
+    if listener is None or (slot and slot.sockmap not in plane.tunnels.sockmaps):
         downstream.close()
         upstream.close()
         return
@@ -271,7 +263,6 @@ def _adopt_tunnel(plane: DataPlane, facts: Facts, downstream: socket, upstream: 
         is_websocket=facts["is_websocket"],
         host=listener.clients,
     )
-    down, up = map(_carried, (downstream, upstream), facts["tunnel"])
     key = None if facts["key"] is None else SessionKey(facts["key"])
     shown = facts.get("admission")  # Releases up to 0.2.0.dev0 do not record it.
     # The guards of another listener say nothing about the clients of one that was removed.
@@ -381,10 +372,10 @@ class _Giver:
         self.moved = 0
 
     async def prepare(self) -> None:
-        facts, files = release_relays(self._plane, heirs=len(self._lines))
+        sockmaps = dict(self._plane.tunnels.sockmaps)  # Their last tunnels may end meanwhile.
         for line in list(self._lines):
             try:
-                await line.send(Parcel("keep", facts, [], files))
+                await line.send(_packed_sockmaps(sockmaps))
             except HandOverError as error:
                 self._drop(line, error)
 
@@ -428,14 +419,14 @@ class _Giver:
 
 async def receive_connections(plane: DataPlane, line: ParcelService) -> None:
     """Continue in `plane` with all connections that arrive. Close the line at the end."""
+    sockmaps: list[Sockmap] = []
     try:
-        with plane.tunnels.arriving():
-            while (parcel := await line.receive()).what != "done":
-                if parcel.what == "keep":
-                    adopt_relays(plane, parcel.facts, parcel.files)
-                elif parcel.what == "load":
-                    unpack(plane, parcel.facts, parcel.sockets)
-                    await line.send(Parcel("taken"))
+        while (parcel := await line.receive()).what != "done":
+            if parcel.what == "keep":
+                sockmaps += _adopt_sockmaps(plane, parcel)
+            elif parcel.what == "load":
+                unpack(plane, parcel.facts, parcel.sockets)
+                await line.send(Parcel("taken"))
     except HandOverError as error:
         log.warning("a process ended while handing over its connections", reason=str(error))
     finally:

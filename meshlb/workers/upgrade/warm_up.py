@@ -16,7 +16,7 @@ from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.workers.health import ReportedHealth
 
 SETTINGS = {
-    "node": {"name": "warm-up", "kernel_relay": "off"},
+    "node": {"name": "warm-up"},
     "listener": [{"name": "web", "bind": "127.0.0.1:0", "pool": "app"}],
     "pool": {
         "app": {

@@ -59,7 +59,6 @@ class Plan:
     secret: str = ""
     shutdown_timeout: str = "5s"
     workers: int = WORKERS
-    kernel_relay: str | None = None
     max_head: str = "32KiB"
     timeouts: str = '{ head = "10m", idle = "3600s", tunnel_idle = "10m" }'
     """Longer than `PATIENCE_S`, so that none of them ends a test's wait for a close."""
@@ -123,7 +122,6 @@ class Node(Child):
             files, ca = plan.authority.sign(self.name), plan.authority.ca
             tls = f'tls = {{ cert = "{files.cert}", key = "{files.key}", ca = "{ca}" }}'
         unusable = plan.on_unusable_store and f'on_unusable_store = "{plan.on_unusable_store}"'
-        relay = f'kernel_relay = "{plan.kernel_relay}"' if plan.kernel_relay else ""
         addresses = f"addresses = {json.dumps([*plan.addresses])}" if plan.addresses else ""
         is_witness = self.name == plan.witness
         self.folder.mkdir(parents=True, exist_ok=True)
@@ -135,7 +133,6 @@ data_dir = "{self.folder / "state"}"
 shutdown_timeout = "{plan.shutdown_timeout}"
 workers = {plan.workers}
 {plan.own.get(self.name, "")}
-{relay}
 {unusable}
 
 [cluster]

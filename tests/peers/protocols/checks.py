@@ -44,7 +44,6 @@ GOING_AWAY, COME_BACK = 1001, 1012
 DRILL_SESSIONS = 2
 
 QUESTIONS = 10
-"""With this many a tunnel gets into the kernel relay, where there is one."""
 
 _one_rebalance = Lock()
 

@@ -148,8 +148,6 @@ class Rig:
         self.may_listen = may_listen
         self.origins: dict[str, Origin] = {}
         self.clients: list[Wire] = []
-        self.inherits = False
-        """Whether it has got the relays of another plane."""
 
     @property
     def address(self) -> Address:
@@ -242,9 +240,7 @@ class Rig:
             "tunnels": len(self.plane.tunnels),
             "exchanges": sum(b.connections for b in backends),
             "idle upstreams": sum(len(b.idle) for b in backends),
-            "descriptors": len(self.plane._reactor)
-            - len(self._listening)
-            - sum(not relay.is_paused for relay in self.plane.tunnels.relays._all()),
+            "descriptors": len(self.plane._reactor) - len(self._listening),
         }
 
     @property
@@ -281,7 +277,6 @@ async def running(
     sticky: str = "",
     health: str = 'interval = "10m"\ntimeout = "1m"',
     protocol: str = "http",
-    relay: str = "auto",
     may_listen: bool = True,
     role: ProcessRole = ALONE,
     sockets: Mapping[str, socket.socket] = MappingProxyType({}),
@@ -289,7 +284,7 @@ async def running(
 ) -> AsyncIterator[Rig]:
     """A data plane on a free port in front of `backends` (name → port on loopback or address)."""
     lines = [
-        f'[node]\nkernel_relay = "{relay}"',
+        "[node]",
         f'[[listener]]\nname = "web"\nbind = "127.0.0.1:0"\nprotocol = "{protocol}"',
         'pool = "app"\n' * (protocol != "forward") + listener,
         "[pool.app]",
@@ -322,10 +317,6 @@ async def running(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(reactor.run)
         await nursery.start(run)
-        if plane.tunnels.relays.own is not None:
-            plane.tunnels.relays.own.messages_min = (
-                0  # Few tests say as much as a tunnel mostly does.
-            )
         if may_listen:
             await plane.accepting.wait()
         with trio.fail_after(TEST_S_MAX):

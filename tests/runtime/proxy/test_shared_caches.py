@@ -99,7 +99,7 @@ async def response_to(rig: Rig, request: Request) -> object:
 
 
 async def responses(folder: Path, asked: list[Request]) -> dict[Request, object]:
-    async with scripted(folder, "s1", "s2", listener=LISTENER, pool=STICKY, relay="off") as rig:
+    async with scripted(folder, "s1", "s2", listener=LISTENER, pool=STICKY) as rig:
         for name in rig.origins:
             rig.nursery.start_soon(echo, rig, name)
         return {request: await response_to(rig, request) for request in asked}

@@ -91,3 +91,8 @@ def test_a_sticky_name_that_is_never_found_is_named(by, name):
     assert places("", f"sticky = [{{ by = '{by}', name = '{name}' }}]") == [
         "pool.app.sticky[0].name"
     ]
+
+
+@pytest.mark.parametrize(("value", "count"), [("auto", 1), ("required", 1), ("off", 0)])
+def test_asking_for_the_kernel_relay_gives_a_warning(value: str, count: int) -> None:
+    assert places("", f"[node]\nkernel_relay = '{value}'") == ["node.kernel_relay"] * count

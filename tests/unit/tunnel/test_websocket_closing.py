@@ -12,7 +12,7 @@ from meshlb.tunnel.websocket_closing import QUIET_LATE_S, QUIET_S, SWEEP_S, WebS
 class End:
     ended = closed = False
     backlog = None
-    is_in_user_space = is_receive_queue_empty = True
+    is_receive_queue_empty = True
     progress_at = 0.0
     peer: "End"
 
@@ -22,11 +22,6 @@ class End:
     def send(self, chunk: bytes) -> bool:
         self.heard += chunk
         return True
-
-    def pause(self) -> None:
-        """The kernel carries nothing here."""
-
-    count_redirected = pause
 
 
 def a_tunnel(*, is_websocket: bool = True) -> Any:
@@ -78,10 +73,9 @@ async def test_a_tunnel_that_cannot_take_a_close_frame_gives_its_turn_to_another
     autojump_clock,
 ) -> None:
     await trio.sleep(1)
-    carried, unread, backed_up, half, _no_websocket = tunnels = [a_tunnel() for _ in range(4)] + [
+    unread, backed_up, half, _no_websocket = tunnels = [a_tunnel() for _ in range(3)] + [
         a_tunnel(is_websocket=False)
     ]
-    carried.upstream.is_in_user_space = False
     unread.upstream.is_receive_queue_empty = False
     backed_up.downstream.backlog = b"bytes"
     half.downstream.ended = True

@@ -219,7 +219,7 @@ class TcpPlayback(RawPlayback):
         await self._carry(first, second, payload)
         if step.verb == "ask":
             await self._carry(second, first, payload[::-2])
-        elif step.verb == "burst":  # The kernel relay may take such a tunnel over.
+        elif step.verb == "burst":
             for _ in range(20):
                 await self._carry(second, first, b"ping")
                 await self._carry(first, second, b"pong")

@@ -489,13 +489,10 @@ async def test_connections_from_a_release_without_admissions_stay_open(tmp_path)
         idle = await rig.client()
         await eventually(lambda: rig.tally.connections == 1)
         async with heir_of(rig, tmp_path) as heir:
-            handover.release_relays(rig.plane, heirs=1)
             load_ = handover.next_load(rig.plane)
             for facts in load_.facts:
                 facts.pop("admission", None)
                 facts.pop("is_announced", None)
-                for end in facts.get("tunnel", ()):
-                    end[-1] = None  # No kernel relay has gone with them.
             sockets = [sock.dup() for sock in load_.sockets]
             for sock in sockets:
                 sock.setblocking(False)

@@ -31,7 +31,7 @@ BY_ADDRESS = 'sticky = [{ by = "source-ip" }]'
 
 
 def tcp(folder, *names, **settings):
-    return scripted(folder, *names, protocol="tcp", relay="off", **settings)
+    return scripted(folder, *names, protocol="tcp", **settings)
 
 
 async def part(client: Wire, backend: Wire) -> None:

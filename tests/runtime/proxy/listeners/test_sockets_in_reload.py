@@ -29,7 +29,7 @@ class Scene:
         """Have exactly the listeners `name`, `name`2 … at these addresses."""
         text = self.path.read_text()
         rest = text[text.index("[pool.app]") :]
-        head = ['[node]\nkernel_relay = "off"\n']
+        head = ["[node]\n"]
         for number, bind in enumerate(binds, 1):
             shown = name if number == 1 else f"{name}{number}"
             kind = f'protocol = "{protocol}"\npool = "app"\n'

@@ -6,7 +6,6 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-import pytest
 import trio
 
 from meshlb.model import BackendState
@@ -93,9 +92,8 @@ async def test_a_request_waits_while_the_backlog_of_a_socket_is_full(tmp_path):
         await backend.answer(client, b"late")
 
 
-@pytest.mark.parametrize("relay", ["auto", "off"])
-async def test_a_tunnel_to_a_socket_carries_bulk_and_survives_an_upgrade(tmp_path, relay):
-    async with at_socket(tmp_path, relay=relay) as rig:
+async def test_a_tunnel_to_a_socket_carries_bulk_and_survives_an_upgrade(tmp_path):
+    async with at_socket(tmp_path) as rig:
         client, backend = await tunnel(rig)
         for one, other in ((client, backend), (backend, client)):
             await one.say(b"hi")

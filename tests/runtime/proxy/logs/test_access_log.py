@@ -163,7 +163,7 @@ async def test_a_request_that_is_cut_off_as_the_node_stops_names_no_backend(tmp_
 
 
 async def test_a_websocket_is_the_answer_with_which_it_begins(tmp_path):
-    async with scripted(tmp_path, listener=LOGGED, relay="off") as rig:
+    async with scripted(tmp_path, listener=LOGGED) as rig:
         await tunnel(rig)
     line, _ = lines(tmp_path)
     assert (line["status"], line["target"], line["backend"]) == (101, "/chat", "s1")

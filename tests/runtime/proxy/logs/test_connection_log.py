@@ -25,10 +25,7 @@ from tests.runtime.proxy.logs.test_access_log import LOGGED, lines
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import Rig, scripted
 from tests.runtime.proxy.tls import Site
-from tests.runtime.proxy.tunnels.test_websocket_upgrade import relay
 from tests.runtime.proxy.wire import Origin, Wire
-
-__all__ = ["relay"]
 
 
 def assert_last(folder: Path, **expected: Any) -> None:
@@ -54,15 +51,11 @@ async def connected(rig: Rig) -> tuple[Wire, Wire]:
         ("node", "aborted"),
     ],
 )
-async def test_a_tcp_connection_is_logged_with_the_side_that_ends_it(
-    tmp_path, relay, ended_by, error
-):
-    async with scripted(tmp_path, protocol="tcp", listener=LOGGED, relay=relay) as rig:
+async def test_a_tcp_connection_is_logged_with_the_side_that_ends_it(tmp_path, ended_by, error):
+    async with scripted(tmp_path, protocol="tcp", listener=LOGGED) as rig:
         client, backend = await connected(rig)
         for _ in range(20):
             await talk(client, backend)
-        (carried,) = rig.plane.tunnels
-        assert carried.upstream.is_in_user_space == (relay == "off")
         first, second = (client, backend) if ended_by == "client" else (backend, client)
         if ended_by == "node":
             rig.plane.clients.cut()
@@ -77,8 +70,8 @@ async def test_a_tcp_connection_is_logged_with_the_side_that_ends_it(
 
 
 @pytest.mark.parametrize("messages", [0, 10])
-async def test_a_download_after_a_half_close_is_counted_exactly(tmp_path, relay, messages):
-    async with scripted(tmp_path, protocol="tcp", listener=LOGGED, relay=relay) as rig:
+async def test_a_download_after_a_half_close_is_counted_exactly(tmp_path, messages):
+    async with scripted(tmp_path, protocol="tcp", listener=LOGGED) as rig:
         client, backend = await connected(rig)
         for _ in range(messages):
             await talk(client, backend)

@@ -11,9 +11,7 @@ from meshlb.proxy.logs.reasons import cause_of
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.routing.test_route_matching import asks, routed, served
-from tests.runtime.proxy.tunnels.test_websocket_upgrade import OPENING, relay, tunnel
-
-__all__ = ["relay"]
+from tests.runtime.proxy.tunnels.test_websocket_upgrade import OPENING, tunnel
 
 
 async def counted(rig: Rig, **expected: int) -> None:
@@ -80,10 +78,8 @@ async def test_a_websocket_is_not_served_by_a_page_or_by_its_upgrade_alone(rig: 
     ("question", "answer", "reason"),
     [(b"", b"", "closed_at_once"), (b"?", b"", "closed_unanswered"), (b"?", b"!", "served")],
 )
-async def test_a_tcp_backend_that_closes_first(
-    tmp_path, relay, question, answer, reason, unhurried
-):
-    async with scripted(tmp_path, relay=relay, protocol="tcp") as rig:
+async def test_a_tcp_backend_that_closes_first(tmp_path, question, answer, reason, unhurried):
+    async with scripted(tmp_path, protocol="tcp") as rig:
         await rig.origins["s1"].skip_probes()
         client = await rig.exchange(question)
         backend = await rig.accept(talks=False)
@@ -95,8 +91,8 @@ async def test_a_tcp_backend_that_closes_first(
         await counted(rig, **{reason: 1})
 
 
-async def test_a_port_scan_is_not_the_fault_of_the_backend(tmp_path, relay):
-    async with scripted(tmp_path, relay=relay, protocol="tcp") as rig:
+async def test_a_port_scan_is_not_the_fault_of_the_backend(tmp_path):
+    async with scripted(tmp_path, protocol="tcp") as rig:
         await rig.origins["s1"].skip_probes()
         client = await rig.client()
         backend = await rig.accept(talks=False)
@@ -152,7 +148,7 @@ def test_outcomes_beyond_the_limit_lose_only_their_route():
 async def test_a_websocket_is_cut_short_only_if_the_backend_begins_to_close(
     tmp_path, senders, is_dismissed, rests, unhurried
 ):
-    async with scripted(tmp_path, relay="off") as rig:
+    async with scripted(tmp_path) as rig:
         client, backend = await tunnel(rig)
         turns = {
             "client": (client, backend, b"\x88\x80mask"),

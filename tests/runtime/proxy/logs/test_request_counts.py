@@ -92,7 +92,7 @@ async def test_a_backend_that_takes_no_request_has_the_retry(tmp_path):
 
 
 async def test_a_websocket_counts_for_its_backend(tmp_path):
-    async with scripted(tmp_path, relay="off") as rig:
+    async with scripted(tmp_path) as rig:
         await tunnel(rig)
         assert statuses(rig) == {"app/s1": {1: 1}}
 

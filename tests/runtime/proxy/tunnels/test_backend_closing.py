@@ -12,12 +12,11 @@ from meshlb.tunnel.websocket_closing import QUIET_S
 from tests.runtime.proxy.messages import get, post
 from tests.runtime.proxy.rig import eventually, scripted
 from tests.runtime.proxy.tunnels.test_surplus_closing import COME_BACK, chat
-from tests.runtime.proxy.upgrade.test_handover import RELAYS, tunnel
+from tests.runtime.proxy.upgrade.test_handover import tunnel
 
 
-@pytest.mark.parametrize("relay", RELAYS)
-async def test_tunnels_close_in_the_order_of_their_keys(tmp_path, relay, unhurried):
-    async with scripted(tmp_path, relay=relay) as rig:
+async def test_tunnels_close_in_the_order_of_their_keys(tmp_path, unhurried):
+    async with scripted(tmp_path) as rig:
         late, early = [await tunnel(rig) for _ in range(2)]
         tunnels, pools = rig.plane.tunnels, rig.plane.pools.values()
         for each, first_byte in zip(tunnels, (b"\x80", b"\x7f"), strict=True):

@@ -1,8 +1,7 @@
 """What goes through tunnels arrives, whole and in order, whatever their ends do.
 
 Every tunnel has a plan, drawn from a seed: sizes of writes, pauses, how fast the ends read, who
-ends first and how. The suite runs in user space and through the kernel; MESHLB_TUNNELS and
-MESHLB_SEED make it larger, or another one.
+ends first and how. MESHLB_TUNNELS and MESHLB_SEED make the suite larger, or another one.
 """
 
 import os
@@ -11,23 +10,16 @@ import socket
 import time
 from dataclasses import dataclass, field
 
-import pytest
 import trio
 
 from meshlb.net.reactor import Reactor
-from meshlb.tunnel.kernel_relay import CREDIT_BYTES_MAX
-from tests.runtime.proxy.tunnels.test_tunnel import WAYS, Rig, possible, running
+from tests.runtime.proxy.tunnels.test_tunnel import Rig, running
 
 TUNNELS = int(os.environ.get("MESHLB_TUNNELS", "120"))
 SEED = int(os.environ.get("MESHLB_SEED", "1"))
 AT_A_TIME = 64
-SIZES = (0, 1, 64, 1_000, 20_000, 300_000, 3 * CREDIT_BYTES_MAX)
+SIZES = (0, 1, 64, 1_000, 20_000, 300_000, 3 << 20)
 SIZE_WEIGHTS = (3, 4, 8, 6, 5, 3, 1)
-
-
-@pytest.fixture(params=WAYS)
-def relay(request: pytest.FixtureRequest) -> int | None:
-    return possible(request.param)
 
 
 @dataclass
@@ -141,15 +133,15 @@ async def use_tunnels(rig: Rig, *, resets: bool) -> tuple[int, int]:
     return sum(up), sum(down)
 
 
-async def test_every_byte_arrives_in_order_and_every_end_is_passed_on(relay):
-    async with running(relay) as rig:
+async def test_every_byte_arrives_in_order_and_every_end_is_passed_on():
+    async with running() as rig:
         moved = await use_tunnels(rig, resets=False)
         await gone(rig)
         assert (rig.counters.relayed_up_bytes, rig.counters.relayed_down_bytes) == moved
 
 
-async def test_a_reset_is_passed_on_as_a_reset_and_leaves_nothing_behind(relay):
-    async with running(relay) as rig:
+async def test_a_reset_is_passed_on_as_a_reset_and_leaves_nothing_behind():
+    async with running() as rig:
         await use_tunnels(rig, resets=True)
         await gone(rig)
 
@@ -167,8 +159,8 @@ class Shuffling(Reactor):
         super()._handle(self.rng.sample(events, len(events)))
 
 
-async def test_no_order_of_events_keeps_a_byte_from_arriving(relay):
-    async with running(relay, Shuffling) as rig:
+async def test_no_order_of_events_keeps_a_byte_from_arriving():
+    async with running(Shuffling) as rig:
         await use_tunnels(rig, resets=False)
         await gone(rig)
 
@@ -178,4 +170,3 @@ async def gone(rig: Rig) -> None:
     while rig.released < TUNNELS:  # noqa: ASYNC110 - it depends on many tunnels
         await trio.sleep(0.005)
     assert rig.watched == 0
-    assert rig.relay is None or rig.relay.tunnels == 0

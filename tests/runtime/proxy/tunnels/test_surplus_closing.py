@@ -1,13 +1,12 @@
 """Tunnels that a rebalance closes, while the others go on."""
 
-import pytest
 import trio
 
 from meshlb.core.rebalancing import ConnectionKind
 from meshlb.model import BackendState
 from meshlb.tunnel import websocket_closing
 from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.upgrade.test_handover import RELAYS, tunnel
+from tests.runtime.proxy.upgrade.test_handover import tunnel
 
 COME_BACK = b"\x88\x02\x03\xf4"
 
@@ -27,9 +26,8 @@ async def keep_ordering(rig) -> None:
         await trio.sleep(0.5)
 
 
-@pytest.mark.parametrize("relay", RELAYS)
-async def test_the_oldest_is_asked_to_come_back_and_the_others_go_on(tmp_path, relay, unhurried):
-    async with scripted(tmp_path, relay=relay) as rig:
+async def test_the_oldest_is_asked_to_come_back_and_the_others_go_on(tmp_path, unhurried):
+    async with scripted(tmp_path) as rig:
         oldest, *others = [await tunnel(rig) for _ in range(3)]
         for each in (oldest, *others):
             await chat(*each)
@@ -44,9 +42,8 @@ async def test_the_oldest_is_asked_to_come_back_and_the_others_go_on(tmp_path, r
             await chat(*each)
 
 
-@pytest.mark.parametrize("relay", RELAYS)
-async def test_a_backend_is_not_interrupted_within_a_frame(tmp_path, relay, unhurried):
-    async with scripted(tmp_path, relay=relay) as rig, trio.open_nursery() as nursery:
+async def test_a_backend_is_not_interrupted_within_a_frame(tmp_path, unhurried):
+    async with scripted(tmp_path) as rig, trio.open_nursery() as nursery:
         client, backend = await tunnel(rig)
         await chat(client, backend)
         await trio.sleep(2 * websocket_closing.QUIET_S)
@@ -70,9 +67,8 @@ async def test_a_websocket_stays_if_its_client_would_lose_its_backend(tmp_path, 
         await chat(client, backend)
 
 
-@pytest.mark.parametrize("relay", RELAYS)
-async def test_of_tcp_tunnels_only_a_silent_one_is_closed(tmp_path, relay, unhurried):
-    async with scripted(tmp_path, relay=relay, protocol="tcp") as rig:
+async def test_of_tcp_tunnels_only_a_silent_one_is_closed(tmp_path, unhurried):
+    async with scripted(tmp_path, protocol="tcp") as rig:
         pairs = [(await rig.exchange(b"hello"), await rig.accept()) for _ in range(3)]
         for client, backend in pairs:
             await backend.hear(b"hello")
@@ -90,9 +86,8 @@ async def test_of_tcp_tunnels_only_a_silent_one_is_closed(tmp_path, relay, unhur
         await half_closed.hear(b"late")
 
 
-@pytest.mark.parametrize("relay", RELAYS)
-async def test_a_client_that_waits_for_an_answer_goes_last(tmp_path, relay):
-    async with scripted(tmp_path, relay=relay, protocol="tcp") as rig:
+async def test_a_client_that_waits_for_an_answer_goes_last(tmp_path):
+    async with scripted(tmp_path, protocol="tcp") as rig:
         pairs = [(await rig.exchange(b"hello"), await rig.accept()) for _ in range(2)]
         for client, backend in pairs:
             await backend.hear(b"hello")

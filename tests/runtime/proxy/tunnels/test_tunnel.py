@@ -12,36 +12,16 @@ import trio.testing
 
 from meshlb.config.schema import BackendSettings
 from meshlb.counters import ProxyCounters
-from meshlb.net.bpf.relay_program import RelayProgram
 from meshlb.net.pipe import Pipe
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import RESET_ON_CLOSE, unacked_bytes
 from meshlb.net.stream import ReactorStream, SocketChannel
-from meshlb.tunnel.kernel_relay import MESSAGES_MIN, KernelRelay
 from meshlb.tunnel.tunnel import RECHECK_S_MAX, STALL_S_MAX, Tunnel, TunnelEnd, TunnelTerms
 from meshlb.upstream.backend import Backend
-from tests.fakes.privileges import need_kernel_relay
 from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import eventually, scripted
 
 TEST_S_MAX = 300
-
-WAYS = {"reactor": None, "kernel": 0, "kernel after messages": MESSAGES_MIN}
-"""How many messages it takes until a tunnel's bytes go through the kernel alone; None: it never
-comes to that."""
-
-
-def possible(way: str) -> int | None:
-    """One of `WAYS`; skips the test where there is no such way."""
-    messages_min = WAYS[way]
-    if messages_min is not None:
-        need_kernel_relay()
-    return messages_min
-
-
-@pytest.fixture(params=WAYS)
-def relay(request: pytest.FixtureRequest) -> int | None:
-    return possible(request.param)
 
 
 def before_its_tunnel(reactor: Reactor, sock: SocketChannel) -> ReactorStream:
@@ -52,13 +32,9 @@ def before_its_tunnel(reactor: Reactor, sock: SocketChannel) -> ReactorStream:
 class Rig:
     """Tunnels between outer sockets, and what they reported."""
 
-    def __init__(self, relay: int | None, reactor: Reactor) -> None:
+    def __init__(self, reactor: Reactor) -> None:
         self.counters = ProxyCounters()
         self.reactor = reactor
-        self.relay: KernelRelay | None = None
-        if relay is not None:
-            self.relay = KernelRelay(self.reactor, RelayProgram(2_000))
-            self.relay.messages_min = relay
         self.renewals = 0
         self.released = 0
         self.outer: list[trio.SocketStream] = []
@@ -91,9 +67,7 @@ class Rig:
             is_websocket=False,
             host=self,
         )
-        pair = self.relay.pair(*streams) if self.relay is not None else None
-        assert pair is not None or self.relay is None
-        down, up = pair or [TunnelEnd.of(self.reactor, stream) for stream in streams]
+        down, up = [TunnelEnd.of(self.reactor, stream) for stream in streams]
         tunnel = Tunnel(self, terms, key=None, downstream=down, upstream=up, reactor=self.reactor)
         self.tunnels.append(tunnel)
         tunnel.start()
@@ -104,7 +78,7 @@ class Rig:
     @property
     def watched(self) -> int:
         """Descriptors of tunnels in the reactor."""
-        return len(self.reactor) - (self.relay is not None)
+        return len(self.reactor)
 
     def renew(self, tunnel: Tunnel) -> None:
         self.renewals += 1
@@ -122,31 +96,25 @@ def tcp_pair() -> tuple["trio.socket.SocketType", socket.socket]:
 
 
 @asynccontextmanager
-async def running(
-    relay: int | None, make_reactor: Callable[[], Reactor] = Reactor
-) -> AsyncIterator[Rig]:
-    rig = Rig(relay, make_reactor())
+async def running(make_reactor: Callable[[], Reactor] = Reactor) -> AsyncIterator[Rig]:
+    rig = Rig(make_reactor())
     try:
         with trio.fail_after(TEST_S_MAX):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(rig.reactor.run)
-                if rig.relay is not None:
-                    nursery.start_soon(rig.relay.run)
                 yield rig
                 nursery.cancel_scope.cancel()
     finally:
         for tunnel in rig.tunnels:
             tunnel.close()
-        if rig.relay is not None:
-            rig.relay.close()
         for stream in rig.outer:
             stream.socket.close()
         rig.reactor.close()
 
 
 @pytest.fixture
-async def rig(relay: int | None) -> AsyncIterator[Rig]:
-    async with running(relay) as made:
+async def rig() -> AsyncIterator[Rig]:
+    async with running() as made:
         yield made
 
 
@@ -227,7 +195,7 @@ async def test_bulk_goes_from_socket_to_socket_without_being_read():
             return taken, left
 
     payload = random.Random(9).randbytes(8 << 20)
-    async with running(None) as rig:
+    async with running() as rig:
         assert rig.reactor.pipe is not None
         rig.reactor.pipe.close()
         pipe = rig.reactor.pipe = Counting()
@@ -292,7 +260,7 @@ async def test_a_reset_at_one_end_is_a_reset_at_the_other(rig: Rig):
 async def test_bytes_sent_before_a_reset_arrive_before_it(rig: Rig):
     for _ in range(50):
         client, backend = rig.tunnel()
-        for number in range(2 * MESSAGES_MIN):
+        for number in range(16):
             await client.send_all(b"message %d" % number)
             await backend.receive_some()
         await client.send_all(bytes(30_000))
@@ -307,7 +275,7 @@ async def test_bytes_sent_before_a_reset_arrive_before_it(rig: Rig):
 async def test_the_backlog_of_a_slow_reader_arrives_though_both_sides_have_ended(rig: Rig):
     payload = random.Random(8).randbytes(6 << 20)
     client, backend = rig.tunnel()
-    for number in range(2 * MESSAGES_MIN):
+    for number in range(16):
         await client.send_all(b"message %d" % number)
         await backend.receive_some()
     left = memoryview(payload)
@@ -326,7 +294,7 @@ async def test_the_backlog_of_a_slow_reader_arrives_though_both_sides_have_ended
 async def gone_behind(payload: bytes, rig: Rig) -> trio.SocketStream:
     """The client of a tunnel whose backend has said `payload` and then reset."""
     client, backend = rig.tunnel()
-    for number in range(2 * MESSAGES_MIN):
+    for number in range(16):
         await client.send_all(b"message %d" % number)
         await backend.receive_some()
     await backend.send_all(payload)
@@ -359,7 +327,7 @@ async def test_an_end_that_reads_nothing_before_a_reset_is_reset_all_the_same(ri
 
 async def test_a_sender_learns_that_the_other_end_has_closed(rig: Rig):
     client, backend = rig.tunnel()
-    for number in range(2 * MESSAGES_MIN):
+    for number in range(16):
         await client.send_all(b"message %d" % number)
         await backend.receive_some()
     await backend.aclose()
@@ -374,7 +342,7 @@ async def test_an_answer_arrives_though_its_sender_is_gone_and_still_spoken_to(r
     """The client reads late, and says something while the answer is on its way."""
     payload = random.Random(8).randbytes(1 << 20)
     client, backend = rig.tunnel()
-    for number in range(2 * MESSAGES_MIN):
+    for number in range(16):
         await client.send_all(b"message %d" % number)
         await backend.receive_some()
     await backend.send_all(payload)

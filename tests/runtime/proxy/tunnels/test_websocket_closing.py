@@ -4,12 +4,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 
-import pytest
 import trio
 
 from meshlb.tunnel import websocket_closing
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.upgrade.test_handover import RELAYS, tunnel
+from tests.runtime.proxy.upgrade.test_handover import tunnel
 
 GOING_AWAY = b"\x88\x02\x03\xe9"
 ANSWER = b"\x88\x82\x00\x00\x00\x00\x03\xe9"
@@ -25,9 +24,8 @@ async def draining(rig: Rig, *, timeout_s: float = PATIENCE_S) -> AsyncIterator[
             yield
 
 
-@pytest.mark.parametrize("relay", RELAYS)
-async def test_a_client_is_told_and_its_answer_goes_to_the_backend(tmp_path, relay, unhurried):
-    async with scripted(tmp_path, relay=relay) as rig:
+async def test_a_client_is_told_and_its_answer_goes_to_the_backend(tmp_path, unhurried):
+    async with scripted(tmp_path) as rig:
         client, backend = await tunnel(rig)
         for number in range(20):  # With these it gets into the kernel, where it can.
             await backend.say(b"fro %d" % number)
@@ -45,12 +43,11 @@ async def test_a_client_is_told_and_its_answer_goes_to_the_backend(tmp_path, rel
             await client.close()
 
 
-@pytest.mark.parametrize("relay", RELAYS)
 async def test_a_client_that_does_not_answer_is_disconnected_and_the_backend_told(
-    tmp_path, relay, monkeypatch
+    tmp_path, monkeypatch
 ):
     monkeypatch.setattr(websocket_closing, "ANSWER_S_MAX", 0.1)
-    async with scripted(tmp_path, relay=relay) as rig:
+    async with scripted(tmp_path) as rig:
         client, backend = await tunnel(rig)
         async with draining(rig):
             await client.hear(GOING_AWAY)
@@ -61,10 +58,9 @@ async def test_a_client_that_does_not_answer_is_disconnected_and_the_backend_tol
             await client.gone()
 
 
-@pytest.mark.parametrize("relay", RELAYS)
-async def test_a_backend_is_not_interrupted_within_a_frame(tmp_path, relay, monkeypatch, unhurried):
+async def test_a_backend_is_not_interrupted_within_a_frame(tmp_path, monkeypatch, unhurried):
     monkeypatch.setattr(websocket_closing, "QUIET_S", 0.5)
-    async with scripted(tmp_path, relay=relay) as rig:
+    async with scripted(tmp_path) as rig:
         client, backend = await tunnel(rig)
         async with draining(rig):
             message = b"\x82\x7e\x00\xc8" + bytes(200)
@@ -78,7 +74,7 @@ async def test_a_backend_is_not_interrupted_within_a_frame(tmp_path, relay, monk
 
 
 async def test_the_backlog_of_a_slow_client_is_sent_first(tmp_path):
-    async with scripted(tmp_path, relay="off") as rig:
+    async with scripted(tmp_path) as rig:
         client, backend = await tunnel(rig)
         message = bytes(8_000_000)
         async with draining(rig):

@@ -7,7 +7,6 @@ import trio
 from structlog.testing import capture_logs
 
 from meshlb.model import BackendState
-from tests.fakes.privileges import need_kernel_relay
 from tests.runtime.proxy.messages import get, head, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.stickiness.test_stickiness import BY_COOKIE
@@ -29,14 +28,6 @@ ACCEPTING = head(
 BY_ADDRESS = '[[pool.app.sticky]]\nby = "source-ip"'
 
 
-@pytest.fixture(params=["off", "required"])
-def relay(request: pytest.FixtureRequest) -> str:
-    """Tunnels in user space, and in the kernel where that is possible."""
-    if request.param == "required":
-        need_kernel_relay()
-    return str(request.param)
-
-
 async def tunnel(rig: Rig) -> tuple[Wire, Wire]:
     client = await rig.exchange(OPENING)
     backend = await rig.accept()
@@ -46,8 +37,8 @@ async def tunnel(rig: Rig) -> tuple[Wire, Wire]:
     return client, backend
 
 
-async def test_an_accepted_upgrade_becomes_a_tunnel_both_ways(tmp_path, relay):
-    async with scripted(tmp_path, relay=relay) as rig:
+async def test_an_accepted_upgrade_becomes_a_tunnel_both_ways(tmp_path):
+    async with scripted(tmp_path) as rig:
         client = await rig.exchange(OPENING)
         backend = await rig.accept()
         request = await backend.head()
@@ -67,8 +58,8 @@ async def test_an_accepted_upgrade_becomes_a_tunnel_both_ways(tmp_path, relay):
         await rig.settled(tunnels=1, exchanges=1, descriptors=2)
 
 
-async def test_frames_that_come_with_the_handshake_reach_the_other_end_in_order(tmp_path, relay):
-    async with scripted(tmp_path, relay=relay) as rig:
+async def test_frames_that_come_with_the_handshake_reach_the_other_end_in_order(tmp_path):
+    async with scripted(tmp_path) as rig:
         client = await rig.exchange(OPENING + b"early ")
         backend = await rig.accept()
         await backend.head()
@@ -82,9 +73,9 @@ async def test_frames_that_come_with_the_handshake_reach_the_other_end_in_order(
         await backend.hear(b"!")
 
 
-async def test_a_large_early_frame_goes_through_a_slow_client(tmp_path, relay):
+async def test_a_large_early_frame_goes_through_a_slow_client(tmp_path):
     frame = bytes(range(256)) * 12_000
-    async with scripted(tmp_path, relay=relay) as rig:
+    async with scripted(tmp_path) as rig:
         client = await rig.client(receive_bytes=4_096)
         await client.say(OPENING)
         backend = await rig.accept()
@@ -126,8 +117,8 @@ async def test_a_switch_that_nobody_asked_for_becomes_502(rig: Rig, answer):
     await backend.gone()
 
 
-async def test_a_switch_to_another_protocol_than_asked_for_becomes_502(tmp_path, relay):
-    async with scripted(tmp_path, relay=relay) as rig:
+async def test_a_switch_to_another_protocol_than_asked_for_becomes_502(tmp_path):
+    async with scripted(tmp_path) as rig:
         client = await rig.exchange(OPENING)
         backend = await rig.accept()
         await backend.head()
@@ -175,8 +166,8 @@ async def test_an_upgrade_to_more_http_or_a_faulty_one_is_left_out_and_logged(ri
         (post_chunked(b"{}").replace(b"Host", b"Connection: Upgrade\r\nUpgrade: x\r\nHost"), b"x"),
     ],
 )
-async def test_whatever_both_ends_agree_on_becomes_a_tunnel(tmp_path, relay, request_, answered):
-    async with scripted(tmp_path, relay=relay) as rig:
+async def test_whatever_both_ends_agree_on_becomes_a_tunnel(tmp_path, request_, answered):
+    async with scripted(tmp_path) as rig:
         client = await rig.exchange(request_)
         backend = await rig.accept()
         request = await backend.message()
@@ -206,8 +197,8 @@ async def test_a_websocket_is_opened_though_h2c_was_offered_too_and_the_101_name
     await backend.hear(b"frame")
 
 
-async def test_only_websocket_tunnels_get_a_close_frame(tmp_path, relay):
-    async with scripted(tmp_path, relay=relay) as rig:
+async def test_only_websocket_tunnels_get_a_close_frame(tmp_path):
+    async with scripted(tmp_path) as rig:
         client = await rig.exchange(OPENING.replace(b"websocket", b"tcp"))
         backend = await rig.accept_request()
         await backend.say(ACCEPTING.replace(b"websocket", b"tcp"))
@@ -226,8 +217,8 @@ async def test_bytes_after_a_refused_upgrade_with_a_body_are_not_taken_for_a_req
     await backend.silent()
 
 
-async def test_the_switch_carries_the_cookie(tmp_path, relay):
-    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE, relay=relay) as rig:
+async def test_the_switch_carries_the_cookie(tmp_path):
+    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE) as rig:
         client = await rig.exchange(OPENING)
         backend = await rig.accept("s1")
         await backend.head()
@@ -254,10 +245,8 @@ async def test_the_switch_keeps_a_backends_cookie_that_has_the_name_of_ours(tmp_
         assert [each.partition(b"=")[0] for each in ours] == [b"ID+app+http"]
 
 
-async def test_a_living_tunnel_keeps_its_pin_alive(tmp_path, relay, unhurried):
-    async with scripted(
-        tmp_path, sticky='[[pool.app.sticky]]\nby = "cookie"\nttl = "1s"', relay=relay
-    ) as rig:
+async def test_a_living_tunnel_keeps_its_pin_alive(tmp_path, unhurried):
+    async with scripted(tmp_path, sticky='[[pool.app.sticky]]\nby = "cookie"\nttl = "1s"') as rig:
         client, backend = await tunnel(rig)
         rig.table.touched.clear()
         (key,) = rig.table.pins
@@ -269,8 +258,8 @@ async def test_a_living_tunnel_keeps_its_pin_alive(tmp_path, relay, unhurried):
         assert rig.table.touched
 
 
-async def test_either_end_may_close_a_tunnel(tmp_path, relay):
-    async with scripted(tmp_path, relay=relay) as rig:
+async def test_either_end_may_close_a_tunnel(tmp_path):
+    async with scripted(tmp_path) as rig:
         client, backend = await tunnel(rig)
         await client.say(b"bye")
         await client.close()
@@ -285,8 +274,8 @@ async def test_either_end_may_close_a_tunnel(tmp_path, relay):
         await rig.settled()
 
 
-async def test_a_reset_goes_through_a_tunnel_in_either_direction(tmp_path, relay):
-    async with scripted(tmp_path, relay=relay) as rig:
+async def test_a_reset_goes_through_a_tunnel_in_either_direction(tmp_path):
+    async with scripted(tmp_path) as rig:
         client, backend = await tunnel(rig)
         client.reset()
         assert await backend.broken() == b""
@@ -295,8 +284,8 @@ async def test_a_reset_goes_through_a_tunnel_in_either_direction(tmp_path, relay
         assert await client.broken() == b""
 
 
-async def test_a_client_that_leaves_before_the_switch_leaves_nothing_behind(tmp_path, relay):
-    async with scripted(tmp_path, relay=relay) as rig:
+async def test_a_client_that_leaves_before_the_switch_leaves_nothing_behind(tmp_path):
+    async with scripted(tmp_path) as rig:
         client = await rig.exchange(OPENING)
         backend = await rig.accept()
         await backend.head()
@@ -306,8 +295,8 @@ async def test_a_client_that_leaves_before_the_switch_leaves_nothing_behind(tmp_
         await rig.settled()
 
 
-async def test_a_half_closed_client_of_a_tunnel_still_hears_the_backend(tmp_path, relay):
-    async with scripted(tmp_path, relay=relay, listener="abort_on_close = false") as rig:
+async def test_a_half_closed_client_of_a_tunnel_still_hears_the_backend(tmp_path):
+    async with scripted(tmp_path, listener="abort_on_close = false") as rig:
         client = await rig.exchange(OPENING + b"all I say")
         await client.fin()
         backend = await rig.accept()
@@ -320,8 +309,8 @@ async def test_a_half_closed_client_of_a_tunnel_still_hears_the_backend(tmp_path
         assert await client.rest() == b"the rest"
 
 
-async def test_a_tcp_listener_passes_bytes_of_any_kind(tmp_path, relay):
-    async with scripted(tmp_path, protocol="tcp", relay=relay) as rig:
+async def test_a_tcp_listener_passes_bytes_of_any_kind(tmp_path):
+    async with scripted(tmp_path, protocol="tcp") as rig:
         client = await rig.exchange(b"\x00\xffnot HTTP\n")
         backend = await rig.accept()
         await backend.hear(b"\x00\xffnot HTTP\n")
@@ -334,8 +323,8 @@ async def test_a_tcp_listener_passes_bytes_of_any_kind(tmp_path, relay):
         assert await client.rest() == b"bye"
 
 
-async def test_a_backend_may_speak_first_on_a_tcp_listener(tmp_path, relay):
-    async with scripted(tmp_path, protocol="tcp", relay=relay) as rig:
+async def test_a_backend_may_speak_first_on_a_tcp_listener(tmp_path):
+    async with scripted(tmp_path, protocol="tcp") as rig:
         await rig.origins["s1"].skip_probes()
         client = await rig.client()
         backend = await rig.accept(talks=False)
@@ -343,10 +332,8 @@ async def test_a_backend_may_speak_first_on_a_tcp_listener(tmp_path, relay):
         await client.hear(b"220 welcome\r\n")
 
 
-async def test_a_tcp_client_is_pinned_by_its_address(tmp_path, relay):
-    async with scripted(
-        tmp_path, "s1", "s2", protocol="tcp", sticky=BY_ADDRESS, relay=relay
-    ) as rig:
+async def test_a_tcp_client_is_pinned_by_its_address(tmp_path):
+    async with scripted(tmp_path, "s1", "s2", protocol="tcp", sticky=BY_ADDRESS) as rig:
         for _ in range(4):
             client = await rig.exchange(b"hello")
             await (await rig.accept("s1")).hear(b"hello")
@@ -358,10 +345,8 @@ async def test_a_tcp_client_is_pinned_by_its_address(tmp_path, relay):
         assert [claim.moved_from for claim in rig.table.claims] == ["", "s1"]
 
 
-async def test_tcp_clients_without_a_backend_are_reset_counted_and_logged_once(
-    tmp_path, relay, unhurried
-):
-    async with scripted(tmp_path, protocol="tcp", relay=relay) as rig:
+async def test_tcp_clients_without_a_backend_are_reset_counted_and_logged_once(tmp_path, unhurried):
+    async with scripted(tmp_path, protocol="tcp") as rig:
         rig.origins["s1"].close()
         with capture_logs() as logged:
             for _ in range(3):
@@ -374,8 +359,8 @@ async def test_tcp_clients_without_a_backend_are_reset_counted_and_logged_once(
         assert len(reasons) == len(set(reasons))
 
 
-async def test_a_tcp_client_that_leaves_while_it_is_decided_leaves_nothing_behind(tmp_path, relay):
-    async with scripted(tmp_path, protocol="tcp", sticky=BY_ADDRESS, relay=relay) as rig:
+async def test_a_tcp_client_that_leaves_while_it_is_decided_leaves_nothing_behind(tmp_path):
+    async with scripted(tmp_path, protocol="tcp", sticky=BY_ADDRESS) as rig:
         rig.table.answers = trio.Event()
         client = await rig.client()
         await eventually(lambda: bool(rig.table.claims))
@@ -383,8 +368,8 @@ async def test_a_tcp_client_that_leaves_while_it_is_decided_leaves_nothing_behin
         await rig.settled()
 
 
-async def test_a_tcp_client_that_half_closes_while_it_is_decided_is_served(tmp_path, relay):
-    async with scripted(tmp_path, protocol="tcp", sticky=BY_ADDRESS, relay=relay) as rig:
+async def test_a_tcp_client_that_half_closes_while_it_is_decided_is_served(tmp_path):
+    async with scripted(tmp_path, protocol="tcp", sticky=BY_ADDRESS) as rig:
         rig.table.answers = trio.Event()
         client = await rig.exchange(b"all I say")
         client.stream.socket.shutdown(socket.SHUT_WR)

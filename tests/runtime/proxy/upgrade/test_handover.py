@@ -1,7 +1,6 @@
 """Connections that leave one data plane for another one, as in an upgrade."""
 
 import hashlib
-import io
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -37,7 +36,6 @@ SWITCHED = head(
     b"Upgrade: websocket",
     b"Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=",
 )
-RELAYS = ["off", "auto"]
 BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"\nttl = "4s"'
 
 
@@ -68,8 +66,6 @@ async def heir_of(rig: Rig, directory: Path, old: str = "", new: str = "") -> As
         nursery.start_soon(reactor.run)
         await nursery.start(run)
         await plane.accepting.wait()
-        if plane.tunnels.relays.own is not None:
-            plane.tunnels.relays.own.messages_min = 0
         heir = Rig(plane, rig.table, nursery, gate)
         heir.origins = rig.origins
         yield heir
@@ -77,15 +73,9 @@ async def heir_of(rig: Rig, directory: Path, old: str = "", new: str = "") -> As
     reactor.close()
 
 
-def move(rig: Rig, heir: Rig, *, heirs: int = 1) -> int:
+def move(rig: Rig, heir: Rig) -> int:
     """Everything that can move, moves; how much that was."""
     moved = 0
-    facts, files = handover.release_relays(rig.plane, heirs=heirs)
-    if not heir.inherits:
-        heir.inherits = True
-        handover.adopt_relays(
-            heir.plane, facts, [io.FileIO(os.dup(file.fileno())) for file in files]
-        )
     while taken := handover.next_load(rig.plane):
         sockets = [sock.dup() for sock in taken.sockets]
         for sock in sockets:
@@ -168,11 +158,10 @@ async def test_newcomers_wait_for_the_heir(rig: Rig, tmp_path):
         await backend.answer(client, b"heir")
 
 
-@pytest.mark.parametrize("relay", RELAYS)
-async def test_bytes_under_way_in_both_directions_arrive_once_and_in_order(tmp_path, relay):
+async def test_bytes_under_way_in_both_directions_arrive_once_and_in_order(tmp_path):
     size = 3_000_000
     to_backend, to_client = os.urandom(size), os.urandom(size)
-    async with scripted(tmp_path, relay=relay) as rig:
+    async with scripted(tmp_path) as rig:
         client, backend = await tunnel(rig)
 
         async def say(wire: Wire, message: bytes) -> None:
@@ -199,10 +188,9 @@ async def test_bytes_under_way_in_both_directions_arrive_once_and_in_order(tmp_p
                 assert not len(heir.plane.tunnels)
 
 
-@pytest.mark.parametrize("relay", RELAYS)
 @pytest.mark.parametrize("side", ["client", "backend"])
-async def test_a_tunnel_that_is_closed_on_one_side_stays_half_open(tmp_path, side, relay):
-    async with scripted(tmp_path, relay=relay) as rig:
+async def test_a_tunnel_that_is_closed_on_one_side_stays_half_open(tmp_path, side):
+    async with scripted(tmp_path) as rig:
         client, backend = await tunnel(rig)
         ended, other = (client, backend) if side == "client" else (backend, client)
         await ended.fin()
@@ -217,9 +205,8 @@ async def test_a_tunnel_that_is_closed_on_one_side_stays_half_open(tmp_path, sid
             assert not len(heir.plane.tunnels)
 
 
-@pytest.mark.parametrize("relay", RELAYS)
-async def test_messages_of_a_quiet_tunnel_go_on_in_both_directions(tmp_path, relay):
-    async with scripted(tmp_path, relay=relay) as rig:
+async def test_messages_of_a_quiet_tunnel_go_on_in_both_directions(tmp_path):
+    async with scripted(tmp_path) as rig:
         client, backend = await tunnel(rig)
         for number in range(20):
             await client.say(b"to %d" % number)
@@ -254,14 +241,12 @@ async def test_a_tunnel_keeps_its_pin_alive_in_the_other_plane(tmp_path, unhurri
             await eventually(lambda: not heir.backend().connections)
 
 
-@pytest.mark.parametrize("relay", RELAYS)
-async def test_connections_that_are_put_back_work_as_before(tmp_path, relay):
-    async with scripted(tmp_path, relay=relay) as rig:
+async def test_connections_that_are_put_back_work_as_before(tmp_path):
+    async with scripted(tmp_path) as rig:
         idle = await rig.exchange(get(b"/half")[:-2])
         client, backend = await tunnel(rig)
         await eventually(lambda: len(rig.downstreams) == 1 and bool(rig.downstreams[0].begun))
         handover.pause(rig.plane)
-        handover.release_relays(rig.plane, heirs=1)
         taken = handover.next_load(rig.plane)
         assert len(taken.facts) == 2
         await client.say(b"meanwhile")

@@ -1,7 +1,5 @@
 """Lines over which connections move, and which may break."""
 
-import io
-import os
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -11,16 +9,13 @@ import pytest
 import trio
 
 from meshlb.errors import HandOverError
-from meshlb.net.bpf.relay_program import RelayProgram
 from meshlb.net.fd_passing import ParcelService
 from meshlb.proxy.upgrade import handover
 from meshlb.proxy.upgrade import handover as migration
-from meshlb.tunnel.relays import RelayState
-from tests.fakes.privileges import need_kernel_relay
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.upgrade.test_handover import heir_of, tunnel
+from tests.runtime.proxy.upgrade.test_handover import heir_of
 from tests.runtime.proxy.wire import Wire
 
 
@@ -117,23 +112,3 @@ async def test_a_taker_that_hangs_is_given_up(tmp_path, monkeypatch):
         theirs[0].close()
         handover.resume(rig.plane)
         assert rig.tally.connections == 1
-
-
-async def test_what_tunnels_need_is_kept_while_more_of_them_may_come(tmp_path):
-    """A bug once: with the first tunnel that ended it was given up for those on their way."""
-    need_kernel_relay()
-    async with scripted(tmp_path, relay="required") as rig:
-        client, backend = await tunnel(rig)
-        tunnels = rig.plane.tunnels
-        relays = tunnels.relays
-        program = RelayProgram(1)
-        files = [io.FileIO(os.dup(fd)) for fd in program.shared_fds]
-        program.close()
-        with tunnels.arriving():
-            relays.adopt(RelayState("other", 1, False, files))
-            await client.close()
-            await backend.close()
-            await eventually(lambda: not len(tunnels))
-            assert not len(tunnels)
-            assert len(relays._all()) == 2
-        assert relays._all() == [relays.own]

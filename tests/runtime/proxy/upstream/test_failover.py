@@ -18,7 +18,7 @@ from meshlb.upstream.health.prober import Prober
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import eventually, running, scripted
 from tests.runtime.proxy.tunnels.test_surplus_closing import chat
-from tests.runtime.proxy.upgrade.test_handover import RELAYS, tunnel
+from tests.runtime.proxy.upgrade.test_handover import tunnel
 from tests.runtime.proxy.wire import Origin
 
 DOWN = "close_when_down = true"
@@ -50,11 +50,10 @@ def arrived_bytes(wire) -> int:
     return int.from_bytes(queued, sys.byteorder)
 
 
-@pytest.mark.parametrize("relay", RELAYS)
 @pytest.mark.parametrize("kind", ["tcp", "websocket", "upload"])
-async def test_no_buffered_byte_reaches_a_backend_that_is_down(tmp_path, relay, kind):
+async def test_no_buffered_byte_reaches_a_backend_that_is_down(tmp_path, kind):
     protocol = "tcp" if kind == "tcp" else "http"
-    async with scripted(tmp_path, protocol=protocol, pool=DOWN, relay=relay) as rig:
+    async with scripted(tmp_path, protocol=protocol, pool=DOWN) as rig:
         if kind == "upload":
             client = await rig.exchange(
                 b"PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 999999999\r\n\r\n"

@@ -8,15 +8,9 @@ import trio
 import trio.testing
 from structlog.testing import capture_logs
 
-from meshlb.tunnel.kernel_relay import KERNEL, RelayedEnd
 from meshlb.tunnel.tunnel import Tunnel, TunnelEnd
 from tests.runtime.proxy.rig import eventually
-from tests.runtime.proxy.tunnels.test_tunnel import WAYS, Rig, possible, running
-
-
-@pytest.fixture(params=WAYS)
-def relay(request: pytest.FixtureRequest) -> int | None:
-    return possible(request.param)
+from tests.runtime.proxy.tunnels.test_tunnel import Rig, running
 
 
 def is_at_rest(tunnel: Tunnel) -> bool:
@@ -30,8 +24,8 @@ async def resting(rig: Rig) -> Tunnel:
     return tunnel
 
 
-async def test_a_new_tunnel_rests_until_somebody_speaks(relay):
-    async with running(relay) as rig:
+async def test_a_new_tunnel_rests_until_somebody_speaks():
+    async with running() as rig:
         client, backend = rig.tunnel()
         tunnel = await resting(rig)
         assert tunnel.is_plain
@@ -47,31 +41,9 @@ async def test_a_new_tunnel_rests_until_somebody_speaks(relay):
         assert (counters.relayed_up_bytes, counters.relayed_down_bytes) == (8, 5)
 
 
-async def test_a_tunnel_that_the_kernel_carries_rests_while_it_does(relay):
-    if relay is None:
-        pytest.skip("there is no kernel relay in this case")
-    async with running(relay) as rig:
-        client, backend = rig.tunnel()
-        said = 0
-        for number in range(10):
-            await client.send_all(b"message %d" % number)
-            said += len(await backend.receive_some())
-        tunnel = await resting(rig)
-        for number in range(10):
-            await client.send_all(b"message %d" % number)
-            said += len(await backend.receive_some())
-        assert is_at_rest(tunnel), "nobody was woken"
-        end = tunnel.downstream
-        assert isinstance(end, RelayedEnd)
-        assert end.state == KERNEL
-        tunnel.check_deadline(rig.reactor.now)
-        assert is_at_rest(tunnel)
-        assert rig.counters.relayed_up_bytes == said
-
-
-async def test_more_than_the_credit_wakes_a_tunnel_and_comes_through(relay):
+async def test_bulk_data_wakes_a_tunnel_and_comes_through():
     payload = bytes(range(256)) * (1 << 15)
-    async with running(relay) as rig:
+    async with running() as rig:
         client, backend = rig.tunnel()
         for number in range(10):
             await client.send_all(b"message %d" % number)
@@ -86,8 +58,8 @@ async def test_more_than_the_credit_wakes_a_tunnel_and_comes_through(relay):
         assert received == payload
 
 
-async def test_an_idle_tunnel_rests_again_and_is_closed_in_time(relay, unhurried):
-    async with running(relay) as rig:
+async def test_an_idle_tunnel_rests_again_and_is_closed_in_time(unhurried):
+    async with running() as rig:
         client, _ = rig.tunnel(idle_s=0.6, renew_every_s=0.1)
         await resting(rig)
         assert await client.receive_some() == b""
@@ -104,7 +76,7 @@ class Faulty(TunnelEnd):
 
 
 async def test_a_tunnel_that_cannot_rest_ends_and_nobody_else():
-    async with running(None) as rig:
+    async with running() as rig:
         client, _ = rig.tunnel()
         other_client, other_backend = rig.tunnel()
         await eventually(lambda: all(map(is_at_rest, rig.tunnels)))
@@ -120,7 +92,7 @@ async def test_a_tunnel_that_cannot_rest_ends_and_nobody_else():
 
 
 async def test_a_tunnel_with_a_backlog_or_half_closed_does_not_rest():
-    async with running(None) as rig:
+    async with running() as rig:
         client, backend = rig.tunnel()
         tunnel = await resting(rig)
         tunnel.downstream.backlog = bytearray(b"late")
@@ -134,8 +106,8 @@ async def test_a_tunnel_with_a_backlog_or_half_closed_does_not_rest():
 
 
 @pytest.mark.parametrize("ending", ["closed", "reset"])
-async def test_a_resting_tunnel_ends_with_either_side_and_leaves_nothing(relay, ending):
-    async with running(relay) as rig:
+async def test_a_resting_tunnel_ends_with_either_side_and_leaves_nothing(ending):
+    async with running() as rig:
         client, backend = rig.tunnel()
         await resting(rig)
         gc.collect()

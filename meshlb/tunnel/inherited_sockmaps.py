@@ -1,0 +1,112 @@
+"""Continues the tunnels that releases up to 0.5.0 had in their kernel relay.
+
+That relay put the sockets of a tunnel into a BPF sockmap. Before an upgrade, the old process makes
+its program pass all bytes to user space, and sends the descriptors of its maps. A socket that left
+the sockmap would lose its unread bytes, so this process keeps the maps open until their last tunnel
+has ended, and sends them on in the next upgrade. None of this needs bpf(2) or a capability.
+"""
+
+import mmap
+import struct
+import weakref
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from io import FileIO
+from typing import Final, Self
+
+from meshlb.net.reactor import Reactor
+from meshlb.tunnel.tunnel import SockmapSlot, TunnelEnd, TunnelState
+
+_ROW: Final = struct.Struct("=8xQ32x")
+"""The program's counters for one socket, of which only the passed bytes are read."""
+
+
+class Sockmap:
+    """The maps of one kernel relay; they are closed when the last reference to this object goes.
+
+    Attributes:
+        pairs_max: how many tunnels the maps have room for.
+        files: the descriptors of the maps; the second one has the counters.
+    """
+
+    def __init__(self, pairs_max: int, files: Sequence[FileIO]) -> None:
+        """Take ownership of `files`; raise `OSError` if the counters cannot be mapped."""
+        self.pairs_max, self.files = pairs_max, files
+        with ExitStack() as opened:
+            for file in files:
+                opened.enter_context(file)
+            rows = mmap.mmap(files[1].fileno(), 2 * pairs_max * _ROW.size, prot=mmap.PROT_READ)
+            self._rows = opened.enter_context(rows)
+            weakref.finalize(self, opened.pop_all().close)
+
+    def passed_bytes(self, slot: int) -> int:
+        """Return how many bytes the program has passed to user space from the socket at `slot`."""
+        passed: int = _ROW.unpack_from(self._rows, slot * _ROW.size)[0]
+        return passed
+
+
+class SockmapEnd(TunnelEnd):
+    """An end whose socket is in a sockmap, where received bytes wait in a separate queue."""
+
+    __slots__ = ("_read_bytes", "_slot", "_sockmap")
+
+    _read_bytes: int
+    """How many of the passed bytes this process and earlier ones have read."""
+    _slot: SockmapSlot
+    _sockmap: Sockmap
+
+    @classmethod
+    def inherited(cls, reactor: Reactor, state: TunnelState, sockmap: Sockmap) -> Self:
+        """Do as `adopted`, for a socket in `sockmap`."""
+        assert state.slot is not None
+        end = cls.adopted(reactor, state)
+        end._sockmap, end._slot, end._read_bytes = sockmap, state.slot, state.slot.read_bytes
+        return end
+
+    def state_to_move(self) -> TunnelState:
+        """Return everything that another process needs to continue with this end and its slot."""
+        slot = self._slot._replace(read_bytes=self._read_bytes)
+        return replace(super().state_to_move(), slot=slot)
+
+    @property
+    def may_rest(self) -> bool:
+        """False, because a tunnel at rest would forget the sockmap."""
+        return False
+
+    @property
+    def may_splice(self) -> bool:
+        """False, because splice(2) does not see the separate queue."""
+        return False
+
+    @property
+    def is_receive_queue_empty(self) -> bool:
+        """Whether no bytes wait to be read in either queue."""
+        return super().is_receive_queue_empty and self._is_all_read
+
+    @property
+    def _is_all_read(self) -> bool:
+        return self._read_bytes >= self._sockmap.passed_bytes(self._slot.number)
+
+    def _pass_on(self, chunk: bytes) -> None:
+        self._read_bytes += len(chunk)
+        super()._pass_on(chunk)
+
+    def _end(self) -> None:
+        if self._is_all_read:
+            super()._end()
+        else:  # The kernel may report the FIN before the last bytes, and has no event for these.
+            self.watch_reading(False)
+            self.check_at(self._reactor.now)
+
+    def check_deadline(self, now: float) -> None:
+        """Read again after a FIN that came too early."""
+        if self.closed or self.ended:
+            return
+        if not (self.peer.backlog or self.peer.deaf or self.peer.lost):
+            self.watch_reading(True)
+
+    def attach(self) -> None:
+        """Undo `detach`, during which a check may have been skipped."""
+        super().attach()
+        self.check_at(self._reactor.now)

@@ -1,0 +1,67 @@
+"""Tunnels deliver each byte once, also if TCP resends known bytes together with new ones."""
+
+import ctypes
+import os
+import socket
+import struct
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+import pytest
+
+from tests.runtime.proxy.rig import eventually, scripted
+from tests.runtime.proxy.upgrade.test_handover import tunnel
+
+SO_ATTACH_FILTER, SO_DETACH_FILTER = 26, 27
+DROP_ALL = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))
+"""A socket filter of one instruction: return 0."""
+
+
+@contextmanager
+def losing_packets(sock: socket.socket) -> Iterator[None]:
+    """Drop all packets that arrive at `sock`."""
+    program = struct.pack("HP", 1, ctypes.addressof(DROP_ALL))
+    try:
+        sock.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, program)
+    except PermissionError:
+        pytest.skip("this kernel allows filters at TCP sockets only with CAP_NET_ADMIN")
+    yield
+    sock.setsockopt(socket.SOL_SOCKET, SO_DETACH_FILTER, 0)
+
+
+def far_end(sock: socket.socket) -> socket.socket:
+    """Return a duplicate of the proxy's socket; asking its tunnel would take that from C."""
+    for fd in map(int, os.listdir("/proc/self/fd")):
+        with suppress(OSError):
+            if os.readlink(f"/proc/self/fd/{fd}").startswith("socket:"):
+                with socket.fromfd(fd, socket.AF_INET, socket.SOCK_STREAM) as each:
+                    ends = each.getpeername(), each.getsockname()
+                if ends == (sock.getsockname(), sock.getpeername()):
+                    return socket.fromfd(fd, socket.AF_INET, socket.SOCK_STREAM)
+    raise AssertionError("expected the other end of the connection in this process")
+
+
+def timeouts(sock: socket.socket) -> int:
+    """Return `tcpi_retransmits`, the number of retransmission time-outs in a row."""
+    return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)[2]
+
+
+@pytest.mark.parametrize(("protocol", "lossy"), [("http", "client"), ("tcp", "backend")])
+async def test_a_message_whose_acknowledgement_was_lost_arrives_once(tmp_path, protocol, lossy):
+    async with scripted(tmp_path, protocol=protocol) as rig:
+        ends = await (tunnel(rig) if protocol == "http" else rig.asked())
+        sender, receiver = ends if lossy == "client" else reversed(ends)
+        for _ in range(20):
+            await sender.say(b"ping")
+            await receiver.hear(b"ping")
+            await receiver.say(b"pong")
+            await sender.hear(b"pong")
+        sock = sender.stream.socket
+        with far_end(sock) as at_proxy, losing_packets(sock):
+            await sender.say(b"one")
+            await receiver.hear(b"one")
+            with losing_packets(at_proxy):
+                await sender.say(b"two")
+                await eventually(lambda: timeouts(sock) > 0)  # TCP has merged both messages.
+        await sender.say(b"end")
+        await receiver.hear(b"twoend")

@@ -1,0 +1,80 @@
+"""Rare events at inherited sockmaps, with plain files in place of the kernel's maps.
+
+`tests/peers/test_inherited_sockmaps.py` has real ones.
+"""
+
+import struct
+from io import FileIO
+from pathlib import Path
+
+import pytest
+import trio
+
+from meshlb.errors import HandOverError
+from meshlb.net.fd_passing import Parcel, ParcelService
+from meshlb.proxy.upgrade import handover
+from tests.runtime.proxy.rig import Rig, eventually
+from tests.runtime.proxy.upgrade.test_handover import heir_of, tunnel
+
+ROWS = struct.Struct("=8xQ80x")
+"""The counters of one tunnel, with the bytes that were passed from its client."""
+
+
+async def send_tunnels(rig: Rig, heir: Rig, rows: Path, *, sockmap: str = "old") -> None:
+    """Send the sockmap `old` as 0.5.0 does, and then tunnels whose clients are in `sockmap`."""
+    line, other_end = ParcelService.pair()
+    load = handover.next_load(rig.plane)
+    for facts in load.facts:
+        facts["tunnel"][0][-1] = [sockmap, 0, 0]
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(handover.receive_connections, heir.plane, ParcelService(other_end))
+        with FileIO(rows) as file:
+            kept = {"name": "old", "pairs_max": 1, "is_shared": False, "files": 4}
+            await line.send(Parcel("keep", [kept], [], [file] * 4))
+        try:
+            await line.send(Parcel("load", load.facts, load.sockets))
+            await line.expect("taken")
+            load.left()
+            await line.send(Parcel("done"))
+        except HandOverError:
+            load.put_back()
+    line.close()
+
+
+@pytest.mark.parametrize("upgrade_fails", [False, True])
+async def test_a_fin_waits_until_all_passed_bytes_are_read(rig: Rig, tmp_path, upgrade_fails):
+    client, backend = await tunnel(rig)
+    (rows := tmp_path / "rows").write_bytes(ROWS.pack(9))
+    async with heir_of(rig, tmp_path) as heir:
+        await send_tunnels(rig, heir, rows)
+        await client.say(b"last")
+        await client.fin()
+        await backend.hear(b"last")
+        await backend.silent()
+        if upgrade_fails:
+            load = handover.next_load(heir.plane)
+            heir.plane._reactor.deadlines.expire(trio.current_time() + 1)
+            load.put_back()
+        with FileIO(rows, "r+") as file:
+            file.write(ROWS.pack(4))
+        await backend.gone()
+        await backend.close()
+        await eventually(lambda: not heir.plane.tunnels.sockmaps)
+
+
+async def test_a_tunnel_that_arrives_without_its_sockmap_is_closed(rig: Rig, tmp_path):
+    client, _ = await tunnel(rig)
+    (rows := tmp_path / "rows").write_bytes(ROWS.pack(0))
+    async with heir_of(rig, tmp_path) as heir:
+        await send_tunnels(rig, heir, rows, sockmap="omitted")
+        await client.gone()
+        assert not heir.plane.tunnels.sockmaps
+
+
+async def test_a_tunnel_stays_in_the_old_process_if_its_sockmap_is_unusable(rig: Rig, tmp_path):
+    client, backend = await tunnel(rig)
+    async with heir_of(rig, tmp_path) as heir:
+        await send_tunnels(rig, heir, Path("/dev/null"))
+        await client.say(b"still here")
+        await backend.hear(b"still here")
+        assert (len(rig.plane.tunnels), len(heir.plane.tunnels)) == (1, 0)
