@@ -77,7 +77,7 @@ def pause(plane: DataPlane) -> None:
 
 
 def _packed_sockmaps(sockmaps: Mapping[str, Sockmap]) -> Parcel:
-    """Return the message `keep`; `is_shared` stops an older release from redirecting again."""
+    """Return the message `keep`; `is_shared` stops releases up to 0.5.0 from redirecting."""
     facts = [
         {"name": name, "pairs_max": each.pairs_max, "is_shared": True, "files": len(each.files)}
         for name, each in sockmaps.items()
