@@ -116,6 +116,7 @@ def check(config: Path) -> None:
     for warning in (
         *advice.warnings(settings),
         *advice.exposed_secrets(settings, config),
+        *advice.revoked_credentials(settings),
         *advice.refused_certificates(settings, with_guesses=True),
         *advice.ageing_certificates(settings, utc_now()),
         *homeless_addresses(settings),

@@ -8,6 +8,7 @@ Opens no port.
 import os
 import stat
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import datetime
 from ipaddress import ip_address
 from pathlib import Path
@@ -17,6 +18,12 @@ from meshlb.config import ineffective_values, paths
 from meshlb.config.certificates import register
 from meshlb.config.certificates.dates import Lifetime
 from meshlb.config.certificates.trust import trust_warnings
+from meshlb.config.credential_files import (
+    CredentialFile,
+    credential_paths,
+    read_revoked,
+    why_refused,
+)
 from meshlb.config.faults.origins import with_file
 from meshlb.config.schema import ClusterSettings, Settings
 from meshlb.config.values.log_destinations import looks_foreign
@@ -250,6 +257,14 @@ def _redirecting_pages(settings: Settings) -> Iterator[str]:
                 f"{page}: is a redirect; clients will get the error status instead, with a page"
                 f" that sends browsers to {page.leads_to}"
             )
+
+
+def revoked_credentials(settings: Settings) -> Iterator[str]:
+    """Yield a line for each credential that a node would refuse."""
+    with suppress(ValueError):  # The loader reports unreadable files.
+        files = [CredentialFile.read(*each) for each in credential_paths(settings)]
+        revoked = read_revoked(files)
+        yield from (why_refused(each) for each in files if (each.kind, each.digest) in revoked)
 
 
 def exposed_secrets(settings: Settings, file: Path) -> Iterator[str]:

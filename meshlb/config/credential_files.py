@@ -2,12 +2,13 @@
 
 A file holds only the present credential, so releases up to 0.4.1 and other programs can read it.
 Its history lies next to it, and has digests only. From that a node knows which earlier credential
-still works, and which ones a push must not bring back. Must not know who replaces a credential.
+still works, and which ones are revoked: their replacement is finished, so they must never work
+again. Must not know who replaces a credential.
 """
 
 import hashlib
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import field
 from pathlib import Path
@@ -27,6 +28,7 @@ CA: Final = "ca"
 HISTORY_MAX: Final = 256
 """How many replacements are remembered. An older credential is taken for a node's own."""
 
+_SUFFIX: Final = ".replaced"
 _HEADING: Final = "# Written by `meshlb keys rotate`: the SHA-256 of each old and new credential.\n"
 _line = re.compile(r"(?m)^([0-9a-f]{64}) ([0-9a-f]{64}) (finished|overlap)\b")
 
@@ -58,6 +60,11 @@ class CredentialFile:
     def digest(self) -> bytes:
         """The digest of the present credential."""
         return digest_of(self.content)
+
+    @property
+    def kind(self) -> str:
+        """The label without the name of a token."""
+        return self.label.partition(" ")[0]
 
     @property
     def earlier(self) -> bytes | None:
@@ -94,7 +101,7 @@ def digest_of(content: bytes) -> bytes:
 
 def history_path(path: Path) -> Path:
     """Return the file with the history of the credential in `path`."""
-    return Path(f"{path}.replaced")
+    return Path(f"{path}{_SUFFIX}")
 
 
 def read_history(path: Path) -> tuple[Replacement, ...]:
@@ -122,3 +129,26 @@ def was_replaced(path: Path, content: bytes) -> bool:
     """Return whether `content` is a credential that a rotation has replaced in `path`."""
     replaced = {each.old for each in read_history(path)}
     return bool(replaced) and digest_of(content) in replaced
+
+
+def read_revoked(files: Sequence[CredentialFile]) -> frozenset[tuple[str, bytes]]:
+    """Return the kind and the digest of each revoked credential.
+
+    A credential may return in another file, so all histories in the folders of `files` are read.
+    Kinds are kept apart, so that rotating a token does not end a password that equals it.
+    """
+    histories = [(each.kind, each.history) for each in files]
+    paths, kinds = {each.path for each in files}, {each.kind for each in files}
+    for folder in {path.parent for path in paths}:
+        for unused in {each.with_suffix("") for each in folder.glob(f"*{_SUFFIX}")} - paths:
+            histories += [(kind, read_history(unused)) for kind in kinds]
+    return frozenset((kind, it.old) for kind, each in histories for it in each if it.is_finished)
+
+
+def why_refused(file: CredentialFile) -> str:
+    """Return the message about a file that has a revoked credential."""
+    return (
+        f"{file.label}: {file.path} has a credential that `meshlb keys rotate` has revoked; put the"
+        " current one or a new one there, and into any tool that writes this file, and send the"
+        " node a SIGHUP"
+    )

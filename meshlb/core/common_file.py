@@ -15,7 +15,7 @@ import hashlib
 import hmac
 import posixpath
 import zlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import fields, replace
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
@@ -233,6 +233,16 @@ def dropped(agreed: AgreedFile, ident: bytes) -> AgreedFile:
     if agreed.proposed is None or agreed.proposed.ident != ident:
         return agreed
     return replace(agreed, proposed=None, until_ms=0)
+
+
+def is_still_run(pushed: bytes, *, own: bytes, others: Sequence[bytes]) -> bool:
+    """Return whether a node should give up its `own` file for the `pushed` one, by their digests.
+
+    `others` are the files in force at the members that once applied that push. Most of them decide.
+    In a tie the node keeps its file if one of them runs that too.
+    """
+    lead = 2 * others.count(pushed) - len(others)
+    return lead > 0 or (lead == 0 and own not in others)
 
 
 def withdrawn(agreed: AgreedFile, unstolen: bytes | None) -> AgreedFile:

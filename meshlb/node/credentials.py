@@ -1,16 +1,26 @@
 """The secrets that authenticate operators and Redis clients.
 
 Owns when their files are read: together with the configuration, so that a new token or password
-takes effect with a reload, a push or a rotation, and at no other moment.
+takes effect with a reload, a push or a rotation, and at no other moment. Each of these, and a
+start, reads them here, so this is also where revoked credentials are refused.
 """
 
+import os
 from dataclasses import field
 from typing import TYPE_CHECKING, Self
 
 from meshlb.config import Settings
 from meshlb.config.admin_tokens import AdminRole, AdminToken
-from meshlb.config.credential_files import CA, PASSWORD, TOKEN, CredentialFile, credential_paths
-from meshlb.config.kept_files import kept_path
+from meshlb.config.credential_changes import SEED_BYTES, new_credential
+from meshlb.config.credential_files import (
+    CA,
+    PASSWORD,
+    TOKEN,
+    CredentialFile,
+    credential_paths,
+    read_revoked,
+)
+from meshlb.config.kept_files import kept_path, with_contents
 from meshlb.config.loader import read_token
 from meshlb.records import dataclass
 
@@ -37,19 +47,32 @@ class NodeSecrets:
     """The SHA-256 of a password for Redis clients whose rotation is not finished."""
     files: tuple[CredentialFile, ...] = ()
     """The files of the tokens, the password and the CA."""
+    refused: tuple[CredentialFile, ...] = ()
+    """The `files` that have a revoked credential. A random one is in force in its place, because
+    without any, everybody would get in."""
+    revoked: frozenset[tuple[str, bytes]] = field(default=frozenset(), repr=False)
+    """The kind and the digest of each credential that is known to be revoked."""
 
     @classmethod
-    def read(cls, settings: Settings) -> Self:
+    def read(cls, settings: Settings, revoked: frozenset[tuple[str, bytes]] = frozenset()) -> Self:
         """Read the files that `settings` name.
+
+        Credentials that were `revoked` before stay so, even if a tool has deleted their history.
 
         Raises:
             ValueError: a file cannot be read, or contains no token.
         """
         files = tuple(CredentialFile.read(*each) for each in credential_paths(settings))
+        revoked |= read_revoked(files)
+        refused = tuple(it for it in files if (it.kind, it.digest) in revoked)
+        random = {it.path: new_credential(it.label, os.urandom(SEED_BYTES)) for it in refused}
+        settings = with_contents(settings, random)
         texts = {
-            it.label: read_token(kept_path(it.path, it.content)) for it in files if it.label != CA
+            it.label: read_token(kept_path(it.path, random.get(it.path, it.content)))
+            for it in files
+            if it.label != CA
         }
-        earlier = {each.label: each.earlier for each in files}
+        earlier = {it.label: it.earlier for it in files if (it.kind, it.earlier) not in revoked}
         holders = {f"{TOKEN} {it.name}": (it.name, it.role) for it in settings.admin.tokens}
         named = [AdminToken(*holder, texts[label]) for label, holder in holders.items()]
         named += [
@@ -65,6 +88,8 @@ class NodeSecrets:
             redis_tls=_redis_tls(settings),
             earlier_password=earlier.get(PASSWORD),
             files=files,
+            refused=refused,
+            revoked=revoked,
         )
 
 

@@ -38,6 +38,7 @@ def _has_trouble(node: "Node") -> bool:
             for each in node.mesh.fitness.diagnoses()
         )
         or node.reloader.last_failure
+        or node.reloader.credentials.refused
         or node.parts.upgrader.failed_at
         or any(each.warning(now) for each in dates.lifetimes)
         or dates.of_trust(now)

@@ -33,7 +33,7 @@ PASSING_S: Final = 9.0
 """A start, an upgrade or a push has these kinds for a moment; members get only older ones."""
 
 OF_THE_MACHINE: Final = frozenset(
-    ("certificates", "disk", "limits_near", "reload_failed", "upgrade_failed")
+    ("certificates", "disk", "limits_near", "reload_failed", "revoked_credential", "upgrade_failed")
 )
 """The kinds that only the reporting node can judge, so they do not end while it is away."""
 

@@ -12,6 +12,7 @@ from meshlb.monitoring.views import EventView
 if TYPE_CHECKING:  # Commands start sooner without these.
     from meshlb.config.certificates.dates import Lifetime
     from meshlb.config.certificates.trust import TrustWarning
+    from meshlb.config.credential_files import CredentialFile
 
 
 JOINING_S: Final = 30.0
@@ -71,6 +72,8 @@ class Evidence(NamedTuple):
     """The troubles of all live members."""
     has_stolen_secrets: bool = False
     """Whether `meshlb keys rotate --stolen` has begun at the node, and has not ended."""
+    refused_credentials: Sequence["CredentialFile"] = ()
+    """The files in which the node has found a revoked credential."""
 
     @property
     def is_joining(self) -> bool:

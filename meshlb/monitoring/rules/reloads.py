@@ -16,6 +16,12 @@ STOLEN_SECRETS: Final = Trouble(
     "Stolen secrets still work",
     detail="run `meshlb keys rotate --stolen` on the remaining machines",
 )
+REVOKED_CREDENTIAL: Final = Trouble(
+    "revoked_credential",
+    WARNING,
+    "The credential `{credential}` is revoked, so its clients are refused",
+    detail="put the current one or a new one into {path}, and send the node a SIGHUP",
+)
 OTHER_FILE: Final = Trouble(
     "other_files",
     WARNING,
@@ -42,6 +48,8 @@ def of_changes(evidence: Evidence) -> Iterator[Finding]:
         yield OTHER_FILE(member=member, why=why)
     if evidence.has_stolen_secrets:
         yield STOLEN_SECRETS()
+    for file in evidence.refused_credentials:
+        yield REVOKED_CREDENTIAL(credential=file.label, path=str(file.path))
     for credential in config.get("overdue_rotations", ()):
         yield ROTATION_OVERDUE(credential=credential)
     for credential, why in config.get("failed_rotations", {}).items():

@@ -3,8 +3,9 @@
 Owns how a node tries out a proposed file, how it applies the one that was agreed on, and what it
 knows of the files of other members. A node keeps what it has prepared until the nodes have decided,
 so that all of them switch at the same time. A node that missed the decision follows the shared
-value as soon as it is back; a file that it cannot apply changes nothing, and is reported. Must not
-know who proposes a file: see `meshlb.node.config.pushing`.
+value as soon as it is back, unless the members have reloaded other files since. A file that it
+cannot apply changes nothing, and is reported. Must not know who proposes a file: see
+`meshlb.node.config.pushing`.
 
 Spec: protocol/spec/broadcast.md, B19 to B21, and B121.
 """
@@ -40,7 +41,7 @@ from meshlb.model import NodeName
 from meshlb.node.config.comparison import TableComparison
 from meshlb.node.config.push_effects import EFFECTS, PushEffects, effects_of
 from meshlb.node.config.pushed_files import brought, missed
-from meshlb.node.config.pushed_includes import changes_for, edited_since
+from meshlb.node.config.pushed_includes import changes_for, edited_since, is_edited_after
 from meshlb.node.config.reloading import Reloader
 from meshlb.store.files import ClusterFile
 from meshlb.wire.seal import ClusterLabel
@@ -65,6 +66,12 @@ UNSEEN_S: Final = 1.0
 CATCH_UP_S_MAX: Final = 30.0
 """How long a starting node refuses clients because it has not applied the common file yet."""
 
+REPORTS_S_MAX: Final = 5.0
+"""How long a node that has missed a push waits for all live members to report what they run. After
+that it decides by the reports that it has."""
+
+REPORTS_POLL_S: Final = 0.1
+
 AGAIN_S: Final = 60.0
 """When to retry a file that this node has refused: by then a port may be free, or a certificate
 present."""
@@ -81,6 +88,8 @@ TO_UPGRADE: Final = "the file is saved, and takes effect after `meshlb upgrade` 
 
 Nodes of all releases send this text to each other and compare it, so it must not change.
 """
+
+NOT_RUN: Final = "too few live members still run it, so this node keeps its own file"
 
 THREADS_MAX: Final = 4
 """How many threads pushes may hold; on a disk that hangs, each holds one."""
@@ -121,11 +130,11 @@ class RunningConfig(NamedTuple):
     """The configuration that a node runs with."""
 
     number: int = 0
-    """The number of the push that the node applied last; 0 if there was none."""
+    """The number of the push that the node applied or skipped last; 0 if there was none."""
     digest: bytes = b""
     """The digest of the file in force."""
     faults: tuple[str, ...] = ()
-    """Why the node does not use the common file: it has refused it, or it waits for an upgrade."""
+    """Why the node does not use the common file: a refusal, `TO_UPGRADE` or `NOT_RUN`."""
 
 
 RUNNING: Final = Topic("configuration", RunningConfig)
@@ -252,6 +261,9 @@ class CommonFile:
             news = self._news
             try:
                 agreed = await self.read_agreed()
+                if self._is_behind(agreed) and self._lacks_reports:
+                    await self._wait_for_reports()
+                    agreed = await self.read_agreed()
                 wait_s = UNSEEN_S if self._is_doubted else CHECK_EVERY_S
                 if self._is_behind(agreed) and not await self._catch_up(agreed):
                     wait_s = AGAIN_S
@@ -569,10 +581,48 @@ class CommonFile:
             file is not None and agreed.number > self._taken[0] and file.ident not in self._on_trial
         )
 
+    @property
+    def _lacks_reports(self) -> bool:
+        live = {member.name for member in self._mesh.proxies() if member.is_live}
+        return not live <= {self.name, *self.others}
+
+    async def _wait_for_reports(self) -> None:
+        with trio.move_on_after(REPORTS_S_MAX):
+            while self._lacks_reports:  # noqa: ASYNC110 - a report or a member's death ends it
+                await trio.sleep(REPORTS_POLL_S)
+
+    async def _skip_if_outdated(self, agreed: AgreedFile, file: PushedFile) -> bool:
+        """Return whether this node keeps its file, as reloads have replaced the pushed one.
+
+        The members that once applied the push know that. If none is live, the file's age decides.
+        """
+        is_edited = await _in_thread(is_edited_after, self.file.path, file, agreed.at_ms)
+        if not self._is_behind(agreed):
+            return True  # A later push has arrived meanwhile.
+        others = [
+            file.digest if each.faults == (TO_UPGRADE,) else each.digest
+            for each in self.others.values()
+            if each.number >= agreed.number
+        ]
+        is_run = common_file.is_still_run(file.digest, own=self.file.digest, others=others)
+        if is_run if others else not is_edited:
+            return False
+        before, self._faults = self.running, (NOT_RUN,)
+        if others and is_edited:
+            # This node now counts as one of them, as it may outlive them all.
+            self._taken, self._faults = (agreed.number, file.digest), ()
+        if self.running != before:
+            _log.info("pushed configuration skipped: too few members run it", number=agreed.number)
+            self._broadcast_running()
+            await _in_thread(self._save_taken)
+        return True
+
     async def _catch_up(self, agreed: AgreedFile) -> bool:
-        """Apply an agreed file that this node has missed; return whether that succeeded."""
+        """Apply or skip an agreed file that this node has missed; return False if it refuses it."""
         file = agreed.file
         assert file is not None
+        if self.file.digest != file.digest and await self._skip_if_outdated(agreed, file):
+            return True
 
         async def decided() -> AgreedFile:
             return agreed

@@ -5,6 +5,7 @@ file that the push lacks is set aside, as it would otherwise still be included.
 """
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 from meshlb.config import includes, paths
@@ -105,3 +106,13 @@ def edited_since(config: Path, file: PushedFile | None) -> list[Path]:
         return [config]
     names = {name for name, _ in here.items() ^ included_in(file).items()}
     return [*edited, *(config.parent / name for name in sorted(names))] or [config]
+
+
+def is_edited_after(config: Path, file: PushedFile, at_ms: int) -> bool:
+    """Return whether this node got a file that differs from the pushed `file` after `at_ms`."""
+    for path in edited_since(config, file):
+        with suppress(OSError):
+            # A removal changes the folder. Copies may keep their mtime, but never their ctime.
+            if (path if path.exists() else path.parent).stat().st_ctime > at_ms / 1_000:
+                return True
+    return False

@@ -19,6 +19,7 @@ from meshlb.config import Settings
 from meshlb.config.certificates.dates import Lifetime, utc_now
 from meshlb.config.certificates.trust import TrustFact
 from meshlb.config.changes import Difference, differences
+from meshlb.config.credential_files import why_refused
 from meshlb.config.kept_files import kept_if_needed, with_contents
 from meshlb.errors import ConfigError, ListenError
 from meshlb.files.disk_threads import in_own_thread
@@ -95,6 +96,8 @@ class Reloader:
             self.credentials = NodeSecrets.read(settings)
         except ValueError as error:
             raise ListenError(str(error)) from error
+        for file in self.credentials.refused:
+            log.error("revoked credential refused", credential=file.label, reason=why_refused(file))
         self._load = load
         self._mesh, self._serving = mesh, serving
         self._overrides, self._complete = overrides, complete
@@ -325,9 +328,13 @@ class Reloader:
         cluster = settings.cluster
         options = None if cluster is None else ClusterOptions.of(cluster)
         try:
-            credentials = NodeSecrets.read(settings)
+            credentials = NodeSecrets.read(settings, self.credentials.revoked)
         except ValueError as error:  # The file has changed since `load`.
             raise ConfigError([str(error)]) from None
+        # A revoked credential that the node started with must not hold up other changes.
+        loaded = {(each.label, each.digest) for each in self.credentials.files}
+        if returned := [it for it in credentials.refused if (it.label, it.digest) not in loaded]:
+            raise ConfigError([why_refused(each) for each in returned])
         return settings, options, credentials, self.changes_to(settings)
 
     def changes_to(self, settings: Settings) -> tuple[Difference, ...]:

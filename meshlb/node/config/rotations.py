@@ -7,7 +7,7 @@ needs nor changes a common file, and pushes through releases up to 0.4.1 cannot 
 Each new credential is encrypted with the one that it replaces. So a node with a token of its own
 keeps it, and neither that node nor a witness learns the token of the others. A thief of the old
 credential who is a member could read the new one. After `credential_changes.after_theft`, no
-rotation of that thief applies to any node, as none has the credential that it replaces.
+rotation of that thief applies to any node, even if the credential that it replaces returns.
 
 Spec: protocol/spec/broadcast.md, B110 to B112.
 """
@@ -17,6 +17,7 @@ import os
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
+from itertools import dropwhile
 from pathlib import Path
 from typing import Final, NamedTuple, Self
 
@@ -45,6 +46,7 @@ from meshlb.config.credential_files import (
     Replacement,
     digest_of,
     normalized,
+    why_refused,
 )
 from meshlb.config.dns_command import check_push
 from meshlb.config.drafts import drafts, recover
@@ -151,6 +153,16 @@ def rotated(file: CredentialFile, rotations: Rotations) -> tuple[CredentialFile,
             history.insert(0, Replacement(each.old, each.new, each.is_finished))
             digest = each.old
     return with_history(file, history), coming
+
+
+def can_restore(file: CredentialFile, rotations: Rotations) -> bool:
+    """Return whether `rotations` repeat all replacements since the revoked credential in `file`.
+
+    They lack the one after a theft, and may have a thief's in its place.
+    """
+    since = [*dropwhile(lambda each: each.old != file.digest, file.history)]
+    successors = {each.old: each.new for each in reversed(rotations) if each.label == file.label}
+    return bool(since) and all(successors.get(each.old) == each.new for each in since)
 
 
 def with_rotation(new: Rotation, rotations: Rotations) -> Rotations:
@@ -354,6 +366,8 @@ class CredentialRotator:
         settings, file = self._reloader.settings, self._files.get(label)
         if file is None or self._is_guarded or not (rotations or label == CA):
             return ""
+        if file in self._reloader.credentials.refused and not can_restore(file, rotations):
+            return why_refused(file) if is_trial else ""  # It has a finding of its own.
         write = partial(write_rotated, self._common.file.path, settings, is_trial=is_trial)
         try:
             after = await in_own_thread(write, file, rotations)

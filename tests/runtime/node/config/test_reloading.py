@@ -12,13 +12,16 @@ from structlog.testing import capture_logs
 from meshlb.cluster.backends.overrides import ABSENT_S_MAX, WEIGHT, subject_of
 from meshlb.cluster.backends.split_overrides import SPLIT
 from meshlb.cluster.mesh import Mesh
+from meshlb.config.advice import revoked_credentials
 from meshlb.config.loader import load
 from meshlb.core.affinity.split import SplitOverride
 from meshlb.core.keyring import first_hash_key
 from meshlb.errors import ConfigError
 from meshlb.model import BackendName, BackendState, NodeName, PoolName
 from meshlb.monitoring.findings.mutes import MUTE
+from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.monitoring.rules.left_behind import ROLLOUT
+from meshlb.monitoring.rules.reloads import of_changes
 from meshlb.net.reactor import Reactor
 from meshlb.node.config.reloading import WAITING_MAX, Reloader
 from meshlb.node.overrides import AppliedOverrides
@@ -30,6 +33,7 @@ from meshlb.workers.worker_process import Standby
 from tests.fakes.certificates import DAY, Authority
 from tests.fakes.pins import DictStore
 from tests.runtime.cluster.kit import until
+from tests.unit.node.config.test_rotations import contents, node_in, replace_all
 
 FILE = """
 [node]
@@ -54,9 +58,9 @@ APP = PoolName("app")
 class Scene:
     """A node without its admin API, its file, and what it was ordered."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, text: str = FILE) -> None:
         self.path = folder / "node.toml"
-        self.path.write_text(FILE)
+        self.path.write_text(text)
         settings = load(self.path)
         self.reactor = Reactor()
         solo = NodeName("solo")
@@ -101,8 +105,8 @@ class Scene:
 
 
 @asynccontextmanager
-async def running(folder: Path) -> AsyncIterator[Scene]:
-    scene = Scene(folder)
+async def running(folder: Path, text: str = FILE) -> AsyncIterator[Scene]:
+    scene = Scene(folder, text)
     may_listen = trio.Event()
     may_listen.set()
 
@@ -276,3 +280,43 @@ async def test_a_node_that_leaves_takes_no_other_configuration(tmp_path: Path) -
         with pytest.raises(ConfigError, match="leaving"):
             await scene.reloader.reload()
         assert set(scene.states()) == {"s1"}
+
+
+@pytest.mark.parametrize("way", ["same file", "other file", "history deleted"])
+async def test_no_reload_brings_a_stolen_token_back(tmp_path: Path, way: str) -> None:
+    replace_all(config := node_in(tmp_path))
+    async with running(config.parent, text := config.read_text()) as scene:
+        scene.reloader.begin()
+        if way == "history deleted":
+            config.with_name("token.replaced").unlink()
+            await scene.reloader.reload()
+        elif way == "other file":
+            named = '[[admin.tokens]]\nname = "ci"\nrole = "read"\ntoken_file = "ci"\n'
+            config.write_text(text + named)
+        config.with_name("ci" if way == "other file" else "token").write_text(" first\r\n")
+        before = scene.reloader.credentials
+        with pytest.raises(ConfigError, match="has revoked"):
+            await scene.reloader.reload()
+        assert scene.reloader.credentials is before
+
+
+async def test_a_node_that_starts_with_stolen_credentials_refuses_them_and_can_reload(
+    tmp_path: Path,
+) -> None:
+    stolen = contents(config := node_in(tmp_path))
+    replace_all(config)
+    for name, content in stolen.items():
+        config.with_name(name).write_bytes(content)
+    token = config.with_name("token").rename(config.with_name("renamed"))
+    async with running(config.parent, config.read_text().replace('"token"', '"renamed"')) as scene:
+        scene.reloader.begin()
+        assert len([*revoked_credentials(load(config))]) == 3
+        assert scene.reloader.credentials.admin_token not in (None, "first")
+        token.write_text("second")
+        await scene.reloader.reload()
+        secrets = scene.reloader.credentials
+    assert secrets.admin_token == "second"
+    assert secrets.redis_password not in (None, "hush")
+    status = {"config": {}, "upgrade": {"failed_at": None}}
+    found = of_changes(Evidence(status, (), refused_credentials=secrets.refused))
+    assert [each.text.split("`")[1] for each in found] == ["redis-password", "ca"]

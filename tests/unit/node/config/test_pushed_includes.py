@@ -87,7 +87,7 @@ async def test_a_member_that_was_away_drops_removed_files(
     await push(cluster, "a", is_forced=True)
     await push(cluster, "ac")
     third.is_deaf = third.is_cut_off = False
-    third.common.wake()
+    cluster.greet(third)
     await trio.sleep(3)
     assert files_of(third) == ["a.toml", "b.toml.before-push-3", "c.toml"]
     assert third.pushing.is_in_force

@@ -1,6 +1,7 @@
 """Members that agree on one file, whichever of them is deaf, dies or is cut off."""
 
 import os
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
@@ -199,6 +200,12 @@ class Cluster:
     def agreed(self) -> AgreedFile:
         return AgreedFile() if self.value is None else unpack(self.value.data)
 
+    def greet(self, new: Member) -> None:
+        """Tell a node what the other members run, as they do when a stream opens."""
+        for member in self.members.values():
+            if member is not new:
+                new.hear(member.name, common_file.RUNNING, member.common.running)
+
     def all_run_by(self, content: bytes, *but: NodeName) -> bool:
         members = [each for name, each in self.members.items() if name not in but]
         return all(
@@ -332,6 +339,7 @@ async def test_no_push_from_before_the_end_of_a_theft_reaches_an_empty_disk(
     await theft()
     await trio.sleep(3)
     empty = Member(NodeName("lb-4"), cluster, tmp_path / "lb-4")
+    cluster.greet(empty)
     nursery.start_soon(empty.common.run)
     await trio.sleep(3)
     assert empty.file.path.read_text() == MINIMAL
@@ -339,6 +347,7 @@ async def test_no_push_from_before_the_end_of_a_theft_reaches_an_empty_disk(
     await theft()
     first.file.path.write_text(f"{MINIMAL}# corrected\n")
     assert (await first.push(own)).number == 3  # At once, and without force.
+    cluster.greet(empty)
     await trio.sleep(common_file.CHECK_EVERY_S + 3)
     assert empty.file.path.read_bytes() == own
 
@@ -401,6 +410,7 @@ async def test_a_node_that_gets_the_code_late_applies_the_push_from_after_the_th
     first.keys = keys_in(tmp_path / "lb-1", NEW)
     await first.push(OTHER)
     late = Member(NodeName("lb-4"), cluster, folder, keys_in(folder, STOLEN, NEW, theft=THEFT))
+    cluster.greet(late)
     nursery.start_soon(late.common.run)
     await trio.sleep(3)
     assert late.file.path.read_text() == MINIMAL
@@ -481,6 +491,7 @@ async def test_a_member_cut_off_during_a_push_applies_the_file_later(
     await trio.sleep(300)
     assert second.file.digest == digest_of(MINIMAL.encode())
     second.is_cut_off = False
+    cluster.greet(second)
     await trio.sleep(common_file.UNSEEN_S + common_file.CHECK_EVERY_S)
     assert cluster.all_run_by(OTHER)
 
@@ -522,6 +533,7 @@ async def test_a_missed_push_that_a_member_refuses_is_reported_and_retried(
     await first.push()
     third.refusal, third.is_deaf, third.is_cut_off = ["x" * 20_000, "y"], False, False
     cluster.live.append(third.name)
+    cluster.greet(third)
     await trio.sleep(common_file.CHECK_EVERY_S)
     told = first.pushing.differing()
     assert told == {"lb-3": f"push 1: this node refuses it; {'x' * FAULT_CHARACTERS_MAX}; y"}
@@ -529,6 +541,62 @@ async def test_a_missed_push_that_a_member_refuses_is_reported_and_retried(
     await trio.sleep(common_file.AGAIN_S + 1)
     assert first.pushing.differing() == {}
     assert cluster.all_run_by(OTHER)
+
+
+@pytest.mark.parametrize(
+    ("members_run", "is_applied"),
+    [
+        ("own own own", False),
+        ("third third third", False),
+        ("pushed third third", False),
+        ("pushed own missed", False),
+        ("pushed third missed", True),
+        ("own pushed pushed", True),
+        ("missed missed pushed", True),
+        ("waiting waiting waiting", True),
+    ],
+)
+async def test_a_new_node_applies_a_push_only_if_the_members_still_run_it(
+    clock: MockClock, cluster: Cluster, tmp_path: Path, members_run: str, is_applied: bool
+) -> None:
+    await cluster.members[NAMES[0]].push()
+    start = partial(Member, NodeName("lb-4"), cluster, tmp_path / "lb-4")
+    new = start()
+    reports = {
+        "pushed": RunningConfig(1, digest_of(OTHER)),
+        "own": RunningConfig(1, new.file.digest),
+        "third": RunningConfig(1, b"third"),
+        "missed": RunningConfig(0, new.file.digest),
+        "waiting": RunningConfig(1, new.file.digest, (common_file.TO_UPGRADE,)),
+    }
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(new.common.run)
+        for name, word in zip(NAMES, members_run.split(), strict=True):
+            await trio.sleep(1)  # The first report alone must not decide.
+            new.hear(name, common_file.RUNNING, reports[word])
+        await new.common.catch_up()
+        nursery.cancel_scope.cancel()
+    assert new.file.path.read_bytes() == (OTHER if is_applied else MINIMAL.encode())
+    assert start().common.running.number == 1
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+async def test_without_reports_a_node_keeps_only_a_file_that_is_newer_than_the_push(
+    clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery, is_edited: bool
+) -> None:
+    pushed_ms = round(1_000 * (time.time() + (-86_400 if is_edited else 86_400)))
+    for member in cluster.members.values():
+        member.clock_ms = lambda: pushed_ms
+    await cluster.members[NAMES[0]].push()
+    new = Member(NodeName("lb-4"), cluster, tmp_path / "lb-4")
+    os.utime(new.file.path, (0, 0))
+    nursery.start_soon(new.common.run)
+    await trio.sleep(common_file.REPORTS_S_MAX + 2)
+    assert new.file.has(OTHER) != is_edited
+    assert new.common.running.faults == ((common_file.NOT_RUN,) if is_edited else ())
+    cluster.greet(new)
+    await trio.sleep(2)
+    assert new.common.running == RunningConfig(1, digest_of(OTHER))
 
 
 WITH_USERS = MINIMAL.replace(
@@ -609,6 +677,7 @@ async def test_a_returning_member_takes_pushed_files_but_keeps_newer_local_ones(
     for member in (second, third):
         member.is_deaf = member.is_cut_off = False
         cluster.live.append(member.name)
+        cluster.greet(member)
     await trio.sleep(common_file.CHECK_EVERY_S + 1)
     assert cluster.all_run_by(more)
     assert users_at(cluster) == [ALI, ALI, BEA]

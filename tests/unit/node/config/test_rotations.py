@@ -5,7 +5,7 @@ import os
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from cryptography.exceptions import InvalidTag
@@ -258,6 +258,30 @@ async def test_a_read_only_file_with_the_new_token_does_not_block_the_finish(con
     assert await rotator._report(finish) == (True, "")
 
 
+@pytest.mark.parametrize("is_stolen", [False, True])
+async def test_a_revoked_token_is_replaced_again_but_not_by_a_thiefs_rotation(
+    config: Path, is_stolen: bool
+) -> None:
+    rotation = Rotation.of(file := in_force(config, "token"), 1)._replace(is_finished=True)
+    if is_stolen:
+        replace_all(config)
+    else:
+        follow(config, "token", rotation)
+    file.path.write_bytes(file.content)
+    node = node_with_rotations(config)
+    node.change = AsyncMock(return_value=(rotation,))
+    node.use_files, node.broadcast_token = AsyncMock(), Mock()
+    CredentialRotator(node, node, values=node, reloader=node)
+    await node.follow_rotations()
+    assert in_force(config, "token").digest == (rotation.old if is_stolen else rotation.new)
+
+
+def test_rotating_a_token_does_not_revoke_a_password_that_equals_it(config: Path) -> None:
+    config.with_name("password").write_text("first")
+    follow(config, "token", Rotation.of(in_force(config, "token"), 1)._replace(is_finished=True))
+    assert NodeSecrets.read(load(config)).redis_password == "first"
+
+
 async def test_no_rotation_is_followed_while_a_thief_may_be_a_member(config: Path) -> None:
     node, before = node_with_rotations(config, "ca"), contents(config)
     node.keys = SimpleNamespace(is_guarded=True)
@@ -280,6 +304,7 @@ async def test_a_forgotten_or_failed_rotation_is_a_finding_and_an_older_member_s
     node.clock_ms = lambda: OVERDUE_MS + 2
     shown = {"overdue_rotations": rotator.overdue(), "failed_rotations": rotator.faults}
     node.status, node.has_stolen_secrets = {"config": shown, "upgrade": {"failed_at": None}}, False
+    node.refused_credentials = ()
     *_, forgotten, failed = of_changes(node)
     assert forgotten.text == "`meshlb keys rotate ca` is not finished"
     assert "token is read-only" in failed.detail
