@@ -313,7 +313,11 @@ def _connect(proxy: Backend, load: Load) -> socket.socket:
     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     if load.is_proxied:
         raw.sendall(b"PROXY TCP4 192.0.2.1 192.0.2.255 40000 443\r\n")
-    return trusting().wrap_socket(raw) if load.tls else raw
+    if not load.tls:
+        return raw
+    context = trusting()
+    context.set_ecdh_curve("prime256v1")  # This is not measured, and a system may prefer P-384.
+    return context.wrap_socket(raw)
 
 
 def _read_response(client: socket.socket) -> str:

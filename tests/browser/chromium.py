@@ -30,6 +30,12 @@ QUIET = [
     "--disable-sync",
     "--no-first-run",
 ]
+# The pages of Chromium's own toolbar, and processes in reserve, take over half of its CPU time.
+UNUSED_FEATURES = [
+    *("InitialWebUI", "PreloadTopChromeWebUI", "WebUIReloadButton"),
+    *("WebUIOmniboxAimPopup", "WebUIOmniboxFullPopup", "WebUIOmniboxPopup"),
+    *("OptimizationHints", "SpareRendererForSitePerProcess", "Translate"),
+]
 ANSWER_TIMEOUT_S = 60.0
 ANSWER_BYTES_MAX = 64 * 2**20
 WINDOW = "1200,800"
@@ -61,6 +67,9 @@ class Browser(Child):
             f"--user-data-dir={folder / 'profile'}",
             f"--remote-debugging-port={self._port}",
             f"--ignore-certificate-errors-spki-list={','.join(map(fingerprint, believed))}",
+            "--disable-extensions",
+            "--disable-software-rasterizer",
+            f"--disable-features={','.join(UNUSED_FEATURES)}",
             *QUIET,
             "about:blank",
         ]

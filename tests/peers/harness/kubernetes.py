@@ -57,6 +57,9 @@ AUDIT_POLICY = {
     "rules": [{"level": "Metadata", "userGroups": ["system:serviceaccounts"]}],
 }
 
+GO_RUNTIME = {"GOGC": "400", "GOMAXPROCS": "1"}
+"""With fewer collections and no spinning threads, the control plane needs less CPU time."""
+
 Object = dict[str, Any]
 
 
@@ -242,7 +245,7 @@ class Cluster:
             return probe.connect_ex((address, POD_PORT)) == 0
 
     def _child(self, name: str, *argv: str) -> Child:
-        child = Child(name, argv, self.folder / f"{name}.log", place=self.place)
+        child = Child(name, argv, self.folder / f"{name}.log", GO_RUNTIME, place=self.place)
         self.adopt(child)
         return child
 
