@@ -43,7 +43,7 @@ def _loaders() -> Iterator[None]:
     """Load the program once for all nodes of this process, and a second time for neighbours."""
     Child.loaders = [Loader(REPOSITORY) for _ in range(2)]
     yield
-    for loader in Child.loaders:
+    for loader in (*Child.loaders, *Child.special_loaders.values()):
         loader.close()
 
 

@@ -12,7 +12,7 @@ import pytest
 from tests.peers.conftest import StartBackends
 from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.clock import FakeClock
-from tests.peers.harness.history import RELEASES, extract
+from tests.peers.harness.history import RELEASES, compiled
 from tests.peers.harness.http import Door, fetch
 from tests.peers.harness.mesh import COOKIE, HEADER, Mesh, Plan, new_secret
 from tests.peers.harness.ports import free_port
@@ -208,7 +208,7 @@ def assert_lifetime_is_kept(mesh: Mesh) -> None:
 def test_a_store_takes_the_time_of_an_earlier_release_and_then_needs_no_other_file(
     tmp_path: Path, start_backends: StartBackends, release: str
 ) -> None:
-    old, new = extract(RELEASES[release], tmp_path / "released", "meshlb"), REPOSITORY
+    old, new = compiled(RELEASES[release]), REPOSITORY
     mesh = offset_cluster(tmp_path, start_backends, old)
     for programs in ([new] * 3, [new] * 3, [old, new, old], [old] * 3):
         for node, program in zip(mesh.nodes, programs, strict=True):

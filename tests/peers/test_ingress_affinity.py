@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from tests.peers.harness.child import wait_until
-from tests.peers.harness.history import RELEASES, extract
+from tests.peers.harness.history import RELEASES, compiled
 from tests.peers.harness.http import Response
 from tests.peers.harness.ingress_nodes import IngressNodes
 from tests.peers.harness.kubernetes import Cluster, Object
@@ -232,10 +232,10 @@ def test_only_the_end_of_its_pod_moves_a_session(nodes: IngressNodes, apps) -> N
         assert (now != pod, user.jar["route"] != before) == (pod == gone,) * 2
 
 
-def test_sessions_keep_their_pods_next_to_0_3_2_and_after_it(cluster, apps, tmp_path) -> None:
+def test_sessions_keep_their_pods_next_to_0_3_2_and_after_it(cluster, apps) -> None:
     nodes = IngressNodes(cluster, "mixed", size=2, workers=0)
     old = nodes.nodes[0]
-    current, old.cwd = old.cwd, extract(RELEASES["0.3.2"], tmp_path, "meshlb")
+    current, old.cwd = old.cwd, compiled(RELEASES["0.3.2"])
     at_old, at_new = started(nodes, apps).entrances
     sessions = []
     for name in ("named", "other-cookie", "hash-named", "two", "split", "java"):

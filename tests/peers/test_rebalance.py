@@ -17,7 +17,7 @@ from tests.fakes.certificates import Authority
 from tests.peers.conftest import StartBackends, StartMesh
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.history import RELEASED, extract
+from tests.peers.harness.history import RELEASED, compiled
 from tests.peers.harness.lasting import Site, clients_of, earlier
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret, replace_in_file
 from tests.peers.test_earlier import upgrade
@@ -180,7 +180,7 @@ def test_an_older_node_is_named_and_the_others_become_even(
     plan = Plan(backends=start_backends("echo", 2), secret=new_secret(), on_unusable_store="")
     mesh = Mesh(tmp_path, plan)
     older, *newer = mesh.nodes
-    older.cwd = extract(RELEASED, tmp_path / "released", "meshlb")
+    older.cwd = compiled(RELEASED)
     mesh.start()
 
     async def story() -> None:

@@ -14,7 +14,7 @@ from meshlb.config import parse, reference
 from tests.peers.conftest import StartBackends
 from tests.peers.harness.child import PYTHON, REPOSITORY, wait_until
 from tests.peers.harness.commands import outputs
-from tests.peers.harness.history import RELEASED, extract
+from tests.peers.harness.history import RELEASED, compiled
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.sessions import ask_anybody
 
@@ -65,8 +65,8 @@ print(json.dumps(said))
 
 
 @pytest.fixture
-def released(tmp_path: Path) -> Path:
-    return extract(RELEASED, tmp_path / "released", "meshlb", "docs", "docker", "README.md")
+def released() -> Path:
+    return compiled(RELEASED)
 
 
 @pytest.fixture

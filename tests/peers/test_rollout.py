@@ -18,7 +18,7 @@ from tests.peers.conftest import StartBackends, StartMesh
 from tests.peers.harness.child import PATIENCE_S, PYTHON, Child, wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.deploying import KINDS, STICKY, UNJUDGED, User
-from tests.peers.harness.history import extract
+from tests.peers.harness.history import compiled
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.recipes import Tables
 
@@ -310,7 +310,7 @@ def test_a_node_of_0_3_2_stops_a_rollout_unless_it_is_ignored(
     plan = Plan(backends=start_backends("nginx", 2), secret=new_secret(), workers=0)
     mesh = Mesh(tmp_path, plan, size=2)
     old, new = mesh.nodes
-    old.cwd = extract("46c256f7", tmp_path / "old", "meshlb")
+    old.cwd = compiled("46c256f7")
     mesh.start()
     deployed = tmp_path / "deployed"
     words = ("rollout", "--deploy", f"echo >> {deployed}", "--drain=0s", "--move=0s", *UNJUDGED)

@@ -17,7 +17,7 @@ from tests.peers.conftest import StartMesh
 from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.disk import HangingDisk, SmallDisk
-from tests.peers.harness.history import RELEASED_VALUES, RELEASES, extract
+from tests.peers.harness.history import RELEASED_VALUES, RELEASES, compiled
 from tests.peers.harness.mesh import Mesh, Plan, new_secret
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.writers import Writers
@@ -281,7 +281,7 @@ def test_an_upgraded_node_ends_the_deletions_that_older_ones_keep_for_a_dead_vot
     plan = Plan(tables=lambda _: "", redis_port=free_port(), secret=new_secret(), redis=room)
     mesh = Mesh(tmp_path, plan)
     upgraded, _, dead = mesh.nodes
-    released = extract(RELEASES["0.4.1"], tmp_path / "released", "meshlb")
+    released = compiled(RELEASES["0.4.1"])
     for node in mesh.nodes:
         node.cwd = released
     mesh.start()
@@ -323,7 +323,7 @@ def test_an_upgraded_node_ends_the_deletions_that_older_ones_keep_for_a_dead_vot
 def test_a_node_that_knows_no_lists_leaves_them_alone(mesh: Mesh, tmp_path: Path) -> None:
     old = mesh.nodes[0]
     assert old.terminate() == 0
-    old.cwd = extract(RELEASED_VALUES, tmp_path / "released", "meshlb")
+    old.cwd = compiled(RELEASED_VALUES)
     mesh.start_again([old])
     mesh.wait_for_votes()
     there, here, _ = (mesh.redis(node) for node in mesh.nodes)

@@ -13,7 +13,7 @@ from meshlb.wire.messages import BackendOverride
 from meshlb.wire.seal import cluster_label
 from tests.peers.conftest import StartBackends
 from tests.peers.harness.child import REPOSITORY, wait_until
-from tests.peers.harness.history import LATEST_RELEASE, RELEASED, RELEASES, extract
+from tests.peers.harness.history import LATEST_RELEASE, RELEASED, RELEASES, compiled
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.sessions import ask_anybody
@@ -24,9 +24,9 @@ KEYS = [f"key-{number}" for number in range(200)]
 
 
 @pytest.fixture
-def released(tmp_path: Path) -> Path:
+def released() -> Path:
     """The first release, out of the history of this repository."""
-    return extract(RELEASED, tmp_path / "released", "meshlb")
+    return compiled(RELEASED)
 
 
 @pytest.mark.parametrize(
@@ -38,7 +38,7 @@ def released(tmp_path: Path) -> Path:
 def test_a_cluster_goes_over_to_the_other_release_node_by_node_and_moves_no_pin(
     direction: str, commit: str, start_backends: StartBackends, tmp_path: Path
 ) -> None:
-    released = extract(commit, tmp_path / "released", "meshlb")
+    released = compiled(commit)
     plan = Plan(backends=start_backends("nginx", 3), secret=new_secret(), on_unusable_store="")
     mesh = Mesh(tmp_path, plan)
     first, then = (released, REPOSITORY) if direction == "up" else (REPOSITORY, released)
@@ -91,7 +91,7 @@ def test_a_released_cluster_that_is_upgraded_node_by_node_has_values_in_the_end(
 @pytest.mark.parametrize("release", ["0.4.0", "0.4.1", LATEST_RELEASE])
 def test_values_are_shared_with_the_latest_release(release: str, tmp_path: Path) -> None:
     mesh = Mesh(tmp_path, Plan(tables=lambda _: "", secret=new_secret(), redis_port=free_port()))
-    mesh.nodes[0].cwd = extract(RELEASES[release], tmp_path / "released", "meshlb")
+    mesh.nodes[0].cwd = compiled(RELEASES[release])
     mesh.start()
     mesh.wait_for_votes()
     for count, node in enumerate(mesh.nodes * 3, start=1):
@@ -105,7 +105,7 @@ def test_a_restarted_node_gets_the_counts_of_limits_once_from_the_other_release(
 ) -> None:
     backends = start_backends("nginx", 1)
     mesh = Mesh(tmp_path, Plan(backends=backends, listener=ROUTES, workers=0, secret=new_secret()))
-    mesh.nodes[0].cwd = extract(RELEASES["0.4.1"], tmp_path / "released", "meshlb")
+    mesh.nodes[0].cwd = compiled(RELEASES["0.4.1"])
     mesh.start()
     wait_until(lambda: all(len(each.status()["voters"]) == 3 for each in mesh.nodes), "all vote")
     assert asyncio.run(ask(mesh.doors[2], 20)) == {200: 20}
@@ -121,7 +121,7 @@ def test_a_cluster_that_is_full_of_dead_orders_recovers_by_upgrading(
     plan = Plan(backends=start_backends("nginx", 2), workers=0, secret=new_secret())
     mesh = Mesh(tmp_path, plan, size=2)
     older, newer = mesh.nodes
-    older.cwd = extract(RELEASES["0.4.1"], tmp_path / "released", "meshlb")
+    older.cwd = compiled(RELEASES["0.4.1"])
     (older.folder / "state").mkdir(mode=0o700, parents=True, exist_ok=True)
     overrides_file(older.folder / "state", cluster_label(plan.cluster)).save(
         [BackendOverride("app", f"vm-{n}", BackendState.UP, 1, "a") for n in range(OVERRIDES_MAX)]

@@ -11,17 +11,22 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, ClassVar
 
-from tests.peers.harness.loaded import Forked, Loader, can_fork
+from tests.peers.harness.loaded import REPOSITORY, Forked, Loader, can_fork
 from tests.peers.harness.place import LOOPBACK, Place
 
-REPOSITORY = Path(__file__).parents[3]
 PYTHON = sys.executable
+
+HISTORY = REPOSITORY / ".pytest_cache" / "history"
+"""The folder of the earlier releases that all tests share, and that none may change."""
 
 PATIENCE_S = 180.0
 """How long to wait for what must happen: a machine may be many times slower than another."""
 
-READ_AT_THE_START = {"LD_PRELOAD", "PYTHONPATH"}
-"""Variables that a process must have before it loads anything."""
+READ_AT_THE_START = ("LD_PRELOAD", "MESHLB_NATIVE", "FAKETIME_", "NO_FAKE_")
+"""The beginnings of the variables that a loader must have before it loads anything."""
+
+IDLE_LOADERS_MAX = 2
+"""How many special loaders are kept for later tests; each takes some 100 MB."""
 
 LOOK_S_MIN, LOOK_S_MAX = 0.05, 0.5
 """The pause between two looks at what is waited for."""
@@ -39,6 +44,8 @@ class Child:
     """
 
     loaders: ClassVar[Sequence[Loader]] = ()
+    special_loaders: ClassVar[dict[object, Loader]] = {}
+    """The loaders for an earlier release or with other variables, the last used one last."""
 
     started: list["Child"] = []  # noqa: RUF012 - a registry that all children share
 
@@ -61,6 +68,7 @@ class Child:
         self.log = log
         self._argv = list(argv)
         self._env = dict(env or {})
+        self._core: int | None = None
         self._process: subprocess.Popen[bytes] | Forked | None = None
 
     def start(self) -> None:
@@ -74,19 +82,37 @@ class Child:
         if self not in Child.started:
             Child.started.append(self)
 
+    def _loader(self) -> Loader | None:
+        """Return the loader that forks this process; None if it has to load its own modules."""
+        is_shared_program = self.cwd == REPOSITORY or self.cwd.parent == HISTORY
+        if not (self.loaders and can_fork(self._argv) and is_shared_program):
+            return None
+        # The other libraries that tests preload have to see the imports too.
+        if "PYTHONPATH" in self._env or "faketime" not in self._env.get("LD_PRELOAD", "faketime"):
+            return None
+        early = {name: it for name, it in self._env.items() if name.startswith(READ_AT_THE_START)}
+        if self.cwd == REPOSITORY and not early:
+            return self.loaders[sum(self.name.encode()) % len(self.loaders)]
+        kept, key = self.special_loaders, (self.cwd, *sorted(early.items()))
+        loader = kept.pop(key, None) or Loader(self.cwd, early)
+        for idle in [each for each in kept if kept[each].is_idle()][:-IDLE_LOADERS_MAX]:
+            kept.pop(idle).close()
+        kept[key] = loader
+        return loader
+
     def _begin(self, output: IO[bytes]) -> "subprocess.Popen[bytes] | Forked":
-        is_usual = can_fork(self._argv) and self.cwd == REPOSITORY
-        if self._env.get("MESHLB_NATIVE") == "1" and os.environ.get("MESHLB_NATIVE") == "0":
-            is_usual = False  # The loaders have made their classes without the structs of C.
-        if is_usual and self.loaders and not READ_AT_THE_START & self._env.keys():
-            loader = self.loaders[sum(self.name.encode()) % len(self.loaders)]
+        if loader := self._loader():
             with self._namespaces() as namespaces, open(os.devnull, "rb") as nothing:
                 streams = (nothing, output, output)
-                return loader.start(self._argv[1:], streams, env=self._env, namespaces=namespaces)
+                return loader.start(
+                    self._argv[1:], streams, env=self._env, namespaces=namespaces, core=self._core
+                )
         # setpriv asks the kernel to kill the child when the test run is killed; the pid stays.
         wrapper = ["setpriv", "--pdeathsig", "KILL"] if shutil.which("setpriv") else []
         if self.mounts is not None:
             wrapper += ["nsenter", f"--mount={self.mounts}", f"--wdns={self.cwd}"]
+        if self._core is not None:
+            wrapper += ["taskset", "--cpu-list", str(self._core)]
         with self.place.entered():
             return subprocess.Popen(
                 [*wrapper, *self._argv],
@@ -112,7 +138,7 @@ class Child:
 
     def pin(self, core: int) -> None:
         """Keep the process to one core from its next start on."""
-        self.start_by("taskset", "--cpu-list", str(core))
+        self._core = core
 
     def set_environment(self, **variables: str) -> None:
         """Add to the environment of the process from its next start on."""

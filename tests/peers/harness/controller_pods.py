@@ -1,7 +1,8 @@
 """Stands in for the kubelet of the controller's own pods.
 
 It starts the image's entry point with each pod's arguments, variables, ConfigMap, Secret and
-service account. The pods share one network, so each listens at its own addresses instead of at all.
+service account. The entry point then only holds the mounts, and meshlb is forked into them.
+The pods share one network, so each listens at its own addresses instead of at all.
 """
 
 import base64
@@ -55,8 +56,22 @@ class Container(Child):
         if subprocess.run([*argv, "true"]).returncode != 0:
             pytest.skip("no process can have a /run of its own")
         argv += ["sh", str(REPOSITORY / "docker/entrypoint.sh")]
-        argv += [PYTHON, "-m", *self._spec.get("args", IMAGE_COMMAND)]
+        argv += ["sh", "-c", "echo prepared && exec sleep infinity"]
+        self.sandbox = Child(
+            f"{name} sandbox", argv, self.root / "sandbox.log", env, place=cluster.place
+        )
+        argv = [PYTHON, "-m", *self._spec.get("args", IMAGE_COMMAND)]
         super().__init__(name, argv, self.root / "log", env, place=cluster.place)
+
+    def start(self) -> None:
+        sandbox = self.sandbox
+        sandbox.start()
+        wait_until(
+            lambda: not sandbox.is_running or "prepared" in sandbox.output(), "the entry point runs"
+        )
+        assert sandbox.is_running, sandbox.output()
+        self.mounts = f"/proc/{sandbox.pid}/ns/mnt"
+        super().start()
 
     def port(self, name: str) -> int:
         (port,) = [each["containerPort"] for each in self._spec["ports"] if each["name"] == name]
@@ -160,7 +175,8 @@ class ControllerPods:
         self.containers |= new
         addresses = [each.address for each in self.containers.values()]
         for container in new.values():
-            Hosts(container.root, container.pod["spec"]["subdomain"], addresses).show(container)
+            hosts = Hosts(container.root, container.pod["spec"]["subdomain"], addresses)
+            hosts.show(container.sandbox)
             container.start()
         for container in new.values():
             wait_until(container.is_ready, f"{container.name} is ready")

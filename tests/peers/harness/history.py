@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.peers.harness.child import REPOSITORY
+from tests.peers.harness.child import HISTORY, REPOSITORY
 
 RELEASED = "eaee650df22d4ede8992503892b715a143c6fee4"
 """What people run; all that they have written for it goes on to work."""
@@ -33,8 +33,6 @@ RELEASES = {
 
 LATEST_RELEASE = [*RELEASES][-1]
 
-KEPT = REPOSITORY / ".pytest_cache" / "history"
-
 
 def extract(commit: str, folder: Path, *paths: str) -> Path:
     """Copy `paths` of `commit` into `folder`, or skip the test where the history is not here."""
@@ -51,11 +49,12 @@ def extract(commit: str, folder: Path, *paths: str) -> Path:
 def compiled(commit: str) -> Path:
     """All files of `commit` with the bytecode of its program, made once per checkout.
 
-    Else each of its nodes would compile it anew, which takes longer than many a test.
+    Else each of its nodes would compile it anew, which takes longer than many a test. Nodes
+    that run in this folder are forked. A test that changes or upgrades the program uses `extract`.
     """
-    made, half = KEPT / commit, KEPT / "half"
-    KEPT.mkdir(parents=True, exist_ok=True)
-    with (KEPT / "lock").open("w") as one_at_a_time:
+    made, half = HISTORY / commit, HISTORY / "half"
+    HISTORY.mkdir(parents=True, exist_ok=True)
+    with (HISTORY / "lock").open("w") as one_at_a_time:
         fcntl.flock(one_at_a_time, fcntl.LOCK_EX)
         if made.exists():
             return made

@@ -1,9 +1,11 @@
 """Forks nodes and Python backends from a process that has loaded their modules.
 
 Loading takes most of the CPU time of a start, and tests start many hundred processes. `Loader` is
-the side of the tests; as a program this is the process that forks.
+the side of the tests; as a program this is the process that forks. That process may load an
+earlier release, so this module imports nothing of the repository at its top.
 """
 
+import atexit
 import ctypes
 import gc
 import json
@@ -16,19 +18,12 @@ import sys
 import threading
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import IO, Any, Final, NoReturn
 
-import trio
-
-from meshlb.files import kept_program
-from meshlb.files.lean_libraries import skip_unused_imports
-from meshlb.records import constructors
-from meshlb.wire import codec
-from meshlb.wire.messages import TYPE_IDS
-from meshlb.workers.upgrade.warm_up import warm_up
-
+REPOSITORY: Final = Path(__file__).parents[3]
 BACKENDS: Final = "tests.peers.backends."
 
 MODULES: Final = (
@@ -40,15 +35,36 @@ MODULES: Final = (
     "meshlb.admin.api",
     "meshlb.admin.serve",
     "meshlb.cli.commands",
+    "meshlb.cli.inspect.read_commands",
     "meshlb.cli.run",
+    "meshlb.cli.steer.backend_states",
+    "meshlb.cli.steer.change_commands",
     "meshlb.cluster.values.shared_clock",
     "meshlb.node.addresses.address_watch",
+    "meshlb.node.config.pushing",
+    "meshlb.node.config.rotations",
     "meshlb.node.process",
     "meshlb.node.values",
     "meshlb.proxy.content.static_files",
+    "meshlb.redis.clients.server",
     "websockets.asyncio.server",
 )
-"""What nodes and backends import, now or later, with all that these import."""
+"""What nodes, commands and backends import, now or later, with all that these import."""
+
+RELEASE_MODULES: Final = (
+    "meshlb.__main__",
+    "meshlb.admin.api",
+    "meshlb.admin.serve",
+    "meshlb.cli.run",
+    "meshlb.node.admin.api",
+    "meshlb.node.process",
+    "meshlb.node.values",
+    "meshlb.redis.clients.server",
+)
+"""The most expensive modules of earlier releases, each of which has only some of them."""
+
+NODE_COMMANDS: Final = {"run", "proxy"}
+"""These end with Python's whole clean-up, in which the compiled part might crash."""
 
 ORDER_BYTES_MAX: Final = 1 << 16
 LOOK_S_MIN, LOOK_S_MAX = 0.001, 0.05
@@ -67,14 +83,16 @@ def can_fork(argv: Sequence[str]) -> bool:
 class Loader:
     """A process that has loaded the program, and forks when told to; it ends with this one."""
 
-    def __init__(self, folder: Path) -> None:
-        """Start it; its programs run in `folder`."""
+    def __init__(self, folder: Path, env: Mapping[str, str] | None = None) -> None:
+        """Start it with more variables; it loads the meshlb in `folder`, and runs there."""
+        self._programs: list[Forked] = []
         self._sock, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._lock = threading.Lock()
         with theirs:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", __name__, str(theirs.fileno())],
+                [sys.executable, "-P", __file__, str(theirs.fileno())],
                 cwd=folder,
+                env={**os.environ, **(env or {})},
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
@@ -87,14 +105,20 @@ class Loader:
         *,
         env: Mapping[str, str],
         namespaces: Sequence[int],
+        core: int | None = None,
     ) -> "Forked":
         """Run `python *argv` with more variables and in other namespaces, as far as it can tell.
 
         `streams` are its input, its output and its errors.
         """
-        order = {"argv": [sys.executable, *argv], "env": dict(env)}
+        order = {"argv": [sys.executable, *argv], "env": dict(env), "core": core}
         files = [*(stream.fileno() for stream in streams), *namespaces]
-        return Forked(self, int(self.ask(order, files)))
+        self._programs.append(program := Forked(self, int(self.ask(order, files))))
+        return program
+
+    def is_idle(self) -> bool:
+        """Return whether all its programs have ended."""
+        return all(each.poll() is not None for each in self._programs)
 
     def ask(self, order: dict[str, Any], files: Sequence[int] = ()) -> Any:
         """Give an order, and return the answer."""
@@ -163,7 +187,7 @@ def next_program(sock: socket.socket) -> list[str]:
         if not data:
             for pid in running:
                 os.kill(pid, signal.SIGKILL)
-            sys.exit()
+            exit_quickly(0)
         order = json.loads(data)
         if "poll" in order:
             pid, status = os.waitpid(order["poll"], os.WNOHANG)
@@ -176,6 +200,8 @@ def next_program(sock: socket.socket) -> list[str]:
                 sock.close()
                 become(parent, files[:3], files[3:])
                 os.environ |= order["env"]
+                if order["core"] is not None:
+                    os.sched_setaffinity(0, {order["core"]})
                 return list(order["argv"])
             running.add(answer)
             for file in files:
@@ -200,21 +226,64 @@ def become(parent: int, streams: Sequence[int], namespaces: Sequence[int]) -> No
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-def main() -> None:
-    """Load the modules, fork for each command, and run it in the new process."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    gc.disable()
+def exit_quickly(status: int) -> NoReturn:
+    """Exit as Python does, but free no modules: that is half the CPU time of a forked command."""
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    ctypes.CDLL(None).exit(status)  # Unlike `os._exit`, this lets preloaded libraries clean up.
+    raise AssertionError("the process has survived its exit")
+
+
+def load_checkout() -> None:
+    from meshlb.files.lean_libraries import skip_unused_imports
+
     skip_unused_imports()
     for name in MODULES:
         import_module(name)
+
+    import trio
+
+    from meshlb.records import constructors
+    from meshlb.wire import codec
+    from meshlb.wire.messages import TYPE_IDS
+    from meshlb.workers.upgrade.warm_up import warm_up
+
     # A node generates these functions when it first needs them: a quarter of a short test's time.
     for _ in constructors():
         pass
     for message in TYPE_IDS.values():
         codec._reader(message), codec._writer(message)
     trio.run(warm_up)
-    kept_program.begin()
-    kept_program.complete()
+
+
+def load_release() -> None:
+    for name in RELEASE_MODULES:
+        with suppress(ModuleNotFoundError):
+            import_module(name)
+
+
+def run_meshlb() -> None:
+    try:
+        sys.modules["meshlb.__main__"].main()
+    except SystemExit as end:
+        if isinstance(end.code, int) and NODE_COMMANDS.isdisjoint(sys.argv[1:2]):
+            exit_quickly(end.code)
+        raise
+
+
+def main() -> None:
+    """Load the modules, fork for each command, and run it in the new process."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    gc.disable()
+    sys.path.insert(0, os.getcwd())  # As `python -m` does.
+    load_checkout() if REPOSITORY.samefile(".") else load_release()
+    assert Path("meshlb").samefile(sys.modules["meshlb"].__path__[0]), "another meshlb was loaded"
+    if kept_program := sys.modules.get("meshlb.files.kept_program"):
+        kept_program.begin()
+        kept_program.complete()
+        kept_program.complete()  # The second call reads the index of the copy.
     gc.collect()
     gc.freeze()
     argv = next_program(socket.socket(fileno=int(sys.argv[1])))
@@ -222,7 +291,7 @@ def main() -> None:
     sys.orig_argv[:] = argv
     sys.argv[:] = [sys.modules["meshlb.__main__"].__file__ or "", *argv[3:]]
     if argv[2] == "meshlb":
-        sys.modules["meshlb.__main__"].main()
+        run_meshlb()
     else:
         gc.enable()
         runpy.run_module(argv[2], run_name="__main__", alter_sys=True)
