@@ -146,6 +146,16 @@ class Authority:
 BOTH_ROLES = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
 
 
+def with_fast_curve(client: ssl.SSLContext) -> ssl.SSLContext:
+    """Let a client offer P-256: some systems prefer P-384, which costs many times as much.
+
+    OpenSSL 3.5 keeps its default, so that nodes also get its long post-quantum ClientHello.
+    """
+    if ssl.OPENSSL_VERSION_INFO < (3, 5):
+        client.set_ecdh_curve("prime256v1")
+    return client
+
+
 def _name(name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import TypeVar
 
-from tests.fakes.certificates import Files
+from tests.fakes.certificates import Files, with_fast_curve
 from tests.peers.harness.child import PATIENCE_S
 from tests.peers.twins.clients import Client, Http1Client, Http2Client, Response
 from tests.peers.twins.http1 import Head, Streams
@@ -300,7 +300,7 @@ timeout = "1m"
 
 @cache
 def client_tls(protocol: str) -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context = with_fast_curve(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols(["h2" if protocol == "HTTP/2" else "http/1.1"])
     return context

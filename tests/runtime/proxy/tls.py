@@ -5,7 +5,7 @@ from pathlib import Path
 
 import trio
 
-from tests.fakes.certificates import Authority, Files
+from tests.fakes.certificates import Authority, Files, with_fast_curve
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig
 from tests.runtime.proxy.wire import Wire
@@ -38,7 +38,7 @@ class Site:
 
     def trust(self, *, version: ssl.TLSVersion | None = None) -> ssl.SSLContext:
         """A client's context, if need be for one version only."""
-        context = ssl.create_default_context(cafile=self.authority.ca)
+        context = with_fast_curve(ssl.create_default_context(cafile=self.authority.ca))
         if version is not None:
             context.minimum_version = context.maximum_version = version
         return context

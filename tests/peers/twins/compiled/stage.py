@@ -5,7 +5,7 @@ import hashlib
 import ssl
 from pathlib import Path
 
-from tests.fakes.certificates import Authority
+from tests.fakes.certificates import Authority, with_fast_curve
 from tests.peers.twins.compiled.configurations import PREFIX, USERS_FILE
 from tests.peers.twins.compiled.traffic import USERS
 
@@ -26,7 +26,8 @@ class Stage:
         self.write_users(PREFIX)
         self.of_backends = self._context(ssl.PROTOCOL_TLS_SERVER, "h2", "http/1.1")
         self.of_clients = {
-            name: self._context(ssl.PROTOCOL_TLS_CLIENT, name) for name in ("h2", "http/1.1")
+            name: with_fast_curve(self._context(ssl.PROTOCOL_TLS_CLIENT, name))
+            for name in ("h2", "http/1.1")
         }
 
     def write_users(self, prefix: str) -> None:
