@@ -18,7 +18,13 @@ from tests.peers.twins.compiled.comparison import (
     comparison,
     sanitized,
 )
-from tests.peers.twins.compiled.configurations import draw_documents, options, places
+from tests.peers.twins.compiled.configurations import (
+    Document,
+    draw_drafts,
+    options,
+    places,
+    without_faults,
+)
 from tests.peers.twins.compiled.stage import Stage
 from tests.peers.twins.twin import Program
 
@@ -66,12 +72,17 @@ def test_a_new_option_is_drawn_or_else_fails_the_test() -> None:
         options({"new": WithText})
 
 
+def options_in(document: Document) -> set[str]:
+    return {re.sub(r"\.(\d+|case-\w+)", "", ".".join(map(str, each))) for each in places(document)}
+
+
 def test_each_option_is_in_a_configuration_that_the_loader_accepts(tmp_path: Path) -> None:
     folder, unseen = Stage(tmp_path).folder / "node", set(options())
     folder.mkdir()
     for seed in range(2_000):
-        for place in places(draw_documents(seed, folder)[0]):
-            unseen.discard(re.sub(r"\.(\d+|case-\w+)", "", ".".join(map(str, place))))
+        draft, _ = draw_drafts(seed)
+        if unseen & options_in(draft):  # Asking the loader takes most of the time.
+            unseen -= options_in(without_faults(draft, folder))
         if not unseen:
             break
     assert unseen == set()

@@ -265,6 +265,12 @@ def draw_documents(number: int, folder: Path) -> tuple[Document, Document]:
 
     `folder` is where a node would have its file.
     """
+    before, after = draw_drafts(number)
+    return without_faults(before, folder), without_faults(after, folder)
+
+
+def draw_drafts(number: int) -> tuple[Document, Document]:
+    """Return the two configurations of a seed, including options that the loader refuses."""
     drawn = []
 
     @seed(number)
@@ -288,15 +294,15 @@ def draw_documents(number: int, folder: Path) -> tuple[Document, Document]:
     if any("split" in route for each in (listener, edited) for route in each.get("routes", ())):
         rules = {"sticky": pools[0]["sticky"]} if "sticky" in pools[0] else {}
         pools[1] = {key: each for key, each in pools[1].items() if key != "sticky"} | rules
-    return _document(listener, pools, folder), _document(edited, pools, folder)
+    return _document(listener, pools), _document(edited, pools)
 
 
-def _document(listener: Document, pools: list[Document], folder: Path) -> Document:
+def _document(listener: Document, pools: list[Document]) -> Document:
     document = deepcopy({"listener": [listener], "pool": dict(zip(POOLS, pools, strict=True))})
     _complete(document)
     named = json.dumps([listener, listener.get("pool", POOLS[0])])  # Other pools only cost time.
     document["pool"] = {name: pool for name, pool in document["pool"].items() if name in named}
-    return _without_faults(document, folder)
+    return document
 
 
 def _complete(document: Document) -> None:
@@ -335,7 +341,7 @@ def _complete(document: Document) -> None:
                 del pool["balance"]  # It would choose by the cookie's key, which is random.
 
 
-def _without_faults(document: Document, folder: Path) -> Document:
+def without_faults(document: Document, folder: Path) -> Document:
     """Remove the options and tables in which the loader finds faults."""
     while faults := list(checks.faults(document)) or _faults_of_loader(document, folder):
         shown = re.match(r"[^ :]+", faults[0])[0]
