@@ -21,6 +21,10 @@ from meshlb.native import is_compiled
 ROOT = Path(__file__).parents[2]
 NATIVE = Path("meshlb/proxy/native")
 SUFFIX = sysconfig.get_config_var("EXT_SUFFIX")
+MODULE_OPTIONS = (
+    *("-fPIC", "-fvisibility=hidden"),
+    *("-isystem", sysconfig.get_path("include"), "-iquote", NATIVE),
+)
 
 HOOKS = Path(f"tests/native/_hooks{SUFFIX}")
 HOOKED_PARTS = (
@@ -34,9 +38,8 @@ HOOK_SOURCES = (HOOKS.with_name("hooks.c"), *(NATIVE / name for name in HOOKED_P
 
 def build(root: Path, module: Path, sources: Iterable[Path], compiler: Iterable[str]) -> None:
     """Compile `sources` into `module`; both are relative to `root`."""
-    includes = ["-isystem", sysconfig.get_path("include"), "-iquote", NATIVE]
     unfinished = module.with_suffix(".new.so")
-    argv = [*compiler, "-shared", "-fPIC", "-fvisibility=hidden", *includes, *sources]
+    argv = [*compiler, "-shared", *MODULE_OPTIONS, *sources]
     subprocess.run([*argv, "-o", unfinished], cwd=root, check=True)
     (root / unfinished).replace(root / module)
 

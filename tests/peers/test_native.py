@@ -39,6 +39,9 @@ TESTS = [
     "tests/runtime/proxy/listeners/test_udp_plan.py",
 ]
 
+PLUGINS = ["--disable-plugin-autoload", "-p", "trio", "-p", "no:cacheprovider"]
+"""The other plugins would only make each part start more slowly."""
+
 needs_compiled_part = pytest.mark.skipif(
     not is_compiled(), reason="there is no C compiler, or no Python.h"
 )
@@ -61,7 +64,7 @@ def part_of(tests: list[str], part: int) -> list[str]:
 def passing(*tests: str, folder: Path, **variables: str) -> str:
     """Run the tests in a process of their own, expect them to pass, and return the report."""
     tested = subprocess.run(
-        [sys.executable, "-m", "pytest", "-rfEs", "-p", "no:cacheprovider", *tests],
+        [sys.executable, "-m", "pytest", "-rfEs", *PLUGINS, *tests],
         cwd=folder,
         env={**os.environ, **variables},
         capture_output=True,

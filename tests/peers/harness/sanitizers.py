@@ -8,16 +8,25 @@ import fcntl
 import os
 import shutil
 import subprocess
+from functools import cache
 from pathlib import Path
 
 import pytest
 
-from tests.native.building import HOOK_SOURCES, HOOKS, NATIVE, SUFFIX, build
+from tests.native.building import HOOK_SOURCES, HOOKS, MODULE_OPTIONS, NATIVE, SUFFIX, build
 from tests.peers.harness.child import REPOSITORY
 
 OPTIONS = [
-    *("-g", "-O0", "-Wall", "-Wextra", "-Werror"),
+    *("-g1", "-O0", "-Wall", "-Wextra", "-Werror"),
     *("-fsanitize=address,undefined", "-fno-sanitize-recover", "-fno-omit-frame-pointer"),
+]
+
+ASAN_OPTIONS = [
+    "detect_leaks=0",  # Python leaves much for the system to free.
+    "allocator_release_to_os_interval_ms=-1",  # Freed pages are soon needed again.
+    # Recording where each block was allocated takes a quarter of the time. For such a report set
+    # ASAN_OPTIONS=malloc_context_size=30 in the environment.
+    "malloc_context_size=0",
 ]
 
 
@@ -32,9 +41,21 @@ def copy_source(copy: Path) -> Path:
 
 
 def _compile(copy: Path) -> None:
-    sources = sorted((copy / NATIVE).rglob("*.c"))
-    build(copy, NATIVE.with_name(f"_fast_path{SUFFIX}"), sources, ["gcc", *OPTIONS])
-    build(copy, HOOKS, HOOK_SOURCES, ["gcc", *OPTIONS])
+    """Build both modules. Python's headers and the files that they share are compiled once."""
+    gcc = ["gcc", *OPTIONS, *MODULE_OPTIONS]
+    (copy / "precompiled.h").write_text('#include "prelude.h"\n')
+    subprocess.run([*gcc, "precompiled.h"], cwd=copy, check=True)
+
+    @cache
+    def object_file(source: Path) -> Path:
+        made = source.with_suffix(".o")
+        argv = [*gcc, "-include", "precompiled.h", "-c", source, "-o", made]
+        subprocess.run(argv, cwd=copy, check=True)
+        return made
+
+    sources = sorted(path.relative_to(copy) for path in (copy / NATIVE).rglob("*.c"))
+    build(copy, NATIVE.with_name(f"_fast_path{SUFFIX}"), map(object_file, sources), gcc)
+    build(copy, HOOKS, map(object_file, HOOK_SOURCES), gcc)
 
 
 def run_folder(folders: pytest.TempPathFactory) -> Path:
@@ -61,9 +82,9 @@ def shared_build(folder: Path) -> tuple[Path, dict[str, str]]:
 def _variables(copy: Path) -> dict[str, str]:
     return {
         "LD_PRELOAD": " ".join(map(_library, ("libasan.so", "libubsan.so"))),
-        # Python leaves much for the system to free. Recording where each block was allocated takes
-        # a quarter of the time; for such a report set ASAN_OPTIONS=malloc_context_size=30.
-        "ASAN_OPTIONS": f"detect_leaks=0:malloc_context_size=0:{os.getenv('ASAN_OPTIONS', '')}",
+        "ASAN_OPTIONS": ":".join([*ASAN_OPTIONS, os.getenv("ASAN_OPTIONS", "")]),
+        # Hypothesis caches the constants of each module and its tables of Unicode there.
+        "HYPOTHESIS_STORAGE_DIRECTORY": str(REPOSITORY / ".hypothesis"),
         "PYTHONMALLOC": "malloc",  # Python's own allocator would hide the ends of small blocks.
         "PYTHONPATH": str(copy),
     }

@@ -33,6 +33,7 @@ class Connection:
         near, self.sock = connected_pair()
         self.channel = TlsChannel(context, near, server_side=True)
         self.arrived, self.written = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._buffer = memoryview(bytearray(1 << 20))  # The sanitizers make large blocks expensive.
         trust = site.trust(version=version)
         self.client = trust.wrap_bio(self.arrived, self.written, server_hostname=NAME)
         ends = [self.client, self.channel]
@@ -49,7 +50,7 @@ class Connection:
 
     def fetch(self) -> None:
         with suppress(BlockingIOError):
-            self.arrived.write(self.sock.recv(1 << 20))
+            self.arrived.write(self._buffer[: self.sock.recv_into(self._buffer)])
 
     def client_reads(self) -> bytes:
         self.fetch()
