@@ -11,6 +11,7 @@ import sysconfig
 import tomllib
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -63,13 +64,15 @@ def part_of(tests: list[str], part: int) -> list[str]:
 
 def passing(*tests: str, folder: Path, **variables: str) -> str:
     """Run the tests in a process of their own, expect them to pass, and return the report."""
-    tested = subprocess.run(
-        [sys.executable, "-m", "pytest", "-rfEs", *PLUGINS, *tests],
-        cwd=folder,
-        env={**os.environ, **variables},
-        capture_output=True,
-        text=True,
-    )
+    # Without `--basetemp`, pytest would end by deleting what other runs have left behind.
+    with TemporaryDirectory() as temporary:
+        tested = subprocess.run(
+            [sys.executable, "-m", "pytest", "-rfEs", *PLUGINS, f"--basetemp={temporary}", *tests],
+            cwd=folder,
+            env={**os.environ, **variables},
+            capture_output=True,
+            text=True,
+        )
     assert tested.returncode == 0, tested.stdout[-5_000:] + tested.stderr[-5_000:]
     return tested.stdout
 
