@@ -12,7 +12,7 @@ C_CHECKED := $(VENV)/.c-checked
 
 NATIVE_FILES := $(shell find meshlb/proxy/native -name '*.[ch]')
 ANALYSED_FILES := $(filter %.c,$(NATIVE_FILES)) tests/native/hooks.c
-C_FILES := $(NATIVE_FILES) tests/native/hooks.c $(wildcard tests/bench/*.[ch])
+C_FILES := $(NATIVE_FILES) tests/native/hooks.c tests/gate/lockstep.c $(wildcard tests/bench/*.[ch])
 
 # The system's Python, as users have it; `make PYTHON=/path/to/python` overrides it.
 PYTHON ?= $(shell for candidate in /usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11; do \
@@ -55,11 +55,8 @@ CHECK := $(BIN)/ruff check --quiet . && $(BIN)/ruff format --quiet --check . \
 # Extra arguments for pytest, as in `make test PYTEST_ARGS='-x tests/unit'`. Paths replace the tiers.
 PYTEST_ARGS ?=
 
-# Extended tests that fill a small machine, while their nodes have to meet deadlines in real time.
-ALONE := tests/peers/test_outages.py tests/peers/test_protocols.py tests/peers/test_sick.py
-
 .DEFAULT_GOAL := help
-.PHONY: help venv install-dependencies install-meshlb quick test test-all test-extended test-alone check fmt demo bench sim beside twins outages sick protocols runbooks soak model fuzz lock deb image chart archive dist clean
+.PHONY: help venv install-dependencies install-meshlb quick test test-all test-extended test-alone costs gate check fmt demo bench sim beside twins outages sick protocols runbooks soak model fuzz lock deb image chart archive dist clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
@@ -104,7 +101,7 @@ install-meshlb:
 # In a new checkout each process of pytest would compile all tests, so one does it first.
 pytest = test -e $(TESTS_COMPILED)-$@ || $(BIN)/python -m pytest $(1:%=--tier=%) --collect-only >/dev/null; \
 	touch $(TESTS_COMPILED)-$@; jobs=$$(($$(nproc) * $(2))); \
-	$(BIN)/python -m pytest $(1:%=--tier=%) $(ALONE:%=--ignore=%) --dist worksteal \
+	$(BIN)/python -m pytest $(1:%=--tier=%) --dist worksteal \
 		--numprocesses $(or $(JOBS),$$((jobs < 16 ? jobs : 16))) $(PYTEST_ARGS)
 
 check_and_pytest = { $(CHECK); } & checks=$$!; $(pytest); tests=$$?; wait $$checks && exit $$tests
@@ -115,15 +112,25 @@ quick: $(STAMP) ## run the checks and the fast unit tests: under a minute on two
 test: $(STAMP) ## run the checks, most unit tests, and a sample of the others: under five minutes
 	@$(call check_and_pytest,quick standard,2)
 
-test-all: $(STAMP) ## run the checks and all tests
-	@$(call check_and_pytest,quick standard extended,3)
-	@$(if $(PYTEST_ARGS),,$(MAKE) --no-print-directory test-alone)
+test-all: $(STAMP) ## run or continue all that a release needs: ONLY='turn 2'; SINCE=commit keeps earlier results; STATUS=1 runs nothing
+	$(if $(PYTEST_ARGS),$(error test-all takes no PYTEST_ARGS; give them to `make test`))
+	@exec $(BIN)/python -m tests.ci all --only='$(ONLY)' --since='$(SINCE)' $(if $(STATUS),--status)
 
 test-extended: $(STAMP) ## run the tests that `make test` leaves out, except those of test-alone
 	@$(call pytest,extended,3)
 
 test-alone: $(STAMP) ## run the few tests that need the whole machine, one at a time
-	@$(BIN)/python -m pytest --numprocesses 1 $(ALONE) $(PYTEST_ARGS)
+	@$(BIN)/python -m pytest --tier=alone --numprocesses 1 $(PYTEST_ARGS)
+
+costs: $(STAMP) ## show what the tests cost; TESTS=paths runs and records those, JOURNAL=file records an earlier run
+ifdef TESTS
+	@mkdir -p build/ci && rm -f build/ci/costs.jsonl
+	@$(BIN)/python -m pytest --numprocesses $(or $(JOBS),1) --journal=build/ci/costs.jsonl $(TESTS)
+endif
+	@$(BIN)/python -m tests.ci costs $(JOURNAL) $(if $(TESTS),build/ci/costs.jsonl)
+
+gate: $(STAMP) ## count a node's instructions and wake-ups, and fail if they exceed the last release's
+	$(BIN)/python -m tests.gate $(GATE_ARGS)
 
 check: $(STAMP) ## check lint, format, types, import contracts, dependencies and the C code
 	$(CHECK)

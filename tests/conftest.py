@@ -13,6 +13,7 @@ from hypothesis import HealthCheck, settings
 
 from meshlb.files.lean_libraries import skip_unused_imports
 from tests import tiers
+from tests.ci import costs, turns
 from tests.descriptors import allow_descriptors
 from tests.failures import difference
 from tests.own_network import isolated_python
@@ -31,10 +32,11 @@ settings.load_profile("meshlb")
 
 # A failed assertion in shared code shows its values, as one in a test does.
 pytest.register_assert_rewrite(
-    *(f"tests.{each.name}" for each in Path(__file__).parent.iterdir() if each.is_dir())
+    *{f"tests.{each.name}" for each in Path(__file__).parent.iterdir() if each.is_dir()}
+    - {"tests.ci"}
 )
 
-pytest_plugins = ["tests.ci.meter"]
+pytest_plugins = ["tests.ci.plugin"]
 
 HEADLINE_CHARACTERS_MAX = 300
 
@@ -48,12 +50,6 @@ WITH_PEERS = ("tests/browser/", "tests/peers/")
 
 WAITING = (*WITH_PEERS, "tests/runtime/")
 """Folders of tests that wait much: for time-outs and other processes."""
-
-LONGEST = (
-    "test_the_runbooks_in_a_drawn_order_lose_no_session",
-    "test_it_does_so_under_address_sanitizer",
-)
-"""Tests that take some ten minutes next to others. Begun late, they would end the run alone."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -72,7 +68,7 @@ def pytest_configure() -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_setupnodes(config: pytest.Config, specs: list[Any]) -> None:
-    python = isolated_python(may_download="extended" in chosen_tiers(config))
+    python = isolated_python(may_download=not chosen_tiers(config) <= tiers.OF_MAKE_TEST)
     for spec in specs:
         spec.python = spec.python or python
 
@@ -111,12 +107,20 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def begin_with_longest(items: list[pytest.Item], workers: int) -> None:
-    """Put the `LONGEST` first in the equal shares of the list that the workers get."""
-    share = len(items) // workers
-    longest = [item for item in items if item.name in LONGEST]
-    items[:] = [item for item in items if item.name not in LONGEST]
-    for number, item in enumerate(longest):
-        items.insert(number * share, item)
+    """Put the longest tests first in the equal shares of the list that the workers get.
+
+    Begun late, they would end the run alone.
+    """
+    long = {test: it.total_s for test, it in costs.load().items() if it.total_s > turns.LONG_S}
+    longest = sorted((it for it in items if it.nodeid in long), key=lambda it: -long[it.nodeid])
+    shares = [[] for _ in range(workers)]
+    for item in longest:
+        min(shares, key=lambda share: sum(long[it.nodeid] for it in share)).append(item)
+    count, start = len(items), 0
+    items[:] = [item for item in items if item.nodeid not in long]
+    for number, share in enumerate(shares):
+        items[start:start] = share
+        start += (count - start) // (workers - number)  # This is how xdist divides.
 
 
 def spread(items: list[pytest.Item]) -> None:

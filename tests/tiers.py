@@ -13,6 +13,8 @@ ENTRIES: Final[dict[str, list[str]]] = tomllib.loads(
 TIERS: Final = {entry: tier for tier, entries in ENTRIES.items() for entry in entries}
 """The tier of each entry."""
 
+OF_MAKE_TEST: Final = frozenset({"quick", "standard"})
+
 
 def enclosing(node_id: str) -> Iterator[str]:
     """Yield a case of a test, the test, its class, its file and its folders, in this order."""
@@ -25,7 +27,11 @@ def enclosing(node_id: str) -> Iterator[str]:
 
 def tier_of(node_id: str) -> str:
     """Return the tier of a folder, a file or a test below `tests`."""
-    return next(TIERS[name] for name in enclosing(node_id) if name in TIERS)
+    return next((TIERS[name] for name in enclosing(node_id) if name in TIERS), "standard")
+
+
+def is_in_make_test(node_id: str) -> bool:
+    return tier_of(node_id) in OF_MAKE_TEST
 
 
 def may_contain(path: str, tiers: Set[str]) -> bool:

@@ -1,11 +1,6 @@
-"""A plugin of pytest that writes the result and the cost of each test to a journal.
-
-`--journal FILE` appends one line of JSON for each test as soon as it has ended, so a run that is
-interrupted loses nothing. `tests.ci.costs` turns journals into the table of costs.
-"""
+"""Measures each test with all its processes, for `pytest --journal FILE`."""
 
 import ctypes
-import json
 import os
 import platform
 import struct
@@ -15,18 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.ci import journal
+from tests.ci.costs import reference_s
+
 PERF_EVENT_OPEN = {"x86_64": 298, "aarch64": 241}
 REFERENCE_INTERVAL_S = 10.0
 """The speed of a virtual machine changes with its neighbours, so it is measured again and again."""
-
-
-def reference_s() -> float:
-    """Return the CPU time that this machine needs for a fixed piece of work in Python."""
-    began_s = time.thread_time()
-    for _ in range(5):
-        table = {f"key-{number}": number for number in range(10_000)}
-        sorted(table, key=lambda key: key[::-1])
-    return time.thread_time() - began_s
 
 
 class FamilyClock:
@@ -39,6 +28,12 @@ class FamilyClock:
         number = PERF_EVENT_OPEN.get(platform.machine(), -1)
         self._counter = ctypes.CDLL(None).syscall(number, event, 0, -1, -1, close_on_exec)
 
+    @classmethod
+    def is_available(cls) -> bool:
+        if (counter := cls()._counter) >= 0:
+            os.close(counter)
+        return counter >= 0
+
     def seconds(self) -> float:
         """Return the time, or NaN where the kernel has refused the counter."""
         if self._counter < 0:
@@ -49,10 +44,10 @@ class FamilyClock:
 class Meter:
     """Measures the tests of one process."""
 
-    def __init__(self, journal: Path) -> None:
-        self._journal, self._clock = journal, FamilyClock()
+    def __init__(self, file: Path) -> None:
+        self._journal, self._clock = file, FamilyClock()
         self._reference_due_s = 0.0
-        self._line: dict = {}
+        self._line: journal.Line = {}
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self, item: pytest.Item) -> Generator[None, object, object]:
@@ -64,8 +59,7 @@ class Meter:
         result = yield
         line["cpu_s"], line["wall_s"] = self._clock.seconds() - cpu_s, time.monotonic() - wall_s
         line["load"] = (load + os.getloadavg()[0]) / 2 / (os.cpu_count() or 1)
-        with self._journal.open("a") as file:
-            file.write(json.dumps(line) + "\n")
+        journal.append(self._journal, **line)
         return result
 
     @pytest.hookimpl(wrapper=True)
@@ -82,17 +76,6 @@ class Meter:
             self._line["fixtures"][fixturedef.argname] = spent
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        if report.failed or (report.skipped and not hasattr(report, "wasxfail")):
+        is_skipped = report.skipped and not hasattr(report, "wasxfail")
+        if report.failed or (is_skipped and self._line["outcome"] == "passed"):
             self._line["outcome"] = report.outcome
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--journal", type=Path, help="Append each test's result and cost to this file."
-    )
-
-
-def pytest_sessionstart(session: pytest.Session) -> None:
-    config = session.config
-    if (journal := config.getoption("journal")) and not config.pluginmanager.has_plugin("dsession"):
-        config.pluginmanager.register(Meter(journal.absolute()))

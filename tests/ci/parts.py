@@ -1,0 +1,192 @@
+"""The parts of which a submission's run and a full run consist, and the record of their results."""
+
+import math
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from tests.ci import commands, journal
+from tests.ci.commands import OutOfTimeError, show
+from tests.ci.turns import SETTINGS
+
+PYTHON = ".venv/bin/python"
+CASES = Path("../shared/cases")
+CANNOT_RUN = 77
+"""The exit status of a script for which this machine lacks something."""
+
+SECOND_TRY_S = 8 * 60
+"""Failed tests may run again for this long after the deadline."""
+
+
+class PartFailedError(Exception):
+    """Says what has failed."""
+
+
+class CannotRunError(Exception):
+    """Says what this machine lacks."""
+
+
+class Runner:
+    """Runs parts until a deadline, writes their results to a journal, and keeps a summary."""
+
+    def __init__(self, journal_file: Path, deadline: float = math.inf) -> None:
+        self.journal_file, self.deadline = journal_file, deadline
+        self.summary: list[str] = []
+        self.has_failed = False
+
+    def note(self, text: str) -> None:
+        """Print a line now, and again in the summary."""
+        show(f"ci: {text}")
+        self.summary.append(f"ci: {text}")
+
+    def part(self, name: str, work: Callable[[], None]) -> bool:
+        """Run one part, and return whether it has passed."""
+        show(f"ci: {name}")
+        began, outcome, reason = time.monotonic(), "passed", ""
+        try:
+            work()
+        except PartFailedError as error:
+            outcome, reason, self.has_failed = "FAILED", f": {error}", True
+        except CannotRunError as error:
+            outcome, reason = "left out", f": {error}"
+        except OutOfTimeError:
+            outcome = "left out"
+            reason = ": interrupted" if commands.interrupted.is_set() else ": the time is up"
+        journal.append(self.journal_file, part=name, outcome=outcome, at=time.time())
+        self.note(f"{name}: {outcome}{reason} ({(time.monotonic() - began) / 60:.1f} min)")
+        return outcome == "passed"
+
+    def status_of(self, *argv: str, on_line: Callable[[str], None] = show) -> int:
+        return commands.run(list(argv), deadline=self.deadline, on_line=on_line)
+
+    def call(self, *argv: str) -> None:
+        if (status := self.status_of(*argv)) == CANNOT_RUN:
+            raise CannotRunError(f"`{shlex.join(argv)}` cannot run here; see its output")
+        if status:
+            raise PartFailedError(f"`{shlex.join(argv)}` ended with status {status}")
+
+    def demo(self) -> None:
+        self.call("make", "demo", "DEMO_SECONDS=10")
+
+    def docs(self) -> None:
+        self.call("make", "docs")
+
+    def gate(self) -> None:
+        self.call(PYTHON, "-m", "tests.gate")
+
+    def fuzz(self) -> None:
+        self.call(".ci/fuzz")
+
+    def download(self) -> None:
+        """Get the programs that some extended tests need; those tests skip without them."""
+        if self.status_of(".ci/kubernetes"):
+            self.note("Kubernetes could not be installed; the tests that need it will skip")
+
+        def on_line(line: str) -> None:
+            show(line)
+            if os.path.isdir(line):
+                os.environ["MESHLB_TEST_REDIS"] = line
+
+        self.status_of(".ci/redis-source", on_line=on_line)
+
+    def packages(self) -> None:
+        if not (shutil.which("dpkg-deb") and shutil.which("strip")):
+            raise CannotRunError("dpkg-deb or strip is not installed")
+        self.call("make", "deb", "--jobs=2", *["archive"] * bool(shutil.which("micromamba")))
+        if os.geteuid() != 0 or self.status_of("make", "image"):
+            Path("dist/meshlb-image.tar").unlink(missing_ok=True)  # It has an earlier program.
+            self.note("no image can be built here; its test will skip")
+
+    def other_debian(self) -> None:
+        """Run the README's two commands as a plain user on the other supported release."""
+        release = "trixie" if "bookworm" in Path("/etc/os-release").read_text() else "bookworm"
+        root = tempfile.mkdtemp(prefix=f"meshlb-{release}-")
+        try:
+            if self.status_of(".ci/debian", "make", root, release):
+                raise CannotRunError(f"Debian {release} needs root, mmdebstrap and a mirror")
+            self.call(".ci/debian", "run", root, "tests", "make", "demo", "DEMO_SECONDS=10")
+            self.call(".ci/debian", "run", root, "tests", "make", "test", "ANALYSE=no")
+        finally:
+            subprocess.run([".ci/debian", "remove", root], check=False)
+
+    def tests(self, *targets: str, without: Iterable[str] = ()) -> None:
+        """Run the tests of these targets of make, except the named ones."""
+        errors: list[Exception] = []
+        with tempfile.NamedTemporaryFile("w") as excluded:
+            print(*without, sep="\n", file=excluded, flush=True)
+            for target in targets:
+                try:
+                    self._target(target, f"--without={excluded.name}")
+                except PartFailedError as error:
+                    errors.insert(0, error)
+                except OutOfTimeError as error:
+                    errors.append(error)
+        if errors:
+            raise errors[0]
+
+    def _target(self, target: str, selection: str) -> None:
+        options = ["-rfEs", f"--journal={self.journal_file}"]
+        earlier = len(journal.read(self.journal_file))
+        try:
+            status = self.status_of(
+                "make", target, f"PYTEST_ARGS={shlex.join([*options, selection])}"
+            )
+        except OutOfTimeError:
+            status = None
+        lines = journal.read(self.journal_file)[earlier:]
+        outcomes = journal.outcomes(lines, "test")
+        missing = {test for line in lines for test in line.get("planned", ())} - outcomes.keys()
+        failed = [test for test, outcome in outcomes.items() if outcome in ("failed", "crashed")]
+        if status is None and target != "test" and not commands.interrupted.is_set():
+            for test in sorted(missing) if lines else [f"all of `make {target}`"]:
+                self.note(f"left out, as the time is up: {test}")
+        is_aborted = "crashed" in outcomes.values() or bool(status and (missing or not failed))
+        if failed and target != "test" and not is_aborted:
+            failed = self._second_try(failed, options)
+        for test in failed:
+            self.note(f"FAILED {test}")
+        if failed or is_aborted:
+            raise PartFailedError(f"see the output of `make {target}`")
+        if status is None:
+            raise OutOfTimeError
+
+    def _second_try(self, tests: list[str], options: list[str]) -> list[str]:
+        """Run failed tests one at a time, and return those that have not passed then either."""
+        show("ci: running the failed tests a second time")
+        argv = [PYTHON, "-m", "pytest", "--numprocesses=1", "--maxfail=5", *options, *tests]
+        try:
+            commands.run(argv, deadline=self.deadline + SECOND_TRY_S)
+        except OutOfTimeError:
+            self.note("the second run of the failed tests was stopped")
+        outcomes = journal.outcomes(journal.read(self.journal_file), "test")
+        for test in tests:
+            if outcomes[test] == "passed":
+                self.note(f"passed only in the second run: {test}")
+        return [test for test in tests if outcomes[test] != "passed"]
+
+    def cases(self, folder: str, *, without: set[str]) -> None:
+        """Try the reported faults of one folder of `CASES`, except the named ones."""
+        names = {f"{folder}/{file.name}" for file in (CASES / folder).glob("[0-9]*.*")} - without
+        holding = set()
+
+        def on_line(line: str) -> None:
+            show(line)
+            if result := re.match(r"(holds|WRONG)  (\S+):", line):
+                outcome = "passed" if result[1] == "holds" else "failed"
+                journal.append(self.journal_file, case=result[2], outcome=outcome)
+                if outcome == "passed":
+                    holding.add(result[2])
+
+        if names:
+            self.status_of(str(CASES / "run"), *sorted(names), on_line=on_line)
+        known = {name for name in names if name.startswith(tuple(SETTINGS["known_faults"]))}
+        for name in sorted(known & holding):
+            self.note(f"{name} holds; remove it from `known_faults` in tests/ci/turns.toml")
+        if wrong := names - holding - known:
+            raise PartFailedError(", ".join(sorted(wrong)))

@@ -1,0 +1,97 @@
+"""What CI runs for one submission: the README's commands, cheap and concerned tests, and a turn."""
+
+import os
+import tempfile
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from tests.ci import changes, commands, costs, journal, turns
+from tests.ci.commands import show
+from tests.ci.parts import CannotRunError, PartFailedError, Runner
+
+SECONDS_MAX = 78 * 60
+"""CI is killed after 90 minutes, with no result. Second tries and clean-up need the rest."""
+
+
+def run(results: Path, elapsed_s: int) -> bool:
+    """Run it all, and return whether nothing has failed."""
+    began = time.monotonic() - elapsed_s
+    descriptor, name = tempfile.mkstemp(dir=results, prefix="submission-", suffix=".jsonl")
+    os.close(descriptor)
+    runner = Runner(Path(name), began + int(os.environ.get("CI_SECONDS_MAX") or SECONDS_MAX))
+    turn, base = chosen_turn(), changes.base_commit(os.environ.get("CI_BASE", ""))
+    concerned = changes.concerned(changes.changed_since(base))
+    runner.note(f"turn {turn}, and the tests that the changes since {base[:10]} concern")
+    with ThreadPoolExecutor(1) as background:
+        downloads = background.submit(runner.part, "downloads", runner.download)
+        works = runner.part("make demo", runner.demo)
+        works = works and runner.part("make test", lambda: runner.tests("test"))
+        downloads.result()
+    if works:
+        run_the_rest(runner, turn, concerned)
+    else:
+        runner.note("FAILED: the README's commands did not pass, so nothing else has run")
+    runner.note(f"{(time.monotonic() - began) / 60:.1f} minutes in all")
+    counts = Counter(journal.outcomes(journal.read(runner.journal_file), "test").values())
+    show("\n".join(["", *runner.summary]))
+    failed = counts["failed"] + counts["crashed"]
+    show(f"{counts['passed']} passed, {failed} failed, {counts['skipped']} skipped")
+    return works and not runner.has_failed and not commands.interrupted.is_set()
+
+
+def chosen_turn() -> int:
+    if not (named := os.environ.get("CI_TURN")):
+        return turns.TURNS[int(changes.git("rev-list", "--count", "HEAD") or 0) % len(turns.TURNS)]
+    if named not in map(str, turns.TURNS):
+        raise SystemExit(f"ci: CI_TURN must be one of {turns.TURNS}, but is {named!r}")
+    return int(named)
+
+
+def run_the_rest(runner: Runner, turn: int, concerned: tuple[str, ...]) -> None:
+    table = costs.load()
+    waiting = {
+        test
+        for test, cost in table.items()
+        if cost.turn not in (costs.EVERY_TURN, turn) and not test.startswith(concerned)
+    }
+
+    def is_due(part: str) -> bool:
+        return turns.PARTS[part]["turn"] == turn or part in concerned
+
+    with ThreadPoolExecutor(1) as background:  # A busy machine disturbs neither of these two.
+        gate = background.submit(runner.part, "gate", runner.gate)
+        docs = background.submit(runner.part, "make docs", runner.docs)
+        if is_due("packages") or any(map(turns.needs_packages, table.keys() - waiting)):
+            runner.part("packages", runner.packages)
+        runner.part("make test-extended", lambda: runner.tests("test-extended", without=waiting))
+        gate.result(), docs.result()
+    runner.part("make test-alone", lambda: runner.tests("test-alone", without=waiting))
+    if is_due("other Debian"):
+        runner.part("other Debian", runner.other_debian)
+    if is_due("fuzzers"):  # Last, since the inputs that they find become tests.
+        runner.part("fuzzers", lambda: fuzz(runner))
+    runner.part("budget", lambda: check_budget(runner, table))
+
+
+def fuzz(runner: Runner) -> None:
+    """Show what the fuzzers find, but do not fail: a new seed also finds old faults."""
+    try:
+        runner.fuzz()
+    except PartFailedError as error:
+        raise CannotRunError("they have FOUND A FAULT, which blocks only a release") from error
+
+
+def check_budget(runner: Runner, table: costs.Table) -> None:
+    """Name the tests that cost far more than is recorded, and charge those that have no record."""
+    unrecorded: costs.Table = {}
+    for test, cost in costs.measured(journal.read(runner.journal_file)).items():
+        recorded_s = table.get(test, costs.Cost()).cpu_s
+        has_grown = cost.cpu_s > 2 * recorded_s + 15
+        if has_grown:
+            runner.note(f"{cost.cpu_s:.0f} s of CPU, but {recorded_s:.0f} s are recorded: {test}")
+        if test not in table and (has_grown or not turns.is_in_make_test(test)):
+            unrecorded[test] = cost
+    if messages := turns.over_budget(table | unrecorded):
+        raise PartFailedError(f"with {len(unrecorded)} tests that have no record, {messages[0]}")

@@ -1,0 +1,291 @@
+"""CI in a small project, with real pytest and git, and stand-ins for installing and building."""
+
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.ci import commands, costs, journal
+from tests.ci.meter import FamilyClock
+from tests.peers.harness.backends import require
+from tests.peers.harness.child import REPOSITORY, wait_until
+from tests.peers.harness.kubernetes import program
+
+PYTHON = f'exec {shlex.quote(sys.executable)} "$@"'
+MAKE = """
+echo "${AS:-}$1 $(ulimit -Sn)" >> build/made
+[ "$1" != "${BROKEN:-}" ] || exit 2
+[ -z "${AS:-}" ] || exit 0
+case $1 in test) folder=unit ;; test-extended) folder=peers ;; *) exit 0 ;; esac
+[ -d tests/$folder ] || exit 0
+exec .venv/bin/python -m pytest -n${JOBS:-0} ${2#PYTEST_ARGS=} tests/$folder
+"""
+STAND_INS = {
+    ".ci/tools": "",
+    ".ci/kubernetes": "",
+    ".ci/redis-source": "",
+    ".ci/debian": '[ "$1" = run ] || exit 0; export AS="$3: "; shift 3; exec "$@"',
+    ".venv/bin/python": f'[ "$2" != tests.gate ] || exec make gate; {PYTHON}',
+    "bin/dpkg-deb": "",
+    "bin/make": MAKE,
+    "bin/python3": PYTHON.replace(' "$@"', ' -S "$@"'),  # CI starts without any library.
+    "bin/strip": "",
+    "bin/sudo": 'shift 2; exec "$@"',
+}
+FAILS_ONCE = "assert os.path.exists('build/once') or os.mkdir('build/once')"
+HANGS_ONCE = "os.path.exists('build/hung') or (os.mkdir('build/hung'), time.sleep(900))"
+
+
+class Project:
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        for name in (".ci", "tests/ci"):
+            shutil.copytree(
+                REPOSITORY / name, folder / name, ignore=shutil.ignore_patterns("test_*", "*.pyc.*")
+            )
+        for name in ("__init__.py", "tiers.py", "tiers.toml"):
+            shutil.copy(REPOSITORY / "tests" / name, folder / "tests")
+        for name, text in STAND_INS.items():
+            self.write(name, f"#!/bin/sh\n{text}")
+        self.write("tests/ci/costs.tsv", costs.HEADING)
+        self.write("pytest.ini", "[pytest]\naddopts = -q -p xdist.plugin -p tests.ci.plugin")
+        self.write(".gitignore", "build\n__pycache__")
+        self.take("ran")
+        self.git("init")
+        self.commit()
+
+    def write(self, name: str, text: str) -> None:
+        file = self.folder / name
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(f"{text}\n")
+        file.chmod(0o755)
+
+    def add_test(self, name: str, body: str = "", *, turn: int | None = None, place="peers") -> str:
+        file = f"tests/{place}/test_{name}.py"
+        notes = f"os.system('echo {name} >> build/ran')"
+        self.write(file, f"import os, time\ndef test_it():\n    {notes}\n    {body}")
+        if turn is not None:
+            with (self.folder / "tests/ci/costs.tsv").open("a") as table:
+                print(0, 0, turn, f"{file}::test_it", sep="\t", file=table)
+        return f"{file}::test_it"
+
+    def git(self, *words: str) -> str:
+        argv = ["git", "-c", "user.name=a", "-c", "user.email=a@a.test", *words]
+        return subprocess.check_output(argv, cwd=self.folder, env={}, text=True)
+
+    def commit(self) -> str:
+        self.git("add", "--all")
+        self.git("commit", "--allow-empty", "--message=Change")
+        return self.git("rev-parse", "HEAD")[:10]
+
+    def start(self, command: str, **variables: str) -> subprocess.Popen[str]:
+        usual = {
+            "CI_TURN": "3",
+            "PATH": f"{self.folder / 'bin'}:{os.environ['PATH']}",
+            "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+            "TMPDIR": str(self.folder / "build"),
+        }
+        return subprocess.Popen(
+            shlex.split(command),
+            cwd=self.folder,
+            env=usual | variables,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+
+    def run(self, command: str = ".ci/run", *, status: int = 0, **variables: str) -> str:
+        process = self.start(command, **variables)
+        output, _ = process.communicate()
+        assert process.returncode == status, output
+        return output
+
+    def take(self, name: str) -> list[str]:
+        """Return the tests that `ran`, or the targets that were `made`, since the last call."""
+        file = self.folder / "build" / name
+        lines = file.read_text().strip().splitlines() if file.exists() else []
+        self.write(f"build/{name}", "")
+        return lines
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Project:
+    require("git")
+    return Project(tmp_path / "project")
+
+
+def test_a_submission_runs_its_turn_and_the_cheap_new_and_concerned_tests(project: Project) -> None:
+    turns = {"cheap": 0, "due": 3, "edited": 1, "new": None, "versions": 2, "waiting": 1}
+    for name, turn in turns.items():
+        project.add_test(name, turn=turn)
+    project.add_test("importing_it", "from tests.peers import aid", turn=1)
+    base = project.commit()
+    project.add_test("edited", "pass")
+    project.write("tests/peers/aid.py", "")
+    project.write("meshlb/wire/codec.py", "")
+    project.commit()
+    output = project.run(CI_BASE=base)
+    assert project.take("ran") == ["cheap", "due", "edited", "importing_it", "new", "versions"]
+    assert output.endswith("\n6 passed, 0 failed, 0 skipped\n")
+
+
+def test_three_commits_in_a_row_run_every_part_with_a_logins_open_files(project: Project) -> None:
+    for _ in range(3):
+        project.commit()
+        project.run(CI_TURN="")
+    made = project.take("made")
+    assert made[:2] == ["demo 1024", "test 1024"]
+    assert {made.count(f"{it} 1024") for it in ("demo", "test", "docs", "gate", "test-alone")} == {
+        3
+    }
+    assert {made.count(f"{it} 1024") for it in ("tests: demo", "tests: test", "fuzz", "deb")} == {1}
+
+
+@pytest.mark.parametrize("target", ["demo", "docs", "gate", "deb", "test-alone"])
+def test_any_part_that_fails_fails_ci(project: Project, target: str) -> None:
+    assert ": FAILED: " in project.run(status=1, BROKEN=target, CI_TURN="2")
+
+
+def test_ci_stops_when_make_test_fails_and_gives_it_no_second_try(project: Project) -> None:
+    test = project.add_test("a", FAILS_ONCE, place="unit")
+    assert f"ci: FAILED {test}\n" in project.run(status=1)
+    assert project.take("made") == ["demo 1024", "test 1024"]
+
+
+def test_a_failure_is_printed_while_later_tests_still_run(project: Project) -> None:
+    test = project.add_test("a", "assert False", place="unit")
+    project.add_test("b", HANGS_ONCE, place="unit")
+    with project.start(".ci/run", JOBS="1") as ci:
+        assert any(line.startswith(f"failed: {test}") for line in ci.stdout)
+        ci.terminate()
+        assert "0 passed, 1 failed" in ci.communicate()[0]
+
+
+def test_a_test_that_passes_only_in_the_second_run_is_printed(project: Project) -> None:
+    test = project.add_test("a", FAILS_ONCE)
+    assert f"ci: passed only in the second run: {test}\n" in project.run()
+
+
+@pytest.mark.parametrize("body", ["assert False", "raise KeyboardInterrupt", "os._exit(1)", "("])
+def test_a_second_run_hides_neither_a_failure_nor_an_aborted_run(project: Project, body) -> None:
+    project.add_test("a", FAILS_ONCE)
+    project.add_test("b", body)
+    project.run(status=1, JOBS="1")
+
+
+def test_a_test_that_hangs_is_ended_with_its_stack_and_the_others_run(project: Project) -> None:
+    test = project.add_test("a", HANGS_ONCE, turn=0)
+    project.add_test("b")
+    output = project.run(status=1, JOBS="1", MESHLB_TEST_LIMIT_S="3")
+    assert "Timeout (0:00:03)!" in output
+    assert f"ci: FAILED {test}\n" in output
+    assert output.endswith("\n1 passed, 1 failed, 0 skipped\n")
+
+
+def test_ci_ends_in_time_and_names_what_it_has_left_out(project: Project) -> None:
+    done, slow, late = (project.add_test(name, HANGS_ONCE * (name == "b")) for name in "abc")
+    clock = "time.monotonic = lambda: time.time() + 9_000 * os.path.exists('build/hung')"
+    jumping = f"import os, runpy, time; {clock}; runpy.run_module('tests.ci')"
+    output = project.run(f'python3 -c "{jumping}" submission', JOBS="1")
+    named = [it for it in (done, slow, late) if f"left out, as the time is up: {it}" in output]
+    assert named == [slow, late]
+    assert "fuzzers: left out: the time is up" in output
+
+
+def test_ci_fails_if_the_time_is_too_short_for_the_readmes_commands(project: Project) -> None:
+    assert "make demo: left out" in project.run(status=1, CI_SECONDS_MAX="0")
+
+
+def test_ci_passes_and_says_so_where_no_second_debian_can_be_installed(project: Project) -> None:
+    project.write(".ci/debian", "#!/bin/sh\nexit 1")
+    assert "other Debian: left out: Debian " in project.run()
+
+
+def test_ci_fails_if_a_test_without_a_record_breaks_the_budget(project: Project) -> None:
+    if not FamilyClock.is_available():
+        pytest.skip("the kernel does not let this user count CPU time")
+    project.add_test("a", "time.monotonic = lambda real=time.monotonic: real() + 3_000")
+    assert "budget: FAILED: with 1 tests that have no record" in project.run(status=1)
+
+
+def test_the_cost_of_a_test_includes_an_orphan_that_was_killed(project: Project) -> None:
+    if not FamilyClock.is_available():
+        pytest.skip("the kernel does not let this user count CPU time")
+    project.add_test("a", "os.system('( (ulimit -t 1; while :; do :; done) & ) | cat')")
+    project.run(".venv/bin/python -m pytest --journal=build/journal")
+    (line,) = journal.read(project.folder / "build/journal")
+    assert line["cpu_s"] > 0.5
+
+
+def test_a_command_is_ended_with_children_that_have_left_its_group() -> None:
+    children = []
+
+    def interrupt(line: str) -> None:
+        children.append(Path(f"/proc/{line}/cwd"))
+        raise KeyboardInterrupt
+
+    argv = ["sh", "-c", "setsid sh -c 'echo $$; exec sleep 900' & wait"]
+    with pytest.raises(KeyboardInterrupt):
+        commands.run(argv, deadline=time.monotonic() + 900, on_line=interrupt)
+    wait_until(lambda: not children[0].exists(), "the child has ended")
+
+
+ALL = "python3 -m tests.ci all"
+
+
+def rows(output: str) -> dict[str, list[str]]:
+    table = output.partition("last passed at\n")[2].splitlines()
+    return {line[:22].strip(): line[22:].rsplit(maxsplit=1) for line in table}
+
+
+def test_a_full_run_continues_and_says_where_each_part_last_passed(project: Project) -> None:
+    for name, turn in {"a": 1, "b": 2, "c": 2, "d": 3}.items():
+        project.add_test(name, HANGS_ONCE * (name == "c"), turn=turn)
+    first = project.commit()
+    with project.start(ALL) as run:
+        wait_until((project.folder / "build/hung").exists, "the third test runs")
+        run.send_signal(signal.SIGINT)
+        table = rows(run.communicate()[0])
+    assert (run.returncode, project.take("ran")) == (1, ["a", "b", "c"])
+    assert (table["turn 1"], table["turn 2"]) == (["passed", first], ["left out", "never"])
+
+    assert "All parts have passed." in project.run(ALL)
+    assert project.take("ran") == ["c", "d"]
+    assert [line.split()[0] for line in project.take("made")].count("demo") == 1
+
+    project.write("meshlb/new.py", "")
+    assert rows(project.run(f"{ALL} --status", status=1))["turn 2"] == ["not run", first]
+    second = project.commit()
+    assert rows(project.run(f"{ALL} --only 'turn 3'"))["turn 3"] == ["passed", second]
+    project.run(f"{ALL} --since {first}")
+    assert project.take("ran") == ["d"]
+
+
+def test_no_result_is_kept_of_a_checkout_that_changed_meanwhile(project: Project) -> None:
+    project.add_test("a", "os.system('touch new.py')", place="unit")
+    assert rows(project.run(ALL, status=1))["make test"] == ["not run", "never"]
+
+
+def test_a_full_run_needs_every_case_except_the_known_faults(project: Project) -> None:
+    runner = 'for each; do echo $each >> build/ran; echo "$(cat ${0%/*}/$each)  $each: so"; done'
+    project.write("../shared/cases/run", f"#!/bin/sh\n{runner}")
+    for name, result in {"01": "holds", "02": "WRONG", "03": "", "09": "WRONG"}.items():
+        project.write(f"../shared/cases/stores/{name}.py", result)
+    assert "FAILED: stores/02.py, stores/03.py (" in project.run(ALL, status=1)
+    project.take("ran")
+    for name in ("02", "03"):
+        project.write(f"../shared/cases/stores/{name}.py", "holds")
+    project.run(ALL)
+    assert project.take("ran") == ["stores/02.py", "stores/03.py", "stores/09.py"]
+
+
+def test_actionlint_accepts_the_workflow() -> None:
+    argv = [program("actionlint"), REPOSITORY / ".github/workflows/ci.yml"]
+    linted = subprocess.run(argv, capture_output=True, text=True)
+    assert linted.returncode == 0, linted.stdout + linted.stderr
