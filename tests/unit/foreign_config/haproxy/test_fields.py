@@ -20,6 +20,9 @@ def line(text: str) -> Line:
     [
         ("http-request set-header X-Client %[src]", ("set_request", "X-Client", "{client}")),
         ("http-request del-header X-Key", ("remove_request", "X-Key", "")),
+        ("http-request del-header X-Auth- -m beg", ("remove_request", "X-Auth-*", "")),
+        ("http-request del-header -User -m end", ("remove_request", "*-User", "")),
+        ("http-response del-header Debug -m sub", ("remove_response", "*Debug*", "")),
         ("http-response add-header Vary Origin", ("add_response", "Vary", "Origin")),
         ("http-after-response set-header X-A b", ("set_response", "X-A", "b")),
         ("http-request add-header X-Role staff", ("add_request", "X-Role", "staff")),
