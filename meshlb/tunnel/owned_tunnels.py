@@ -38,8 +38,6 @@ Lines that are made together take a fraction of the time each.
 SPARE_PLANS_MAX: Final = 128
 """How many plans without tunnels are kept if nobody reads the counters, or as many as have some."""
 
-_NEVER: Final = 1 << 32
-
 BareSocket = socket.socket | int
 """A socket as the C code holds it: a `TlsChannel`, or else only the descriptor."""
 
@@ -94,7 +92,6 @@ class TunnelPlan:
     Attributes:
         tunnels: those that are open.
         backend: the backend, or the endpoint of it, that they lead to.
-        messages_max: after this many messages from one end, Python gets a tunnel.
         evidence: how many tunnels are to be judged by each combination of the bits of `opening`.
         address, connect_s, short_of_ports_until, take_back: set if the C code also connects; see
             `proxy.listeners.tcp_plan`.
@@ -106,7 +103,6 @@ class TunnelPlan:
     tunnels: Sequence[OwnedClient]
     idle_s: float
     renew_every_s: float
-    messages_max: int
     is_websocket: bool
     is_logged: bool
     up_bytes: int
@@ -129,7 +125,6 @@ class TunnelPlan:
         "idle_s",
         "is_logged",
         "is_websocket",
-        "messages_max",
         "owner",
         "renew_every_s",
         "short_of_ports_until",
@@ -145,7 +140,6 @@ class TunnelPlan:
         self.owner, self.terms, self.backend, self.host = owner, terms, backend, terms.host
         self.tunnels = owner.reactor.owned_clients()
         self.idle_s, self.renew_every_s = terms.idle_s, terms.renew_every_s
-        self.messages_max = _NEVER
         self.is_websocket, self.is_logged = terms.is_websocket, is_logged
         self.up_bytes = self.down_bytes = self.connects = 0
         self.evidence = {}
@@ -187,8 +181,8 @@ class TunnelPlan:
     def adopt(
         self,
         fields: tuple[Any, ...],
-        down: tuple[BareSocket, bool, int],
-        up: tuple[BareSocket, bool, int],
+        down: tuple[BareSocket, bool],
+        up: tuple[BareSocket, bool],
         progress_at: float,
         renew_at: float,
         is_judged: bool,
@@ -199,13 +193,13 @@ class TunnelPlan:
 
         Args:
             fields: those of its `TunnelHistory`.
-            down, up: the socket, whether its FIN was passed on, and its messages in a row.
+            down, up: the socket, and whether its FIN was passed on.
             is_from_backend, pending: where the last read was, and its result; None: it is handled.
         """
         history, now = TunnelHistory(*fields), self.owner.reactor.now
         states = [
             TunnelState(socket_of(sock), b"", has_ended, is_shut, now - progress_at)
-            for (sock, has_ended, _), (_, is_shut, _) in ((down, up), (up, down))
+            for (sock, has_ended), (_, is_shut) in ((down, up), (up, down))
         ]
         admission, tally = self.describe(history)
         seen = history.seen if self.terms.place and not is_judged else None

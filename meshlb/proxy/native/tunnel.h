@@ -1,4 +1,4 @@
-/* Copies the bytes of a tunnel that the kernel cannot relay, such as a WebSocket over TLS.
+/* Copies the bytes of a tunnel that are not spliced, such as those of a WebSocket over TLS.
  *
  * This is the ordinary case of `TunnelEnd._relay_read`. For the result, see `exchange.h`.
  */

@@ -146,11 +146,10 @@ give_up_relay(FastPath *self, Relay *relay, int side, PyObject *pending)
     keep_backend_alive(relay);
     disown(&relay->owned);
     count_open(relay->plan, -1);
-    relay->owned.successor =
-        call_method((PyObject *)relay->plan, "adopt", "N(NOi)(NOi)ddOiN", history_of(relay),
-                    give_socket(down), boolean(down->has_ended), down->messages, give_socket(up),
-                    boolean(up->has_ended), up->messages, relay->progress_at, relay->renew_at,
-                    boolean(relay->is_judged), side, pending);
+    relay->owned.successor = call_method(
+        (PyObject *)relay->plan, "adopt", "N(NO)(NO)ddOiN", history_of(relay), give_socket(down),
+        boolean(down->has_ended), give_socket(up), boolean(up->has_ended), relay->progress_at,
+        relay->renew_at, boolean(relay->is_judged), side, pending);
     if (relay->owned.successor != NULL)
         return 0;
     unwatch(self, fds[CLIENT_END]);
@@ -242,12 +241,10 @@ relay_event(FastPath *self, Owned *client, int fd, uint32_t Py_UNUSED(mask))
     relay->seen |= side == CLIENT_END ? CLIENT_SENT | CLIENT_SENT_LAST : BACKEND_SENT;
     *(side == CLIENT_END ? &plan->up_bytes : &plan->down_bytes) += size;
     from->read_bytes += size;
-    from->messages = size >= BULKY_BYTES_MIN ? 0 : from->messages + 1;
     if (pass_on(self, relay, side, (Span){self->in, size}) < 0)
         return -1;
-    int is_for_kernel = size >= BULKY_BYTES_MIN ? from->read_bytes >= SPLICED_FROM_BYTES
-                                                : from->messages >= plan->messages_max;
-    if (!is_for_kernel || !client->among || from->channel || relay->ends[!side].channel)
+    int is_bulk = size >= BULKY_BYTES_MIN && from->read_bytes >= SPLICED_FROM_BYTES;
+    if (!is_bulk || !client->among || from->channel || relay->ends[!side].channel)
         return 0;
     return relay_to_python(self, client);
 }

@@ -1,7 +1,6 @@
 /* A tunnel that the C code owns: it copies bytes and passes ends on; see `tunnel/owned_tunnels.py`.
  *
- * Python gets the tunnel at a backlog or the idle time-out, and when splicing or the
- * kernel relay would carry it at a lower cost.
+ * Python gets the tunnel at a backlog or the idle time-out, and when splicing would cost less.
  */
 
 #pragma once
@@ -15,8 +14,7 @@ typedef struct {
     PyObject *channel; /* The `TlsChannel`, which has `records` and owns `fd`; NULL without TLS. */
     long long read_bytes;
     int fd;
-    uint16_t messages; /* The number of small reads in a row. */
-    char has_ended;    /* Its FIN has been passed on. */
+    char has_ended; /* Its FIN has been passed on. */
 } RelayEnd;
 
 typedef struct {

@@ -18,7 +18,6 @@ STRUCT(OwnedTunnels);
     F(object, tunnels) \
     F(float, idle_s) \
     F(float, renew_every_s) \
-    F(int, messages_max) \
     F(bool, is_websocket) \
     F(bool, is_logged) \
     F(int, up_bytes) \
