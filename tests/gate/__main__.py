@@ -98,7 +98,7 @@ def report(results: Mapping[str, Comparison], old: str, new: str) -> int:
     Console(width=120).print(table)
     if failed := [row for row, each in results.items() if each.is_too_high]:
         print(f"FAILED: {', '.join(failed)} rose by more than is allowed, in {COUNTS_MAX} counts.")
-        print(f"To find the cause, add: --rows {','.join(failed)} --profiles FOLDER")
+        print("To find the cause, add: --profiles FOLDER")
         print(f"If the rise is intended, give its reason in {RISES.relative_to(REPOSITORY)}.")
         return 1
     print("Passed: no row rose by more than is allowed.")

@@ -11,8 +11,6 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-import pytest
-
 from tests.peers.harness import history
 from tests.peers.harness.child import PYTHON, REPOSITORY
 
@@ -96,5 +94,5 @@ def _built_module(name: str, source: Path) -> Path:
             check=False,
         )
         if built.returncode:
-            pytest.skip(f"pip cannot compile the C part of {name}:\n{built.stderr[-2000:]}")
+            raise SystemExit(f"pip cannot compile the C part of {name}:\n{built.stderr[-2000:]}")
         return (target / MODULE).replace(module)

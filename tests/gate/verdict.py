@@ -68,9 +68,10 @@ def compare(
     `count` gets the rows and the number of the count, and returns the old and the new figures.
     """
     results: dict[str, Comparison] = {}
-    rows = [*allowed]
+    rows = every_row = [*allowed]
     for number in range(1, COUNTS_MAX + 1):
-        old, new = count(rows, number)
+        # The rows share a cluster, and a rise may depend on the pins that an earlier row has left.
+        old, new = count(every_row[: every_row.index(rows[-1]) + 1], number)
         results |= {row: Comparison(old[row], new[row], allowed[row]) for row in rows}
         rows = [row for row in rows if results[row].is_too_high]
         if not rows:
