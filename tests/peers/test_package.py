@@ -20,7 +20,7 @@ from tests.peers.harness.live import HANDSHAKE, eventually, live, more
 from tests.peers.harness.machine import Machine
 from tests.peers.harness.mesh import Node
 from tests.peers.harness.network import Network
-from tests.peers.harness.package import built_package, later_version
+from tests.peers.harness.package import built_package, later_version, shipped_package
 
 FLOATING = "10.77.0.101"
 GOING_AWAY = 1001
@@ -179,7 +179,7 @@ def test_what_is_installed_again_is_as_its_operator_left_it(
         assert asyncio.run(remove()) == b"\x88\x02" + GOING_AWAY.to_bytes(2)
     assert not machine.tries("pgrep", "meshlb")
     assert not machine.tries("test", "-e", "/usr/lib/meshlb")
-    install(machine, built_package())
+    install(machine, shipped_package())
     assert "# by hand" in machine.says("cat", "/etc/meshlb/node.toml")
     assert machine.says("systemctl", "is-active", "meshlb").strip() == "active"
 

@@ -2,6 +2,7 @@
 
 import shutil
 import subprocess
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
@@ -11,13 +12,28 @@ from tests.peers.harness.backends import require
 from tests.peers.harness.child import REPOSITORY
 
 
-def built_package() -> Path:
-    """The newest one in `dist`."""
+def shipped_package() -> Path:
+    """Return the newest package in `dist`."""
     require("dpkg-deb")
     found = sorted(REPOSITORY.glob("dist/meshlb_*.deb"), key=lambda path: path.stat().st_mtime)
     if not found:
         pytest.skip("there is no package: say `make deb`")
     return found[-1]
+
+
+def built_package() -> Path:
+    """Return the same package without compression, which costs seconds at each installation."""
+    require("ar", "xz")
+    shipped = shipped_package()
+    plain = REPOSITORY / "build" / "uncompressed.deb"
+    if not plain.exists() or plain.stat().st_mtime_ns != shipped.stat().st_mtime_ns:
+        plain.parent.mkdir(exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=plain.parent) as folder:
+            script = 'ar x "$0"; xz -d *.xz; ar rc new debian-binary control.tar data.tar'
+            subprocess.run(["sh", "-ec", script, shipped], cwd=folder, check=True)
+            shutil.copystat(shipped, f"{folder}/new")
+            Path(folder, "new").replace(plain)
+    return plain
 
 
 def later_version(
