@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import cache, partial
 from http.client import HTTPException
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import cycle
@@ -33,8 +34,10 @@ CHANNELS = ("status", "metric", "webhook", *["dashboard"] * bool(shutil.which("c
 READ_DASHBOARD = """(async () => {
     unfolded.add("findings");
     await refresh();
+    clearTimeout(timer);
     return byId("trouble").innerText;
 })()"""
+"""Refreshes the page, which then rests until it is read again."""
 
 
 @dataclass
@@ -100,30 +103,37 @@ class Tier:
         return [each for each in found if any(it.is_about_it(each) for it in self.records)]
 
     def look(self) -> None:
-        """Note which outages each channel reports now."""
+        """Note which outages each channel reports now; read only those that may have news."""
         nodes = [node for node in self.mesh.nodes if accepts(node.admin_port)]
-        if not nodes:  # All are being upgraded.
+        waiting = [each for each in self.records if unreported([each]) or not each.has_cause]
+        if not nodes or not waiting:  # All nodes may be in an upgrade.
             return
-        lists = [findings(node) for node in nodes]
-        texts = {
-            "status": [json.dumps(each) for each in lists],
-            "metric": [node.ask("/metrics")[1] for node in nodes],
-            "webhook": [json.dumps(self.posts)],
-        }
-        if self.dashboard is not None:
-            shown = self.dashboard.evaluate(READ_DASHBOARD)
-            # It lists ten findings of a kind, and counts the others.
-            more = re.search(r"And (\d+) more: errors", shown)
-            rest = [it["id"] for it in lists[0] if it["kind"] == "errors" and it["id"] not in shown]
-            texts["dashboard"] = [shown + str(rest[: int(more[1]) if more else 0])]
-        for record in self.records:
-            own = [each for each in lists[0] if record.is_about_it(each)]
-            if own and not record.has_cause:
+        found = findings(nodes[0])
+        read = cache(partial(self._read, nodes, found))
+        for record in waiting:
+            own = [each for each in found if record.is_about_it(each)]
+            if not own:
+                continue
+            if not record.has_cause:
                 # Without `causes`: a reload or another service's trouble could match by chance.
                 record.words = " | ".join(f"{each['text']}; {each['detail']}" for each in own)
-            for channel in CHANNELS:
-                if all(any(each["id"] in text for each in own) for text in texts[channel]):
-                    record.reported_at.setdefault(channel, time.monotonic())
+            for channel in [each for each in CHANNELS if each not in record.reported_at]:
+                if all(any(each["id"] in text for each in own) for text in read(channel)):
+                    record.reported_at[channel] = time.monotonic()
+
+    def _read(self, nodes: Sequence[Node], found: list[dict[str, Any]], channel: str) -> list[str]:
+        """Return the texts of a channel; `found` are the findings of the first node."""
+        if channel == "status":
+            return [json.dumps(each) for each in (found, *map(findings, nodes[1:]))]
+        if channel == "metric":
+            return [node.ask("/metrics")[1] for node in nodes]
+        if channel == "webhook":
+            return [json.dumps(self.posts)]
+        shown = self.dashboard.evaluate(READ_DASHBOARD)
+        # It lists ten findings of a kind, and counts the others.
+        more = re.search(r"And (\d+) more: errors", shown)
+        rest = [it["id"] for it in found if it["kind"] == "errors" and it["id"] not in shown]
+        return [shown + str(rest[: int(more[1]) if more else 0])]
 
 
 def findings(node: Node) -> list[dict[str, Any]]:
@@ -188,8 +198,13 @@ def serving(outages: Sequence[Outage], folder: Path, more: str = "", **plan: Any
 
 
 @contextmanager
-def failing(outages: Sequence[Outage], folder: Path, patience_s: float) -> Iterator[list[Tier]]:
-    """Serve clients, cause all outages at once, and wait up to `patience_s` for their reports."""
+def failing(
+    outages: Sequence[Outage], folder: Path, patience_s: float, *, pause_s: float = 1
+) -> Iterator[list[Tier]]:
+    """Serve clients, cause all outages at once, and wait up to `patience_s` for their reports.
+
+    `pause_s` is the time between two looks, and so the precision of the measured delays.
+    """
     with ExitStack() as stack:
         tiers = [
             stack.enter_context(serving(own, folder / name, **plan))
@@ -197,13 +212,15 @@ def failing(outages: Sequence[Outage], folder: Path, patience_s: float) -> Itera
             if (own := [outage for outage in outages if outage.cluster == name])
         ]
         records = [record for tier in tiers for record in tier.records]
+        faults_at = time.monotonic() + HEALTHY_S
         if "dashboard" in CHANNELS:
             browser = stack.enter_context(Browser(folder))
             for tier in tiers:
                 url = f"http://127.0.0.1:{tier.mesh.nodes[0].admin_port}/"
                 tier.dashboard = stack.enter_context(browser.open(url))
                 tier.dashboard.wait_for('typeof refresh === "function"')
-        time.sleep(HEALTHY_S)
+                tier.dashboard.evaluate(READ_DASHBOARD)
+        time.sleep(max(0, faults_at - time.monotonic()))
         for record in records:
             wait_until(lambda each=record: each.served > 3, f"{record.service.outage.name} serves")
         for tier in tiers:
@@ -215,7 +232,7 @@ def failing(outages: Sequence[Outage], folder: Path, patience_s: float) -> Itera
         while unreported(records) and time.monotonic() < deadline:
             if not all(each.done() for each in faults):
                 deadline = time.monotonic() + patience_s
-            time.sleep(1)
+            time.sleep(pause_s)
             for tier in tiers:
                 with suppress(OSError, HTTPException):  # A busy node is asked again.
                     tier.look()

@@ -100,8 +100,8 @@ def _start(cells: list[Cell], size: int, variant: Variant, folder: Path, stack: 
     for cell in cells:
         cell.mesh = mesh
     for node in mesh.nodes:
-        if not variant.is_compiled:  # A node that is forked has read its environment already.
-            node.start_by("env", "MESHLB_NATIVE=0")
+        if not variant.is_compiled:
+            node.set_environment(MESHLB_NATIVE="0")
         stack.callback(node.kill)
     mesh.start()
     mesh.wait_for_votes()
