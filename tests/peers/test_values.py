@@ -320,7 +320,7 @@ def test_an_upgraded_node_ends_the_deletions_that_older_ones_keep_for_a_dead_vot
     assert [mesh.redis(dead).get(key) for key in ("deleted", "stays")] == [None, "old"]
 
 
-def test_a_node_that_knows_no_lists_leaves_them_alone(mesh: Mesh, tmp_path: Path) -> None:
+def test_a_node_that_knows_no_lists_leaves_them_alone(mesh: Mesh) -> None:
     old = mesh.nodes[0]
     assert old.terminate() == 0
     old.cwd = compiled(RELEASED_VALUES)

@@ -65,7 +65,8 @@ class Container(Child):
 
     def start(self) -> None:
         sandbox = self.sandbox
-        sandbox.start()
+        if not sandbox.is_running:
+            sandbox.start()
         wait_until(
             lambda: not sandbox.is_running or "prepared" in sandbox.output(), "the entry point runs"
         )

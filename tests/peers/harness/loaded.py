@@ -18,7 +18,6 @@ import sys
 import threading
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from typing import IO, Any, Final, NoReturn
@@ -260,7 +259,9 @@ def load_checkout() -> None:
 
 def load_release() -> None:
     for name in RELEASE_MODULES:
-        with suppress(ModuleNotFoundError):
+        # For a module that the release lacks, Python would find the one of this checkout.
+        path = Path(*name.split("."))
+        if path.parts[0] != "meshlb" or path.is_dir() or path.with_suffix(".py").exists():
             import_module(name)
 
 
