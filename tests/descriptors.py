@@ -2,7 +2,8 @@
 
 import os
 import resource
-from collections.abc import Iterator
+import selectors
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 IN_USE_MIN = 64
@@ -10,6 +11,14 @@ IN_USE_MIN = 64
 
 WANTED = 16_384
 """More than any test needs. Some peers size their tables by the limit, so it goes no higher."""
+
+
+def readable(files: Iterable, timeout_s: float | None = None) -> list:
+    """Wait until some of the files can be read; `select` refuses descriptors from 1,024 on."""
+    with selectors.PollSelector() as selector:
+        for file in files:
+            selector.register(file, selectors.EVENT_READ)
+        return [key.fileobj for key, _ in selector.select(timeout_s)]
 
 
 def allow_descriptors(count: int = WANTED) -> bool:

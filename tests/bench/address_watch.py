@@ -5,7 +5,6 @@ Owns what counts as an answer, as a time without one, and as two holders. Must n
 
 import contextlib
 import re
-import select
 import selectors
 import socket
 import threading
@@ -16,6 +15,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from meshlb.net.addresses.interfaces import Interfaces
+from tests.descriptors import readable
 from tests.peers.harness.network import Host
 
 ASK_EVERY_S: Final = 0.1
@@ -208,7 +208,7 @@ class Kernels:
     def _run(self) -> None:
         going_on: dict[str, Double] = {}
         while not self._ends.is_set():
-            for said in select.select(self._events, [], [], POLL_INTERVAL_S)[0]:
+            for said in readable(self._events, POLL_INTERVAL_S):
                 with contextlib.suppress(OSError):  # There was more to say than there is room.
                     said.recv(EVENTS_BYTES)
             # An address may move while one machine after the other is looked at.

@@ -4,7 +4,6 @@ import hashlib
 import http.client
 import json
 import os
-import select
 import signal
 import socket
 import subprocess
@@ -21,6 +20,7 @@ import requests
 from websockets.sync.client import connect
 from websockets.sync.server import Server, ServerConnection, serve
 
+from tests.descriptors import readable
 from tests.peers.harness import socketio
 from tests.peers.harness.backends import require, tool
 from tests.peers.harness.child import PATIENCE_S, Child, wait_until
@@ -164,7 +164,7 @@ def trap(town: Town) -> Iterator[socket.socket]:
         trap = socket.create_server(("127.0.0.41", 8000))
     with trap:
         yield trap
-        assert select.select([trap], [], [], 0)[0] == [], "somebody has come"
+        assert readable([trap], 0) == [], "somebody has come"
 
 
 STATUS = ("--output", "/dev/null", "--write-out", "%{http_code}")

@@ -2,13 +2,13 @@
 
 import json
 import queue
-import select
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from tests.descriptors import readable
 from tests.fakes.certificates import Authority
 from tests.peers.harness import backends
 from tests.peers.harness.backends import Backend, require
@@ -90,7 +90,7 @@ class Clients:
     def _read(self) -> None:
         output = self._process.stdout
         assert output is not None
-        assert select.select([output], [], [], PATIENCE_S)[0], "some clients make no progress"
+        assert readable([output], PATIENCE_S), "some clients make no progress"
         self.seen = json.loads(output.readline())
 
     def _ask(self, word: str) -> dict[str, str]:

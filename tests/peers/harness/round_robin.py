@@ -6,12 +6,12 @@ one at another node.
 
 import contextlib
 import itertools
-import select
 import socket
 import socketserver
 import threading
 from collections.abc import Iterator, Sequence
 
+from tests.descriptors import readable
 from tests.peers.harness.mesh import Node
 
 
@@ -28,7 +28,7 @@ class RoundRobin(socketserver.ThreadingTCPServer):
         self._clients.append(client)
         with socket.create_connection(next(self._nodes).door) as node, contextlib.suppress(OSError):
             while True:
-                source = select.select([client, node], [], [])[0][0]
+                source = readable([client, node])[0]
                 if not (piece := source.recv(65_536)):
                     return
                 (node if source is client else client).sendall(piece)

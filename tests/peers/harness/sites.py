@@ -10,7 +10,6 @@ import heapq
 import itertools
 import os
 import random
-import select
 import struct
 import threading
 import time
@@ -20,6 +19,7 @@ from typing import Any, Final, NamedTuple
 
 import pytest
 
+from tests.descriptors import readable
 from tests.peers.harness import backends
 from tests.peers.harness.backends import Backend
 from tests.peers.harness.child import wait_until
@@ -91,8 +91,7 @@ class Sites(Network):
                 with contextlib.suppress(OSError):  # Its queue is full, as happens on the way.
                     os.write(self._taps[site], frame)
             wait_s = min(0.1, under_way[0][0] - now) if under_way else 0.1
-            readable, _, _ = select.select(self._taps, [], [], wait_s)
-            for tap in readable:
+            for tap in readable(self._taps, wait_s):
                 site = self._taps.index(tap)
                 with contextlib.suppress(BlockingIOError):
                     while frame := os.read(tap, _FRAME_BYTES_MAX):

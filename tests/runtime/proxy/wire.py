@@ -3,7 +3,6 @@
 import contextlib
 import fcntl
 import re
-import select
 import socket
 import struct
 import termios
@@ -12,6 +11,7 @@ from dataclasses import dataclass, field
 
 import trio
 
+from tests.descriptors import readable
 from tests.runtime.proxy.messages import ok
 from tests.runtime.proxy.patience import PATIENCE_S
 
@@ -88,7 +88,7 @@ class Wire:
 
     def has_news(self) -> bool:
         """Whether something can be heard without waiting."""
-        return bool(select.select([self.stream.socket], [], [], 0)[0])
+        return bool(readable([self.stream.socket], 0))
 
     async def goes_on(self) -> bool:
         """Wait for more bytes, which are kept; return False if the FIN comes instead."""

@@ -1,7 +1,6 @@
 import json
 import os
 import pty
-import select
 import subprocess
 import sys
 import termios
@@ -11,6 +10,7 @@ from rich.console import Console
 from meshlb.cli.client import AdminClient
 from meshlb.cli.inspect.top import Picture
 from meshlb.model import BackendState
+from tests.descriptors import readable
 from tests.fakes.node import FakeNode
 from tests.unit.cli.conftest import Invoke
 
@@ -73,7 +73,7 @@ def test_q_ends_top_and_leaves_the_terminal_as_it_was(admin: str) -> None:
             drawn = b""
             while text not in drawn:
                 has_ended = top.poll() is not None  # No read tells, as we hold the terminal open.
-                if select.select([user], [], [], 1)[0]:
+                if readable([user], 1):
                     drawn += user.read(65_536)
                 else:
                     assert not has_ended, f"expected {text}, but top ended after {drawn}"
