@@ -18,7 +18,7 @@ from tests.ci.journal import Line
 
 FILE = Path(__file__).with_suffix(".tsv")
 HEADING = "cpu_s\twait_s\tturn\ttest"
-REFERENCE_S = 0.06
+REFERENCE_S = 0.07
 EVERY_TURN = 0
 
 OWN_ROW_S = 1.0
