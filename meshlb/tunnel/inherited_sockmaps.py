@@ -15,8 +15,12 @@ from dataclasses import replace
 from io import FileIO
 from typing import Final, Self
 
+import structlog
+
 from meshlb.net.reactor import Reactor
 from meshlb.tunnel.tunnel import SockmapSlot, TunnelEnd, TunnelState
+
+log = structlog.get_logger()
 
 _ROW: Final = struct.Struct("=8xQ32x")
 """The program's counters for one socket, of which only the passed bytes are read."""
@@ -28,11 +32,12 @@ class Sockmap:
     Attributes:
         pairs_max: how many tunnels the maps have room for.
         files: the descriptors of the maps; the second one has the counters.
+        has_tunnels: whether this process has adopted one of their tunnels.
     """
 
     def __init__(self, pairs_max: int, files: Sequence[FileIO]) -> None:
         """Take ownership of `files`; raise `OSError` if the counters cannot be mapped."""
-        self.pairs_max, self.files = pairs_max, files
+        self.pairs_max, self.files, self.has_tunnels = pairs_max, files, False
         with ExitStack() as opened:
             for file in files:
                 opened.enter_context(file)
@@ -60,6 +65,11 @@ class SockmapEnd(TunnelEnd):
     def inherited(cls, reactor: Reactor, state: TunnelState, sockmap: Sockmap) -> Self:
         """Do as `adopted`, for a socket in `sockmap`."""
         assert state.slot is not None
+        if not sockmap.has_tunnels:
+            sockmap.has_tunnels = True
+            log.warning(
+                "tunnels from an earlier release's kernel relay can repeat bytes; reconnect them"
+            )
         end = cls.adopted(reactor, state)
         end._sockmap, end._slot, end._read_bytes = sockmap, state.slot, state.slot.read_bytes
         return end

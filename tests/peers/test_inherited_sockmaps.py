@@ -181,4 +181,5 @@ def test_relayed_tunnels_outlast_upgrades_that_fail_succeed_or_go_back(tmp_path:
     assert "node.kernel_relay: has no effect" in node.output()
     replace_in_file(node, ('"auto"', '"off"'))
     assert meshlb(node, "reload").returncode == 0
+    assert "kernel relay can repeat bytes" in node.output()
     assert "Traceback" not in node.output()

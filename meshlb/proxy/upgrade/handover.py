@@ -25,7 +25,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import field
 from itertools import islice
-from socket import socket
+from socket import SO_LINGER, SOL_SOCKET, socket
 from typing import Any, Final, TypeAlias
 
 import structlog
@@ -37,6 +37,7 @@ from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import HandOverError
 from meshlb.model import Address, BackendName, PoolName, SessionKey, UnixAddress
 from meshlb.net.fd_passing import Parcel, ParcelService
+from meshlb.net.sockets.tcp import RESET_ON_CLOSE
 from meshlb.proxy.admission.client_guards import Admission
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.http1.connection import Http1Connection
@@ -251,9 +252,12 @@ def _adopt_tunnel(plane: DataPlane, facts: Facts, downstream: socket, upstream: 
     down, up = map(_carried, (downstream, upstream), facts["tunnel"])
     # Releases up to 0.5.0 may omit a sockmap that they got twice; its sockets would lose bytes.
     slot = down.slot or up.slot
-    if listener is None or (slot and slot.sockmap not in plane.tunnels.sockmaps):
-        downstream.close()
-        upstream.close()
+    if lacks_sockmap := slot and slot.sockmap not in plane.tunnels.sockmaps:
+        log.warning("tunnel reset: it arrived without the kernel relay that it was in")
+    if listener is None or lacks_sockmap:
+        for sock in (downstream, upstream):  # A FIN would make the stream look complete.
+            with sock, contextlib.suppress(OSError):
+                sock.setsockopt(SOL_SOCKET, SO_LINGER, RESET_ON_CLOSE)
         return
     terms = TunnelTerms(
         _backend(plane, facts),

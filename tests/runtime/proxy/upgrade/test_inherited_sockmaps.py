@@ -62,12 +62,13 @@ async def test_a_fin_waits_until_all_passed_bytes_are_read(rig: Rig, tmp_path, u
         await eventually(lambda: not heir.plane.tunnels.sockmaps)
 
 
-async def test_a_tunnel_that_arrives_without_its_sockmap_is_closed(rig: Rig, tmp_path):
+async def test_a_tunnel_that_arrives_without_its_sockmap_is_reset(rig: Rig, tmp_path):
     client, _ = await tunnel(rig)
     (rows := tmp_path / "rows").write_bytes(ROWS.pack(0))
     async with heir_of(rig, tmp_path) as heir:
         await send_tunnels(rig, heir, rows, sockmap="omitted")
-        await client.gone()
+        with pytest.raises(trio.BrokenResourceError):
+            await client.stream.receive_some()
         assert not heir.plane.tunnels.sockmaps
 
 
