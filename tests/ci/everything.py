@@ -35,6 +35,7 @@ class FullRun:
             "make test": lambda: runner.tests("test", without=self._passed("test")),
             "make docs": runner.docs,
             "gate": runner.gate,
+            "packages": self._packages,
             "cheap tests": partial(self._turn, costs.EVERY_TURN),
             **{f"turn {turn}": partial(self._turn, turn) for turn in turns.TURNS},
             "other Debian": runner.other_debian,
@@ -75,7 +76,7 @@ class FullRun:
             try:
                 self._packages()
             except CannotRunError as error:
-                self._runner.note(f"the tests of packages will skip: {error}")
+                self._runner.note(f"some tests of packages will skip: {error}")
         self._runner.tests("test-extended", "test-alone", without=without)
 
     def _cases(self, folder: str) -> None:

@@ -9,6 +9,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.ci import commands, journal
@@ -19,6 +20,9 @@ PYTHON = ".venv/bin/python"
 CASES = Path("../shared/cases")
 CANNOT_RUN = 77
 """The exit status of a script for which this machine lacks something."""
+
+COMMAND_S_MAX = 25 * 60
+"""A build, a download or the gate hangs if it takes longer; it must not use up the tests' time."""
 
 SECOND_TRY_S = 8 * 60
 """Failed tests may run again for this long after the deadline."""
@@ -62,8 +66,16 @@ class Runner:
         self.note(f"{name}: {outcome}{reason} ({(time.monotonic() - began) / 60:.1f} min)")
         return outcome == "passed"
 
-    def status_of(self, *argv: str, on_line: Callable[[str], None] = show) -> int:
-        return commands.run(list(argv), deadline=self.deadline, on_line=on_line)
+    def status_of(
+        self, *argv: str, on_line: Callable[[str], None] = show, limit_s: float = COMMAND_S_MAX
+    ) -> int:
+        hangs_at = time.monotonic() + limit_s
+        try:
+            return commands.run(list(argv), deadline=min(self.deadline, hangs_at), on_line=on_line)
+        except OutOfTimeError:
+            if hangs_at < min(self.deadline, time.monotonic()):
+                raise PartFailedError(f"`{shlex.join(argv)}` took over {limit_s} s") from None
+            raise
 
     def call(self, *argv: str) -> None:
         if (status := self.status_of(*argv)) == CANNOT_RUN:
@@ -98,10 +110,16 @@ class Runner:
     def packages(self) -> None:
         if not (shutil.which("dpkg-deb") and shutil.which("strip")):
             raise CannotRunError("dpkg-deb or strip is not installed")
-        self.call("make", "deb", "--jobs=2", *["archive"] * bool(shutil.which("micromamba")))
-        if os.geteuid() != 0 or self.status_of("make", "image"):
+        self.call("make", "deb")
+        with ThreadPoolExecutor(1) as background:
+            image = background.submit(self.status_of, "make", "image")
+            if has_micromamba := shutil.which("micromamba"):
+                self.call("make", "archive")
+        if image.result():
             Path("dist/meshlb-image.tar").unlink(missing_ok=True)  # It has an earlier program.
-            self.note("no image can be built here; its test will skip")
+            raise CannotRunError("`make image` has failed; it needs root, buildah and a mirror")
+        if not has_micromamba:
+            raise CannotRunError("the archive needs micromamba")
 
     def other_debian(self) -> None:
         """Run the README's two commands as a plain user on the other supported release."""
@@ -111,7 +129,10 @@ class Runner:
             if self.status_of(".ci/debian", "make", root, release):
                 raise CannotRunError(f"Debian {release} needs root, mmdebstrap and a mirror")
             self.call(".ci/debian", "run", root, "tests", "make", "demo", "DEMO_SECONDS=10")
-            self.call(".ci/debian", "run", root, "tests", "make", "test", "ANALYSE=no")
+            # The first failure ends the run, so that the deadline cannot hide it.
+            make = ("make", "test", "ANALYSE=no", "PYTEST_ARGS=--exitfirst")
+            if self.status_of(".ci/debian", "run", root, "tests", *make, limit_s=math.inf):
+                raise PartFailedError(f"see the output of `make test` on Debian {release}")
         finally:
             subprocess.run([".ci/debian", "remove", root], check=False)
 
@@ -135,7 +156,7 @@ class Runner:
         earlier = len(journal.read(self.journal_file))
         try:
             status = self.status_of(
-                "make", target, f"PYTEST_ARGS={shlex.join([*options, selection])}"
+                "make", target, f"PYTEST_ARGS={shlex.join([*options, selection])}", limit_s=math.inf
             )
         except OutOfTimeError:
             status = None
@@ -184,7 +205,7 @@ class Runner:
                     holding.add(result[2])
 
         if names:
-            self.status_of(str(CASES / "run"), *sorted(names), on_line=on_line)
+            self.status_of(str(CASES / "run"), *sorted(names), on_line=on_line, limit_s=math.inf)
         known = {name for name in names if name.startswith(tuple(SETTINGS["known_faults"]))}
         for name in sorted(known & holding):
             self.note(f"{name} holds; remove it from `known_faults` in tests/ci/turns.toml")

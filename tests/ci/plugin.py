@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests import tiers
-from tests.ci import costs, journal
+from tests.ci import costs, journal, turns
 from tests.ci.meter import Meter
 
 LIMIT_S_MIN = 300.0
@@ -24,6 +24,10 @@ def limit_s(test: str, table: costs.Table, slowdown: float) -> float:
     """Return the time after which a test hangs, if computing takes `slowdown` times as long."""
     own = table.get(test, costs.Cost() if tiers.is_in_make_test(test) else UNRECORDED)
     cost = costs.total([own, table.get(costs.file_of(test) + costs.FIXTURES, costs.Cost())])
+    if test.startswith(sanitized := tuple(turns.SETTINGS["sanitized"])):
+        # Any of them may have to make their build, or to wait for it.
+        sharing = [table[name] for name in table if name.startswith(sanitized)]
+        cost = max([cost, *sharing], key=lambda each: each.cpu_s)
     least_s = float(os.environ.get("MESHLB_TEST_LIMIT_S") or LIMIT_S_MIN)
     return least_s + 3 * (cost.cpu_s * slowdown + cost.wait_s)
 
@@ -57,13 +61,15 @@ class Watchdog:
 
 
 class Reporter:
-    """Names each failure when it happens, and notes those that the `Meter` cannot see."""
+    """Names each failure when it happens, and notes it, as the test may never reach its end."""
 
     def __init__(self, config: pytest.Config) -> None:
         self._config, self._journal = config, config.getoption("journal")
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if report.failed:
+            if self._journal and report.when != "???":  # That is how xdist marks a crash.
+                journal.append(self._journal, test=report.nodeid, outcome="failed")
             headline = report.longreprtext.partition("\n")[0]
             self._config.get_terminal_writer().write(
                 f"\nfailed: {report.nodeid}: {headline}\n", flush=True

@@ -28,6 +28,8 @@ def run(results: Path, elapsed_s: int) -> bool:
         downloads = background.submit(runner.part, "downloads", runner.download)
         works = runner.part("make demo", runner.demo)
         works = works and runner.part("make test", lambda: runner.tests("test"))
+        if not works:
+            commands.interrupted.set()
         downloads.result()
     if works:
         run_the_rest(runner, turn, concerned)

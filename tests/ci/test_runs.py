@@ -13,6 +13,7 @@ import pytest
 
 from tests.ci import commands, costs, journal
 from tests.ci.meter import FamilyClock
+from tests.ci.parts import Runner
 from tests.peers.harness.backends import require
 from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.kubernetes import program
@@ -34,11 +35,17 @@ STAND_INS = {
     ".venv/bin/python": f'[ "$2" != tests.gate ] || exec make gate; {PYTHON}',
     "bin/dpkg-deb": "",
     "bin/make": MAKE,
+    "bin/micromamba": "",
     "bin/python3": PYTHON.replace(' "$@"', ' -S "$@"'),  # CI starts without any library.
     "bin/strip": "",
     "bin/sudo": 'shift 2; exec "$@"',
 }
 FAILS_ONCE = "assert os.path.exists('build/once') or os.mkdir('build/once')"
+AWAITS_DOCS = """
+import pathlib, time
+while "make docs" not in next(pathlib.Path("build/ci").iterdir()).read_text():
+    time.sleep(0.1)
+"""
 HANGS_ONCE = "os.path.exists('build/hung') or (os.mkdir('build/hung'), time.sleep(900))"
 
 
@@ -147,7 +154,7 @@ def test_three_commits_in_a_row_run_every_part_with_a_logins_open_files(project:
     assert {made.count(f"{it} 1024") for it in ("tests: demo", "tests: test", "fuzz", "deb")} == {1}
 
 
-@pytest.mark.parametrize("target", ["demo", "docs", "gate", "deb", "test-alone"])
+@pytest.mark.parametrize("target", ["demo", "docs", "gate", "deb", "archive", "test-alone"])
 def test_any_part_that_fails_fails_ci(project: Project, target: str) -> None:
     assert ": FAILED: " in project.run(status=1, BROKEN=target, CI_TURN="2")
 
@@ -192,6 +199,8 @@ def test_ci_ends_in_time_and_names_what_it_has_left_out(project: Project) -> Non
     done, slow, late = (project.add_test(name, HANGS_ONCE * (name == "b")) for name in "abc")
     clock = "time.monotonic = lambda: time.time() + 9_000 * os.path.exists('build/hung')"
     jumping = f"import os, runpy, time; {clock}; runpy.run_module('tests.ci')"
+    # The jump must not look like a hang of the commands that run next to the tests.
+    project.write("tests/peers/conftest.py", AWAITS_DOCS)
     output = project.run(f'python3 -c "{jumping}" submission', JOBS="1")
     named = [it for it in (done, slow, late) if f"left out, as the time is up: {it}" in output]
     assert named == [slow, late]
@@ -265,6 +274,16 @@ def test_a_full_run_continues_and_says_where_each_part_last_passed(project: Proj
     assert rows(project.run(f"{ALL} --only 'turn 3'"))["turn 3"] == ["passed", second]
     project.run(f"{ALL} --since {first}")
     assert project.take("ran") == ["d"]
+
+
+def test_a_full_run_needs_the_image(project: Project) -> None:
+    assert rows(project.run(ALL, status=1, BROKEN="image"))["packages"] == ["left out", "never"]
+
+
+def test_a_command_that_hangs_fails_its_part(tmp_path: Path) -> None:
+    runner = Runner(tmp_path / "journal")
+    runner.part("build", lambda: runner.status_of("sleep", "900", limit_s=0.1))
+    assert runner.has_failed
 
 
 def test_no_result_is_kept_of_a_checkout_that_changed_meanwhile(project: Project) -> None:
