@@ -249,6 +249,7 @@ class Node:
             site_lifetimes=AcquiredDates(
                 self.serving.plane, self.certificates, self.parts.kubernetes.lifetimes
             ).facts,
+            revoked=frozenset((kind, digest) for kind, digest in self.parts.state.revoked),
         )
         reloader.on_change, reloader.loaded_at = self._follow_settings, self.parts.loaded_at
         reloader.succeeded, reloader.failed = self.parts.state.reloads
@@ -785,6 +786,7 @@ class Node:
             redis=self.redis.state(),
             port_outcomes=pack_port_outcomes(self),
             reloads=(self.reloader.succeeded, self.reloader.failed),
+            revoked=[*self.reloader.credentials.revoked],
             claims=dict(self.mesh.counters.claims),
             was_reloaded=self.reloader.succeeded > self._reloads_before_upgrade,
             is_reload_due=self._reloads_due > 0,

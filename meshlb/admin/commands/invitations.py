@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from meshlb.config import Settings, includes, paths
 from meshlb.config.common_files import needed_by, own_keys, place_of
-from meshlb.config.credential_files import history_path
+from meshlb.config.credential_files import TOKEN, digest_of, history_path
 from meshlb.config.loader import read_content
 from meshlb.config.schema import ClusterSettings
 from meshlb.core.keyring import KeyBook
@@ -115,13 +115,15 @@ def secret_in_use(cluster: ClusterSettings, data_dir: Path | None) -> bytes:
     return (keyring or cluster).secrets[0]
 
 
-def inviting_secret(secret: bytes, settings: Settings) -> bytes:
+def inviting_secret(
+    secret: bytes, settings: Settings, revoked: frozenset[tuple[str, bytes]] = frozenset()
+) -> bytes:
     """Combine the cluster's `secret` with this member's admin token and private key.
 
     An invitation reveals all three, so making one must take all three.
 
     Raises:
-        ValueError: one of the files cannot be read, or is empty.
+        ValueError: one of the files cannot be read, is empty, or has a `revoked` token.
     """
     tls = settings.cluster.tls if settings.cluster else None
     for file in (settings.admin.token_file, tls.key if tls else None):
@@ -132,6 +134,8 @@ def inviting_secret(secret: bytes, settings: Settings) -> bytes:
             content = read_content(saved if saved.exists() else file, open_to_read)
             if not content.strip():
                 raise ValueError(f"{saved}: the file is empty")
+            if (TOKEN, digest_of(content)) in revoked:
+                raise ValueError(f"{saved}: the token is revoked; put the current one there")
             secret = hmac.digest(secret, _PURPOSE + content.strip(), "sha256")
     return secret
 

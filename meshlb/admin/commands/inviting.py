@@ -65,8 +65,9 @@ class Inviter:
             files = files_beside(config, self._mesh.membership.me.address.host)
         except OSError as error:
             raise AdminError(500, "unreadable", f"{config.parent}: {error.strerror}") from None
+        settings, revoked = self._node.reloader.settings, self._node.reloader.credentials.revoked
         try:
-            secret = inviting_secret(keys.keyring.secrets[0], self._node.reloader.settings)
+            secret = inviting_secret(keys.keyring.secrets[0], settings, revoked)
         except ValueError as error:
             raise AdminError(500, "unreadable", str(error)) from None
         alive = [(each.name, each.address) for each in members if each.state == "alive"]

@@ -604,11 +604,15 @@ class CommonFile:
             for each in self.others.values()
             if each.number >= agreed.number
         ]
-        is_run = common_file.is_still_run(file.digest, own=self.file.digest, others=others)
+        own = self.file.digest
+        if others and own not in others and self._is_known(agreed, own, None):
+            return False  # This node runs an even older push, to which no member has gone back.
+        is_run = common_file.is_still_run(file.digest, own=own, others=others)
         if is_run if others else not is_edited:
             return False
         before, self._faults = self.running, (NOT_RUN,)
-        if others and is_edited:
+        are_all_live = all(member.is_live for member in self._mesh.proxies())
+        if is_edited and own in others and are_all_live and not self._lacks_reports:
             # This node now counts as one of them, as it may outlive them all.
             self._taken, self._faults = (agreed.number, file.digest), ()
         if self.running != before:

@@ -77,6 +77,7 @@ class Reloader:
         overrides: AppliedOverrides,
         complete: Callable[[Settings], Settings] = lambda settings: settings,
         site_lifetimes: Callable[[], Iterable[Lifetime | TrustFact]] = tuple,
+        revoked: frozenset[tuple[str, bytes]] = frozenset(),
     ) -> None:
         """Store the dependencies, and read the credentials.
 
@@ -88,12 +89,13 @@ class Reloader:
             overrides: puts operators' overrides in force.
             complete: adds the routes and pools that do not come from the file; see `refresh`.
             site_lifetimes: returns when the certificates that come with these expire.
+            revoked: the credentials that the node knew to be revoked before an upgrade.
 
         Raises:
             ListenError: the token or the password cannot be read.
         """
         try:
-            self.credentials = NodeSecrets.read(settings)
+            self.credentials = NodeSecrets.read(settings, revoked)
         except ValueError as error:
             raise ListenError(str(error)) from error
         for file in self.credentials.refused:

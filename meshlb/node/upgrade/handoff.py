@@ -56,6 +56,8 @@ class NodeState(NamedTuple):
     """The sticky rules that do not work; see `RuleChecks.pack`."""
     fitness: Mapping[str, Any] | None = None
     """The duties that this node has given up, and what is usual for it; see `Fitness.pack`."""
+    revoked: Sequence[Sequence[Any]] = ()
+    """The kind and the digest of each revoked credential; a tool may have deleted its history."""
 
     def members_by(self, now: float) -> dict[NodeName, float]:
         """Return the times of members converted to another clock, which now shows `now`."""

@@ -577,7 +577,46 @@ async def test_a_new_node_applies_a_push_only_if_the_members_still_run_it(
         await new.common.catch_up()
         nursery.cancel_scope.cancel()
     assert new.file.path.read_bytes() == (OTHER if is_applied else MINIMAL.encode())
-    assert start().common.running.number == 1
+    assert start().common.running.number == (1 if is_applied or "own" in members_run else 0)
+
+
+@pytest.mark.parametrize("has_record", [False, True])
+@pytest.mark.parametrize("is_undone", [False, True])
+async def test_a_returning_node_keeps_an_earlier_push_only_if_members_went_back_to_it(
+    clock: MockClock, cluster: Cluster, tmp_path: Path, has_record: bool, is_undone: bool
+) -> None:
+    for content in (MINIMAL.encode(), OTHER):
+        await cluster.members[NAMES[0]].push(content)
+    (folder := tmp_path / "lb-4").mkdir()
+    if has_record:
+        taken_file(folder, LABEL).save((1, digest_of(MINIMAL.encode())))
+    away = Member(NodeName("lb-4"), cluster, folder)
+    report = RunningConfig(2, away.file.digest if is_undone else b"edited")
+    for name in NAMES:
+        away.hear(name, common_file.RUNNING, report)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(away.common.run)
+        await away.common.catch_up()
+        nursery.cancel_scope.cancel()
+    assert away.file.has(OTHER) != is_undone
+
+
+@pytest.mark.parametrize("are_dead", [False, True])
+async def test_one_report_does_not_make_a_node_skip_a_push_for_good(
+    clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery, are_dead: bool
+) -> None:
+    await cluster.members[NAMES[0]].push()
+    cluster.live = NAMES[:1] if are_dead else [*NAMES]
+    new = Member(NodeName("lb-4"), cluster, tmp_path / "lb-4")
+    new.hear(NAMES[0], common_file.RUNNING, RunningConfig(1, new.file.digest))
+    nursery.start_soon(new.common.run)
+    await trio.sleep(common_file.REPORTS_S_MAX + 2)
+    assert new.common.running == (0, digest_of(MINIMAL.encode()), (common_file.NOT_RUN,))
+    cluster.live = [*NAMES]
+    for name in NAMES[1:]:
+        new.hear(name, common_file.RUNNING, cluster.members[name].common.running)
+    await trio.sleep(2)
+    assert new.common.running == RunningConfig(1, digest_of(OTHER))
 
 
 @pytest.mark.parametrize("is_edited", [False, True])

@@ -18,6 +18,7 @@ def test_the_next_process_reads_what_this_one_has_packed() -> None:
     state = state._replace(events=[[1.0, "info", "node started", {}]], onsets={"a": "2026"})
     state = state._replace(backends_since=[["app", "s1", "down", 2.0]])
     state = state._replace(rule_faults=[["app", "wrong_name", "SESSION"]], pinged=["10.0.0.1"])
+    state = state._replace(revoked=[["token", bytes(32)]])
     assert received(state.pack()) == state
 
 

@@ -1,0 +1,48 @@
+"""A tool restores a revoked admin token, and deletes its history, while the node runs."""
+
+from pathlib import Path
+from unittest.mock import MagicMock
+
+import msgpack
+import pytest
+
+from meshlb.admin.commands.invitations import inviting_secret
+from meshlb.config import load
+from meshlb.config.schema import RouteSettings
+from meshlb.node.credentials import NodeSecrets
+from meshlb.node.upgrade.handoff import NodeState
+from meshlb.node.wiring import Node
+from meshlb.proxy.actions.status_page import with_status_pages
+from tests.unit.node.config.test_rotations import node_in, replace_all
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> MagicMock:
+    replace_all(config := node_in(tmp_path))
+    node = MagicMock(_reloads_before_upgrade=0, _reloads_due=0)
+    node.reloader.credentials, node.reloader.succeeded = NodeSecrets.read(load(config)), 0
+    config.with_name("token").write_text("first\r\n")
+    config.with_name("token.replaced").unlink()
+    node.settings = load(config)
+    return node
+
+
+def test_invitations_that_were_made_with_the_token_stay_invalid(node: MagicMock) -> None:
+    revoked = node.reloader.credentials.revoked
+    with pytest.raises(ValueError, match="revoked"):
+        inviting_secret(b"secret", node.settings, revoked)
+    node.settings.admin.token_file.write_text("new")
+    assert inviting_secret(b"secret", node.settings, revoked) != b"secret"
+
+
+async def test_the_next_process_refuses_the_token(node: MagicMock) -> None:
+    sent = msgpack.packb(Node._state(node).pack(), default=lambda mock: None)
+    node.parts.state = NodeState.of(MagicMock(facts=msgpack.unpackb(sent)))
+    assert Node._new_reloader(node).credentials.admin_token not in (None, "first")
+
+
+def test_a_status_page_is_locked_out_with_the_token(node: MagicMock) -> None:
+    secrets = NodeSecrets.read(node.settings, node.reloader.credentials.revoked)
+    route, *_ = with_status_pages((RouteSettings(status_page=True),), node.settings.admin)
+    assert ("Authorization", "Bearer first") in route.headers.set_request
+    assert secrets.admin_token not in (None, "first")
