@@ -24,6 +24,7 @@ def test_findings_include_certificate_files_that_have_expired_or_soon_will() -> 
         certificate_watch=SimpleNamespace(warnings=[]),
         reloader=SimpleNamespace(
             settings=SimpleNamespace(listeners=()),
+            credentials=SimpleNamespace(refused=()),
             dates=SimpleNamespace(lifetimes=lifetimes, of_trust=lambda now: [lists]),
         ),
     )
