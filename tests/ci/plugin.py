@@ -70,7 +70,7 @@ class Reporter:
         if report.failed:
             if self._journal and report.when != "???":  # That is how xdist marks a crash.
                 journal.append(self._journal, test=report.nodeid, outcome="failed")
-            headline = report.longreprtext.partition("\n")[0]
+            headline = str(report.longrepr).partition("\n")[0]
             self._config.get_terminal_writer().write(
                 f"\nfailed: {report.nodeid}: {headline}\n", flush=True
             )
