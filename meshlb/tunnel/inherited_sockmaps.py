@@ -68,7 +68,7 @@ class SockmapEnd(TunnelEnd):
         if not sockmap.has_tunnels:
             sockmap.has_tunnels = True
             log.warning(
-                "tunnels from an earlier release's kernel relay can repeat bytes; reconnect them"
+                "tunnels from the old process's kernel relay can repeat bytes; reconnect them"
             )
         end = cls.adopted(reactor, state)
         end._sockmap, end._slot, end._read_bytes = sockmap, state.slot, state.slot.read_bytes
