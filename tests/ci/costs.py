@@ -18,7 +18,7 @@ from tests.ci.journal import Line
 
 FILE = Path(__file__).with_suffix(".tsv")
 HEADING = "cpu_s\twait_s\tturn\ttest"
-REFERENCE_S = 0.07
+REFERENCE_S = 0.06
 EVERY_TURN = 0
 
 OWN_ROW_S = 1.0
@@ -73,7 +73,8 @@ def save(table: Table) -> None:
 def measured(lines: list[Line]) -> Table:
     """Return the cost of each test that has passed, and of each file's shared fixtures."""
     references = [line["reference_s"] for line in lines if "reference_s" in line]
-    scale = REFERENCE_S / statistics.median(references or [REFERENCE_S])
+    # Not the median: a virtual core alternates between two speeds, and tests run at both.
+    scale = REFERENCE_S / statistics.mean(references or [REFERENCE_S])
 
     def cost(cpu_s: float, wall_s: float, load: float) -> Cost:
         return Cost(max(0, cpu_s) * scale, max(0, wall_s - cpu_s * max(1, load)))
