@@ -11,17 +11,23 @@ cut is silent, as a cut cable between two switches is, and may be in one directi
 import ctypes
 import itertools
 import os
+import re
 import subprocess
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
+from ipaddress import IPv6Interface
+from pathlib import Path
 from typing import Final, Self
 
 import pytest
 
 from tests.peers.harness.backends import require, tool
+from tests.peers.harness.child import wait_until
 from tests.peers.harness.place import Place
 
 _CLONE_NEWNET: Final = 0x4000_0000
+_RTF_LOCAL: Final = 0x8000_0000
 _NOWHERE: Final = "02:ff:ff:ff:ff:ff"
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -56,11 +62,14 @@ class Namespace(Place):
             os.close(home)
 
     def ip(self, *commands: str) -> None:
-        """Run `ip` inside, with a command a line."""
+        """Run `ip` inside, with a command a line, and wait until `nodad` addresses work."""
         with self.entered():
             subprocess.run(
                 [tool("ip"), "-batch", "-"], input="\n".join(commands), text=True, check=True
             )
+            for command in commands:
+                if added := re.match(r"address add (\S+) .* nodad", command):
+                    wait_until(partial(_is_local, added[1]), f"{added[1]} receives packets")
 
     def close(self) -> None:
         """Let go of it; it lives on while a process is inside."""
@@ -149,6 +158,17 @@ class Network:
     def plug(self, host: Host) -> None:
         """The host's link comes up again."""
         self._switch.ip(f"link set {host.port} up")
+
+
+def _is_local(address: str) -> bool:
+    """Return whether the kernel has finished adding an IPv6 address.
+
+    Even with `nodad`, it joins the address's multicast group and then adds the local route in the
+    background, after `ip` has ended (`addrconf_dad_begin` in net/ipv6/addrconf.c).
+    """
+    routes = map(str.split, Path("/proc/thread-self/net/ipv6_route").read_text().splitlines())
+    wanted = IPv6Interface(address).packed.hex()
+    return any(route[0] == wanted and int(route[8], 16) & _RTF_LOCAL for route in routes)
 
 
 def _current() -> int:

@@ -44,9 +44,10 @@ def wait_for_ipv6(host: Host) -> None:
 
     def is_there() -> bool:
         with host.entered():
-            return "tentative" not in subprocess.check_output(
+            shown = subprocess.check_output(
                 [tool("ip"), "-6", "address", "show", "dev", "eth0"], text=True
             )
+        return "fe80::" in shown and "tentative" not in shown
 
     wait_until(is_there, "the address of the interface can be used")
 
