@@ -7,6 +7,7 @@ has ended, and sends them on in the next upgrade. None of this needs bpf(2) or a
 """
 
 import mmap
+import os
 import struct
 import weakref
 from collections.abc import Sequence
@@ -24,6 +25,19 @@ log = structlog.get_logger()
 
 _ROW: Final = struct.Struct("=8xQ32x")
 """The program's counters for one socket, of which only the passed bytes are read."""
+
+
+def name_to_send(name: str) -> str:
+    """Return the name under which this process sends a sockmap.
+
+    Releases up to 0.5.0 lose track of a sockmap that several workers send under one name.
+    """
+    return f"{name}@{os.getpid()}"
+
+
+def original_name(sent: str) -> str:
+    """Undo `name_to_send`, so that this process holds each sockmap only once."""
+    return sent.partition("@")[0]
 
 
 class Sockmap:

@@ -169,7 +169,7 @@ def test_relayed_tunnels_outlast_upgrades_that_fail_succeed_or_go_back(tmp_path:
             upgrade(node, REPOSITORY, workers=2)
             carry(others, BULK_BYTES, 10)
             fail_to_upgrade(node, port)
-            for program, workers in ((REPOSITORY, 0), (released, 2), (REPOSITORY, 0)):
+            for program, workers in ((REPOSITORY, 2), (released, 2), (REPOSITORY, 0)):
                 upgrade(node, program, workers=workers)
                 carry(others, BULK_BYTES, 10)
         expect(stalled[1], unread)

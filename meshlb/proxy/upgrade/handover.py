@@ -42,7 +42,7 @@ from meshlb.proxy.admission.client_guards import Admission
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.records import dataclass
-from meshlb.tunnel.inherited_sockmaps import Sockmap
+from meshlb.tunnel.inherited_sockmaps import Sockmap, name_to_send, original_name
 from meshlb.tunnel.tunnel import SockmapSlot, Tunnel, TunnelState, TunnelTerms
 from meshlb.tunnel.websocket_closing import WebSocketClosing
 from meshlb.upstream.backend import Backend
@@ -80,10 +80,19 @@ def pause(plane: DataPlane) -> None:
 def _packed_sockmaps(sockmaps: Mapping[str, Sockmap]) -> Parcel:
     """Return the message `keep`; `is_shared` stops releases up to 0.5.0 from redirecting."""
     facts = [
-        {"name": name, "pairs_max": each.pairs_max, "is_shared": True, "files": len(each.files)}
+        {
+            "name": name_to_send(name),
+            "pairs_max": each.pairs_max,
+            "is_shared": True,
+            "files": len(each.files),
+        }
         for name, each in sockmaps.items()
     ]
     return Parcel("keep", facts, [], [file for each in sockmaps.values() for file in each.files])
+
+
+def _packed_slot(slot: SockmapSlot | None) -> SockmapSlot | None:
+    return slot and slot._replace(sockmap=name_to_send(slot.sockmap))
 
 
 def _adopt_sockmaps(plane: DataPlane, parcel: Parcel) -> list[Sockmap]:
@@ -93,7 +102,7 @@ def _adopt_sockmaps(plane: DataPlane, parcel: Parcel) -> list[Sockmap]:
         for facts in parcel.facts:
             sockmap = Sockmap(facts["pairs_max"], list(islice(left, facts["files"])))
             # Several workers may each send the same one.
-            adopted.append(plane.tunnels.sockmaps.setdefault(facts["name"], sockmap))
+            adopted.append(plane.tunnels.sockmaps.setdefault(original_name(facts["name"]), sockmap))
     except OSError as error:
         for file in left:
             file.close()
@@ -168,7 +177,8 @@ class HandoverLoad:
                 "admission": None if admission is None else admission.pack(),
                 "tally": None if tunnel.tally is None else tunnel.tally.pack(),
                 "tunnel": [
-                    [end.backlog, end.ended, end.shut, end.silent_s, end.slot] for end in ends
+                    [end.backlog, end.ended, end.shut, end.silent_s, _packed_slot(end.slot)]
+                    for end in ends
                 ],
             }
         )
@@ -296,7 +306,12 @@ def _backend(plane: DataPlane, facts: Facts) -> Backend:
 def _carried(sock: socket, told: Sequence[Any]) -> TunnelState:
     backlog, ended, shut, silent_s, slot = told
     return TunnelState(
-        sock, backlog, ended, shut, silent_s, None if slot is None else SockmapSlot(*slot)
+        sock,
+        backlog,
+        ended,
+        shut,
+        silent_s,
+        None if slot is None else SockmapSlot(original_name(slot[0]), *slot[1:]),
     )
 
 

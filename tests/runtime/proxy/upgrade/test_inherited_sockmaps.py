@@ -3,6 +3,7 @@
 `tests/peers/test_inherited_sockmaps.py` has real ones.
 """
 
+import os
 import struct
 from io import FileIO
 from pathlib import Path
@@ -79,3 +80,14 @@ async def test_a_tunnel_stays_in_the_old_process_if_its_sockmap_is_unusable(rig:
         await client.say(b"still here")
         await backend.hear(b"still here")
         assert (len(rig.plane.tunnels), len(heir.plane.tunnels)) == (1, 0)
+
+
+async def test_a_sockmap_is_sent_on_under_a_name_of_this_process(rig: Rig, tmp_path):
+    await tunnel(rig)
+    (rows := tmp_path / "rows").write_bytes(ROWS.pack(0))
+    async with heir_of(rig, tmp_path) as heir:
+        await send_tunnels(rig, heir, rows, sockmap="old@0")
+        (kept,) = handover._packed_sockmaps(heir.plane.tunnels.sockmaps).facts
+        load = handover.next_load(heir.plane)
+        assert kept["name"] == load.facts[0]["tunnel"][0][-1].sockmap == f"old@{os.getpid()}"
+        load.put_back()
