@@ -28,6 +28,9 @@ CA: Final = "ca"
 HISTORY_MAX: Final = 256
 """How many replacements are remembered. An older credential is taken for a node's own."""
 
+REVOKED_FILE: Final = "revoked"
+"""The file in `data_dir` that lists revoked credentials, as a tool may delete their histories."""
+
 _SUFFIX: Final = ".replaced"
 _HEADING: Final = "# Written by `meshlb keys rotate`: the SHA-256 of each old and new credential.\n"
 _line = re.compile(r"(?m)^([0-9a-f]{64}) ([0-9a-f]{64}) (finished|overlap)\b")
@@ -143,6 +146,31 @@ def read_revoked(files: Sequence[CredentialFile]) -> frozenset[tuple[str, bytes]
         for unused in {each.with_suffix("") for each in folder.glob(f"*{_SUFFIX}")} - paths:
             histories += [(kind, read_history(unused)) for kind in kinds]
     return frozenset((kind, it.old) for kind, each in histories for it in each if it.is_finished)
+
+
+def pack_revoked(revoked: Iterable[tuple[str, bytes]]) -> bytes:
+    """Return the content of `REVOKED_FILE`."""
+    return "".join(f"{kind} {digest.hex()}\n" for kind, digest in sorted(revoked)).encode()
+
+
+def saved_revoked(settings: Settings) -> frozenset[tuple[str, bytes]]:
+    """Return what the node has saved in `REVOKED_FILE`, as far as it can be read."""
+    text = ""
+    if settings.node.data_dir is not None:
+        with suppress(ValueError):
+            path = settings.node.data_dir / REVOKED_FILE
+            text = read_content(path, open_to_read).decode(errors="replace")
+    found = re.findall(r"(?m)^(\S+) ([0-9a-f]{64})$", text)
+    return frozenset((kind, bytes.fromhex(digest)) for kind, digest in found)
+
+
+def known_revoked(settings: Settings) -> frozenset[tuple[str, bytes]]:
+    """Return the revoked credentials for a command, which may be unable to read some files."""
+    files = []
+    for each in credential_paths(settings):
+        with suppress(ValueError):
+            files.append(CredentialFile.read(*each))
+    return read_revoked(files) | saved_revoked(settings)
 
 
 def why_refused(file: CredentialFile) -> str:

@@ -28,6 +28,7 @@ WRITTEN_AGAIN = (
     "kubernetes/*",
     "events",
     "override-ages*",
+    "revoked",
     "served",
     "webhook",
 )
@@ -39,6 +40,7 @@ NEVER_READ = (
     "*.before-push-*",
     "given-up/*",
     "retired-secrets.*/*",
+    "values/*behind",
 )
 
 OF_OTHER_CLUSTERS = ("keyring.*", "members.*", "overrides.*", "pushed.*")

@@ -542,6 +542,7 @@ def _check_option(option: str, place: "OptionPath", given: str | None) -> None:
 
 def _token(config: Path, settings: "Settings") -> str:
     from meshlb.admin.commands.invitations import invite, inviting_secret, secret_in_use
+    from meshlb.config.credential_files import known_revoked
     from meshlb.model import Address
 
     cluster, admin = settings.cluster, settings.admin.bind
@@ -552,7 +553,9 @@ def _token(config: Path, settings: "Settings") -> str:
             f"{config}: admin.bind has to be an address that the next machine can reach"
         )
     try:
-        secret = inviting_secret(secret_in_use(cluster, settings.node.data_dir), settings)
+        secret = inviting_secret(
+            secret_in_use(cluster, settings.node.data_dir), settings, known_revoked(settings)
+        )
     except ValueError as error:
         raise NodeRefusedError(f"{error}; an invitation needs this file") from None
     return str(invite(cluster.name, secret, [f"http://{admin}"], time.time()))

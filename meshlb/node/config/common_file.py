@@ -605,8 +605,8 @@ class CommonFile:
             if each.number >= agreed.number
         ]
         own = self.file.digest
-        if others and own not in others and self._is_known(agreed, own, None):
-            return False  # This node runs an even older push, to which no member has gone back.
+        if others and own not in others and (not is_edited or self._is_known(agreed, own, None)):
+            return False  # This node runs an even older file, to which no member has gone back.
         is_run = common_file.is_still_run(file.digest, own=own, others=others)
         if is_run if others else not is_edited:
             return False

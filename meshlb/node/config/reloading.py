@@ -19,9 +19,9 @@ from meshlb.config import Settings
 from meshlb.config.certificates.dates import Lifetime, utc_now
 from meshlb.config.certificates.trust import TrustFact
 from meshlb.config.changes import Difference, differences
-from meshlb.config.credential_files import why_refused
+from meshlb.config.credential_files import REVOKED_FILE, pack_revoked, saved_revoked, why_refused
 from meshlb.config.kept_files import kept_if_needed, with_contents
-from meshlb.errors import ConfigError, ListenError
+from meshlb.errors import ConfigError, ListenError, StoreError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.node.config.warnings import CertificateDates, advise
 from meshlb.node.credentials import NodeSecrets
@@ -29,6 +29,7 @@ from meshlb.node.overrides import AppliedOverrides
 from meshlb.node.serving import Serving
 from meshlb.proxy.data_plane.reload_preparation import PreparedChange
 from meshlb.records import dataclass
+from meshlb.store.files import write_private
 
 WAITING_MAX = 8
 """The number of reloads that may wait for the one under way; further ones are refused."""
@@ -94,8 +95,9 @@ class Reloader:
         Raises:
             ListenError: the token or the password cannot be read.
         """
+        self._saved_revoked = saved_revoked(settings)
         try:
-            self.credentials = NodeSecrets.read(settings, revoked)
+            self.credentials = NodeSecrets.read(settings, revoked | self._saved_revoked)
         except ValueError as error:
             raise ListenError(str(error)) from error
         for file in self.credentials.refused:
@@ -115,6 +117,7 @@ class Reloader:
         self.on_change: Callable[[Settings], None] = lambda settings: None
         self.on_credentials: Callable[[Settings], None] = lambda settings: None
         self.succeeded = self.failed = 0
+        self._save_revoked()
 
     @property
     def is_waiting(self) -> bool:
@@ -306,6 +309,22 @@ class Reloader:
             self._mesh.reconfigure(cluster)
         self.settings, self.credentials = settings, credentials
         self.on_credentials(settings)
+        self._save_revoked()
+
+    def _save_revoked(self) -> None:
+        """Keep new revocations for the next start; after a failure, the next reload tries again."""
+        folder, revoked = self.settings.node.data_dir, self.credentials.revoked
+        if folder is None or revoked == self._saved_revoked:
+            return
+
+        def save() -> None:
+            try:
+                write_private(folder / REVOKED_FILE, pack_revoked(revoked))
+                self._saved_revoked = revoked
+            except StoreError as error:
+                log.warning("cannot save the list of revoked credentials", reason=str(error))
+
+        self._mesh.disk.submit(REVOKED_FILE, save)
 
     async def _read_dates(self) -> None:
         self.dates = await trio.to_thread.run_sync(

@@ -601,6 +601,21 @@ async def test_a_returning_node_keeps_an_earlier_push_only_if_members_went_back_
     assert away.file.has(OTHER) != is_undone
 
 
+async def test_a_returning_node_gives_up_a_file_from_before_the_first_push(
+    clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery
+) -> None:
+    pushed_ms = round(1_000 * (time.time() + 86_400))
+    for member in cluster.members.values():
+        member.clock_ms = lambda: pushed_ms
+    await cluster.members[NAMES[0]].push()
+    away = Member(NodeName("lb-4"), cluster, tmp_path / "lb-4")
+    for name in NAMES:
+        away.hear(name, common_file.RUNNING, RunningConfig(1, b"edited"))
+    nursery.start_soon(away.common.run)
+    await away.common.catch_up()
+    assert away.file.has(OTHER)
+
+
 @pytest.mark.parametrize("are_dead", [False, True])
 async def test_one_report_does_not_make_a_node_skip_a_push_for_good(
     clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery, are_dead: bool

@@ -8,11 +8,13 @@ import pytest
 
 from meshlb.admin.commands.invitations import inviting_secret
 from meshlb.config import load
+from meshlb.config.credential_files import known_revoked
 from meshlb.config.schema import RouteSettings
 from meshlb.node.credentials import NodeSecrets
 from meshlb.node.upgrade.handoff import NodeState
 from meshlb.node.wiring import Node
 from meshlb.proxy.actions.status_page import with_status_pages
+from meshlb.store.disk_queue import DiskQueue
 from tests.unit.node.config.test_rotations import node_in, replace_all
 
 
@@ -46,3 +48,13 @@ def test_a_status_page_is_locked_out_with_the_token(node: MagicMock) -> None:
     route, *_ = with_status_pages((RouteSettings(status_page=True),), node.settings.admin)
     assert ("Authorization", "Bearer first") in route.headers.set_request
     assert secrets.admin_token not in (None, "first")
+
+
+async def test_a_restart_and_commands_know_the_token_from_data_dir(node: MagicMock, tmp_path):
+    own = node.settings.node.model_copy(update={"data_dir": tmp_path})
+    node.settings, node.mesh.disk = node.settings.model_copy(update={"node": own}), DiskQueue()
+    for revoked in node.reloader.credentials.revoked, ():
+        node.parts.state = NodeState(revoked=revoked)
+        assert Node._new_reloader(node).credentials.admin_token not in (None, "first")
+    with pytest.raises(ValueError, match="revoked"):
+        inviting_secret(b"secret", node.settings, known_revoked(node.settings))
