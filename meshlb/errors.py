@@ -229,6 +229,16 @@ class NoMajorityError(ValuesError):
         super().__init__("NOREPLICAS", reason)
 
 
+class MissedWritesError(NoMajorityError):
+    """This node lacks confirmed writes, and cannot reach the `voters` that have them."""
+
+    def __init__(self, voters: Iterable[str], outcome: str = "nothing was changed") -> None:
+        super().__init__(
+            f"this node has missed writes: bring back {', '.join(voters)}, or give these writes"
+            f" up with `meshlb forget`; {outcome}"
+        )
+
+
 class StoreFullError(ValuesError):
     """The replicated values have reached their size limit; nothing was changed."""
 

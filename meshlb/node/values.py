@@ -31,6 +31,7 @@ from meshlb.net import alarms
 from meshlb.net.job_thread import JobThread
 from meshlb.net.reactor import Reactor
 from meshlb.store.integrity import Owner
+from meshlb.store.values.behind_mark import is_marked_behind, mark_behind
 from meshlb.store.values.lmdb_values import DIRECTORY, open_values
 from meshlb.wire.seal import Keyring
 from meshlb.wire.versions import Feature, common_of
@@ -94,14 +95,7 @@ class NodeValues:
             on_unusable=settings.node.on_unusable_store,
             is_durable=flush == "always",
         )
-        self._agreement = Agreement(
-            settings.node.name,
-            self._store,
-            self._store,
-            random.Random(secrets.randbits(64)),
-            mode="strict" if cluster is None else cluster.mode,
-            is_flushed_late=self._is_flushed_late,
-        )
+        self._agreement = self._new_agreement(settings, directory)
         self._clock = self._new_clock(directory, written_ms, is_durable=flush is not None)
         if mesh.keys is not None:
             mesh.keys.reencrypt = self._store.set_keyring
@@ -119,6 +113,8 @@ class NodeValues:
         )
         self._on_clock, self._clock.on_change = on_clock, self._use_time
         self.shared.on_clusters = self._clock.clusters_changed
+        self.shared.on_behind = self._mark_behind
+        self._mark_behind(self._agreement.is_disk_behind)
         self._clock.store()
         mesh.share_values(self.shared)
         self._flush_failure: str | None = None
@@ -135,6 +131,21 @@ class NodeValues:
         given_up = self._mesh.fitness.given_up
         unfit = (it.name for it in self._mesh.members() if Duty.AWAITED in given_up(it.name))
         self.shared.receive(FitnessChanged(frozenset(unfit)))
+
+    def _new_agreement(self, settings: Settings, directory: Path) -> Agreement:
+        return Agreement(
+            settings.node.name,
+            self._store,
+            self._store,
+            random.Random(secrets.randbits(64)),
+            mode="strict" if settings.cluster is None else settings.cluster.mode,
+            is_flushed_late=self._is_flushed_late,
+            is_behind=is_marked_behind(directory / DIRECTORY),
+        )
+
+    def _mark_behind(self, is_behind: bool) -> None:
+        folder = self._store.environment.directory
+        self._mesh.disk.submit("behind", lambda: mark_behind(folder, is_behind=is_behind))
 
     def _new_clock(self, directory: Path, written_ms: int, *, is_durable: bool) -> SharedClock:
         file, stored = directory / DIRECTORY / CLOCK_FILE, self._agreement.stored_time
@@ -236,7 +247,7 @@ class NodeValues:
             written=shared.degraded is None,
             reason=shared.degraded or "",
             voters=tuple(sorted(self._agreement.voters.voters)),
-            in_sync=self._agreement.is_in_sync,
+            in_sync=self._agreement.is_in_sync and not self._agreement.awaited_voters,
         )
 
     def settle(self) -> None:

@@ -36,6 +36,7 @@ from meshlb.core.consensus.events import (
     ChangeAsked,
     ChangeDone,
     ChangeFailed,
+    DiskBehind,
     DiskRestored,
     Effect,
     Event,
@@ -66,7 +67,13 @@ from meshlb.core.consensus.value import (
 )
 from meshlb.core.consensus.value import OWN_KEYS as OWN_KEYS  # Releases up to 0.3.1 have it here.
 from meshlb.counters import Histogram
-from meshlb.errors import NoMajorityError, StoreError, StoreFullError, ValuesError
+from meshlb.errors import (
+    MissedWritesError,
+    NoMajorityError,
+    StoreError,
+    StoreFullError,
+    ValuesError,
+)
 from meshlb.model import NodeName
 from meshlb.net.callbacks import answer_of
 from meshlb.net.job_thread import JobThread
@@ -203,6 +210,7 @@ class ReplicatedValues(Machine[Effect]):
         on_voters: called with the voters whenever they change.
         on_clusters: called when this member or a peer may have joined another cluster, before any
             peer is told.
+        on_behind: called with what the next start has to know; see `DiskBehind`.
         memory_restored: set once this process turns out to run from a snapshot with memory.
     """
 
@@ -248,6 +256,7 @@ class ReplicatedValues(Machine[Effect]):
         self.on_expired: Callable[[bytes], None] = lambda key: None
         self.on_voters: Callable[[VotersProven], None] = lambda voters: None
         self.on_clusters: Callable[[], None] = lambda: None
+        self.on_behind: Callable[[bool], None] = lambda is_behind: None
         self.memory_restored = trio.Event()
         self._events: list[Event] = []
         self._untaken: dict[bytes, int] = {}
@@ -340,6 +349,7 @@ class ReplicatedValues(Machine[Effect]):
 
     async def sync_keys(self, after: bytes | None, limit: int) -> bytes | None:
         """Make sure that this member knows all keys after `after`; see `SharedValues`."""
+        self._refuse_if_behind()
         self._token += 1
         token = self._token
         answers: list[bytes | ListedKeys | None] = []
@@ -381,6 +391,7 @@ class ReplicatedValues(Machine[Effect]):
             return [key for key in live if key > (after or b"")][:limit]
         if self.machine.abstains:
             raise ValuesError("MISCONF", self.machine.abstains)
+        self._refuse_if_behind()
         if not self.machine.has_all:
             if not self._lacks_keys:
                 raise ValuesError(
@@ -389,6 +400,10 @@ class ReplicatedValues(Machine[Effect]):
             self.machine.hurry()
             raise ValuesError("LOADING", "this node does not have all keys yet: try again")
         return self._store.live_keys(after, limit, now_ms=self._time().wall_ms)
+
+    def _refuse_if_behind(self) -> None:
+        if voters := self.machine.awaited_voters:
+            raise MissedWritesError(voters)
 
     @property
     def _lacks_keys(self) -> bool:
@@ -663,6 +678,8 @@ class ReplicatedValues(Machine[Effect]):
     def _recover(self) -> None:
         _log.info("writing key-value data to disk works again")
         self.degraded = None
+        if self.machine.is_disk_behind:  # A read-only disk could not even note that.
+            self.on_behind(True)
         self._lane.wake()
 
     def _fail(self, reason: str) -> None:
@@ -694,6 +711,8 @@ class ReplicatedValues(Machine[Effect]):
                 self.on_voters(effect)
             elif isinstance(effect, VotersChanged):
                 self._tell_voters(effect)
+            elif isinstance(effect, DiskBehind):
+                self.on_behind(effect.is_behind or self.machine.is_disk_behind)
             elif isinstance(effect, DiskRestored):
                 _log_restore(effect)
                 if effect.has_memory:

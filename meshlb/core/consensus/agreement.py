@@ -22,6 +22,7 @@ from meshlb.core.consensus.electorate import Electorate
 from meshlb.core.consensus.events import (
     ChangeAsked,
     ChangeDone,
+    DiskBehind,
     DiskFlushed,
     DiskRestored,
     Effect,
@@ -95,10 +96,14 @@ class Agreement:
 
     Attributes:
         clusters_seen: grows whenever `related_peers` or `has_former_clock` may have changed.
+        is_disk_behind: what the latest `DiskBehind` says.
     """
 
+    clusters_seen = 0
     _may_lack = True
     """Whether others may have agreed on keys that this member missed while it was away."""
+    _has_gap = True
+    """Whether a voter's stream has opened since this member last compared with a majority."""
     _is_hurried = True
     """Whether somebody is waiting for the missing records, as at the start of the node."""
     _abstention = _VOTING
@@ -113,21 +118,22 @@ class Agreement:
         *,
         mode: Literal["available", "strict"] = "available",
         is_flushed_late: bool = False,
+        is_behind: bool = False,
     ) -> None:
         """Take the stores, both of which are committed before any effect is carried out.
 
         `mode` says what happens to changes when too few voters can be reached: "strict" refuses
         them, "available" applies them provisionally. With `is_flushed_late`, a power cut may undo
-        commits; see `before_flush`.
+        commits; see `before_flush`. `is_behind` is what `DiskBehind` said last.
         """
         self._name, self._is_strict = name, mode == "strict"
         self._member = member = LocalMember(state, rng, name)
+        self.is_disk_behind = member.is_behind = is_behind
         self._ballots = Ballots(member.state.store, member.state.reserved)
         self._clock = WallClockEstimate()
         self._acceptor = Acceptor(records, member)
         self._leases = ReadLeases(member, self._acceptor.lender)
         self._guesses = Guesses(member, records, self._acceptor)
-        self.clusters_seen = 0
         self._proposer = Proposer(
             member,
             self._acceptor,
@@ -200,6 +206,11 @@ class Agreement:
         """Whether too few voters can be reached, so that a majority may have newer values."""
         delegated = self._proposer.last_delegated
         return self._proposer.is_alone or (delegated is not None and delegated.is_alone)
+
+    @property
+    def awaited_voters(self) -> list[NodeName]:
+        """The voters without which this member refuses its clients, as it has missed changes."""
+        return self._proposer.awaited_voters if self._proposer.is_alone else []
 
     @property
     def abstains(self) -> str:
@@ -402,6 +413,7 @@ class Agreement:
         """Handle an event that concerns peers, membership or time."""
         if isinstance(event, PeerConnected):
             self._joiners[event.peer] = MessageAssembler()
+            self._has_gap |= event.peer in self._member.quorum.names
             self._leases.connected(event.peer)
             self._acceptor.lender.connected(now)
             self._copying.lost(event.peer)
@@ -498,6 +510,9 @@ class Agreement:
             self._upkeep.wake(now)
         for peer in self._restores.count(now, has_changed=bool(self._acceptor.stored)):
             self._electorate.tell(peer)
+        if self.is_disk_behind != (self._member.is_behind or self._is_passed_over):
+            self.is_disk_behind = is_behind = not self.is_disk_behind
+            self._member.effects.append(DiskBehind(is_behind, at_once=is_behind))
         self._member.state.reserved = self._ballots.reserved
         self._member.save()
         if self._member.abstains:
@@ -519,6 +534,11 @@ class Agreement:
         if self._member.abstains:
             return [each for each in out if each.at_once or not isinstance(each, Send)]
         return out if self._member.may_ask else [_waiting(effect) for effect in out]
+
+    @property
+    def _is_passed_over(self) -> bool:
+        """Whether this voter abstains, while others go on changing values without it."""
+        return bool(self._member.abstains and self.is_voter and self.voting_peers)
 
     def _sync_keys(self, event: RangeAsked) -> None:
         if not event.limit:
@@ -660,9 +680,10 @@ class Agreement:
             self._listing.receive(sender, told)
         elif told.request:
             must_look = self._proposer.abstentions.must_look
-            is_hurried = self._is_hurried or must_look or not self._member.state.is_whole
+            is_lacking = self._member.is_behind or not self._member.state.is_whole
+            is_hurried = self._is_hurried or must_look or is_lacking
             self._copying.receive(sender, told, now, is_hurried=is_hurried)
-            if is_hurried:
+            if is_hurried or self._member.is_behind:
                 self._continue_copying(now)
             if must_look:
                 self._count_voters(now)
@@ -740,6 +761,11 @@ class Agreement:
         self._may_lack |= self._electorate.may_miss_records
         is_short = self._electorate.is_short_of_votes(now)
         is_alone = self._electorate.is_alone(now) or (is_short and not self._is_strict)
+        # A member that abstains gets only the changes of a minority, and only while connected.
+        gets_all = is_short and self._abstention.takes_records and not self._has_gap
+        if self._is_passed_over and not (gets_all or member.is_behind):
+            member.is_behind = True
+            self._copying.restart()
         is_isolated = is_alone and not any(
             member.abstainers.get(peer, True) for peer in self._electorate.peers
         )
@@ -747,10 +773,11 @@ class Agreement:
         if member.abstains:
             state = Abstentions(is_short, is_read_only=True, delegates=self._delegates())
         elif is_alone:
+            has_compared = self._copying.has_compared(member.abstainers.keys() & others)
             must_look = (
                 not self._proposer.refuses_alone
                 and len(others) + 1 >= member.quorum.needed
-                and not self._copying.has_compared(member.abstainers.keys() & others)
+                and (member.is_behind or not has_compared)
             )
             state = Abstentions(is_short, must_look=must_look)
         else:
@@ -798,10 +825,15 @@ class Agreement:
 
     def _continue_copying(self, now: float) -> None:
         """Compare records with the next voter; announce it once a majority is compared."""
-        if not self._acceptor.is_voter or self._member.abstains:
+        member, is_short = self._member, self._proposer.abstentions.is_short
+        may_catch_up = member.is_behind and is_short and self._abstention.takes_records
+        if not self._acceptor.is_voter or (member.abstains and not may_catch_up):
             return
         self._copying.pull_next(sorted(self._electorate.others(), key=self._sickness), now)
         if not self._copying.is_whole():
+            return
+        member.is_behind = self._has_gap = False
+        if member.abstains:
             return
         self._may_lack = self._is_hurried = False
         if not self._member.state.is_whole:
@@ -819,6 +851,7 @@ class Agreement:
             may_be_stray and self._electorate.may_rely_on_others and not self._guesses.is_apart
         )
         if self._upkeep.run(now, is_alone=is_alone, may_clear=may_clear):
+            self._member.is_behind = False
             self._electorate.cleared()
             if self._upkeep.taken or self._upkeep.refused:
                 self._member.effects.append(StraysOffered(self._upkeep.taken, self._upkeep.refused))

@@ -110,7 +110,8 @@ class Copying:
         if not self.is_busy:  # A repeated request keeps its number, so that a late answer counts.
             self._request += 1
         self._asked_at, self.is_busy = now, True
-        self._member.send(self._peer, self._acceptor.pull(self._request, self._after, keys))
+        pull = self._acceptor.pull(self._request, self._after, keys)
+        self._member.send(self._peer, pull, at_once=bool(self._member.abstains))
 
     def answer(self, asked: RecordsPull) -> Records:
         """Return the records that are newer here."""
@@ -140,10 +141,13 @@ class Copying:
             self._peer = None
 
     def apply(self) -> None:
-        """Store the received records that are newer."""
+        """Store the received records that are newer; they show that more may be missing."""
         unapplied, self.unapplied, self.due_at = self.unapplied, (), math.inf
         for record in unapplied:
-            self._acceptor.learn(record)
+            # At a whole member, a newer record without a stamp may be of a change under way.
+            is_missed = record.accepted.stamp or not self._member.state.is_whole
+            if self._acceptor.learn(record) and is_missed and not self.is_whole():
+                self._member.is_behind = True
 
 
 # Ranges that somebody is about to list -----------------------------------------------------

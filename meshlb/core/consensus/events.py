@@ -287,6 +287,14 @@ class StraysOffered:
 
 
 @dataclass(frozen=True, slots=True)
+class DiskBehind:
+    """Says whether the disk may lack changes that others have confirmed, for the next start."""
+
+    is_behind: bool
+    at_once: bool
+
+
+@dataclass(frozen=True, slots=True)
 class DiskRestored:
     """The discovery that a disk has gone back in time, reported for the log."""
 
@@ -320,5 +328,6 @@ Effect = (
     | VotersChanged
     | VotersProven
     | StraysOffered
+    | DiskBehind
     | DiskRestored
 )

@@ -42,7 +42,7 @@ from meshlb.core.consensus.leases import ReadLeases
 from meshlb.core.consensus.state import NO_QUORUM, NOTHING, LocalMember, Quorum
 from meshlb.core.consensus.value import Ballot, Record, Value, VersionedAnswer
 from meshlb.core.timers import KeyTimers
-from meshlb.errors import NoMajorityError, ValuesError
+from meshlb.errors import MissedWritesError, NoMajorityError, ValuesError
 from meshlb.model import NodeName
 from meshlb.records import dataclass
 from meshlb.wire.values import (
@@ -214,7 +214,7 @@ class Abstentions(NamedTuple):
     is_read_only: bool = False
     """Whether this member can change no value itself."""
     must_look: bool = False
-    """Whether it is alone, and voters that abstain may have newer records."""
+    """Whether it is alone, and connected voters may have newer records."""
     delegates: tuple[NodeName, ...] = ()
     """The voters that can act for this member, if it abstains; the best one first."""
 
@@ -860,14 +860,22 @@ class Proposer:
         self._continue(attempt, now)
 
     @property
+    def awaited_voters(self) -> list[NodeName]:
+        """The absent voters, if this member is behind and cannot catch up without them."""
+        quorum = self._member.quorum
+        if self._is_strict or not self._member.is_behind or len(self.near) + 1 >= quorum.needed:
+            return []
+        return sorted(set(quorum.names) - {self._name, *self.near})
+
+    @property
     def refuses_alone(self) -> bool:
         """Whether this member refuses everything without the majority.
 
         A member without a vote has no values, but the voter that it reaches has some. So clients
-        would be told here that their values are gone. And a restored member knows that its own
-        values are outdated.
+        would be told here that their values are gone. And a member that is restored or behind
+        knows that its own values are outdated.
         """
-        if self._member.state.has_restored_records:
+        if self._member.state.has_restored_records or self.awaited_voters:
             return True
         return self._is_strict or (bool(self.near) and not self._acceptor.is_voter)
 
@@ -960,6 +968,8 @@ class Proposer:
             return ValuesError("TRYAGAIN", f"the clocks of the nodes disagree; {about}")
         if self._member.abstains:
             return ValuesError("MISCONF", f"{self._member.abstains}; {about}")
+        if self.awaited_voters:
+            return MissedWritesError(self.awaited_voters, about)
         if self.abstentions.is_short:
             names = ", ".join(sorted(self._member.abstainers))
             return NoMajorityError(f"too few members can vote without {names}; {about}")

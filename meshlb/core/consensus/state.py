@@ -210,6 +210,8 @@ class LocalMember:
         abstains: why this member does not vote on changes; empty while it does.
         abstainers: the connected members that abstain, and whether each still takes records.
         unfit: see `FitnessChanged`.
+        is_behind: whether this member knows that it has missed changes, and has yet to compare its
+            records with a majority.
     """
 
     def __init__(self, store: StateStore, rng: random.Random, name: NodeName) -> None:
@@ -223,6 +225,7 @@ class LocalMember:
         self.notes = DueKeys()
         self.effects: list[Effect] = []
         self.abstains = ""
+        self.is_behind = False
         self.abstainers: dict[NodeName, bool] = {}
         self.unfit: frozenset[NodeName] = frozenset()
         self._store, self._rng = store, rng

@@ -67,6 +67,7 @@ class Health:
             tls_files=self._watch.tls_files,
             changes=recent_changes() if outages else (),
             votes_unsaved=voting.shared.degraded if (voting := self._node.voting) else None,
+            awaited_voters=voting.shared.machine.awaited_voters if voting else (),
             diagnoses=[self._as_applied(each) for each in self._node.mesh.fitness.diagnoses()],
         )
         found = findings_of(evidence, self._rules)

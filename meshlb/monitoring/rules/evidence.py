@@ -74,6 +74,8 @@ class Evidence(NamedTuple):
     """Whether `meshlb keys rotate --stolen` has begun at the node, and has not ended."""
     refused_credentials: Sequence["CredentialFile"] = ()
     """The files in which the node has found a revoked credential."""
+    awaited_voters: Sequence[str] = ()
+    """The absent voters that have writes which the node has missed."""
 
     @property
     def is_joining(self) -> bool:

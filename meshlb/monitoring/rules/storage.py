@@ -19,11 +19,17 @@ VALUES: Final = Trouble(
     text="Values cannot be saved, so this node does not vote",
     detail="{reason}; its Redis clients can write only through a node that can save them",
 )
+MISSED_WRITES: Final = Trouble(
+    "missed_writes",
+    ERROR,
+    "This node has missed writes, so Redis clients are refused",
+    detail="bring back {voters}, or give these writes up with `meshlb forget`",
+)
 VOTES: Final = Trouble("disk", ERROR, "This node cannot save its votes", detail="{reason}")
 
 
 def of_storage(evidence: Evidence) -> Iterator[Finding]:
-    """Yield what cannot be saved."""
+    """Yield what cannot be saved, or was missed."""
     store, values = evidence.status["store"], evidence.status.get("values")
     if not store["written"]:
         yield PINS(reason=store["reason"], waiting=store["waiting"])
@@ -31,5 +37,7 @@ def of_storage(evidence: Evidence) -> Iterator[Finding]:
     if values is not None and not values["written"]:
         yield VALUES(reason=values["reason"])
         after_s = ONLY_IF_OPEN
+    if values is not None and evidence.awaited_voters:
+        yield MISSED_WRITES(voters=", ".join(evidence.awaited_voters))
     if evidence.votes_unsaved:
         yield VOTES(reason=evidence.votes_unsaved, after_s=after_s)

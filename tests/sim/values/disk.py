@@ -24,6 +24,8 @@ class Disk:
     size_bytes = 0
     is_full = False
     """Whether commits fail."""
+    is_behind = False
+    """The mark of `behind_mark`, which needs no room."""
     keeps_failed = False
     """Whether a commit that fails is on the disk all the same, as after a failed fsync."""
 

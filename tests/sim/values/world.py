@@ -148,6 +148,7 @@ class Host:
             rng,
             mode=world.mode,
             is_flushed_late=world.is_flushed_late,
+            is_behind=self.disk.is_behind,
         )
         self.values = values = _WatchedValues(
             self.machine,
@@ -159,6 +160,7 @@ class Host:
             wall_ms=world.wall_ms,
         )
         values.host = self
+        values.on_behind = partial(setattr, self.disk, "is_behind")
         values.on_voters = lambda voters: world.after(world.delay_s, world.update_members)
         values.begin()
         if world.deletions_bytes_max is not None:

@@ -1,0 +1,15 @@
+"""The mark of missed writes needs no room on the disk."""
+
+from pathlib import Path
+
+from meshlb.store.values.behind_mark import is_marked_behind, mark_behind
+
+
+def test_the_mark_comes_and_goes_without_a_new_file(tmp_path: Path) -> None:
+    mark_behind(tmp_path, is_behind=False)
+    (first,) = tmp_path.iterdir()
+    first.write_text("the same file")
+    for is_behind in (False, True, True, False):
+        mark_behind(tmp_path, is_behind=is_behind)
+        assert is_marked_behind(tmp_path) == is_behind
+        assert [path.read_text() for path in tmp_path.iterdir()] == ["the same file"]
