@@ -27,8 +27,8 @@ from meshlb.core.fitness.checks import (
 )
 from meshlb.core.fitness.judge import Judge
 from meshlb.core.fitness.lines import FIRST_TEST_PING, LineSensor, UsualLine, Way
-from meshlb.core.fitness.load import LoadMeter, Usage
-from meshlb.core.fitness.reports import FITNESS, Posting, Report, bounded
+from meshlb.core.fitness.load import LoadMeter
+from meshlb.core.fitness.reports import FITNESS, Load, Posting, Report, bounded
 from meshlb.core.membership.members import Member
 from meshlb.core.membership.membership import Membership
 from meshlb.model import Address, NodeName
@@ -77,7 +77,7 @@ class Fitness:
 
     Attributes:
         zone_of: returns the zone of a member, or None while that is not known.
-        usage: returns the counters from which this node's load is computed.
+        only_reports: returns whether the operator wants this node to keep all its duties.
         moves: how often this process has given up each duty, or has taken it back.
     """
 
@@ -96,7 +96,7 @@ class Fitness:
         self._round_at = self._review_at = self._tested_at = self._inherited_at = -math.inf
         self._inherited, self._lag_s, self._is_resting = NO_REPORT, 0.0, False
         self.zone_of: Callable[[NodeName], str | None] = lambda member: None
-        self.usage: Callable[[], Usage] = lambda: Usage({}, 0)
+        self.only_reports: Callable[[], bool] = lambda: False
 
     # For the parts that have duties ------------------------------------------------------
 
@@ -116,10 +116,6 @@ class Fitness:
         """Return the duties that a live member, or this node, has given up."""
         return self._given_up.get(member, NO_DUTY)
 
-    def offered(self, member: NodeName) -> Duty:
-        """Return the duties that a member could do, apart from its fitness."""
-        return self._exchange.reports.get(member, NO_REPORT).offered
-
     def doubted(self, check: Check) -> Collection[str]:
         """Return the subjects for which other members fail `check`; passing ones need a reading."""
         return {each.subject for each in self._failing_elsewhere() if each.check is check}
@@ -127,6 +123,14 @@ class Fitness:
     def diagnoses(self) -> list[Diagnosis]:
         """Return the troubles of all live members."""
         return self._judge.diagnoses
+
+    def own_troubles(self) -> list[Diagnosis]:
+        """Return the latest troubles of this node, lasting or not."""
+        return self._judge.blame.troubles.get(self._name, [])
+
+    def own_reasons(self) -> tuple[Diagnosis, ...]:
+        """Return the troubles for which this node has given up duties."""
+        return self._judge.reasons
 
     def review(self) -> None:
         """Read the sensors and judge now, ahead of the next tick."""
@@ -140,7 +144,9 @@ class Fitness:
         own = self._own_report(now, self._inherited.offered if is_joining else NO_DUTY)
         reports = {name: self._exchange.reports.get(name, NO_REPORT) for name in self._live}
         reports[self._name] = own
-        judge.review(self._live, reports, now, may_decide=not is_joining)
+        judge.review(
+            self._live, reports, now, may_decide=not is_joining, only_reports=self.only_reports()
+        )
         own = Report(own.offered, judge.given_up, own.readings, judge.reasons, own.load)
         self._exchange.publish(own, self._live, now)
         if own.load is not None or self._lines.is_busy:
@@ -161,7 +167,8 @@ class Fitness:
         if not (found or doubted):
             return Report(offered)
         checks = {check for check, _ in doubted} | {each.check for each in found}
-        load = self._meter.load() if any(map(depends_on_load, checks)) else None
+        lag_ms = round(1_000 * self._meter.lag_s)
+        load = Load(lag_ms=lag_ms) if any(map(depends_on_load, checks)) else None
         return Report(offered, readings=bounded(found), load=load)
 
     def _failing_elsewhere(self) -> list[Reading]:
@@ -213,9 +220,6 @@ class Fitness:
         self._round_at, carrier = now + ROUND_S, self._carrier
         self._meter.note_lag(self._lag_s, now)
         self._lag_s = 0.0
-        if self._meter.wants_usage(now):
-            is_well = not self._judge.blame.has_trouble_of_load(self._name)
-            self._meter.note_usage(self.usage(), now, is_well=is_well)
         for member, way, seq in self._lines.next_round(carrier.is_linked, now):
             ping = Ping(seq, member.name)
             if way is Way.STREAM:
@@ -301,7 +305,7 @@ class Fitness:
             "lines": [
                 (name, trip_s, now - at, now - large) for name, (trip_s, at, large) in usual.items()
             ],
-            "load": (self._meter.usual_percent, self._meter.usual_kb, self._meter.well_s),
+            "load": (0.0, 0.0, 0.0),  # Releases up to 0.5.0 need it.
         }
 
     def restore(self, packed: Mapping[str, Any] | None) -> None:
@@ -313,7 +317,6 @@ class Fitness:
         self._judge.restore(report, packed["timers"])
         for name, trip_s, age_s, large_age_s in packed["lines"]:
             self._lines.usual[name] = UsualLine(trip_s, now - age_s, now - large_age_s)
-        self._meter.usual_percent, self._meter.usual_kb, self._meter.well_s = packed["load"]
         self._exchange.publish(report, self._live, now)
         self._follow_reports(is_news=False)
 

@@ -33,6 +33,7 @@ CHANGEABLE: Final[tuple[OptionPath, ...]] = (
     ("node", "watch_certificates"),
     ("cluster", "join"),
     ("cluster", "size"),
+    ("cluster", "on_sickness"),
     ("cluster", "rebalance"),
     ("cluster", "secrets"),
     ("cluster", "secrets_file"),
@@ -87,7 +88,7 @@ OWN: Final[tuple[OptionPath, ...]] = (
 )
 """The options that always differ between the nodes of a cluster."""
 
-WITNESS_KEEPS: Final = ("name", "secrets", "secrets_file", "tls", "mode", "profile")
+WITNESS_KEEPS: Final = ("name", "secrets", "secrets_file", "tls", "mode", "profile", "on_sickness")
 """The options of `[cluster]` that a witness copies from a member, in addition to `join`."""
 
 NAMED: Final = (ListenerSettings, BackendSettings, AdminTokenSettings)

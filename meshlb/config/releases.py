@@ -15,6 +15,7 @@ from meshlb.config.loader import read_token
 
 UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
     "0.4.1": (
+        "cluster.on_sickness",
         "pool.*.health.standby_expect",
         "pool.*.health.standby_path",
         "pool.*.old_proxy",
@@ -23,7 +24,7 @@ UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
         "webhook.heartbeat",
         "webhook.heartbeat_url",
     ),
-    "0.5.0": (),
+    "0.5.0": ("cluster.on_sickness",),
 }
 
 

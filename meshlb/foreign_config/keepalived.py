@@ -49,10 +49,10 @@ _TRACKING: Final = {
     "track_bfd": f"meshlb does not speak BFD, but its nodes probe each other; {_DRAIN}",
     "track_file": f"meshlb does not watch this file; {_DRAIN}",
     "track_interface": "a node gives up its addresses if it loses its way to the clients, the "
-    "members or a pool's backends, and another node has not; other interfaces are not watched",
-    "track_process": "a node gives up its addresses if it serves no clients or is sick, whatever "
+    "members or a busy pool, and another node has not; other interfaces are not watched",
+    "track_process": "a node gives up its addresses if it cannot serve its clients, whatever "
     f"else runs on the machine; {_DRAIN}",
-    "track_script": "a node gives up its addresses if it serves no clients or is sick, whatever a "
+    "track_script": "a node gives up its addresses if it cannot serve its clients, whatever a "
     f"script reports; {_DRAIN}",
 }
 """The blocks of an instance, or of a group of instances, that list what it depends on."""

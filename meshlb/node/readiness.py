@@ -49,14 +49,3 @@ def why_unfit(mesh: Mesh, duty: Duty = Duty.DNS) -> str:
     ):
         return "the node leaves its clients to fitter nodes; `meshlb status` says why"
     return ""
-
-
-def is_another_ready(mesh: Mesh) -> bool:
-    """Return whether another node is sure to pass `/readyz`, so that this one may fail it."""
-    return any(
-        each.name != mesh.name
-        and each.state is MemberState.ALIVE
-        and Duty.DNS in mesh.fitness.offered(each.name)
-        and not mesh.fitness.given_up(each.name) & (Duty.DNS | Duty.REDIS)
-        for each in mesh.proxies()
-    )

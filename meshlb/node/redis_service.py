@@ -39,9 +39,11 @@ class RedisService:
     Attributes:
         ports: the sockets to which Redis clients connect; empty if the node serves none.
         counters: the numbers of messages, by what happened to them.
+        floating: the floating addresses of the cluster.
     """
 
     _server: "RedisServer | None" = None
+    floating: Collection[str] = ()
 
     def __init__(
         self,
@@ -82,7 +84,7 @@ class RedisService:
         has_duty = Duty.REDIS not in self._mesh.fitness.given_up(self._mesh.name)
         if self._server is not None and has_duty != self._has_duty:
             self._has_duty = has_duty
-            self._server.prefer_other_nodes(not has_duty)
+            self._server.prefer_other_nodes(not has_duty, self.floating)
 
     @property
     def keyspace(self) -> "Keyspace | None":

@@ -1,7 +1,7 @@
 """Asks the other members before a session leaves a backend that this node cannot reach.
 
-If one of them reaches it, the fault is here, and the pin stays: this node's clients will soon be at
-a fitter node. This only holds claims back, and has no part in the agreement on pins.
+If one of them reaches it, the fault is here, and the pin stays: the fault may pass, or this node's
+clients may be led to another node. This only holds claims back, and has no part in the agreement.
 
 Spec: protocol/spec/addresses.md, A19.
 """

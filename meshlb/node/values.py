@@ -222,17 +222,6 @@ class NodeValues:
         return agreement.lacks
 
     @property
-    def why_unfit(self) -> str:
-        """Why this node cannot vote, if at least half of the voters can and take its Redis clients.
-
-        Otherwise it is empty: disks tend to fill up together, and the proxy works without them.
-        """
-        agreement, mesh = self._agreement, self._mesh
-        are_enough = 2 * len(agreement.voting_peers) >= len(self.voters_list.names)
-        is_relieved = Duty.REDIS in mesh.fitness.given_up(mesh.name)
-        return agreement.abstains if are_enough and is_relieved else ""
-
-    @property
     def file_bytes(self) -> int:
         """The size of the file with the values; read it in a thread."""
         return self._store.environment.used_bytes

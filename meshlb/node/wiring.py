@@ -46,7 +46,6 @@ from meshlb.monitoring.findings.verdict import ClusterVerdict
 from meshlb.monitoring.history_files import keep_events, restore_events
 from meshlb.native import is_compiled
 from meshlb.net.reactor import Reactor
-from meshlb.net.usage import read_usage
 from meshlb.node.acme.certificates import NodeCertificates
 from meshlb.node.addresses.delegated_names import DelegatedNames
 from meshlb.node.addresses.floating_addresses import client_ports, floating_addresses
@@ -59,7 +58,7 @@ from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import ListeningSockets
 from meshlb.node.overrides import AppliedOverrides
 from meshlb.node.rate_limits import ClusterLimits
-from meshlb.node.readiness import is_another_ready, why_closed, why_not_ready, why_unfit
+from meshlb.node.readiness import why_closed, why_not_ready, why_unfit
 from meshlb.node.rebalancing import close_surplus, count_kinds
 from meshlb.node.redis_gate import RedisGate
 from meshlb.node.redis_service import RedisService
@@ -269,8 +268,13 @@ class Node:
         self.parts.rule_faults = self.parts.state.rule_faults
 
     def _watch_fitness(self) -> None:
-        """Measure the load of all processes, and leave given-up duties where they are."""
-        self.mesh.fitness.usage = lambda: read_usage(self.serving.pids)
+        """Follow `on_sickness`, and leave given-up duties where they are."""
+
+        def only_reports() -> bool:
+            cluster = self.reloader.settings.cluster
+            return cluster is not None and cluster.on_sickness == "report"
+
+        self.mesh.fitness.only_reports = only_reports
         self.mesh.fitness.restore(self.parts.state.fitness)
 
     def _new_tags(self) -> tuple[Tag, Tag]:
@@ -401,6 +405,7 @@ class Node:
             folder=self.parts.directory.path,
             patience_s=self._patience_s,
         )
+        self.redis.floating = addresses.addresses.keys()
         addresses.recall(self.parts.state.addresses, is_away=self.parts.state.is_drained)
         return addresses
 
@@ -422,8 +427,7 @@ class Node:
 
     def why_unfit(self) -> str:
         """Return why clients should use other nodes although this one is ready; empty if not."""
-        of_disk = "" if self.voting is None else self.voting.why_unfit
-        return why_unfit(self.mesh) or (of_disk if of_disk and is_another_ready(self.mesh) else "")
+        return why_unfit(self.mesh)
 
     def _patience_s(self) -> float:
         """Return how long an address that moves on purpose may wait for long requests."""

@@ -1,17 +1,17 @@
-"""Real judges that exchange reports in virtual time; a test sets their readings and their load."""
+"""Real judges that exchange reports in virtual time; a test sets their readings and their lag."""
 
 from dataclasses import replace
 from types import SimpleNamespace
 
 from meshlb.cluster.fitness import Carrier, Fitness
-from meshlb.core.fitness.checks import CLIENT_DUTIES, Check, Duty, Reading
-from meshlb.core.fitness.load import Usage
+from meshlb.core.fitness.checks import ENTRY_DUTIES, Check, Duty, Reading
 from meshlb.core.fitness.reports import FITNESS
 from meshlb.core.membership.timings import LAN
 from tests.fakes.mesh import a_member
 from tests.sim.world import World
 
 TICK_S = 0.5
+CLIENT_DUTIES = ENTRY_DUTIES | Duty.REDIS
 
 
 class FitCluster:
@@ -22,8 +22,7 @@ class FitCluster:
         self.rng = self.world.chance("fitness")
         self.members = {name: a_member(name) for name in names}
         self.readings: dict[str, list[Reading]] = {name: [] for name in names}
-        self.lag_s, self.cores = dict.fromkeys(names, 0.0), dict.fromkeys(names, 0.02)
-        self._cpu_s = dict.fromkeys(names, 0.0)
+        self.lag_s = dict.fromkeys(names, 0.0)
         self.drained: set[str] = set()
         self.nodes: dict[str, Fitness] = {}
         self.postings = self.moves = 0
@@ -42,7 +41,6 @@ class FitCluster:
         )
         carrier = Carrier(self._send, is_linked=lambda peer: True)
         node = self.nodes[name] = Fitness(view, lambda: self.world.now, carrier)
-        node.usage = lambda: Usage({1: self._cpu_s[name]}, 0)
         node.add_sensor(lambda: self.readings[name])
         node.offer(CLIENT_DUTIES, lambda: name not in self.drained)
         node.restore(packed)
@@ -66,14 +64,15 @@ class FitCluster:
     def _tick(self, name: str) -> None:
         self.world.after(TICK_S, self._tick, name)
         if self.members[name].is_live:
-            self._cpu_s[name] += self.cores[name] * TICK_S
             self.nodes[name].lagged(self.lag_s[name] * self.rng.expovariate(1))
             self.nodes[name].tick()
 
-    def fail(self, name: str, *checks: Check, pools: str = "") -> None:
+    def fail(self, name: str, *checks: Check, pools: str = "", percent: int = 100) -> None:
         """Let a member fail these checks, and those of the `pools` x, y and z."""
         self.readings[name] = [Reading(name, check) for check in checks]
-        self.readings[name] += [Reading(name, Check.POOL, pool, pool in pools) for pool in "xyz"]
+        self.readings[name] += [
+            Reading(name, Check.POOL, pool, pool in pools, percent) for pool in "xyz"
+        ]
 
     def run(self, seconds: float, duty: Duty = Duty.ADDRESS) -> str:
         """Let time pass, and return the live members that have then given up `duty`."""

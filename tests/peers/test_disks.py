@@ -305,8 +305,8 @@ def test_redis_clients_are_served_while_disks_are_full(tmp_path: Path, size: int
     disks[-1].fill()
     more = {f"more:{number}" for number in range(100)}
     assert all(there.set(key, os.urandom(5_000).hex()) for key in more)
-    wait_until(lambda: not full.is_ready, "nobody relies on a node that cannot vote")
     wait_until(lambda: here.client_id() != connection, "its clients may choose another node")
+    assert full.is_ready, "the proxy needs no disk"
     assert here.get("basket") == "tea"
     assert here.pipeline().append("basket", ", milk").delete("gone").execute() == [9, 1]
     assert set(here.scan_iter()) == {"basket", *more}

@@ -40,6 +40,9 @@ class Site:
     def cut_from_s1(self, node: Node) -> None:
         node.place.ip(f"route add unreachable {self.servers[0].place.address}")
 
+    def cut_from_all(self, node: Node) -> None:
+        node.place.ip(*(f"route add unreachable {each.place.address}" for each in self.servers))
+
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Site]:
@@ -82,7 +85,7 @@ def test_a_session_stays_at_a_backend_that_another_node_reaches(site, mode, work
 
 def test_an_unfit_node_can_be_upgraded_and_is_ready_once_it_is_the_last(site):
     sick, healthy = site.start()
-    site.cut_from_s1(sick)
+    site.cut_from_all(sick)
     wait_unfit(sick)
     assert healthy.is_ready
     sick.signal(signal.SIGUSR2)
@@ -91,6 +94,20 @@ def test_an_unfit_node_can_be_upgraded_and_is_ready_once_it_is_the_last(site):
     assert sick.status()["ready"], "`meshlb upgrade` waits for this"
     healthy.kill()
     wait_until(lambda: node_is_ready(sick), "the last node is ready")
+
+
+def test_a_reload_switches_to_findings_only_and_back(site):
+    sick, healthy = site.start(workers=2)
+    site.cut_from_all(sick)
+    wait_unfit(sick)
+    usual = sick.config.read_text()
+    sick.config.write_text(usual.replace("[cluster]", '[cluster]\non_sickness = "report"'))
+    sick.signal(signal.SIGHUP)
+    wait_until(lambda: sick.is_ready, "the node takes its duties back")
+    wait_until(lambda: "keeps its duties" in str(healthy.status()["findings"]), "a finding stays")
+    sick.config.write_text(usual)
+    sick.signal(signal.SIGHUP)
+    wait_unfit(sick)
 
 
 def test_a_node_that_does_not_reach_its_parent_proxy_is_unfit(site):

@@ -144,6 +144,12 @@ class ClusterSettings(Table):
     every new session wait until two nodes have agreed on its pin, even without a partition, which
     adds a round trip between nodes to a client's first request."""
 
+    on_sickness: Literal["hand-over", "report"] = "hand-over"
+    """What this node does when it is [sick](sick-nodes.md). With `"hand-over"` it leaves the
+    affected duties to healthy nodes. With `"report"` there is only a finding, and it takes back any
+    duties that it has given up. Its floating addresses still move if it stops, is drained, or loses
+    its link or its leases."""
+
     profile: Literal["lan", "wan", "local"] = "lan"
     """The timings of failure detection: `"local"` for nodes on one machine, `"lan"` for one site,
     `"wan"` for several sites. Profiles for slower networks wait longer before they declare a silent

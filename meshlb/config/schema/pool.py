@@ -351,7 +351,8 @@ class HealthSettings(Table):
     rest_s: Annotated[float, duration("1s", "1h")] = Field(default=30.0, alias="rest")
     """How long a backend stays down after too many `failures`. It gets no new requests and no
     probes during this time. Afterwards a successful probe brings it back up, and it keeps the
-    sessions that were not used in the meantime."""
+    sessions that were not used in the meantime. The rest ends early if the pool has no other
+    backend left."""
 
     @property
     def has_standbys(self) -> bool:

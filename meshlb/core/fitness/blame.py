@@ -1,7 +1,7 @@
 """Finds out from the reports of all members which machine has which trouble.
 
 A reading about another member only shows that the line between the two is bad. This module owns
-which end is blamed, and which troubles are merely load. The same reports give the same result on
+which end is blamed, and which troubles are merely lag. The same reports give the same result on
 every node. It must not know time, nor duties that move.
 
 Spec: protocol/spec/fitness.md, "Blame".
@@ -11,20 +11,10 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
-from meshlb.core.fitness.checks import (
-    LINE_CHECKS,
-    RULES,
-    Check,
-    Diagnosis,
-    Reading,
-    depends_on_load,
-)
+from meshlb.core.fitness.checks import LINE_CHECKS, RULES, Check, Diagnosis, Reading
 from meshlb.core.fitness.lines import typical
 from meshlb.core.fitness.reports import Load, Report
 from meshlb.model import NodeName
-
-BUSIER_FACTOR: Final = 1.5
-"""How many times the load of the others makes a member busier than they are."""
 
 LAGS_PER_ROUND_TRIP: Final = 4
 """A round trip says nothing about a line unless it is this many times the lag at either end."""
@@ -142,19 +132,6 @@ class Blame:
             return True  # It has not recovered just because the others lag too.
         lags = sorted(load.lag_ms for load in self._loads_but(member))
         return bool(lags) and lag_ms >= STARVED_FACTOR * lags[len(lags) // 2]
-
-    def is_busy(self, member: NodeName) -> bool:
-        """Return whether a member has much more work than usual, and than some other one."""
-        its = self._reports[member].load or Load()
-        return (its.has_cpu_surge or its.has_traffic_surge) and any(
-            (its.has_cpu_surge and its.cpu_percent > BUSIER_FACTOR * other.cpu_percent)
-            or (its.has_traffic_surge and its.traffic_kb > BUSIER_FACTOR * other.traffic_kb)
-            for other in self._loads_but(member)
-        )
-
-    def has_trouble_of_load(self, member: NodeName) -> bool:
-        """Return whether a member, or a line of it, has a trouble that load might explain."""
-        return any(member in it.members and depends_on_load(it.check) for it in self.diagnoses)
 
     def known_without(self, me: NodeName) -> set[NodeName]:
         """Return the members whose bad lines are known without the readings of `me`."""

@@ -3,15 +3,16 @@
 This module owns the terms that sensors, the judge and findings share. It must not know how anything
 is measured, nor how a duty is carried out.
 
-Backends on the loopback or in another zone count against a node only if their whole pool fails. The
-destinations of a forward proxy never count, because clients choose them. Nor does a machine or port
-that has never answered promptly.
+Moving an address cuts every connection on it. So only a node that cannot serve its clients loses
+them; slowness, load and a bad disk cost the duties that move for free. The destinations of a
+forward proxy never count, because clients choose them.
 
 Spec: protocol/spec/fitness.md.
 """
 
 import enum
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from meshlb.model import NodeName
@@ -35,9 +36,9 @@ class Duty(enum.IntFlag):
 
 NO_DUTY: Final = Duty(0)
 MEMBER_DUTIES: Final = Duty.SLOTS | Duty.AWAITED
-CLIENT_DUTIES: Final = Duty.ADDRESS | Duty.DNS | Duty.REDIS
-"""The duties that take clients, and so their load, with them."""
-ALL_DUTIES: Final = MEMBER_DUTIES | CLIENT_DUTIES
+ENTRY_DUTIES: Final = Duty.ADDRESS | Duty.DNS
+"""The duties that lead the proxy's clients to a node; `/readyz` follows `DNS`."""
+ALL_DUTIES: Final = MEMBER_DUTIES | ENTRY_DUTIES | Duty.REDIS
 
 
 class Check(enum.StrEnum):
@@ -86,6 +87,8 @@ class Check(enum.StrEnum):
     """Its packets on that network are delayed or lost."""
     CLIENT_PORT = "client-port"
     """It answers pings there, but no longer at a listener; the subject is `port N in NETWORK`."""
+    GATEWAY = "gateway"
+    """It has no default route, or none with a router; the subject is `IPv4` or `IPv6`."""
     DESCRIPTORS = "descriptors"
     """It has run out of file descriptors."""
 
@@ -113,46 +116,49 @@ class CheckRule:
     """Whether clients can cause it, so that it might follow them to the next node."""
     needs_proof: bool = False
     """Whether a node is only fitter if it reports that it passes, for the same subject."""
-    is_minor: bool = False
-    """Whether it only decides between nodes whose other troubles are the same."""
+    needs_demand: bool = False
+    """Whether it costs nothing without an amount, which is the percentage of clients that need the
+    subject if they are many."""
     is_shown_unproven: bool = False
     """Whether it has a diagnosis even if it needs proof and no node passes."""
 
 
-_ENTRY: Final = Duty.ADDRESS | Duty.DNS
+_SLOW: Final = CheckRule(MEMBER_DUTIES | Duty.REDIS, may_be_load=True)
+_CUT_OFF: Final = CheckRule(MEMBER_DUTIES | Duty.REDIS | Duty.DNS)
+"""Such a node learns no pins. Its leases decide whether it keeps its addresses."""
+_LOST: Final = CheckRule(ENTRY_DUTIES, needs_proof=True, needs_demand=True)
 
 RULES: Final[Mapping[Check, CheckRule]] = {
-    Check.LINE_SLOW: CheckRule(ALL_DUTIES, may_be_load=True),
-    Check.LINE_LOSS: CheckRule(ALL_DUTIES, may_be_load=True),
-    Check.LINE_CUT: CheckRule(ALL_DUTIES),
-    Check.NO_STREAM: CheckRule(ALL_DUTIES),
+    Check.LINE_SLOW: _SLOW,
+    Check.LINE_LOSS: _SLOW,
+    Check.LINE_CUT: _CUT_OFF,
+    Check.NO_STREAM: _CUT_OFF,
     Check.NO_DATAGRAMS: CheckRule(NO_DUTY),
-    Check.LARGE_PACKETS: CheckRule(ALL_DUTIES),
-    Check.LINE_NARROW: CheckRule(ALL_DUTIES, may_be_load=True),
-    Check.CPU: CheckRule(ALL_DUTIES, may_be_load=True),
+    Check.LARGE_PACKETS: _CUT_OFF,
+    Check.LINE_NARROW: _SLOW,
+    Check.CPU: _SLOW,
     # The disk.
-    Check.DISK_FAILED: CheckRule(Duty.REDIS | Duty.ADDRESS, after_s=1.0, over_s=0.0),
-    Check.DISK_HUNG: CheckRule(CLIENT_DUTIES | Duty.AWAITED, over_s=0.0),
-    Check.DISK_SLOW: CheckRule(CLIENT_DUTIES | Duty.AWAITED, may_be_load=True, needs_proof=True),
+    Check.DISK_FAILED: CheckRule(Duty.REDIS, after_s=1.0, over_s=0.0),
+    Check.DISK_HUNG: CheckRule(Duty.REDIS | Duty.AWAITED, over_s=0.0),
+    Check.DISK_SLOW: CheckRule(Duty.REDIS | Duty.AWAITED, may_be_load=True, needs_proof=True),
     # The ways to clients and backends.
-    Check.POOL: CheckRule(_ENTRY, over_s=0.0, needs_proof=True),
-    Check.BACKEND: CheckRule(_ENTRY, over_s=0.0, needs_proof=True, is_minor=True),
-    Check.PARENT: CheckRule(_ENTRY, after_s=5.0, needs_proof=True),
-    Check.BACKEND_NETWORK: CheckRule(_ENTRY, needs_proof=True),
-    Check.BACKEND_NETWORK_POOR: CheckRule(_ENTRY, after_s=5.0, may_be_load=True, needs_proof=True),
+    Check.POOL: replace(_LOST, over_s=0.0),
+    Check.BACKEND: CheckRule(NO_DUTY, over_s=0.0, needs_proof=True),
+    Check.PARENT: replace(_LOST, after_s=5.0),
+    Check.BACKEND_NETWORK: _LOST,
+    Check.BACKEND_NETWORK_POOR: CheckRule(NO_DUTY, after_s=5.0, needs_proof=True),
     Check.RESOLVER: CheckRule(NO_DUTY, needs_proof=True),
-    Check.CLIENT_LINK: CheckRule(_ENTRY, after_s=1.0),
-    Check.CLIENT_NETWORK: CheckRule(_ENTRY, needs_proof=True, is_shown_unproven=True),
-    Check.CLIENT_NETWORK_POOR: CheckRule(
-        _ENTRY, may_be_load=True, needs_proof=True, is_shown_unproven=True
-    ),
-    Check.CLIENT_PORT: CheckRule(_ENTRY, after_s=6.0, may_be_load=True, needs_proof=True),
-    Check.DESCRIPTORS: CheckRule(CLIENT_DUTIES, may_be_load=True),
+    Check.CLIENT_LINK: CheckRule(ENTRY_DUTIES, after_s=1.0),
+    Check.CLIENT_NETWORK: CheckRule(ENTRY_DUTIES, needs_proof=True, is_shown_unproven=True),
+    Check.CLIENT_NETWORK_POOR: CheckRule(NO_DUTY, needs_proof=True, is_shown_unproven=True),
+    Check.CLIENT_PORT: replace(_LOST, after_s=6.0, may_be_load=True),
+    Check.GATEWAY: _LOST,
+    Check.DESCRIPTORS: CheckRule(Duty.DNS | Duty.REDIS, may_be_load=True),
 }
 
 
 def depends_on_load(check: Check) -> bool:
-    """Return whether the judge needs the members' loads; a flood can even silence a line."""
+    """Return whether the judge needs the members' lags; a flood can even silence a line."""
     return RULES[check].may_be_load or check in LINE_CHECKS
 
 
@@ -184,3 +190,10 @@ class Diagnosis(NamedTuple):
     """The duties that were given up for it; none if no other node is fitter."""
     is_over: bool = False
     """Whether the check has passed for its `over_s`, and the duties have not yet returned."""
+
+    @property
+    def costs(self) -> Duty:
+        """The duties that a fit node should take over."""
+        rule = RULES[self.check]
+        may_serve = len(self.members) > 1 or (rule.needs_demand and not self.amount)
+        return rule.costs & ~ENTRY_DUTIES if may_serve else rule.costs

@@ -46,6 +46,11 @@ class PathState(enum.StrEnum):
         """Whether the path has a fault."""
         return self not in (PathState.UNSURE, PathState.GOOD)
 
+    @property
+    def is_broken(self) -> bool:
+        """Whether the path is of no use at all, rather than poor."""
+        return self in (PathState.SILENT, PathState.SMALL_ONLY)
+
 
 class EchoRound(NamedTuple):
     """The round trips of those pings that were answered, out of `sent` of each size."""

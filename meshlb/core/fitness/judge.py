@@ -1,12 +1,10 @@
 """Decides which duties this node leaves to fitter ones, and when it takes them back.
 
-    held      → given up   another holder has been fitter for the check's `after_s`
-    given up  → held       no holder has been fitter for the calm; or at once, if no holder is
-                           left, or each has a lasting fault that this node does not have
+    held      → given up   a trouble has cost the duty for some seconds, and another holder is fit
+    given up  → held       that has not been so for the calm; or at once, if no fit holder is left
 
-A node decides only about itself. A *fault* is a trouble that load cannot cause. A holder is fitter
-if its faults are a proper subset of this node's; with the same faults, if only this node has other
-troubles. That order has no cycles, so some node always keeps each duty.
+A node decides only about itself. A holder is *fit* if none of its troubles costs the duty. Troubles
+are not ranked: between two sick nodes nothing moves, so some node always keeps each duty.
 
 This module must not know how readings are made, how reports travel, or what a duty involves.
 
@@ -20,7 +18,7 @@ from typing import Final
 
 from meshlb.core.fitness.blame import Blame
 from meshlb.core.fitness.checks import (
-    CLIENT_DUTIES,
+    ENTRY_DUTIES,
     LINE_CHECKS,
     NO_DUTY,
     RULES,
@@ -44,6 +42,10 @@ RELAPSE_S: Final = 2 * CALM_S_MAX
 ONE_CABLE_S: Final = 7.0
 """How long a single line must be bad before one end yields; more bad lines may yet show up."""
 
+OUTAGE_S: Final = 8.0
+"""How long a node must have been unable to serve before its clients are led away. That cuts their
+connections, so the restart of a backend, a parent or a network service must fit into it."""
+
 STEP_S_MAX: Final = 2.0
 """The most time that one review counts for. After a pause, the reports at hand are outdated."""
 
@@ -51,8 +53,7 @@ LAGS_AWAITED: Final = 10
 """A node waits this many of its lags longer, as a starved machine withdraws readings late."""
 
 ROOM_LAG_MS: Final = 50
-ROOM_PERCENT: Final = 90
-"""A holder has room below this lag; for clients, also below this CPU use with theirs added."""
+"""The lag up to which a holder has room for more work."""
 
 _Key = tuple[tuple[NodeName, ...], Check, str]
 
@@ -99,8 +100,12 @@ class Judge:
         now: float,
         *,
         may_decide: bool = True,
+        only_reports: bool = False,
     ) -> None:
-        """Judge by the live `members`, including this node, and the report of each."""
+        """Judge by the live `members`, including this node, and the report of each.
+
+        Unless it `may_decide`, duties stay as they are. If it `only_reports`, it holds them all.
+        """
         step_s, self._reviewed_at = min(max(0.0, now - self._reviewed_at), STEP_S_MAX), now
         was_idle = self._is_idle
         self._is_idle = not any(each.readings or each.reasons for each in reports.values())
@@ -113,7 +118,9 @@ class Judge:
         if may_decide:
             for duty in Duty.AWAITED if members[self._me].is_witness else Duty:
                 state = self._states[duty]
-                if state.reasons:
+                if only_reports:
+                    self._states[duty] = _DutyState()
+                elif state.reasons:
                     self._consider_return(duty, state)
                 else:
                     self._consider_giving_up(duty, state, step_s)
@@ -132,7 +139,7 @@ class Judge:
         state.unfit_s = 0.0 if state.unfit_s is None else state.unfit_s + step_s
         lag_s = (self._reports[self._me].load or Load()).lag_ms / 1_000
         extra_s = 0.0 if any(each.check is Check.CPU for each in reasons) else LAGS_AWAITED * lag_s
-        if round(state.unfit_s - extra_s, 1) >= min(map(_after_s, reasons)):
+        if round(state.unfit_s - extra_s, 1) >= min(_after_s(each, duty) for each in reasons):
             doubled_s = 2 * state.calm_s if state.quiet_s < RELAPSE_S else 0.0
             state.calm_s = min(max(CALM_S, doubled_s), CALM_S_MAX)
             state.reasons, state.quiet_s, state.unfit_s = reasons, 0.0, None
@@ -143,7 +150,7 @@ class Judge:
             if reasons := self._advantages(holder, duty):
                 state.reasons, state.quiet_s = reasons, 0.0
                 return
-        is_needed = all(self._is_worse(holder, duty) for holder in holders)
+        is_needed = all(self._is_unfit(holder, duty) for holder in holders)
         if is_needed or state.quiet_s >= state.calm_s or all(map(self._is_cleared, state.reasons)):
             state.reasons, state.quiet_s = [], 0.0
 
@@ -157,36 +164,28 @@ class Judge:
         ]
 
     def _troubles(self, member: NodeName, duty: Duty) -> list[Diagnosis]:
-        return [each for each in self.blame.troubles[member] if duty in RULES[each.check].costs]
-
-    def _compared(self, holder: NodeName, duty: Duty) -> tuple[list[Diagnosis], list[Diagnosis]]:
-        """Return the troubles of this node, and of `holder`, that decide between the two."""
-        both = self._troubles(self._me, duty), self._troubles(holder, duty)
-        mine, its = ([each for each in side if not RULES[each.check].is_minor] for side in both)
-        return both if set(map(_kind, mine)) == set(map(_kind, its)) else (mine, its)
+        return [each for each in self.blame.troubles[member] if duty in each.costs]
 
     def _advantages(self, holder: NodeName, duty: Duty) -> list[Diagnosis]:
-        """Return the troubles of this node that make `holder` fitter; none if it is not."""
-        mine, its = self._compared(holder, duty)
-        if not _faults(its) <= _faults(mine):
+        """Return the troubles for which `duty` is better left to `holder`; none if it is unfit."""
+        if self._troubles(holder, duty):
             return []
         proven = {each[:3] for each in self._reports[holder].readings if not each.is_failing}
-        is_strained = any(RULES[each.check].may_be_load for each in its)
-        its_kinds = set(map(_kind, its))
         return [
             each
-            for each in mine
-            if _kind(each) not in its_kinds
-            and not (RULES[each.check].may_be_load and is_strained)
-            and (not RULES[each.check].needs_proof or (holder, each.check, each.subject) in proven)
+            for each in self._troubles(self._me, duty)
+            if not RULES[each.check].needs_proof or (holder, each.check, each.subject) in proven
         ]
 
-    def _is_worse(self, holder: NodeName, duty: Duty) -> bool:
-        mine, its = self._compared(holder, duty)
-        its = [each for each in its if self._has_lasted(each) and not self._is_load(each)]
-        # If load has driven the duty away, it has followed, and would follow it back.
-        was_load = any(RULES[each.check].may_be_load for each in self._states[duty].reasons)
-        return bool(_faults(its) - set(map(_kind, mine))) or (bool(its) and not (mine or was_load))
+    def _is_unfit(self, holder: NodeName, duty: Duty) -> bool:
+        # Load is no reason to return to a sick node, nor to one from which it has driven the duty.
+        ignores_load = bool(self._troubles(self._me, duty)) or any(
+            RULES[each.check].may_be_load for each in self._states[duty].reasons
+        )
+        return any(
+            self._has_lasted(each) and not (ignores_load and RULES[each.check].may_be_load)
+            for each in self._troubles(holder, duty)
+        )
 
     def _has_lasted(self, trouble: Diagnosis) -> bool:
         age_s = self._ages_s.get((trouble.members, *_kind(trouble)), -1.0)
@@ -211,24 +210,20 @@ class Judge:
 
     # Load.
 
-    def _is_load(self, trouble: Diagnosis) -> bool:
-        """Return whether a flood, or the pull of a table, explains `trouble`."""
+    def _is_of_start(self, trouble: Diagnosis) -> bool:
+        """Return whether the pull of a table explains `trouble`."""
         return depends_on_load(trouble.check) and any(
-            self.blame.is_busy(name)
-            or not (self._members[name].synced or self._members[name].is_witness)
+            not (self._members[name].synced or self._members[name].is_witness)
             for name in trouble.members
         )
 
     def _may_move(self, trouble: Diagnosis, duty: Duty, holder: NodeName) -> bool:
         """Return whether `duty` can go to `holder` without taking `trouble` with it."""
-        if self._is_load(trouble):
+        if self._is_of_start(trouble):
             return False
         if not RULES[trouble.check].may_be_load:
             return True
-        mine, its = self._reports[self._me].load, self._reports[holder].load
-        if mine is None or its is None or its.lag_ms > ROOM_LAG_MS:
-            return False
-        if duty in CLIENT_DUTIES and mine.cpu_percent + its.cpu_percent > ROOM_PERCENT:
+        if (load := self._reports[holder].load) is None or load.lag_ms > ROOM_LAG_MS:
             return False
         are_out = [
             duty in report.given_up
@@ -255,7 +250,7 @@ class Judge:
         self._ages_s = {
             key: self._ages_s.get(key, -step_s) + step_s
             for key, each in present.items()
-            if not (_is_of_line_or_cpu(each) and self._is_load(each))
+            if not (_is_of_line_or_cpu(each) and self._is_of_start(each))
         }
         self._over_at = {key: at for key, at in self._over_at.items() if at > now}
         self._over_at |= {key: now + RULES[each.check].over_s for key, each in present.items()}
@@ -277,7 +272,10 @@ class Judge:
         times = {bit: (calm_s, quiet_s) for bit, calm_s, quiet_s in timers}
         for duty, state in self._states.items():
             state.calm_s, state.quiet_s = times.get(duty, (0.0, 0.0))
-            state.reasons = [each for each in report.reasons if duty in each.given_up]
+            # Releases up to 0.5.0 give up duties for more checks.
+            state.reasons = [
+                each for each in report.reasons if duty in each.given_up & RULES[each.check].costs
+            ]
         self._sum_up()
 
 
@@ -286,13 +284,11 @@ def _is_of_line_or_cpu(trouble: Diagnosis) -> bool:
 
 
 def _kind(trouble: Diagnosis) -> tuple[Check, str]:
-    """Return what is compared between nodes; one bad line may fail other checks at each end."""
+    """Return what identifies a trouble; one bad line may fail one check after another."""
     return Check.LINE_SLOW if trouble.check in LINE_CHECKS else trouble.check, trouble.subject
 
 
-def _faults(troubles: Iterable[Diagnosis]) -> set[tuple[Check, str]]:
-    return {_kind(each) for each in troubles if not RULES[each.check].may_be_load}
-
-
-def _after_s(trouble: Diagnosis) -> float:
+def _after_s(trouble: Diagnosis, duty: Duty) -> float:
+    if duty in ENTRY_DUTIES and trouble.check is not Check.CLIENT_LINK:
+        return OUTAGE_S  # Without a link, the addresses have gone anyway.
     return ONE_CABLE_S if len(trouble.members) > 1 else RULES[trouble.check].after_s

@@ -28,15 +28,16 @@ NEWS_STEP: Final = 5
 
 
 class Load(NamedTuple):
-    """How hard a node has worked lately."""
+    """How late a node's event loop runs.
 
-    cpu_percent: int = 0
-    """The share of a core that its busiest process has used."""
+    Only releases up to 0.5.0 measure and read the other fields. A full core tells them that there
+    is no room here, so they keep their clients when they are merely slow.
+    """
+
+    cpu_percent: int = 100
     traffic_kb: int = 0
-    """The kilobytes a second on its machine's interfaces."""
     lag_ms: int = 0
     has_cpu_surge: bool = False
-    """Whether its loop is late while it works much more than usual."""
     has_traffic_surge: bool = False
 
 
@@ -54,7 +55,7 @@ class Report(NamedTuple):
     def outline(self) -> object:
         """Return the parts whose changes are sent at once: all but numbers and details."""
         readings, reasons = [r[:4] for r in self.readings], [r[:3] for r in self.reasons]
-        return self.offered, self.given_up, readings, reasons, self.load and self.load[3:]
+        return self.offered, self.given_up, readings, reasons, self.load is None
 
     def has_drifted_from(self, sent: "Report") -> bool:
         """Return whether a number or a detail differs much from a report with the same outline."""

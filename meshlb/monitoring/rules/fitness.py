@@ -120,6 +120,12 @@ SYMPTOMS: Final = {
     Check.CLIENT_PORT: Symptom(
         "clients", WARNING, "Member {member} no longer answers at {subjects}", "check its firewall"
     ),
+    Check.GATEWAY: Symptom(
+        "clients",
+        WARNING,
+        "Member {member} has no working gateway for {subjects}",
+        "compare `ip route` and `ip -6 route` with the other members",
+    ),
     Check.DESCRIPTORS: Symptom(
         "descriptors",
         WARNING,

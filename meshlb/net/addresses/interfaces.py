@@ -15,7 +15,7 @@ import socket
 import struct
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from ipaddress import ip_address, ip_interface
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -57,6 +57,8 @@ _ROUTE: Final = struct.Struct("=BBxxxxxxI")
 _RTA_DESTINATION, _RTA_SOURCE, _RTA_INTERFACE, _RTA_GATEWAY = 1, 2, 4, 5
 _FAR_AWAY: Final = (ip_address("203.0.113.254"), ip_address("2001:db8:ffff:ffff::1"))
 """Addresses that only a default route covers. Nothing is ever sent there."""
+_NO_ROUTE: Final = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EACCES, errno.EINVAL)
+"""The answers for a missing route, and for the types `unreachable`, `prohibit` and `blackhole`."""
 
 _NEIGHBOUR: Final = struct.Struct("=BxxxIHBB")
 """Family, interface, state, flags and type of a neighbour."""
@@ -99,6 +101,20 @@ class InterfaceAddress(NamedTuple):
     address: IpInterface
     is_connected: bool = True
     """Whether other machines can be reached through it: the interface is up and has a link."""
+
+
+class DefaultRoute(NamedTuple):
+    """The way to machines beyond the networks of this one."""
+
+    interface: int
+    gateway: str
+    """The address of the router; empty if the route names none, as in a tunnel."""
+
+    @property
+    def scoped_gateway(self) -> str:
+        """The same with the number of the interface, if it is valid only there."""
+        is_scoped = self.gateway.startswith("fe80:")
+        return f"{self.gateway}%{self.interface}" if is_scoped else self.gateway
 
 
 class BridgePort(NamedTuple):
@@ -188,15 +204,28 @@ class Interfaces:
         """Return the default gateways of an interface: at most one for IPv4 and one for IPv6."""
         found = []
         for far_away in _FAR_AWAY:
-            family = socket.AF_INET if far_away.version == 4 else socket.AF_INET6
-            body = _ROUTE.pack(family, far_away.max_prefixlen, 0)
-            body += _attribute(_RTA_DESTINATION, far_away.packed)
-            body += _attribute(_RTA_INTERFACE, struct.pack("=I", index))
             with contextlib.suppress(OSError):  # There is no route.
-                for answer in self._ask(_RTM_GETROUTE, 0, body, answers=1):
-                    gateway = _attributes(answer, _ROUTE.size).get(_RTA_GATEWAY)
-                    found += [] if gateway is None else [str(ip_address(gateway))]
-        return found
+                only_there = _attribute(_RTA_INTERFACE, struct.pack("=I", index))
+                found.append(self._route(far_away, only_there).gateway)
+        return [*filter(None, found)]
+
+    def default_route(self, source: IPv4Address | IPv6Address) -> DefaultRoute | None:
+        """Return the default route for packets from `source`, in any table; None without one."""
+        try:
+            far_away = _FAR_AWAY[source.version == 6]
+            return self._route(far_away, _attribute(_RTA_SOURCE, source.packed))
+        except OSError as error:
+            if self._socket is None or error.errno not in _NO_ROUTE:
+                raise
+            return None
+
+    def _route(self, to: IPv4Address | IPv6Address, condition: bytes) -> DefaultRoute:
+        family = socket.AF_INET if to.version == 4 else socket.AF_INET6
+        body = _ROUTE.pack(family, to.max_prefixlen, 0) + _attribute(_RTA_DESTINATION, to.packed)
+        (answer,) = self._ask(_RTM_GETROUTE, 0, body + condition, answers=1)
+        route = _attributes(answer, _ROUTE.size)
+        gateway = str(ip_address(route[_RTA_GATEWAY])) if _RTA_GATEWAY in route else ""
+        return DefaultRoute(int.from_bytes(route.get(_RTA_INTERFACE, b""), sys.byteorder), gateway)
 
     def neighbours(self, index: int) -> list[str]:
         """Return the machines that this one has exchanged packets with on an interface."""

@@ -14,6 +14,7 @@ from typing import Final
 
 import trio
 
+from meshlb.bounded import keep_newest
 from meshlb.core.fitness.echoes import EchoRound
 from meshlb.net import own_time
 from meshlb.net.addresses.tickles import checksum
@@ -31,13 +32,19 @@ LARGE_BYTES: Final = 1_500
 UNREAD_MAX: Final = 256
 """How many packets are read in a round; a raw socket also gets the other machine's own pings."""
 
+UNANSWERED_MAX: Final = 160
+"""How many pings may still be answered: ten bursts. A full uplink can delay them for seconds, and
+must not look like a dead one."""
+
 
 class EchoSocket:
     """The pings to one IP address."""
 
     def __init__(self, ip: str) -> None:
         """Open a socket; raise `OSError` without the privilege, or without a free descriptor."""
-        self._ip, self._is_six = ip, ":" in ip
+        host, _, interface = ip.partition("%")
+        self._to = (host, 0, 0, int(interface)) if interface.isdecimal() else (ip, 0)
+        self._is_six, self._count = ":" in ip, 0
         family = family_of(ip)
         protocol = socket.IPPROTO_ICMPV6 if self._is_six else socket.IPPROTO_ICMP
         try:
@@ -48,7 +55,7 @@ class EchoSocket:
         self._socket.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMP, 1)
         self._identifier = int.from_bytes(os.urandom(2))
         self._sent: dict[bytes, tuple[bool, float]] = {}
-        """Whether each ping of this round is large, and when it left, by its random token."""
+        """Whether each unanswered ping is large, and when it left, by its random token."""
 
     def close(self) -> None:
         """Close the socket."""
@@ -58,19 +65,19 @@ class EchoSocket:
         """Send so many pings of each size; one that the kernel refuses is lost."""
         kind, ip_bytes = (128, 40) if self._is_six else (8, 20)
         with suppress(OSError):  # From now on it gets no packets of other machines.
-            self._socket.connect((self._ip, 0))
+            self._socket.connect(self._to)
         for number, is_large in enumerate((False, True) * count):
             token = os.urandom(_TOKEN_BYTES)
             body = token.ljust(is_large * (LARGE_BYTES - ip_bytes - _HEAD.size), b"\0")
             total = checksum(_HEAD.pack(kind, 0, self._identifier, number) + token)
             with suppress(OSError):
                 self._socket.send(_HEAD.pack(kind, total, self._identifier, number) + body)
-            self._sent[token] = is_large, time.time()
+            keep_newest(self._sent, token, (is_large, time.time()), UNANSWERED_MAX)
+        self._count = count
 
     def collect(self) -> EchoRound:
-        """End the round that `send` has begun."""
-        sent, self._sent = self._sent, {}
-        count, small_s, large_s = len(sent) // 2, list[float](), list[float]()
+        """End the round that `send` has begun; late answers of earlier rounds count for it."""
+        sent, count, small_s, large_s = self._sent, self._count, list[float](), list[float]()
         for _ in range(UNREAD_MAX):
             try:
                 packet, extras, _, _ = self._socket.recvmsg(128, socket.CMSG_SPACE(_TIME.size))
@@ -84,7 +91,7 @@ class EchoSocket:
             if extras and token in sent and packet[0] == (129 if self._is_six else 0):
                 (is_large, at), (seconds, micros) = sent.pop(token), _TIME.unpack(extras[0][2])
                 (large_s if is_large else small_s).append(seconds + micros / 1e6 - at)
-        return EchoRound(count, small_s, large_s)
+        return EchoRound(count, small_s[-count:], large_s[-count:])
 
 
 async def is_port_open(

@@ -60,7 +60,7 @@ class BackendNetwork:
                 continue
             ip = each.place[1][0]
             if not is_loopback(ip) and (each.healthy or self._pings.state(ip) in _CHECKS):
-                by_network.setdefault(ip_network((ip, 64 if ":" in ip else 24), strict=False), ip)
+                by_network.setdefault(network_of(ip), ip)
         return [*by_network.values()][:HOSTS_MAX]
 
     def doubted(self) -> list[str]:
@@ -77,3 +77,8 @@ class BackendNetwork:
             for check in {*_CHECKS.values()} if state is PathState.GOOD else ():
                 if ip in self._mesh.fitness.doubted(check):
                     yield Reading(self._mesh.name, check, ip, is_failing=False)
+
+
+def network_of(ip: str) -> object:
+    """Return the network whose machines are assumed to be reached in the same way."""
+    return ip_network((ip, 64 if ":" in ip else 24), strict=False)

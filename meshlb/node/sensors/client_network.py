@@ -204,6 +204,6 @@ class ClientNetwork:
                     if network in self._mesh.fitness.doubted(check):
                         yield Reading(me, check, network, is_failing=False)
             elif ips and network in self._neighbours and all(each.is_bad for each in states):
-                is_poor = states[0] in (PathState.LOSSY, PathState.SLOW)
+                is_poor = not all(each.is_broken for each in states)
                 check = Check.CLIENT_NETWORK_POOR if is_poor else Check.CLIENT_NETWORK
                 yield Reading(me, check, network, detail=states[0].value)

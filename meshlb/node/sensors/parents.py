@@ -20,7 +20,8 @@ from meshlb.node.serving import Serving
 from meshlb.outcomes import Reason, labels
 from meshlb.upstream.parent_proxies import PROBE_S, parents_of
 
-_SUSPICIOUS: Final = labels(Reason.PARENT_FAILED, Reason.GAVE_UP, Reason.STILL_WAITING)
+SUSPICIOUS: Final = labels(Reason.PARENT_FAILED, Reason.GAVE_UP, Reason.STILL_WAITING)
+"""The outcomes of clients whose parent may be unreachable."""
 
 
 class ParentSensor:
@@ -50,7 +51,7 @@ class ParentSensor:
                     row.clients
                     for counters in self._serving.listener_counters(listener.name)
                     for row in counters.outcome_rows()
-                    if row.reason in _SUSPICIOUS
+                    if row.reason in SUSPICIOUS
                 )
         doubted, has_failed = self._mesh.fitness.doubted(Check.PARENT), self._failures > before
         # A node without clients has no failures, and an upgrade forgets the earlier ones.

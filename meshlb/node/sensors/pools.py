@@ -1,7 +1,7 @@
 """Reports the pools, backends and names that fail here, and proves those that fail elsewhere.
 
 Only probes and look-ups decide, which every node makes alike. So no client can make a node look
-sick, and a node without clients does not look fitter than it is.
+sick. Whether a lost pool matters to its clients is a question for `demand`.
 """
 
 from collections.abc import Callable, Iterator, Mapping

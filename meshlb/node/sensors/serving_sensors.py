@@ -10,8 +10,12 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.core.fitness.checks import Check, Reading
 from meshlb.model import Address
 from meshlb.net import alarms, descriptors
+from meshlb.net.addresses.interfaces import Interfaces
+from meshlb.net.sockets.tcp import is_ip
 from meshlb.node.sensors.backend_network import BackendNetwork
 from meshlb.node.sensors.client_network import ClientNetwork
+from meshlb.node.sensors.demand import Demand
+from meshlb.node.sensors.gateways import GatewaySensor
 from meshlb.node.sensors.parents import ParentSensor
 from meshlb.node.sensors.pings import Pings
 from meshlb.node.sensors.pools import PoolSensor
@@ -33,10 +37,13 @@ class ServingSensors:
         self._parents = ParentSensor(mesh, serving)
         self._clients = ClientNetwork(mesh, floating, self.pings, self._listeners)
         self._backends = BackendNetwork(mesh, serving, self.pings)
+        self._interfaces = Interfaces()
+        self._gateways = GatewaySensor(mesh.name, self._interfaces, self.pings)
+        self._demand = Demand(mesh.fitness, serving, self.pings.worked)
 
     async def run(self) -> None:
         """Measure until cancelled."""
-        self._mesh.fitness.add_sensor(self._readings)
+        self._mesh.fitness.add_sensor(lambda: map(self._demand.weighed, self._readings()))
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._parents.run)
@@ -44,6 +51,7 @@ class ServingSensors:
                 await alarms.repeat(self._tick)
         finally:
             self.pings.keep_only(())
+            self._interfaces.close()
 
     def _listeners(self) -> list[Address]:
         plane = self._serving.plane
@@ -63,8 +71,18 @@ class ServingSensors:
         self._pools.scan()
         if self._sends_pings:
             doubted = self._backends.doubted()
-            self.pings.tick({*self._clients.update(), *self._backends.update(), *doubted}, doubted)
+            routers = self._gateways.update(self._client_hosts())
+            wanted = {*self._clients.update(), *self._backends.update(), *routers, *doubted}
+            self.pings.tick(wanted, doubted)
+        self._demand.update()
         return ROUND_S
+
+    def _client_hosts(self) -> list[str]:
+        """Return the addresses from which this node answers clients."""
+        if self._floating.addresses:
+            own = (str(each.address.ip) for each in self._floating.networks.values())
+            return [*own, *self._floating.addresses]
+        return [at.host for at in self._serving.plane.addresses.values() if is_ip(at.host)]
 
     @property
     def _sends_pings(self) -> bool:
@@ -92,3 +110,4 @@ class ServingSensors:
         if self._sends_pings:
             yield from self._clients.readings()
             yield from self._backends.readings()
+            yield from self._gateways.readings()

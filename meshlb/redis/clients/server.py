@@ -328,25 +328,25 @@ class RedisServer:
             each.let_stay()
         return len(chosen) - len(staying)
 
-    def prefer_other_nodes(self, is_sick: bool) -> None:
+    def prefer_other_nodes(self, is_sick: bool, floating: Collection[str]) -> None:
         """Begin or stop asking clients to reconnect, which may take them to a fitter node.
 
         Clients that come back are served, since they may know no other node. Subscribers stay, as
-        they would miss messages, and so do the applications on this machine.
+        they would miss messages, and so do the applications on this machine. Clients of the
+        `floating` addresses stay too, because they would only come back.
         """
         self._is_fit_again.set()
         if is_sick and self._clients is not None and self.is_accepting:
             self._is_fit_again = trio.Event()
-            self._clients.start_soon(self._send_elsewhere, self._is_fit_again)
+            self._clients.start_soon(self._send_elsewhere, self._is_fit_again, floating)
 
-    async def _send_elsewhere(self, is_fit_again: trio.Event) -> None:
+    async def _send_elsewhere(self, is_fit_again: trio.Event, floating: Collection[str]) -> None:
         for pause_s in ELSEWHERE_AFTER_S:
             await trio.sleep(pause_s)
             if is_fit_again.is_set() or not self.is_accepting:
                 return
-            await self._let_reconnect(
-                [it for it in self._connections if it.may_reconnect and it.address != it.host]
-            )
+            remote = (it for it in self._connections if it.host not in (it.address, *floating))
+            await self._let_reconnect([it for it in remote if it.may_reconnect])
 
     def use_password(self, password: str | None, earlier: bytes | None = None) -> None:
         """Require this password from now on, or the one with the digest `earlier`.

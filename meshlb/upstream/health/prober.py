@@ -309,7 +309,11 @@ class Prober:
         """Return whether `backend` has no address, or is down by its probes, a panic aside."""
         is_down = not backend.healthy or IN_PANIC in backend.reason
         watches = self._watches_of(backend) if is_down else ()
-        return is_down and all(each.failing_since < math.inf for each in watches)
+        return is_down and all(w.failing_since < math.inf and not w.is_resting for w in watches)
+
+    def has_ever_passed(self, backend: Backend) -> bool:
+        """Return whether `backend` has passed a probe since this process began to watch it."""
+        return any(each.passed_at > -math.inf for each in self._watches_of(backend))
 
     def has_failed_lately(self, backend: Backend) -> bool:
         """Return whether each address of `backend` has failed a probe within `LATELY_S`."""
@@ -427,7 +431,7 @@ class Prober:
                 if watch.due_at > -math.inf:
                     watch.is_hurried = await _pause(watch)
                 if watch.is_resting:
-                    await trio.sleep_until(watch.rests_until)
+                    await _sit_out_rest(watch)
                     settings = watch.pool.settings.health
                     watch.health = Health(rise=settings.rise, fall=settings.fall)
                 watch.probe_now, watch.due_at = trio.Event(), -math.inf
@@ -592,6 +596,16 @@ def _at_port(port: int, address: Address) -> Address:
     if isinstance(address, UnixAddress):
         return Address(address.host, port)
     return replace(address, port=port)  # This keeps the IP address, if the name has several.
+
+
+async def _sit_out_rest(watch: _Watch) -> None:
+    """Wait until a backend's rest is over, or its pool has no other backend left."""
+    while watch.is_resting and any(
+        each.is_ready and each.is_sticky for each in watch.pool.backends.values()
+    ):
+        next_at = trio.current_time() + watch.pool.settings.health.interval_s
+        await trio.sleep_until(min(watch.rests_until, next_at))
+    watch.rests_until = -math.inf
 
 
 def _can_do_without(backend: Backend, pool: Pool) -> bool:

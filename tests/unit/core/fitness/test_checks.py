@@ -1,14 +1,15 @@
 from pathlib import Path
 
-from meshlb.core.fitness.checks import ALL_DUTIES, RULES, Check
+from meshlb.core.fitness.checks import RULES, Check
 
 SPEC = Path(__file__).parents[4] / "protocol" / "spec" / "fitness.md"
 
 
 def row(check: Check) -> str:
     rule = RULES[check]
-    costs = "all" if rule.costs == ALL_DUTIES else ", ".join(duty.name for duty in rule.costs)
+    costs = ", ".join(duty.name for duty in rule.costs)
     kind = ("may be load" if rule.may_be_load else "fault") + ", needs proof" * rule.needs_proof
+    kind += ", needs demand" * rule.needs_demand
     return f"| `{check}` | {costs or 'nothing'} | {kind} |"
 
 

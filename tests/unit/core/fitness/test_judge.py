@@ -1,9 +1,10 @@
 import pytest
 
-from meshlb.core.fitness.checks import CLIENT_DUTIES, Check, Duty, Reading
-from meshlb.core.fitness.judge import CALM_S
+from meshlb.core.fitness.checks import ENTRY_DUTIES, Check, Diagnosis, Duty, Reading
+from meshlb.core.fitness.judge import CALM_S, Judge
+from meshlb.core.fitness.reports import Report
 from meshlb.model import MemberState
-from tests.fakes.fit_cluster import FitCluster
+from tests.fakes.fit_cluster import CLIENT_DUTIES, FitCluster
 
 
 @pytest.mark.parametrize(
@@ -17,18 +18,18 @@ from tests.fakes.fit_cluster import FitCluster
         (("xy", "z", "z"), ""),
     ],
 )
-def test_only_a_strictly_fitter_node_takes_over(lacking, yielding) -> None:
+def test_only_a_fit_node_takes_over(lacking, yielding) -> None:
     cluster = FitCluster()
     for name, pools in zip("abc", lacking, strict=True):
         cluster.fail(name, pools=pools)
         cluster.run(0.5)
-    assert (cluster.run(10), cluster.run(0, Duty.SLOTS)) == (yielding, "")
+    assert (cluster.run(12), cluster.run(0, Duty.SLOTS)) == (yielding, "")
 
 
 def test_a_pool_that_no_node_reaches_is_no_trouble() -> None:
     cluster = FitCluster("ab")
     cluster.fail("a", pools="x")
-    assert (cluster.run(10), cluster.nodes["b"].diagnoses()) == ("", [])
+    assert (cluster.run(12), cluster.nodes["b"].diagnoses()) == ("", [])
 
 
 @pytest.mark.parametrize(
@@ -42,27 +43,51 @@ def test_the_last_holder_takes_its_duty_back_at_once(befall) -> None:
     cluster = FitCluster("ab")
     cluster.fail("a", pools="x")
     cluster.fail("b")
-    assert cluster.run(10) == "a"
+    assert cluster.run(12) == "a"
     befall(cluster)
     assert "a" not in cluster.run(2)
 
 
-def test_a_duty_returns_from_a_worse_holder_but_not_for_a_moment() -> None:
+def test_a_duty_returns_from_a_sick_holder_but_not_for_a_moment() -> None:
     cluster = FitCluster("ab")
     cluster.fail("a", pools="x")
     cluster.fail("b")
-    cluster.run(10)
+    cluster.run(12)
     cluster.fail("b", pools="y")
     assert (cluster.run(3), cluster.run(5)) == ("a", "")
 
 
-@pytest.mark.parametrize(("checks", "yielding"), [((), "b"), ((Check.CLIENT_LINK,), "a")])
-def test_one_missing_backend_weighs_less_than_any_other_trouble(checks, yielding) -> None:
+OUTAGES = "pool parent backend-network client-link client-network client-port gateway"
+
+
+@pytest.mark.parametrize("check", Check)
+def test_only_a_node_that_cannot_serve_loses_its_clients(check: Check) -> None:
     cluster = FitCluster("ab")
-    cluster.fail("a", *checks)
     for name in "ab":
-        cluster.readings[name].append(Reading(name, Check.BACKEND, "x/s1", name == "b"))
-    assert cluster.run(10) == yielding
+        cluster.readings[name] = [Reading(name, check, "x", name == "a", amount=100)]
+    is_outage = check in OUTAGES.split()
+    takes_no_more = check in ("line-cut", "no-stream", "large-packets", "descriptors")
+    assert cluster.run(15) == "a" * is_outage
+    assert cluster.run(0, Duty.DNS) == "a" * (is_outage or takes_no_more)
+    assert [each.check for each in cluster.nodes["b"].diagnoses()] == [check]
+
+
+@pytest.mark.parametrize(("percent", "for_s"), [(0, 60), (100, 7)])
+def test_a_pool_that_few_need_or_that_is_soon_back_moves_nothing(percent, for_s) -> None:
+    cluster = FitCluster("ab")
+    cluster.fail("a", pools="x", percent=percent)
+    cluster.fail("b")
+    cluster.run(for_s)
+    assert cluster.nodes["b"].diagnoses()
+    cluster.fail("a")
+    assert (cluster.run(20), cluster.moves) == ("", 0)
+
+
+def test_an_upgrade_takes_back_the_clients_that_an_older_release_gave_up_for_its_disk() -> None:
+    reason = Diagnosis(("a",), Check.DISK_SLOW, given_up=ENTRY_DUTIES | Duty.REDIS)
+    judge = Judge("a")
+    judge.restore(Report(reasons=(reason,)), ())
+    assert judge.given_up == Duty.REDIS
 
 
 def test_each_relapse_doubles_the_calm() -> None:
@@ -98,12 +123,12 @@ def test_a_short_pause_of_a_network_fault_is_no_recovery(check: Check) -> None:
             assert [each.is_over for each in node.diagnoses()] == [check is Check.DISK_FAILED]
 
 
-def test_a_trouble_that_follows_the_address_does_not_cut_the_calm_short() -> None:
+def test_a_trouble_that_follows_the_clients_does_not_cut_the_calm_short() -> None:
     cluster, holder, other, moves = FitCluster("ab"), "a", "b", 0
     for _ in range(int(CALM_S)):
         cluster.fail(holder, Check.DESCRIPTORS)
         cluster.fail(other)
-        if cluster.run(1) == holder:
+        if cluster.run(1, Duty.DNS) == holder:
             holder, other, moves = other, holder, moves + 1
     assert moves == 1
 
@@ -114,20 +139,7 @@ def test_a_repaired_node_relieves_a_strained_one_at_once() -> None:
     assert cluster.run(5) == "a"
     cluster.fail("a")
     cluster.fail("b", Check.DESCRIPTORS)
-    assert cluster.run(15) == "b"
-
-
-@pytest.mark.parametrize(
-    ("idle_s", "busy_s", "yielding"), [(0, 45, "a"), (0, 15, ""), (120, 45, "")]
-)
-def test_a_young_node_soon_knows_its_usual_load(idle_s, busy_s, yielding) -> None:
-    cluster = FitCluster()
-    cluster.run(idle_s)
-    cluster.start("a", cluster.nodes["a"].pack())
-    cluster.cores["a"] = 0.3
-    cluster.run(busy_s)
-    cluster.lag_s["a"] = 0.4
-    assert cluster.run(30) == yielding
+    assert cluster.run(20, Duty.DNS) == "b"
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -140,18 +152,8 @@ def test_nodes_on_one_starved_machine_keep_their_duties(seed: int) -> None:
     assert not cluster.moves
 
 
-@pytest.mark.parametrize(("cores", "yielding"), [(1.0, ""), (0.15, ""), (0.02, "a")])
-def test_a_flood_that_follows_the_address_moves_nothing(cores, yielding) -> None:
+def test_a_flooded_or_starved_node_keeps_its_clients() -> None:
     cluster = FitCluster()
-    cluster.cores["a"], cluster.lag_s["a"] = cores, 0.4
-    cluster.run(30)
-    cluster.cores["a"], cluster.lag_s["a"] = 0.02, 0.0
-    assert cluster.run(30) == cluster.run(0, Duty.SLOTS) == yielding
-
-
-def test_clients_stay_if_the_others_have_no_room() -> None:
-    cluster = FitCluster()
-    cluster.cores = dict.fromkeys("abc", 0.6)
     cluster.lag_s["a"] = 0.4
     assert (cluster.run(20), cluster.run(0, Duty.SLOTS)) == ("", "a")
 
@@ -161,7 +163,7 @@ def test_only_a_minority_yields_for_what_may_be_load() -> None:
     for name in "abcd":
         cluster.fail(name, Check.LINE_LOSS)
         cluster.run(7)
-    assert cluster.run(0) == "ab"
+    assert cluster.run(0, Duty.SLOTS) == "ab"
 
 
 @pytest.mark.parametrize("seed", range(6))

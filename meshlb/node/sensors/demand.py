@@ -1,0 +1,196 @@
+"""Finds out whether many of this node's clients need what it has lost.
+
+Moving an address cuts all its connections, which a page of statistics is not worth. So a failing
+check that `needs_demand` costs duties only once this module has given its reading an amount. It
+counts clients only while another member passes such a check, so a healthy node pays nothing.
+
+Spec: protocol/spec/fitness.md, F15.
+"""
+
+from collections import Counter, deque
+from collections.abc import Collection, Iterator, Sequence
+from typing import Final, NamedTuple
+
+import trio
+
+from meshlb.cluster.fitness import Fitness
+from meshlb.core.fitness.checks import RULES, Check, Reading
+from meshlb.model import PoolName
+from meshlb.node.sensors.backend_network import network_of
+from meshlb.node.sensors.parents import SUSPICIOUS
+from meshlb.node.sensors.pools import is_shared
+from meshlb.node.serving import Serving
+from meshlb.outcomes import Reason
+from meshlb.upstream.backend import probe_targets
+from meshlb.upstream.parent_proxies import parents_of
+from meshlb.upstream.pool import Pool
+
+MANY_PERCENT: Final = 25
+"""The share of a node's recent requests and open connections from which they are many."""
+
+PORT_PERCENT: Final = 5
+"""The share of all accepted connections from which a port matters. It is lower, because a port
+with long connections accepts few."""
+
+ROUNDS_MAX: Final = 10
+ROUNDS_MIN: Final = 3
+"""How many rounds are judged, and in how many of them clients must ask: one burst moves nothing."""
+
+_Trouble = tuple[Check, str]
+
+_NO_POOL: Final = ""
+_PARENTS_OF: Final = "/"
+"""A *service* is the name of a pool, this mark and the name of a forward proxy, or `_NO_POOL`."""
+
+
+class _Counts(NamedTuple):
+    at: float
+    asked: Counter[str]
+    """The requests since the start, by service."""
+    connected: Counter[str]
+    """The open connections, by service."""
+    accepted: Counter[str]
+    """The connections since the start, by listener."""
+
+
+class Demand:
+    """The share of clients that each trouble of this node keeps from being served."""
+
+    def __init__(self, fitness: Fitness, serving: Serving, worked: Collection[str]) -> None:
+        """`worked` has the subjects of the gateways that this node has had."""
+        self._fitness, self._serving, self._worked = fitness, serving, worked
+        self._rounds = deque[_Counts](maxlen=ROUNDS_MAX + 1)
+        self._percent: dict[_Trouble, int] = {}
+        self._kept: dict[_Trouble, int] = {}
+        """The lasting troubles for which this node has given up duties, with their weights then."""
+        self._began_at = trio.current_time()
+
+    def weighed(self, reading: Reading) -> Reading:
+        """Return `reading`, with an amount if many clients need its subject."""
+        percent = self._percent.get((reading.check, reading.subject))
+        return reading._replace(amount=percent) if percent and reading.is_failing else reading
+
+    def update(self) -> None:
+        """Count the clients of another round, and weigh the troubles again."""
+        lost = [it[1:3] for it in self._fitness.own_troubles() if RULES[it.check].needs_demand]
+        if lost:
+            self._rounds.append(self._count())
+        else:
+            self._rounds.clear()
+        self._percent = dict(self._weigh(lost)) if len(self._rounds) > ROUNDS_MIN else {}
+        # Clients that have been led away ask for nothing here, but would if they came back.
+        self._kept = {trouble: self._kept[trouble] for trouble in lost if trouble in self._kept}
+        for it in self._fitness.own_reasons():
+            if RULES[it.check].needs_demand and it.amount and not self._never_had(it[1:3]):
+                self._kept[it.check, it.subject] = it.amount
+        self._percent |= self._kept
+
+    def _count(self) -> _Counts:
+        counts = _Counts(trio.current_time(), Counter(), Counter(), Counter())
+        plane = self._serving.plane
+        for (pool, _), connections in self._serving.connections().items():
+            counts.connected[pool] += connections
+        parents = {each.name: parents_of(each) for each in plane.settings.listeners}
+        for name in plane.counters.listeners:  # This also brings the counters up to date.
+            for counters in self._serving.listener_counters(name):
+                counts.accepted[name] += counters.accepted
+                if parents.get(name) and all(each.to for each in parents[name]):
+                    counts.connected[_NO_POOL] += counters.connections  # Most need no parent.
+                for row in counters.outcome_rows():
+                    if parents.get(name) and row.reason in SUSPICIOUS:
+                        counts.asked[_PARENTS_OF + name] += row.clients
+                    elif row.pool or row.reason == Reason.SERVED.label:
+                        counts.asked[row.pool] += row.clients
+        return counts
+
+    def _weigh(self, lost: Sequence[_Trouble]) -> Iterator[tuple[_Trouble, int]]:
+        behind: dict[_Trouble, set[str]] = {}
+        for trouble in lost:
+            if trouble[0] in (Check.GATEWAY, Check.CLIENT_PORT):
+                yield trouble, self._percent_missing(trouble)
+            elif services := {*self._services_behind(trouble)}:
+                behind[trouble] = services
+        if behind:
+            yield self._most_needed(behind)
+
+    # The way from clients to this node.
+
+    def _never_had(self, trouble: _Trouble) -> bool:
+        return trouble[0] is Check.GATEWAY and trouble[1] not in self._worked
+
+    def _percent_missing(self, trouble: _Trouble) -> int:
+        """Weigh a port or gateway. Its clients cannot be counted, as they no longer arrive."""
+        first, last = self._rounds[0], self._rounds[-1]
+        if self._never_had(trouble):  # A node that has had clients without it does not need it.
+            return 0 if last.accepted.total() or last.connected.total() else 100
+        check, subject = trouble
+        names = [
+            name
+            for name, at in self._serving.plane.addresses.items()
+            if subject.startswith(f"port {at.port} ")
+            or (check is Check.GATEWAY and subject == ("IPv6" if ":" in at.host else "IPv4"))
+        ] or [*last.accepted]
+        before, now = (sum(counts.accepted[name] for name in names) for counts in (first, last))
+        if 2 * (now - before) * (first.at - self._began_at) > before * (last.at - first.at):
+            return 0  # They still arrive at more than half of their mean rate.
+        percent = 100 * now // last.accepted.total() if last.accepted.total() else 100
+        return percent if percent >= PORT_PERCENT else 0
+
+    # The way from this node to backends and parents.
+
+    def _services_behind(self, trouble: _Trouble) -> Iterator[str]:
+        (check, subject), plane = trouble, self._serving.plane
+        if check is Check.BACKEND_NETWORK:
+            network = network_of(subject)
+            yield from (name for name, pool in plane.pools.items() if network in _networks(pool))
+            return
+        if check is Check.POOL:
+            if (pool := plane.pools.get(PoolName(subject))) is None or self._runs_elsewhere(pool):
+                return
+            yield subject
+        for listener in plane.settings.listeners:
+            if any(subject == str(each.url or each.pool) for each in parents_of(listener)):
+                yield _PARENTS_OF + listener.name
+
+    def _runs_elsewhere(self, pool: Pool) -> bool:
+        """Return whether a pool is a local tool that this machine, unlike others, has never run."""
+        plane = self._serving.plane
+        has_run = any(map(plane.backend_watch.prober.has_ever_passed, pool.backends.values()))
+        return _is_local(pool) and not has_run and any(map(_is_up, plane.pools.values()))
+
+    def _most_needed(self, behind: dict[_Trouble, set[str]]) -> tuple[_Trouble, int]:
+        """Return the trouble with most clients, and the share of all; small pools add up."""
+        rounds, pools = [*self._rounds], self._serving.plane.pools
+        clients = rounds[-1].asked - rounds[0].asked + rounds[-1].connected
+        worst = max(behind, key=lambda it: sum(clients[each] for each in behind[it]))
+        lost = set[str]().union(*behind.values())
+        local = {name for name, pool in pools.items() if _is_local(pool)}
+        down = {name for name, pool in pools.items() if not _is_up(pool)}
+        if behind[worst] - local:
+            if lost | down >= {*pools, *clients} and not self._has_parent_but(behind):
+                return worst, 100  # It could serve nobody, so it need not wait for clients.
+            # A report names only a few of the pools that a cable has taken with it.
+            lost |= down - local - {*self._fitness.doubted(Check.POOL)}
+        totals = {sum(counts.asked[each] for each in lost) for counts in rounds}
+        is_lasting = len(totals) > ROUNDS_MIN or any(rounds[-1].connected[each] for each in lost)
+        percent = 100 * sum(clients[each] for each in lost) // max(1, clients.total())
+        return worst, percent if is_lasting and percent >= MANY_PERCENT else 0
+
+    def _has_parent_but(self, lost: Collection[_Trouble]) -> bool:
+        listeners = self._serving.plane.settings.listeners
+        urls = (each.url for listener in listeners for each in parents_of(listener) if each.url)
+        return any((Check.PARENT, str(url)) not in lost for url in urls)
+
+
+def _is_up(pool: Pool) -> bool:
+    return any(each.healthy and each.is_sticky for each in pool.backends.values())
+
+
+def _is_local(pool: Pool) -> bool:
+    return bool(pool.backends) and not any(map(is_shared, pool.backends.values()))
+
+
+def _networks(pool: Pool) -> Iterator[object]:
+    for each in probe_targets(pool.backends.values()):
+        if each.place is not None and not isinstance(each.place[1], str):
+            yield network_of(each.place[1][0])

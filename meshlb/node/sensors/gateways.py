@@ -1,0 +1,55 @@
+"""Finds out whether this node can answer clients beyond its own networks, by IPv4 and by IPv6.
+
+That takes a default route whose router works. Many routers ignore pings, so silence is a fault only
+if the router has answered them before, or does not even answer ARP or neighbour discovery.
+
+Spec: protocol/spec/fitness.md, F16.
+"""
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from ipaddress import ip_address
+
+from meshlb.core.fitness.checks import Check, Reading
+from meshlb.core.fitness.echoes import PathState
+from meshlb.model import NodeName
+from meshlb.net.addresses.interfaces import DefaultRoute, Interfaces
+from meshlb.node.sensors.pings import Pings
+
+
+class GatewaySensor:
+    """The sensor of the default routes; its subjects are `IPv4` and `IPv6`."""
+
+    def __init__(self, me: NodeName, interfaces: Interfaces, pings: Pings) -> None:
+        self._me, self._interfaces, self._pings = me, interfaces, pings
+        self._faults: dict[str, str] = {}
+
+    def update(self, hosts: Iterable[str]) -> list[str]:
+        """Look up the routes for answers from the addresses `hosts`; return the routers to ping."""
+        routes: dict[str, DefaultRoute | None] = {}
+        self._faults = {}
+        with suppress(OSError):  # The kernel cannot be asked, so nothing is known.
+            for ip in map(ip_address, hosts):
+                if not ip.is_loopback and routes.get(subject := f"IPv{ip.version}") is None:
+                    routes[subject] = self._interfaces.default_route(ip)
+            self._faults = {subject: self._fault(route) for subject, route in routes.items()}
+        for subject, fault in self._faults.items():
+            if not fault:
+                self._pings.note_working(subject)
+        return [route.scoped_gateway for route in routes.values() if route and route.gateway]
+
+    def _fault(self, route: DefaultRoute | None) -> str:
+        if route is None:
+            return "it has no default route"
+        state = self._pings.state(route.scoped_gateway)
+        if route.scoped_gateway in self._pings.worked:
+            return f"{state} at {route.gateway}" if state.is_broken else ""
+        is_silent = state is PathState.SILENT
+        if is_silent and route.gateway not in self._interfaces.neighbours(route.interface):
+            return f"no router answers at {route.gateway}"
+        return ""
+
+    def readings(self) -> Iterator[Reading]:
+        """Yield the result for each version of IP with which this node serves clients."""
+        for subject, fault in self._faults.items():
+            yield Reading(self._me, Check.GATEWAY, subject, bool(fault), detail=fault)
