@@ -15,7 +15,7 @@ SUCCESSES = 3
 
 
 @pytest.mark.parametrize(("shape", "fault"), [("three", "backends-deaf"), ("pair", "disk-full")])
-def test_clients_leave_a_sick_machine_and_a_finding_names_it(
+def test_clients_are_served_despite_a_sick_machine_and_a_finding_names_it(
     tmp_path: Path, shape: str, fault: str
 ) -> None:
     (row,) = (each for each in ROWS if each.name == fault)
@@ -23,8 +23,13 @@ def test_clients_leave_a_sick_machine_and_a_finding_names_it(
         trial = Trial(shape, row, tmp_path, stack, timeout_s=10, calm_s=0)
         site, clients = trial.site, trial.clients
         clients.pause_s = 0.5
-        others = [node.name for node in site.healthy]
-        wait_until(lambda: site.holder(site.healthy[0]) in others, "the address moves")
+        wait_until(
+            lambda: site.sick.name in site.healthy[0].status()["duties_given_up"], "it is sick"
+        )
+        holders = [node.name for node in (site.healthy if row.address == "moved" else [site.sick])]
+        wait_until(
+            lambda: site.holder(site.healthy[0]) in holders, f"the address has {row.address}"
+        )
         moved_at = time.monotonic()
 
         def all_are_served() -> bool:
@@ -36,3 +41,5 @@ def test_clients_leave_a_sick_machine_and_a_finding_names_it(
         wait_until(all_are_served, "all clients are served again")
         wait_until(lambda: bool(trial.finding()), f"a finding names {site.sick.name}")
         assert trial.proof()
+        duties = site.healthy[0].status()["duties_given_up"][site.sick.name]
+        assert ("address" in duties) == (row.address == "moved")

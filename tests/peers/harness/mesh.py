@@ -56,6 +56,8 @@ class Plan:
     mode: str = "available"
     on_unusable_store: str = "stop"
     cluster: str = "test"
+    in_cluster: str = ""
+    """More lines of `[cluster]`."""
     secret: str = ""
     shutdown_timeout: str = "5s"
     workers: int = WORKERS
@@ -142,6 +144,7 @@ join = [{seeds}]
 secrets = ["{plan.secret}"]
 profile = "{plan.profile}"
 mode = "{plan.mode}"
+{plan.in_cluster}
 {"witness = true" if is_witness else addresses}
 {tls}
 

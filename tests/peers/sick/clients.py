@@ -42,7 +42,7 @@ class Clients:
     """One client of each kind at the floating address, and one at healthy nodes; none retries."""
 
     def __init__(self, site: Site, *, timeout_s: float, roams: bool) -> None:
-        """Begin; with `roams`, a session's second request goes to another address."""
+        """Begin; with `roams`, a session's second request goes to another healthy node."""
         self.attempts: list[Attempt] = []
         self.pause_s = PAUSE_S
         self._site, self._timeout_s, self._roams = site, timeout_s, roams
@@ -71,7 +71,8 @@ class Clients:
     def login(self, host: str) -> None:
         session = token_hex(8)
         backend = self._get(host, session)
-        following = self._hosts[self._hosts.index(host) - self._roams]
+        hosts = self._hosts if host == FLOATING else self._hosts[1:]
+        following = hosts[hosts.index(host) - self._roams]
         _expect(self._get(following, session) == backend, "a new session has two backends")
 
     def session(self, host: str) -> None:

@@ -46,7 +46,7 @@ def switched_off(site: Site) -> Proof:
     return proof
 
 
-def _alternate(site: Site, *phases: tuple[Callable[[], None], float]) -> None:
+def alternate(site: Site, *phases: tuple[Callable[[], None], float]) -> None:
     """Call each function and wait for its time, again and again until the site ends."""
     is_over = threading.Event()
 
@@ -85,7 +85,7 @@ def flapping(cable: Cable) -> Fault:
             return int(re.findall(r'"carrier_changes":(\d+)', link)[0])
 
         before, command = changes(), f"link set {site.port(cable)}"
-        _alternate(
+        alternate(
             site,
             (lambda: site.switch.ip(f"{command} down"), 2),
             (lambda: site.switch.ip(f"{command} up"), 3),
@@ -154,6 +154,20 @@ def cut_from_one_member(site: Site) -> Proof:
     return dropping(Cable.CLUSTER, lambda frame: other in frame.addresses)(site)
 
 
+def no_gateway(*, all_nodes: bool = False) -> Fault:
+    def cause(site: Site) -> Proof:
+        for node in [site.sick, *site.healthy] if all_nodes else [site.sick]:
+            node.place.ip("route delete default")
+        return lambda: "no default route"
+
+    return cause
+
+
+def wrong_gateway(site: Site) -> Proof:
+    site.sick.place.ip(f"route replace default via {Cable.CLIENTS.address(253)}")
+    return lambda: "no such router"
+
+
 def no_name_server(site: Site) -> Proof:
     """Cut off the name server, then move the backends: until then, their old address would do."""
     server = site.name_server.port
@@ -198,7 +212,7 @@ def pausing(*, stopped_s: float, running_s: float) -> Fault:
             send(signal.SIGCONT)
 
         site.stack.enter_context(undone_by('kill -CONT "$@" 2> /dev/null', *map(str, pids)))
-        _alternate(site, (lambda: send(signal.SIGSTOP), stopped_s), (resume, running_s))
+        alternate(site, (lambda: send(signal.SIGSTOP), stopped_s), (resume, running_s))
         return lambda: f"{sum(pauses)} pauses" if any(pauses) else ""
 
     return cause

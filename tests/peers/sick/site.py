@@ -1,11 +1,15 @@
 """Machines with a cable each for clients, the cluster and backends, and a node on each."""
 
+import logging
 import os
+import threading
 from contextlib import ExitStack, closing
+from dataclasses import dataclass
 from enum import IntEnum
 from pathlib import Path
 
 import pytest
+from websockets.sync.server import ServerConnection, serve
 
 from tests.fakes.name_server import NameServer
 from tests.peers.harness import backends
@@ -35,6 +39,8 @@ SWITCH = 254
 FLOATING = Cable.CLIENTS.address(100)
 BACKENDS_AT, BACKENDS_MOVED_TO = Cable.BACKENDS.address(200), Cable.BACKENDS.address(201)
 BACKEND_PORTS = {"s1": 9001, "s2": 9002}
+CHAT_PORT, TOOL_PORT = 9003, 9004
+FAR_CLIENT = "10.78.9.1"
 SERVICE = "_http._tcp.app.test"
 WEB_PORT, REDIS_PORT, PASSWORD = 80, 6379, "a-password-for-this-test"
 LARGE = bytes(range(256)) * 128
@@ -48,12 +54,30 @@ password_file = "{password}"
 name = "web"
 bind = "0.0.0.0:{web_port}"
 pool = "app"
+routes = [{{ path = "/chat/", pool = "chat" }}]
+
+[pool.chat]
+backend = [{{ name = "chat", address = "{chat}" }}]
 
 [pool.app]
 sticky = [{sticky}]
-health = {{ path = "/" }}
+health = {{ path = "/" {health}}}
 {backends}
 """
+TOOL = f'\n[pool.tool]\nbackend = [{{ name = "tool", address = "127.0.0.1:{TOOL_PORT}" }}]'
+FILM = "location /film {{ alias {folder}/files/film; limit_rate 2k; }} location / "
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """What a row needs of its site."""
+
+    disk: str = "tmpfs"
+    uses_dns: bool = False
+    is_routed: bool = False
+    """Whether the clients are behind the gateway."""
+    has_tool: bool = False
+    rests_backends: bool = False
 
 
 class Site:
@@ -65,19 +89,21 @@ class Site:
     """
 
     def __init__(
-        self, shape: str, folder: Path, stack: ExitStack, *, disk: str, uses_dns: bool
+        self, shape: str, folder: Path, stack: ExitStack, setup: Setup, *, on_sickness: str
     ) -> None:
         backends.require("ip", "nginx")
         self.folder, self.stack = folder, stack
         size, witness = SHAPES[shape]
         self.switch = self._make_switch()
         self._start_backends()
-        tables = self._tables(uses_dns=uses_dns)
+        self._start_chat()
+        tables = self._tables(setup)
         plan = Plan(
             tables=lambda _: tables,
             secret=new_secret(),
             addresses=[f"{FLOATING}/24"],
             witness=witness,
+            in_cluster=f'on_sickness = "{on_sickness}"',
         )
         machines = [
             self._plug_in(number, is_witness=witness == f"lb-{number}")
@@ -85,7 +111,12 @@ class Site:
         ]
         mesh = Mesh(folder, plan, places=machines)
         self.nodes = mesh.nodes
-        self.disks = {node: self._mount(node, disk) for node in self.nodes}
+        self.disks = {node: self._mount(node, setup.disk) for node in self.nodes}
+        if setup.is_routed:
+            self.switch.ip(
+                f"address add {FAR_CLIENT} dev lo",
+                f"route replace {Cable.CLIENTS.address(0)}/24 dev {Cable.CLIENTS} src {FAR_CLIENT}",
+            )
         mesh.start()
         mesh.wait_for_votes()
         serving = [node for node in self.nodes if node.name != witness]
@@ -159,26 +190,47 @@ class Site:
     def _start_backends(self) -> None:
         (self.folder / "files").mkdir(parents=True)
         (self.folder / "files" / "large").write_bytes(LARGE)
-        servers = "".join(
-            backends.NAMED_SERVER.format(folder=self.folder, host="*", port=port, name=name)
-            for name, port in BACKEND_PORTS.items()
-        )
-        nginx = backends.nginx_with(servers, "app", self.folder, BACKEND_PORTS["s1"], self.switch)
-        self.stack.callback(nginx.kill)
-        backends.start([nginx])
+        with (self.folder / "files" / "film").open("wb") as film:
+            film.truncate(1 << 26)
+        self.backends, server = [], backends.NAMED_SERVER.replace("location / ", FILM)
+        for name, port in BACKEND_PORTS.items():
+            http = server.format(folder=self.folder, host="*", port=port, name=name)
+            self.backends.append(backends.nginx_with(http, name, self.folder, port, self.switch))
+            self.stack.callback(self.backends[-1].kill)
+        backends.start(self.backends)
 
-    def _tables(self, *, uses_dns: bool) -> str:
+    def _start_chat(self) -> None:
+        def echo(websocket: ServerConnection) -> None:
+            for message in websocket:
+                websocket.send(message)
+
+        (quiet := logging.getLogger(__name__)).disabled = True  # Probes only connect.
+        with self.switch.entered():
+            server = serve(
+                echo, "0.0.0.0", CHAT_PORT, ping_interval=None, close_timeout=0, logger=quiet
+            )
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        self.stack.callback(server.shutdown)
+
+    def _tables(self, setup: Setup) -> str:
         (password := self.folder / "password").touch(mode=0o600)
         password.write_text(PASSWORD)
         pool = "".join(
             f'[[pool.app.backend]]\nname = "{name}"\naddress = "{BACKENDS_AT}:{port}"\n'
             for name, port in BACKEND_PORTS.items()
         )
-        if uses_dns:
+        if setup.uses_dns:
             host = Cable.BACKENDS.address(SWITCH)
             with self.switch.entered():
                 self.name_server = self.stack.enter_context(closing(NameServer(host)))
             self.publish_backends(BACKENDS_AT)
             pool = f'discover = "srv:{SERVICE}"\nresolvers = ["{host}:{self.name_server.port}"]'
         ports = {"redis_port": REDIS_PORT, "web_port": WEB_PORT}
-        return TABLES.format(password=password, sticky=HEADER, backends=pool, **ports)
+        return TABLES.format(
+            password=password,
+            sticky=HEADER,
+            backends=pool + TOOL * setup.has_tool,
+            chat=f"{Cable.BACKENDS.address(SWITCH)}:{CHAT_PORT}",
+            health=", failures = 2 " * setup.rests_backends,
+            **ports,
+        )

@@ -1,4 +1,7 @@
-"""Runs one row at one site, and compares what its clients get with the control."""
+"""Runs one row at one site, and compares what its clients get with the two controls.
+
+In one the machine is switched off. In the other it has the same fault, but no duty moves.
+"""
 
 import json
 import time
@@ -11,8 +14,9 @@ from typing import Any
 
 from tests.peers.harness.mesh import duties_given_up
 from tests.peers.sick.clients import JUDGED_PAUSE_S, PAUSE_S, Attempt, Clients
+from tests.peers.sick.held import HeldConnections
 from tests.peers.sick.site import Site
-from tests.peers.sick.table import ALL_STARVED, HEALTHY, Row
+from tests.peers.sick.table import ALL_STARVED, CONTROL, HEALTHY, Row
 
 CALM_S, GOAL_S, JUDGED_S = 5.0, 30.0, 12.0
 """How long clients run before the fault, after it, and then while they are judged."""
@@ -22,14 +26,20 @@ MARGIN_S, SLOW_SHARE_MAX = 0.2, 0.34
 """An attempt is slow if it takes this much longer than the control's median. So many may be,
 because the sites share a machine."""
 
+CHANCE_SIGMAS = 2
+"""By how many standard deviations two counts of failures may differ; clients pause at random."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
+    shape: str
     row: Row
     sick: str
     proof: str
     attempts: Sequence[Attempt]
     """Their times count from the fault."""
+    lost: int
+    """How many of the held connections were lost."""
     finding: str
     holder: str | None
     given_up: dict[str, int]
@@ -41,24 +51,52 @@ class Outcome:
     def last_failure_s(self) -> float:
         return max([0, *(each.began_at for each in self.attempts if each.error)])
 
+    @property
+    def address(self) -> str:
+        return {self.sick: "stayed", None: "unknown"}.get(self.holder, "moved")
+
+    def failures(self, since: float = 0.0) -> int:
+        return sum(bool(each.error) for each in self.attempts if each.began_at >= since)
+
+    def regrets(self, unmoved: "Outcome") -> Iterator[str]:
+        """Describe how clients fare worse than if no duty moved.
+
+        A move may cost held connections only if it ends an outage that would have lasted.
+        """
+        is_cure = self.row.address == "moved" and unmoved.failures(GOAL_S) > self.failures(GOAL_S)
+        if self.lost > unmoved.lost and not is_cure:
+            yield f"{self.lost} connections are lost, but {unmoved.lost} if no duty moves"
+        here, there = self.failures(), unmoved.failures()
+        if here - there > CHANCE_SIGMAS * (2 * there) ** 0.5:
+            yield f"{here} attempts fail, but {there} if no duty moves"
+
     def complaints(self, control: "Outcome") -> Iterator[str]:
         if not self.proof:
             yield "the fault had no effect"
         for name in self.tracebacks:
             yield f"{name} has logged a traceback"
-        if self.row in (HEALTHY, ALL_STARVED):
-            if any(self.given_up.values()) or self.holder != self.sick:
-                yield f"duties have moved: {self.given_up}; {self.holder} has the address"
-        elif not self.finding:
+        if self.row in (HEALTHY, ALL_STARVED) and any(self.given_up.values()):
+            yield f"duties have moved: {self.given_up}"
+        if self.row.address not in ("", self.address):
+            yield f"the address should have {self.row.address}, but {self.holder} has it"
+        if (self.row.source or self.row is CONTROL) and not self.finding:
             yield f"no finding names {self.sick}"
         yield from self.harms(control)
 
     def harms(self, control: "Outcome") -> Iterator[str]:
-        """Describe each client that fares worse than in the control, where none may fail."""
-        if self.row is ALL_STARVED:
+        """Describe each client that fares worse than with the machine off, where none may fail.
+
+        That is not promised to clients that stay at a sick machine, nor to a pair with a bad line.
+        """
+        if self.row is ALL_STARVED or f"{self.shape}/{self.row.name}".startswith("pair/cluster"):
             return
+        may_suffer = self.address != "moved" and self.row is not HEALTHY
         judged = by_client(self.attempts, since=GOAL_S)
         for client, usual in sorted(by_client(control.attempts, since=GOAL_S).items()):
+            if may_suffer and client.endswith("floating"):
+                continue
+            if self.row.setup.rests_backends and client.startswith("session"):
+                continue  # Sessions have had to leave the backend that was restarted.
             attempts, limit_s = judged[client], _median_s(usual) + MARGIN_S
             errors = [each.error for each in attempts if each.error]
             slow = [each for each in attempts if each.took_s > limit_s]
@@ -95,10 +133,12 @@ class Trial:
         *,
         timeout_s: float,
         calm_s: float,
+        on_sickness: str = "hand-over",
     ) -> None:
-        self.site = Site(shape, folder, stack, disk=row.disk, uses_dns=row.uses_dns)
+        self.site = Site(shape, folder, stack, row.setup, on_sickness=on_sickness)
         is_split = shape == "pair" and row.splits_a_pair
         self.clients = Clients(self.site, timeout_s=timeout_s, roams=not is_split)
+        self.held = HeldConnections(self.site)
         time.sleep(calm_s)
         self._earlier = {(each["id"], each["text"]) for each in self._findings()}
         (folder / "fault").write_text(time.strftime("%T UTC", time.gmtime()) + f" {row.source}\n")
@@ -125,9 +165,11 @@ class Trial:
         return next((each for each in sentences if name in each), "")
 
 
-def run(shape: str, row: Row, folder: Path) -> Outcome:
+def run(shape: str, row: Row, folder: Path, on_sickness: str) -> Outcome:
     with ExitStack() as stack:
-        trial = Trial(shape, row, folder, stack, timeout_s=TIMEOUT_S, calm_s=CALM_S)
+        trial = Trial(
+            shape, row, folder, stack, timeout_s=TIMEOUT_S, calm_s=CALM_S, on_sickness=on_sickness
+        )
         site, clients = trial.site, trial.clients
         time.sleep(GOAL_S - PAUSE_S)
         clients.pause_s = JUDGED_PAUSE_S
@@ -137,7 +179,9 @@ def run(shape: str, row: Row, folder: Path) -> Outcome:
         lines = ("{1:6.1f} {2:6.3f} {0} {3}\n".format(*each) for each in attempts)
         (folder / "clients").write_text("".join(lines))
         return Outcome(
+            shape=shape,
             row=row,
+            lost=len(trial.held.lost),
             sick=site.sick.name,
             attempts=attempts,
             finding=trial.finding(),
