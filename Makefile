@@ -200,7 +200,7 @@ endif
 outages: $(STAMP) ## cause sixty outages, and show how soon each is reported: ONLY=tcp. HEALTHY=30: count false alarms for that many minutes
 	$(BIN)/python -m tests.peers.outages $(ONLY) $(if $(HEALTHY),--healthy $(HEALTHY))
 
-sick: $(STAMP) ## make one machine fail in part, in thirty ways, and compare with switching it off; as root: ONLY=pair/disk
+sick: $(STAMP) ## make one machine fail in part, and compare with switching it off and with moving no duty; as root: ONLY=pair/disk
 	$(BIN)/python -m tests.peers.sick $(ONLY)
 
 protocols: $(STAMP) ## check each feature with each protocol, in twelve variants of a node: ONLY=udp

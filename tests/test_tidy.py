@@ -72,7 +72,6 @@ UNMIRRORED = {
     "meshlb/node/config/push_effects.py": "tests/unit/node/config/test_pushing.py",
     "meshlb/cli/steer/credential_rotation.py": "tests/peers/test_credential_rotation.py",
     "meshlb/node/second_opinions.py": "tests/peers/test_unfit.py",
-    "meshlb/node/sensors/gateways.py": "tests/runtime/node/test_gateway_sensor.py",
     "meshlb/node/sensors/parents.py": "tests/peers/test_unfit.py",
     "meshlb/config/schema/probes.py": "tests/runtime/proxy/upstream/test_expectations.py",
     "meshlb/upstream/health/conversation.py": "tests/runtime/proxy/upstream/test_expectations.py",

@@ -5,13 +5,34 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from redis import Redis, RedisError
 
 from tests.peers.harness.child import wait_until
+from tests.peers.sick.site import FLOATING, Cable
 from tests.peers.sick.table import ROWS
 from tests.peers.sick.trial import Trial, by_client
 
 SUCCESSES = 3
 """How often each client must be served after the last failure of any."""
+
+
+def assert_only_its_own_redis_clients_reconnect(trial: Trial) -> None:
+    site = trial.site
+    with site.switch.entered():
+        floating = trial.clients.connect_redis(FLOATING)
+        own = trial.clients.connect_redis(site.address(site.sick, Cable.CLIENTS))
+        stays = floating.client_id()
+        leaves = own.client_id()
+        wait_until(lambda: not is_same(own, leaves), "a client of its own address is disconnected")
+        has_lapsed = "released a floating address" in site.sick.output()  # On a starved machine.
+        assert has_lapsed or is_same(floating, stays)
+
+
+def is_same(client: Redis, connection: int) -> bool:
+    try:
+        return client.client_id() == connection
+    except RedisError:
+        return False
 
 
 @pytest.mark.parametrize(("shape", "fault"), [("three", "backends-deaf"), ("pair", "disk-full")])
@@ -23,6 +44,8 @@ def test_clients_are_served_despite_a_sick_machine_and_a_finding_names_it(
         trial = Trial(shape, row, tmp_path, stack, timeout_s=10, calm_s=0)
         site, clients = trial.site, trial.clients
         clients.pause_s = 0.5
+        if row.address == "stayed":
+            assert_only_its_own_redis_clients_reconnect(trial)
         wait_until(
             lambda: site.sick.name in site.healthy[0].status()["duties_given_up"], "it is sick"
         )

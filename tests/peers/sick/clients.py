@@ -47,7 +47,7 @@ class Clients:
         self.pause_s = PAUSE_S
         self._site, self._timeout_s, self._roams = site, timeout_s, roams
         self._hosts = [FLOATING, *(site.address(node, Cable.CLIENTS) for node in site.healthy)]
-        self._redis = {host: self._connect(host) for host in self._hosts}
+        self._redis = {host: self.connect_redis(host) for host in self._hosts}
         self._value, self._is_over = random.randbytes(VALUE_BYTES), threading.Event()
         with site.switch.entered():
             wait_until(self._prepare, "the healthy cluster serves its first clients")
@@ -99,7 +99,7 @@ class Clients:
             return False
         return True
 
-    def _connect(self, host: str) -> Redis:
+    def connect_redis(self, host: str) -> Redis:
         client = Redis(
             host,
             REDIS_PORT,

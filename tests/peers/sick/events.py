@@ -17,10 +17,11 @@ DOWNLOADS, CROWD = 8, 200
 
 
 def busy_disk(site: Site) -> Proof:
+    """Stop all writes for some seconds, as a snapshot does."""
     lasting = site.stack
     try:
         with ExitStack() as site.stack:
-            proof = faults.slow_disk(bytes_per_s=50_000)(site)()
+            proof = faults.frozen_disk(site)()
             time.sleep(BUSY_S)
     finally:
         site.stack = lasting

@@ -31,6 +31,22 @@ def test_pings_are_answered_until_the_interface_goes_down(ip: str, groups: str) 
             assert sock.collect().lost == 4
 
 
+def test_an_answer_that_misses_its_round_is_late_but_not_lost() -> None:
+    with Network() as network:
+        near, far = network.host(), network.host()
+        near.ip(f"neighbour delete {far.address} dev eth0")
+        with far.entered():  # Pings wait until their destination answers ARP.
+            Path("/proc/sys/net/ipv4/conf/all/arp_ignore").write_text("8")
+        with near.entered(), closing(EchoSocket(far.address)) as sock:
+            for tries in Path("/proc/sys/net/ipv4/neigh").glob("*/mcast_solicit"):
+                tries.write_text("1000")
+            sock.send(1)
+            assert sock.collect().lost == 2
+            with far.entered():
+                Path("/proc/sys/net/ipv4/conf/all/arp_ignore").write_text("0")
+            wait_until(lambda: sock.collect().lost < 2, "a late answer is counted")
+
+
 async def test_a_probe_of_a_port_leaves_no_client_to_accept() -> None:
     async def is_unseen() -> bool:
         with socket.create_server(("127.0.0.1", 0)) as server:

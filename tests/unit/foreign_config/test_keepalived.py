@@ -101,7 +101,7 @@ def test_a_sorry_server_is_a_backup_and_another_port_says_how_a_server_is() -> N
 @pytest.mark.parametrize(
     ("line", "said"),
     [
-        ("track_script { alive }", "a node gives up its addresses if it serves no clients"),
+        ("track_script { alive }", "a node gives up its addresses if it cannot serve"),
         ("dont_track_primary", "always watches the interface"),
         ("track_src_ip", "has no counterpart in meshlb"),
         ("notify_master /bin/told", "meshlb runs no scripts"),

@@ -112,6 +112,18 @@ async def test_a_backend_that_fails_in_a_row_rests_and_then_has_its_sessions_aga
         assert (s1.heard, s2.heard) == (before[0] + 1, before[1] + 1)
 
 
+async def test_a_rest_ends_when_the_pool_has_no_other_backend(tmp_path):
+    health = 'interval = "50ms"\ntimeout = "1m"\nfailures = 3\nrest = "1h"'
+    async with moody(tmp_path, health) as (rig, (s1, _)):
+        client = await known(rig)
+        s1.answer = BROKEN
+        while state(rig) is BackendState.UP:
+            await client.ask()
+        assert not rig.plane.backend_watch.prober.fails(rig.backend())
+        rig.origins["s2"].close()
+        await eventually(lambda: state(rig) is BackendState.UP)
+
+
 async def test_one_good_answer_ends_the_row(tmp_path):
     async with moody(tmp_path) as (rig, (s1, _)):
         client = await known(rig)
