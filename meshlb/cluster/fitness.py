@@ -124,6 +124,15 @@ class Fitness:
         """Return the troubles of all live members."""
         return self._judge.diagnoses
 
+    def strained(self) -> set[NodeName]:
+        """Return the members that are slow or take no more clients, with their duties or not."""
+        return {
+            each.members[0]
+            for each in self._judge.diagnoses
+            if len(each.members) == 1
+            and (Duty.SLOTS in each.costs or each.check is Check.DESCRIPTORS)
+        }
+
     def own_troubles(self) -> list[Diagnosis]:
         """Return the latest troubles of this node, lasting or not."""
         return self._judge.blame.troubles.get(self._name, [])

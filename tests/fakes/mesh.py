@@ -27,6 +27,9 @@ class FakeFitness:
         self.offers: dict[Duty, Callable[[], bool]] = {}
         self.offer = self.offers.__setitem__
 
+    def strained(self) -> set[str]:
+        return set()
+
     def given_up(self, member: str) -> Duty:
         return self.duties.get(member, NO_DUTY)
 

@@ -69,6 +69,7 @@ class Machine:
     neighbourhood: Neighbourhood
     reach: Reach = Reach.EVERYBODY
     unfit: frozenset[str] = frozenset()
+    slow: frozenset[str] = frozenset()
     """The members that have given up their addresses, as far as this one knows."""
     unable: Iterable[str] = ()
     """The addresses that it cannot have; all of them if it is drained."""
@@ -174,6 +175,7 @@ class Lan(World):
         now = self._clock(machine)
         able = [address for address in self.addresses if address not in machine.unable]
         facts = {"able": able, "alive": alive, "voters": machine.voters, "unfit": machine.unfit}
+        facts["slow"] = machine.slow
         step = machine.holder.step(now, **facts)
         if moved := step.for_fitter or (step.surplus and (step.surplus,)):
             for address in (*moved, *step.given_up):
@@ -369,6 +371,7 @@ class Lan(World):
         """Let members believe anything about fitness, and slow some down, for so long."""
         machine, names = self.rng.choice([*self.machines.values()]), sorted(self.machines)
         machine.unfit = frozenset(self.rng.sample(names, self.rng.randint(0, len(names))))
+        machine.slow = frozenset(names[:2]) - machine.unfit
         machine.delay_s = self.rng.choice((0.0, 0.0, 0.15, 0.45))
         if seconds > 0:
             self.after(2.0, self.confuse, seconds - 2.0)

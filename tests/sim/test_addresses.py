@@ -102,6 +102,20 @@ def test_an_unfit_member_stands_in_for_a_fitter_one_that_gets_no_lease() -> None
     assert served_s > 180
 
 
+@pytest.mark.parametrize(("delay_s", "keeps"), [(0.1, True), (0.45, False)])
+def test_a_slow_member_keeps_its_addresses_unless_its_leases_come_too_late(delay_s, keeps) -> None:
+    lan = Lan(1, machines=3)
+    lan.pass_time(8)
+    lan.machines["n1"].delay_s = delay_s
+    for machine in lan.machines.values():
+        machine.slow = frozenset({"n1"})
+    lan.pass_time(20)
+    for _ in range(60):
+        lan.pass_time(1)
+        assert ("n1" in where(lan)) == keeps
+    assert lan.violations == []
+
+
 def confused(seed: int) -> list[str]:
     """Return what goes wrong among members that disagree about their fitness, and afterwards."""
     lan = Lan(seed, machines=2 + seed % 3, addresses=1 + seed % 4)

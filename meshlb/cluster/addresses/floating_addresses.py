@@ -518,7 +518,8 @@ class FloatingAddresses:
         able, voters = self._able(may_serve=may_serve), self._voters()
         alive = [m.name for m in self._mesh.members() if m.state is MemberState.ALIVE]
         unfit = {name for name in alive if Duty.ADDRESS in self._mesh.fitness.given_up(name)}
-        step = self._holder.step(now, able=able, alive=alive, voters=voters, unfit=unfit)
+        slow = self._mesh.fitness.strained()
+        step = self._holder.step(now, able=able, alive=alive, voters=voters, unfit=unfit, slow=slow)
         for address in step.given_up:
             self._remove(address)
             if address in able:

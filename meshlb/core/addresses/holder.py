@@ -65,7 +65,7 @@ MOVE_EVERY_S: Final = 10.0
 """The pause between two moves of addresses, because each one breaks the connections to it."""
 
 ORPHANED_S: Final = 5.0
-"""How long an unfit member waits for a fitter one to take a free address; a lease ends sooner."""
+"""How long a member waits for another one to take a free address; a lease ends sooner."""
 
 STAND_IN_S_MAX: Final = 3_600.0
 """The longest time for which it then keeps the address. It begins with `MOVE_EVERY_S`, and doubles
@@ -180,8 +180,9 @@ class Holder:
         self._able: tuple[str, ...] = ()
         self._able_since = self._moved_at = 0.0
         self._unfit: Collection[NodeName] = ()
+        self._slow: Collection[NodeName] = ()
         self._free_since: dict[str, float] = {}
-        """Since when nobody has had an address that this member leaves to fitter ones."""
+        """Since when nobody has had an address that this member leaves to fitter or slow ones."""
         self._stand_ins: dict[str, float] = {}
         """For how long this member keeps an address that no fitter one has taken."""
 
@@ -238,6 +239,7 @@ class Holder:
         alive: Collection[NodeName],
         voters: VotersList,
         unfit: Collection[NodeName] = (),
+        slow: Collection[NodeName] = (),
     ) -> Step:
         """Decide which addresses this member has from now on, and request their leases.
 
@@ -246,6 +248,7 @@ class Holder:
             able: the addresses that this member could have.
             alive: the members that are not suspected to be dead.
             unfit: the members that have given up the duty to hold addresses, perhaps this one.
+            slow: the members that keep their addresses, but may be too slow to get a lease.
         """
         for address, asked_at in [*self._leased_at.items()]:
             if now >= asked_at + LEASE_S:
@@ -258,7 +261,7 @@ class Holder:
         given_up = tuple([a for a in self._leased_at if a not in self._able or a in yielded])
         self.had_last.difference_update(yielded)
         self.release(given_up, now)
-        self._unfit = unfit
+        self._unfit, self._slow = unfit, slow
         left = self._left_to_fitter(members, now)
         self._seek(members, voters.names if now < self._able_since + GATHER_S else (), now)
         number, named = round(now * 1_000_000), frozenset((*self._leased_at, *self._sought))
@@ -285,9 +288,11 @@ class Holder:
         """Return the addresses that a fitter member could have, and note those that none takes."""
         able = {self._me: self._able, **{name: m.said.able for name, m in members.items()}}
         left = sorted({*self._able}.difference(fittest(able, self._unfit)[self._me]))
-        untaken = {*left}.difference(*(member.said.held for member in members.values()))
-        self._stand_ins = {a: for_s for a, for_s in self._stand_ins.items() if a in untaken}
-        self._free_since = {a: self._free_since.get(a, now) for a in untaken - {*self._leased_at}}
+        taken = {address for member in members.values() for address in member.said.held}
+        self._stand_ins = {a: s for a, s in self._stand_ins.items() if a in left and a not in taken}
+        watched = self._able if self._slow and self._me not in self._slow else left
+        free = {*watched}.difference(taken, self._leased_at)
+        self._free_since = {address: self._free_since.get(address, now) for address in free}
         return left
 
     def _is_orphaned(self, address: str, now: float) -> bool:
@@ -329,7 +334,11 @@ class Holder:
         """Return an address that another member should have, once all members are steady."""
         if self._stand_ins or now < max(self._able_since + STEADY_S, self._moved_at + MOVE_EVERY_S):
             return None
-        steady = {n: m for n, m in members.items() if now >= m.able_since + STEADY_S}
+        steady = {
+            n: m
+            for n, m in members.items()
+            if now >= m.able_since + STEADY_S and n not in self._slow
+        }
         able = {self._me: self._able, **{n: m.said.able for n, m in steady.items()}}
         held = {self._me: [*self._leased_at], **{n: m.said.held for n, m in steady.items()}}
         return surplus(self._me, fittest(able, self._unfit), held)

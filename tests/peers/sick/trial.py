@@ -67,7 +67,7 @@ class Outcome:
         if self.lost > unmoved.lost and not is_cure:
             yield f"{self.lost} connections are lost, but {unmoved.lost} if no duty moves"
         here, there = self.failures(), unmoved.failures()
-        if here - there > CHANCE_SIGMAS * (2 * there) ** 0.5:
+        if here - there > CHANCE_SIGMAS * (here + there) ** 0.5:
             yield f"{here} attempts fail, but {there} if no duty moves"
 
     def complaints(self, control: "Outcome") -> Iterator[str]:
@@ -77,6 +77,9 @@ class Outcome:
             yield f"{name} has logged a traceback"
         if self.row in (HEALTHY, ALL_STARVED) and any(self.given_up.values()):
             yield f"duties have moved: {self.given_up}"
+        at_floating = by_client(self.attempts, since=GOAL_S)["download at floating"]
+        if not self.row.address and all(each.error for each in at_floating):
+            yield "no node serves at the floating address"
         if self.row.address not in ("", self.address):
             yield f"the address should have {self.row.address}, but {self.holder} has it"
         if (self.row.source or self.row is CONTROL) and not self.finding:

@@ -156,6 +156,7 @@ def test_a_flooded_or_starved_node_keeps_its_clients() -> None:
     cluster = FitCluster()
     cluster.lag_s["a"] = 0.4
     assert (cluster.run(20), cluster.run(0, Duty.SLOTS)) == ("", "a")
+    assert cluster.nodes["b"].strained() == {"a"}
 
 
 def test_only_a_minority_yields_for_what_may_be_load() -> None:
