@@ -16,8 +16,8 @@ RESTART_S = BUSY_S = 6.0
 DOWNLOADS, CROWD = 8, 200
 
 
-def busy_disk(site: Site) -> Proof:
-    """Stop all writes for some seconds, as a snapshot does."""
+def snapshot(site: Site) -> Proof:
+    """Freeze the file system for some seconds."""
     lasting = site.stack
     try:
         with ExitStack() as site.stack:

@@ -281,12 +281,17 @@ def _has_to_wait(writer: "subprocess.Popen[bytes]") -> str:
     return ""
 
 
-def slow_disk(*, bytes_per_s: int) -> Fault:
+def slow_disk(*, bytes_per_s: int, for_s: float | None = None) -> Fault:
     def cause(site: Site) -> Proof:
         device, writer = os.fstat(_open_disk(site)).st_dev, _writer(site)
         pids = [*family(site.sick.pid), writer.pid]
         site.stack.enter_context(write_quota(pids, device, bytes_per_s))
-        return lambda: _has_to_wait(writer)
+        if for_s is None:
+            return lambda: _has_to_wait(writer)
+        proof = _has_to_wait(writer)
+        time.sleep(for_s)
+        site.stack.enter_context(write_quota(family(site.sick.pid), device, 1 << 40))
+        return lambda: proof
 
     return cause
 

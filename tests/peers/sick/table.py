@@ -60,7 +60,9 @@ ROWS = [
     CONTROL,
     HEALTHY,
     ALL_STARVED,
-    Row("event-busy-disk", events.busy_disk, setup=EXT4),
+    Row("event-busy-disk", faults.slow_disk(bytes_per_s=50_000, for_s=6), setup=EXT4),
+    # A frozen file system stops the whole process, so its leases end.
+    Row("event-snapshot", events.snapshot, setup=EXT4, address=""),
     Row("event-restart", events.restarts(1), setup=Setup(rests_backends=True)),
     Row("event-rollout", events.restarts(2), setup=Setup(rests_backends=True)),
     Row("event-tool", events.tool_on_another_machine, setup=Setup(has_tool=True)),
@@ -114,7 +116,7 @@ ROWS = [
     Row("descriptors", faults.no_descriptors, NO_FILES),
     Row("disk-slow", faults.slow_disk(bytes_per_s=50_000), FAIL_SLOW, EXT4),
     Row("disk-hung", faults.slow_disk(bytes_per_s=2), DISK_HUNG, EXT4),
-    Row("disk-frozen", faults.frozen_disk, DISK_HUNG, EXT4),
+    Row("disk-frozen", faults.frozen_disk, DISK_HUNG, EXT4, address=""),
     Row("disk-full", faults.full_disk, DISK_FULL),
     Row("disk-read-only", faults.read_only_disk, READ_ONLY, EXT4),
 ]
