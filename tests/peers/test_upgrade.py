@@ -345,15 +345,24 @@ def test_a_member_that_is_upgraded_keeps_the_sessions_of_its_cluster(start_mesh:
             for number in range(40)
         }
 
-    def known_for(node: Node) -> dict[str, float]:
-        return {each["name"]: each["for_s"] for each in node.ask("/v1/members")[1]["members"]}
+    def known_for(node: Node) -> dict[object, float]:
+        """A suspicion rightly restarts the time; its refutation raises the incarnation."""
+        return {
+            "self" if each["is_self"] else (each["name"], each["incarnation"]): each["for_s"]
+            for each in node.ask("/v1/members")[1]["members"]
+            if each["state"] == "alive"
+        }
 
-    before = asyncio.run(ask_all())
+    before, compared = asyncio.run(ask_all()), set()
     for node in mesh.nodes:
         known = known_for(node)
         asyncio.run(upgraded(node))
-        assert all(for_s >= known[name] for name, for_s in known_for(node).items())
+        now = known_for(node)
+        for member in known.keys() & now.keys():
+            assert now[member] >= known[member], member
+            compared.add(member)
         assert asyncio.run(ask_all()) == before
+    assert compared > {"self"}
     for node in mesh.nodes:
         wait_until(lambda node=node: set(node.members().values()) == {"alive"}, "all are alive")
 
