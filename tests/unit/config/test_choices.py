@@ -30,6 +30,7 @@ HANDLED: dict[str, Collection[str]] = {
     "hash_by": {"path", "target"},
     "kernel_relay": {"auto", "off", "required"},
     "mode": {"available", "strict"},
+    "on_sickness": {"hand-over", "report"},
     "on_unusable_store": {"stop", "empty"},
     "HealthSettings.protocol": {"tcp", "grpc", "udp"},
     "ListenerSettings.protocol": {"http", "tcp", "udp", "forward"},
