@@ -4,6 +4,7 @@ MeshlbError
 ├── ConfigError          the operator's configuration file or command line
 ├── StoreError           the disk, or the data on it
 │   └── UnusableStoreError   a damaged store, or another cluster's
+│       └── DamagedStoreError
 ├── KeyCommandError      the operator's command for the secrets          (has a code)
 ├── AdminError           the operator's request to the admin API         (has a code)
 ├── NoQuorumError        the cluster: this node is in a minority, and must not decide alone
@@ -46,6 +47,10 @@ class StoreError(MeshlbError):
 
 class UnusableStoreError(StoreError):
     """The store on the disk must not be used, and is unchanged. A node may start without it."""
+
+
+class DamagedStoreError(UnusableStoreError):
+    """The store is this node's own, but its files are not what the node has written."""
 
 
 class KeyCommandError(MeshlbError):

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import structlog
 import trio
 
+from meshlb.cluster.options import ClusterOptions
 from meshlb.config import Settings
 from meshlb.config.changes import differences
 from meshlb.config.file import ConfigFile
@@ -36,7 +37,7 @@ from meshlb.node.supervision import sd_notify
 from meshlb.node.supervision.signals import SuccessorProcess, Supervision
 from meshlb.node.upgrade.handoff import NodeState
 from meshlb.node.upgrade.upgrading import NodeHandoff, Successor, Upgrader, directory_in, parcel_of
-from meshlb.node.upkeep import freeze_gc
+from meshlb.node.upkeep import freeze_gc, watch_unusable
 from meshlb.node.wiring import Node, ProcessParts
 from meshlb.records import constructors
 from meshlb.store import Owner, open_pins
@@ -111,7 +112,7 @@ async def _run(
             inherited = await inheritance.claim(settings)
             settings = _latest(settings, config, NodeState.of(inherited))
             recent.inherit(NodeState.of(inherited).events)
-        elif not await wait_for_addresses(settings, partial(keep_program, kept_program.complete)):
+        elif not await _wait_to_start(settings):
             return
         directory = StoreDirectory(settings.node.data_dir, inherited=directory_in(inherited))
         stack.callback(directory.close)
@@ -150,6 +151,19 @@ async def _run(
             if heir is not None:
                 await stack.aclose()
                 heir.stand_in()
+
+
+async def _wait_to_start(settings: Settings) -> bool:
+    """Wait for the machine's addresses and for usable stores; return False if told to stop."""
+    node, on_wait = settings.node, partial(keep_program, kept_program.complete)
+    if not await wait_for_addresses(settings, on_wait):
+        return False
+    if settings.cluster is None or node.data_dir is None or node.on_unusable_store is not None:
+        return True
+    from meshlb.node.damaged_stores import replace_damaged_stores
+
+    cluster = ClusterOptions.of(settings.cluster)
+    return await replace_damaged_stores(node.name, cluster, node.data_dir, on_wait)
 
 
 def _import_ahead(settings: Settings) -> None:
@@ -198,6 +212,8 @@ async def _live(settings: Settings, parts: ProcessParts) -> tuple[SuccessorProce
     Returns that process if it needs this one to stand in for it, and whether it lets this one
     keep connections.
     """
+    if settings.node.on_unusable_store is None:
+        parts.nursery.start_soon(watch_unusable, parts.directory)
     while True:
         cluster = settings.cluster
         store = open_pins(
@@ -210,6 +226,9 @@ async def _live(settings: Settings, parts: ProcessParts) -> tuple[SuccessorProce
                 set_damaged_files_aside(parts.directory.path, cluster.name if cluster else None)
             node = Node(settings, store, parts)
             try:
+                # Releases up to 0.4.1 hand over no fitness, and could not resume with a journal.
+                if parts.inheritance is None or parts.state.fitness is not None:
+                    store.allow_journal()
                 successor = await node.run()
             finally:
                 node.close()

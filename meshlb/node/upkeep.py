@@ -20,7 +20,7 @@ from meshlb.errors import StoreError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.net import alarms
 from meshlb.store import LmdbPins
-from meshlb.store.directory import StoreDirectory
+from meshlb.store.directory import StoreDirectory, stores_set_aside
 from meshlb.store.pins.expiry import SWEEP_PINS_MAX
 
 SWEEP_ROUND_S: Final = 60.0
@@ -167,6 +167,14 @@ async def keep_temporary(directory: StoreDirectory) -> None:
     while directory.is_temporary:
         await in_own_thread(directory.touch)
         await trio.sleep(TOUCH_EVERY_S)
+
+
+async def watch_unusable(directory: StoreDirectory) -> None:
+    """List the stores that were set aside, for a finding, until an operator has removed them."""
+    directory.unusable = await in_own_thread(lambda: stores_set_aside(directory.path))
+    while directory.unusable:
+        await trio.sleep(UNWRITTEN_EVERY_S)
+        directory.unusable = await in_own_thread(lambda: stores_set_aside(directory.path))
 
 
 COLLECT_AFTER: Final = (2_000, 5, 20)

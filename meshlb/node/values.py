@@ -93,7 +93,7 @@ class NodeValues:
             Owner("" if cluster is None else cluster.name, settings.node.name),
             keyring,
             on_unusable=settings.node.on_unusable_store,
-            is_durable=flush == "always",
+            is_durable=flush is not None,
         )
         self._agreement = self._new_agreement(settings, directory)
         self._clock = self._new_clock(directory, written_ms, is_durable=flush is not None)
@@ -187,10 +187,12 @@ class NodeValues:
     async def _keep_store(self) -> None:
         while self._is_flushed_late:
             await alarms.until(lambda: True, SYNC_EVERY_S)
+            if not self._store.is_state_written:  # Only a committed progress can be reported.
+                await trio.sleep(SYNC_EVERY_S / 50)
             flushed = self._agreement.before_flush()
             try:
-                if self._store.environment.needs_sync:
-                    await trio.to_thread.run_sync(self._store.environment.sync)
+                if self._store.needs_sync:
+                    await trio.to_thread.run_sync(self._store.sync)
             except StoreError as error:
                 if self._flush_failure is None:
                     log.error("cannot flush key-value data to disk", reason=str(error))
@@ -245,7 +247,7 @@ class NodeValues:
 
     def _open_journal(self) -> None:
         try:
-            self._store.open_journal()
+            self._store.open_journal(is_flushed_late=self._is_flushed_late)
         except StoreError as error:
             log.warning(
                 "cannot open the write journal: writing key-value data will be slower",

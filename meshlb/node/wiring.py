@@ -736,8 +736,8 @@ class Node:
         Raises:
             UpgradeError: it cannot take over, and nothing has changed.
         """
-        while self.store.empty_journal():  # Later, clients would wait for it.
-            await trio.lowlevel.checkpoint()
+        while self.store.empty_journal():  # noqa: ASYNC110 - a thread writes
+            await trio.sleep(READY_POLL_S / 10)  # Later, clients would wait for it.
         if not self.serving.accepting or self._leaving.is_set():
             raise UpgradeError("the node is not serving clients at the moment")
         await self._has_all.wait()

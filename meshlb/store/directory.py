@@ -10,16 +10,17 @@ import contextlib
 import os
 import shutil
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Literal, TypeVar
 
 import structlog
 
 from meshlb.errors import StoreError, UnusableStoreError
+from meshlb.store.damaged_files import ASIDE
 from meshlb.store.environment import lock_directory
 from meshlb.store.integrity import DATA, PINS, Owner, set_aside, set_aside_if_empty
-from meshlb.store.journal import JOURNAL
+from meshlb.store.journal import JOURNAL, JOURNALS
 from meshlb.store.pins.lmdb_pins import LmdbPins
 
 
@@ -29,6 +30,7 @@ class StoreDirectory:
     Attributes:
         path: the configured directory, or a temporary one.
         is_temporary: whether the directory is removed when the node ends.
+        unusable: the damaged stores that were set aside, and that nobody has deleted yet.
     """
 
     def __init__(self, configured: Path | None, *, inherited: Path | None = None) -> None:
@@ -44,6 +46,7 @@ class StoreDirectory:
         self.is_temporary = configured is None
         self._is_ours = inherited is None
         self.path = configured or inherited or _make()
+        self.unusable: Sequence[Path] = ()
 
     def touch(self) -> None:
         """Mark all files as used, because systems remove old files from temporary directories.
@@ -81,7 +84,7 @@ _log = structlog.get_logger(__name__)
 
 T = TypeVar("T")
 
-OnUnusable = Literal["stop", "empty"]
+OnUnusable = Literal["stop", "empty"] | None
 
 
 def open_pins(data_dir: Path, owner: Owner, *, on_unusable: OnUnusable) -> LmdbPins:
@@ -89,9 +92,12 @@ def open_pins(data_dir: Path, owner: Owner, *, on_unusable: OnUnusable) -> LmdbP
     set_aside_if_empty(data_dir)
     with contextlib.suppress(OSError):
         if (data_dir / JOURNAL).stat().st_size and not (data_dir / DATA).exists():
-            set_aside(data_dir, JOURNAL)  # It belongs to tables that were moved away.
+            set_aside(data_dir, *JOURNALS)  # It belongs to tables that were moved away.
     return opened(
-        lambda: LmdbPins(data_dir, owner=owner), data_dir, JOURNAL, on_unusable=on_unusable
+        lambda: LmdbPins(data_dir, owner=owner, is_durable=True),
+        data_dir,
+        *JOURNALS,
+        on_unusable=on_unusable,
     )
 
 
@@ -113,23 +119,37 @@ def opened(
             starts with an empty one.
 
     Raises:
-        UnusableStoreError: the store is unusable, and `on_unusable` is `stop`; the message says
-            what to do.
+        UnusableStoreError: the store is unusable, and `on_unusable` is not `empty`; the message
+            says what to do.
         StoreError: the directory cannot be used.
     """
     try:
         return open_store()
     except UnusableStoreError as error:
-        if on_unusable == "stop":
+        if on_unusable != "empty":
             raise
-        lock = lock_directory(directory)
-        try:
-            kept = set_aside(directory, *others)
-        finally:
-            os.close(lock)
-        _log.error(
-            f"store unusable: starting without its {contents}; its files are kept at this path",
-            reason=str(error),
-            kept=str(kept),
-        )
+        set_store_aside(directory, error, *others, contents=contents)
         return open_store()
+
+
+def set_store_aside(directory: Path, error: StoreError, *others: str, contents: str) -> None:
+    """Rename the files of an unusable store, and log that; may raise StoreError."""
+    lock = lock_directory(directory)
+    try:
+        kept = set_aside(directory, *others)
+    finally:
+        os.close(lock)
+    _log.error(
+        f"store unusable: starting without its {contents}; its files are kept at this path",
+        reason=str(error),
+        kept=str(kept),
+    )
+
+
+def stores_set_aside(data_dir: Path) -> list[Path]:
+    """Return the tables of pins and values that were set aside, unless they are empty."""
+    try:
+        found = (it for each in ("", "values/") for it in data_dir.glob(f"{each}{DATA}*{ASIDE}"))
+        return sorted(path for path in found if path.stat().st_size)
+    except OSError:
+        return []

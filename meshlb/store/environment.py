@@ -3,12 +3,11 @@
 Owns the directory, its lock, the size of the memory map, and the translation of LMDB's errors. Must
 not know what is stored.
 
-Durability: a commit is written to the page cache and not to the disk, so it survives the end of
-every process, but not a power cut. `sync` makes all commits so far survive that as well; call it in
-a thread. Until then the kernel writes pages in any order, so a power cut may leave an unreadable
-store. With `is_durable`, LMDB flushes new pages before it writes the page that refers to them, and
-then flushes that page too: a commit is on the disk once it ends, and cannot harm an earlier one.
-Such a commit may take as long as the disk does, so `begin` leaves it to a thread.
+Durability: the stores of a node are opened with `is_durable`. LMDB then flushes new pages before it
+writes the page that refers to them, and flushes that page too: a commit is on the disk once it
+ends, and no power cut can harm an earlier one. Such a commit may take as long as the disk does, so
+`begin` leaves it to a thread. Programs that fill a store from outside do without: their store is
+safe only after `sync` or `close`.
 
 The memory map is read-only, so that a full disk causes an error and not a SIGBUS. The only map to
 which LMDB writes is that of the readers; see `lock_file`.
@@ -24,7 +23,7 @@ from typing import Any, TypeVar
 
 import lmdb
 
-from meshlb.errors import StoreError, UnusableStoreError
+from meshlb.errors import DamagedStoreError, StoreError, UnusableStoreError
 from meshlb.store import integrity, lock_file
 from meshlb.store.files import flush_names
 from meshlb.store.integrity import Owner
@@ -67,6 +66,7 @@ class Environment:
         contents: str = integrity.PINS,
         map_bytes: int = MAP_BYTES_FIRST,
         is_durable: bool = False,
+        is_shared: bool = True,
     ) -> None:
         """Open or create the store in `data_dir`.
 
@@ -75,8 +75,9 @@ class Environment:
             owner: the node to which the store must belong; None: do not check.
             contents: what the store holds, for messages.
             map_bytes: the first size of the memory map.
-            is_durable: whether a commit survives a power cut. No other process may read such a
-                store.
+            is_durable: whether a commit survives a power cut.
+            is_shared: whether other processes may read the store. A transaction then has to end in
+                the thread that has begun it.
 
         Raises:
             UnusableStoreError: the store is damaged, or belongs to another cluster; the message
@@ -88,22 +89,33 @@ class Environment:
         self.on_write: Callable[[bool], None] = lambda committed: None
         self.on_reopened: Callable[[], None] = lambda: None
         self._reader: Any = None
-        self._is_durable = is_durable
+        self.is_durable, self._is_shared = is_durable, is_shared
         self.needs_sync = True
         """Whether there may be commits that `sync` has not flushed."""
         self._lock = lock_directory(data_dir)
         try:
-            self._is_sound = integrity.check_pages(data_dir, contents=contents)
-            if owner is not None:
-                integrity.check_owner(data_dir, owner, contents=contents)
+            self._check(owner)
             lock_file.prepare(data_dir)
+            if is_durable:
+                _create(data_dir)
             self.lmdb = self._open(map_bytes)
             self.readers = lock_file.number(data_dir)
-            if is_durable:
-                _flush_names(data_dir)
         except BaseException:
             self.close()
             raise
+
+    def _check(self, owner: Owner | None) -> None:
+        """Check pages and owner; a damaged store of another cluster is reported as the latter."""
+        try:
+            self._is_sound = integrity.check_pages(self.directory, contents=self._contents)
+        except DamagedStoreError:
+            self._check_owner(owner)
+            raise
+        self._check_owner(owner)
+
+    def _check_owner(self, owner: Owner | None) -> None:
+        if owner is not None:
+            integrity.check_owner(self.directory, owner, contents=self._contents)
 
     def read(self) -> Any:
         """Return a read transaction that sees every commit so far, and is valid until `write`."""
@@ -112,7 +124,13 @@ class Environment:
         return self._reader
 
     def _open(self, map_bytes: int) -> Any:
-        return _open(self.directory, map_bytes, self._contents, is_durable=self._is_durable)
+        return _open(
+            self.directory,
+            map_bytes,
+            self._contents,
+            is_durable=self.is_durable,
+            is_shared=self._is_shared,
+        )
 
     @property
     def used_bytes(self) -> int:
@@ -151,7 +169,8 @@ class Environment:
         committed = False
         try:
             result = self._write(action)
-            committed = self.needs_sync = True
+            committed = True
+            self.needs_sync |= not self.is_durable
         finally:
             if is_reported:
                 self.on_write(committed)
@@ -202,7 +221,7 @@ class Environment:
             StoreError: the disk is full or fails; nothing was written.
         """
         self._end_reader()
-        self.needs_sync = True
+        self.needs_sync |= not self.is_durable
         if failure is not None:
             self._recover(failure)
         return failure is None
@@ -218,6 +237,9 @@ class Environment:
             self.lmdb.set_mapsize(map_bytes)
             self.on_reopened()
             return
+        if isinstance(failure, lmdb.CorruptedError | lmdb.PageNotFoundError):
+            self._is_sound = False
+            raise integrity.damaged(self.directory, str(failure), contents=self._contents)
         self._revive()
         raise self.unwritable(failure) from failure
 
@@ -264,7 +286,8 @@ class Environment:
     def _close(self, environment: Any) -> None:
         self._end_reader()
         try:
-            self.sync()
+            if self.needs_sync:
+                self.sync()
         except StoreError:
             environment.close()
         else:
@@ -279,6 +302,22 @@ def _commit(transaction: Any) -> Failure:
     except lmdb.Error as error:
         return error
     return None
+
+
+def _create(directory: Path) -> None:
+    """Create a missing store in one step, because LMDB does not flush its first two pages."""
+    path, draft = directory / integrity.DATA, directory / f"{integrity.DATA}.new"
+    try:
+        if path.exists() and path.stat().st_size:
+            return
+        draft.unlink(missing_ok=True)
+        with lmdb.open(str(draft), subdir=False, lock=False, mode=0o600) as environment:
+            environment.sync(True)
+        draft.replace(path)
+    except (OSError, lmdb.Error) as error:
+        reason = str(error).removeprefix(f"{draft}: ")
+        raise StoreError(f"data_dir {directory} cannot be used: {reason}") from error
+    _flush_names(directory)
 
 
 def _flush_names(directory: Path) -> None:
@@ -321,7 +360,9 @@ def lock_directory(directory: Path) -> int:
     return lock
 
 
-def _open(directory: Path, map_bytes: int, contents: str, *, is_durable: bool) -> Any:
+def _open(
+    directory: Path, map_bytes: int, contents: str, *, is_durable: bool, is_shared: bool
+) -> Any:
     try:
         return lmdb.open(
             str(directory),
@@ -331,7 +372,7 @@ def _open(directory: Path, map_bytes: int, contents: str, *, is_durable: bool) -
             max_readers=READERS_MAX,
             sync=is_durable,
             metasync=is_durable,
-            lock=not is_durable,  # LMDB's own lock belongs to one thread, but another one commits.
+            lock=is_shared,
             readahead=False,
             meminit=False,
         )

@@ -10,18 +10,19 @@ import signal
 import subprocess
 import sys
 import tomllib
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 import structlog
 
-from meshlb.errors import StoreError, UnusableStoreError
+from meshlb.errors import DamagedStoreError, StoreError, UnusableStoreError
 from meshlb.files.kept_program import child_python
 from meshlb.records import dataclass
 from meshlb.store import walk
 from meshlb.store.damaged_files import free_suffix, set_file_aside
-from meshlb.store.files import read_private, write_private
+from meshlb.store.files import flush_names, read_private, write_private
 
 DATA: Final = "data.mdb"
 LOCK: Final = "lock.mdb"
@@ -141,13 +142,24 @@ def _last_line(words: str) -> str:
 def mark_clean(directory: Path) -> None:
     """Mark a store as closed and flushed, so that the next start need not read all of it."""
     try:
-        write_private(directory / CLEAN, _fingerprint(directory))
+        write_private(directory / CLEAN, _fingerprint(directory), is_durable=False)
     except (OSError, StoreError) as error:
         _log.info(
             "cannot mark a store in data_dir as cleanly closed: the next start will check all of"
             " it",
             reason=str(error),
         )
+
+
+@contextmanager
+def distrusted(directory: Path) -> Iterator[None]:
+    """Have every page read when the store is opened: a bad block changes no time of its file."""
+    paths = [path for path in directory.iterdir() if path.name != LOCK]
+    written_ns = max(path.lstat().st_mtime_ns for path in paths)
+    (directory / CLEAN).unlink(missing_ok=True)
+    yield
+    with suppress(OSError):  # The time of the last write dates the values of releases up to 0.4.1.
+        os.utime(directory / CLEAN, ns=(written_ns, written_ns))
 
 
 def _fingerprint(directory: Path) -> bytes:
@@ -218,14 +230,15 @@ def set_aside(directory: Path, *others: str) -> Path:
     try:
         for name in names:
             os.replace(directory / name, directory / f"{name}{suffix}")
+            flush_names(directory)  # No power cut may leave the tables without their owner or key.
     except OSError as error:
         raise _unreachable(directory, error) from error
     return directory / f"{DATA}{suffix}"
 
 
-def damaged(directory: Path, reason: str, *, contents: str = PINS) -> UnusableStoreError:
+def damaged(directory: Path, reason: str, *, contents: str = PINS) -> DamagedStoreError:
     """Return the error for a store that cannot be read."""
-    return UnusableStoreError(
+    return DamagedStoreError(
         f"the store in {directory} is damaged ({reason}); move {DATA} and {LOCK} away and start"
         f" again: the {contents} come back from the other nodes"
     )

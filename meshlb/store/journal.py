@@ -10,7 +10,10 @@ again, and the old ones after it are ignored. A group that is cut short or damag
 and nobody was told that it was saved. A mark after the room for groups shows that the file as a
 whole has not been emptied, cut or filled with zeros.
 
-Owns the file and the format of groups. Must not know what is in a group.
+Pins cannot wait for that commit, so their next generation begins in a second file, the *bridge*,
+while the first one is still needed. The one after it is in the first file again.
+
+Owns the files and the format of groups. Must not know what is in a group.
 """
 
 import errno
@@ -29,6 +32,12 @@ from meshlb.store.integrity import damaged
 JOURNAL: Final = "journal"
 """The name of the file, next to the store."""
 
+BRIDGE: Final = "journal.bridge"
+JOURNALS: Final = JOURNAL, BRIDGE
+
+_IN_BRIDGE: Final = b"brdg"
+"""How the generations in the bridge begin."""
+
 JOURNAL_BYTES_MAX: Final = 2 * 1024 * 1024
 """The journal of values; further groups go to the tables. It has room for some thousand changes,
 which the tables can commit in some milliseconds."""
@@ -45,6 +54,17 @@ _PAGE_BYTES: Final = 4_096
 _AHEAD_BYTES: Final = 256 * 1024
 
 
+def file_of(generation: bytes) -> str:
+    """Return the name of the file that has the groups of `generation`."""
+    return BRIDGE if generation.startswith(_IN_BRIDGE) else JOURNAL
+
+
+def new_generation(name: str = JOURNAL) -> bytes:
+    """Draw a generation for the file `name`."""
+    prefix = _IN_BRIDGE if name == BRIDGE else b"j"
+    return prefix + os.urandom(GENERATION_BYTES - len(prefix))
+
+
 class Journal:
     """The file, open until `close`. `append`, `mark_end` and `flush` may be called in any thread.
 
@@ -53,13 +73,13 @@ class Journal:
             go to the tables then, because the kernel may have dropped what it could not write.
     """
 
-    def __init__(self, directory: Path, *, flushes_name: bool = True) -> None:
+    def __init__(self, directory: Path, name: str = JOURNAL, *, flushes_name: bool = True) -> None:
         """Open or create the journal in `directory`; `resize` flushes its name too.
 
         Raises:
             StoreError: it cannot be opened.
         """
-        self._path = directory / JOURNAL
+        self._path = directory / name
         self._generation = b""
         self._number = self._end = 0
         self._room_bytes = JOURNAL_BYTES_MAX
@@ -111,12 +131,17 @@ class Journal:
     def has_room(self, group_bytes: int) -> bool:
         """Return whether a group fits into the journal, and a generation has been started."""
         end = self._end + _BEFORE + group_bytes
-        return bool(self._generation) and end <= self._room_bytes and not self.has_failed
+        return self.is_writable and end <= self._room_bytes
 
     @property
-    def is_nearly_full(self) -> bool:
-        """Whether less than a quarter of the room is left."""
-        return 4 * self._end > 3 * self._room_bytes
+    def is_writable(self) -> bool:
+        """Whether a generation has been started, and has not failed."""
+        return bool(self._generation) and not self.has_failed
+
+    @property
+    def filled(self) -> float:
+        """The part of the room that is taken."""
+        return self._end / max(1, self._room_bytes)
 
     def append(self, group: bytes) -> OSError | None:
         """Write `group` to the disk; return the error if that has failed."""
@@ -167,10 +192,13 @@ class JournalTail:
 
     def __init__(self, directory: Path) -> None:
         """Open the journal in `directory`; if there is none, only `read` fails."""
-        self.generation, self._end, self._descriptor = b"", 0, -1
-        with suppress(FileNotFoundError):
-            self._descriptor = os.open(directory / JOURNAL, os.O_RDONLY | os.O_CLOEXEC)
-            os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_RANDOM)  # See `mark_end`.
+        self.generation, self._end = b"", 0
+        self._descriptors: dict[str, int] = {}
+        for name in JOURNALS:
+            with suppress(FileNotFoundError):
+                opened = os.open(directory / name, os.O_RDONLY | os.O_CLOEXEC)
+                os.posix_fadvise(opened, 0, 0, os.POSIX_FADV_RANDOM)  # See `mark_end`.
+                self._descriptors[name] = opened
 
     def begin(self, generation: bytes) -> None:
         """Continue with the first group of `generation`."""
@@ -179,8 +207,9 @@ class JournalTail:
     def read(self) -> Iterator[bytes]:
         """Yield the groups that were completed since the last call; may raise OSError."""
         generation, size_bytes = self.generation, _PAGE_BYTES
+        descriptor = self._descriptors.get(file_of(generation), -1)
         while generation:
-            content, start = os.pread(self._descriptor, size_bytes, self._end), 0
+            content, start = os.pread(descriptor, size_bytes, self._end), 0
             while content.startswith(generation, start) and (found := _group_at(content, start)):
                 yield found[1]
                 start += _BEFORE + len(found[1])
@@ -194,13 +223,12 @@ class JournalTail:
                 size_bytes *= 4
 
     def close(self) -> None:
-        """Close the file; closing twice does no harm."""
-        if self._descriptor >= 0:
-            os.close(self._descriptor)
-            self._descriptor = -1
+        """Close the files; closing twice does no harm."""
+        while self._descriptors:
+            os.close(self._descriptors.popitem()[1])
 
 
-def check_end(directory: Path, *, contents: str) -> None:
+def check_end(directory: Path, name: str = JOURNAL, *, contents: str) -> None:
     """Check a journal whose end was marked.
 
     Raises:
@@ -209,19 +237,22 @@ def check_end(directory: Path, *, contents: str) -> None:
     """
     end = b""
     try:
-        with suppress(FileNotFoundError), (directory / JOURNAL).open("rb") as file:
+        with suppress(FileNotFoundError), (directory / name).open("rb") as file:
             file.seek(max(0, file.seek(0, os.SEEK_END) - len(_END_MARK)))
             end = file.read()
     except OSError as error:
-        raise StoreError(f"{directory / JOURNAL}: {error.strerror}") from error
+        raise StoreError(f"{directory / name}: {error.strerror}") from error
     if end != _END_MARK:
         raise damaged(directory, "its journal has lost its end", contents=contents)
 
 
-def groups_in(directory: Path, generation: bytes, *, contents: str) -> Iterator[bytes]:
+def groups_in(
+    directory: Path, generation: bytes, *, contents: str, ends_at_gap: bool = False
+) -> Iterator[bytes]:
     """Yield the groups of `generation` in the journal of a store, in their order.
 
-    `contents` says what the store holds, for messages.
+    `contents` says what the store holds, for messages. `ends_at_gap` is for groups that were not
+    flushed one by one, of which a power cut may keep any.
 
     Raises:
         UnusableStoreError: a group is damaged that is not the last one.
@@ -229,6 +260,8 @@ def groups_in(directory: Path, generation: bytes, *, contents: str) -> Iterator[
     """
     for expected, (number, group) in enumerate(numbered_groups(directory, generation)):
         if number != expected:
+            if ends_at_gap:
+                return
             raise gap_before(number, directory, contents=contents)
         yield group
 
@@ -241,7 +274,7 @@ def gap_before(number: int, directory: Path, *, contents: str) -> UnusableStoreE
 
 def numbered_groups(directory: Path, generation: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the intact groups of `generation` with their numbers; may raise StoreError."""
-    content = read_private(directory / JOURNAL) or b""
+    content = read_private(directory / file_of(generation)) or b""
     start = 0
     if not content.startswith(generation) and _group_at(content, 0):
         return  # The journal belongs to other tables.

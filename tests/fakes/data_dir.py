@@ -25,6 +25,8 @@ WRITTEN_AGAIN = (
     "address-leases",
     "*clean",
     "*lock.mdb",
+    "journal.bridge",  # It is needed like `journal`, but only for a moment after each batch.
+    "values/suspect",
     "kubernetes/*",
     "events",
     "override-ages*",

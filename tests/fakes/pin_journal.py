@@ -15,7 +15,7 @@ def begin_journal(store: LmdbPins) -> None:
 def killed(store: LmdbPins, to: Path) -> Path:
     """Copy the files as a kill would leave them, but spare the next start the check of pages."""
     to.mkdir()
-    for name in ("data.mdb", "journal"):
+    for name in ("data.mdb", "journal", "journal.bridge"):
         shutil.copy(store.environment.directory / name, to)
     (to / integrity.CLEAN).write_bytes(integrity._fingerprint(to))
     return to

@@ -1,4 +1,4 @@
-"""A node whose `data_dir` a power cut has damaged gets everything back from the others."""
+"""A node whose `data_dir` is damaged gets everything back from the others."""
 
 import os
 import urllib.request
@@ -45,3 +45,41 @@ def test_a_node_with_damaged_files_takes_all_from_its_peers(start_mesh: StartMes
     for name in ("keyring", "overrides"):
         assert (folder / f"{name}.3.unusable").exists()
     assert "Traceback" not in hit.output()
+
+
+def test_by_default_a_damaged_node_waits_until_its_peers_have_everything(
+    start_mesh: StartMesh,
+) -> None:
+    mesh = start_mesh(nginx=2, redis_port=free_port(), on_unusable_store="")
+    behind, knowing, hit = mesh.nodes
+    folder = hit.folder / "state"
+    mesh.wait_for_votes()
+    behind.kill()
+    with mesh.redis(hit) as redis:
+        redis.set("session", "cart")
+    knowing.kill()
+    hit.kill()
+    for path in folder.rglob("data.mdb"):
+        path.write_bytes(DAMAGES["zeros"](path.read_bytes()))
+    hit.start()
+    wait_until(lambda: "no other node answers" in hit.output(), "it waits")
+    assert hit.terminate() == 0
+    hit.start()
+    behind.start()
+    wait_until(lambda: f"behind: {knowing.name}" in hit.output(), "it waits for the second peer")
+    assert not list(folder.rglob("*.unusable"))
+    knowing.start()
+    mesh.wait_ready()
+    mesh.wait_for_votes()
+    with mesh.redis(hit) as redis:
+        assert redis.get("session") == "cart"
+    assert len(list(folder.rglob("data.mdb.unusable"))) == 2
+
+    def is_reported() -> bool:
+        return "A damaged store was set aside" in str(hit.ask("/v1/health"))
+
+    wait_until(is_reported, "there is a finding")
+    for path in folder.rglob("*.unusable"):
+        path.unlink()
+    wait_until(lambda: not is_reported(), "the finding ends")
+    assert not [node.name for node in mesh.nodes if "Traceback" in node.output()]

@@ -38,7 +38,6 @@ READING = "*open* *stat* read close"
 
 ALLOWED = {
     # The stores' unflushed commits, which have to precede the messages that tell of them.
-    "store/environment.py:_write": "pwrite* writev",
     "store/journal.py:write": "pwrite*",
     # A worker reads what its member has just written, so the kernel has it in its cache.
     "store/journal.py:read": "pread*",

@@ -77,11 +77,14 @@ class NodeSettings(Table):
     once. It is created if it is missing. If it is not set, pins are kept in a temporary directory:
     they survive an upgrade, but after a restart only the other nodes still hold them."""
 
-    on_unusable_store: Literal["stop", "empty"] = "stop"
+    on_unusable_store: Literal["stop", "empty"] | None = None
     """What to do if [files in `data_dir` are damaged](disks.md#damaged-files), or its pins or
     values belong to another cluster. `"stop"` exits with an error that says what to do. `"empty"`
-    renames the files to end in `.unusable`, logs that, and starts without them. Choose `"empty"` in
-    a cluster, where the other nodes still hold their content."""
+    renames the files to end in `.unusable`, logs that, and starts without them, even if no other
+    node has their content.
+
+    If it is not set, a node whose pins or values are damaged waits until the other nodes can
+    replace them, and then renames the files. In all other cases it stops."""
 
     flush: Literal["always", "second"] = "always"
     """When the [values of Redis clients](sessions.md) in `data_dir` are synced to the disk.
@@ -91,7 +94,7 @@ class NodeSettings(Table):
     few milliseconds to a write, and much more only if the disks of most voters are slow.
 
     `"second"` syncs once a second, as for pins. Crashes of nodes still lose nothing. If most voters
-    lose power at once, the last second of writes is lost, and the stores of these nodes may be too.
+    lose power at once, the last second of writes is lost.
     """
 
     watch_certificates: Annotated[bool, FLAG] = False

@@ -68,6 +68,7 @@ class Health:
             changes=recent_changes() if outages else (),
             votes_unsaved=voting.shared.degraded if (voting := self._node.voting) else None,
             awaited_voters=voting.shared.machine.awaited_voters if voting else (),
+            unusable_stores=[str(each) for each in self._node.parts.directory.unusable],
             diagnoses=[self._as_applied(each) for each in self._node.mesh.fitness.diagnoses()],
         )
         found = findings_of(evidence, self._rules)

@@ -68,6 +68,8 @@ class Evidence(NamedTuple):
     """Each pool that ignores its health checks, and why a backend fails them."""
     votes_unsaved: str | None = None
     """Why the node cannot save its votes."""
+    unusable_stores: Sequence[str] = ()
+    """The damaged stores that the node has set aside."""
     diagnoses: Sequence[Diagnosis] = ()
     """The troubles of all live members."""
     has_stolen_secrets: bool = False

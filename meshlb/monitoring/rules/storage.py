@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Final
 
-from meshlb.monitoring.findings.finding import ERROR, ONLY_IF_OPEN, Finding, Trouble
+from meshlb.monitoring.findings.finding import ERROR, ONLY_IF_OPEN, WARNING, Finding, Trouble
 from meshlb.monitoring.rules.evidence import Evidence
 
 PINS: Final = Trouble(
@@ -26,10 +26,16 @@ MISSED_WRITES: Final = Trouble(
     detail="bring back {voters}, or give these writes up with `meshlb forget`",
 )
 VOTES: Final = Trouble("disk", ERROR, "This node cannot save its votes", detail="{reason}")
+SET_ASIDE: Final = Trouble(
+    "disk",
+    WARNING,
+    "A damaged store was set aside",
+    detail="check the disk, and then delete {files} and the other files *.unusable",
+)
 
 
 def of_storage(evidence: Evidence) -> Iterator[Finding]:
-    """Yield what cannot be saved, or was missed."""
+    """Yield what cannot be saved, was missed, or was damaged."""
     store, values = evidence.status["store"], evidence.status.get("values")
     if not store["written"]:
         yield PINS(reason=store["reason"], waiting=store["waiting"])
@@ -41,3 +47,5 @@ def of_storage(evidence: Evidence) -> Iterator[Finding]:
         yield MISSED_WRITES(voters=", ".join(evidence.awaited_voters))
     if evidence.votes_unsaved:
         yield VOTES(reason=evidence.votes_unsaved, after_s=after_s)
+    if evidence.unusable_stores:
+        yield SET_ASIDE(files=list(evidence.unusable_stores))

@@ -10,13 +10,15 @@ those that are not committed yet.
 
 A commit is one group in the journal (`pin_journal`), which goes through this cycle:
 
-    none       Commits go to the tables. Once these are flushed, no power cut can bring back tables
-               that need the old groups, and `begin_journal` may overwrite them.
     filling    Commits go to the journal, and their rows stay in a `PinBatch`.
-    emptying   The batch is large enough. Each commit also writes a slice of it to the tables, in
-               the order of keys. The last slice brings the counts and sums, and ends the journal.
+    emptying   The batch is large enough. The tables get it in slices, in the order of keys.
+    switching  The last slice brings the counts and sums, and names a generation in the other file.
+               Until it is on the disk, each commit goes to both files, so the generation that a
+               worker or the next start finds in the tables is complete.
 
-Whatever the journal cannot take ends it at once: a failed write, freed names, a copy, `close`.
+The bridge is emptied at once. A thread waits for the flushes of this cycle (`BackgroundWriter`).
+Whatever the journal cannot take goes to the tables while the caller waits: a failed write, freed
+names, the end of a copy, `close`, and all commits before `allow_journal`.
 
 On a full disk the node continues from memory: reads and writes still work, `degraded` has the
 reason, the log reports it, and `commit` tries again from time to time.
@@ -36,7 +38,6 @@ For one thread only, except `sync` and `prepare_journal`.
 
 import contextlib
 import math
-import os
 import struct
 import sys
 import threading
@@ -44,7 +45,8 @@ import time
 from bisect import bisect_right, insort
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from itertools import chain, islice
+from functools import partial
+from itertools import chain, islice, pairwise
 from pathlib import Path
 from typing import Any, Final
 
@@ -57,9 +59,10 @@ from meshlb.core.pins.pin import MS_PER_S, Pin
 from meshlb.core.pins.room import PinRoom, records_max
 from meshlb.errors import StoreError, WireError
 from meshlb.model import BackendId, BackendName, PoolName, SessionKey
+from meshlb.store.background import BackgroundWriter
 from meshlb.store.environment import MAP_BYTES_FIRST, Environment
 from meshlb.store.integrity import Owner, damaged
-from meshlb.store.journal import GENERATION_BYTES, Journal
+from meshlb.store.journal import BRIDGE, JOURNAL, Journal, file_of, new_generation
 from meshlb.store.pins import clock_steps, tables
 from meshlb.store.pins.bulk import Run, RunTranslator, Stored, cut, summed_up
 from meshlb.store.pins.expiry import SWEEP_PINS_MAX, SweepResult, find_expired
@@ -73,7 +76,14 @@ from meshlb.store.pins.packing import (
     packed_number,
     unpack,
 )
-from meshlb.store.pins.pin_journal import ROOM_BYTES_PER_PIN, PinBatch, PinRows, Rows, batch_pins
+from meshlb.store.pins.pin_journal import (
+    FILLED_MAX,
+    ROOM_BYTES_PER_PIN,
+    PinBatch,
+    PinRows,
+    Rows,
+    batch_pins,
+)
 from meshlb.wire.limits import RUN_PINS_MAX
 from meshlb.wire.messages import TableRun
 
@@ -141,8 +151,12 @@ forgotten."""
 RETRY_S = 5.0
 """The time between two attempts to write to a store after a failure."""
 
-JOURNAL_RETRY_S = 60.0
+JOURNAL_RETRY_S = 1.0
 """The time for which commits go to the tables after the journal has failed."""
+
+BUSY_S_MAX = 1.0
+"""How long a flush may have lasted for a commit that the journal cannot take to wait for the disk
+too. Beyond it, pins stay in memory as on a full disk."""
 
 SLICE_PINS = 1_024
 """The rows of a batch that one transaction writes. All at once would stop the node for too long,
@@ -181,11 +195,12 @@ class LmdbPins:
         *,
         owner: Owner | None = None,
         map_bytes: int = MAP_BYTES_FIRST,
+        is_durable: bool = False,
     ) -> None:
         """Open or create the store of `owner` in `data_dir`.
 
         `map_bytes` is the first size of the memory map, for programs that fill a store from
-        outside.
+        outside. For `is_durable`, see `environment`.
 
         Raises:
             UnusableStoreError: the store is damaged, or belongs to another cluster.
@@ -201,7 +216,9 @@ class LmdbPins:
         self.on_provisional: Callable[[SessionKey], None] = lambda key: None
         self.buckets = Buckets()
         self.room = PinRoom()
-        self.environment = Environment(data_dir, owner=owner, map_bytes=map_bytes)
+        self.environment = Environment(
+            data_dir, owner=owner, map_bytes=map_bytes, is_durable=is_durable
+        )
         self._unwritten = UnwrittenPins()
         self._recent: RecentCache[SessionKey, Pin] = RecentCache(HOT_PINS_MAX)
         self._absent: set[SessionKey] = set()
@@ -220,7 +237,13 @@ class LmdbPins:
         self._unsaved_notes: Rows = {}
         self._contact_due = -math.inf
         """The table time from which a contact is saved."""
-        self._journal: Journal | None = None
+        self._journals: dict[str, Journal] = {}
+        self._writer = BackgroundWriter(self.environment)
+        self._next: PinBatch | None = None
+        """The generation that the commit under way names."""
+        self._is_spare_ready = False
+        self._rows_since_slice = 0
+        self._syncing_since = math.inf
         self._journal_at = math.inf
         """The monotonic time from which a journal may begin."""
         self._batch_pins = batch_pins(0, self.room.records_max)
@@ -235,8 +258,9 @@ class LmdbPins:
             self.environment.close()
             raise
         self.environment.on_reopened = self._reopen_tables
-        with contextlib.suppress(StoreError):  # Workers open the file when they start.
-            self._journal = Journal(self.environment.directory, flushes_name=False)
+        with contextlib.suppress(StoreError):  # Workers open the files when they start.
+            for name in (BRIDGE, JOURNAL):
+                self._journals[name] = Journal(self.environment.directory, name, flushes_name=False)
         if self._batch.groups < groups_needed:
             self._batch.groups = groups_needed
             self._recount()
@@ -557,22 +581,36 @@ class LmdbPins:
             self._contact_due = -math.inf
             self._commit()
 
-    def _commit(self, *, ends_journal: bool = False) -> None:
+    def _commit(self, *, to_tables: bool = False, ends_journal: bool = False) -> None:
         if self.degraded is not None and time.monotonic() < self._retry_at:
             self._bound_memory()
             return
         try:
             rows = self._pack_unwritten()
-            if ends_journal or not self._append(rows):
-                self._write_pins(rows)
+            if to_tables or ends_journal or self._drops_replaced:
+                self._write_pins(rows, ends_journal=ends_journal)
+            else:
+                self._save(rows)
         except StoreError as error:
             self._degrade(str(error))
             return
         self._unwritten.clear()
         if self.degraded is not None:
             self._recover()
-        if self._is_emptying():
-            self.empty_journal(SLICE_PINS + 8 * len(rows))
+        if not to_tables and self._is_emptying():
+            self._rows_since_slice += len(rows)
+            self._continue_emptying()
+
+    def _save(self, rows: PinRows) -> None:
+        """Commit `rows` to the journal, or else to the tables; may raise StoreError."""
+        if not self._append(rows):
+            if self._is_disk_busy():
+                raise StoreError(f"the disk of {self.environment.directory} is too slow")
+            self._write_pins(rows)
+
+    def _is_disk_busy(self) -> bool:
+        is_late = time.monotonic() > self._syncing_since + BUSY_S_MAX
+        return is_late or not self._writer.finish(BUSY_S_MAX)
 
     def _pack_unwritten(self) -> PinRows:
         """Return the records to write; forget those for whose names no number can be freed."""
@@ -594,6 +632,9 @@ class LmdbPins:
 
     def _collect_names(self) -> None:
         """Free unused names without waiting for the sweep; this reads every record."""
+        self._writer.finish()
+        if self._incoming is not None:
+            self._incoming.write_all()
         self.names.begin_collection()
         for table_set in self._table_sets():
             cursor = self.environment.read().cursor(table_set.pins)
@@ -616,37 +657,58 @@ class LmdbPins:
             self.names.save(transaction, self._names_table, self._meta)
             return result
 
+        self._writer.finish()
         result = self.environment.write(write)
         self.names.saved()
         return result
 
-    def _write_pins(self, rows: PinRows) -> None:
-        """Write the batch and `rows` to the tables, with all that belongs to them."""
-        batch = self._batch
+    def _write_pins(self, rows: PinRows, *, ends_journal: bool = False) -> None:
+        """Write the batch and `rows` to the tables, and wait for the disk."""
+        self._writer.finish()
+        batch, journal, generation = self._batch, self._journal, b""
+        if batch.generation and journal is not None and journal.is_writable and not ends_journal:
+            generation = new_generation(file_of(batch.generation))
 
         def write(transaction: Any) -> None:
-            if batch.generation:
-                transaction.cursor(self._names_table).putmulti(batch.names.items())
-                self._tables.absorb(transaction, batch.counts)
-                tables.name_journal(transaction, self._meta, b"")
-            if notes := batch.notes | self._unsaved_notes:
-                transaction.cursor(self._meta).putmulti(notes.items())
-            self._tables.save(transaction, self.names, self.buckets, without=self.room.sums)
-            self._tables.put(transaction, batch.pins | rows)
+            self._put_batch(transaction, rows, generation)
             if self._drops_replaced and self._before is not None:
                 tables.drop_replaced(self.environment.lmdb, transaction, self._meta, self._before)
 
-        while len(batch.pins) > SLICE_PINS:
-            self._write_slice(batch.between(None, None, SLICE_PINS))
+        limit = max(8 * SLICE_PINS, len(batch.pins) // 8)  # Each slice costs two flushes.
+        while len(batch.pins) > limit:
+            part = batch.between(None, None, limit)
+            # Workers have these rows. A report would announce moves that are not committed yet.
+            self.environment.write(partial(self._put_slice, part), is_reported=False)
+            batch.forget(part)
         self._write(write)
         self._tables.saved(self.buckets)
         self._unsaved_notes.clear()
         if batch.generation:
-            self._batch = PinBatch()
-            if self._journal is not None and self._journal.has_failed:
-                self._journal_at = time.monotonic() + JOURNAL_RETRY_S
+            self._batch, self._is_spare_ready = PinBatch(generation), False
+            if journal is not None:
+                if journal.has_failed:
+                    self._journal_at = time.monotonic() + JOURNAL_RETRY_S
+                journal.begin(generation)
         if self._drops_replaced:
             self._before, self._drops_replaced = None, False
+
+    def _put_slice(self, rows: PinRows, transaction: Any) -> None:
+        batch = self._batch
+        transaction.cursor(self._names_table).putmulti(batch.names.items())
+        tables.name_journal(transaction, self._meta, batch.generation, batch.groups)
+        self._tables.put(transaction, rows)
+
+    def _put_batch(self, transaction: Any, rows: PinRows, generation: bytes) -> None:
+        """Put the batch and `rows`, with all that belongs to them, and name the next generation."""
+        batch = self._batch
+        if batch.generation:
+            transaction.cursor(self._names_table).putmulti(batch.names.items())
+            self._tables.absorb(transaction, batch.counts)
+            tables.name_journal(transaction, self._meta, generation)
+        if notes := batch.notes | self._unsaved_notes:
+            transaction.cursor(self._meta).putmulti(notes.items())
+        self._tables.save(transaction, self.names, self.buckets, without=self.room.sums)
+        self._tables.put(transaction, batch.pins | rows)
 
     def _degrade(self, reason: str) -> None:
         if self.degraded is None:
@@ -687,39 +749,43 @@ class LmdbPins:
 
     # The journal -------------------------------------------------------------------------
 
+    @property
+    def _journal(self) -> Journal | None:
+        return self._journals.get(file_of(self._batch.generation))
+
     def allow_journal(self) -> None:
-        """Use a journal from now on, because no release up to 0.4.1 may have to resume any more."""
+        """Begin a journal, because no release up to 0.4.1 may have to resume any more."""
         if self._journal is None:
             _log.warning("cannot open the journal of pins: each pin will write more to the disk")
         else:
-            self._journal_at = -math.inf
+            is_first, self._journal_at = self._journal_at == math.inf, -math.inf
+            if is_first and self.wants_journal and self.prepare_journal():
+                self.begin_journal()
 
     @property
     def wants_journal(self) -> bool:
         """Whether it is time for `prepare_journal` and `begin_journal`."""
-        is_busy = self._batch.generation or self.degraded or self._before or self._incoming
+        is_busy = self._batch.generation or self.degraded
         return not is_busy and time.monotonic() >= self._journal_at
 
     def prepare_journal(self) -> bool:
-        """Flush the tables, and return whether the file is ready; call it in a thread.
-
-        Raises:
-            StoreError: the disk fails.
-        """
-        assert self._journal is not None
+        """Return whether the file is ready for `begin_journal`; this waits for the disk."""
         assert not self._batch.generation
-        self.sync()
-        if self._journal.resize(self._batch_pins * ROOM_BYTES_PER_PIN):
+        if self._prepare(JOURNAL):
             return True
         self._journal_at = time.monotonic() + JOURNAL_RETRY_S
         return False
+
+    def _prepare(self, name: str) -> bool:
+        with self._syncing:
+            return self._journals[name].resize(self._batch_pins * ROOM_BYTES_PER_PIN)
 
     def begin_journal(self) -> None:
         """Write commits to the file that `prepare_journal` has made ready. Never raises."""
         self.commit()
         if self._journal is None or not self.wants_journal:
             return
-        generation = os.urandom(GENERATION_BYTES)
+        generation = new_generation()
         try:
             self._write(lambda it: tables.name_journal(it, self._meta, generation))
         except StoreError as error:
@@ -733,13 +799,18 @@ class LmdbPins:
     def _append(self, rows: PinRows) -> bool:
         """Commit `rows` and all that belongs to them to the journal; return False if it cannot."""
         names, counts, buckets = self.names, self._tables.counts, self.buckets
-        if not self._batch.generation or self._journal is None or names.has_freed or self.degraded:
+        journal, following = self._journal, self._next
+        if not self._batch.generation or journal is None or names.has_freed or self.degraded:
             return False
         in_memory = self.room.sums
         sums = {at: buckets.sum_of(at) ^ in_memory.get(at, 0) for at in buckets.changed}
         all_rows = rows, names.unsaved(), counts.unsaved(names), self._unsaved_notes
-        if not self._batch.append(self._journal, all_rows, sums):
+        if not self._batch.append(journal, all_rows, sums):
             return False
+        if following is not None:
+            spare = self._journals[file_of(following.generation)]
+            if not following.append(spare, all_rows, sums):
+                return False
         names.saved()
         counts.saved()
         buckets.changed.clear()
@@ -751,38 +822,69 @@ class LmdbPins:
         batch, journal = self._batch, self._journal
         return bool(batch.generation) and (
             batch.written_upto is not None
+            or self._next is not None
             or len(batch.pins) >= self._batch_pins
+            or journal is not self._journals.get(JOURNAL)
             or journal is None
-            or journal.is_nearly_full
+            or journal.filled > FILLED_MAX
             or journal.has_failed
         )
 
     def empty_journal(self, limit: int = 0) -> bool:
-        """Write the next slice of the batch to the tables; return whether more will follow."""
-        limit = limit or SLICE_PINS
-        rows = self._batch.between(self._batch.written_upto, None, limit)
-        if len(rows) < limit or self.degraded or self._journal is None or self._journal.has_failed:
-            self._end_journal()
+        """Go on writing the batch to the tables; return whether more than a slice is left."""
+        if not self._writer.finish(0):
+            return True
+        batch, limit = self._batch, limit or SLICE_PINS + 8 * self._rows_since_slice
+        rows = batch.between(batch.written_upto, None, limit)
+        if len(rows) < limit or self.degraded:
             return False
-        try:
-            self._write_slice(rows)
-        except StoreError as error:
-            self._degrade(str(error))
-            return False
+
+        def take(outcome: bool | StoreError) -> None:
+            if self._is_written(outcome):
+                batch.forget(rows)
+
+        self._rows_since_slice = 0
+        self._writer.commit(partial(self._put_slice, rows), take)
         return True
 
-    def _write_slice(self, rows: PinRows) -> None:
-        batch = self._batch
+    def _is_written(self, outcome: bool | StoreError) -> bool:
+        if isinstance(outcome, StoreError):
+            self._degrade(str(outcome))
+        return outcome is True
 
-        def write(transaction: Any) -> None:
-            transaction.cursor(self._names_table).putmulti(batch.names.items())
-            tables.name_journal(transaction, self._meta, batch.generation, batch.groups)
-            self._tables.put(transaction, rows)
+    def _continue_emptying(self) -> None:
+        """Start the next step, unless one is under way; all pins have to be committed."""
+        if not self._writer.finish(0) or not self._is_emptying() or self.degraded:
+            return
+        journal = self._journal
+        if journal is None or not journal.is_writable:
+            self._commit()
+            return
+        spare = BRIDGE if file_of(self._batch.generation) == JOURNAL else JOURNAL
 
-        # Workers have these rows. A report would announce moves that are not committed yet.
-        self.environment.write(write, is_reported=False)
-        batch.names.clear()
-        batch.forget(rows)
+        def take(is_ready: bool) -> None:
+            self._is_spare_ready = is_ready
+            journal.has_failed |= not is_ready
+
+        if self.empty_journal():
+            return
+        if self._is_spare_ready:
+            self._switch(spare)
+        else:
+            self._writer.run(partial(self._prepare, spare), take)
+
+    def _switch(self, spare: str) -> None:
+        following = self._next = PinBatch(new_generation(spare))
+        self._journals[spare].begin(following.generation)
+        self._is_spare_ready, self._rows_since_slice = False, 0
+
+        def take(outcome: bool | StoreError) -> None:
+            if self._is_written(outcome):
+                self._batch = following
+                self._count_records()
+            self._next = None
+
+        self._writer.commit(lambda it: self._put_batch(it, {}, following.generation), take)
 
     def _end_journal(self) -> bool:
         """Write all of the journal to the tables; return False if the disk refuses that."""
@@ -793,7 +895,10 @@ class LmdbPins:
     @property
     def needs_sync(self) -> bool:
         """Whether there may be commits that `sync` has not flushed."""
-        return self.environment.needs_sync or self._batch.flushed < self._batch.groups
+        return self.environment.needs_sync or bool(self._unflushed())
+
+    def _unflushed(self) -> list[PinBatch]:
+        return [it for it in (self._next, self._batch) if it is not None and it.flushed < it.groups]
 
     def sync(self) -> None:
         """Make every commit so far survive a power cut; call it in a thread.
@@ -802,12 +907,16 @@ class LmdbPins:
             StoreError: the disk fails.
         """
         with self._syncing:
-            batch = self._batch
-            if self._journal is not None and (groups := batch.groups) > batch.flushed:
-                self._journal.flush()
-                batch.flushed = groups
-            if self.environment.needs_sync:
-                self.environment.sync()
+            self._syncing_since = time.monotonic()
+            try:
+                for batch in self._unflushed():
+                    groups = batch.groups
+                    self._journals[file_of(batch.generation)].flush()
+                    batch.flushed = groups
+                if self.environment.needs_sync:
+                    self.environment.sync()
+            finally:
+                self._syncing_since = math.inf
 
     # Copies ------------------------------------------------------------------------------
 
@@ -823,24 +932,25 @@ class LmdbPins:
             StoreError: the disk is full or fails.
         """
         assert self._before is None
+        self._writer.finish()
         self._incoming = None
-        if not self._end_journal():
-            raise StoreError(str(self.degraded))
         self._incoming = IncomingTable(self)
         return self._incoming
 
     def _adopt(self, copy: tables.TableSet, sums: Sequence[int]) -> None:
-        self.commit()
-        if self._unwritten or self.room.counts:
+        self._commit(to_tables=True)
+        if self._unwritten or self.room.counts or self.degraded:
             raise StoreError("pins that are only in memory cannot be replaced")
 
         def activate(transaction: Any) -> None:
             tables.activate(transaction, self._meta, copy)
+            tables.name_journal(transaction, self._meta, self._batch.generation)
             copy.save(transaction, self.names, Buckets(sums), without={})
 
         self._write(activate)
         self.buckets.restart(sums)
         self._before, self._tables, self._incoming = self._tables, copy, None
+        self._count_records()
         self._sweep_at = 0.0
         self._tables.saved(self.buckets)
         self._recent, self._absent, self._swept = RecentCache(HOT_PINS_MAX), set(), None
@@ -887,8 +997,10 @@ class LmdbPins:
         clock has only expired pins, and a pin that the copy lacks counts as deleted.
         """
         self.commit()
-        if self.degraded is not None or self._is_emptying():
-            self.empty_journal()
+        if self.degraded is None:
+            self._continue_emptying()
+        elif self._batch.generation:
+            self._commit()
         if self.degraded is not None or self.has_replaced:
             return 0
         stored, upto = self._committed(self._swept, limit)
@@ -901,9 +1013,10 @@ class LmdbPins:
         self._sweep_at = min(self._sweep_at, dead.due_at)
         self._swept = upto if dead.stopped_after is None else dead.stopped_after
         if self._swept is None and self._table_sets() == [self._tables]:
-            if self.names.candidates >= (1 if self._are_all_names_used else UNUSED_NAMES_MAX):
-                self._end_journal()
-            if not self._batch.generation:  # Records that it has replaced may still have the names.
+            is_due = self.names.candidates >= (1 if self._are_all_names_used else UNUSED_NAMES_MAX)
+            if is_due := is_due and not self._is_disk_busy():
+                self._commit(to_tables=True)  # Records that the batch replaces may have the names.
+            if not self._batch.generation or (is_due and not self.degraded):
                 self._free_names()
         for key in dead.provisional:
             self.on_provisional(key)
@@ -931,8 +1044,7 @@ class LmdbPins:
 
         count(-1)
         try:
-            if not self._append(rows):
-                self._write_pins(rows)
+            self._save(rows)
         except StoreError as error:
             count(1)
             self._degrade(str(error))
@@ -946,6 +1058,7 @@ class LmdbPins:
     def close(self) -> None:
         """Commit and close; closing twice does no harm."""
         if self._is_open:
+            self._writer.finish()
             self._retry_at = 0.0
             if self._batch.generation or self._unsaved_notes:
                 self._commit(ends_journal=True)
@@ -953,10 +1066,10 @@ class LmdbPins:
             self._write_from_memory()
             with contextlib.suppress(StoreError):
                 self.sync()
-                if self._journal is not None and not self._batch.generation:
-                    self._journal.clear()
-            if self._journal is not None:
-                self._journal.close()
+                for journal in () if self._batch.generation else self._journals.values():
+                    journal.clear()
+            for journal in self._journals.values():
+                journal.close()
             self.environment.close()
             self._is_open = False
 
@@ -969,6 +1082,9 @@ def _last(page: list[Stored], limit: int) -> SessionKey | None:
 class IncomingTable:
     """A copy of a peer's table: `add` its runs, then `activate` or `abandon` it."""
 
+    tables: tables.TableSet
+    """The table set to which the copy is written."""
+
     def __init__(self, store: LmdbPins) -> None:
         """Begin a copy in `store`, and drop the remains of an earlier one.
 
@@ -977,11 +1093,21 @@ class IncomingTable:
         """
         self._store = store
         self._translator = RunTranslator(store.names)
-        environment, used = store.environment.lmdb, store._tables
-        self.tables: tables.TableSet = store._write(
-            lambda transaction: tables.create_other(environment, transaction, used)
-        )
-        """The table set to which the copy is written."""
+        self._waiting: list[Stored] = []
+        """The records that the disk does not have yet."""
+        self._records, self._last_key = 0, b""
+        self._failure: StoreError | None = None
+
+        def create(transaction: Any) -> None:
+            self.tables = tables.create_other(store.environment.lmdb, transaction, store._tables)
+
+        def take(outcome: bool | StoreError) -> None:
+            if outcome is not True:
+                self._failure = outcome or StoreError("the store had to grow first")
+
+        store._writer.commit(create, take)
+        if self._failure is not None:
+            raise self._failure
 
     def add(self, run: TableRun, now: float) -> None:
         """Append a run; `now` is table time.
@@ -991,19 +1117,41 @@ class IncomingTable:
 
         Raises:
             WireError: the run is invalid; nothing of it is stored.
-            StoreError: the disk is full or fails; nothing of the run is stored.
+            StoreError: the disk is full or fails; the copy has to be abandoned.
         """
         landed = self._translator.translate(run, now)
+        keys = [self._last_key, *(key for key, _ in landed)]
+        if any(before >= key for before, key in pairwise(keys)):
+            raise WireError("packed records are not in ascending order of keys")
+        if self._records + len(landed) > self._store.room.records_max:
+            raise StoreError("the table has more pins than the disk has room for")
+        self._records, self._last_key = self._records + len(landed), keys[-1]
+        self._waiting += landed
+        self._write(patience_s=0 if len(self._waiting) < UNWRITTEN_PINS_MAX else None)
+
+    def _write(self, *, patience_s: float | None) -> None:
+        """Start to commit the records that wait, once the disk has the previous ones."""
+        writer = self._store._writer
 
         def append(transaction: Any) -> None:
-            records = transaction.stat(self.tables.pins)["entries"] + len(landed)
-            if records > self._store.room.records_max:
-                raise StoreError("the table has more pins than the disk has room for")
-            _, added = transaction.cursor(self.tables.pins).putmulti(landed, append=True)
-            if added != len(landed):
-                raise WireError("packed records are not in ascending order of keys")
+            transaction.cursor(self.tables.pins).putmulti(self._waiting, append=True)
 
-        self._store._write(append)
+        def take(count: int, outcome: bool | StoreError) -> None:
+            if isinstance(outcome, StoreError):
+                self._failure = outcome
+            elif outcome:
+                del self._waiting[:count]
+
+        if writer.finish(patience_s) and self._waiting and self._failure is None:
+            writer.commit(append, partial(take, len(self._waiting)))
+        if self._failure is not None:
+            raise self._failure
+
+    def write_all(self) -> None:
+        """Wait until the disk has all records so far; may raise StoreError."""
+        self._write(patience_s=None)
+        while self._waiting:
+            self._write(patience_s=None)
 
     def activate(self) -> None:
         """Replace the table in use with the copy; `replaced` reads the old one from now on.
@@ -1011,15 +1159,19 @@ class IncomingTable:
         Raises:
             StoreError: the table in use cannot be written; nothing has changed.
         """
+        self.write_all()
         self.tables.counts.add_numbered(self._translator.counts, self._store.names)
         self._store._adopt(self.tables, self._translator.sums)
 
     def abandon(self) -> None:
         """Drop the copy; if the disk fails, the next start of the node does it."""
-        environment, number = self._store.environment.lmdb, self.tables.number
+        self._store._writer.finish()
+        environment, number = self._store.environment, self.tables.number
         self._store._incoming = None
         try:
-            self._store._write(lambda transaction: tables.drop(environment, transaction, number))
+            environment.write(
+                partial(tables.drop, environment.lmdb, number=number), is_reported=False
+            )
         except StoreError as error:
             _log.warning(
                 "cannot remove an unfinished copy of a peer's table from the disk",

@@ -27,14 +27,17 @@ import msgpack
 from sortedcontainers import SortedList
 
 from meshlb.store.integrity import PINS
-from meshlb.store.journal import Journal, check_end, gap_before, numbered_groups
+from meshlb.store.journal import Journal, check_end, file_of, gap_before, numbered_groups
 
 BATCH_PINS_MIN = 8_192
 BATCH_PINS_MAX: Final = 131_072
 """The changed records at which the tables get them. Each takes 180 bytes in every process."""
 
-ROOM_BYTES_PER_PIN: Final = 160
-"""The size of the file for each record of a batch; a group with one pin takes about 100 bytes."""
+ROOM_BYTES_PER_PIN: Final = 400
+"""The size of the sparse file for each record of a batch; a group with one pin takes about 100."""
+
+FILLED_MAX: Final = 0.3
+"""The part of the file at which the tables get the batch. The rest is for the commits meanwhile."""
 
 Rows = dict[bytes, bytes]
 PinRows = dict[bytes, bytes | None]
@@ -90,7 +93,7 @@ class PinBatch:
         all_sums: dict[int, int] = {}
         if not generation:
             return batch, all_sums
-        check_end(directory, contents=PINS)
+        check_end(directory, file_of(generation), contents=PINS)
         for number, group in numbered_groups(directory, generation):
             pins, names, counts, notes, sums, flushed = unpack_group(group)
             if number == batch.groups:
@@ -126,9 +129,10 @@ class PinBatch:
         return {key: pins[key] for key in islice(keys, limit)}
 
     def forget(self, rows: PinRows) -> None:
-        """Drop what `between` has just returned, because the tables have it now."""
-        first = self._keys.index(next(iter(rows)))
-        del self._keys[first : first + len(rows)]
-        for key in rows:
-            del self.pins[key]
+        """Drop what `between` has returned and the tables have now, unless it has changed."""
+        self.between(None, None, 0)  # This brings the keys up to date.
+        for key, value in rows.items():
+            if self.pins[key] is value:
+                del self.pins[key]
+                self._keys.remove(key)
         self.written_upto = next(reversed(rows))

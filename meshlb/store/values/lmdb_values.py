@@ -13,12 +13,11 @@ it goes to the tables, together with everything in the journal.
 The values have a directory and an environment of their own, so that a release up to 0.1.0
 that opens the data directory still finds its pins.
 
-For one thread only, except `environment.sync` and the function that `begin_commit` returns.
+For one thread only, except `sync` and the function that `begin_commit` returns.
 """
 
 import contextlib
 import enum
-import os
 import shutil
 import struct
 import time
@@ -42,7 +41,7 @@ from meshlb.records import dataclass
 from meshlb.store.directory import OnUnusable, opened
 from meshlb.store.environment import MAP_BYTES_FIRST, Environment, Failure
 from meshlb.store.integrity import DATA, Owner, damaged, set_aside, set_aside_if_empty
-from meshlb.store.journal import GENERATION_BYTES, JOURNAL, Journal, check_end, groups_in
+from meshlb.store.journal import JOURNAL, Journal, check_end, groups_in, new_generation
 from meshlb.store.values.value_key import KEY_FILE, ValueKey
 from meshlb.wire.seal import Keyring
 from meshlb.wire.values import is_past
@@ -58,6 +57,9 @@ GIVEN_UP_KEPT_S: Final = 30 * 24 * 3600.0
 """How long an operator has to look at these values."""
 
 CONTENTS: Final = "values"
+
+SUSPECT: Final = "suspect"
+"""An empty file which says that a running node has met a damaged record."""
 
 NO_GENERATION: Final = b""
 """The generation of a store without a journal: the tables have everything."""
@@ -81,6 +83,8 @@ _FORMAT_KEY: Final = b"format"
 _GENERATION_KEY: Final = b"journal"
 _MARKED_KEY: Final = b"marked"
 """The latest generation whose journal has a mark at its end; releases up to 0.3.1 write none."""
+_LATE_KEY: Final = b"late"
+"""The latest generation whose groups were not flushed one by one."""
 _SIZES_KEY: Final = b"sizes"
 _CHECK_KEY: Final = b"check"
 _STATE_KEY: Final = b"state"
@@ -226,9 +230,9 @@ class LmdbValues:
         size_bytes: the size of the live values and their keys.
         unflushed_bytes: the approximate size of the values that are not committed yet.
         changes: the number of records that were committed since the store was opened.
-        is_durable: whether a commit survives a power cut.
-        environment: the LMDB environment, which has to be flushed from time to time unless
-            `is_durable`.
+        is_durable: whether the store survives a power cut; see also `open_journal`.
+        needs_sync: whether the journal has commits that `sync` has not flushed.
+        environment: the LMDB environment.
     """
 
     keys: int
@@ -251,9 +255,15 @@ class LmdbValues:
             StoreError: it cannot be opened; the message says what to do.
         """
         self.environment = Environment(
-            directory, owner=owner, contents=CONTENTS, map_bytes=map_bytes, is_durable=is_durable
+            directory,
+            owner=owner,
+            contents=CONTENTS,
+            map_bytes=map_bytes,
+            is_durable=is_durable,
+            is_shared=not is_durable,
         )
         self.is_durable = is_durable
+        self._is_flushed_late = self.needs_sync = False
         self._unwritten: dict[bytes, Record | None] = {}
         """The changes that the tables do not have yet."""
         self._unflushed: dict[bytes, Record | None] = {}
@@ -285,18 +295,46 @@ class LmdbValues:
         self.environment.on_reopened = self._reopen_tables
         self._given_up_keys = tuple(_keys_in(directory.parent / GIVEN_UP, keyring))
 
-    def open_journal(self) -> None:
+    def open_journal(self, *, is_flushed_late: bool = False) -> None:
         """Write durable commits to a journal from now on; any thread may call this.
 
         Until the journal is closed, releases up to 0.2.0.dev0 report that they cannot read this
         store. So a node does this once no such release might have to replace it.
+        With `is_flushed_late`, a power cut may undo the commits since the last `sync`.
 
         Raises:
             StoreError: the journal cannot be opened; commits go to the tables as before.
         """
         if self.is_durable and self._journal is None:
             journal = Journal(self.environment.directory)
+            self._is_flushed_late = is_flushed_late
             self._journal, self._is_marked = journal, journal.mark_end()
+
+    def sync(self) -> None:
+        """Flush the commits so far; call it in a thread. May raise StoreError."""
+        self.needs_sync = False
+        try:
+            if self._journal is not None:
+                self._journal.flush()
+        except StoreError:
+            self.needs_sync = True
+            raise
+
+    def verify(self) -> None:
+        """Decrypt the records whose pages LMDB cannot check, and close the store unchanged.
+
+        These are the large ones, or all after the node has met a damaged one.
+
+        Raises:
+            DamagedStoreError: a record is damaged.
+        """
+        mark = self.environment.directory / SUSPECT
+        with contextlib.closing(self.environment):
+            from_bytes = 0 if mark.exists() else DEFLATED_FROM_BYTES
+            for key, packed in self.environment.read().cursor(self._records):
+                if len(key) + len(packed) >= from_bytes:
+                    self._unpack(key, packed)
+            mark.unlink(missing_ok=True)
 
     def _open_tables(self, transaction: Any) -> None:
         environment, directory = self.environment.lmdb, self.environment.directory
@@ -328,14 +366,17 @@ class LmdbValues:
         if self._generation:
             if transaction.get(_MARKED_KEY, db=meta) == self._generation:
                 check_end(directory, contents=CONTENTS)
-            self._read_journal()
+            is_late = transaction.get(_LATE_KEY, db=meta) == self._generation
+            self._read_journal(ends_at_gap=is_late)
 
-    def _read_journal(self) -> None:
+    def _read_journal(self, *, ends_at_gap: bool) -> None:
         """Read the journal of a store that was not closed, because it has what the tables lack.
 
         The tables get it with the next commit, so a full disk does not keep a node from starting.
         """
-        for group in groups_in(self.environment.directory, self._generation, contents=CONTENTS):
+        for group in groups_in(
+            self.environment.directory, self._generation, contents=CONTENTS, ends_at_gap=ends_at_gap
+        ):
             rows, state, (self.keys, self.size_bytes) = msgpack.unpackb(group)
             self._journaled |= rows
             self._journaled_state = state or self._journaled_state
@@ -459,7 +500,7 @@ class LmdbValues:
             began = time.strftime("%Y-%m-%dT%H%M%SZ", time.gmtime())
             folder = self.environment.directory.parent / GIVEN_UP / began / DIRECTORY
             try:
-                self._aside = LmdbValues(folder, self._keyring)
+                self._aside = LmdbValues(folder, self._keyring, is_durable=self.is_durable)
             except StoreError:
                 return False
             self._given_up_keys += (self._aside._key,)
@@ -550,13 +591,13 @@ class LmdbValues:
         if not journal.has_room(len(packed)):
             return None
         self._group = group
-        return partial(journal.append, packed)
+        return partial(journal.write if self._is_flushed_late else journal.append, packed)
 
     def _begin_in_tables(self, group: _Group) -> Callable[[], Failure]:
         """Return a function that writes `group` and everything in the journal to the tables."""
         rows, state = self._journaled | group.rows, group.state or self._journaled_state
         is_last = self._journal is None or not self._is_open
-        generation = NO_GENERATION if is_last else os.urandom(GENERATION_BYTES)
+        generation = NO_GENERATION if is_last else new_generation()
         commit = self.environment.begin(
             lambda transaction: self._put_rows(transaction, rows, state, group.sizes, generation)
         )
@@ -574,6 +615,7 @@ class LmdbValues:
         if group.generation is None:
             if failure is not None:
                 raise self.environment.unwritable(failure) from failure
+            self.needs_sync = self._is_flushed_late
             self._journaled |= group.rows
             self._journaled_state = group.state or self._journaled_state
         elif self.environment.end(failure):
@@ -623,6 +665,8 @@ class LmdbValues:
             format_ = _FORMAT_WITH_JOURNAL if generation else _FORMAT
             transaction.put(_FORMAT_KEY, format_, db=self._meta)
             transaction.put(_GENERATION_KEY, generation, db=self._meta)
+            if self._is_flushed_late:
+                transaction.put(_LATE_KEY, generation, db=self._meta)
             if self._is_marked:
                 transaction.put(_MARKED_KEY, generation, db=self._meta)
 
@@ -678,6 +722,8 @@ class LmdbValues:
 
         To continue without it could break a promise on which other nodes rely.
         """
+        with contextlib.suppress(OSError):
+            (self.environment.directory / SUSPECT).touch(0o600)
         reason = "a value cannot be decrypted"
         return damaged(self.environment.directory, reason, contents=CONTENTS)
 

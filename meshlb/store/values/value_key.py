@@ -21,7 +21,7 @@ from typing import Final
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from meshlb.errors import SealError, UnusableStoreError
+from meshlb.errors import DamagedStoreError, SealError, UnusableStoreError
 from meshlb.model import KEY_ID_BYTES
 from meshlb.store.files import read_private, write_private
 from meshlb.wire.seal import Keyring, derive
@@ -54,12 +54,13 @@ class ValueKey:
         """
         self.directory, self._path = directory, directory / KEY_FILE
         content = read_private(self._path)
-        if content is not None and not _sealed_in(content):
-            raise UnusableStoreError(
+        self._key = secrets.token_bytes(_KEY_BYTES) if content is None else _open(content, keyring)
+        key_ids = {each[0] for each in _sealed_in(content or b"") if any(each[2])}
+        if not self._key and (not key_ids or key_ids.intersection(keyring.key_ids)):
+            raise DamagedStoreError(
                 f"{self._path} is damaged, so no value can be decrypted; move {directory} away and"
                 " start again: the values come back from the other nodes"
             )
-        self._key = secrets.token_bytes(_KEY_BYTES) if content is None else _open(content, keyring)
         if self._key == b"":
             raise UnusableStoreError(
                 f"the values in {directory} are encrypted with a secret that this node does not "

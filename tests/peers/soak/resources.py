@@ -40,7 +40,7 @@ def measure(node: Node) -> Sample:
     memory = "".join((folder / "status").read_text() for folder in folders)
     kilobytes = re.findall(r"(?:RssAnon|RssShmem|VmSwap):\s+(\d+)", memory)
     sizes = {file: file.lstat().st_blocks * 512 for file in (node.folder / "state").rglob("*")}
-    journal = sum(sizes.pop(file) for file in list(sizes) if file.name == "journal")
+    journal = sum(sizes.pop(file) for file in list(sizes) if file.stem == "journal")
     code, metrics = node.ask("/metrics")
     assert code == 200, metrics
     return {

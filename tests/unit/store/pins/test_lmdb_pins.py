@@ -314,7 +314,7 @@ from meshlb.store import LmdbPins
 from tests.fakes.pin_journal import begin_journal
 from tests.fakes.pins import a_key, a_pin
 
-store = LmdbPins(Path(sys.argv[1]))
+store = LmdbPins(Path(sys.argv[1]), is_durable=True)
 for number in range(1_000_000):
     store.put(a_key(number), a_pin(f"s{number % 7}", claimer=f"lb-{number % 3}"))
     if number % 50 == 49:

@@ -54,9 +54,12 @@ def test_the_tables_get_pins_only_in_batches(store: LmdbPins, tmp_path: Path) ->
     commit_each(store, range(BATCH_PINS_MIN - 1, BATCH_PINS_MIN + 2))
     assert transactions(store) == before + 3, "one slice with each commit"
     assert pins_in(killed(store, tmp_path / "killed")) == BATCH_PINS_MIN + 2
-    for _ in range(10):
+    for _ in range(12):
         store.sweep(NOW)
-    assert store.wants_journal
+    assert store.environment.read().stat(store._tables.pins)["entries"] == BATCH_PINS_MIN + 2
+    before = transactions(store)
+    commit_each(store, range(10), "s2")
+    assert transactions(store) == before, "the next batch has begun"
 
 
 def test_workers_hear_of_a_move_only_once_they_can_read_it(store: LmdbPins) -> None:
@@ -73,8 +76,9 @@ def test_workers_hear_of_a_move_only_once_they_can_read_it(store: LmdbPins) -> N
 
 def test_expiry_goes_to_the_journal_too(store: LmdbPins, tmp_path: Path) -> None:
     commit_each(store, range(50))
-    store.empty_journal()
-    begin_journal(store)
+    store.empty_journal(50)
+    for _ in range(4):
+        store.sweep(NOW)
     before = transactions(store)
     assert store.sweep(NOW + 1e6, 40) == 40
     assert (transactions(store), store.room.records) == (before, 10)
@@ -109,7 +113,6 @@ def test_a_power_cut_that_keeps_only_one_file_loses_no_flushed_pin(
     commit_each(store, range(100, 200), "new")
     for _ in range(slices):
         store.empty_journal(50)
-    commit_each(store, range(200, 210), "newer")
     folder = killed(store, tmp_path / "cut")
     shutil.copy(flushed / older, folder)
     assert pins_in(folder) > 100

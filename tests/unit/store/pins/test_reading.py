@@ -74,14 +74,15 @@ def test_a_reader_follows_the_journal_through_slices_and_generations(
             if number < 200:  # Small groups across pages, then one of several pages.
                 store.commit()
         store.commit()
-        has_more = True
-        while has_more:
+        store.empty_journal(250)
+        for _ in range(5):  # Through the bridge, and back.
             if turn != 2:  # It sleeps through a whole generation.
                 assert {other_process.get(a_key(n)) for n in (599, 199, 0)} == {f"s{turn} {turn}"}
-            has_more = store.empty_journal(250)
-    store.put(a_key(0), a_pin("in-the-tables", epoch=9))
+            store.put(a_key(0), a_pin(f"s{turn}", epoch=turn))
+            store.commit()
+    store.put(a_key(0), a_pin("latest", epoch=9))
     store.commit()
-    assert other_process.get(a_key(0)) == "in-the-tables 9"
+    assert other_process.get(a_key(0)) == "latest 9"
     begin_journal(store)
     store.sweep(NOW + 1e6)
     assert other_process.get(a_key(0)) == "none"

@@ -1,0 +1,136 @@
+"""Sets damaged pins or values aside before a member starts, once its peers can replace them.
+
+This is what happens without `on_unusable_store`. The node has bound no port yet, so to clients and
+peers it is simply down while it waits. All faults other than damage are left to the start itself.
+
+Spec: protocol/storage.md, "Damaged files".
+"""
+
+import os
+import shutil
+import signal
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import structlog
+import trio
+
+from meshlb.cluster.mesh import wall_ms
+from meshlb.cluster.options import ClusterOptions
+from meshlb.cluster.peer_copies import PeerSurvey, why_incomplete
+from meshlb.cluster.secrets import ClusterKeys
+from meshlb.errors import DamagedStoreError, StoreError, UnusableStoreError
+from meshlb.model import NodeName
+from meshlb.node.listening import SILENCE_S_MAX
+from meshlb.node.supervision import sd_notify
+from meshlb.store import LmdbPins, Owner
+from meshlb.store.directory import set_store_aside, stores_set_aside
+from meshlb.store.environment import lock_directory
+from meshlb.store.files import keyring_file, members_file
+from meshlb.store.integrity import DATA, PINS, distrusted
+from meshlb.store.journal import JOURNALS
+from meshlb.store.values.lmdb_values import CONTENTS, DIRECTORY, LmdbValues
+from meshlb.store.values.value_key import KEY_FILE
+from meshlb.wire.seal import Keyring, cluster_label
+
+WAIT_S_MAX: Final = 600.0
+"""How long a node waits for peers, which is longer than servers take to boot. Then it exits, so
+that `systemctl start` returns; its supervisor starts it again."""
+
+ALL_PEERS_S: Final = 20.0
+"""How long a node with sound values waits for further peers once one could give it the pins. The
+others may be waiting too, and whatever pins they have in addition are merged later."""
+
+ASK_EVERY_S: Final = 2.0
+
+log = structlog.get_logger()
+
+
+async def replace_damaged_stores(
+    me: NodeName, cluster: ClusterOptions, data_dir: Path, on_wait: Callable[[], None]
+) -> bool:
+    """Check both stores, and set aside those that are damaged; return False if told to stop.
+
+    Raises:
+        StoreError: a store is damaged, and has to stay; or it belongs to another cluster.
+    """
+    owner, label = Owner(cluster.name, me), cluster_label(cluster.name)
+    folders = {PINS: data_dir, CONTENTS: data_dir / DIRECTORY}
+    damages: dict[str, DamagedStoreError] = {}
+
+    def keyring() -> Keyring:
+        file = keyring_file(data_dir, label)
+        return ClusterKeys(
+            me, cluster.secrets, file=file, wall_ms=wall_ms, theft=cluster.theft
+        ).keyring
+
+    for contents, folder in folders.items():
+        try:
+            if (folder / DATA).exists() and (folder / DATA).stat().st_size:
+                os.close(lock_directory(folder))
+                with distrusted(folder):
+                    if contents == PINS:
+                        LmdbPins(folder, owner=owner, is_durable=True).close()
+                    else:
+                        LmdbValues(folder, keyring(), owner=owner, is_durable=True).verify()
+        except DamagedStoreError as damage:
+            damages[contents] = damage
+        except UnusableStoreError:
+            raise
+        except (OSError, StoreError):
+            return True
+    if not damages:
+        return True
+    known = [member.address for member in members_file(data_dir, label).peek() or ()]
+    survey, first = PeerSurvey(me, cluster, keyring(), known), next(iter(damages.values()))
+    if survey.is_alone:
+        raise first
+    _check_room(data_dir, first)
+    on_wait()
+    if not await _wait_for_peers(me, survey, first, has_values=CONTENTS not in damages):
+        return False
+    for contents, error in damages.items():
+        others = JOURNALS if contents == PINS else (*JOURNALS, KEY_FILE)
+        set_store_aside(folders[contents], error, *others, contents=contents)
+    return True
+
+
+def _check_room(data_dir: Path, damage: DamagedStoreError) -> None:
+    """Keep a disk that damages one store after another from filling up with them."""
+    with suppress(OSError):
+        kept_bytes = sum(path.stat().st_blocks * 512 for path in stores_set_aside(data_dir))
+        if kept_bytes > shutil.disk_usage(data_dir).free:
+            raise DamagedStoreError(
+                f"{damage}. Earlier damaged stores take more room than is free: check the disk,"
+                f" and delete the files *.unusable below {data_dir}"
+            )
+
+
+async def _wait_for_peers(
+    me: NodeName, survey: PeerSurvey, damage: DamagedStoreError, *, has_values: bool
+) -> bool:
+    began_at = lonely_at = trio.current_time()
+    logged = ""
+    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+        while True:
+            copies, now = await survey.ask(), trio.current_time()
+            lonely_at = lonely_at if copies else now
+            needs_votes = not has_values or now < lonely_at + ALL_PEERS_S
+            if not (reason := why_incomplete(me, copies, needs_votes=needs_votes)):
+                sd_notify.tell_waited()
+                return True
+            if now > began_at + WAIT_S_MAX:
+                raise DamagedStoreError(f"{damage}. But some may be lost, because {reason}")
+            if reason != logged:
+                logged = reason
+                log.error(
+                    "a store is damaged: waiting until the other nodes can replace it",
+                    reason=reason,
+                    damage=str(damage),
+                )
+            sd_notify.tell_waiting(f"a store is damaged, and {reason}", again_s=3 * SILENCE_S_MAX)
+            with trio.move_on_after(ASK_EVERY_S):
+                await anext(signals)
+                return False

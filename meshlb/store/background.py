@@ -1,0 +1,75 @@
+"""Lets a store wait for its disk in a thread, one job at a time, while its owner goes on.
+
+The owner polls for the end of a job, so the store needs no event loop. A store that is not durable
+never waits for a flush, and its jobs end at once. Must not know what is written.
+"""
+
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from typing import Any
+
+from meshlb.errors import StoreError
+from meshlb.store.environment import Environment
+
+
+class BackgroundWriter:
+    """The job that is under way for an environment. Nothing else may write to that meanwhile."""
+
+    def __init__(self, environment: Environment) -> None:
+        self._environment = environment
+        self._job: tuple[Future[Any], Callable[[Any], None]] | None = None
+        self._began_at = 0.0
+
+    def run(self, job: Callable[[], Any], take: Callable[[Any], None]) -> None:
+        """Start `job`; `finish` passes its result to `take`."""
+        self._start(lambda: job, take)
+
+    def commit(
+        self, action: Callable[[Any], None], take: Callable[[bool | StoreError], None]
+    ) -> None:
+        """Run `action` in a write transaction now, and start its commit.
+
+        `take` gets True after the commit, False if it has to be repeated, or the error.
+        """
+
+        def end(failure: Exception | None) -> None:
+            try:
+                is_written = self._environment.end(failure)
+            except StoreError as error:
+                take(error)
+            else:
+                take(is_written)
+
+        try:
+            self._start(lambda: self._environment.begin(action), end)
+        except StoreError as error:
+            take(error)
+
+    def _start(self, begin: Callable[[], Callable[[], Any]], take: Callable[[Any], None]) -> None:
+        """Wait for `begin`, and start the job that it returns: LMDB's lock needs one thread."""
+        assert self._job is None
+        thread = ThreadPoolExecutor(1)
+        try:
+            begun = thread.submit(begin) if self._environment.is_durable else None
+        except RuntimeError:  # No thread can be started right now.
+            begun = None
+        try:
+            if begun is None:
+                take(begin()())
+            else:
+                self._job, self._began_at = (thread.submit(begun.result()), take), time.monotonic()
+        finally:
+            thread.shutdown(wait=False)
+
+    def finish(self, patience_s: float | None = None) -> bool:
+        """Wait for the job until it is `patience_s` old; return whether none is under way now."""
+        if self._job is not None:
+            job, take = self._job
+            if patience_s:
+                wait([job], max(0.0, self._began_at + patience_s - time.monotonic()))
+            if patience_s is not None and not job.done():
+                return False
+            self._job = None
+            take(job.result())
+        return True
