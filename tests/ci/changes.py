@@ -33,7 +33,8 @@ def untracked() -> list[str]:
 
 def revision() -> str:
     """Return the commit, with a hash of the changes that are not committed; empty without git."""
-    changes = git("diff", "--binary", "HEAD") + git("hash-object", "--", *untracked())
+    new = [path for path in untracked() if not path.startswith("tests/fuzz/found/")]  # Results.
+    changes = git("diff", "--binary", "HEAD") + git("hash-object", "--", *new)
     suffix = f"+{hashlib.sha256(changes.encode()).hexdigest()[:6]}" if changes else ""
     return commit_of("HEAD")[:10] + suffix
 

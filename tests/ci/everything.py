@@ -72,11 +72,12 @@ class FullRun:
         table = costs.load()
         without = self._passed("test") | {test for test in table if table[test].turn != turn}
         self._download()
-        if any(map(turns.needs_packages, table.keys() - without)):
-            try:
+        try:
+            if any(map(turns.needs_packages, table.keys() - without)):
                 self._packages()
-            except CannotRunError as error:
-                self._runner.note(f"some tests of packages will skip: {error}")
+        except CannotRunError:  # The tests of packages skip, so the turn has not passed.
+            self._runner.tests("test-extended", "test-alone", without=without)
+            raise
         self._runner.tests("test-extended", "test-alone", without=without)
 
     def _cases(self, folder: str) -> None:

@@ -277,7 +277,9 @@ def test_a_full_run_continues_and_says_where_each_part_last_passed(project: Proj
 
 
 def test_a_full_run_needs_the_image(project: Project) -> None:
-    assert rows(project.run(ALL, status=1, BROKEN="image"))["packages"] == ["left out", "never"]
+    project.add_test("image", turn=2)
+    parts = rows(project.run(ALL, status=1, BROKEN="image"))
+    assert parts["packages"] == parts["turn 2"] == ["left out", "never"]
 
 
 def test_a_command_that_hangs_fails_its_part(tmp_path: Path) -> None:
