@@ -67,7 +67,7 @@ class Outcome:
         if self.lost > unmoved.lost and not is_cure:
             yield f"{self.lost} connections are lost, but {unmoved.lost} if no duty moves"
         here, there = self.failures(), unmoved.failures()
-        if here - there > CHANCE_SIGMAS * (here + there) ** 0.5:
+        if here - there > CHANCE_SIGMAS * (2 * there) ** 0.5:
             yield f"{here} attempts fail, but {there} if no duty moves"
 
     def complaints(self, control: "Outcome") -> Iterator[str]:
