@@ -53,3 +53,12 @@ async def test_a_route_answers_by_itself(tmp_path):
             assert (answer.status, answer.body) == (403, b"not here"), path
         await client.say(get(b"/plain"))
         assert (await client.message()).body == b"200 OK\n"
+
+
+async def test_a_long_security_policy_reaches_the_client(tmp_path):
+    policy = "script-src " + " ".join(f"https://cdn{number}.shop.example" for number in range(50))
+    route = f'{SAID}headers.set_response.Content-Security-Policy = "{policy}"\n'
+    async with scripted(tmp_path, listener=route) as rig:
+        client = await rig.client()
+        await client.say(get(b"/plain"))
+        assert (await client.message())["content-security-policy"] == policy.encode()
