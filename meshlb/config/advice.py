@@ -21,8 +21,7 @@ from meshlb.config.certificates.trust import trust_warnings
 from meshlb.config.credential_files import (
     CredentialFile,
     credential_paths,
-    read_revoked,
-    saved_revoked,
+    known_revoked,
     why_refused,
 )
 from meshlb.config.faults.origins import with_file
@@ -264,7 +263,7 @@ def revoked_credentials(settings: Settings) -> Iterator[str]:
     """Yield a line for each credential that a node would refuse."""
     with suppress(ValueError):  # The loader reports unreadable files.
         files = [CredentialFile.read(*each) for each in credential_paths(settings)]
-        revoked = read_revoked(files) | saved_revoked(settings)
+        revoked = known_revoked(settings)
         yield from (why_refused(each) for each in files if (each.kind, each.digest) in revoked)
 
 

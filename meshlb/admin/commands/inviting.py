@@ -5,6 +5,7 @@ Owns when a token has expired. Must not know HTTP, nor the formats (`invitations
 
 import os
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import trio
@@ -20,6 +21,7 @@ from meshlb.admin.commands.invitations import (
     seal,
 )
 from meshlb.cluster.secrets import ClusterKeys
+from meshlb.config.credential_files import Replacement, history_content, history_path, read_history
 from meshlb.config.secrets_file import with_secrets
 from meshlb.errors import AdminError
 from meshlb.monitoring.status import member_views
@@ -72,11 +74,26 @@ class Inviter:
             raise AdminError(500, "unreadable", str(error)) from None
         alive = [(each.name, each.address) for each in members if each.state == "alive"]
         files = self._with_secrets(files._replace(members=tuple(alive)), keys)
+        files = self._with_revoked(files)
         keys.refuse_if_guarded()  # Only now, as the files may have been replaced meanwhile.
         key = key_of(secret, cluster.name, until)
         valid = proof if is_proof(proof, key) else None
         trio.from_thread.run_sync(self._log.sent, until, valid)
         return seal(files, key)
+
+    def _with_revoked(self, files: InvitationFiles) -> InvitationFiles:
+        """Add the revoked credentials to histories that lack them, as a tool may delete those."""
+        credentials, content = self._node.reloader.credentials, {**files.content}
+        histories = [read_history(file.path) for file in credentials.files]
+        listed = {it.old for history in histories for it in history if it.is_finished}
+        for file in credentials.files:
+            name = os.path.relpath(file.path, self._node.parts.config.path.parent)
+            lost = {old for kind, old in credentials.revoked if kind == file.kind} - listed
+            if lost and name in content:
+                added = (Replacement(old, old, is_finished=True) for old in sorted(lost))
+                text = history_content((*added, *read_history(file.path)))
+                content[str(history_path(Path(name)))] = content[name][0], text
+        return files._replace(content=content)
 
     def _with_secrets(self, files: InvitationFiles, keys: ClusterKeys) -> InvitationFiles:
         """Put the keyring's secrets in place of a `secrets_file` that could not follow it."""

@@ -616,6 +616,24 @@ async def test_a_returning_node_gives_up_a_file_from_before_the_first_push(
     assert away.file.has(OTHER)
 
 
+@pytest.mark.parametrize("live", [2, 3])
+async def test_a_push_that_the_members_have_undone_does_not_return_with_their_next_edit(
+    clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery, live: int
+) -> None:
+    pushed_ms = round(1_000 * (time.time() + 86_400))
+    for member in cluster.members.values():
+        member.clock_ms = lambda: pushed_ms
+    await cluster.members[NAMES[0]].push()
+    cluster.live = NAMES[:live]
+    away = Member(NodeName("lb-4"), cluster, tmp_path / "lb-4")
+    nursery.start_soon(away.common.run)
+    for digest in (away.file.digest, b"edited"):
+        for name in cluster.live:
+            away.hear(name, common_file.RUNNING, RunningConfig(1, digest))
+        await trio.sleep(common_file.REPORTS_S_MAX + 2)
+    assert away.common.running == RunningConfig(1, digest_of(MINIMAL.encode()))
+
+
 @pytest.mark.parametrize("are_dead", [False, True])
 async def test_one_report_does_not_make_a_node_skip_a_push_for_good(
     clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery, are_dead: bool

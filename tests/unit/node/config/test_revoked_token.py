@@ -6,7 +6,8 @@ from unittest.mock import MagicMock
 import msgpack
 import pytest
 
-from meshlb.admin.commands.invitations import inviting_secret
+from meshlb.admin.commands.invitations import files_beside, inviting_secret
+from meshlb.admin.commands.inviting import Inviter
 from meshlb.config import load
 from meshlb.config.credential_files import known_revoked
 from meshlb.config.schema import RouteSettings
@@ -25,7 +26,7 @@ def node(tmp_path: Path) -> MagicMock:
     node.reloader.credentials, node.reloader.succeeded = NodeSecrets.read(load(config)), 0
     config.with_name("token").write_text("first\r\n")
     config.with_name("token.replaced").unlink()
-    node.settings = load(config)
+    node.settings, node.parts.config.path = load(config), config
     return node
 
 
@@ -58,3 +59,11 @@ async def test_a_restart_and_commands_know_the_token_from_data_dir(node: MagicMo
         assert Node._new_reloader(node).credentials.admin_token not in (None, "first")
     with pytest.raises(ValueError, match="revoked"):
         inviting_secret(b"secret", node.settings, known_revoked(node.settings))
+
+
+async def test_an_invited_machine_learns_that_the_token_is_revoked(node: MagicMock):
+    config = node.parts.config.path
+    assert NodeSecrets.read(node.settings).admin_token == "first"
+    files = Inviter(node)._with_revoked(files_beside(config, "10.0.0.1"))
+    config.with_name("token.replaced").write_bytes(files.content["token.replaced"][1])
+    assert NodeSecrets.read(node.settings).admin_token not in (None, "first")
