@@ -19,6 +19,7 @@ import structlog
 from meshlb.core.fitness.checks import (
     MEMBER_DUTIES,
     NO_DUTY,
+    RULES,
     Check,
     Diagnosis,
     Duty,
@@ -125,12 +126,16 @@ class Fitness:
         return self._judge.diagnoses
 
     def strained(self) -> set[NodeName]:
-        """Return the members that are slow or take no more clients, with their duties or not."""
+        """Return the members that are slow, take no more clients, or lack what most have."""
+        troubles = [each for each in self._judge.diagnoses if len(each.members) == 1]
+        lost = [each[1:3] for each in troubles if RULES[each.check].needs_demand]
+        proxies = sum(not each.is_witness for each in self._live.values()) if lost else 0
         return {
             each.members[0]
-            for each in self._judge.diagnoses
-            if len(each.members) == 1
-            and (Duty.SLOTS in each.costs or each.check is Check.DESCRIPTORS)
+            for each in troubles
+            if Duty.SLOTS in each.costs
+            or each.check is Check.DESCRIPTORS
+            or 0 < 2 * lost.count(each[1:3]) < proxies
         }
 
     def own_troubles(self) -> list[Diagnosis]:

@@ -69,8 +69,8 @@ class Machine:
     neighbourhood: Neighbourhood
     reach: Reach = Reach.EVERYBODY
     unfit: frozenset[str] = frozenset()
-    slow: frozenset[str] = frozenset()
     """The members that have given up their addresses, as far as this one knows."""
+    slow: frozenset[str] = frozenset()
     unable: Iterable[str] = ()
     """The addresses that it cannot have; all of them if it is drained."""
     delay_s: float = 0.0

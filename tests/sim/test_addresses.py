@@ -116,6 +116,19 @@ def test_a_slow_member_keeps_its_addresses_unless_its_leases_come_too_late(delay
     assert lan.violations == []
 
 
+def test_the_address_of_a_drained_member_does_not_go_to_a_slow_one() -> None:
+    for choice in (min, max):
+        lan = Lan(1, machines=3, addresses=1)
+        lan.pass_time(8)
+        [holder] = where(lan)
+        slow = choice(lan.machines.keys() - {holder})
+        for machine in lan.machines.values():
+            machine.slow = frozenset({slow})
+        lan.machines[holder].unable = lan.addresses
+        lan.pass_time(4)
+        assert where(lan) == lan.machines.keys() - {holder, slow}
+
+
 def confused(seed: int) -> list[str]:
     """Return what goes wrong among members that disagree about their fitness, and afterwards."""
     lan = Lan(seed, machines=2 + seed % 3, addresses=1 + seed % 4)

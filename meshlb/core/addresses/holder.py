@@ -181,6 +181,7 @@ class Holder:
         self._able_since = self._moved_at = 0.0
         self._unfit: Collection[NodeName] = ()
         self._slow: Collection[NodeName] = ()
+        self._last_holders: dict[str, NodeName] = {}
         self._free_since: dict[str, float] = {}
         """Since when nobody has had an address that this member leaves to fitter or slow ones."""
         self._stand_ins: dict[str, float] = {}
@@ -354,9 +355,12 @@ class Holder:
             self._me: self._able,
             **{name: member.said.able for name, member in members.items()},
         }
-        taken = {address for each in held.values() for address in each}
-        free = {address for each in able.values() for address in each} - taken
-        chosen = takers(free, fittest(able, self._unfit), held)
+        taken = {address: name for name, each in held.items() for address in each}
+        free = {address for each in able.values() for address in each} - taken.keys()
+        lapsed = {address: name for address, name in self._last_holders.items() if address in free}
+        self._last_holders = taken | lapsed
+        slow = {*self._slow} - {*lapsed.values()}  # Connections survive a short lapse of leases.
+        chosen = takers(free, fittest(fittest(able, self._unfit), slow), held)
         mine = [a for a, name in chosen.items() if name == self._me or self._is_orphaned(a, now)]
         self._sought = tuple([address for address in mine if address not in self._rests])
 

@@ -15,8 +15,8 @@ import trio
 
 from meshlb.cluster.fitness import Fitness
 from meshlb.core.fitness.checks import RULES, Check, Reading
-from meshlb.model import PoolName
 from meshlb.node.sensors.backend_network import network_of
+from meshlb.node.sensors.gateways import GatewaySensor
 from meshlb.node.sensors.parents import SUSPICIOUS
 from meshlb.node.sensors.pools import is_shared
 from meshlb.node.serving import Serving
@@ -35,6 +35,10 @@ with long connections accepts few."""
 ROUNDS_MAX: Final = 10
 ROUNDS_MIN: Final = 3
 """How many rounds are judged, and in how many of them clients must ask: one burst moves nothing."""
+
+MONITORS_MAX: Final = 2
+MONITOR_EVERY_S: Final = 10.0
+"""So few connections, and new ones at such intervals, may be those of monitors."""
 
 _Trouble = tuple[Check, str]
 
@@ -56,9 +60,8 @@ class _Counts(NamedTuple):
 class Demand:
     """The share of clients that each trouble of this node keeps from being served."""
 
-    def __init__(self, fitness: Fitness, serving: Serving, worked: Collection[str]) -> None:
-        """`worked` has the subjects of the gateways that this node has had."""
-        self._fitness, self._serving, self._worked = fitness, serving, worked
+    def __init__(self, fitness: Fitness, serving: Serving, gateways: GatewaySensor) -> None:
+        self._fitness, self._serving, self._gateways = fitness, serving, gateways
         self._rounds = deque[_Counts](maxlen=ROUNDS_MAX + 1)
         self._percent: dict[_Trouble, int] = {}
         self._kept: dict[_Trouble, int] = {}
@@ -116,13 +119,14 @@ class Demand:
     # The way from clients to this node.
 
     def _never_had(self, trouble: _Trouble) -> bool:
-        return trouble[0] is Check.GATEWAY and trouble[1] not in self._worked
+        return trouble[0] is Check.GATEWAY and not self._gateways.has_worked(trouble[1])
 
     def _percent_missing(self, trouble: _Trouble) -> int:
         """Weigh a port or gateway. Its clients cannot be counted, as they no longer arrive."""
         first, last = self._rounds[0], self._rounds[-1]
         if self._never_had(trouble):  # A node that has had clients without it does not need it.
-            return 0 if last.accepted.total() or last.connected.total() else 100
+            monitors = MONITORS_MAX + (last.at - self._began_at) / MONITOR_EVERY_S
+            return 0 if last.accepted.total() > monitors or last.connected.total() else 100
         check, subject = trouble
         names = [
             name
@@ -133,6 +137,13 @@ class Demand:
         before, now = (sum(counts.accepted[name] for name in names) for counts in (first, last))
         if 2 * (now - before) * (first.at - self._began_at) > before * (last.at - first.at):
             return 0  # They still arrive at more than half of their mean rate.
+        if check is Check.GATEWAY:
+            ports = {at.port for at in self._serving.plane.addresses.values()}
+            near, far = self._gateways.count_clients(subject, ports)
+            if near > MONITORS_MAX and 100 * far < MANY_PERCENT * (near + far):
+                return 0
+        elif last.connected.total() and not now:
+            return 0  # An upgrade has brought these connections, and nobody has used the port.
         percent = 100 * now // last.accepted.total() if last.accepted.total() else 100
         return percent if percent >= PORT_PERCENT else 0
 
@@ -145,18 +156,10 @@ class Demand:
             yield from (name for name, pool in plane.pools.items() if network in _networks(pool))
             return
         if check is Check.POOL:
-            if (pool := plane.pools.get(PoolName(subject))) is None or self._runs_elsewhere(pool):
-                return
             yield subject
         for listener in plane.settings.listeners:
             if any(subject == str(each.url or each.pool) for each in parents_of(listener)):
                 yield _PARENTS_OF + listener.name
-
-    def _runs_elsewhere(self, pool: Pool) -> bool:
-        """Return whether a pool is a local tool that this machine, unlike others, has never run."""
-        plane = self._serving.plane
-        has_run = any(map(plane.backend_watch.prober.has_ever_passed, pool.backends.values()))
-        return _is_local(pool) and not has_run and any(map(_is_up, plane.pools.values()))
 
     def _most_needed(self, behind: dict[_Trouble, set[str]]) -> tuple[_Trouble, int]:
         """Return the trouble with most clients, and the share of all; small pools add up."""
@@ -172,7 +175,8 @@ class Demand:
             # A report names only a few of the pools that a cable has taken with it.
             lost |= down - local - {*self._fitness.doubted(Check.POOL)}
         totals = {sum(counts.asked[each] for each in lost) for counts in rounds}
-        is_lasting = len(totals) > ROUNDS_MIN or any(rounds[-1].connected[each] for each in lost)
+        # A local backend that restarts gently has closed its port, but serves its connections.
+        is_lasting = len(totals) > ROUNDS_MIN or any(map(rounds[-1].connected.get, lost - local))
         percent = 100 * sum(clients[each] for each in lost) // max(1, clients.total())
         return worst, percent if is_lasting and percent >= MANY_PERCENT else 0
 

@@ -6,7 +6,7 @@ if the router has answered them before, or does not even answer ARP or neighbour
 Spec: protocol/spec/fitness.md, F16.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from ipaddress import ip_address
 
@@ -14,6 +14,7 @@ from meshlb.core.fitness.checks import Check, Reading
 from meshlb.core.fitness.echoes import PathState
 from meshlb.model import NodeName
 from meshlb.net.addresses.interfaces import DefaultRoute, Interfaces
+from meshlb.net.sockets.tcp_connections import connections_to
 from meshlb.node.sensors.pings import Pings
 
 
@@ -48,6 +49,22 @@ class GatewaySensor:
         if is_silent and route.gateway not in self._interfaces.neighbours(route.interface):
             return f"no router answers at {route.gateway}"
         return ""
+
+    def has_worked(self, subject: str) -> bool:
+        """Return whether this node has ever had that gateway."""
+        return subject in self._pings.worked
+
+    def count_clients(self, subject: str, ports: Collection[int]) -> tuple[int, int]:
+        """Return how many of a sample of connections come from own networks, and from others."""
+        try:
+            own = [each.address for each in self._interfaces.addresses()]
+            ips = [it.ip for it in own if f"IPv{it.version}" == subject and not it.is_loopback]
+            sample = next(connections_to(ips, ports), frozenset[bytes]())
+        except OSError:
+            return 0, 0
+        clients = (ip_address(each[len(each) // 2 : -2]) for each in sample)
+        near = sum(any(client in each.network for each in own) for client in clients)
+        return near, len(sample) - near
 
     def readings(self) -> Iterator[Reading]:
         """Yield the result for each version of IP with which this node serves clients."""

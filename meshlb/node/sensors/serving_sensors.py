@@ -39,7 +39,7 @@ class ServingSensors:
         self._backends = BackendNetwork(mesh, serving, self.pings)
         self._interfaces = Interfaces()
         self._gateways = GatewaySensor(mesh.name, self._interfaces, self.pings)
-        self._demand = Demand(mesh.fitness, serving, self.pings.worked)
+        self._demand = Demand(mesh.fitness, serving, self._gateways)
 
     async def run(self) -> None:
         """Measure until cancelled."""

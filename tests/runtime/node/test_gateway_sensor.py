@@ -1,6 +1,7 @@
 """What a node reports of its gateways, by the routes and pings of a real kernel."""
 
 import os
+import socket
 from contextlib import ExitStack, closing
 
 import pytest
@@ -10,6 +11,7 @@ from meshlb.net.addresses.interfaces import Interfaces
 from meshlb.node.sensors.gateways import GatewaySensor
 from meshlb.node.sensors.pings import Pings
 from tests.peers.harness.backends import require
+from tests.peers.harness.child import wait_until
 from tests.peers.harness.network import Namespace
 
 
@@ -53,6 +55,15 @@ async def test_a_gateway_needs_a_route_and_a_router(
         await wait_for(f"no router answers at {nobody}")
         machine.ip(f"route replace {everywhere} via {router} dev eth0")
         await wait_for("", has_pinged=True)
+        if ":" not in own:
+            other.ip("link set lo up", "address add 10.9.0.1 dev lo")
+            with machine.entered():
+                stack.enter_context(socket.create_server((own, 80)))
+            with other.entered():
+                for source in (router, router, "10.9.0.1"):
+                    stack.enter_context(socket.create_connection((own, 80), 60, (source, 0)))
+            with machine.entered():
+                wait_until(lambda: sensor.count_clients("IPv4", [80]) == (2, 1), "all are counted")
         other.ip("address flush dev eth0")
         await wait_for(f"pings are not answered at {router}")
         machine.ip(f"route delete {everywhere}", f"route add blackhole {everywhere}")

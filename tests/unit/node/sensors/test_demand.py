@@ -22,20 +22,18 @@ HOSTS = {"app": "10.0.1.1", "blog": "10.0.2.1", "wiki": "10.0.2.2", "tool": "127
 class Node:
     """A node with these pools behind port 80, and an unused port 81."""
 
-    def __init__(self, *, has_run_tool: bool = False, parent: Address | None = None) -> None:
+    def __init__(self, *, parent: Address | None = None) -> None:
         self.counters, self.open, self.troubles, self.reasons = ListenerCounters(), {}, [], []
         self.backends = {
             pool: Backend(BackendSettings.model_validate({"name": "s", "address": f"{host}:80"}))
             for pool, host in HOSTS.items()
         }
         web = SimpleNamespace(name="web", parent=parent, parents=(), parent_credentials_file=None)
-        prober = SimpleNamespace(has_ever_passed=lambda _: has_run_tool)
         plane = SimpleNamespace(
             settings=SimpleNamespace(listeners=[web]),
             counters=SimpleNamespace(listeners=["web"]),
             addresses={"web": Address("0.0.0.0", 80), "stats": Address("0.0.0.0", 81)},
             pools={name: SimpleNamespace(backends={"s": it}) for name, it in self.backends.items()},
-            backend_watch=SimpleNamespace(prober=prober),
         )
         serving = SimpleNamespace(
             plane=plane, connections=self.open.copy, listener_counters=lambda _: [self.counters]
@@ -43,7 +41,11 @@ class Node:
         fitness = SimpleNamespace(
             own_troubles=self.troubles.copy, own_reasons=self.reasons.copy, doubted=lambda _: ()
         )
-        self.demand = Demand(fitness, serving, ["IPv4"])
+        self.near_and_far = 0, 0
+        gateways = SimpleNamespace(
+            has_worked="IPv4".__eq__, count_clients=lambda *_: self.near_and_far
+        )
+        self.demand = Demand(fitness, serving, gateways)
 
     def lose(self, check: Check, *subjects: str) -> None:
         self.troubles += [Diagnosis(("a",), check, each) for each in subjects]
@@ -69,7 +71,8 @@ class Node:
         ("blog wiki", "app app app blog wiki", 40),
         ("blog", "", 0),
         ("app blog wiki tool", "", 100),
-        ("tool", "tool", 0),
+        ("tool", "app", 0),
+        ("tool", "tool", 100),
     ],
 )
 async def test_a_lost_pool_matters_if_many_ask_for_it_or_nothing_is_left(lost, asked, percent):
@@ -77,9 +80,30 @@ async def test_a_lost_pool_matters_if_many_ask_for_it_or_nothing_is_left(lost, a
     assert await node.serve(asked) == percent
 
 
-async def test_a_busy_local_application_that_has_died_matters():
-    (node := Node(has_run_tool=True)).lose(Check.POOL, "tool")
-    assert await node.serve("tool") == 100
+async def test_a_local_backend_that_only_finishes_its_connections_does_not_matter():
+    (node := Node()).lose(Check.POOL, "tool")
+    node.open["tool", "s"] = 40
+    assert await node.serve("") == 0
+
+
+@pytest.mark.parametrize(("near", "far", "percent"), [(9, 1, 0), (9, 9, 100), (1, 0, 100)])
+async def test_a_gateway_does_not_matter_to_quiet_clients_on_the_own_network(near, far, percent):
+    await (node := Node()).serve("app")
+    node.near_and_far = near, far
+    node.lose(Check.GATEWAY, "IPv4")
+    assert await node.serve("") == percent
+
+
+async def test_a_monitor_does_not_hide_that_a_node_has_started_without_a_gateway():
+    (node := Node()).lose(Check.GATEWAY, "IPv6")
+    await node.serve("app", rounds=1)
+    assert await node.serve("") == 100
+
+
+async def test_an_unused_port_does_not_matter_after_an_upgrade():
+    (node := Node()).lose(Check.CLIENT_PORT, "port 81 in lan")
+    node.open["app", "s"] = 40
+    assert await node.serve("") == 0
 
 
 async def test_open_connections_outweigh_a_monitor():
