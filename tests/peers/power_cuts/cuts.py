@@ -1,0 +1,94 @@
+"""Draws power cuts from a recording, and judges what the nodes have after each."""
+
+from collections.abc import Sequence
+from itertools import cycle
+from random import Random
+from typing import NamedTuple
+
+from redis import RedisError
+
+from tests.peers.power_cuts.disk import Block, Flush
+from tests.peers.power_cuts.life import PHASES, Site
+
+AIMS = "LMDB", "bridge", "any"
+
+BRIDGE_MARK = b"brdg"
+"""How the generations of `journal.bridge` begin, in that file and in the tables."""
+
+BRIDGE_REACH = 5
+"""So many flushes before and after one with that mark belong to the switch of journals."""
+
+TURNS = (
+    ("traffic", "LMDB"),
+    ("traffic", "bridge"),
+    *((phase, aim) for aim in ("LMDB", "any") for phase in reversed(PHASES)),
+    ("traffic", "any"),
+    ("traffic", "bridge"),
+    ("traffic", "any"),
+)
+"""The phases and aims take turns, because nearly all flushes are those of journals in traffic."""
+
+
+class Cut(NamedTuple):
+    number: int
+    """The flush that it interrupts."""
+    phase: str
+    aim: str
+    kept: list[Block]
+
+
+class Outcome(NamedTuple):
+    failure: str = ""
+    is_usable: bool = True
+    pins_lost_s: float = 0.0
+    values_lost_s: float = 0.0
+    """How long before the cut the oldest lost change was confirmed."""
+
+
+def draw(
+    flushes: Sequence[Flush], site: Site, phases: Sequence[str], count: int, chance: Random
+) -> list[Cut]:
+    """Return cuts in the order of time; a flush repeats only when its turn has no other left."""
+    choices = {}
+    for phase, aim in dict.fromkeys(turn for turn in TURNS if turn[0] in phases):
+        numbers = [
+            number
+            for number, flush in enumerate(flushes)
+            if site.phase_at(flush.at) == phase and _is_target(aim, flushes, number)
+        ]
+        if numbers:
+            choices[phase, aim] = cycle(chance.sample(numbers, len(numbers)))
+        else:
+            print(f"no flush for the aim {aim} in the phase {phase}")
+    cuts, turns = [], cycle(turn for turn in TURNS if turn in choices)
+    for _ in range(count):
+        number = next(choices[turn := next(turns)])
+        cuts.append(Cut(number, *turn, _some_of(flushes[number].blocks, chance)))
+    return sorted(cuts)
+
+
+def _is_target(aim: str, flushes: Sequence[Flush], number: int) -> bool:
+    if aim == "bridge":
+        near = flushes[max(0, number - BRIDGE_REACH) : number + BRIDGE_REACH + 1]
+        return any(BRIDGE_MARK in block.content for flush in near for block in flush.blocks)
+    return aim == "any" or any(block.is_lmdb_page for block in flushes[number].blocks)
+
+
+def _some_of(blocks: list[Block], chance: Random) -> list[Block]:
+    size = chance.randint(0, len(blocks))
+    scattered = [block for block in blocks if chance.random() < 0.5]
+    return chance.choice([blocks[:size], blocks[size:], scattered, scattered])
+
+
+def judge(site: Site, cut_at: float, *, pins_lag_s: float, values_lag_s: float) -> Outcome:
+    """Start the nodes on the mounted disk; they may lack only what is younger than the lags."""
+    try:
+        pin_at, value_at = site.first_losses(cut_at)
+    except (AssertionError, OSError, RedisError) as error:
+        return Outcome(" ".join(repr(error).split())[-400:], is_usable=False)
+    failures = [
+        f"{what} is lost that was confirmed {cut_at - at:.3f} s before the cut"
+        for what, at, lag_s in (("a pin", pin_at, pins_lag_s), ("a value", value_at, values_lag_s))
+        if at < cut_at - lag_s or at < site.stopped_at < cut_at
+    ]
+    return Outcome("; ".join(failures), True, max(0, cut_at - pin_at), max(0, cut_at - value_at))
