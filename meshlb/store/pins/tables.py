@@ -28,7 +28,7 @@ from meshlb.core.pins.digest import Buckets
 from meshlb.core.pins.pin import Pin
 from meshlb.errors import UnusableStoreError
 from meshlb.model import BackendId, BackendName, PoolName
-from meshlb.store.journal import GENERATION_BYTES
+from meshlb.store.journal import BRIDGE, GENERATION_BYTES, file_of
 from meshlb.store.pins.bulk import summed_up
 from meshlb.store.pins.names import NameNumbers
 from meshlb.store.pins.packing import FORMAT
@@ -137,6 +137,10 @@ _NOT_CLOSED: Final = (
 )
 """Follows the number of the set while there is a journal. Releases up to 0.4.1 then exit, and quote
 up to 200 characters of it. A store with an unknown format they might set aside instead."""
+
+_NEEDS_BRIDGE: Final = b"!"
+"""Precedes that number while the journal is in the bridge. Releases up to 0.5.0 then exit too; they
+would read the other file, and lose pins without a word."""
 
 
 class _Written(NamedTuple):
@@ -268,7 +272,7 @@ def check_format(transaction: Any, meta: Any, directory: Path) -> None:
 
 def number_used(transaction: Any, meta: Any) -> int:
     """Return the number of the set in use."""
-    return int(transaction.get(_SET_KEY, b"0", db=meta)[:1]) % len(_SETS)
+    return int(transaction.get(_SET_KEY, b"0", db=meta).removeprefix(_NEEDS_BRIDGE)[:1]) % len(_SETS)
 
 
 def journal_named(transaction: Any, meta: Any) -> tuple[bytes, int]:
@@ -280,6 +284,8 @@ def journal_named(transaction: Any, meta: Any) -> tuple[bytes, int]:
 def name_journal(transaction: Any, meta: Any, generation: bytes, groups: int = 0) -> None:
     """Save which generation of the journal the tables need; empty for none."""
     number = b"%d" % number_used(transaction, meta)
+    if file_of(generation) == BRIDGE:
+        number = _NEEDS_BRIDGE + number
     transaction.put(_SET_KEY, number + _NOT_CLOSED if generation else number, db=meta)
     if generation:
         transaction.put(_JOURNAL_KEY, _JOURNAL.pack(generation, groups), db=meta)

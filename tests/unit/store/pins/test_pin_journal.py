@@ -15,6 +15,7 @@ from meshlb.core.pins.digest import live_hash
 from meshlb.errors import StoreError, UnusableStoreError
 from meshlb.model import SessionKey
 from meshlb.store import LmdbPins
+from meshlb.store.journal import BRIDGE, file_of
 from meshlb.store.pins.lmdb_pins import IDLE_CONTACT_S, UNUSED_NAMES_MAX
 from meshlb.store.pins.pin_journal import BATCH_PINS_MIN
 from tests.fakes.pin_journal import begin_journal, killed
@@ -196,3 +197,21 @@ def test_an_earlier_release_refuses_a_journal_and_sets_nothing_aside(store, tmp_
     assert not list(folder.glob("*.unusable"))
     assert pins_in(folder) == 10
     assert subprocess.check_output(command, cwd=source, text=True) == "10 10\n"
+
+
+def test_a_release_without_the_bridge_refuses_it_but_reads_the_journal(store, tmp_path) -> None:
+    commit_each(store, range(10))
+    store.empty_journal(5)
+    while file_of(store._batch.generation) != BRIDGE:
+        store.sweep(NOW)
+    commit_each(store, range(10, 11))
+    folder = killed(store, tmp_path / "bridge")
+    source = extract(RELEASES["0.5.0"], tmp_path / "before", "meshlb")
+    command = [sys.executable, "-c", EARLIER]
+    refused = subprocess.run([*command, folder], check=False, cwd=source, capture_output=True)
+    assert b"invalid literal for int() with base 10: b'!'" in refused.stderr
+    assert pins_in(folder) == 11
+    assert subprocess.check_output([*command, folder], cwd=source) == b"11 11\n"
+    commit_each(store, range(11, 20))
+    folder = killed(store, tmp_path / "journal")
+    assert subprocess.check_output([*command, folder], cwd=source) == b"20 20\n"
