@@ -6,11 +6,13 @@ peers it is simply down while it waits. All faults other than damage are left to
 Spec: protocol/storage.md, "Damaged files".
 """
 
+import errno
 import os
 import shutil
 import signal
-from collections.abc import Callable
-from contextlib import suppress
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -29,8 +31,9 @@ from meshlb.store import LmdbPins, Owner
 from meshlb.store.directory import set_store_aside, stores_set_aside
 from meshlb.store.environment import lock_directory
 from meshlb.store.files import keyring_file, members_file
-from meshlb.store.integrity import DATA, PINS, distrusted
+from meshlb.store.integrity import DATA, PINS, check_owner, damaged, distrusted
 from meshlb.store.journal import JOURNALS
+from meshlb.store.values.behind_mark import AHEAD
 from meshlb.store.values.lmdb_values import CONTENTS, DIRECTORY, LmdbValues
 from meshlb.store.values.value_key import KEY_FILE
 from meshlb.wire.seal import Keyring, cluster_label
@@ -44,6 +47,9 @@ ALL_PEERS_S: Final = 20.0
 others may be waiting too, and whatever pins they have in addition are merged later."""
 
 ASK_EVERY_S: Final = 2.0
+
+CHECK_S_MAX: Final = 3_600.0
+"""How long the supervisor is asked to wait for the check of a large store on a slow disk."""
 
 log = structlog.get_logger()
 
@@ -70,7 +76,7 @@ async def replace_damaged_stores(
         try:
             if (folder / DATA).exists() and (folder / DATA).stat().st_size:
                 os.close(lock_directory(folder))
-                with distrusted(folder):
+                with _extended_start(), distrusted(folder):
                     if contents == PINS:
                         LmdbPins(folder, owner=owner, is_durable=True).close()
                     else:
@@ -80,13 +86,21 @@ async def replace_damaged_stores(
         except UnusableStoreError:
             raise
         except (OSError, StoreError):
-            return True
+            if not (reason := _bad_block(folder)):
+                return True
+            check_owner(folder, owner, contents=contents)
+            damages[contents] = damaged(folder, reason, contents=contents)
     if not damages:
         return True
     known = [member.address for member in members_file(data_dir, label).peek() or ()]
     survey, first = PeerSurvey(me, cluster, keyring(), known), next(iter(damages.values()))
     if survey.is_alone:
         raise first
+    if CONTENTS in damages and (folders[CONTENTS] / AHEAD).exists():
+        raise DamagedStoreError(
+            f"{damages[CONTENTS]}. But they lack the writes that this node has confirmed without a"
+            " majority, so deleted sessions may return"
+        )
     _check_room(data_dir, first)
     on_wait()
     if not await _wait_for_peers(me, survey, first, has_values=CONTENTS not in damages):
@@ -95,6 +109,37 @@ async def replace_damaged_stores(
         others = JOURNALS if contents == PINS else (*JOURNALS, KEY_FILE)
         set_store_aside(folders[contents], error, *others, contents=contents)
     return True
+
+
+@contextmanager
+def _extended_start() -> Iterator[None]:
+    """Ask the supervisor for more time if a check takes long."""
+
+    def extend() -> None:
+        sd_notify.tell_waiting("checking the stores", again_s=CHECK_S_MAX)
+
+    timer = threading.Timer(SILENCE_S_MAX / 2, extend)
+    with suppress(RuntimeError):  # No thread can be started right now.
+        timer.start()
+    try:
+        yield
+    finally:
+        if timer.finished.is_set():
+            sd_notify.tell_waited()
+        timer.cancel()
+
+
+def _bad_block(folder: Path) -> str:
+    """Return which file of a store the disk cannot read; empty if there is none."""
+    for name in (DATA, *JOURNALS, KEY_FILE):
+        try:
+            with (folder / name).open("rb") as file:
+                while file.read(1024 * 1024):
+                    pass
+        except OSError as error:
+            if error.errno in (errno.EIO, errno.EBADMSG, errno.EUCLEAN):
+                return f"{name}: {error.strerror}"
+    return ""
 
 
 def _check_room(data_dir: Path, damage: DamagedStoreError) -> None:

@@ -31,7 +31,7 @@ from meshlb.net import alarms
 from meshlb.net.job_thread import JobThread
 from meshlb.net.reactor import Reactor
 from meshlb.store.integrity import Owner
-from meshlb.store.values.behind_mark import is_marked_behind, mark_behind
+from meshlb.store.values.behind_mark import AHEAD, is_marked_behind, mark_ahead, mark_behind
 from meshlb.store.values.lmdb_values import DIRECTORY, open_values
 from meshlb.wire.seal import Keyring
 from meshlb.wire.versions import Feature, common_of
@@ -113,7 +113,7 @@ class NodeValues:
         )
         self._on_clock, self._clock.on_change = on_clock, self._use_time
         self.shared.on_clusters = self._clock.clusters_changed
-        self.shared.on_behind = self._mark_behind
+        self.shared.on_behind, self.shared.on_ahead = self._mark_behind, self._mark_ahead
         self._mark_behind(self._agreement.is_disk_behind)
         self._clock.store()
         mesh.share_values(self.shared)
@@ -133,7 +133,7 @@ class NodeValues:
         self.shared.receive(FitnessChanged(frozenset(unfit)))
 
     def _new_agreement(self, settings: Settings, directory: Path) -> Agreement:
-        return Agreement(
+        agreement = Agreement(
             settings.node.name,
             self._store,
             self._store,
@@ -142,6 +142,12 @@ class NodeValues:
             is_flushed_late=self._is_flushed_late,
             is_behind=is_marked_behind(directory / DIRECTORY),
         )
+        agreement.is_ahead = (directory / DIRECTORY / AHEAD).exists()
+        return agreement
+
+    def _mark_ahead(self, is_ahead: bool) -> None:
+        folder = self._store.environment.directory
+        self._mesh.disk.submit("ahead", lambda: mark_ahead(folder, is_ahead=is_ahead))
 
     def _mark_behind(self, is_behind: bool) -> None:
         folder = self._store.environment.directory

@@ -112,6 +112,9 @@ REDIS_FRACTION_MIN = 0.2
 """The part of `shutdown_timeout` that is reserved for Redis clients. Other clients are drained
 first: an application may need its sessions until its last request has ended."""
 
+EMPTYING_S_MAX = 60.0
+"""How long an upgrade waits for the disk to take the journal of pins, before it is refused."""
+
 READY_POLL_S = 0.02
 
 log = structlog.get_logger()
@@ -736,8 +739,11 @@ class Node:
         Raises:
             UpgradeError: it cannot take over, and nothing has changed.
         """
-        while self.store.empty_journal():  # noqa: ASYNC110 - a thread writes
-            await trio.sleep(READY_POLL_S / 10)  # Later, clients would wait for it.
+        deadline = trio.current_time() + EMPTYING_S_MAX
+        while self.store.empty_journal():  # Later, clients would wait for it.
+            if trio.current_time() > deadline:
+                raise UpgradeError("the disk is too slow to take the latest pins: try again")
+            await trio.sleep(READY_POLL_S / 10)
         if not self.serving.accepting or self._leaving.is_set():
             raise UpgradeError("the node is not serving clients at the moment")
         await self._has_all.wait()

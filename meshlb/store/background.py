@@ -20,6 +20,8 @@ class BackgroundWriter:
         self._environment = environment
         self._job: tuple[Future[Any], Callable[[Any], None]] | None = None
         self._began_at = 0.0
+        self.took_s = 0.0
+        """How long the latest job has waited for the disk."""
 
     def run(self, job: Callable[[], Any], take: Callable[[Any], None]) -> None:
         """Start `job`; `finish` passes its result to `take`."""
@@ -56,11 +58,20 @@ class BackgroundWriter:
             begun = None
         try:
             if begun is None:
-                take(begin()())
+                take(self.timed(begin()))
             else:
-                self._job, self._began_at = (thread.submit(begun.result()), take), time.monotonic()
+                self._job = thread.submit(self.timed, begun.result()), take
+                self._began_at = time.monotonic()
         finally:
             thread.shutdown(wait=False)
+
+    def timed(self, job: Callable[[], Any]) -> Any:
+        """Return the result of `job`, and set `took_s`."""
+        began_at = time.monotonic()
+        try:
+            return job()
+        finally:
+            self.took_s = time.monotonic() - began_at if self._environment.is_durable else 0.0
 
     def finish(self, patience_s: float | None = None) -> bool:
         """Wait for the job until it is `patience_s` old; return whether none is under way now."""

@@ -298,7 +298,6 @@ def _messages_file(
     pick: Callable[[Iterable[Message]], Iterable[M]],
     *,
     remedy: str,
-    is_durable: bool = True,
 ) -> ClusterFile[Iterable[M]]:
     """Return a file for one batch of messages; `pick` returns those of the expected kinds."""
     return ClusterFile(
@@ -308,7 +307,6 @@ def _messages_file(
         pack=encode,
         unpack=lambda content: pick(decode(content)),
         remedy=remedy,
-        is_durable=is_durable,
     )
 
 
@@ -327,10 +325,7 @@ def overrides_file(data_dir: Path | None, label: ClusterLabel) -> ClusterFile[It
 
 
 def members_file(data_dir: Path | None, label: ClusterLabel) -> ClusterFile[Iterable[MemberUpdate]]:
-    """Return the file for the other members that were live last.
-
-    It is not flushed: it only helps to find them.
-    """
+    """Return the file for the other members that were live last."""
     remedy = "remove it: the node finds the other members through `join`"
     return _messages_file(
         data_dir,
@@ -338,5 +333,4 @@ def members_file(data_dir: Path | None, label: ClusterLabel) -> ClusterFile[Iter
         label,
         lambda batch: [m for m in batch if isinstance(m, MemberUpdate)],
         remedy=remedy,
-        is_durable=False,
     )

@@ -43,6 +43,7 @@ NEVER_READ = (
     "given-up/*",
     "retired-secrets.*/*",
     "values/*behind",
+    "values/ahead",
 )
 
 OF_OTHER_CLUSTERS = ("keyring.*", "members.*", "overrides.*", "pushed.*")

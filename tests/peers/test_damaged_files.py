@@ -7,6 +7,7 @@ from tests.fakes.data_dir import DAMAGES, is_listed
 from tests.peers.conftest import StartMesh
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.ports import free_port
+from tests.peers.test_disks import refused_start
 
 ONE_BY_ONE = "MESHLB_EACH_FILE" in os.environ
 """Whether to restart the node for each file, which takes minutes."""
@@ -76,10 +77,38 @@ def test_by_default_a_damaged_node_waits_until_its_peers_have_everything(
     assert len(list(folder.rglob("data.mdb.unusable"))) == 2
 
     def is_reported() -> bool:
-        return "A damaged store was set aside" in str(hit.ask("/v1/health"))
+        return "A damaged store was set aside" in str(hit.ask("/v1/findings"))
 
     wait_until(is_reported, "there is a finding")
     for path in folder.rglob("*.unusable"):
         path.unlink()
     wait_until(lambda: not is_reported(), "the finding ends")
     assert not [node.name for node in mesh.nodes if "Traceback" in node.output()]
+
+
+def test_a_node_of_a_pair_keeps_damaged_values_until_its_peer_has_all_writes(
+    start_mesh: StartMesh,
+) -> None:
+    mesh = start_mesh(nginx=1, size=2, redis_port=free_port(), on_unusable_store="")
+    peer, hit = mesh.nodes
+    data, mark = (hit.folder / "state/values" / name for name in ("data.mdb", "ahead"))
+    mesh.wait_for_votes()
+    peer.terminate()
+    with mesh.redis(hit) as redis:
+        redis.set("session", "cart")
+    hit.terminate()
+    sound = data.read_bytes()
+    data.write_bytes(DAMAGES["zeros"](sound))
+    peer.start()
+    assert "confirmed without a majority" in refused_start(hit)
+    data.write_bytes(sound)
+    hit.start()
+    mesh.wait_ready()
+    wait_until(lambda: not mark.exists(), "the peer has the write")
+    hit.terminate()
+    data.write_bytes(DAMAGES["zeros"](sound))
+    hit.start()
+    mesh.wait_ready()
+    mesh.wait_for_votes()
+    with mesh.redis(hit) as redis:
+        assert redis.get("session") == "cart"

@@ -211,6 +211,7 @@ class ReplicatedValues(Machine[Effect]):
         on_clusters: called when this member or a peer may have joined another cluster, before any
             peer is told.
         on_behind: called with what the next start has to know; see `DiskBehind`.
+        on_ahead: called when `Agreement.is_ahead` has changed.
         memory_restored: set once this process turns out to run from a snapshot with memory.
     """
 
@@ -257,6 +258,8 @@ class ReplicatedValues(Machine[Effect]):
         self.on_voters: Callable[[VotersProven], None] = lambda voters: None
         self.on_clusters: Callable[[], None] = lambda: None
         self.on_behind: Callable[[bool], None] = lambda is_behind: None
+        self.on_ahead: Callable[[bool], None] = lambda is_ahead: None
+        self._was_ahead: bool | None = None
         self.memory_restored = trio.Event()
         self._events: list[Event] = []
         self._untaken: dict[bytes, int] = {}
@@ -573,6 +576,9 @@ class ReplicatedValues(Machine[Effect]):
         if self._due_at <= now:
             effects += machine.handle_timer(now)
             self._due_at = machine.next_deadline()
+        if machine.is_ahead is not self._was_ahead:
+            self._was_ahead = machine.is_ahead
+            self.on_ahead(machine.is_ahead)
         if machine.clusters_seen != clusters_seen:
             self.on_clusters()
         if machine.abstains:

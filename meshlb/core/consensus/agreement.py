@@ -100,6 +100,8 @@ class Agreement:
     """
 
     clusters_seen = 0
+    is_ahead = False
+    """Whether this member may have changes of a minority that no majority has adopted yet."""
     _may_lack = True
     """Whether others may have agreed on keys that this member missed while it was away."""
     _has_gap = True
@@ -508,6 +510,9 @@ class Agreement:
                 self._voters_changed(now)
         if self._member.notes.stale:
             self._upkeep.wake(now)
+            self.is_ahead |= self._proposer.is_alone
+        elif self.is_ahead:
+            self.is_ahead = not self._upkeep.has_repaired_all
         for peer in self._restores.count(now, has_changed=bool(self._acceptor.stored)):
             self._electorate.tell(peer)
         if self.is_disk_behind != (self._member.is_behind or self._is_passed_over):

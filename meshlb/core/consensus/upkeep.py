@@ -150,6 +150,11 @@ class Upkeep:
 
     # Records that earlier starts have left ------------------------------------------------
 
+    @property
+    def has_repaired_all(self) -> bool:
+        """Whether no record waits for the majority, not even one of an earlier start."""
+        return self._notes.is_complete and not (self._is_walking or self._notes.stale)
+
     def _walk(self, now: float) -> None:
         """Process keys that the notes may lack."""
         if not self._is_walking:

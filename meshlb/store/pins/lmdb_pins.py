@@ -259,7 +259,7 @@ class LmdbPins:
             raise
         self.environment.on_reopened = self._reopen_tables
         with contextlib.suppress(StoreError):  # Workers open the files when they start.
-            for name in (BRIDGE, JOURNAL):
+            for name in (JOURNAL, BRIDGE):
                 self._journals[name] = Journal(self.environment.directory, name, flushes_name=False)
         if self._batch.groups < groups_needed:
             self._batch.groups = groups_needed
@@ -603,14 +603,26 @@ class LmdbPins:
 
     def _save(self, rows: PinRows) -> None:
         """Commit `rows` to the journal, or else to the tables; may raise StoreError."""
-        if not self._append(rows):
-            if self._is_disk_busy():
-                raise StoreError(f"the disk of {self.environment.directory} is too slow")
+        if self._append(rows):
+            return
+        self._refuse_if_busy()
+        if self._batch.generation:
             self._write_pins(rows)
+        else:
+            self._writer.timed(partial(self._write_pins, rows))
+
+    def _refuse_if_busy(self) -> None:
+        if self._is_open and self._is_disk_busy():
+            raise StoreError(f"the disk of {self.environment.directory} is too slow")
 
     def _is_disk_busy(self) -> bool:
+        """Return whether a flush lasts too long, or the last one did; then measure another."""
         is_late = time.monotonic() > self._syncing_since + BUSY_S_MAX
-        return is_late or not self._writer.finish(BUSY_S_MAX)
+        if is_late or not self._writer.finish(BUSY_S_MAX):
+            return True
+        if was_slow := self._writer.took_s > BUSY_S_MAX:
+            self._writer.commit(partial(self._put_slice, {}), lambda outcome: None)
+        return was_slow
 
     def _pack_unwritten(self) -> PinRows:
         """Return the records to write; forget those for whose names no number can be freed."""
@@ -674,12 +686,19 @@ class LmdbPins:
             if self._drops_replaced and self._before is not None:
                 tables.drop_replaced(self.environment.lmdb, transaction, self._meta, self._before)
 
-        limit = max(8 * SLICE_PINS, len(batch.pins) // 8)  # Each slice costs two flushes.
-        while len(batch.pins) > limit:
+        # Each slice costs two flushes, but a nearly full disk has room only for small ones.
+        limit = max(8 * SLICE_PINS, len(batch.pins) // 8)
+        while len(batch.pins) > SLICE_PINS:
             part = batch.between(None, None, limit)
             # Workers have these rows. A report would announce moves that are not committed yet.
-            self.environment.write(partial(self._put_slice, part), is_reported=False)
-            batch.forget(part)
+            try:
+                self.environment.write(partial(self._put_slice, part), is_reported=False)
+            except StoreError:
+                if limit == SLICE_PINS:
+                    raise
+                limit = SLICE_PINS
+            else:
+                batch.forget(part)
         self._write(write)
         self._tables.saved(self.buckets)
         self._unsaved_notes.clear()
@@ -778,7 +797,8 @@ class LmdbPins:
 
     def _prepare(self, name: str) -> bool:
         with self._syncing:
-            return self._journals[name].resize(self._batch_pins * ROOM_BYTES_PER_PIN)
+            journal = self._journals.get(name)
+            return journal is not None and journal.resize(self._batch_pins * ROOM_BYTES_PER_PIN)
 
     def begin_journal(self) -> None:
         """Write commits to the file that `prepare_journal` has made ready. Never raises."""
@@ -834,7 +854,8 @@ class LmdbPins:
         """Go on writing the batch to the tables; return whether more than a slice is left."""
         if not self._writer.finish(0):
             return True
-        batch, limit = self._batch, limit or SLICE_PINS + 8 * self._rows_since_slice
+        batch = self._batch
+        limit = limit or min(SLICE_PINS + 8 * self._rows_since_slice, 16 * SLICE_PINS)
         rows = batch.between(batch.written_upto, None, limit)
         if len(rows) < limit or self.degraded:
             return False
@@ -932,7 +953,7 @@ class LmdbPins:
             StoreError: the disk is full or fails.
         """
         assert self._before is None
-        self._writer.finish()
+        self._refuse_if_busy()
         self._incoming = None
         self._incoming = IncomingTable(self)
         return self._incoming
@@ -1058,6 +1079,7 @@ class LmdbPins:
     def close(self) -> None:
         """Commit and close; closing twice does no harm."""
         if self._is_open:
+            self._is_open = False
             self._writer.finish()
             self._retry_at = 0.0
             if self._batch.generation or self._unsaved_notes:
@@ -1071,7 +1093,6 @@ class LmdbPins:
             for journal in self._journals.values():
                 journal.close()
             self.environment.close()
-            self._is_open = False
 
 
 def _last(page: list[Stored], limit: int) -> SessionKey | None:
@@ -1127,7 +1148,9 @@ class IncomingTable:
             raise StoreError("the table has more pins than the disk has room for")
         self._records, self._last_key = self._records + len(landed), keys[-1]
         self._waiting += landed
-        self._write(patience_s=0 if len(self._waiting) < UNWRITTEN_PINS_MAX else None)
+        if len(self._waiting) >= UNWRITTEN_PINS_MAX:
+            self._store._refuse_if_busy()
+        self._write(patience_s=0)
 
     def _write(self, *, patience_s: float | None) -> None:
         """Start to commit the records that wait, once the disk has the previous ones."""
@@ -1159,21 +1182,23 @@ class IncomingTable:
         Raises:
             StoreError: the table in use cannot be written; nothing has changed.
         """
+        self._store._refuse_if_busy()
         self.write_all()
         self.tables.counts.add_numbered(self._translator.counts, self._store.names)
         self._store._adopt(self.tables, self._translator.sums)
 
     def abandon(self) -> None:
-        """Drop the copy; if the disk fails, the next start of the node does it."""
-        self._store._writer.finish()
-        environment, number = self._store.environment, self.tables.number
-        self._store._incoming = None
-        try:
-            environment.write(
-                partial(tables.drop, environment.lmdb, number=number), is_reported=False
-            )
-        except StoreError as error:
-            _log.warning(
-                "cannot remove an unfinished copy of a peer's table from the disk",
-                reason=str(error),
-            )
+        """Drop the copy; if the disk fails or is busy, the next copy or start does it."""
+        store = self._store
+        store._incoming = None
+
+        def take(outcome: bool | StoreError) -> None:
+            if isinstance(outcome, StoreError):
+                _log.warning(
+                    "cannot remove an unfinished copy of a peer's table from the disk",
+                    reason=str(outcome),
+                )
+
+        if store._writer.finish(BUSY_S_MAX):
+            drop = partial(tables.drop, store.environment.lmdb, number=self.tables.number)
+            store._writer.commit(drop, take)

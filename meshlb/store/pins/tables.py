@@ -272,7 +272,8 @@ def check_format(transaction: Any, meta: Any, directory: Path) -> None:
 
 def number_used(transaction: Any, meta: Any) -> int:
     """Return the number of the set in use."""
-    return int(transaction.get(_SET_KEY, b"0", db=meta).removeprefix(_NEEDS_BRIDGE)[:1]) % len(_SETS)
+    stored = transaction.get(_SET_KEY, b"0", db=meta).removeprefix(_NEEDS_BRIDGE)
+    return int(stored[:1]) % len(_SETS)
 
 
 def journal_named(transaction: Any, meta: Any) -> tuple[bytes, int]:

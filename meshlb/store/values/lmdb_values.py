@@ -307,8 +307,9 @@ class LmdbValues:
         """
         if self.is_durable and self._journal is None:
             journal = Journal(self.environment.directory)
-            self._is_flushed_late = is_flushed_late
-            self._journal, self._is_marked = journal, journal.mark_end()
+            self._is_marked = journal.mark_end()
+            self._is_flushed_late = is_flushed_late and self._is_marked  # `sync` needs the mark.
+            self._journal = journal
 
     def sync(self) -> None:
         """Flush the commits so far; call it in a thread. May raise StoreError."""
@@ -570,8 +571,8 @@ class LmdbValues:
         """
         assert self._group is None, "one commit at a time"
         # These have to be saved before this store removes the same records.
-        if self._aside is not None:
-            self._aside.commit()
+        if self._aside is not None and (first := self._aside.begin_commit()) is not None:
+            return first
         if not self._unflushed and self._state is None and (self._is_open or not self._generation):
             return None
         rows: _Rows = {
@@ -610,6 +611,9 @@ class LmdbValues:
         Raises:
             StoreError: the disk is full or fails; nothing was written, and nothing is forgotten.
         """
+        if self._aside is not None and self._aside._group is not None:
+            self._aside.end_commit(failure)
+            return False
         group, self._group = self._group, None
         assert group is not None, "no commit has begun"
         if group.generation is None:

@@ -1,7 +1,9 @@
 """Which damage a member notices before it starts; tests/peers has the part of its peers."""
 
+import errno
 import os
 import shutil
+import threading
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -14,8 +16,10 @@ from meshlb.cluster.options import ClusterOptions
 from meshlb.core.consensus.value import Ballot, Record, Value
 from meshlb.errors import DamagedStoreError, UnusableStoreError
 from meshlb.model import Address, NodeName
+from meshlb.node import damaged_stores
 from meshlb.node.damaged_stores import replace_damaged_stores
 from meshlb.store import Owner, open_pins
+from meshlb.store.journal import Journal
 from meshlb.store.values.lmdb_values import open_values
 from meshlb.wire.seal import Keyring
 from tests.fakes.pins import a_key, a_pin
@@ -109,3 +113,33 @@ def test_a_gap_among_values_that_are_flushed_late_is_no_damage(folder: Path) -> 
     zero(folder / "cut/values/journal", 4_096)
     with closing(open_values(folder / "cut", OWNER, KEYRING, on_unusable=None)) as again:
         assert [each for each in range(20) if again.get(b"%d" % each)] == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("name", ["data.mdb", "values/key"])
+def test_a_block_that_the_disk_cannot_read_is_damage(folder: Path, monkeypatch, name) -> None:
+    def failing(path: Path, *arguments, sound=Path.open, **options):
+        if path == folder / name:
+            raise OSError(errno.EIO, "Input/output error")
+        return sound(path, *arguments, **options)
+
+    monkeypatch.setattr(Path, "open", failing)
+    with pytest.raises(DamagedStoreError, match="Input/output error"):
+        check(folder)
+
+
+def test_a_long_check_asks_the_supervisor_for_more_time(folder: Path, monkeypatch) -> None:
+    asked = threading.Event()
+    monkeypatch.setattr(damaged_stores, "SILENCE_S_MAX", 0.0)
+    monkeypatch.setattr(damaged_stores.sd_notify, "tell_waiting", lambda *_, **__: asked.set())
+    assert check(folder)
+    assert asked.wait(30)
+
+
+def test_a_journal_that_began_on_a_full_disk_is_flushed_at_once(folder: Path, monkeypatch) -> None:
+    monkeypatch.setattr(Journal, "mark_end", lambda self: False)
+    with closing(open_values(folder, OWNER, KEYRING, on_unusable=None, is_durable=True)) as values:
+        values.open_journal(is_flushed_late=True)
+        for key in (b"a", b"b"):
+            values.put(key, a_record(10))
+            values.commit()
+        assert not values.needs_sync

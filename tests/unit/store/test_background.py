@@ -10,10 +10,12 @@ import pytest
 from structlog.testing import capture_logs
 
 from meshlb.core.pins.digest import live_hash
+from meshlb.errors import StoreError
 from meshlb.store import LmdbPins, environment
 from meshlb.store.pins import lmdb_pins, pin_journal
 from tests.fakes.pin_journal import killed
 from tests.fakes.pins import NOW, a_key, a_pin
+from tests.unit.store.pins.test_reading import OtherProcess
 
 
 @pytest.fixture
@@ -34,10 +36,18 @@ def store(tmp_path: Path, disk: threading.Event) -> Iterator[LmdbPins]:
         disk.set()
 
 
-def test_a_kill_before_or_after_any_commit_of_the_tables_loses_no_pin(store, disk, tmp_path):
+def test_a_kill_before_or_after_any_commit_of_the_tables_loses_no_pin(
+    store, disk, tmp_path, request
+):
+    worker = OtherProcess(store.environment.directory)
+    request.addfinalizer(worker.end)
     chance, expected, generations = random.Random(1), {}, set()
 
     def check(name: str) -> None:
+        for key, pin in expected.items():
+            assert worker.get(key) == f"{pin.backend} {pin.epoch}"
+        store.sync()
+        assert all(it.flushed == it.groups for it in (store._batch, store._next) if it)
         with closing(LmdbPins(killed(store, tmp_path / name))) as again:
             for each in (store, again):
                 assert dict(each.scan(None, 1_000)) == expected
@@ -62,7 +72,7 @@ def test_a_kill_before_or_after_any_commit_of_the_tables_loses_no_pin(store, dis
 
 
 def test_pins_wait_in_memory_if_the_journal_fills_while_the_disk_hangs(store, disk, monkeypatch):
-    monkeypatch.setattr(lmdb_pins, "BUSY_S_MAX", 0.01)
+    monkeypatch.setattr(lmdb_pins, "BUSY_S_MAX", 0.0)
     monkeypatch.setattr(lmdb_pins, "RETRY_S", 0.0)
     with capture_logs():
         for number in range(400):
@@ -71,5 +81,36 @@ def test_pins_wait_in_memory_if_the_journal_fills_while_the_disk_hangs(store, di
         assert "too slow" in store.degraded
         disk.set()
         store._writer.finish()
+        store.commit()
+        assert store.degraded, "the caller waits for no disk whose last commit was slow"
+        store._writer.finish()
+        monkeypatch.setattr(lmdb_pins, "BUSY_S_MAX", 60.0)
         store.sweep(NOW)
     assert (store.degraded, store.unwritten, len(store.scan(None, 500))) == (None, 0, 400)
+
+
+def test_no_copy_begins_or_ends_while_the_disk_hangs(store, disk, monkeypatch):
+    copy = store.incoming()
+    monkeypatch.setattr(lmdb_pins, "BUSY_S_MAX", 0.0)
+    with pytest.raises(StoreError, match="too slow"):
+        copy.activate()
+    copy.abandon()
+    with pytest.raises(StoreError, match="too slow"):
+        store.incoming()
+    disk.set()
+    monkeypatch.setattr(lmdb_pins, "BUSY_S_MAX", 60.0)
+    store.incoming().abandon()
+    store.incoming().activate()
+    assert store.has_replaced
+
+
+def test_a_store_without_a_bridge_still_has_a_journal(tmp_path, disk):
+    (tmp_path / "journal.bridge").mkdir()
+    disk.set()
+    with closing(LmdbPins(tmp_path)) as store:
+        store.allow_journal()
+        assert store._batch.generation
+        for number in range(200):
+            store.put(a_key(number), a_pin())
+            store.commit()
+        assert (store.degraded, len(store.scan(None, 500))) == (None, 200)

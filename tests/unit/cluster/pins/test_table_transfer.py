@@ -317,7 +317,7 @@ def test_a_full_disk_ends_a_copy_and_not_the_table(
         raise StoreError("no space left")
 
     with monkeypatch.context() as patch:
-        patch.setattr(taker.environment, "write", refuse)
+        patch.setattr(taker.environment, "begin", refuse)
         with pytest.raises(StoreError):
             copy.add(second, NOW)
         copy.abandon()
