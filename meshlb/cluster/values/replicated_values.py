@@ -215,6 +215,9 @@ class ReplicatedValues(Machine[Effect]):
         memory_restored: set once this process turns out to run from a snapshot with memory.
     """
 
+    on_ahead: Callable[[bool], None] = staticmethod(lambda is_ahead: None)
+    _was_ahead: bool | None = None
+
     withdraws_deadlines = True
 
     _listed: tuple[trio.lowlevel.Task, ListedKeys] | None = None
@@ -258,8 +261,6 @@ class ReplicatedValues(Machine[Effect]):
         self.on_voters: Callable[[VotersProven], None] = lambda voters: None
         self.on_clusters: Callable[[], None] = lambda: None
         self.on_behind: Callable[[bool], None] = lambda is_behind: None
-        self.on_ahead: Callable[[bool], None] = lambda is_ahead: None
-        self._was_ahead: bool | None = None
         self.memory_restored = trio.Event()
         self._events: list[Event] = []
         self._untaken: dict[bytes, int] = {}
