@@ -612,9 +612,9 @@ class CommonFile:
             return False
         before, self._faults = self.running, (NOT_RUN,)
         proxies = self._mesh.proxies()
-        is_majority = 2 * (others.count(own) + 1) > len({self.name, *(it.name for it in proxies)})
+        is_majority = 2 * others.count(own) > sum(it.name != self.name for it in proxies)
         have_all_reported = all(it.is_live for it in proxies) and not self._lacks_reports
-        if own in others and (is_majority or have_all_reported):
+        if is_majority or (is_edited and own in others and have_all_reported):
             # This node now counts as one of them, as it may outlive them all.
             self._taken, self._faults = (agreed.number, file.digest), ()
         if self.running != before:

@@ -15,6 +15,7 @@ import trio
 
 from meshlb.cluster.fitness import Fitness
 from meshlb.core.fitness.checks import RULES, Check, Reading
+from meshlb.model import PoolName
 from meshlb.node.sensors.backend_network import network_of
 from meshlb.node.sensors.gateways import GatewaySensor
 from meshlb.node.sensors.parents import SUSPICIOUS
@@ -116,17 +117,32 @@ class Demand:
         if behind:
             yield self._most_needed(behind)
 
+    def _never_had(self, trouble: _Trouble) -> bool:
+        """Return whether this machine may lack a gateway or a local tool on purpose."""
+        (check, subject), plane = trouble, self._serving.plane
+        if check is not Check.POOL or (pool := plane.pools.get(PoolName(subject))) is None:
+            return check is Check.GATEWAY and not self._gateways.has_worked(subject)
+        has_run = any(map(plane.backend_watch.prober.has_ever_passed, pool.backends.values()))
+        return _is_local(pool) and not has_run and any(map(_is_up, plane.pools.values()))
+
+    def _clients(self) -> Counter[str]:
+        return self._rounds[-1].asked - self._rounds[0].asked + self._rounds[-1].connected
+
     # The way from clients to this node.
 
-    def _never_had(self, trouble: _Trouble) -> bool:
-        return trouble[0] is Check.GATEWAY and not self._gateways.has_worked(trouble[1])
+    def _are_clients_near(self, subject: str, missing: float = 0) -> bool:
+        """Return whether most connections need no gateway, and outnumber the `missing` ones."""
+        ports = {at.port for at in self._serving.plane.addresses.values()}
+        near, far = self._gateways.count_clients(subject, ports)
+        return near > max(MONITORS_MAX, missing) and 100 * far < MANY_PERCENT * (near + far)
 
     def _percent_missing(self, trouble: _Trouble) -> int:
         """Weigh a port or gateway. Its clients cannot be counted, as they no longer arrive."""
         first, last = self._rounds[0], self._rounds[-1]
         if self._never_had(trouble):  # A node that has had clients without it does not need it.
             monitors = MONITORS_MAX + (last.at - self._began_at) / MONITOR_EVERY_S
-            return 0 if last.accepted.total() > monitors or last.connected.total() else 100
+            has_clients = last.accepted.total() > monitors or last.connected.total()
+            return 0 if has_clients or self._are_clients_near(trouble[1]) else 100
         check, subject = trouble
         names = [
             name
@@ -135,12 +151,11 @@ class Demand:
             or (check is Check.GATEWAY and subject == ("IPv6" if ":" in at.host else "IPv4"))
         ] or [*last.accepted]
         before, now = (sum(counts.accepted[name] for name in names) for counts in (first, last))
-        if 2 * (now - before) * (first.at - self._began_at) > before * (last.at - first.at):
+        expected = before * (last.at - first.at) / max(1, first.at - self._began_at)
+        if 2 * (now - before) > expected:
             return 0  # They still arrive at more than half of their mean rate.
         if check is Check.GATEWAY:
-            ports = {at.port for at in self._serving.plane.addresses.values()}
-            near, far = self._gateways.count_clients(subject, ports)
-            if near > MONITORS_MAX and 100 * far < MANY_PERCENT * (near + far):
+            if self._are_clients_near(subject, missing=expected):
                 return 0
         elif last.connected.total() and not now:
             return 0  # An upgrade has brought these connections, and nobody has used the port.
@@ -156,6 +171,9 @@ class Demand:
             yield from (name for name, pool in plane.pools.items() if network in _networks(pool))
             return
         if check is Check.POOL:
+            served = (plane.pools.get(PoolName(name)) for name in self._clients())
+            if self._never_had(trouble) and any(map(_is_up, filter(None, served))):
+                return  # Otherwise anybody could drive clients away, by asking for that tool.
             yield subject
         for listener in plane.settings.listeners:
             if any(subject == str(each.url or each.pool) for each in parents_of(listener)):
@@ -164,7 +182,7 @@ class Demand:
     def _most_needed(self, behind: dict[_Trouble, set[str]]) -> tuple[_Trouble, int]:
         """Return the trouble with most clients, and the share of all; small pools add up."""
         rounds, pools = [*self._rounds], self._serving.plane.pools
-        clients = rounds[-1].asked - rounds[0].asked + rounds[-1].connected
+        clients = self._clients()
         worst = max(behind, key=lambda it: sum(clients[each] for each in behind[it]))
         lost = set[str]().union(*behind.values())
         local = {name for name, pool in pools.items() if _is_local(pool)}
@@ -176,8 +194,10 @@ class Demand:
             lost |= down - local - {*self._fitness.doubted(Check.POOL)}
         totals = {sum(counts.asked[each] for each in lost) for counts in rounds}
         # A local backend that restarts gently has closed its port, but serves its connections.
-        is_lasting = len(totals) > ROUNDS_MIN or any(map(rounds[-1].connected.get, lost - local))
-        percent = 100 * sum(clients[each] for each in lost) // max(1, clients.total())
+        connected = sum(rounds[-1].connected[each] for each in lost - local)
+        is_lasting = len(totals) > ROUNDS_MIN or connected
+        asked = sum(max(0, rounds[-1].asked[each] - rounds[0].asked[each]) for each in lost)
+        percent = 100 * (asked + connected) // max(1, clients.total())
         return worst, percent if is_lasting and percent >= MANY_PERCENT else 0
 
     def _has_parent_but(self, lost: Collection[_Trouble]) -> bool:

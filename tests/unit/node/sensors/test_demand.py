@@ -22,17 +22,19 @@ HOSTS = {"app": "10.0.1.1", "blog": "10.0.2.1", "wiki": "10.0.2.2", "tool": "127
 class Node:
     """A node with these pools behind port 80, and an unused port 81."""
 
-    def __init__(self, *, parent: Address | None = None) -> None:
+    def __init__(self, *, has_run_tool: bool = False, parent: Address | None = None) -> None:
         self.counters, self.open, self.troubles, self.reasons = ListenerCounters(), {}, [], []
         self.backends = {
             pool: Backend(BackendSettings.model_validate({"name": "s", "address": f"{host}:80"}))
             for pool, host in HOSTS.items()
         }
         web = SimpleNamespace(name="web", parent=parent, parents=(), parent_credentials_file=None)
+        prober = SimpleNamespace(has_ever_passed=lambda _: has_run_tool)
         plane = SimpleNamespace(
             settings=SimpleNamespace(listeners=[web]),
             counters=SimpleNamespace(listeners=["web"]),
             addresses={"web": Address("0.0.0.0", 80), "stats": Address("0.0.0.0", 81)},
+            backend_watch=SimpleNamespace(prober=prober),
             pools={name: SimpleNamespace(backends={"s": it}) for name, it in self.backends.items()},
         )
         serving = SimpleNamespace(
@@ -71,7 +73,7 @@ class Node:
         ("blog wiki", "app app app blog wiki", 40),
         ("blog", "", 0),
         ("app blog wiki tool", "", 100),
-        ("tool", "app", 0),
+        ("tool", "app tool tool", 0),
         ("tool", "tool", 100),
     ],
 )
@@ -81,12 +83,14 @@ async def test_a_lost_pool_matters_if_many_ask_for_it_or_nothing_is_left(lost, a
 
 
 async def test_a_local_backend_that_only_finishes_its_connections_does_not_matter():
-    (node := Node()).lose(Check.POOL, "tool")
+    (node := Node(has_run_tool=True)).lose(Check.POOL, "tool")
     node.open["tool", "s"] = 40
-    assert await node.serve("") == 0
+    assert await node.serve("tool") == 0
+    node.open.clear()
+    assert await node.serve("app tool", rounds=11) == 50
 
 
-@pytest.mark.parametrize(("near", "far", "percent"), [(9, 1, 0), (9, 9, 100), (1, 0, 100)])
+@pytest.mark.parametrize(("near", "far", "percent"), [(20, 1, 0), (20, 9, 100), (5, 0, 100)])
 async def test_a_gateway_does_not_matter_to_quiet_clients_on_the_own_network(near, far, percent):
     await (node := Node()).serve("app")
     node.near_and_far = near, far
