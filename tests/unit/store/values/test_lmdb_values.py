@@ -448,3 +448,18 @@ def test_a_record_is_read_from_disk_again_after_many_other_writes(tmp_path: Path
             store.commit()
         assert store.get(b"first") == first
         assert store.get(b"first") is not first
+
+
+def test_set_aside_values_get_their_own_commit_before_they_are_removed(tmp_path: Path) -> None:
+    store = LmdbValues(tmp_path / "values", KEYRING, is_durable=True)
+    store.put(b"k", a_record(b"old"))
+    store.commit()
+    assert store.set_aside(b"k", a_record(b"old"))
+    store.remove(b"k")
+    write = store.begin_commit()
+    assert store._aside.changes == 0, "the caller has not waited for the disk"
+    assert not store.end_commit(write())
+    assert (store._aside.changes, store.changes) == (1, 1)
+    store.commit()
+    assert store.changes == 2
+    store.close()
