@@ -27,9 +27,6 @@ PHASES = "start", "traffic", "crash", "upgrade", "stop", "copy"
 VISITORS = 16
 PAUSE_S = 0.01
 
-MEMBERS_LOST = "cannot read the saved addresses of members"
-"""That file only helps to find peers, and is not promised to survive a cut."""
-
 
 class Site:
     """Two nodes whose data directories are in `folder/disk`, and their clients."""
@@ -122,7 +119,7 @@ class Site:
                 asyncio.run(ask_anybody([node.door], [f"after-the-cut-{node.name}"]))
                 assert node.status()["store"]["written"], f"{node.name} cannot save pins"
                 for line in node.output().splitlines():
-                    assert "damaged" not in line or MEMBERS_LOST in line, line
+                    assert "damaged" not in line, line
                     assert "Traceback" not in line, line
         finally:
             self._switch_off()
