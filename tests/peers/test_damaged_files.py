@@ -51,7 +51,7 @@ def test_a_node_with_damaged_files_takes_all_from_its_peers(start_mesh: StartMes
 def test_by_default_a_damaged_node_waits_until_its_peers_have_everything(
     start_mesh: StartMesh,
 ) -> None:
-    mesh = start_mesh(nginx=2, redis_port=free_port(), on_unusable_store="")
+    mesh = start_mesh(nginx=2, redis_port=free_port())
     behind, knowing, hit = mesh.nodes
     folder = hit.folder / "state"
     mesh.wait_for_votes()
@@ -89,7 +89,7 @@ def test_by_default_a_damaged_node_waits_until_its_peers_have_everything(
 def test_a_node_of_a_pair_keeps_damaged_values_until_its_peer_has_all_writes(
     start_mesh: StartMesh,
 ) -> None:
-    mesh = start_mesh(nginx=1, size=2, redis_port=free_port(), on_unusable_store="")
+    mesh = start_mesh(nginx=1, size=2, redis_port=free_port())
     peer, hit = mesh.nodes
     data, mark = (hit.folder / "state/values" / name for name in ("data.mdb", "ahead"))
     mesh.wait_for_votes()

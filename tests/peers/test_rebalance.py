@@ -177,7 +177,7 @@ def test_it_ends_for_loyal_clients_a_stop_and_a_drain(start_mesh: StartMesh) -> 
 def test_an_older_node_is_named_and_the_others_become_even(
     start_backends: StartBackends, tmp_path: Path
 ) -> None:
-    plan = Plan(backends=start_backends("echo", 2), secret=new_secret(), on_unusable_store="")
+    plan = Plan(backends=start_backends("echo", 2), secret=new_secret())
     mesh = Mesh(tmp_path, plan)
     older, *newer = mesh.nodes
     older.cwd = compiled(RELEASED)

@@ -39,7 +39,7 @@ def test_a_cluster_goes_over_to_the_other_release_node_by_node_and_moves_no_pin(
     direction: str, commit: str, start_backends: StartBackends, tmp_path: Path
 ) -> None:
     released = compiled(commit)
-    plan = Plan(backends=start_backends("nginx", 3), secret=new_secret(), on_unusable_store="")
+    plan = Plan(backends=start_backends("nginx", 3), secret=new_secret())
     mesh = Mesh(tmp_path, plan)
     first, then = (released, REPOSITORY) if direction == "up" else (REPOSITORY, released)
     for node in mesh.nodes:

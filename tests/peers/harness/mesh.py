@@ -54,7 +54,7 @@ class Plan:
     balance: str = "round-robin"
     profile: str = "lan"
     mode: str = "available"
-    on_unusable_store: str = "stop"
+    on_unusable_store: str = ""
     cluster: str = "test"
     in_cluster: str = ""
     """More lines of `[cluster]`."""
