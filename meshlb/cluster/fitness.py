@@ -127,16 +127,19 @@ class Fitness:
 
     def strained(self) -> set[NodeName]:
         """Return the members that are slow, take no more clients, or lack what most have."""
-        troubles = [each for each in self._judge.diagnoses if len(each.members) == 1]
-        lost = [each[1:3] for each in troubles if RULES[each.check].needs_demand]
-        proxies = sum(not each.is_witness for each in self._live.values()) if lost else 0
         return {
             each.members[0]
-            for each in troubles
+            for each in self._judge.diagnoses
+            if len(each.members) == 1
             if Duty.SLOTS in each.costs
             or each.check is Check.DESCRIPTORS
-            or 0 < 2 * lost.count(each[1:3]) < proxies
+            or (RULES[each.check].needs_demand and self.is_rare(each.check, each.subject))
         }
+
+    def is_rare(self, check: Check, subject: str) -> bool:
+        """Return whether fewer than half of the members that serve clients have this trouble."""
+        sick = sum(each[1:3] == (check, subject) for each in self._judge.diagnoses)
+        return 0 < 2 * sick < sum(not each.is_witness for each in self._live.values())
 
     def own_troubles(self) -> list[Diagnosis]:
         """Return the latest troubles of this node, lasting or not."""

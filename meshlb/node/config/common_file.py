@@ -215,6 +215,8 @@ class CommonFile:
         self._is_doubted, self._saving = digest.startswith(_DOUBTED), threading.Lock()
         self._update_doubt()
         self._faults: tuple[str, ...] = ()
+        self._undone = 0
+        """The latest push from which all reporting members went back to this node's file."""
         self._answers: dict[bytes, ProposalReply] = {}
         self._effects, self._drafting = PushEffects(), trio.Lock()
         self._on_trial: set[bytes] = set()
@@ -605,7 +607,10 @@ class CommonFile:
             if each.number >= agreed.number
         ]
         own = self.file.digest
-        if others and own not in others and (not is_edited or self._is_known(agreed, own, None)):
+        if {*others} == {own}:
+            self._undone = agreed.number
+        is_left = others and own not in others and self._undone != agreed.number
+        if is_left and (not is_edited or self._is_known(agreed, own, None)):
             return False  # This node runs an even older file, to which no member has gone back.
         is_run = common_file.is_still_run(file.digest, own=own, others=others)
         if is_run if others else not is_edited:

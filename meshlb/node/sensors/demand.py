@@ -123,7 +123,8 @@ class Demand:
         if check is not Check.POOL or (pool := plane.pools.get(PoolName(subject))) is None:
             return check is Check.GATEWAY and not self._gateways.has_worked(subject)
         has_run = any(map(plane.backend_watch.prober.has_ever_passed, pool.backends.values()))
-        return _is_local(pool) and not has_run and any(map(_is_up, plane.pools.values()))
+        is_main = any(each.pool == subject for each in plane.settings.listeners)
+        return _is_local(pool) and not (has_run or is_main or self._fitness.is_rare(*trouble))
 
     def _clients(self) -> Counter[str]:
         return self._rounds[-1].asked - self._rounds[0].asked + self._rounds[-1].connected
@@ -171,8 +172,8 @@ class Demand:
             yield from (name for name, pool in plane.pools.items() if network in _networks(pool))
             return
         if check is Check.POOL:
-            served = (plane.pools.get(PoolName(name)) for name in self._clients())
-            if self._never_had(trouble) and any(map(_is_up, filter(None, served))):
+            asked = (plane.pools.get(PoolName(name)) for name in self._clients())
+            if self._never_had(trouble) and any(it is None or _is_up(it) for it in asked):
                 return  # Otherwise anybody could drive clients away, by asking for that tool.
             yield subject
         for listener in plane.settings.listeners:

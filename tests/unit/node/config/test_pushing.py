@@ -616,7 +616,7 @@ async def test_a_returning_node_gives_up_a_file_from_before_the_first_push(
     assert away.file.has(OTHER)
 
 
-@pytest.mark.parametrize("live", [2, 3])
+@pytest.mark.parametrize("live", [1, 2, 3])
 async def test_a_push_that_the_members_have_undone_does_not_return_with_their_next_edit(
     clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery, live: int
 ) -> None:
@@ -631,7 +631,7 @@ async def test_a_push_that_the_members_have_undone_does_not_return_with_their_ne
         for name in cluster.live:
             away.hear(name, common_file.RUNNING, RunningConfig(1, digest))
         await trio.sleep(common_file.REPORTS_S_MAX + 2)
-    assert away.common.running == RunningConfig(1, digest_of(MINIMAL.encode()))
+    assert away.common.running[:2] == (int(live > 1), digest_of(MINIMAL.encode()))
 
 
 @pytest.mark.parametrize("are_dead", [False, True])

@@ -29,6 +29,7 @@ class Node:
             for pool, host in HOSTS.items()
         }
         web = SimpleNamespace(name="web", parent=parent, parents=(), parent_credentials_file=None)
+        self.web, web.pool, self.is_rare = web, "app", False
         prober = SimpleNamespace(has_ever_passed=lambda _: has_run_tool)
         plane = SimpleNamespace(
             settings=SimpleNamespace(listeners=[web]),
@@ -43,6 +44,7 @@ class Node:
         fitness = SimpleNamespace(
             own_troubles=self.troubles.copy, own_reasons=self.reasons.copy, doubted=lambda _: ()
         )
+        fitness.is_rare = lambda *_: self.is_rare
         self.near_and_far = 0, 0
         gateways = SimpleNamespace(
             has_worked="IPv4".__eq__, count_clients=lambda *_: self.near_and_far
@@ -80,6 +82,13 @@ class Node:
 async def test_a_lost_pool_matters_if_many_ask_for_it_or_nothing_is_left(lost, asked, percent):
     (node := Node()).lose(Check.POOL, *lost.split())
     assert await node.serve(asked) == percent
+
+
+@pytest.mark.parametrize(("main", "is_rare"), [("tool", False), ("app", True)])
+async def test_a_local_application_that_has_never_started_is_no_tool(main, is_rare):
+    (node := Node()).lose(Check.POOL, "tool")
+    node.web.pool, node.is_rare = main, is_rare
+    assert await node.serve("app tool") == 50
 
 
 async def test_a_local_backend_that_only_finishes_its_connections_does_not_matter():
