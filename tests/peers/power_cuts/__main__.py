@@ -5,6 +5,7 @@ promised. Needs root. A seed repeats the draws, but not the timing of the record
 import argparse
 import os
 import shutil
+import signal
 import sys
 import tempfile
 from collections import defaultdict
@@ -52,9 +53,10 @@ def isolate() -> None:
     """Start again in namespaces, with which all processes, mounts and loop devices end."""
     if os.geteuid():
         pytest.skip("only root can mount file systems")
-    backends.require("unshare", "mount", "ip", "nginx")
+    backends.require("setpriv", "unshare", "mount", "ip", "nginx")
     probe("no namespaces", *UNSHARE, "true")
-    os.execvp("unshare", [*UNSHARE, PYTHON, "-um", __package__, "--isolated", *sys.argv[1:]])
+    again = PYTHON, "-um", __package__, "--isolated", *sys.argv[1:]
+    os.execvp("setpriv", ["setpriv", "--pdeathsig", "KILL", *UNSHARE, *again])
 
 
 def trial(
@@ -96,8 +98,9 @@ def summary(name: str, outcomes: list[Outcome]) -> str:
 
 def main() -> None:
     given = options()
-    if not given.isolated:
+    if not given.isolated or os.getpid() != 1:
         isolate()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Process 1 would ignore it.
     run(backends.tool("ip"), "link", "set", "lo", "up")
     run("mount", "-t", "tmpfs", "tmpfs", SHARED_MEMORY)
     Child.loaders = [Loader(REPOSITORY)]

@@ -117,7 +117,7 @@ class Site:
                     values = min(values, self.writer.first_loss(client, cut_at))
                     client.set("after", "the cut")
                 asyncio.run(ask_anybody([node.door], [f"after-the-cut-{node.name}"]))
-                assert node.status()["store"]["written"], f"{node.name} cannot save pins"
+                wait_until(lambda it=node: it.status()["store"]["written"], "pins are saved")
                 for line in node.output().splitlines():
                     assert "damaged" not in line, line
                     assert "Traceback" not in line, line
