@@ -739,11 +739,13 @@ class Node:
         Raises:
             UpgradeError: it cannot take over, and nothing has changed.
         """
-        deadline = trio.current_time() + EMPTYING_S_MAX
-        while self.store.empty_journal():  # Later, clients would wait for it.
-            if trio.current_time() > deadline:
-                raise UpgradeError("the disk is too slow to take the latest pins: try again")
-            await trio.sleep(READY_POLL_S / 10)
+        with trio.move_on_after(EMPTYING_S_MAX) as emptying:
+            while self.store.empty_journal():  # noqa: ASYNC110 - later, clients would wait for it
+                await trio.sleep(READY_POLL_S / 10)
+        if emptying.cancelled_caught or (self.store.degraded and self.store.is_disk_busy()):
+            reason = "the disk is too slow to take the latest pins: try again"
+            log.error("upgrade failed; this process keeps serving", reason=reason, faults=[])
+            raise UpgradeError(reason)
         if not self.serving.accepting or self._leaving.is_set():
             raise UpgradeError("the node is not serving clients at the moment")
         await self._has_all.wait()

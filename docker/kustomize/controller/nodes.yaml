@@ -128,10 +128,10 @@ spec:
             # New clients keep coming until every machine, and any load balancer in front, knows
             # that the pod is terminating. The node serves them meanwhile, and leaves after that.
             preStop: { exec: { command: [sleep, "10"] } }
-          startupProbe: # After a crash the node reads all its pins before it answers.
+          startupProbe: # The node checks all its pins and values before it answers.
             httpGet: { path: /healthz, port: admin }
             periodSeconds: 2
-            failureThreshold: 150
+            failureThreshold: 1800
           readinessProbe:
             httpGet: { path: /readyz, port: admin }
             periodSeconds: 2

@@ -56,6 +56,8 @@ class DueKeys:
         """Keys changed by a minority, and those whose last change this member refused."""
         self.is_complete = False
         """Whether these lists contain all such keys."""
+        self.has_all_stale = False
+        """The same for `stale` alone; a large store never has room for all expiries."""
 
     @property
     def has_room_for_deletions(self) -> bool:
@@ -104,6 +106,8 @@ class DueKeys:
         """Schedule a read repair of `key`, whose record may not be what a majority has."""
         if self._has_room(self.stale, STALE_MAX):
             self.stale[key] = None
+        else:
+            self.has_all_stale = False
 
     def _has_room(self, keys: Sized, keys_max: int) -> bool:
         self.is_complete = self.is_complete and len(keys) < keys_max

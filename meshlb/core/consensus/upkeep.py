@@ -120,6 +120,7 @@ class Upkeep:
             return True
         if self._has_spared and not self._guesses.frame.is_guess:
             self._has_spared = self._is_walking = self._notes.is_complete = False
+            self._notes.has_all_stale = False
             self._walked, self._walk_at = None, now
         if self._is_walking or (not self._notes.is_complete and now >= self._walk_at):
             self._walk(now)
@@ -153,12 +154,13 @@ class Upkeep:
     @property
     def has_repaired_all(self) -> bool:
         """Whether no record waits for the majority, not even one of an earlier start."""
-        return self._notes.is_complete and not (self._is_walking or self._notes.stale)
+        return self._notes.has_all_stale and not (self._is_walking or self._notes.stale)
 
     def _walk(self, now: float) -> None:
         """Process keys that the notes may lack."""
         if not self._is_walking:
             self._is_walking = self._notes.is_complete = True  # unless there is no room again
+            self._notes.has_all_stale = True
             self._unlisted_bytes = 0
         found = self._records.scan(self._walked, KEYS_PER_STEP)
         for key, record in found:

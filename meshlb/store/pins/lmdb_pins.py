@@ -587,6 +587,8 @@ class LmdbPins:
             return
         try:
             rows = self._pack_unwritten()
+            if self._drops_replaced:
+                self._refuse_if_busy()
             if to_tables or ends_journal or self._drops_replaced:
                 self._write_pins(rows, ends_journal=ends_journal)
             else:
@@ -612,10 +614,10 @@ class LmdbPins:
             self._writer.timed(partial(self._write_pins, rows))
 
     def _refuse_if_busy(self) -> None:
-        if self._is_open and self._is_disk_busy():
+        if self._is_open and self.is_disk_busy():
             raise StoreError(f"the disk of {self.environment.directory} is too slow")
 
-    def _is_disk_busy(self) -> bool:
+    def is_disk_busy(self) -> bool:
         """Return whether a flush lasts too long, or the last one did; then measure another."""
         is_late = time.monotonic() > self._syncing_since + BUSY_S_MAX
         if is_late or not self._writer.finish(BUSY_S_MAX):
@@ -1035,7 +1037,7 @@ class LmdbPins:
         self._swept = upto if dead.stopped_after is None else dead.stopped_after
         if self._swept is None and self._table_sets() == [self._tables]:
             is_due = self.names.candidates >= (1 if self._are_all_names_used else UNUSED_NAMES_MAX)
-            if is_due := is_due and not self._is_disk_busy():
+            if is_due := is_due and not self.is_disk_busy():
                 self._commit(to_tables=True)  # Records that the batch replaces may have the names.
             if not self._batch.generation or (is_due and not self.degraded):
                 self._free_names()

@@ -270,7 +270,7 @@ class LmdbValues:
         """The changes that are not committed yet, which are a part of `_unwritten`."""
         self.unflushed_bytes = self.changes = 0
         self._journal: Journal | None = None
-        self._is_marked = False
+        self._is_marked = self._is_journal_lost = False
         self._journaled: _Rows = {}
         """The records that are in the journal, but not in the tables."""
         self._journaled_state: bytes | None = None
@@ -315,9 +315,10 @@ class LmdbValues:
         """Flush the commits so far; call it in a thread. May raise StoreError."""
         self.needs_sync = False
         try:
-            if self._journal is not None:
+            if self._journal is not None and self._generation:
                 self._journal.flush()
-        except StoreError:
+        except StoreError as error:
+            self._is_journal_lost |= isinstance(error.__cause__, FileNotFoundError)
             self.needs_sync = True
             raise
 
@@ -597,7 +598,7 @@ class LmdbValues:
     def _begin_in_tables(self, group: _Group) -> Callable[[], Failure]:
         """Return a function that writes `group` and everything in the journal to the tables."""
         rows, state = self._journaled | group.rows, group.state or self._journaled_state
-        is_last = self._journal is None or not self._is_open
+        is_last = self._journal is None or self._is_journal_lost or not self._is_open
         generation = NO_GENERATION if is_last else new_generation()
         commit = self.environment.begin(
             lambda transaction: self._put_rows(transaction, rows, state, group.sizes, generation)

@@ -14,7 +14,7 @@ import trio
 
 from meshlb.cluster.options import ClusterOptions
 from meshlb.core.consensus.value import Ballot, Record, Value
-from meshlb.errors import DamagedStoreError, UnusableStoreError
+from meshlb.errors import DamagedStoreError, StoreError, UnusableStoreError
 from meshlb.model import Address, NodeName
 from meshlb.node import damaged_stores
 from meshlb.node.damaged_stores import replace_damaged_stores
@@ -143,3 +143,21 @@ def test_a_journal_that_began_on_a_full_disk_is_flushed_at_once(folder: Path, mo
             values.put(key, a_record(10))
             values.commit()
         assert not values.needs_sync
+
+
+def test_values_are_safe_again_after_their_journal_was_deleted(folder: Path) -> None:
+    values = open_values(folder, OWNER, KEYRING, on_unusable=None, is_durable=True)
+    with closing(values):
+        values.open_journal(is_flushed_late=True)
+        for key in (b"a", b"b"):
+            values.put(key, a_record(10))
+            values.commit()
+        (folder / "values/journal").unlink()
+        with pytest.raises(StoreError, match="removed"):
+            values.sync()
+        values.put(b"c", a_record(10))
+        values.commit()
+        values.sync()
+        shutil.copytree(folder / "values", folder / "killed/values")
+    with closing(open_values(folder / "killed", OWNER, KEYRING, on_unusable=None)) as values:
+        assert all(map(values.get, (b"a", b"b", b"c")))

@@ -49,3 +49,14 @@ def test_keys_beyond_the_limit_are_not_noted() -> None:
     for number in range(STALE_MAX + 1):
         noted.mark_stale(b"%d" % number)
     assert len(noted.stale) == STALE_MAX
+
+
+def test_many_expiries_leave_no_doubt_about_the_keys_to_repair(monkeypatch) -> None:
+    for limit in ("EXPIRIES_MAX", "STALE_MAX"):
+        monkeypatch.setattr(f"{DueKeys.__module__}.{limit}", 0)
+    notes = DueKeys()
+    notes.is_complete = notes.has_all_stale = True
+    notes.expires(b"a", 1)
+    assert (notes.is_complete, notes.has_all_stale) == (False, True)
+    notes.mark_stale(b"a")
+    assert not notes.has_all_stale

@@ -17,7 +17,7 @@ def test_findings_include_certificate_files_that_have_expired_or_soon_will() -> 
     node = SimpleNamespace(
         voting=None,
         mesh=SimpleNamespace(keys=None, fitness=SimpleNamespace(diagnoses=list)),
-        parts=SimpleNamespace(onsets={}),
+        parts=SimpleNamespace(onsets={}, directory=SimpleNamespace(unusable=())),
         serving=SimpleNamespace(
             plane=SimpleNamespace(pools={}, tracers=SimpleNamespace(failure=""))
         ),
