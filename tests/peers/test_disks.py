@@ -218,7 +218,7 @@ DAMAGES: dict[str, Callable[[Path], object]] = {
 def test_a_damaged_store_is_a_clear_error_or_an_empty_start_if_so_configured(
     start_mesh: StartMesh,
 ) -> None:
-    mesh = start_mesh(nginx=3, sticky=[HEADER], size=2)
+    mesh = start_mesh(nginx=3, sticky=[HEADER], size=2, on_unusable_store="stop")
     expected = asyncio.run(ask_anybody(mesh.ports, keys("key", 400)))
     victim = mesh.nodes[0]
     data = victim.folder / "state" / "data.mdb"

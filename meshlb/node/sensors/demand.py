@@ -172,8 +172,9 @@ class Demand:
             yield from (name for name, pool in plane.pools.items() if network in _networks(pool))
             return
         if check is Check.POOL:
-            asked = (plane.pools.get(PoolName(name)) for name in self._clients())
-            if self._never_had(trouble) and any(it is None or _is_up(it) for it in asked):
+            asked = self._clients()
+            pools = (pool for name, pool in plane.pools.items() if name in asked)
+            if self._never_had(trouble) and (_NO_POOL in asked or any(map(_is_up, pools))):
                 return  # Otherwise anybody could drive clients away, by asking for that tool.
             yield subject
         for listener in plane.settings.listeners:

@@ -587,8 +587,6 @@ class LmdbPins:
             return
         try:
             rows = self._pack_unwritten()
-            if self._drops_replaced:
-                self._refuse_if_busy()
             if to_tables or ends_journal or self._drops_replaced:
                 self._write_pins(rows, ends_journal=ends_journal)
             else:
@@ -954,7 +952,8 @@ class LmdbPins:
         Raises:
             StoreError: the disk is full or fails.
         """
-        assert self._before is None
+        if self._before is not None:
+            raise StoreError("the table that the previous copy has replaced is still on the disk")
         self._refuse_if_busy()
         self._incoming = None
         self._incoming = IncomingTable(self)

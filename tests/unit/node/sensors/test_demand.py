@@ -91,6 +91,12 @@ async def test_a_local_application_that_has_never_started_is_no_tool(main, is_ra
     assert await node.serve("app tool") == 50
 
 
+async def test_clients_whose_parent_fails_do_not_count_as_served():
+    (node := Node(parent=Address("10.0.3.1", 3128))).lose(Check.POOL, "tool")
+    await node.serve("tool")
+    assert await node.serve("out", rounds=1, outcome=Reason.PARENT_FAILED) == 90
+
+
 async def test_a_local_backend_that_only_finishes_its_connections_does_not_matter():
     (node := Node(has_run_tool=True)).lose(Check.POOL, "tool")
     node.open["tool", "s"] = 40
