@@ -85,7 +85,7 @@ class JobThread(Generic[T]):
 
     def _work(self) -> None:
         while self._jobs or not self.is_ending:
-            os.eventfd_read(self._jobs_fd)
+            os.read(self._jobs_fd, 8)  # Unlike `eventfd_read`, it goes on waiting after a signal.
             while self._jobs:
                 job, take = self._jobs.popleft()
                 self._done.append((take, job()))

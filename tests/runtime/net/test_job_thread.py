@@ -1,5 +1,6 @@
 """Jobs that a thread does for the reactor."""
 
+import signal
 import threading
 
 import trio
@@ -49,4 +50,22 @@ async def test_what_was_begun_when_the_end_came_is_waited_for() -> None:
         may_end.set()
     assert thread.is_ending
     assert results == ["done"]
+    reactor.close()
+
+
+async def test_a_signal_that_the_kernel_gives_to_the_waiting_thread_does_not_end_it() -> None:
+    reactor = Reactor()
+    thread = JobThread[int](reactor)
+    done, results = trio.open_memory_channel[int](1)
+    with trio.open_signal_receiver(signal.SIGWINCH):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(reactor.run)
+            nursery.start_soon(thread.run)
+            for _ in range(5):
+                thread.submit(threading.get_ident, done.send_nowait)
+                ident = await results.receive()
+                await trio.sleep(0.01)
+                signal.pthread_kill(ident, signal.SIGWINCH)
+                await trio.sleep(0.01)
+            nursery.cancel_scope.cancel()
     reactor.close()
