@@ -14,7 +14,6 @@ import contextlib
 import fcntl
 import os
 import secrets
-import time
 from pathlib import Path
 from typing import Final
 
@@ -94,11 +93,12 @@ def _make(link: Path, prefix: str) -> Path:
 def _sweep() -> None:
     """Remove the tables of nodes that were killed.
 
-    A process that uses a table has locked it in the way of LMDB.
+    A process that uses a table has locked it in the way of LMDB. Trying the lock of a new table
+    could make its store look damaged, so ages go by the folder's time, not by this process's clock.
     """
     for place in SHARED_MEMORY.glob(f"{_NAMES}*"):
         with contextlib.suppress(OSError), place.open("r+b") as file:
-            if time.time() - os.fstat(file.fileno()).st_ctime > SETTLED_S:
+            if SHARED_MEMORY.stat().st_ctime - os.fstat(file.fileno()).st_ctime >= SETTLED_S:
                 fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 place.unlink()
 

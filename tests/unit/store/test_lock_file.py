@@ -115,3 +115,11 @@ def test_a_reader_with_a_different_lock_table_than_the_writer_is_refused(tmp_pat
     store.close()
     with pytest.raises(StoreError, match="cannot be read"):
         PinReader(tmp_path / "nothing", readers=heeded)
+
+
+def test_a_node_with_a_fast_clock_leaves_the_table_of_a_starting_one(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(lock_file, "SHARED_MEMORY", tmp_path)
+    (starting := tmp_path / "meshlb-readers-starting").touch()
+    monkeypatch.setattr("time.time", lambda: 1e10)
+    lock_file.prepare(tmp_path)
+    assert starting.exists()
