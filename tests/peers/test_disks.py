@@ -180,7 +180,8 @@ def test_a_data_dir_that_was_removed_costs_no_client_its_backend_nor_does_a_new_
     node.start()
     wait_until(lambda: node.is_ready, "ready")
     before = asyncio.run(ask_anybody([node.port], keys("before", 50)))
-    shutil.rmtree(node.folder / "state")
+    # The node may create a file at any time, which would fail the removal of its folder.
+    shutil.rmtree((node.folder / "state").rename(tmp_path / "removed"), ignore_errors=True)
     pids = [worker["pid"] for worker in node.status()["workers"]]
     for pid in pids:
         os.kill(pid, signal.SIGKILL)
