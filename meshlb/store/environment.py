@@ -374,7 +374,7 @@ def _open(
             metasync=is_durable,
             lock=is_shared,
             readahead=False,
-            meminit=False,
+            meminit=True,  # Or unused parts of pages would take freed memory to the disk.
         )
     except (lmdb.InvalidError, lmdb.CorruptedError) as error:
         raise integrity.damaged(directory, str(error), contents=contents) from error

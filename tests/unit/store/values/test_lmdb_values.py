@@ -51,6 +51,15 @@ def test_the_disk_holds_no_value_in_the_clear(tmp_path: Path) -> None:
     assert b"basket" not in content
 
 
+def test_the_disk_gets_nothing_of_the_memory_that_the_process_has_freed(tmp_path: Path) -> None:
+    requests = [b"Cookie: id=%04d;" % number * 300 for number in range(2_000)]
+    del requests[::2]  # The others keep the allocator from returning the memory to the kernel.
+    with closing(LmdbValues(tmp_path, KEYRING)) as store:
+        for number in range(500):
+            store.put(b"%d" % number, a_record(os.urandom(1_500)))
+    assert (tmp_path / "data.mdb").read_bytes().count(b"Cookie: id=") == 0
+
+
 def test_a_commit_that_fails_on_a_full_map_succeeds_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
