@@ -35,6 +35,9 @@ _READER_BYTES: Final = 64
 _TABLE_BYTES: Final = (READERS_MAX + 64) * _READER_BYTES
 """One cache line of the processor for each reader, and some for the header of the table."""
 
+_own: Final[set[Path]] = set()
+"""The tables of this process. Closing any descriptor of one would release LMDB's lock on it."""
+
 _log = structlog.get_logger(__name__)
 
 
@@ -42,7 +45,8 @@ def prepare(directory: Path) -> None:
     """Create an empty table of readers for a store that this process has locked."""
     link = directory / LOCK
     try:
-        _link(link, _make(link, _prefix(directory)))
+        _link(link, place := _make(link, _prefix(directory)))
+        _own.add(place)
     except (OSError, AttributeError) as error:
         _log.info(
             "cannot keep a store's LMDB lock file in memory: using the disk", reason=str(error)
@@ -69,6 +73,7 @@ def discard(directory: Path) -> None:
     with contextlib.suppress(OSError):
         place = Path(os.readlink(directory / LOCK))
         if place.name.startswith(_prefix(directory)):
+            _own.discard(place)
             place.unlink()
 
 
@@ -96,7 +101,7 @@ def _sweep() -> None:
     A process that uses a table has locked it in the way of LMDB. Trying the lock of a new table
     could make its store look damaged, so ages go by the folder's time, not by this process's clock.
     """
-    for place in SHARED_MEMORY.glob(f"{_NAMES}*"):
+    for place in set(SHARED_MEMORY.glob(f"{_NAMES}*")) - _own:
         with contextlib.suppress(OSError), place.open("r+b") as file:
             if SHARED_MEMORY.stat().st_ctime - os.fstat(file.fileno()).st_ctime >= SETTLED_S:
                 fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -65,7 +65,8 @@ def test_tables_of_nodes_that_were_killed_are_removed_and_those_in_use_are_not(
 ) -> None:
     program = (
         "import sys; from pathlib import Path; from meshlb.store import LmdbPins\n"
-        "store = LmdbPins(Path(sys.argv[1])); print('open', flush=True); input()"
+        "store = LmdbPins(Path(sys.argv[1])); LmdbPins(Path(sys.argv[1], 'second')).close()\n"
+        "print('open', flush=True); input()"
     )
     children = []
     for name in ("killed", "running"):
