@@ -25,6 +25,7 @@ UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
         "webhook.heartbeat_url",
     ),
     "0.5.0": ("cluster.on_sickness",),
+    "0.5.1": (),
 }
 
 
