@@ -28,6 +28,7 @@ RELEASES = {
     "0.4.0": "f1ff7b82",
     "0.4.1": "64a67b95",
     "0.5.0": "f0e27dfb",
+    "0.5.1": "4cb3ef04",
 }
 """The commit of each release that has a number."""
 
