@@ -13,6 +13,8 @@ from meshlb.config import paths
 from meshlb.config.checks import Document
 from meshlb.config.loader import read_token
 
+_SINCE_0_5_1: Final = ("pool.*.sticky.*.shared",)
+
 UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
     "0.4.1": (
         "cluster.on_sickness",
@@ -23,9 +25,10 @@ UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
         "webhook.format",
         "webhook.heartbeat",
         "webhook.heartbeat_url",
+        *_SINCE_0_5_1,
     ),
-    "0.5.0": ("cluster.on_sickness",),
-    "0.5.1": (),
+    "0.5.0": ("cluster.on_sickness", *_SINCE_0_5_1),
+    "0.5.1": _SINCE_0_5_1,
 }
 
 

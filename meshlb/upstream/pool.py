@@ -444,6 +444,7 @@ def _rules(settings: PoolSettings, related: Sequence[PoolName]) -> list[KeyRule]
             name=s.key_name,
             ttl_s=s.ttl_s,
             max_age_s=s.max_age_s,
+            is_shared=s.shared,
             persistent=s.persistent,
             same_site=s.same_site,
             partitioned=s.partitioned,

@@ -116,6 +116,12 @@ class StickySettings(Table):
     """The maximum lifetime of a pin, even if it is in use. It must be at least `ttl`. If it is not
     set, a pin lives for as long as it is used."""
 
+    shared: Annotated[bool, FLAG] = False
+    """Whether many clients share a key, as in a document, a conference or a game, and must all be
+    at one backend. When the pin moves or is removed, their WebSockets, streams and TCP connections
+    are ended, so that they reconnect. A node that cannot reach the backend responds with 503, and
+    uses no other one."""
+
     persistent: Annotated[bool, FLAG] = False
     """Let the cookie survive a restart of the browser, for about the `ttl`. With `false` the
     session ends when the browser is closed. Only for `by = "cookie"`."""

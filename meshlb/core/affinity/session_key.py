@@ -116,6 +116,8 @@ class KeyRule:
     """Whether a load-balancer cookie restores its pin however long it was idle."""
     old_key_length: int | None = None
     """The length to which another proxy's stick table has cut these keys."""
+    is_shared: bool = False
+    """Whether many clients have the same key, and must all be at the backend of its pin."""
     token: bytes = field(init=False, repr=False, compare=False)
     """`name` as the bytes to look for, in lower case for a header."""
     quiet_s: float = field(init=False, repr=False, compare=False)
