@@ -156,3 +156,4 @@ class StickyBy(enum.StrEnum):
     PATH = "path"
     SOAP = "soap"
     CERTIFICATE = "certificate"
+    URL_PATH = "url-path"

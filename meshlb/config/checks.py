@@ -19,6 +19,7 @@ from meshlb.config.paths import OptionPath
 from meshlb.config.schema import ADMIN_ADDRESS, ListenerSettings, RouteSettings, Settings
 from meshlb.config.schema.declarations import ALL_PROTOCOLS, Declaration, Elsewhere, declarations
 from meshlb.config.schema.pool import StickySettings
+from meshlb.config.schema.probes import status_ranges
 from meshlb.config.schema.route import ACTIONS, FURTHER_CONDITIONS, TARGETS
 from meshlb.core.affinity.session_key import SOURCES
 from meshlb.core.expressions import ExpressionError, path_expression_of
@@ -145,10 +146,16 @@ def _fault_of_sharing(pool: Document, owner: Document) -> str:
     if "sessions_of" in owner:
         return "expected a pool without `sessions_of`; let all the others name the same one"
     own, other = _recognized_by(pool), _recognized_by(owner)
-    if own == "none" or set(own.split(", ")).isdisjoint(other.split(", ")):
+    forms, other_forms = _key_forms(pool), _key_forms(owner)
+    if not (common := forms.keys() & other_forms.keys()):
         return (
             "expected a `sticky` rule with the same `by` and `name` in both pools, but this one"
             f" has {own} and that one has {other}"
+        )
+    if differing := [source for source in common if forms[source] != other_forms[source]]:
+        return (
+            f"expected the same `shared` and `ignore_case` for {min(differing)} in both pools, but"
+            f" this one has {own} and that one has {other}"
         )
     if ("discover" in pool) != ("discover" in owner):
         return "expected `discover` in both pools or in neither, so that backends get equal names"
@@ -175,13 +182,27 @@ def _pool_or_split(document: Document) -> Iterator[str]:
 
 
 def _recognized_by(pool: object) -> str:
-    """Return the `by` and `name` of a pool's sticky rules, in a form that can be compared."""
+    """Return how a pool's sticky rules find keys, in a form that can be compared."""
     described = []
     for rule in map(_keys, _list(_keys(pool).get("sticky"))):
-        by = _value(("pool", "any", "sticky", 0, "by"), rule.get("by"))
-        name = str(StickySettings.model_construct(by=by, name=rule.get("name")).key_name)
-        described.append(f"{by} {name.lower() if by == 'header' else name}".strip())
+        regex = f" with regex '{rule['regex']}'" if "regex" in rule else ""
+        described.append(_key_source(rule) + regex + _key_form(rule))
     return ", ".join(described) or "none"
+
+
+def _key_source(rule: Document) -> str:
+    if (by := _value(("pool", "any", "sticky", 0, "by"), rule.get("by"))) is None:
+        return str(rule.get("by"))
+    name = str(StickySettings.model_construct(by=by, name=rule.get("name")).key_name)
+    return f"{by} {name.lower() if by == 'header' else name}".strip()
+
+
+def _key_form(rule: Document) -> str:
+    return "".join(f" ({option})" for option in ("shared", "ignore_case") if rule.get(option))
+
+
+def _key_forms(pool: Document) -> dict[str, str]:
+    return {_key_source(rule): _key_form(rule) for rule in map(_keys, _list(pool.get("sticky")))}
 
 
 def _routes(document: Document) -> Iterator[str]:
@@ -383,11 +404,12 @@ def _hashed_requests(document: Document) -> Iterator[str]:
 
 def _sticky_rules(document: Document) -> Iterator[str]:
     for place, rules in paths.find(document, "pool.*.sticky"):
-        seen: dict[tuple[Any, Any], int] = {}
+        seen: dict[tuple[str, ...], int] = {}
         for index, rule in enumerate(map(_keys, _list(rules))):
             here = (*place, index)
             yield from _sticky_name(here, rule.get("by"), rule.get("name"))
             yield from _sticky_times(here, rule)
+            yield from _sticky_key(here, rule, [*map(_keys, rules[:index])])
             for option in ("persistent", "same_site", "secure", "partitioned", "domain", "path"):
                 if option in rule and rule.get("by") != "cookie":
                     yield f'{paths.show(here, option)}: only for `by = "cookie"`; remove it'
@@ -400,7 +422,9 @@ def _sticky_rules(document: Document) -> Iterator[str]:
             if rule.get("partitioned") and rule.get("same_site") != "none":
                 shown = paths.show(here, "partitioned")
                 yield f'{shown}: requires `same_site = "none"`'
-            known_by = (str(rule.get("by")), str(rule.get("name")))
+            known_by: tuple[str, ...] = (str(rule.get("by")), str(rule.get("name")))
+            if "regex" in rule and known_by not in seen:
+                known_by += (str(rule["regex"]),)
             if known_by in seen:
                 first = paths.show(place, seen[known_by])
                 yield f"{paths.show(here)}: is never used: {first} has the same `by` and `name`"
@@ -441,6 +465,35 @@ def _sticky_name(place: OptionPath, by: object, name: object) -> Iterator[str]:
         yield f'{shown}: not used with `by = "{by}"`; remove it'
     elif not source.names.allow(str(name)):
         yield f"{shown} = {show_value(name)}: expected {source.names.expected}"
+
+
+def _sticky_key(place: OptionPath, rule: Document, earlier: list[Document]) -> Iterator[str]:
+    by, shown = rule.get("by"), paths.show(place)
+    if "regex" in rule and by not in ("url-path", "header", "query"):
+        yield f'{shown}.regex: only for `by = "url-path"`, "header" or "query"; remove it'
+    if rule.get("ignore_case") and by in ("cookie", "source-ip", "certificate"):
+        yield f'{shown}.ignore_case: has no effect with `by = "{by}"`; remove it'
+    if any(
+        _key_source(r) == _key_source(rule) and _key_form(r) != _key_form(rule) for r in earlier
+    ):
+        yield (
+            f"{shown}: expected the same `shared` and `ignore_case` as in the earlier rule for"
+            f" {_key_source(rule)}, because both use the same pins"
+        )
+    if not rule.get("shared"):
+        return
+    if by == "cookie":
+        yield (
+            f"{shown}.shared: each client has its own cookie from meshlb; set `shared` on a rule"
+            ' that finds the room, such as `by = "url-path"`'
+        )
+    elif any(each.get("by") == "cookie" for each in earlier):
+        yield (
+            f"{shown}.shared: the `cookie` rule before it would keep each client at the backend of"
+            " its first key; put this rule first"
+        )
+    if "max_age" in rule:
+        yield f"{shown}.max_age: would move a `shared` key while its clients use it; remove it"
 
 
 def _sticky_times(place: OptionPath, rule: Mapping[str, Any]) -> Iterator[str]:
@@ -641,6 +694,8 @@ def _fault_of_parent(parent: Document, pools: Document) -> str:
         return f"a parent has its own name; remove pool.{name}.tls.use_request_host"
     if any(by != "source-ip" for _, by in paths.find(pool, "sticky.*.by")):
         return f'only `by = "source-ip"` keeps a client at a parent; change pool.{name}.sticky'
+    if any(shared for _, shared in paths.find(pool, "sticky.*.shared")):
+        return f"connections to a parent do not follow a pin; remove `shared` in pool.{name}.sticky"
     return ""
 
 
@@ -707,6 +762,10 @@ def _udp_listeners(document: Document) -> Iterator[str]:
             if str(address).startswith("unix:"):
                 shown = paths.show(("pool", str(name), *where))
                 yield f"{shown}: {paths.show(place)} uses UDP, which cannot go to a Unix socket"
+        for where, rule in paths.find(pool, "sticky.*"):
+            if _keys(rule).get("shared") and rule.get("by") == "source-ip":
+                shown = paths.show(("pool", str(name), *where), "shared")
+                yield f"{shown}: the UDP flows of {paths.show(place)} cannot use it; remove it"
         if str(name) in reached_by_tcp:
             continue  # The backends serve TCP too, so a probe by TCP is sufficient.
         if pool and "path" not in health and health.get("protocol") != "udp":
@@ -720,11 +779,21 @@ def _health_checks(document: Document) -> Iterator[str]:
     of_body = ("expect", "expect_regex", "reject", "reject_regex")
     for place, health in paths.find(document, "pool.*.health"):
         health, shown = _keys(health), paths.show(place)
-        for option in ("method", "headers", "body", "status", "standby_path", *of_body):
+        for option in (
+            "method",
+            "headers",
+            "body",
+            "status",
+            "drain_status",
+            "standby_path",
+            *of_body,
+        ):
             if option in health and "path" not in health:
                 yield f"{shown}.{option}: requires `path`; for TCP and UDP, use `step`"
             elif option in health and option in of_body and health.get("method") == "HEAD":
                 yield f"{shown}.{option}: a response to HEAD has no body; remove `method`"
+        if _drains_always(place, health):
+            yield f"{shown}.drain_status: covers all of `status`, so no backend would get sessions"
         has_body = "path" in health and health.get("method") != "HEAD"
         if "standby_expect" in health and not (has_body or health.get("step")):
             yield f"{shown}.standby_expect: requires `step`, or `path` without the method HEAD"
@@ -737,6 +806,14 @@ def _health_checks(document: Document) -> Iterator[str]:
             and any(key.startswith("expect") for step in steps for key in step)
         ):
             yield f"{shown}.step: a check by UDP must send first, and must expect a response"
+
+
+def _drains_always(place: OptionPath, health: Document) -> bool:
+    stated = (health.get("status", "200-399"), health.get("drain_status"))
+    if not all(texts := [_value((*place, "status"), each) for each in stated]):
+        return False
+    passing, draining = (set[int]().union(*status_ranges(text)) for text in texts)
+    return passing <= draining
 
 
 def _http2_pools(document: Document) -> Iterator[str]:

@@ -13,7 +13,20 @@ from meshlb.config import paths
 from meshlb.config.checks import Document
 from meshlb.config.loader import read_token
 
-_SINCE_0_5_1: Final = ("pool.*.sticky.*.shared",)
+_SINCE_0_5_1: Final = (
+    "pool.*.health.drain_status",
+    "pool.*.sticky.*.ignore_case",
+    "pool.*.sticky.*.regex",
+    "pool.*.sticky.*.shared",
+)
+
+_VALUES_SINCE_0_5_1: Final = (
+    ("pool.*.balance", "least-sessions"),
+    ("pool.*.sticky.*.by", "url-path"),
+)
+
+VALUES_UNKNOWN_TO: Final = dict.fromkeys(("0.4.1", "0.5.0", "0.5.1"), _VALUES_SINCE_0_5_1)
+"""The values that a release refuses, of options that it has."""
 
 UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
     "0.4.1": (
@@ -37,6 +50,11 @@ def unknown_options(release: str, document: Document, directory: Path) -> Iterat
     for pattern in UNKNOWN_TO[release]:
         for place, _ in paths.find(document, pattern):
             yield f"{paths.show(place)}: meshlb {release} does not have this option; remove it"
+    for pattern, unknown in VALUES_UNKNOWN_TO.get(release, ()):
+        for place, value in paths.find(document, pattern):
+            if value == unknown:
+                shown = f'{paths.show(place)} = "{value}"'
+                yield f"{shown}: meshlb {release} does not have this value; choose another one"
     for key in ("url", "url_file") if release == "0.4.1" else ():
         for _, value in paths.find(document, f"webhook.{key}"):
             with suppress(ValueError, TypeError):  # Other checks report these.

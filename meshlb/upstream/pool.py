@@ -445,6 +445,8 @@ def _rules(settings: PoolSettings, related: Sequence[PoolName]) -> list[KeyRule]
             ttl_s=s.ttl_s,
             max_age_s=s.max_age_s,
             is_shared=s.shared,
+            regex=s.regex,
+            ignores_case=s.ignore_case,
             persistent=s.persistent,
             same_site=s.same_site,
             partitioned=s.partitioned,

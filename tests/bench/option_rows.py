@@ -371,6 +371,14 @@ POOL_ROWS = {
         sticky='{ by = "path", name = "jsessionid" }',
         load=asking("/cart/{page};jsessionid={session}"),
     ),
+    "sticky-url-path": Row(
+        sticky='{ by = "url-path", shared = true, ignore_case = true }',
+        load=asking("/docs/{session}?token={page}"),
+    ),
+    "sticky-regex": Row(
+        sticky='{ by = "url-path", regex = "^/docs/([^/]+)", shared = true }',
+        load=asking("/docs/{session}/{page}"),
+    ),
     "sticky-soap": Row(
         sticky=f'{{ by = "soap", name = "{CLIENT_ID}" }}',
         load=posting("text/xml", envelope(element(CLIENT_ID, "7f3a"))),
@@ -459,7 +467,7 @@ NOT_MEASURED = {
         *("pool.health.method", "pool.health.headers", "pool.health.body", "pool.health.status"),
         *("pool.health.expect", "pool.health.expect_regex", "pool.health.step"),
         *("pool.health.reject", "pool.health.reject_regex", "pool.health.panic_below"),
-        *("pool.health.standby_path", "pool.health.standby_expect"),
+        *("pool.health.standby_path", "pool.health.standby_expect", "pool.health.drain_status"),
         *("pool.health.rise", "pool.health.fall", "pool.backend.health"),
     ),
     "These affect only the text of a new cookie": ("pool.sticky.same_site",),

@@ -100,7 +100,7 @@ async def load_pins(node: "Node", pool: "Pool", pins: Iterable[ForeignPin]) -> d
                 " what HAProxy's `stick` line names, or choose another pool"
             )
             raise AdminError(409, "no_rule", message)
-        for session in pool.chooser.sessions.of_text(key, now):
+        for session in pool.chooser.sessions.of_text(key, now, may_be_target=False):
             if (rule := session.rule) in fitting:
                 ttl_s = min(remaining_ms / MS_PER_S, rule.ttl_s) if remaining_ms > 0 else rule.ttl_s
                 if session.pin is not None and session.pin.backend == backend:

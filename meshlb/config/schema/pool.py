@@ -29,12 +29,14 @@ from meshlb.config.values.kinds import (
     HeaderFields,
     ServicePort,
     duration,
+    expression,
     host_text,
     ip_port,
     public_text,
     whole,
 )
-from meshlb.core.affinity.session_key import CERTIFICATE_NAME
+from meshlb.core.affinity.key_form import check_expression
+from meshlb.core.affinity.session_key import RECORDED_AS
 from meshlb.core.protocols.proxy_protocol import ProxyVersion
 from meshlb.model import WEIGHT_MAX, Address, BackendName, KeySource, PoolName, StickyBy
 
@@ -77,9 +79,9 @@ class StickySettings(Table):
     source: StickyBy = Field(alias="by")
     """Where the session key comes from: meshlb's own encrypted cookie (`cookie`), a cookie of the
     application (`app-cookie`), the client's address (`source-ip`), a header field (`header`), a
-    query parameter (`query`), a path parameter (`path`), an element in the SOAP Header of the body
-    (`soap`), or the SHA-256 fingerprint of the client's certificate (`certificate`), which also
-    works at TCP listeners with `tls`.
+    query parameter (`query`), the requested path without the query (`url-path`), a path parameter
+    (`path`), an element in the SOAP Header of the body (`soap`), or the SHA-256 fingerprint of the
+    client's certificate (`certificate`), which also works at TCP listeners with `tls`.
 
     Keys are also learned from responses, and pinned to the backend that sent them: from
     `Set-Cookie: NAME=` for `app-cookie`, `query` and `path` rules with that name, from the
@@ -97,7 +99,7 @@ class StickySettings(Table):
     name: Annotated[str, _STICKY_NAME] | None = unset("`MESHLB` for `cookie`, else none")
     """The name of the cookie, header field or parameter (`jsessionid` for `;jsessionid=`). For
     `soap` it is the element's name, as `{namespace}local`. It is optional for `cookie`, not allowed
-    for `source-ip` and `certificate`, and required otherwise.
+    for `source-ip`, `url-path` and `certificate`, and required otherwise.
 
     If several pools use the same cookie name on the same host name, even on different ports, the
     second cookie is named `NAME+POOL`. If a site is served by both HTTPS and plain HTTP, the cookie
@@ -105,6 +107,16 @@ class StickySettings(Table):
 
     Give the pools different names if a page's first requests reach several of them at once.
     """
+
+    regex: Annotated[str, expression(check_expression, "^/rooms/([^/]+)")] | None = None
+    """Use only a part of the path, header field or parameter as the key: the first group of this
+    expression, or the whole match if it has no group. Without a match in the first 4,096 bytes, the
+    next rule is tried. With `shared` it searches the decoded text. Only for `url-path`, `header`
+    and `query`."""
+
+    ignore_case: Annotated[bool, FLAG] = False
+    """Treat keys that differ only in letter case as one key; `regex` then ignores case too. Not for
+    `cookie`, `source-ip` and `certificate`."""
 
     ttl_s: Annotated[float, duration("1s", "7d")] = Field(default=1_200.0, alias="ttl")
     """How long a pin is kept after its last use. Choose at least the application's own timeout for
@@ -120,7 +132,7 @@ class StickySettings(Table):
     """Whether many clients share a key, as in a document, a conference or a game, and must all be
     at one backend. When the pin moves or is removed, their WebSockets, streams and TCP connections
     are ended, so that they reconnect. A node that cannot reach the backend responds with 503, and
-    uses no other one."""
+    uses no other one. Different percent-encodings of a key are one key."""
 
     persistent: Annotated[bool, FLAG] = False
     """Let the cookie survive a restart of the browser, for about the `ttl`. With `false` the
@@ -160,13 +172,13 @@ class StickySettings(Table):
     @property
     def by(self) -> KeySource:
         """The source that the rule's pins record."""
-        return KeySource.HEADER if self.source is StickyBy.CERTIFICATE else KeySource(self.source)
+        return RECORDED_AS[self.source][0] if self.source in RECORDED_AS else KeySource(self.source)
 
     @property
     def key_name(self) -> str:
         """The name to look for; empty for a source that has none."""
-        if self.source is StickyBy.CERTIFICATE:
-            return CERTIFICATE_NAME
+        if self.source in RECORDED_AS:
+            return RECORDED_AS[self.source][1]
         return self.name or ("MESHLB" if self.by is KeySource.COOKIE else "")
 
 
@@ -273,6 +285,11 @@ class HealthSettings(Table):
 
     status: Annotated[str, STATUSES] | None = unset("200 to 399")
     """The statuses of a healthy backend. Redirects are not followed."""
+
+    drain_status: Annotated[str, STATUSES] | None = None
+    """The statuses with which a backend [asks to be drained](backends.md#a-backend-drains-itself),
+    such as `"404"`. It keeps its sessions, and gets no new ones until it responds with `status`
+    again. These statuses take precedence over `status`, and their body is not examined."""
 
     expect: Annotated[str, PROBE_TEXT] | None = None
     """A text that must be in the first 64 KiB of the response's body."""

@@ -485,6 +485,8 @@ class BackendChooser(Generic[B]):
                 value = issued
                 if old is not None and (rule.by, rule.token) == (KeySource.APP_COOKIE, old.name):
                     value = old.edit_value(issued, backend.name)
+                if not (value := rule.form.key_in(value)):
+                    continue
                 key = self.hash(rule, value)
                 if self._table.look_up(key, now) is None:
                     proposals.append(self._propose(rule, key, backend.name))
@@ -496,9 +498,9 @@ class BackendChooser(Generic[B]):
 
     def with_issued(self, decision: Decision[B], said: Mapping[str, bytes]) -> Decision[B]:
         """Return `decision` for an exchange whose response has issued the session ids in `said`."""
-        rules = [rule for rule in self._handed_out if rule.name in said]
+        ids = [(r, r.form.key_in(said[r.name])) for r in self._handed_out if r.name in said]
         decision = copy(decision)
-        decision.other_keys += tuple((rule, self.hash(rule, said[rule.name])) for rule in rules)
+        decision.other_keys += tuple((rule, self.hash(rule, value)) for rule, value in ids)
         return decision
 
     def reuse_terms(
@@ -671,7 +673,8 @@ class BackendChooser(Generic[B]):
             # Clients with one address may have been at different backends.
             return self._adopt(self._cookie_rule or rule, None, named, request)
         if session.pin is None:
-            old = self._named(rule, request, now, session.value) or self._by_cut_key(session, now)
+            old = self._named(rule, request, now, session.value)
+            old = old or self._by_cut_key(session, request, now)
             if old is None and self._old_hash is not None:
                 old = self._old_hash.find(client, self._backends)
             if old is not None and old.is_sticky:
@@ -696,13 +699,20 @@ class BackendChooser(Generic[B]):
         value = old.value_in(request) or (key if rule.token.lower() == old.name.lower() else b"")
         return old.find(value, self._backends, now=now, ttl_s=rule.ttl_s)
 
-    def _by_cut_key(self, session: FoundSession, now: float) -> B | None:
+    def _by_cut_key(
+        self, session: FoundSession, request: RequestHead | None, now: float
+    ) -> B | None:
         """Return the backend that the old proxy's table has for the beginning of a long key."""
         length, rule = session.rule.old_key_length, session.rule
-        if length is None or len(session.value) <= length or rule.by is KeySource.SOURCE_IP:
+        if length is None or rule.by is KeySource.SOURCE_IP:
             return None
-        pin = self._table.look_up(self.hash(rule, session.value[:length]), now)
-        return None if pin is None else self._usable_backend(pin)
+        cut = [session.value[:length]]
+        if rule.is_shared and rule.regex is None and request is not None:  # It may not decode keys.
+            cut.append(rule.form.normalize((rule.source.find(rule, request) or b"")[:length]))
+        for value in cut:
+            if value != session.value and (pin := self._table.look_up(self.hash(rule, value), now)):
+                return self._usable_backend(pin)
+        return None
 
     def _adopt(
         self, rule: KeyRule, key: SessionKey | None, backend: B, request: RequestHead | None

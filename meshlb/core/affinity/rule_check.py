@@ -87,6 +87,8 @@ class RuleCheck:
         """Begin without evidence; `fault` is one that an earlier process has found."""
         self.rules, self.fault, self.sampled_at = rules, fault, now
         self._app_cookies = {rule.name for rule in rules if rule.by is KeySource.APP_COOKIE}
+        self._of_rooms = {rule.by for rule in rules if rule.is_shared or rule.is_by_url_path}
+        """The sources of keys that stand for no client: one may use many of them, or none."""
         self._sessions: dict[int, _AppSession] = {}
         self._visits: dict[int, tuple[float, int]] = {}
         self._flawed: dict[int, int] = {}
@@ -105,6 +107,9 @@ class RuleCheck:
         self.sampled_at = now = sample.at
         if sample.relayed_for:
             self._testify(sample, sample.relayed_for, RuleFault(RuleFlaw.SHARED_ADDRESS))
+        elif self._of_rooms and (sample.by is None or sample.by in self._of_rooms):
+            self._known_since += sample.is_known
+            return
         elif sample.is_known:
             self._known_at, self._known_since = now, self._known_since + 1
             keep_newest(self._served_at, sample.address, now, FOLLOWED_MAX)
@@ -235,6 +240,7 @@ class RuleCheck:
             sample.at > session.seen_at + rule.ttl_s
             or sample.at > session.began_at + (rule.max_age_s or math.inf)
             for rule in self.rules
+            if not rule.is_shared
         )
         return RuleFault(RuleFlaw.EXPIRES_EARLY, name) if has_expired else None
 

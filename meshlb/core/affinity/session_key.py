@@ -15,7 +15,9 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import field
 from functools import lru_cache
 from typing import Final
+from urllib.parse import unquote_to_bytes
 
+from meshlb.core.affinity.key_form import KeyForm, decode_parameter, decode_path
 from meshlb.core.pins.pin import touch_interval_s
 from meshlb.core.protocols.http.request import RequestHead, find_cookie
 from meshlb.core.protocols.http.set_cookie import SetCookie, kept_cookies, parse_cookie_date
@@ -39,6 +41,12 @@ CERTIFICATE_NAME: Final = "(certificate)"
 
 Its `by` is `header`, because every release refuses pins with a source that it does not know.
 """
+
+RECORDED_AS: Final = {
+    StickyBy.CERTIFICATE: (KeySource.HEADER, CERTIFICATE_NAME),
+    StickyBy.URL_PATH: (KeySource.PATH, ""),
+}
+"""The source and name of rules whose `by` is not a `KeySource`. No other rule can have these."""
 
 NOTHING_SAID: Final[Mapping[str, bytes]] = {}
 """The elements of a message without a SOAP Header."""
@@ -66,6 +74,7 @@ class SourceRules:
         names: the syntax of the rule's name; None if it has no name.
         needs_name: whether the name has no default.
         has_case: whether names are case-sensitive.
+        decode: removes the percent-encoding of a shared key; None if it has none.
     """
 
     find: Callable[["KeyRule", RequestHead], bytes | None] = lambda *_: None
@@ -76,6 +85,7 @@ class SourceRules:
     names: NameSyntax | None = NameSyntax()
     needs_name: bool = True
     has_case: bool = True
+    decode: Callable[[bytes], bytes] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +94,7 @@ class KeyRule:
 
     by: KeySource
     name: str
-    """The name of the cookie, header, parameter or SOAP Header element; empty for `source-ip`."""
+    """The name of the cookie, header, parameter or SOAP Header element; empty if it has none."""
     ttl_s: float
     """The idle lifetime of a pin."""
     max_age_s: float | None = None
@@ -118,6 +128,11 @@ class KeyRule:
     """The length to which another proxy's stick table has cut these keys."""
     is_shared: bool = False
     """Whether many clients have the same key, and must all be at the backend of its pin."""
+    regex: str | None = None
+    """The expression that finds the key within the text that the rule reads."""
+    ignores_case: bool = False
+    """Whether keys that differ only in letter case are the same."""
+    form: KeyForm = field(init=False, repr=False, compare=False)
     token: bytes = field(init=False, repr=False, compare=False)
     """`name` as the bytes to look for, in lower case for a header."""
     quiet_s: float = field(init=False, repr=False, compare=False)
@@ -125,14 +140,24 @@ class KeyRule:
     reseal_s: float = field(init=False, repr=False, compare=False)
     """The time after which a load-balancer cookie is sealed again."""
     is_by_certificate: bool = field(init=False, repr=False, compare=False)
+    is_by_url_path: bool = field(init=False, repr=False, compare=False)
+    is_by_host: bool = field(init=False, repr=False, compare=False)
+    """Whether the host in a target in absolute form counts as the Host field. It does not for a
+    rule that takes the field verbatim, whose pins have to stay."""
     source: SourceRules = field(init=False, repr=False, compare=False)
     pattern: re.Pattern[bytes] = field(init=False, repr=False, compare=False)
     """The compiled `SourceRules.parameter` for this name."""
 
     def __post_init__(self) -> None:
-        is_by_certificate = (self.by, self.name) == (KeySource.HEADER, CERTIFICATE_NAME)
-        source = SOURCES[StickyBy.CERTIFICATE if is_by_certificate else self.by]
-        object.__setattr__(self, "is_by_certificate", is_by_certificate)
+        stated = next((by for by, it in RECORDED_AS.items() if it == (self.by, self.name)), None)
+        source = SOURCES[stated or self.by]
+        object.__setattr__(self, "is_by_certificate", stated is StickyBy.CERTIFICATE)
+        object.__setattr__(self, "is_by_url_path", stated is StickyBy.URL_PATH)
+        decode = source.decode if self.is_shared else None
+        form = KeyForm(decode, self.regex, ignores_case=self.ignores_case)
+        object.__setattr__(self, "form", form)
+        reads_host = (self.by, self.name.lower()) == (KeySource.HEADER, "host")
+        object.__setattr__(self, "is_by_host", reads_host and not form.is_verbatim)
         has_case = source.has_case and not self.is_in_header
         token = (self.name if has_case else self.name.lower()).encode()
         object.__setattr__(self, "token", token)
@@ -143,7 +168,7 @@ class KeyRule:
 
 
 def extract(rule: KeyRule, request: RequestHead | None, client: bytes) -> bytes | None:
-    """Return the raw session key that `rule` finds, exactly as the client sent it.
+    """Return the raw session key that `rule` finds, in the form in which it is hashed.
 
     Args:
         request: the head; None for a plain TCP connection, which has only its `client`.
@@ -155,7 +180,9 @@ def extract(rule: KeyRule, request: RequestHead | None, client: bytes) -> bytes 
         return client or None
     if rule.is_by_certificate:
         return identity_of(client).fingerprint or None
-    return None if request is None else rule.source.find(rule, request) or None
+    if request is None or not (text := rule.source.find(rule, request)):
+        return None
+    return text if rule.form.is_verbatim else rule.form.key_in(text) or None
 
 
 def cookies_given(lines: bytes, now: float) -> list[SetCookie]:
@@ -225,20 +252,28 @@ SOURCES: Final[Mapping[str, SourceRules]] = {
         find=lambda rule, request: find_cookie(request.cookies, rule.token),
         given=lambda rule, cookies, _: [c.value for c in cookies if c.name == rule.token],
         names=_TOKEN,
+        decode=unquote_to_bytes,
     ),
     KeySource.SOURCE_IP: SourceRules(names=None, needs_name=False),
     StickyBy.CERTIFICATE: SourceRules(names=None, needs_name=False),
     KeySource.HEADER: SourceRules(
-        find=lambda rule, request: request.field(rule.token),
+        find=lambda rule, request: request.host if rule.is_by_host else request.field(rule.token),
         given=lambda rule, _, said: [said.get(rule.name, b"")],
         names=_TOKEN,
         has_case=False,
+        decode=unquote_to_bytes,
     ),
     KeySource.QUERY: SourceRules(
-        find=_in_target, parameter=rb"[^?]*+\?(?:[^&]*+&)*?%b=([^&]+)", given=_in_links
+        find=_in_target,
+        parameter=rb"[^?]*+\?(?:[^&]*+&)*?%b=([^&]+)",
+        given=_in_links,
+        decode=decode_parameter,
     ),
     KeySource.PATH: SourceRules(
-        find=_in_target, parameter=rb"[^?]*?;%b=([^;/?]+)", given=_in_links
+        find=_in_target, parameter=rb"[^?]*?;%b=([^;/?]+)", given=_in_links, decode=unquote_to_bytes
+    ),
+    StickyBy.URL_PATH: SourceRules(
+        find=_in_target, parameter=rb"%b([^?]+)", names=None, needs_name=False, decode=decode_path
     ),
     KeySource.SOAP: SourceRules(
         find=lambda rule, request: request.soap_elements.get(rule.name),

@@ -62,6 +62,8 @@ class FoundSession:
     @property
     def yields_to_ids(self) -> bool:
         """Whether an id that a backend has issued may outrank this key."""
+        if self.rule.is_shared:
+            return False
         return self.rule.by in (_COOKIE, _APP_COOKIE) or self.cookie_rule is not None
 
 
@@ -142,19 +144,30 @@ class SessionFinder:
             return session
         return None
 
-    def of_text(self, text: bytes, now: float) -> list[FoundSession]:
-        """Return what each rule would find if a client sent `text`, which an operator has typed."""
+    def of_text(self, text: bytes, now: float, *, may_be_target: bool = True) -> list[FoundSession]:
+        """Return what each rule would find if a client sent `text`, which an operator has typed.
+
+        It is a key in any spelling, and so only the part that a rule's `regex` finds. With
+        `may_be_target`, a `url-path` rule also takes a whole path, with or without a query.
+        """
         sessions: list[FoundSession | None] = []
         for rule in dict.fromkeys((*self._rules, *rules_handed_out(self._rules))):
+            session = self._of_value(rule, rule.form.normalize(text), now)
             if rule.by is _COOKIE:
                 sessions.append(self._of_cookies(rule, [text], now))
             elif rule.by is _APP_COOKIE:
-                sessions.append(self._among_cookies(self._of_value(rule, text, now), [], now))
+                sessions.append(self._among_cookies(session, [], now))
             elif rule.by is KeySource.SOURCE_IP and (address := parse_address(text)) is not None:
                 sessions.append(self._of_value(rule, str(address).encode(), now))
+            elif rule.is_by_url_path and may_be_target and text[:1] == b"/" and session.pin is None:
+                value = rule.form.key_in(text.partition(b"?")[0])
+                sessions.append(self._of_value(rule, value, now) if value else session)
             else:
-                sessions.append(self._of_value(rule, text, now))
-        return [each for each in sessions if each is not None]
+                sessions.append(session)
+        by_key: dict[SessionKey, FoundSession] = {}  # Rules that differ in `regex` share keys.
+        for each in filter(None, sessions):
+            by_key.setdefault(each.key, each)
+        return list(by_key.values())
 
     def renewable_pin(self, session: FoundSession, now: float) -> Pin | None:
         """Return the pin of `session`, even in its grace period, in which a claim renews it."""
@@ -213,7 +226,8 @@ class SessionFinder:
         An old cookie may come before the cookie of the session. Or client and application disagree
         on quotes, which are part of the value by RFC 6265, but surround it by RFC 2109.
         """
-        values = (first.value, *filter(None, further))[:COOKIES_TRIED_MAX]
+        others = [*filter(None, further)][: COOKIES_TRIED_MAX - 1]
+        values = (first.value, *map(first.rule.form.key_in, others))
         forms = dict.fromkeys(form for value in values for form in (value, _requoted(value)))
         tried = []
         for position, form in enumerate(forms):
@@ -254,7 +268,7 @@ class SessionFinder:
         """Return all values in places where clients send issued ids."""
         ids = self._ids_in_query(request.target)
         for rule in self._id_fields:
-            if value := request.field(rule.token):
+            if value := extract(rule, request, b""):
                 ids.insert(0, (rule, value))
         return ids
 
@@ -264,9 +278,10 @@ class SessionFinder:
         if not (self._id_parameters and has_id_parameter(target)):
             return []
         ids = [
-            (rule, match[1])
+            (rule, value)
             for rule in self._id_parameters
             if rule.token in target and (match := rule.pattern.match(target))
+            if (value := rule.form.key_in(match[1]))
         ]
         self._searched = target, tuple(ids)
         return ids

@@ -47,6 +47,8 @@ def of_stickiness(checks: Mapping[str, RuleCheck]) -> Iterator[Finding]:
 
 
 def _key_of(rule: KeyRule) -> str:
+    if rule.is_by_url_path:
+        return "the path"
     if rule.is_by_certificate:
         return "the client's certificate"
     return "the client's address" if rule.by is KeySource.SOURCE_IP else rule.name

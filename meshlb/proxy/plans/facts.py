@@ -6,11 +6,13 @@ access log are all `Template`s. So a new fact is added here and in `read_fact` o
 """
 
 import re
+from binascii import hexlify
 from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum, auto
+from functools import partial
 from typing import Any, Final, NamedTuple
 
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.session_key import KeyRule, extract
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.tls.client_identity import ClientIdentity, identity_of
 from meshlb.model import KeySource
@@ -56,6 +58,11 @@ class Fact(IntEnum):
     """All pairs of the query whose names have an escape, and so may stand for any name."""
     PATH_PARAMETER = auto()
     """The first value behind a text such as `;jsessionid=` in the path."""
+    PATH = auto()
+    """The target without its query, as the client has spelt it."""
+    RULE_KEY = auto()
+    """The key that a sticky rule finds, in hexadecimal digits, as it may have line breaks. The
+    argument is the `Piece` that the rule reads, a function that makes the digits, and the rule."""
     PATH_BELOW = auto()
     """The plain path without a prefix of the given length; it still begins with a slash."""
     STAR = auto()
@@ -147,6 +154,11 @@ def fact_of_rule(rule: KeyRule) -> Piece | None:
     """Return a fact that determines the key that `rule` finds; None if the head does not."""
     if rule.is_by_certificate:
         return FINGERPRINT
+    if rule.regex is not None or rule.is_by_host:
+        read = Piece(Fact.FIELD, rule.token) if rule.by is KeySource.HEADER else Piece(Fact.TARGET)
+        return Piece(Fact.RULE_KEY, (read, partial(_rule_key, rule), rule))
+    if rule.is_by_url_path:
+        return Piece(Fact.PATH)
     if rule.is_in_header:
         return Piece(Fact.FIELD, rule.token)
     if rule.by in (KeySource.QUERY, KeySource.PATH) and not _is_plain_name(rule.token):
@@ -159,6 +171,13 @@ def fact_of_rule(rule: KeyRule) -> Piece | None:
         KeySource.QUERY: Piece(Fact.PARAMETER, rule.token),
         KeySource.PATH: Piece(Fact.PATH_PARAMETER, b";%b=" % rule.token),
     }.get(rule.by)
+
+
+def _rule_key(rule: KeyRule, text: bytes) -> bytes:
+    """Return `Fact.RULE_KEY` for the value of a field, or for a target."""
+    if rule.by is not KeySource.HEADER:
+        text = found[1] if (found := rule.pattern.match(text)) else b""
+    return hexlify(rule.form.key_in(text))
 
 
 def pack_elements(names: Sequence[str], texts: Mapping[str, bytes]) -> bytes:
@@ -193,6 +212,10 @@ READERS: Final[Mapping[Fact, Callable[[Any, RequestHead, bytes], bytes | None]]]
     Fact.ADDRESS: lambda _, request, address: address,
     Fact.CERTIFICATE: lambda at, request, address: identity_of(address)[at] or None,
     Fact.TARGET: lambda _, request, address: request.target,
+    Fact.PATH: lambda _, request, address: request.target.partition(b"?")[0],
+    Fact.RULE_KEY: lambda argument, request, address: (
+        hexlify(extract(argument[2], request, address) or b"") or None
+    ),
     Fact.FIELD: lambda name, request, address: request.field(name),
     Fact.COOKIE: _cookie,
     Fact.LB_COOKIES: lambda _, request, address: b";".join(request.lb_cookies) or None,

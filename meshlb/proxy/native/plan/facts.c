@@ -135,6 +135,22 @@ read_fact_of_path(Scratch *scratch, const Facts *facts, Fact fact, PyObject *arg
 }
 
 static int
+read_rule_key(Scratch *scratch, Span head, PyObject *argument, Span *value)
+{
+    PyObject *piece = PyTuple_GET_ITEM(argument, 0), *find = PyTuple_GET_ITEM(argument, 1);
+    Span text = integer_at(piece, PIECE_FACT) == FACT_FIELD
+                    ? field_value(head, span_at(piece, PIECE_ARGUMENT), scratch->value)
+                    : target_of(head);
+    if (!text.size)
+        return 1;
+    PyObject *key = PyObject_CallFunction(find, "y#", text.at, (Py_ssize_t)text.size);
+    int done = read_result(scratch, key, value);
+    if (!value->size)
+        *value = NO_SPAN;
+    return done;
+}
+
+static int
 read_fact_of_ending(Scratch *scratch, const Ending *ending, Fact fact, PyObject *argument,
                     Span *value)
 {
@@ -253,6 +269,11 @@ read_fact(Scratch *scratch, Facts *facts, const Ending *ending, Fact fact, PyObj
     case FACT_PATH_PARAMETER:
         *value = path_parameter(before(target_of(head), '?'), span_of(argument));
         return 1;
+    case FACT_PATH:
+        *value = before(target_of(head), '?');
+        return 1;
+    case FACT_RULE_KEY:
+        return read_rule_key(scratch, head, argument, value);
     case FACT_PATH_BELOW:
     case FACT_STAR:
     case FACT_PLACE:

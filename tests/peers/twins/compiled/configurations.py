@@ -47,7 +47,7 @@ LEFT_OUT = {
     r"listener\.tracing\.(endpoint|service)": "the twins sample nothing, and have no collector",
     r".*\.port|pool\.health\.protocol": "the backends of the test would not answer such probes",
     r"pool\.health\.(method|headers|body|status|expect|reject|step|panic).*": "only probes use it",
-    r"pool\.health\.standby_.*": "only probes use it",
+    r"pool\.health\.(standby|drain)_.*": "only probes use it",
 }
 """The options that are not drawn, and why."""
 
@@ -144,6 +144,7 @@ VALUES: Mapping[str, tuple[Any, ...]] = {
     r".*\.cookie": ({"beta": "yes"}, {"sid": "*"}),
     r".*\.query": ({"lang": "de"}, {"sid": "a*"}),
     r".*\.sticky\.name": ("sid", "X-Session"),
+    r".*\.sticky\.regex": ("^/([^/]+)", "[a-z]+"),
     r".*\.answer\.text": ("fixed", "long " * 400),
     r".*\.answer\.type": ("application/json",),
     r".*\.files": ("../site",),
@@ -333,7 +334,7 @@ def _complete(document: Document) -> None:
         for rule in pool.get("sticky", ()):
             if rule["by"] == "soap":
                 rule["name"] = "{urn:app}sid"
-            if rule["by"] not in ("cookie", "source-ip", "certificate"):
+            if rule["by"] not in ("cookie", "source-ip", "certificate", "url-path"):
                 rule.setdefault("name", "X-Session" if rule["by"] == "header" else "sid")
             if rule.get("partitioned"):
                 rule["same_site"] = "none"

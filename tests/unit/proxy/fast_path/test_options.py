@@ -139,6 +139,7 @@ _POOL: Final[Mapping[str, Entry]] = {
     "sticky": {
         **dict.fromkeys(("source", "name", "ttl_s", "max_age_s", "path", "secure"), (Do.SEND,)),
         **dict.fromkeys(("persistent", "same_site", "partitioned", "domain"), (Do.SEND,)),
+        **dict.fromkeys(("shared", "regex", "ignore_case"), (Do.SEND,)),
     },
     "old_proxy": {
         **dict.fromkeys(("cookie", "attributes", "hash", "mapped_ipv4", "key_length"), (Do.SEND,)),

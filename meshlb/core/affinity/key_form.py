@@ -1,0 +1,85 @@
+"""Turns the text that a sticky rule has found into its key: `regex`, `ignore_case` and `shared`.
+
+Two spellings that an application may take for one room must give one key, or the room splits. Two
+rooms with one key merely share a backend. So where applications differ, as on `+` and `%2F`, the
+spellings give one key. Must not know requests or pins.
+
+Spec: protocol/spec/pins.md.
+"""
+
+import re
+from collections.abc import Callable
+from typing import Final
+from urllib.parse import unquote_to_bytes
+
+from meshlb.core.expressions import ExpressionError, expression_of, path_expression_of
+
+SEARCHED_BYTES_MAX: Final = 4_096
+"""How much of a text a rule's expression searches; a key behind that is not found.
+
+A limit on time, as routes have it, would let nodes find different keys in the same request.
+"""
+
+SEARCH_WORK_MAX: Final = 1_000_000
+"""The most instructions that such a search may need at worst, which take some milliseconds. The
+configuration is refused if an expression may need more."""
+
+_split_at_escaped_slashes = re.compile(rb"%2[Ff]").split
+
+
+def check_expression(text: str) -> None:
+    """Raise `ExpressionError` unless a rule can use `text`, whatever its other options are."""
+    for compile_text in (expression_of, path_expression_of):
+        for flags in ("", "(?i)"):
+            if compile_text(flags + text).most_work(SEARCHED_BYTES_MAX) > SEARCH_WORK_MAX:
+                raise ExpressionError(
+                    "expected an expression that is quick for any request, but this one may take"
+                    " too long; write `+` in place of counts such as `{1,200}`, or divide it"
+                )
+
+
+def decode_parameter(text: bytes) -> bytes:
+    """Decode the value of a query parameter; a space becomes `+`, which may stand for one."""
+    return unquote_to_bytes(text).replace(b" ", b"+")
+
+
+def decode_path(text: bytes) -> bytes:
+    """Decode a path, except for `%2F`, which separates no segments."""
+    return b"%2F".join(map(unquote_to_bytes, _split_at_escaped_slashes(text)))
+
+
+class KeyForm:
+    """The steps from a text to its key: decode it, search it, and fold its letter case."""
+
+    __slots__ = ("_decode", "_expression", "_ignores_case", "is_verbatim")
+
+    def __init__(
+        self, decode: Callable[[bytes], bytes] | None, regex: str | None, *, ignores_case: bool
+    ) -> None:
+        self._decode, self._ignores_case = decode, ignores_case
+        compile_text = expression_of if decode is None else path_expression_of
+        self._expression = compile_text("(?i)" * ignores_case + regex) if regex else None
+        self.is_verbatim = not (decode or regex or ignores_case)
+
+    def key_in(self, text: bytes) -> bytes:
+        """Return the key in a whole path, field or parameter; it is empty if there is none."""
+        if self.is_verbatim:
+            return text
+        if self._expression is None:
+            return self.normalize(text)
+        if self._decode is not None:
+            text = self._decode(text)
+        spans = self._expression.search(text, 0, min(len(text), SEARCHED_BYTES_MAX))
+        start, end = spans[min(self._expression.groups, 1)]
+        return self._fold(text[start:end])
+
+    def normalize(self, key: bytes) -> bytes:
+        """Return the form in which any spelling of `key` is hashed; `regex` is not applied."""
+        return self._fold(key if self._decode is None else self._decode(key))
+
+    def _fold(self, key: bytes) -> bytes:
+        if self._decode is decode_path:
+            key = key.replace(b"%2F", b"/")
+        if not self._ignores_case:
+            return key
+        return key.decode(errors="surrogateescape").casefold().encode(errors="surrogateescape")
