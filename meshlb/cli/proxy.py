@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 import click
 
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
-from meshlb.cli.setup.starter_config import COOKIE_RULE, listener_and_pool
+from meshlb.cli.setup.starter_config import COOKIE_RULE, ROOM_RULE, listener_and_pool
 from meshlb.records import dataclass
 from meshlb.text.host_port import in_ascii, in_brackets
 from meshlb.text.terminal import legible
@@ -108,9 +108,12 @@ class ListenAddress:
     help="The address for clients.  [default: the first free port from 8080, on localhost only]",
 )
 @click.option(
+    "--rooms", is_flag=True, help="Keep all clients of a path at one server, as y-websocket needs."
+)
+@click.option(
     "--print-config", is_flag=True, help="Print the equivalent configuration file and exit."
 )
-def proxy(servers: Sequence[str], listen: str | None, *, print_config: bool) -> None:
+def proxy(servers: Sequence[str], listen: str | None, *, rooms: bool, print_config: bool) -> None:
     """Put a sticky proxy in front of your servers, until Ctrl-C.
 
     SERVER is a port of this machine, HOST:PORT or a URL:
@@ -132,16 +135,22 @@ def proxy(servers: Sequence[str], listen: str | None, *, print_config: bool) -> 
         try:
             listen_at = ListenAddress(host, port or ports.allocate(PORT, avoided=own_ports))
             if print_config:
-                click.echo(FILE_HEADER + _tables(listen_at, origins), nl=False)
+                rule = ROOM_RULE if rooms else COOKIE_RULE
+                click.echo(FILE_HEADER + _tables(listen_at, origins, rule), nl=False)
                 return
             admin = ports.allocate(ADMIN_PORT, avoided={*own_ports, listen_at.port})
         except ListenError as error:
             raise NodeRefusedError(str(error)) from None
-        _serve(listen_at, admin, origins, servers)
+        _serve(listen_at, admin, origins, servers, rooms=rooms)
 
 
 def _serve(
-    listen_at: ListenAddress, admin: int, origins: Sequence[OriginServer], typed: Sequence[str]
+    listen_at: ListenAddress,
+    admin: int,
+    origins: Sequence[OriginServer],
+    typed: Sequence[str],
+    *,
+    rooms: bool,
 ) -> None:
     """Run the node until it is told to stop."""
     from meshlb.cli.run import run_node
@@ -150,8 +159,8 @@ def _serve(
     from meshlb.logs import log_output
 
     # Browsers send a cookie to all ports of a host, and several proxies may run on this machine.
-    rule = f'{{ by = "cookie", name = "MESHLB-{listen_at.port}" }}'
-    text = RUN_TABLES.format(admin=admin) + _tables(listen_at, origins, cookie_rule=rule)
+    rule = ROOM_RULE if rooms else f'{{ by = "cookie", name = "MESHLB-{listen_at.port}" }}'
+    text = RUN_TABLES.format(admin=admin) + _tables(listen_at, origins, rule)
     descriptor = memory_file()
     os.write(descriptor, text.encode())
     file = ConfigFile(path_of(descriptor))
@@ -167,7 +176,8 @@ def _serve(
             signal.SIG_IGN if survives_terminal else lambda *_: signal.raise_signal(signal.SIGTERM),
         )
         with contextlib.suppress(OSError):  # Nobody reads it any more.
-            click.echo("\n".join(_introduction(monitor, listen_at, admin, origins, typed)))
+            lines = _introduction(monitor, listen_at, admin, origins, typed, rooms=rooms)
+            click.echo("\n".join(lines))
         log_output.configure(level="info", form="text")
 
     log_output.unblock()
@@ -181,11 +191,14 @@ def _introduction(
     admin: int,
     origins: Sequence[OriginServer],
     typed: Sequence[str],
+    *,
+    rooms: bool,
 ) -> Iterator[str]:
     """Yield the lines that a user reads first."""
     from meshlb.demo.own_command import own_command
 
-    yield f"{listen_at.url} is ready. Each client keeps its server:"
+    effect = "All clients of a path meet at one server" if rooms else "Each client keeps its server"
+    yield f"{listen_at.url} is ready. {effect}:"
     yield ""
     (pool,) = monitor.pools.all()
     width = max(len(each.address) for each in origins)
@@ -203,7 +216,7 @@ def _introduction(
         ("see the dashboard", f"{url}/"),
         ("drain a server", f"{command} drain --admin {url} {pool.backends[0].name}"),
     ]
-    again = shlex.join([*typed, f"--listen={listen_at}", "--print-config"])
+    again = shlex.join([*typed, *["--rooms"] * rooms, f"--listen={listen_at}", "--print-config"])
     steps.append(("keep it as a file", f"{command} proxy {again} > meshlb.toml"))
     steps.append(("and run that", f"{command} run meshlb.toml"))
     for what, how in steps:
@@ -212,9 +225,7 @@ def _introduction(
     yield "Ctrl-C stops it."
 
 
-def _tables(
-    listen_at: ListenAddress, origins: Sequence[OriginServer], *, cookie_rule: str = COOKIE_RULE
-) -> str:
+def _tables(listen_at: ListenAddress, origins: Sequence[OriginServer], rule: str) -> str:
     """Return the configuration of the listener and of the pool."""
     listener, pool = [], ['health = { interval = "1s", rise = 1 }']
     if origins[0].scheme == "https":
@@ -227,7 +238,7 @@ def _tables(
             listener.append(f'headers = {{ set_request = {{ Host = "{in_brackets(host)}" }} }}')
     addresses = [each.address for each in origins]
     return listener_and_pool(
-        str(listen_at), addresses, cookie_rule=cookie_rule, listener_lines=listener, pool_lines=pool
+        str(listen_at), addresses, rule=rule, listener_lines=listener, pool_lines=pool
     )
 
 

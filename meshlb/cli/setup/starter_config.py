@@ -8,13 +8,14 @@ import json
 from collections.abc import Sequence
 
 COOKIE_RULE = '{ by = "cookie" }'
+ROOM_RULE = '{ by = "url-path", shared = true, ttl = "1m" }'
 
 
 def listener_and_pool(
     bind: str,
     backends: Sequence[str],
     *,
-    cookie_rule: str = COOKIE_RULE,
+    rule: str = COOKIE_RULE,
     listener_lines: Sequence[str] = (),
     pool_lines: Sequence[str] = (),
 ) -> str:
@@ -23,10 +24,13 @@ def listener_and_pool(
     Args:
         bind: the address and port for clients.
         backends: their addresses, as the configuration has them.
-        cookie_rule: the rule that recognizes returning clients.
+        rule: the sticky rule, by a cookie or `ROOM_RULE`.
         listener_lines: further options of the listener, as lines of TOML.
         pool_lines: further options of the pool.
     """
+    effect = "a cookie keeps each client on its backend"
+    if rule == ROOM_RULE:
+        effect = "all clients of a path meet at one backend"
     return "\n".join(
         [
             "[[listener]]",
@@ -36,7 +40,7 @@ def listener_and_pool(
             *listener_lines,
             "",
             "[pool.app]",
-            f"sticky = [{cookie_rule}]    # a cookie keeps each client on its backend",
+            f"sticky = [{rule}]    # {effect}",
             *pool_lines,
             "backend = [",
             *(
