@@ -69,7 +69,8 @@ def read(path: Path, pool: str | None) -> DrilledConfig:
         remarks.append("cluster.addresses is not set: the drill uses three sample addresses")
     backends = [str(backend.name) for backend in chosen.backends[:BACKENDS_MAX]]
     sticky = {"by": "cookie"}
-    rule = next((rule for rule in chosen.sticky if rule.source.value in _KNOWN), None)
+    whole = (it for it in chosen.sticky if it.regex is None and it.key_name.lower() != "host")
+    rule = next((rule for rule in whole if rule.source.value in _KNOWN), None)
     if rule is None:
         remarks.append(
             f"the drill pins the sessions of pool {name} by a cookie, unlike its configuration"

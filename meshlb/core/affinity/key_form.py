@@ -4,7 +4,7 @@ Two spellings that an application may take for one room must give one key, or th
 rooms with one key merely share a backend. So where applications differ, as on `+` and `%2F`, the
 spellings give one key. Must not know requests or pins.
 
-Spec: protocol/spec/pins.md.
+Spec: protocol/spec/sealing.md.
 """
 
 import re

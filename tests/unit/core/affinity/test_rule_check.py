@@ -15,6 +15,7 @@ from meshlb.model import KeySource
 BY_APP = KeyRule(KeySource.APP_COOKIE, "JSESSIONID", 1_800)
 BY_OWN = KeyRule(KeySource.COOKIE, "MESHLB", 1_800)
 BY_HEADER = KeyRule(KeySource.HEADER, "X-Id", 1_800)
+BY_ROOM = KeyRule(KeySource.HEADER, "X-Id", 30, is_shared=True)
 BY_ADDRESS = KeyRule(KeySource.SOURCE_IP, "", 1_800)
 
 
@@ -104,6 +105,8 @@ def test_a_fault_is_named_within_twenty_clicks_and_stays(flaw, cookie, site) -> 
 
 HARMLESS = {
     "a rule that works": {},
+    "users who enter ever new rooms": {"rule": BY_ROOM, "line": "X-Id: {id}"},
+    "pages outside of any room": {"rule": BY_ROOM},
     "the load-balancer cookie": {"rule": BY_OWN},
     "a header": {"rule": BY_HEADER, "line": "X-Id: {user}"},
     "an office with one address": {"rule": BY_ADDRESS, "addresses": 1, "users": 20},

@@ -1,0 +1,55 @@
+"""Options for rooms that make no sense together, or that an earlier release lacks."""
+
+from pathlib import Path
+
+import pytest
+
+from meshlb.config.releases import unknown_options
+from tests.unit.config.test_checks import FORWARD, UDP
+from tests.unit.config.test_loader import MINIMAL, faults_of
+
+ROOM = '{ by = "url-path", shared = true }'
+PART = '{ by = "url-path", regex = "a" }'
+ADDRESS = '[[pool.app.sticky]]\nby = "source-ip"\nshared = true\n'
+
+
+def pool(rules: str, more: str = "", name: str = "a") -> str:
+    backend = 'backend = [{ name = "s1", address = "127.0.0.1:1" }]'
+    return f"[pool.{name}]\n{backend}\nsticky = [{rules}]\n{more}\n"
+
+
+SPLIT = '[[listener.routes]]\npath = "/a"\nsplit = { a = 1, b = 1 }\n'
+REFUSED = {
+    "shared: each client has its own": pool('{ by = "cookie", shared = true }'),
+    "put this rule first": pool('{ by = "cookie" }, ' + ROOM),
+    "max_age: would move": pool('{ by = "url-path", shared = true, max_age = "1d" }'),
+    "name: not used": pool('{ by = "url-path", name = "a" }'),
+    "regex: only for": pool('{ by = "source-ip", regex = "a" }'),
+    "may take too long": pool('{ by = "url-path", regex = "a.{900}b" }'),
+    "ignore_case: has no effect": pool('{ by = "cookie", ignore_case = true }'),
+    "sticky[1]: is never used": pool('{ by = "url-path" }, ' + PART),
+    "sticky[2]: is never used": pool(f'{PART}, {{ by = "url-path", regex = "b" }}, {PART}'),
+    "both use the same pins": pool(f"{PART}, {ROOM}"),
+    "for url-path in both pools": pool(ROOM) + pool(PART, 'sessions_of = "a"', "b"),
+    "found url-path with regex 'a'": SPLIT + pool('{ by = "url-path" }') + pool(PART, name="b"),
+    "drain_status: requires `path`": pool("", "health = { drain_status = 404 }"),
+    "covers all of `status`": pool("", 'health = { path = "/", drain_status = "200-499" }'),
+}
+
+
+@pytest.mark.parametrize("expected", REFUSED)
+def test_a_senseless_combination_is_refused(expected: str) -> None:
+    (fault,) = faults_of(MINIMAL + REFUSED[expected])
+    assert expected in fault
+
+
+def test_udp_flows_and_parents_share_no_keys() -> None:
+    assert "shared: the UDP flows" in faults_of(UDP + ADDRESS)[0]
+    parent = '[[listener.parents]]\npool = "app"\n'
+    assert "remove `shared`" in faults_of(FORWARD + ADDRESS + parent)[0]
+
+
+def test_values_that_an_earlier_release_lacks_are_named() -> None:
+    app = {"balance": "least-sessions", "sticky": [{"by": "path"}, {"by": "url-path"}]}
+    faults = unknown_options("0.5.1", {"pool": {"app": app}}, Path())
+    assert [each.split()[0] for each in faults] == ["pool.app.balance", "pool.app.sticky[1].by"]
