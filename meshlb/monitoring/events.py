@@ -97,6 +97,12 @@ WORDINGS: Final = {
     "parent proxy is down": Wording("backend", "Parent proxy {parent} is down: {reason}"),
     "parent proxy is up": Wording("backend", "Parent proxy {parent} is up"),
     "backend is down": Wording("backend", "Backend {backend} of pool {pool} is down: {reason}"),
+    "backend asks for a drain": Wording(
+        "backend", "Backend {backend} of pool {pool} asks for a drain"
+    ),
+    "backend no longer asks for a drain": Wording(
+        "backend", "Backend {backend} of pool {pool} no longer asks for a drain"
+    ),
     "backend is up": Wording("backend", "Backend {backend} of pool {pool} is up"),
     "discovery changed the backends of a pool": Wording(
         "backend", "The backends of pool {pool} have changed; new: {new}; leaving: {leaving}"

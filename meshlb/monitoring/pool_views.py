@@ -29,7 +29,7 @@ from meshlb.monitoring.views import (
     iso_time,
 )
 from meshlb.net.dns.host_names import ResolvedAddress
-from meshlb.upstream.backend import Backend, DnsPresence
+from meshlb.upstream.backend import ASKS_FOR_DRAIN, Backend, DnsPresence
 from meshlb.upstream.health.panic import kept_by_panic
 from meshlb.upstream.pool import Pool
 
@@ -182,6 +182,8 @@ def _reason(pool: Pool, backend: Backend) -> str:
         if isinstance(pool.settings.discover, ServicePort):
             return "its pod is terminating"
         return f"{pool.settings.discover} no longer resolves to it"
+    if backend.asks_for_drain and backend.healthy and not backend.reason:
+        return ASKS_FOR_DRAIN
     return backend.reason
 
 

@@ -38,6 +38,8 @@ from meshlb.upstream.queueing import Capacity, Queue
 
 NOT_PROBED: Final = "not probed yet"
 
+ASKS_FOR_DRAIN: Final = "its health check asks for a drain"
+
 STARTING_S: Final = 120.0
 """How long a backend that is new, or back in service, may take to come up without an alarm."""
 
@@ -109,6 +111,8 @@ class Backend:
         state_since: when `state` last changed, in seconds of the monotonic clock.
         drained_at: the wall-clock time at which an operator ordered its drain; else 0.
         reason: the fault that the last probe has found; empty if there was none.
+        asks_for_drain: whether the latest probe that it passed got the `drain_status`. This is not
+            an `admin_state`, since no operator has allowed its sessions to move.
         stands_by: whether it passed the latest check for standbys; see `is_standby`.
         starts_until: until when it may still be starting, in seconds of the monotonic clock.
         idle: keep-alive connections that wait for a request; the most recently used one is last.
@@ -157,6 +161,7 @@ class Backend:
         "_retired",
         "address",
         "announces",
+        "asks_for_drain",
         "capacity",
         "configured_weight",
         "connections",
@@ -222,6 +227,7 @@ class Backend:
         self.shared_count = None if occupancy is None else occupancy.own
         self._on_change: Callable[[], None] = lambda: None
         self.reason = ""
+        self.asks_for_drain = False
         self.stands_by, self.starts_until = False, time.monotonic() + STARTING_S
         self.idle = []
         self.reserved = {}
@@ -257,7 +263,9 @@ class Backend:
         admin_state = self.admin_state
         if admin_state is BackendState.MAINTENANCE:
             return BackendState.MAINTENANCE
-        return admin_state if self._healthy else BackendState.DOWN
+        if not self._healthy:
+            return BackendState.DOWN
+        return BackendState.DRAINING if self.asks_for_drain else admin_state
 
     @property
     def healthy(self) -> bool:
@@ -298,6 +306,8 @@ class Backend:
             self.reason = endpoints[0].reason  # The reason includes its name.
         else:
             self.reason = "; ".join(f"{fault.ip}: {fault.reason}" for fault in faults)
+        if serving := [e for e in endpoints if e.healthy and not (has_four and ":" in e.ip)]:
+            self.asks_for_drain = all(endpoint.asks_for_drain for endpoint in serving)
         is_new = any(endpoint.reason == NOT_PROBED for endpoint in endpoints)
         self.set_healthy(
             any(endpoint.healthy for endpoint in endpoints) or (is_new and self.healthy)
@@ -589,13 +599,14 @@ class EndpointState(NamedTuple):
     since_ms: int
     healthy: bool
     is_new: bool
+    asks_for_drain: bool = False
 
 
 def endpoint_states(backend: Backend) -> tuple[EndpointState, ...]:
     """Return the endpoints of `backend`, for `use_endpoints` in another process."""
     return tuple(
         [
-            EndpointState(e.ip, e.since_ms, e.healthy, e.reason == NOT_PROBED)
+            EndpointState(e.ip, e.since_ms, e.healthy, e.reason == NOT_PROBED, e.asks_for_drain)
             for e in backend.endpoints
         ]
     )
@@ -603,7 +614,8 @@ def endpoint_states(backend: Backend) -> tuple[EndpointState, ...]:
 
 def use_endpoints(backend: Backend, states: Sequence[EndpointState]) -> None:
     """Give `backend` the endpoints that it has in the process that probes them."""
-    set_addresses(backend, [(ip, since_ms) for ip, since_ms, _, _ in states])
-    for endpoint, (_, _, healthy, is_new) in zip(backend.endpoints, states, strict=True):
+    set_addresses(backend, [(ip, since_ms) for ip, since_ms, *_ in states])
+    for endpoint, (_, _, healthy, is_new, asks) in zip(backend.endpoints, states, strict=True):
         endpoint.reason = NOT_PROBED if is_new else ""
+        endpoint.asks_for_drain = asks
         endpoint.set_healthy(healthy)

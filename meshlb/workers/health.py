@@ -113,6 +113,7 @@ class HealthFeed:
                     backend.warmth,
                     backend.cut_off_at,
                     backend.drained_at,
+                    backend.asks_for_drain,
                 )
 
     def _take_sent(self, among: Among) -> set[BackendSeen]:

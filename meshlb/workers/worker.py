@@ -297,11 +297,13 @@ class Worker:
                 )
 
     def _apply_states(self, backends: Iterable[messages.BackendSeen]) -> None:
-        for (pool, name), healthy, order, states, weight, warmth, cut_off_at, since in backends:
+        for seen in backends:
+            (pool, name), healthy, order, states, weight, warmth, cut_off_at, since, asks = seen
             known = self._plane.pools.get(pool)
             backend = known.backends.get(name) if known is not None else None
             if backend is not None:
                 use_endpoints(backend, states)
+                backend.asks_for_drain = asks
                 backend.set_healthy(healthy)
                 backend.set_admin_state(order, since)
                 backend.override_weight(weight)

@@ -64,6 +64,8 @@ def _obstacle(pool: Pool, backend: Backend) -> str:
     name = f"{pool.name}/{backend.name}"
     if backend.admin_state is not BackendState.UP:
         return f"{backend.name} is set to {backend.admin_state}; run `meshlb ready {name}`"
+    if backend.asks_for_drain and backend.healthy:
+        return f"{backend.name} asks for a drain by its health check; let it respond as usual"
     if not backend.weight:
         wanted = "--reset" if backend.configured_weight else "1"
         return f"{backend.name} has weight 0; run `meshlb weight {name} {wanted}`"

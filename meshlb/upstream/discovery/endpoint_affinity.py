@@ -91,6 +91,7 @@ class EndpointChooser:
             if backend.turn is None:
                 backend.turn = self._find_place()
             backend.turn += 1
+            here = _not_draining(here)
             return here[backend.turn % len(here)]
         if not backend.spreads:
             return _choose(here, key, decision.pin, decision.client_cookie)
@@ -143,7 +144,7 @@ class EndpointChooser:
         if not here:
             return None
         if decision.rule is None or key is None:
-            return here[0]
+            return _not_draining(here)[0]
         chosen = _choose(here, key, decision.pin, decision.client_cookie)
         if not backend.spreads:
             return chosen
@@ -210,6 +211,11 @@ def _pinned(
     return None
 
 
+def _not_draining(here: Sequence[Endpoint]) -> list[Endpoint]:
+    """Return the endpoints that do not ask for a drain, or else all."""
+    return [endpoint for endpoint in here if not endpoint.asks_for_drain] or list(here)
+
+
 def _knows(backend: Backend, pin: Pin) -> bool:
     return any(endpoint.code == pin.backend for endpoint in backend.endpoints)
 
@@ -223,4 +229,4 @@ def _choose(
     if pin is not None and (pinned_ms := round(pinned_at(pin, sent_cookie) * MS_PER_S)):
         since_ms = max(pinned_ms - NEWS_MS, min(endpoint.since_ms for endpoint in here))
         here = [endpoint for endpoint in here if endpoint.since_ms <= since_ms]
-    return max(here, key=lambda endpoint: score(key, endpoint.ip, 1))
+    return max(_not_draining(here), key=lambda endpoint: score(key, endpoint.ip, 1))

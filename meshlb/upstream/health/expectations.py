@@ -8,6 +8,7 @@ from meshlb.config.schema import HealthSettings
 from meshlb.config.schema.probes import status_ranges
 from meshlb.core.expressions import expression_of
 from meshlb.errors import UpstreamError
+from meshlb.upstream.backend import ASKS_FOR_DRAIN
 
 EXAMINED_BYTES_MAX: Final = 65_536
 """How much of a response a probe examines; thousands of probes may run at a time."""
@@ -43,7 +44,12 @@ def difference(expected: str, received: bytes, settings: HealthSettings) -> str:
 
 
 def check_status(status: int, settings: HealthSettings) -> None:
-    """Raise `UpstreamError` unless the check accepts this status."""
+    """Raise `UpstreamError` unless the check accepts this status.
+
+    For the `drain_status`, which ends a probe too, its text is `ASKS_FOR_DRAIN`.
+    """
+    if settings.drain_status and any(status in it for it in status_ranges(settings.drain_status)):
+        raise UpstreamError(502, ASKS_FOR_DRAIN)
     if not any(status in each for each in status_ranges(settings.status or "200-399")):
         expected = f"expected status {settings.status}, but it " if settings.status else ""
         raise UpstreamError(502, f"{expected}answered {status}")
@@ -77,4 +83,5 @@ def check_for_standbys(settings: HealthSettings) -> HealthSettings:
         last = last.model_copy(update=expected | {"expect_hex": None})
         return settings.model_copy(update={"steps": (*first, last)})
     page = {"path": settings.standby_path} if settings.standby_path else {"status": "200-599"}
-    return settings.model_copy(update={**expected, **page, "reject": None, "reject_regex": None})
+    unused = dict.fromkeys(("reject", "reject_regex", "drain_status"))
+    return settings.model_copy(update={**expected, **page, **unused})

@@ -13,6 +13,7 @@ client would find. Its rules:
   take down a backend that may just be restarting: see `_Watch.is_too_early`.
 - A backend that has failed too many requests in a row rests: it is down, and is not probed either.
   The first probe after that decides alone.
+- A probe that gets the `drain_status` has passed. One probe begins that drain, and one ends it.
 - Few probes begin at a time, and probes leave descriptors to clients. A probe that has to wait for
   its turn is late, but its time-out begins only then. Once a probe merely waits for its backend,
   the next one may begin, so a backend that hangs does not delay others.
@@ -45,7 +46,7 @@ from meshlb.net.sockets.tcp import describe
 from meshlb.net.sockets.udp import connect_udp, probe_port
 from meshlb.net.tls.to_backends import ClientTls, connect
 from meshlb.records import dataclass
-from meshlb.upstream.backend import NOT_PROBED, Backend, Endpoint, probe_targets
+from meshlb.upstream.backend import ASKS_FOR_DRAIN, NOT_PROBED, Backend, Endpoint, probe_targets
 from meshlb.upstream.discovery.service_discovery import arrive
 from meshlb.upstream.health.conversation import Conversation
 from meshlb.upstream.health.expectations import check_for_standbys
@@ -145,6 +146,7 @@ class ProbeState(NamedTuple):
     stands_by: bool = False
     starts_for_s: float = 0.0
     """Releases up to 0.4.1 hand over neither of the two."""
+    asks_for_drain: bool = False
 
 
 @dataclass(slots=True)
@@ -235,6 +237,7 @@ class Prober:
                 rests_for_s=watch.rests_until - now,
                 failing_for_s=now - watch.failing_since,
                 stands_by=backend.stands_by,
+                asks_for_drain=backend.asks_for_drain,
                 starts_for_s=backend.whole.starts_until - time.monotonic(),
             )
             for backend, watch in self._watches.items()
@@ -253,7 +256,7 @@ class Prober:
         if state is None:
             return
         now, settings = trio.current_time(), watch.pool.settings.health
-        backend.reason = state.reason
+        backend.reason, backend.asks_for_drain = state.reason, state.asks_for_drain
         backend.set_healthy(state.healthy)
         backend.failures, backend.stands_by = state.failures, state.stands_by
         backend.whole.starts_until = time.monotonic() + state.starts_for_s
@@ -366,6 +369,7 @@ class Prober:
 
         async def look(target: Backend) -> None:
             fault = await self._probe(target, pool)
+            fault = "" if fault == ASKS_FOR_DRAIN else fault
             faults.append("the node is out of file descriptors" if fault is None else fault)
 
         async with trio.open_nursery() as nursery:
@@ -378,8 +382,8 @@ class Prober:
         if reason is None:
             backend.reason = NOT_PROBED
         else:
-            backend.reason = reason
-            backend.set_healthy(not reason)
+            backend.reason = _note_drain(backend, pool, reason)
+            backend.set_healthy(not backend.reason)
 
     def follow(self, pools: Iterable[Pool], among: Among = None) -> None:
         """Probe the backends of `pools` from now on; known states are kept. See `HealthSource`."""
@@ -442,6 +446,7 @@ class Prober:
                     continue
                 if self._watches.get(backend) is not watch:
                     return
+                reason = _note_drain(backend, watch.pool, reason)
                 if reason:
                     watch.failed_at = began_at
                 else:
@@ -617,6 +622,24 @@ def _can_do_without(backend: Backend, pool: Pool) -> bool:
     return 2 * sum(other.is_ready for other in there if other is not backend) >= len(there)
 
 
+def _note_drain(target: Backend, pool: Pool, result: str) -> str:
+    """Begin or end the drain that `target` asks for, by a probe's result; return its fault."""
+    asks = result == ASKS_FOR_DRAIN
+    if result and not asks:
+        return result
+    if asks != target.asks_for_drain:
+        target.asks_for_drain = asks
+        if target.healthy:
+            target.set_healthy(True)  # This derives its state again.
+        log.info(
+            "backend asks for a drain" if asks else "backend no longer asks for a drain",
+            pool=pool.name,
+            backend=target.name,
+            address=describe_address(target.address),
+        )
+    return ""
+
+
 def _set_health(backend: Backend, pool: Pool, *, healthy: bool, reason: str) -> None:
     """Set the state of `backend`, and log what has changed."""
     whole = backend.whole
@@ -691,8 +714,8 @@ async def probe(
         on_waiting: called when the probe merely waits for the backend, unless it ends before.
 
     Returns:
-        The fault of the backend; empty if it is healthy; None if the probe could not be made, as
-        this node is out of descriptors.
+        The fault of the backend; empty if it is healthy; `ASKS_FOR_DRAIN` if it does so; None if
+        the probe could not be made, as this node is out of descriptors.
     """
     conversation = Conversation(settings, detector or mysql.Detector(), on_waiting)
     by_udp = settings.path is None and settings.protocol == "udp"

@@ -117,3 +117,9 @@ async def test_a_page_is_judged_by_its_body(tmp_path):
     options = {"path": "/", "timeout": "1m", "headers": {"X-A": "b"}, "expect": "up"}
     heard, asked = await probed(tmp_path, PAGE.model_validate(options), b"down", {}, {})
     assert (heard, asked[b"x-a"]) == ('expected "up" in the body, but got "down"', b"b")
+
+
+async def test_a_page_can_ask_for_a_drain(tmp_path):
+    settings = PAGE.model_copy(update={"drain_status": "404"})
+    heard, _ = await probed(tmp_path, settings, b"x", {b":status": b"404"}, {})
+    assert heard == "its health check asks for a drain"
