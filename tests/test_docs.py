@@ -241,7 +241,8 @@ NOT_IN_THE_SOURCE = {
     "if self.backlog",
     # From the files of HAProxy and nginx.
     *("balance source", "bind :::80", "cookie NAME insert", "cookie NAME prefix"),
-    "sticky cookie NAME",
+    *("sticky cookie NAME", "balance uri", "hash $uri", "hash $request_uri", "stick on path"),
+    "http-check disable-on-404",
     # Put together from several values.
     "expected '*'",
     "ready yes",

@@ -39,6 +39,9 @@ TUNNEL_IDLE_S: Final = 3_600.0
 HASHED_TTL_S: Final = 86_400.0
 """How long to remember a client that the old proxy recognised by a hash, and so for ever."""
 
+KEY_FORM: Final = ("shared", "ignore_case")
+"""The options in which rules with the same pins must agree."""
+
 NO_BACKEND: Final = "has no backend; clients get 503"
 _IS_EMPTY: Final = "has no backend; left out"
 NO_LOGIN: Final = "its login service has no backend, so nobody can reach what it protects"
@@ -111,15 +114,20 @@ class PoolDraft:
     def stick(self, rules: Sequence[Options]) -> None:
         """Recognise clients by `rules`, in the order in which the old proxy tried them.
 
-        If two rules use the same session key, the first one is kept. Every client has an address,
-        so rules after one for the address would never be tried.
+        If two rules use the same session key, the first one is kept. Rules for parts of one value
+        come before that for the whole, and all compare keys alike, because they share their pins.
+        Every client has an address, so rules after one for the address would never be tried.
         """
-        unlike: dict[object, Options] = {}
+        sources: dict[object, list[Options]] = {}
         for rule in rules:
-            named = rule["by"] not in ("cookie", "source-ip", "certificate")
-            unlike.setdefault((rule["by"], rule["name"] if named else ""), rule)
+            sources.setdefault(source_of(rule), []).append(rule)
             if rule["by"] == "source-ip":
                 break
+        unlike: dict[object, Options] = {}
+        for source, alike in sources.items():
+            form = {option: True for rule in alike for option in rule.keys() & KEY_FORM}
+            for rule in sorted(alike, key=lambda each: "regex" not in each):
+                unlike.setdefault((source, rule.get("regex")), rule | form)
         if unlike:
             self.options["sticky"] = [*unlike.values()]
 
@@ -309,6 +317,10 @@ class Draft:
                     str(rule["name"]),
                     f"{NOT_STICKY}is not a valid name of a cookie or header; left out",
                 )
+        whole = {source_of(rule) for rule in good[:-1] if "regex" not in rule}
+        if whole & {("url-path", ""), ("header", "host")}:
+            instead = "every request has a path and a host, so later rules are never used"
+            self.notes.add(pool.place, pool.title, NOT_STICKY + instead)
         if good:
             pool.options["sticky"] = good
         elif rules:
@@ -602,6 +614,12 @@ def fits(place: str, value: object) -> bool:
     except ValueError:
         return False
     return True
+
+
+def source_of(rule: Options) -> tuple[str, str]:
+    """Return the value that a sticky rule reads; a pool has only one cookie of its own."""
+    name = "" if rule["by"] == "cookie" else rule.get("name", "")
+    return rule["by"], name.lower() if rule["by"] == "header" else name
 
 
 def cookie_domain(text: str) -> Options:

@@ -20,9 +20,9 @@ NOT_STICKY: Final = "NOT STICKY: "
 """The beginning of an advice on a line that has kept clients at a server, and no longer does."""
 
 _ONLY_STICKS: Final = re.compile(
-    r"(?:use-server|persist|balance (?:uri|rdp-cookie)"  # HAProxy
+    r"(?:use-server|persist|balance rdp-cookie"  # HAProxy
     r"|jvm_route|session_sticky|consistent_hash|balancer_by_lua\w*"  # modules of nginx
-    r"|persistence_(?:granularity|engine)|(?:source|user)hash)(?![\w-])"  # keepalived, Squid
+    r"|persistence_(?:granularity|engine)|carp|(?:source|user)hash)(?![\w-])"  # keepalived, Squid
 )
 """The options that meshlb lacks and that keep clients at a server; their notes are `NOT_STICKY`."""
 
@@ -133,7 +133,7 @@ def _some(texts: list[str], most: int) -> str:
 NO_COUNTERPART: Final = "has no counterpart in meshlb"
 
 KNOWN_BY: Final = NOT_STICKY + (
-    "meshlb recognises clients by a cookie, a header, a query parameter or their address"
+    "meshlb recognises clients by a cookie, a header, a parameter, the path or their address"
 )
 SAME_NAME: Final = "meshlb finds a key only under the name that it was set with"
 DASHBOARD: Final = "the dashboard and the metrics are at http://127.0.0.1:7900/"

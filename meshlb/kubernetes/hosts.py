@@ -29,7 +29,7 @@ from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.pool_names import RELATED_MAX, name_of, other_names, related_of, with_related
 from meshlb.kubernetes.secret_files import SecretFiles
-from meshlb.kubernetes.translation.annotations import PREFIXES, TABLE
+from meshlb.kubernetes.translation.annotations import PREFIXES, SHARED_KEY, TABLE
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.drafts import HostDraft, RouteDraft, services_in, spellings_of
 from meshlb.kubernetes.translation.host import translate_host
@@ -462,7 +462,7 @@ def _annotations_of(kept: Object, hosts: int) -> tuple[Mapping[str, str], str]:
     """Return the annotations that can matter, and the fault if they exceed a limit."""
     annotations = kept["annotations"]
     if "nginx" in kept["class"]:  # It has always ignored the annotations for other controllers.
-        annotations = {key: value for key, value in annotations.items() if "nginx" in key}
+        annotations = {k: v for k, v in annotations.items() if "nginx" in k or k == SHARED_KEY}
     if len(annotations) > ANNOTATIONS_MAX:
         fault = (
             f"expected at most {ANNOTATIONS_MAX} annotations, but found {len(annotations)}; remove"

@@ -1,7 +1,7 @@
 """The affinity of Ingress objects that reaches beyond their own hosts.
 
 As in ingress-nginx, a cookie with a domain is followed at all hosts of that domain, and
-`upstream-hash-by` by all newer objects with the same port of the Service.
+`upstream-hash-by` by all newer objects with the same port of the Service. So is a shared key.
 `translation.shared_affinity` applies it. Must not know routes or pools.
 """
 
@@ -12,14 +12,15 @@ from typing import Final, NamedTuple
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.hosts import ANNOTATIONS_MAX
 from meshlb.kubernetes.kinds import Name
-from meshlb.kubernetes.translation.annotations import PREFIXES, Annotations
+from meshlb.kubernetes.translation.annotations import PREFIXES, SHARED_KEY, Annotations
 from meshlb.kubernetes.translation.drafts import services_in, spellings_of
 from meshlb.kubernetes.translation.objects import HostIngress, Options, RejectedError
 from meshlb.kubernetes.translation.pools import pool_of
 from meshlb.kubernetes.translation.shared_affinity import affinity_in
 
 _KEYS: Final = [
-    p + name for p in PREFIXES for name in ("session-cookie-domain", "upstream-hash-by")
+    SHARED_KEY,
+    *(p + name for p in PREFIXES for name in ("session-cookie-domain", "upstream-hash-by")),
 ]
 
 

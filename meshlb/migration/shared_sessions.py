@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from meshlb.foreign_config.draft import Draft, Options, PoolDraft
+from meshlb.foreign_config.draft import KEY_FORM, Draft, Options, PoolDraft, source_of
 from meshlb.foreign_config.notes import NOT_STICKY
 
 _APART: Final = (
@@ -65,6 +65,7 @@ def _join(pool: PoolDraft, owner: PoolDraft) -> bool:
     is_only_hashed = keys == {("source-ip", "")} and not pool.tables & owner.tables
     if (
         not keys
+        or _compare_keys_differently(pool, owner)
         or pool.options.get("discover") != owner.options.get("discover")
         or any(each["name"] in others for each in theirs)
         or (is_only_hashed and _old_hash(pool) != _old_hash(owner))
@@ -80,6 +81,14 @@ def _join(pool: PoolDraft, owner: PoolDraft) -> bool:
             pool.options["sessions_of"] = owner.name
             return True
     return False
+
+
+def _compare_keys_differently(pool: PoolDraft, other: PoolDraft) -> bool:
+    return any(
+        source_of(one) == source_of(two) and one.keys() & KEY_FORM != two.keys() & KEY_FORM
+        for one in pool.options["sticky"]
+        for two in other.options["sticky"]
+    )
 
 
 def _rename(pool: PoolDraft, names: dict[str, str]) -> None:

@@ -17,6 +17,7 @@ PRINTED = {
     "moving.md": "\n## Stick tables\n",
     # The help of a metric names "the manual's page on performance".
     "performance.md": "\n## What runs compiled\n",
+    "rooms.md": "\n## From HAProxy or nginx\n",
     "secrets.md": "\n## If another tool owns the files\n",
     # test_verdict.py checks that each kind of finding has its heading there.
     "troubleshooting.md": "\n## Findings\n",

@@ -106,7 +106,6 @@ GLOBAL: Final = table(
 _ARGUMENTS: Final = {
     r"compression (?:algo-req|direction (?:request|both))": "meshlb compresses only responses",
     r"filter opent(?:elemetry|racing)": "the filter's file is not read: see `tracing`",
-    r"http-check disable-on-404": "a backend that answers 404 is down: use `meshlb drain`",
     r"http-check send-state": "probes do not tell backends their state",
     r"mode (?!http|tcp)": "listeners serve HTTP, or pass TCP on",
     r"no option abortonclose": defaults.HALF_CLOSE,

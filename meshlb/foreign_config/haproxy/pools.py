@@ -27,6 +27,7 @@ from meshlb.foreign_config.haproxy.binds import Globals
 from meshlb.foreign_config.haproxy.checks import ServerCheck, read_checks
 from meshlb.foreign_config.haproxy.keywords import SERVER, SERVER_WITH_VALUE, advice_for
 from meshlb.foreign_config.haproxy.old_proxy import follow_haproxy
+from meshlb.foreign_config.haproxy.samples import Stored, keys_of, stored_by
 from meshlb.foreign_config.haproxy.syntax import (
     Line,
     Section,
@@ -35,27 +36,23 @@ from meshlb.foreign_config.haproxy.syntax import (
     last_seconds,
     seconds_of,
 )
-from meshlb.foreign_config.notes import KNOWN_BY, SAME_NAME, Notes
+from meshlb.foreign_config.notes import SAME_NAME, Notes
 from meshlb.foreign_config.routing.limits import limit_connections, start_slowly
+from meshlb.foreign_config.session_keys import (
+    AS_FOR_CACHES,
+    PATH,
+    TARGET,
+    Keys,
+    either,
+    hash_url,
+    rules_for,
+)
 from meshlb.model import UnixAddress
 from meshlb.records import dataclass
 
 _REQUESTED_HOST: Final = re.compile(
     r"(?:ssl_fc_sni|(?:req\.)?f?hdr\(host\))(?:,(?:lower|host_only|field\(1,:\)))*", re.IGNORECASE
 )
-
-_KEYS: Final = re.compile(
-    r"(?:req\.|req_)?(?P<kind>cook|cookie|hdr|fhdr|urlp|url_param)\((?P<name>[^(),]+)(?:,[^)]*)?\)"
-)
-_KEEPS_KEYS_APART: Final = re.compile(r"base64|crc32|djb2|hex|lower|sdbm|sha\d|upper|wt6|xxh")
-_RULES: Final = {
-    "cook": "app-cookie",
-    "cookie": "app-cookie",
-    "hdr": "header",
-    "fhdr": "header",
-    "urlp": "query",
-    "url_param": "query",
-}
 
 _CLOSING: Final = {
     "on-marked-down": ("shutdown-sessions", "close_when_down"),
@@ -70,10 +67,16 @@ _COOKIES: Final = {
 }
 
 
-def add_pool(draft: Draft, section: Section, lines: Sequence[Line], known: Globals) -> PoolDraft:
-    """Add the pool of a `backend` or `listen`; `lines` are those of its `defaults` and its own."""
+def add_pool(
+    draft: Draft, section: Section, lines: Sequence[Line], known: Globals, fronts: Sequence[Stored]
+) -> PoolDraft:
+    """Add the pool of a `backend` or `listen`.
+
+    `lines` are those of its `defaults` and its own. `fronts` has what each frontend that leads
+    there has stored.
+    """
     pool = draft.add_pool(section.place, section.name, f"{section.kind} {section.name}")
-    reader = _Reader(draft.notes, pool, lines, known)
+    reader = _Reader(draft.notes, pool, lines, known, fronts)
     reader.read_servers()
     reader.read_stickiness(section.name)
     reader.read_health()
@@ -104,6 +107,7 @@ class _Reader:
     pool: PoolDraft
     lines: Sequence[Line]
     known: Globals
+    fronts: Sequence[Stored]
     has_cookies: bool = False
     checked: list[ServerCheck] = field(default_factory=list)
     added: list[tuple[dict[str, str], Options]] = field(default_factory=list)
@@ -394,41 +398,24 @@ class _Reader:
             self._add_key(rules, line, key, ttl)
             return
         matched = self.known.counters.keys_matched_in(table)
-        learned = [each for each in matched if _is_learned(each, key)]
+        learned = [
+            each
+            for each in matched
+            if _is_learned(each, key) or self._keys(each) == self._keys(key)
+        ]
         if matched and not learned:
             self.notes.unsticks(line, SAME_NAME)
         elif not (last_line(self.lines, "stick", "on") or last_line(self.lines, "stick", "match")):
             for each in learned:  # Another section follows the sessions that begin here.
                 self._add_key(rules, line, each, ttl)
 
-    def _add_key(self, rules: list[Options], line: Line, key: str, ttl: float) -> None:
-        """Add the rule for a sample of HAProxy, such as `src` or `req.cook(JSESSIONID)`."""
-        key, *converters = re.findall(r"(?:[^,(]|\([^)]*\))+", key) or [key]
-        match = _KEYS.fullmatch(key)
-        if key == "src":
-            rules.append({"by": "source-ip", "ttl": ttl})
-            if converters:
-                self.notes.unsticks(line, "meshlb treats each address as one client")
-        elif re.fullmatch(
-            r"(?:req\.|req_)?hdr_ip\(x-forwarded-for(?:,-?\d+)?\)", key, re.IGNORECASE
-        ):
-            rules.append({"by": "source-ip", "ttl": ttl})
-            instead = (
-                "list the proxies in front in `trusted_proxies`: meshlb then uses the addresses "
-                "of their clients"
-            )
-            self.notes.about(line, instead)
-        elif key in ("ssl_c_sha1", "ssl_c_der"):
-            rules.append({"by": "certificate", "ttl": ttl})
-        elif match is not None:
-            by = "path" if key.endswith(",;)") else _RULES[match["kind"]]
-            rules.append({"by": by, "name": match["name"], "ttl": ttl})
-            if not all(map(_KEEPS_KEYS_APART.match, converters)):
-                self.notes.unsticks(line, "the whole value is the key, so it must not change")
-            if "check_post" in line.words:
-                self.notes.unsticks(line, "meshlb looks for the parameter only in the URL")
-        else:
-            self.notes.about(line, KNOWN_BY)
+    def _add_key(self, rules: list[Options], line: Line, sample: str, ttl: float) -> None:
+        rules += rules_for(self._keys(sample), ttl, line, self.notes, rules)
+
+    def _keys(self, sample: str) -> Keys:
+        """Return the keys for a sample of HAProxy, such as `src` or `req.cook(JSESSIONID)`."""
+        stored = (stored_by(self.lines, front) for front in self.fronts or [{}])
+        return either(key for each in stored for key in keys_of(sample, each))
 
     def _read_balance(self, rules: list[Options]) -> None:
         line = last_line(self.lines, "balance")
@@ -441,19 +428,39 @@ class _Reader:
         elif algorithm == "source":
             options["balance"] = "rendezvous"
             rules.append({"by": "source-ip", "ttl": HASHED_TTL_S})
-        elif algorithm == "hash" or "(" in algorithm or algorithm == "url_param":
-            key = " ".join(line.words[1:3])
-            if algorithm == "hash":
-                key = line.words[2] if len(line.words) > 2 else ""
-            elif algorithm == "url_param":
-                key = f"url_param({''.join(line.words[2:3])})"
-            options["balance"] = "rendezvous"
-            if any(rule["by"] == "source-ip" for rule in rules):
-                self.notes.about(line, "meshlb chooses the backend of a new client by its address")
-            else:
-                self._add_key(rules, line, key.partition(" ")[0], HASHED_TTL_S)
+        elif algorithm == "uri":
+            self._read_uri_hash(rules, line)
+        elif algorithm in ("hash", "url_param") or "(" in algorithm:
+            self._read_hash(rules, line)
         elif algorithm not in ("roundrobin", "static-rr", "random"):
             self.notes.about(line, "meshlb sends new sessions to the backends in turn")
+
+    def _read_hash(self, rules: list[Options], line: Line) -> None:
+        argument = "".join(line.words[2:3])
+        sample = {"hash": argument, "url_param": f"urlp({argument})"}.get(line.value, line.value)
+        keys = self._keys(sample + ",field(-2,.)" * (argument == "use_domain_only"))
+        if hash_url(self.pool, keys, line, self.notes, rules):
+            return
+        self.pool.options["balance"] = "rendezvous"
+        if any(rule["by"] == "source-ip" for rule in rules):
+            self.notes.about(line, "meshlb chooses the backend of a new client by its address")
+            return
+        rules += rules_for(keys, HASHED_TTL_S, line, self.notes, rules)
+        if "check_post" in line.words:
+            self.notes.unsticks(line, "meshlb looks for the parameter only in the URL")
+
+    def _read_uri_hash(self, rules: list[Options], line: Line) -> None:
+        """Read `balance uri`. Only a rule can hash the beginning of a path."""
+        key = TARGET if "whole" in line.words else PATH
+        depth, length = (parse_number(after(line.words, word)) for word in ("depth", "len"))
+        if depth or length:
+            key = key.narrowed(f"^((?:/[^/]*){{1,{depth}}})" if depth else f"^(.{{1,{length}}})")
+        if depth and length:
+            self.notes.unsticks(line, "only `depth` limits the key: see `regex` of the rule")
+        if not hash_url(self.pool, [key], line, self.notes, rules):
+            self.pool.options["balance"] = "rendezvous"
+            rules.append(key.rule(HASHED_TTL_S))
+            self.notes.about(line, AS_FOR_CACHES)
 
     def _note_cookie(self, line: Line, rest: Sequence[str]) -> None:
         """Add notes on attributes of HAProxy's cookie that meshlb's lacks."""
@@ -483,6 +490,9 @@ class _Reader:
             health["timeout"] = max(intervals)
         if self.checked:
             read_checks(self.lines, self.checked, self.pool, self.notes)
+        drains = last_line(self.lines, "http-check", "disable-on-404")
+        if drains and "path" in health and health.get("status") != "404":
+            health["drain_status"] = "404"
 
 
 def _is_learned(matched: str, stored: str) -> bool:

@@ -32,6 +32,7 @@ from meshlb.foreign_config.haproxy.keywords import (
 )
 from meshlb.foreign_config.haproxy.pools import add_pool
 from meshlb.foreign_config.haproxy.routes import ProxySection
+from meshlb.foreign_config.haproxy.samples import Stored, stored_by
 from meshlb.foreign_config.haproxy.syntax import Line, Section, last_line, sections_of, unset_in
 from meshlb.foreign_config.notes import NOT_STICKY, unset
 from meshlb.foreign_config.source import SourceLine, UnreadableError
@@ -87,11 +88,14 @@ class _Reader:
                 if instead := advice_for(GLOBAL, line.words[0], line.text):
                     self.draft.notes.about(line, instead)
         proxies: list[tuple[Section, list[Line]]] = []
-        for section, lines in self._proxies():
+        listed = self._proxies()
+        stored = _stored_by_frontends(listed)
+        for section, lines in listed:
             if _is_enabled(lines):
                 proxies.append((section, lines))
                 if section.kind != "frontend":
-                    pool = add_pool(self.draft, section, lines, known)
+                    fronts = stored.get(section.name) or stored.get("", [])
+                    pool = add_pool(self.draft, section, lines, known, fronts)
                     self.served[section.name] = ProxySection(
                         section.name, lines, acls_of(lines), pool.name, _has_answers(lines)
                     )
@@ -209,6 +213,18 @@ class _Reader:
                 continue  # `routes` reads this.
             elif instead := advice_for(PROXY, words[0], line.text):
                 notes.add(line.place, words[0] if words[0] in PROXY else line.text, instead)
+
+
+def _stored_by_frontends(proxies: Sequence[tuple[Section, list[Line]]]) -> dict[str, list[Stored]]:
+    """Return what the frontends of each backend store; under `""` if they compute its name."""
+    found: dict[str, list[Stored]] = {}
+    for section, lines in proxies:
+        if section.kind != "backend" and _is_enabled(lines):
+            stored = stored_by(lines, {})
+            uses = (line for line in lines if line.words[0] in ("use_backend", "default_backend"))
+            for name in {"" if "%" in line.value else line.value for line in uses}:
+                found.setdefault(name, []).append(stored)
+    return found
 
 
 def _is_enabled(lines: Sequence[Line]) -> bool:

@@ -1,13 +1,14 @@
 """Converts the backends of nginx into pools: those of an `upstream`, or the one in `proxy_pass`.
 
 Owns `server`, how nginx balances and hashes, `sticky`, its notation of durations, and TLS to
-backends. Ingress objects have the same variables in `upstream-hash-by`.
+backends.
 """
 
 import hashlib
 import os
 import re
 from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -24,12 +25,14 @@ from meshlb.foreign_config.draft import (
     parse_number,
 )
 from meshlb.foreign_config.nginx.checks import HealthChecks
-from meshlb.foreign_config.nginx.conditions import ADDRESSES, Variables
+from meshlb.foreign_config.nginx.conditions import Variables
+from meshlb.foreign_config.nginx.key_variables import RequestVariables, UpstreamKeys
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
 from meshlb.foreign_config.no_effect import has_no_effect
 from meshlb.foreign_config.notes import KNOWN_BY, NO_COUNTERPART, RESOLVER, SAME_NAME, Notes
 from meshlb.foreign_config.old_proxy import NOT_KEPT, SEVERAL_ADDRESSES, follow_cookie, list_servers
 from meshlb.foreign_config.routing.limits import limit_connections, start_slowly, zones_of
+from meshlb.foreign_config.session_keys import Keys, hash_url, rules_for
 from meshlb.foreign_config.source import SourceKind, SourceLine
 from meshlb.model import Address, UnixAddress
 
@@ -50,11 +53,6 @@ _SECONDS: Final = {
     "y": 31_536_000.0,
 }
 _is_literal = re.compile(r"[\d.]+:\d+|\[.*|unix:.*").fullmatch
-_IN_CAPITALS: Final = ("jsessionid", "phpsessid")
-_IN_SMALL_LETTERS: Final = ("csrftoken", "laravel_session", "route", "sessionid", "srv_id")
-"""Cookies of applications and proxies whose names are always in lower case."""
-
-_SOURCES: Final = {"cookie": "app-cookie", "http": "header", "arg": "query"}
 
 
 def seconds_of(text: str) -> float | None:
@@ -64,39 +62,7 @@ def seconds_of(text: str) -> float | None:
     return sum(int(number) * _SECONDS[unit] for number, unit in _TIME.findall(text))
 
 
-def rules_for(variable: str, ttl: float = HASHED_TTL_S) -> list[Options]:
-    """Return the sticky rules for a variable such as `$cookie_name`; empty if there are none.
-
-    nginx ignores the case of a cookie's name, and people write variables in lower case:
-    `$cookie_jsessionid` is for `JSESSIONID`.
-    """
-    rule = _rule_for(variable, ttl)
-    if rule is None:
-        return []
-    name = rule.get("name", "")
-    if rule["by"] != "app-cookie" or name != name.lower() or name in _IN_SMALL_LETTERS:
-        return [rule]
-    in_capitals = {**rule, "name": name.upper()}
-    return [in_capitals] if name in _IN_CAPITALS else [rule, in_capitals]
-
-
-def _rule_for(variable: str, ttl: float) -> Options | None:
-    name = variable.strip().strip("${}")
-    if name in ADDRESSES:
-        return {"by": "source-ip", "ttl": ttl}
-    if name in ("ssl_client_fingerprint", "ssl_client_escaped_cert", "ssl_client_raw_cert"):
-        return {"by": "certificate", "ttl": ttl}
-    kind, _, rest = name.partition("_")
-    if kind not in _SOURCES or re.fullmatch(r"[A-Za-z0-9_]+", rest, re.ASCII) is None:
-        return None
-    return {
-        "by": _SOURCES[kind],
-        "name": rest.replace("_", "-") if kind == "http" else rest,
-        "ttl": ttl,
-    }
-
-
-def add_upstream(draft: Draft, upstream: Directive) -> PoolDraft:
+def add_upstream(draft: Draft, upstream: Directive, keys: UpstreamKeys) -> PoolDraft:
     """Add the pool for an `upstream` block."""
     name = upstream.words[0] if upstream.words else "upstream"
     pool = draft.add_pool(upstream.place, name, f"upstream {name}")
@@ -112,7 +78,7 @@ def add_upstream(draft: Draft, upstream: Directive) -> PoolDraft:
     rules: list[Options] = []
     # `sticky` finds the backend of a known client; the other methods choose one for a new client.
     for directive in sorted(upstream.block or (), key=lambda each: each.name != "sticky"):
-        _read_method(draft, pool, directive, rules)
+        _read_method(draft, pool, directive, rules, partial(keys.keys_of, name))
     _follow_nginx(draft.notes, pool, upstream, [*filter(None, servers)], rules)
     # A cookie without `expires` is valid until the browser is closed.
     pool.stick([{"ttl": HASHED_TTL_S, **rule} for rule in rules])
@@ -195,7 +161,13 @@ def _add_server(draft: Draft, pool: PoolDraft, server: Directive) -> Options | N
     return {**pool.backends[-1].options, "cookie": cookie}
 
 
-def _read_method(draft: Draft, pool: PoolDraft, directive: Directive, rules: list[Options]) -> None:
+def _read_method(
+    draft: Draft,
+    pool: PoolDraft,
+    directive: Directive,
+    rules: list[Options],
+    keys_of: Callable[[str], Keys],
+) -> None:
     """Read a directive of an `upstream` that is not a `server`."""
     words, found = directive.words, list[Options]()
     match (directive.name, *words):
@@ -203,15 +175,17 @@ def _read_method(draft: Draft, pool: PoolDraft, directive: Directive, rules: lis
             pool.options["balance"] = "least-connections"
             return
         case ("ip_hash",):
-            found = rules_for("$remote_addr")
+            found = [{"by": "source-ip"}]
         case ("hash", key, *_):
-            found = rules_for(key)
+            if hash_url(pool, keys := keys_of(key), directive, draft.notes, rules):
+                return
+            found = rules_for(keys, HASHED_TTL_S, directive, draft.notes, rules)
         case ("sticky", "route", *variables):
-            found = next(filter(None, map(rules_for, variables)), [])
+            found = next(filter(None, map(_of_one_client, variables)), [])
         case ("sticky", "learn", *flags):
             given = dict(flag.partition("=")[::2] for flag in flags)
             timeout = seconds_of(given.get("timeout", "")) or 600.0
-            found = rules_for(given.get("lookup", ""), timeout)
+            found = _of_one_client(given.get("lookup", ""), timeout)
             created = given.get("create", "").lower().replace("$upstream_", "$")
             if found and created != given["lookup"].lower().replace("$arg_", "$cookie_"):
                 draft.notes.unsticks(directive, SAME_NAME)
@@ -236,6 +210,12 @@ def _read_method(draft: Draft, pool: PoolDraft, directive: Directive, rules: lis
     rules += found
     if directive.name != "sticky":
         pool.options["balance"] = "rendezvous"
+
+
+def _of_one_client(variable: str, ttl: float = HASHED_TTL_S) -> list[Options]:
+    """Return the rules for a built-in variable that has a session's id; empty for any other."""
+    keys = RequestVariables({}).keys_of(variable)
+    return [key.rule(ttl) for key in keys if not (key.note or key.hash_by)]
 
 
 def _cookie(flags: list[str]) -> Options:
@@ -324,6 +304,7 @@ class HttpBlock:
         self.variables = Variables(http)
         self.zones = zones_of(http)
         self._draft = draft
+        self._keys = UpstreamKeys(http)
         self._checks = HealthChecks(http, draft.notes)
         self._pools: dict[str, PoolDraft | None] = {}
         self._routes: dict[int, list[Row]] = {}
@@ -342,7 +323,7 @@ class HttpBlock:
         key = f"{host} {http2} {tls}"
         if key not in self._pools:
             if host in self.upstreams:
-                pool: PoolDraft | None = add_upstream(self._draft, self.upstreams[host])
+                pool: PoolDraft | None = add_upstream(self._draft, self.upstreams[host], self._keys)
             else:
                 pool = add_address(self._draft, place, host, 80 if tls is None else 443)
             if pool is not None and tls is not None:

@@ -12,6 +12,7 @@ from meshlb.foreign_config.draft import Draft, ListenerDraft, Options, PoolDraft
 from meshlb.foreign_config.nginx.access import clients_of, rules_of
 from meshlb.foreign_config.nginx.checks import HealthChecks
 from meshlb.foreign_config.nginx.directives import STREAM_REFUSING, instead_of
+from meshlb.foreign_config.nginx.key_variables import UpstreamKeys
 from meshlb.foreign_config.nginx.logs import read_log
 from meshlb.foreign_config.nginx.pools import (
     add_address,
@@ -49,6 +50,7 @@ class _Stream:
         self.directory = directory
         self.checks = HealthChecks(stream, draft.notes)
         self.upstreams = {each.value: each for each in stream.all("upstream")}
+        self.keys = UpstreamKeys(stream)
         self.maps = {"".join(each.words[1:2]): each for each in stream.all("map")}
         self.splits = {"".join(each.words[1:2]): each for each in stream.all("split_clients")}
         self.pools: dict[str, PoolDraft | None] = {}
@@ -196,7 +198,7 @@ class _Stream:
     def _pool(self, scope: Scope, place: SourceLine, target: str) -> PoolDraft | None:
         if target not in self.pools:
             if target in self.upstreams:
-                pool: PoolDraft | None = add_upstream(self.draft, self.upstreams[target])
+                pool: PoolDraft | None = add_upstream(self.draft, self.upstreams[target], self.keys)
             else:
                 pool = add_address(self.draft, place, target, 0)
             if pool is None or not pool.backends:

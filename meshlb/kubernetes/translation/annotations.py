@@ -15,6 +15,9 @@ from meshlb.kubernetes.translation.objects import Finding, may_refuse
 PREFIXES: Final = ("nginx.ingress.kubernetes.io/", "ingress.kubernetes.io/")
 """The prefix of ingress-nginx, and its earlier one."""
 
+SHARED_KEY: Final = "meshlb.io/shared-key"
+"""meshlb's own annotation, which keeps its prefix in the table."""
+
 FINDINGS_MAX: Final = 32
 """The most notes on one object for one host. Further ones are dropped, except for guards."""
 
@@ -86,9 +89,10 @@ _ROWS: Final = {
         "[sticky sessions](kubernetes.md#sticky-sessions)"
     ),
     "upstream-hash-by": _served(
-        "a rule for an address, header, cookie or argument, with which scaling moves no client;"
-        " [`hash_by`](configuration.md#poolnamehash_by) for `$request_uri`"
+        "a rule for an address, host, header, cookie or argument, with which scaling moves no"
+        " client; [`hash_by`](configuration.md#poolnamehash_by) for `$uri` and `$request_uri`"
     ),
+    SHARED_KEY: _served("[one pod for each room](rooms.md#kubernetes); this is its whole name"),
     """load-balance backend-protocol proxy-ssl-verify proxy-ssl-name
     proxy-ssl-server-name proxy-connect-timeout""": _served(
         "options of the pool; pods are verified by the system's CAs"
@@ -199,7 +203,7 @@ _ROWS: Final = {
 }
 
 TABLE: Final = {name: rule for names, rule in _ROWS.items() for name in names.split()}
-"""All annotations that ingress-nginx knows, without their prefix."""
+"""All annotations that ingress-nginx knows, without their prefix, and `SHARED_KEY`."""
 
 _DETAILS: Final = {
     "affinity": """affinity-mode session-cookie-name session-cookie-max-age session-cookie-expires
@@ -258,7 +262,9 @@ class Annotations:
         self._defaults, self._own = defaults, dict[str, str]()
         for key, value in given.items():
             domain, slash, name = key.partition("/")
-            if domain + slash not in PREFIXES:
+            if key == SHARED_KEY:
+                self._own[key] = value.strip()
+            elif domain + slash not in PREFIXES:
                 self.add(other_controllers.finding_of(key, value))
             elif value.strip() and (name not in self._own or domain + slash == PREFIXES[0]):
                 self._own[name] = value if name.endswith("-snippet") else value.strip()

@@ -5,8 +5,11 @@ from typing import Final
 from meshlb.config.schema import PoolSettings
 from meshlb.config.values.kinds import show_duration
 from meshlb.core.affinity.session_key import SOURCES
-from meshlb.foreign_config.nginx.pools import rules_for
-from meshlb.kubernetes.translation.annotations import AS_IN_NGINX, Annotations
+from meshlb.foreign_config.draft import HASHED_TTL_S
+from meshlb.foreign_config.nginx.key_variables import RequestVariables
+from meshlb.foreign_config.notes import NOT_STICKY
+from meshlb.foreign_config.session_keys import KEYS_MAX
+from meshlb.kubernetes.translation.annotations import AS_IN_NGINX, SHARED_KEY, Annotations
 from meshlb.kubernetes.translation.objects import (
     SERVICE_UPSTREAM,
     Options,
@@ -14,6 +17,7 @@ from meshlb.kubernetes.translation.objects import (
     fault_of,
     kind_of,
 )
+from meshlb.kubernetes.translation.shared_key import shared_rule
 
 PAUSE_S: Final = 60.0
 """How long a body may pause by default, in ingress-nginx and at a listener."""
@@ -101,7 +105,11 @@ def _unverified_name(asked: Annotations) -> Options:
 
 
 def _balance(asked: Annotations) -> Options:
-    """Return how pods are chosen: a cookie comes before a hash, and that before the method."""
+    """Return how pods are chosen: by a shared key, or else a cookie, a hash or the method."""
+    if rule := shared_rule(asked):
+        for name in filter(asked.has, ("affinity", "upstream-hash-by", "load-balance")):
+            asked.note(name, f"has no effect next to `{SHARED_KEY}`")
+        return {"sticky": [rule], "balance": "rendezvous"}
     pool: Options = {}
     if asked.text("affinity") == "cookie":
         pool["sticky"] = [_cookie(asked)]
@@ -110,20 +118,31 @@ def _balance(asked: Annotations) -> Options:
         asked.note("affinity", "expected cookie; ignored")
     if pool and asked.has("upstream-hash-by"):
         asked.note("upstream-hash-by", f"has no effect next to `affinity`, {AS_IN_NGINX}")
-    if (key := asked.text("upstream-hash-by")) and not pool:
-        if key in ("$request_uri", "${request_uri}"):
-            return {"balance": "rendezvous", "hash_by": "target"}
-        rules = rules_for(key)
-        if rules and all(_is_valid_name(rule["by"], rule.get("name")) for rule in rules):
-            sticky = [{**rule, "ttl": show_duration(rule["ttl"])} for rule in rules]
-            return {"sticky": sticky, "balance": "rendezvous"}
-        advice = "expected one variable for the address, the URI, a header, a cookie or an argument"
-        asked.note("upstream-hash-by", f"{advice}; ignored")
+    if asked.text("upstream-hash-by") and not pool and (hashed := _hash(asked)):
+        return {"balance": "rendezvous", **hashed}
     if (method := asked.text("load-balance")) in ("ewma", "least_conn"):
         pool["balance"] = "least-connections"
     elif method not in ("", "round_robin"):
         asked.note("load-balance", "expected round_robin or ewma; ignored")
     return pool
+
+
+def _hash(asked: Annotations) -> Options:
+    """Return the options for `upstream-hash-by`; empty if a pool cannot hash that key."""
+    text = asked.text("upstream-hash-by")
+    keys = RequestVariables({}).keys_of(text) if text.count("$") <= KEYS_MAX else ()
+    if not keys or any(
+        key.note.startswith(NOT_STICKY) or (key.name and not _is_valid_name(key.by, key.name))
+        for key in keys
+    ):
+        advice = "expected one variable for the address, the URI, a header, a cookie or an argument"
+        asked.note("upstream-hash-by", f"{advice}; ignored")
+        return {}
+    if keys[0].note:
+        asked.note("upstream-hash-by", keys[0].note)
+    if keys[0].hash_by:
+        return {"hash_by": keys[0].hash_by}
+    return {"sticky": [key.rule(show_duration(HASHED_TTL_S)) for key in keys]}
 
 
 def _note_moves(asked: Annotations) -> None:

@@ -23,6 +23,7 @@ from meshlb.foreign_config.draft import (
     parse_number,
 )
 from meshlb.foreign_config.notes import NOT_STICKY, Notes
+from meshlb.foreign_config.session_keys import AS_FOR_CACHES, SHARED, ForeignKey
 from meshlb.foreign_config.source import SourceLine, UnreadableError
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation import other_controllers
@@ -49,8 +50,9 @@ HTTPS: Final = 8443
 """Ports that a container may bind to; its Service has 80 and 443."""
 
 _LOSES_AFFINITY: Final = re.compile(
-    r"^(?:affinity|upstream-hash-by) .*; ignored$|has sticky sessions in "
+    r"^(?:affinity|upstream-hash-by|meshlb\.io/shared-key) .*; ignored$|has sticky sessions in "
     r"|^\S*/\S*(?:sticky|persistence|affinity)|stickiness\.enabled=true"
+    r"|^\S*/(?:load-balance|balance-algorithm|lb-method) (?:ip_hash|hash|hdr|source|ur[il])"
 )
 """The findings that are `NOT_STICKY`: of ingress-nginx, and annotations of other controllers."""
 
@@ -339,12 +341,18 @@ class _Reader:
             if found := other_controllers.finding_of(key, value.text):
                 instead = _label_of(found, value) + found.advice
                 self.notes.add(value.place, found.quoted, instead, exposes=found.is_guard)
-        if "sticky" in pool and not is_headless:
+        if pool.keys() & {"sticky", "hash_by"} and not is_headless:
             instead = (
                 "sticky sessions need the addresses of the pods: use a headless Service here "
                 "(`clusterIP: None`), with the port of the pods"
             )
             self.notes.add(place, f"service {service}", NOT_STICKY + instead)
+        if "hash_by" in pool:
+            self.notes.add(place, f"service {service}", AS_FOR_CACHES)
+        for rule in pool.get("sticky", ())[:1]:
+            if "shared" not in rule and ForeignKey(rule["by"], rule.get("name", "")).is_shared:
+                options["sticky"] = [{**rule, "shared": True}]
+                self.notes.add(place, f"the key of service {service}", SHARED)
         title = f"service {name}"
         is_first = service not in self.draft.pools or self.draft.pools[service].title == title
         wanted = service if is_first else f"{service}-{name.namespace}"

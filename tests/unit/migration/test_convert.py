@@ -234,7 +234,7 @@ def test_a_path_whose_backend_is_left_out_is_closed_and_named() -> None:
         ("$cookie_jsessionid", {"by": "app-cookie", "name": "JSESSIONID", "ttl": "1d"}),
         ("$cookie_SId", {"by": "app-cookie", "name": "SId", "ttl": "1d"}),
         ("$http_x_user_id", {"by": "header", "name": "x-user-id", "ttl": "1d"}),
-        ("$arg_room", {"by": "query", "name": "room", "ttl": "1d"}),
+        ("$arg_room", {"by": "query", "name": "room", "ttl": "1d", "shared": True}),
     ],
 )
 def test_a_hash_becomes_a_sticky_rule(annotation: str, rule: dict[str, str]) -> None:

@@ -30,7 +30,7 @@ filter trace; http-error status 404; http-send-name-header X-Server; ignore-pers
 log-format %ci; monitor fail if { nbsrv lt 1 }; monitor-uri /up; persist rdp-cookie;
 rate-limit sessions 100; retry-on; source 10.0.0.9; use-fcgi-app php; use-server s1 if {
 path /a }; log 10.0.0.9 local0; retries 0; no option redispatch; http-reuse never;
-http-check disable-on-404; option forwardfor if-none; unique-id-format %ci:%cp; timeout odd 1s;
+option forwardfor if-none; unique-id-format %ci:%cp; timeout odd 1s;
 stick on src if HTTP_1.0; compression direction request
 [proxy silent]
 acl a path /a; backlog; cookie SRV insert; default_backend app; hash-type consistent; log global;

@@ -1,0 +1,57 @@
+"""The keys that nginx computes."""
+
+import pytest
+
+from tests.unit.foreign_config.test_session_keys import key_in, pool_and_notes
+
+
+def site(key: str = "$k", http: str = "", server: str = "", at: str = "/", here: str = "") -> str:
+    return (
+        f"{http} upstream a {{ hash {key}; server 10.0.0.1; }}\n"
+        f"server {{ listen 80; {server} location /other {{ set $k $arg_other; return 204; }}\n"
+        f"location {at} {{ {here} proxy_pass http://a; }} }}"
+    )
+
+
+KEPT = {
+    site("$host"): "team.example",
+    site("$host:$arg_room"): "7-b",
+    site(here="set $k $arg_room;"): "7-b",
+    site(server="set $k $arg_other;", here="set $k room-${arg_room};"): "7-b",
+    site(server='set $k $arg_room; if ($k = "") { set $k $remote_addr; }'): "7-b",
+    site(server="set $k $remote_addr; if ($arg_room) { set $k $arg_room; }"): "7-b",
+    site(here='if ($request_uri ~* "^/DOCS/([^/?]+)") { set $k $1; }'): "Plan",
+    site(at="~ ^/(docs|pads)/(?<k>[^/]+)"): "Plan",
+    site(at="~ ^/(docs|pads)/([^/]+)", here="set $k $2;"): "Plan",
+    site("$1", at="~ ^/docs/([^/]+)"): "Plan",
+    site(server=r"server_name ~^(?<k>\w+)\.example$;"): "team",
+    site(http="map $uri $k { default $uri; ~^/docs/(?P<id>[^/]+) $id; }"): "Plan",
+    site(http="map $uri $k { ~^/pads/(.+) $1; ~^/docs/(.+) $1; }"): "Plan/ws",
+    site(http='map $arg_room $k { "" $remote_addr; default $arg_room; }'): "7-b",
+    site(http='map $arg_none $k { "" $remote_addr; default $arg_none; }'): "192.0.2.1",
+    site(http="map $request_uri $k { ~[?&]room=([^&]+) $1; }"): "7-b",
+    site(http=r"map $args $k { ~(^|&)room=(\d+) $2; }"): "7",
+    site("$arg_id", here="rewrite ^/docs/(.*)/ws /ws?id=$1 break;"): "Plan",
+}
+LOST = [
+    site(),
+    site("$args"),
+    site("$arg_a$arg_b"),
+    site(http="map $k $k { default $k; }"),
+    site(http="map $arg_room $k { a one; b one; default $arg_room; }"),
+    site(http="map $request_method $k { GET $arg_a; default $arg_b; }"),
+    site(http="map $uri $k { ~^/(?!api)([^/]+) $1; }"),
+    site(http="map $cookie_id $k { ~^(.)- $1; }"),
+    site(server="rewrite ^/old/(.*) /$1;", at="~ ^/(?<k>[^/]+)"),
+    site(here="set $k $arg_room; set_by_lua $k 'return 1';"),
+]
+
+
+@pytest.mark.parametrize(("text", "key"), KEPT.items(), ids=range(len(KEPT)))
+def test_a_computed_key_is_read_where_it_comes_from(text: str, key: str) -> None:
+    assert key_in(text, "/docs/Plan/ws?other=1&room=7-b") == key, text
+
+
+@pytest.mark.parametrize("text", LOST, ids=range(len(LOST)))
+def test_a_key_that_no_rule_can_find_is_noted(text: str) -> None:
+    assert "NOT STICKY" in pool_and_notes(text)[1], text
